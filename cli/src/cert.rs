@@ -84,11 +84,11 @@ fn make_ca(folder: &Path, as_json: bool) -> anyhow::Result<()> {
     let texts = [(folder.join(CA_KEY), 0o600, key.serialize_pem()), (folder.join(CA_CERT), 0o644, certificate)];
     write_new(folder, &texts)?;
     let (shown, until) = (folder.display(), until(&params));
-    let text = format!(
-        "a CA is in {shown}, valid until {until}; keep {CA_KEY} to yourself: who has it can be anybody\n\
-         try next: `pando cert node {shown} OUT` for each server, `client` for mounts, `admin` for yourself"
-    );
-    output::print(as_json, &json!({ "folder": folder, "valid_until": until }), &text)
+    let text = output::Text::from_iter([
+        format!("a CA is in {shown}, valid until {until}; keep {CA_KEY} to yourself: who has it can be anybody"),
+        format!("try next: `pando cert node {shown} OUT` for each server, `client` for mounts, `admin` for yourself"),
+    ]);
+    output::print(as_json, &output::with_name(json!({ "valid_until": until }), "folder", folder), text)
 }
 
 /// All CAs have one name, so that nothing of a CA's certificate has to be read to sign with its key.
@@ -118,7 +118,8 @@ fn sign(args: &Signed, role: Role, as_json: bool) -> anyhow::Result<()> {
     write_new(&args.folder, &texts)?;
     let (shown, until, name) = (args.folder.display(), until(&params), role.name());
     let text = format!("a certificate for {name} is in {shown}, valid until {until}; use it with --tls {shown}");
-    output::print(as_json, &json!({ "folder": args.folder, "role": name, "valid_until": until }), &text)
+    let json = output::with_name(json!({ "role": name, "valid_until": until }), "folder", &args.folder);
+    output::print(as_json, &json, &text)
 }
 
 /// A CA's certificate, and its key.

@@ -9,10 +9,11 @@ use anyhow::Context;
 use pando_client::checkpoint::{self, Progress};
 use serde_json::json;
 
+use crate::output::{self, Format, Listing, with_name};
 use crate::place::must_be_mounted;
 use crate::process::{rank_of_launcher, rank_started};
 use crate::reading::{Act, complain, for_all, walk};
-use crate::{output, size};
+use crate::{escape, size};
 
 /// Files that are checked at once.
 const THREADS: usize = 16;
@@ -46,6 +47,8 @@ enum What {
     List {
         /// The directory
         directory: PathBuf,
+        #[command(flatten)]
+        listing: Listing,
     },
     /// Read every byte of a checkpoint from where it is stored, and compare it with its checksum
     Verify {
@@ -73,8 +76,7 @@ pub fn run(args: &Checkpoint, as_json: bool) -> anyhow::Result<ExitCode> {
         What::Begin { path } => {
             must_be_mounted(path)?;
             let staging = checkpoint::begin(path, rank_started()).with_context(|| path.display().to_string())?;
-            let shown = staging.to_string_lossy();
-            output::print(as_json, &json!({ "path": shown }), &shown)?;
+            output::print_path(as_json, &staging)?;
         }
         What::Done { path, rank, ranks } => {
             must_be_mounted(path)?;
@@ -86,7 +88,7 @@ pub fn run(args: &Checkpoint, as_json: bool) -> anyhow::Result<ExitCode> {
             };
             output::print(as_json, &json!({ "published": published }), &text)?;
         }
-        What::List { directory } => list(directory, as_json)?,
+        What::List { directory, listing } => list(directory, listing.format(as_json)?)?,
         What::Verify { path } => return verify(path, as_json),
         What::Discard { directory } => deleted(directory, checkpoint::discard(directory), as_json)?,
         What::Prune { directory, keep } => deleted(directory, checkpoint::prune(directory, *keep as usize), as_json)?,
@@ -111,24 +113,27 @@ fn deleted(directory: &Path, deleted: io::Result<Vec<PathBuf>>, as_json: bool) -
     output::print(as_json, &json!({ "deleted": names }), &format!("{} checkpoints deleted", names.len()))
 }
 
-fn list(directory: &Path, as_json: bool) -> anyhow::Result<()> {
+fn list(directory: &Path, format: Format) -> anyhow::Result<()> {
     let (whole, staged) = checkpoint::list(directory).with_context(|| directory.display().to_string())?;
+    if format == Format::Null {
+        return output::print_null(whole.iter().map(|found| &found.path));
+    }
     let mut rows = vec![["checkpoint", "ranks", "age"].map(str::to_owned)];
     for found in &whole {
         let age = found.time.elapsed().unwrap_or_default().as_secs();
         let age = format!("{}:{:02}:{:02} h", age / 3600, age / 60 % 60, age % 60);
-        rows.push([found.path.display().to_string(), found.ranks.to_string(), age]);
+        rows.push([escape::name(&found.path), found.ranks.to_string(), age]);
     }
     for found in &staged {
-        rows.push([found.path.display().to_string(), format!("{} so far", found.done), "being written".into()]);
+        rows.push([escape::name(&found.path), format!("{} so far", found.done), "being written".into()]);
     }
     let whole = whole.iter().map(|found| {
         let seconds = found.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        json!({ "path": found.path.to_string_lossy(), "ranks": found.ranks, "time": seconds })
+        with_name(json!({ "ranks": found.ranks, "time": seconds }), "path", &found.path)
     });
-    let staged = staged.iter().map(|found| json!({ "path": found.path.to_string_lossy(), "done": found.done }));
+    let staged = staged.iter().map(|found| with_name(json!({ "done": found.done }), "path", &found.path));
     let json = json!({ "checkpoints": whole.collect::<Vec<_>>(), "staged": staged.collect::<Vec<_>>() });
-    output::print(as_json, &json, &output::columns(&rows))
+    output::print(format == Format::Json, &json, output::columns(&rows))
 }
 
 fn verify(path: &Path, as_json: bool) -> anyhow::Result<ExitCode> {

@@ -69,7 +69,8 @@ pub async fn to(source: &Path, target: &Path, certificates: &Certificates, as_js
     scratch.publish(&target)?;
     let (files, directories) = (progress.files.load(Ordering::Relaxed), progress.directories.load(Ordering::Relaxed));
     let text = format!("{} is there: {files} files, {directories} directories", target.display());
-    output::print(as_json, &json!({ "path": target, "files": files, "directories": directories }), &text)?;
+    let json = output::with_name(json!({ "files": files, "directories": directories }), "path", &target);
+    output::print(as_json, &json, &text)?;
     Ok(ExitCode::SUCCESS)
 }
 

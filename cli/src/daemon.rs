@@ -6,6 +6,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
@@ -15,6 +16,8 @@ use anyhow::Context;
 const CHILD: &str = "PANDO_IN_BACKGROUND";
 /// A log that is larger at a start becomes `.old`.
 const LOG_BYTES_MAX: u64 = 16 << 20;
+/// Logs name files in directories that other users may not enter.
+const LOG_MODE: u32 = 0o600;
 
 /// Whether this process is the child.
 pub fn is_child() -> bool {
@@ -66,12 +69,25 @@ fn open_log(log: &Path) -> io::Result<fs::File> {
     if let Some(folder) = log.parent() {
         fs::create_dir_all(folder)?;
     }
+    let mut old = log.as_os_str().to_owned();
+    old.push(".old");
     if fs::metadata(log).is_ok_and(|m| m.len() > LOG_BYTES_MAX) {
-        let mut old = log.as_os_str().to_owned();
-        old.push(".old");
-        fs::rename(log, old)?;
+        fs::rename(log, &old)?;
     }
-    OpenOptions::new().create(true).append(true).open(log)
+    make_private(log);
+    make_private(Path::new(&old));
+    OpenOptions::new().create(true).append(true).mode(LOG_MODE).open(log)
+}
+
+/// Closes an existing log that is open to everybody. Devices, links, and a log that an
+/// administrator has opened to a group alone keep their modes.
+fn make_private(log: &Path) {
+    let is_public = |found: fs::Metadata| found.is_file() && found.permissions().mode() & 0o007 != 0;
+    if fs::symlink_metadata(log).is_ok_and(is_public)
+        && let Err(error) = fs::set_permissions(log, fs::Permissions::from_mode(LOG_MODE))
+    {
+        tracing::warn!(%error, "everybody can read the log {0}; as its owner run: chmod 600 {0}", log.display());
+    }
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ pub struct Way {
 /// What is said when the mount answers.
 pub struct Ready {
     /// For people: the first line has the word `ready`.
-    pub text: String,
+    pub text: output::Text,
     /// For programs.
     pub json: Value,
     /// Print which.
@@ -180,10 +180,12 @@ impl Front {
         // So that the room is known should the servers be away when somebody asks. Nobody waits for it: one shard may be away now.
         let asks = client.clone();
         tokio::spawn(async move { asks.statfs().await });
-        let mounted = pando_client_fuse::mount(client, point.create()?, options).await?;
+        let mut made = point.create()?;
+        let mounted = pando_client_fuse::mount(client, point.path(), options).await?;
         let served = async {
             answers(point.path()).await?;
             self.announce(ready)?;
+            made.keep();
             tokio::select! {
                 () = stop.wait() => Ok(()),
                 ended = mounted.wait() => ended.map_err(|e| anyhow!("the mount failed ({e}); start it again")),

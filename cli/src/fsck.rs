@@ -33,15 +33,15 @@ pub async fn run(args: &Fsck, as_json: bool) -> anyhow::Result<ExitCode> {
         "orphans": report.orphans,
         "dead_segments": report.dead_segments,
     });
-    let mut text: String = report.problems.iter().map(|p| format!("{p}\n")).collect();
-    text += &format!(
+    let mut text: output::Text = report.problems.iter().collect();
+    text.push(&format!(
         "{}: {} inodes checked, {} problems; waiting to be collected: {} orphans, {} dead segments",
         if clean { "clean" } else { "DAMAGED" },
         report.inodes,
         report.problems.len(),
         report.orphans,
         report.dead_segments
-    );
+    ));
     output::print(as_json, &json, &text)?;
     Ok(ExitCode::from(u8::from(!clean)))
 }

@@ -11,9 +11,11 @@ mod cert;
 mod checkpoint;
 mod clone;
 mod data;
+mod escape;
 mod flush;
 mod fsck;
 mod gc;
+mod limits;
 mod log;
 mod node;
 mod output;
@@ -103,7 +105,7 @@ fn main() -> ExitCode {
     let args = match fstab::as_verb(args) {
         Ok(args) => args,
         Err(mistake) => {
-            eprintln!("pando: {mistake}");
+            output::report(&mistake);
             return ExitCode::from(USAGE);
         }
     };
@@ -114,7 +116,7 @@ fn main() -> ExitCode {
     match log::start().and_then(|()| run(&cli)) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("pando: {}", sentence(&error));
+            output::report(&sentence(&error));
             ExitCode::from(FAILED)
         }
     }
@@ -175,7 +177,7 @@ fn usage(error: &clap::Error) -> ExitCode {
             ExitCode::from(USAGE)
         }
         _ => {
-            eprintln!("pando: {}", mistake(&error.to_string()));
+            output::report(&mistake(&error.to_string()));
             ExitCode::from(USAGE)
         }
     }

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::front::{Front, Ready, Way, program};
 use crate::mountpoint::Mountpoint;
+use crate::output::{Text, with_name};
 use crate::stop::Stop;
 use crate::tls::Certificates;
 use crate::{daemon, data, wait};
@@ -60,13 +61,14 @@ pub fn run(args: &Mount, as_json: bool) -> anyhow::Result<ExitCode> {
     let (tls, session_file) = (args.certificates.read()?, None);
     let way = Way { address: address.into(), directory: directory.into(), local: None, tls, session_file };
     let shown = point.path().display();
+    let json = json!({ "ready": true, "address": args.meta, "pid": std::process::id() });
     let ready = Ready {
-        text: format!(
+        text: Text::from(&format!(
             "pando is ready at {shown} (metadata server {}); stop it with `{} umount {shown}`",
             args.meta,
             program()
-        ),
-        json: json!({ "ready": true, "mountpoint": point.path().to_string_lossy(), "address": args.meta, "pid": std::process::id() }),
+        )),
+        json: with_name(json, "mountpoint", point.path()),
         as_json,
         log,
     };

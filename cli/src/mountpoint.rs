@@ -59,15 +59,37 @@ impl Mountpoint {
         }
     }
 
-    /// Makes the directory if it is not there.
-    pub fn create(&self) -> anyhow::Result<&Path> {
+    /// Makes the directory and its parents if they are not there.
+    pub fn create(&self) -> anyhow::Result<NewDirectories> {
+        let is_missing = |path: &&Path| !path.try_exists().unwrap_or(true);
+        let made = NewDirectories(self.0.ancestors().take_while(is_missing).map(Path::to_owned).collect());
         fs::create_dir_all(&self.0).with_context(|| format!("cannot make the mount point {}", self.0.display()))?;
-        Ok(&self.0)
+        Ok(made)
     }
 
     /// Its absolute path.
     pub fn path(&self) -> &Path {
         &self.0
+    }
+}
+
+/// Directories made for a mount, the deepest first. Dropping this removes them.
+#[derive(Debug)]
+pub struct NewDirectories(Vec<PathBuf>);
+
+impl NewDirectories {
+    /// Leaves them in place, once the mount has succeeded.
+    pub fn keep(&mut self) {
+        self.0.clear();
+    }
+}
+
+impl Drop for NewDirectories {
+    fn drop(&mut self) {
+        for directory in &self.0 {
+            // A directory that somebody has put something into stays.
+            fs::remove_dir(directory).ok();
+        }
     }
 }
 
@@ -96,7 +118,8 @@ mod tests {
         let base = dir.path().canonicalize().expect("it exists");
         let new = Mountpoint::check(&base.join("a/b")).expect("a new name");
         assert!(!base.join("a").exists(), "a check changes nothing");
-        assert_eq!(new.create().expect("made"), base.join("a/b"));
+        new.create().expect("made").keep();
+        assert!(base.join("a/b").is_dir());
         assert!(Mountpoint::check(&base.join("a/b")).is_ok());
         let full = Mountpoint::check(&base.join("a")).expect_err("it holds b").to_string();
         assert!(full.contains("not empty"), "{full}");

@@ -65,7 +65,7 @@ pub async fn run(args: &Node, as_json: bool) -> anyhow::Result<ExitCode> {
 async fn list(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = Connection::open(which).await?;
     let status = connection.meta.status().await.map_err(|e| anyhow!(e.detail))?;
-    output::print(as_json, &json!(as_values(&status)), &as_table(&status))?;
+    output::print(as_json, &json!(as_values(&status)), as_table(&status))?;
     connection.close().await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -92,7 +92,7 @@ pub fn as_values(status: &Status) -> Vec<Value> {
 }
 
 /// The nodes in columns.
-pub fn as_table(status: &Status) -> String {
+pub fn as_table(status: &Status) -> output::Text {
     let mut rows = vec![["node", "address", "state", "replicas", "leads", "zone/rack/machine"].map(str::to_owned)];
     for node in &status.nodes {
         let Some(known) = status.shard_map.node(node.id) else { continue };
@@ -134,12 +134,13 @@ async fn add(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
     let status = connection.meta.status().await.map_err(|e| anyhow!(e.detail))?;
     connection.close().await?;
     let join = status.shard_map.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(",");
-    let text = format!(
-        "on the new machine, put the token (`pando node token` tells it where a node runs) into a file that only its owner can read, then\n  \
-         pando server --config FILE --join {join} --token-file TOKENFILE\n\
-         where FILE says at least: data = \"/its/own/directory\", listen = \"ITS-ADDRESS:PORT\";\n\
-         add --tls DIR with a certificate that `pando cert node` made, or --allow-remote if the cluster has none"
-    );
+    let command = format!("  pando server --config FILE --join {join} --token-file TOKENFILE");
+    let text = output::Text::from_iter([
+        "on the new machine, put the token (`pando node token` tells it where a node runs) into a file that only its owner can read, then",
+        command.as_str(),
+        "where FILE says at least: data = \"/its/own/directory\", listen = \"ITS-ADDRESS:PORT\";",
+        "add --tls DIR with a certificate that `pando cert node` made, or --allow-remote if the cluster has none",
+    ]);
     output::print(as_json, &json!({ "join": join }), &text)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use crate::size;
+use crate::{escape, output, size};
 
 /// Paths that are found before they are read.
 const QUEUE_MAX: usize = 1024;
@@ -19,8 +19,10 @@ const QUEUE_MAX: usize = 1024;
 const READ_BYTES: usize = 1 << 20;
 /// How often a person is told how far it is.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The same where stderr is no terminal and each report takes a line.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Files that are named when they cannot be read; the others are counted.
-const NAMED_MAX: usize = 10;
+const NAMED_MAX: u64 = 10;
 
 /// How often a file that is not in the store yet is looked at again.
 const STORED_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,8 +36,6 @@ pub struct Total {
     pub bytes: u64,
     /// Files with which it failed.
     pub failed: u64,
-    /// Some of them, and why.
-    pub failures: Vec<String>,
 }
 
 /// What is done with a file.
@@ -57,7 +57,6 @@ struct Shared {
     files: AtomicU64,
     bytes: AtomicU64,
     failed: AtomicU64,
-    failures: Mutex<Vec<String>>,
 }
 
 /// Does it with what `find` sends, so many at once; `find` ends when nobody takes any more.
@@ -67,32 +66,41 @@ pub fn for_all(
     find: impl FnOnce(&mpsc::SyncSender<PathBuf>) -> io::Result<()> + Send,
 ) -> io::Result<Total> {
     let (send, queue) = mpsc::sync_channel(QUEUE_MAX);
-    let (queue, shared, begun) = (Mutex::new(queue), Shared::default(), Instant::now());
+    let (queue, shared) = (Mutex::new(queue), Shared::default());
     let found = std::thread::scope(|scope| {
         let readers: Vec<_> = (0..threads).map(|_| scope.spawn(|| take_queue(&queue, act, &shared))).collect();
         let finder = scope.spawn(move || find(&send));
-        let mut told = Instant::now();
-        while readers.iter().any(|reader| !reader.is_finished()) {
-            std::thread::sleep(Duration::from_millis(5));
-            if told.elapsed() > PROGRESS_INTERVAL && io::stderr().is_terminal() {
-                told = Instant::now();
-                let (files, bytes) = (shared.files.load(Ordering::Relaxed), shared.bytes.load(Ordering::Relaxed));
-                let rate = size::show((bytes as f64 / begun.elapsed().as_secs_f64()) as u64);
-                eprint!("\r{files} files, {}, {rate}/s    ", size::show(bytes));
-            }
-        }
-        if begun.elapsed() > PROGRESS_INTERVAL && io::stderr().is_terminal() {
-            eprintln!();
-        }
+        show_progress(&shared, || readers.iter().all(|reader| reader.is_finished()));
         finder.join().expect("finding paths does not panic")
     });
     found?;
-    Ok(Total {
-        files: shared.files.into_inner(),
-        bytes: shared.bytes.into_inner(),
-        failed: shared.failed.into_inner(),
-        failures: shared.failures.into_inner().unwrap_or_else(PoisonError::into_inner),
-    })
+    Ok(Total { files: shared.files.into_inner(), bytes: shared.bytes.into_inner(), failed: shared.failed.into_inner() })
+}
+
+/// Reports the counts on stderr until the work is done.
+fn show_progress(shared: &Shared, is_done: impl Fn() -> bool) {
+    let is_terminal = io::stderr().is_terminal();
+    let interval = if is_terminal { PROGRESS_INTERVAL } else { PROGRESS_LINE_INTERVAL };
+    let begun = Instant::now();
+    let mut told = begun;
+    while !is_done() {
+        std::thread::sleep(Duration::from_millis(5));
+        if told.elapsed() < interval {
+            continue;
+        }
+        told = Instant::now();
+        let [files, bytes, failed] = [&shared.files, &shared.bytes, &shared.failed].map(|n| n.load(Ordering::Relaxed));
+        let rate = size::show((bytes as f64 / begun.elapsed().as_secs_f64()) as u64);
+        let counts = format!("so far {files} files, {}, {rate}/s, {failed} failed", size::show(bytes));
+        if is_terminal {
+            eprint!("{counts}    \r");
+        } else {
+            output::report(&counts);
+        }
+    }
+    if is_terminal && told > begun {
+        eprintln!();
+    }
 }
 
 fn take_queue(queue: &Mutex<mpsc::Receiver<PathBuf>>, act: Act, shared: &Shared) {
@@ -109,10 +117,8 @@ fn take_queue(queue: &Mutex<mpsc::Receiver<PathBuf>>, act: Act, shared: &Shared)
             Ok(()) => _ = shared.files.fetch_add(1, Ordering::Relaxed),
             Err(error) if may_be_gone && error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                shared.failed.fetch_add(1, Ordering::Relaxed);
-                let mut failures = shared.failures.lock().unwrap_or_else(PoisonError::into_inner);
-                if failures.len() < NAMED_MAX {
-                    failures.push(format!("{}: {error}", path.display()));
+                if shared.failed.fetch_add(1, Ordering::Relaxed) < NAMED_MAX {
+                    output::report(&format!("{}: {error}", escape::name(&path)));
                 }
             }
         }
@@ -197,14 +203,10 @@ pub fn walk(path: &Path, found: &mpsc::SyncSender<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// What failed, as lines for stderr.
+/// Says on stderr how many failures were not named when they happened.
 pub fn complain(total: &Total) {
-    for failure in &total.failures {
-        eprintln!("pando: {failure}");
-    }
-    let more = total.failed - total.failures.len() as u64;
-    if more > 0 {
-        eprintln!("pando: and {more} more files");
+    if total.failed > NAMED_MAX {
+        output::report(&format!("and {} more files", total.failed - NAMED_MAX));
     }
 }
 

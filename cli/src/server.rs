@@ -177,9 +177,9 @@ pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
         let _published = publish(&data, &address, server.cluster())?;
         let text =
             format!("pando server is ready at {address}, data in {}; stop it with Ctrl-C", data.folder().display());
-        let json = json!({ "ready": true, "address": address, "node": server.node().0, "data": data.folder().to_string_lossy(), "pid": std::process::id() });
+        let json = json!({ "ready": true, "address": address, "node": server.node().0, "pid": std::process::id() });
         log::serving();
-        output::print(as_json, &json, &text)?;
+        output::print(as_json, &output::with_name(json, "data", data.folder()), &text)?;
         stop.wait().await;
         anyhow::Ok(())
     };

@@ -89,7 +89,7 @@ pub async fn run(args: &Shard, as_json: bool) -> anyhow::Result<ExitCode> {
 async fn list(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = Connection::open(which).await?;
     let status = connection.meta.status().await.map_err(|e| anyhow!(e.detail))?;
-    output::print(as_json, &json!(values(&status)), &table(&status))?;
+    output::print(as_json, &json!(values(&status)), table(&status))?;
     connection.close().await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -129,7 +129,7 @@ fn load(status: &Status, shard: &pando_client::Shard) -> Option<u32> {
     replicas(status, shard.id).into_iter().find(|(node, _)| shard.leader == Some(*node))?.1.load
 }
 
-fn table(status: &Status) -> String {
+fn table(status: &Status) -> output::Text {
     let mut rows = vec![["shard", "leader", "ops/s", "replica on node", "term", "applied"].map(str::to_owned)];
     for shard in &status.shard_map.shards {
         let leader = shard.leader.map_or_else(|| "-".to_owned(), |id| id.to_string());

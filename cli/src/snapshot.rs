@@ -5,6 +5,7 @@ pub mod diff;
 pub mod restore;
 pub mod schedule;
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -14,10 +15,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use crate::output::{self, Format, Listing, with_name};
 use crate::tls::Certificates;
-use crate::{clone, output};
+use crate::{clone, escape};
 
 /// Of nanoseconds, as decimal digits.
 const CREATED_BYTES_MAX: usize = 20;
@@ -40,28 +42,32 @@ enum What {
         /// A directory in a mount
         directory: PathBuf,
         /// What it shall be called
-        name: String,
+        name: OsString,
     },
     /// Show the snapshots of a directory, and those of the directories above that show it
     List {
         /// A directory in a mount
         directory: PathBuf,
+        #[command(flatten)]
+        listing: Listing,
     },
     /// Show when a snapshot was made, and where it is
     Show {
         /// A directory in a mount
         directory: PathBuf,
         /// Which
-        name: String,
+        name: OsString,
     },
     /// Show what has changed since a snapshot: + added, - removed, M changed, R renamed
     Diff {
         /// A directory in a mount
         directory: PathBuf,
         /// The snapshot
-        before: String,
+        before: OsString,
         /// A later one; without it, what there is now
-        after: Option<String>,
+        after: Option<OsString>,
+        #[command(flatten)]
+        listing: Listing,
         #[command(flatten)]
         certificates: Certificates,
     },
@@ -70,7 +76,7 @@ enum What {
         /// A directory in a mount
         directory: PathBuf,
         /// The snapshot
-        name: String,
+        name: OsString,
         /// Leave the directory as it is, and make a copy of what it was here
         #[arg(long, value_name = "PATH", env = "PANDO_SNAPSHOT_TO")]
         to: Option<PathBuf>,
@@ -84,7 +90,7 @@ enum What {
         /// The directory that it was made of
         directory: PathBuf,
         /// Which
-        name: String,
+        name: OsString,
     },
 }
 
@@ -105,25 +111,26 @@ pub fn run(args: &Snapshot, as_json: bool) -> anyhow::Result<ExitCode> {
         What::Create { directory, name } => {
             let path = place(directory, name)?;
             make(&path).map_err(|error| match error.kind() {
-                ErrorKind::AlreadyExists => anyhow!("{} has a snapshot {name} already", directory.display()),
+                ErrorKind::AlreadyExists => {
+                    anyhow!("{} has a snapshot {} already", directory.display(), escape::name(name))
+                }
                 _ => anyhow!(error).context(format!("cannot make {}", path.display())),
             })?;
-            output::print(as_json, &json!({ "path": path }), &path.to_string_lossy())?;
+            output::print_path(as_json, &path)?;
         }
-        What::List { directory } => list(directory, as_json)?,
+        What::List { directory, listing } => list(directory, listing.format(as_json)?)?,
         What::Show { directory, name } => {
             let path = exists(directory, name)?;
             let time = created(&path)?;
-            let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let text = output::table(&[
-                ("path", path.display().to_string()),
+                ("path", escape::name(&path)),
                 ("made", humantime::format_rfc3339_seconds(time).to_string()),
                 ("age", age(time.elapsed().unwrap_or_default())),
             ]);
-            output::print(as_json, &json!({ "name": name, "path": path, "time": seconds }), &text)?;
+            output::print(as_json, &as_value(&path, time), &text)?;
         }
-        What::Diff { directory, before, after, certificates } => {
-            crate::wait(diff::run(directory, before, after.as_deref(), certificates, as_json))?;
+        What::Diff { directory, before, after, listing, certificates } => {
+            crate::wait(diff::run(directory, before, after.as_deref(), certificates, listing.format(as_json)?))?;
         }
         What::Restore { directory, name, to: Some(to), certificates } => {
             return crate::wait(clone::to(&exists(directory, name)?, to, certificates, as_json));
@@ -132,8 +139,9 @@ pub fn run(args: &Snapshot, as_json: bool) -> anyhow::Result<ExitCode> {
             let restore::Restored { files, removed, before } =
                 crate::wait(restore::run(directory, name, certificates))?;
             let text = format!(
-                "{} is as it was in {name}: {files} files came back, {removed} names went; what it was before is in .snap/{before}",
-                directory.display()
+                "{} is as it was in {}: {files} files came back, {removed} names went; what it was before is in .snap/{before}",
+                directory.display(),
+                escape::name(name)
             );
             output::print(as_json, &json!({ "files": files, "removed": removed, "before": before }), &text)?;
         }
@@ -141,10 +149,13 @@ pub fn run(args: &Snapshot, as_json: bool) -> anyhow::Result<ExitCode> {
         What::Delete { directory, name } => {
             let path = place(directory, name)?;
             fs::remove_dir(&path).map_err(|error| match error.kind() {
-                ErrorKind::NotFound => anyhow!("{} has no snapshot {name} of its own", directory.display()),
+                ErrorKind::NotFound => {
+                    anyhow!("{} has no snapshot {} of its own", directory.display(), escape::name(name))
+                }
                 _ => anyhow!(error).context(format!("cannot delete {}", path.display())),
             })?;
-            output::print(as_json, &json!({ "deleted": path }), &format!("{} is deleted", path.display()))?;
+            let text = format!("{} is deleted", escape::name(&path));
+            output::print(as_json, &with_name(json!({}), "deleted", &path), &text)?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -161,35 +172,46 @@ pub fn snapshots(directory: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// The same of one that is there.
-pub fn exists(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
-    let (path, shown) = (place(directory, name)?, directory.display());
+pub fn exists(directory: &Path, name: impl AsRef<OsStr>) -> anyhow::Result<PathBuf> {
+    let (path, shown, name) = (place(directory, &name)?, directory.display(), escape::name(&name));
     ensure!(path.is_dir(), "{shown} has no snapshot {name}; `pando snapshot list {shown}` shows those that it has");
     Ok(path)
 }
 
 /// The path of a snapshot.
-pub fn place(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
-    if name.is_empty() || name.contains('/') || [".", ".."].contains(&name) {
+pub fn place(directory: &Path, name: impl AsRef<OsStr>) -> anyhow::Result<PathBuf> {
+    let name = name.as_ref();
+    if matches!(name.as_bytes(), b"" | b"." | b"..") || name.as_bytes().contains(&b'/') {
         bail!("a snapshot cannot be called {name:?}; take a name as of a file");
     }
     Ok(snapshots(directory)?.join(name))
 }
 
-fn list(directory: &Path, as_json: bool) -> anyhow::Result<()> {
+fn list(directory: &Path, format: Format) -> anyhow::Result<()> {
     let mut found = Vec::new();
     for entry in fs::read_dir(snapshots(directory)?)? {
         let path = entry?.path();
         found.push((created(&path).with_context(|| path.display().to_string())?, path));
     }
     found.sort();
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    if format == Format::Null {
+        return output::print_null(found.iter().map(|(_, path)| name_of(path)));
+    }
     let mut rows = vec![["snapshot", "age"].map(str::to_owned)];
-    rows.extend(found.iter().map(|(time, path)| [name(path), age(time.elapsed().unwrap_or_default())]));
-    let snapshots = found.iter().map(|(time, path)| {
-        let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        json!({ "name": name(path), "path": path, "time": seconds })
-    });
-    output::print(as_json, &json!({ "snapshots": snapshots.collect::<Vec<_>>() }), &output::columns(&rows))
+    rows.extend(
+        found.iter().map(|(time, path)| [escape::name(name_of(path)), age(time.elapsed().unwrap_or_default())]),
+    );
+    let snapshots: Vec<Value> = found.iter().map(|(time, path)| as_value(path, *time)).collect();
+    output::print(format == Format::Json, &json!({ "snapshots": snapshots }), output::columns(&rows))
+}
+
+fn name_of(snapshot: &Path) -> &OsStr {
+    snapshot.file_name().unwrap_or_default()
+}
+
+fn as_value(snapshot: &Path, created: SystemTime) -> Value {
+    let seconds = created.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    with_name(with_name(json!({ "time": seconds }), "name", name_of(snapshot)), "path", snapshot)
 }
 
 /// When a snapshot was made.

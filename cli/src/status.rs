@@ -67,14 +67,14 @@ pub async fn run(args: &Status, as_json: bool) -> anyhow::Result<ExitCode> {
         ("shards", status.shard_map.shards.len().to_string()),
     ]);
     if status.nodes.len() > 1 {
-        text.push('\n');
-        text.push_str(&node::as_table(&status));
+        text.push("");
+        text.push(node::as_table(&status));
     }
     for place in &staged {
-        text.push_str(&format!("bytes of files are only on {place}\n"));
+        text.push(&format!("bytes of files are only on {place}"));
     }
     for problem in &status.problems {
-        text.push_str(&format!("! {problem}\n"));
+        text.push(&format!("! {problem}"));
     }
     output::print(as_json, &json, &text)?;
     connection.close().await?;

@@ -16,8 +16,6 @@ use crate::{output, size};
 
 /// More than the numbers take.
 const TEXT_BYTES_MAX: usize = 64 << 10;
-/// The terminal's: to the upper left, and clear everything after it.
-const CLEAR: &str = "\x1b[H\x1b[J";
 
 /// Show what a mount does, again and again on a terminal
 #[derive(Debug, clap::Args)]
@@ -44,11 +42,11 @@ pub fn run(args: &Top, as_json: bool) -> anyhow::Result<ExitCode> {
         std::thread::sleep(Duration::from_secs(args.interval.into()));
         let (now, at) = (look(&args.path)?, Instant::now());
         let text = show(&before, &now, at - looked);
-        let is_watched = io::stdout().is_terminal();
-        output::print(false, &json!(null), &format!("{}{text}", if is_watched { CLEAR } else { "" }))?;
-        if !is_watched {
+        if !io::stdout().is_terminal() {
+            output::print(false, &json!(null), text)?;
             return Ok(ExitCode::SUCCESS);
         }
+        output::print_screen(&text)?;
         (before, looked) = (now, at);
     }
 }
@@ -66,7 +64,7 @@ fn look(path: &Path) -> anyhow::Result<Numbers> {
     Ok(lines.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
 }
 
-fn show(before: &Numbers, now: &Numbers, time: Duration) -> String {
+fn show(before: &Numbers, now: &Numbers, time: Duration) -> output::Text {
     let number = |name: &str| now.get(name).copied().unwrap_or(0);
     let bytes = |name: &str| size::show(number(name));
     let rate = |name: &str| {
@@ -100,6 +98,7 @@ mod tests {
     fn what_only_grows_is_shown_by_the_second() {
         let numbers = |read| Numbers::from([("read_bytes_total".into(), read), ("memory_level".into(), 2)]);
         let text = show(&numbers(1 << 20), &numbers(5 << 20), Duration::from_secs(2));
+        let text = text.as_str();
         assert!(text.contains("programs read        2.0 MiB/s") && text.contains("others wait"), "{text}");
         assert!(look(Path::new("/proc")).unwrap_err().to_string().contains("not in a mount"));
     }

@@ -16,10 +16,11 @@ use anyhow::{Context, bail, ensure};
 use pando_client::{Change, Detail, Difference, FileKind, FileName, NamedSnapshot, Schedule, Timestamp};
 use serde_json::json;
 
+use crate::output::{self, Format, Listing, with_name};
 use crate::place::{Place, SNAPSHOTS, absolute, must_be_mounted};
 use crate::snapshot::{self, schedule};
 use crate::tls::Certificates;
-use crate::{clone, output};
+use crate::{clone, escape};
 
 /// What the snapshots of a trash are called, before their time.
 const NAME: &[u8] = b"trash";
@@ -53,6 +54,8 @@ enum What {
     List {
         /// The directory whose trash it is
         directory: PathBuf,
+        #[command(flatten)]
+        listing: Listing,
     },
     /// Bring a deleted file or tree back, as it was last
     Restore {
@@ -90,9 +93,9 @@ pub async fn run(args: &Trash, as_json: bool) -> anyhow::Result<ExitCode> {
             let directory = keep(directory, *time, *every, certificates).await?;
             let shown = humantime::format_duration(*time);
             let text = format!("what is deleted in {} is kept for {shown}", directory.display());
-            output::print(as_json, &json!({ "directory": directory, "seconds": time.as_secs() }), &text)?;
+            output::print(as_json, &with_name(json!({ "seconds": time.as_secs() }), "directory", &directory), &text)?;
         }
-        What::List { directory } => list(directory, certificates, as_json).await?,
+        What::List { directory, listing } => list(directory, certificates, listing.format(as_json)?).await?,
         What::Restore { path, to } => {
             let (path, kept) = find(path, certificates).await?;
             return clone::to(&kept, to.as_deref().unwrap_or(&path), certificates, as_json).await;
@@ -191,22 +194,29 @@ async fn keep(
     set.map(|()| directory)
 }
 
-async fn list(directory: &Path, certificates: &Certificates, as_json: bool) -> anyhow::Result<()> {
+async fn list(directory: &Path, certificates: &Certificates, format: Format) -> anyhow::Result<()> {
     let kept = Kept::of(directory, certificates).await?;
     kept.refuse_none()?;
     let deleted = kept.deleted().await;
     kept.top.meta.close().await;
     let deleted = deleted?;
+    if format == Format::Null {
+        return output::print_null(deleted.iter().map(|deleted| &deleted.path));
+    }
     let name = |deleted: &Deleted| {
-        format!("{}{}", deleted.path.display(), if deleted.kind == FileKind::Directory { "/" } else { "" })
+        let mut name = deleted.path.clone().into_os_string();
+        name.push(if deleted.kind == FileKind::Directory { "/" } else { "" });
+        name
     };
-    let rows = deleted.iter().map(|found| [humantime::format_rfc3339_seconds(found.after).to_string(), name(found)]);
+    let rows = deleted
+        .iter()
+        .map(|found| [humantime::format_rfc3339_seconds(found.after).to_string(), escape::name(name(found))]);
     let rows: Vec<[String; 2]> = [["deleted after", "path"].map(str::to_owned)].into_iter().chain(rows).collect();
     let values = deleted.iter().map(|deleted| {
         let after = deleted.after.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        json!({ "path": name(deleted), "deleted_after": after })
+        with_name(json!({ "deleted_after": after }), "path", name(deleted))
     });
-    output::print(as_json, &json!({ "deleted": values.collect::<Vec<_>>() }), &output::columns(&rows))
+    output::print(format == Format::Json, &json!({ "deleted": values.collect::<Vec<_>>() }), output::columns(&rows))
 }
 
 /// An absolute path, and where it is in the newest snapshot of a trash that has it. The directories above it are made again, as they were.

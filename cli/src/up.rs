@@ -14,6 +14,7 @@ use crate::address::publish;
 use crate::data::Data;
 use crate::front::{Front, Ready, Way, program};
 use crate::mountpoint::Mountpoint;
+use crate::output::{Text, with_name};
 use crate::server::Settings;
 use crate::stop::Stop;
 use crate::{daemon, wait};
@@ -74,16 +75,13 @@ fn ready(args: &Up, data: &Data, point: &Mountpoint, address: &str, as_json: boo
     let (shown, folder, pando) = (point.path().display(), data.folder().display(), program());
     let stop = if args.front.daemon { String::new() } else { "Ctrl-C, or ".into() };
     let tls = args.settings.certificates.as_flag();
-    let text = format!(
-        "pando is ready at {shown}: data in {folder}, metadata server at {address}; stop it with {stop}`{pando} umount {shown}`\n\
-         try next: copy something in with `cp -r`, then `{pando} status --data {folder}{tls}`; a second mount: `{pando} mount {address} DIR{tls}`"
+    let ready = format!(
+        "pando is ready at {shown}: data in {folder}, metadata server at {address}; stop it with {stop}`{pando} umount {shown}`"
     );
-    let json = json!({
-        "ready": true,
-        "mountpoint": point.path().to_string_lossy(),
-        "data": data.folder().to_string_lossy(),
-        "address": address,
-        "pid": std::process::id(),
-    });
-    Ready { text, json, as_json, log: data.log() }
+    let next = format!(
+        "try next: copy something in with `cp -r`, then `{pando} status --data {folder}{tls}`; a second mount: `{pando} mount {address} DIR{tls}`"
+    );
+    let json = json!({ "ready": true, "address": address, "pid": std::process::id() });
+    let json = with_name(with_name(json, "mountpoint", point.path()), "data", data.folder());
+    Ready { text: Text::from_iter([ready, next]), json, as_json, log: data.log() }
 }

@@ -11,6 +11,9 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use pando_types::input;
+use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
+
 /// In a checkpoint: says that it is one, since when, and of how many ranks.
 const MARK: &str = ".pando-checkpoint";
 /// In the directory of an attempt: says that it is one, and since when.
@@ -189,7 +192,8 @@ pub fn list(directory: &Path) -> io::Result<(Vec<Checkpoint>, Vec<Staged>)> {
             let done = fs::read_dir(path.join(RANKS)).map_or(0, Iterator::count) as u32;
             staged.push(Staged { path: directory.join(name), done, directory: path });
         } else if deleted(&path).is_none()
-            && let Ok(text) = fs::read_to_string(path.join(MARK))
+            && let Ok(mark) = File::open(path.join(MARK))
+            && let Ok(text) = input::read_text(mark, SETTINGS_FILE_BYTES_MAX)
         {
             // Another process may be deleting it.
             let Ok(time) = path.join(MARK).metadata().and_then(|mark| mark.modified()) else { continue };

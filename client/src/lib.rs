@@ -8,6 +8,7 @@ pub mod client;
 mod delegation;
 mod detached;
 mod file;
+mod folder_lock;
 mod lease;
 pub mod locks;
 mod memory;

@@ -3,9 +3,12 @@
 //! Not here: the settings that a data directory has recorded (`data_dir.rs`). Invariant: a [`Config`] that
 //! [`Config::validate`] accepts holds no secret, so it may be printed and recorded.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use pando_rpc::TlsFiles;
+use pando_types::input;
+use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use pando_types::shard_map::{Labels, REPLICAS_DEFAULT};
 use serde::Deserialize;
 
@@ -129,8 +132,11 @@ impl Config {
 
     /// Reads a TOML file. Its values are not checked: flags may go before them ([`Config::validate`]).
     pub fn read(path: &Path) -> Result<Config, ConfigError> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Unreadable { path: path.to_path_buf(), source })?;
+        let text = File::open(path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX));
+        let text = text.map_err(|source| match input::is_bad_content(&source) {
+            true => ConfigError::Malformed { path: path.to_path_buf(), why: source.to_string() },
+            false => ConfigError::Unreadable { path: path.to_path_buf(), source },
+        })?;
         toml::from_str(&text).map_err(|error| {
             let line =
                 error.span().map_or(1, |span| 1 + text.bytes().take(span.start).filter(|byte| *byte == b'\n').count());

@@ -15,9 +15,11 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use pando_types::NodeId;
 use pando_types::request::Secret;
+use pando_types::{NodeId, input};
 use serde::Deserialize;
+
+use crate::token_file;
 
 /// The version of everything in the directory.
 pub const FORMAT_VERSION: u32 = 3;
@@ -48,6 +50,14 @@ pub enum DataDirError {
     NoDirectory {
         /// What was to be read.
         path: PathBuf,
+    },
+    /// A token file holds something else.
+    #[error("{path} is no token ({why}); put into it what `pando node token` prints on a node of the cluster")]
+    NoToken {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        why: String,
     },
     /// Another server runs on it.
     #[error("the data directory {path} is in use by another process; stop that one, or name another directory")]
@@ -144,7 +154,7 @@ impl DataDir {
                 s3_endpoint: s3_endpoint.map(Into::into),
             },
         };
-        let token = match read_token(path)? {
+        let token = match read_token_file(&path.join(TOKEN))? {
             Some(token) => token,
             None => Secret(random_id()?),
         };
@@ -318,8 +328,12 @@ fn look(path: &Path) -> Result<Found, DataDirError> {
 
 fn lock(path: &Path) -> Result<File, DataDirError> {
     let name = path.join(LOCK);
-    let options = File::options().create(true).truncate(false).write(true).open(&name);
+    let options = File::options().create(true).truncate(false).write(true).mode(0o600).open(&name);
     let file = options.map_err(|e| failed("open", &name, e))?;
+    // Any user who can open the file can hold its lock. An existing file may have a wider mode.
+    if let Err(error) = file.set_permissions(fs::Permissions::from_mode(0o600)) {
+        tracing::warn!(file = %name.display(), %error, "other users may be able to hold this lock");
+    }
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DataDirError::InUse { path: path.to_path_buf() }),
@@ -345,19 +359,23 @@ fn read_format(path: &Path) -> Result<Option<Identity>, DataDirError> {
     Format::deserialize(table).map(|f| Some(f.into())).map_err(|e| damaged(e.message().into()))
 }
 
-/// The token of a file: one word.
+/// The token of a file: one word. Warns if other users have access to it.
 pub fn read_token_file(name: &Path) -> Result<Option<Secret>, DataDirError> {
-    match fs::read_to_string(name) {
-        Ok(text) if !text.trim().is_empty() => Ok(Some(Secret(text.trim().to_owned()))),
-        Ok(_) => Ok(None),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed("read", name, error)),
-    }
+    let token = token_file::read(name).map_err(|error| token_error(name, error))?;
+    Ok(token.inspect(|_| token_file::warn_if_exposed(name)))
 }
 
 /// The token of a data directory, if it has one.
 pub fn read_token(path: &Path) -> Result<Option<Secret>, DataDirError> {
-    read_token_file(&path.join(TOKEN))
+    let name = path.join(TOKEN);
+    token_file::read(&name).map_err(|error| token_error(&name, error))
+}
+
+fn token_error(name: &Path, error: io::Error) -> DataDirError {
+    match input::is_bad_content(&error) {
+        true => DataDirError::NoToken { path: name.to_path_buf(), why: error.to_string() },
+        false => failed("read", name, error),
+    }
 }
 
 /// FORMAT as it is written.

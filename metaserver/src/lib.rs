@@ -31,6 +31,7 @@ mod sessions;
 mod shard;
 mod snapshots;
 mod tasks;
+mod token_file;
 
 pub use clock::Clock;
 pub use config::{Config, ConfigError};

@@ -9,11 +9,13 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use pando_types::input;
+use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::{Resumption, verify_server_name};
@@ -223,7 +225,8 @@ fn load(files: &TlsFiles) -> Result<Ends, TlsError> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = std::fs::read(path).map_err(|source| TlsError::Unreadable { path: path.to_owned(), source })?;
+    let text = File::open(path).and_then(|file| input::read_bytes(file, SETTINGS_FILE_BYTES_MAX));
+    let text = text.map_err(|source| TlsError::Unreadable { path: path.to_owned(), source })?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
@@ -234,12 +237,11 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let unreadable = |source| TlsError::Unreadable { path: path.to_owned(), source };
-    let mut file = File::open(path).map_err(unreadable)?;
+    let file = File::open(path).map_err(unreadable)?;
     if file.metadata().map_err(unreadable)?.mode() & 0o077 != 0 {
         return Err(TlsError::Exposed { path: path.to_owned() });
     }
-    let mut text = Vec::new();
-    file.read_to_end(&mut text).map_err(unreadable)?;
+    let text = input::read_bytes(file, SETTINGS_FILE_BYTES_MAX).map_err(unreadable)?;
     // The decoder's own error may quote the file.
     PrivateKeyDer::from_pem_slice(&text).map_err(|_| unusable(path, "it holds no private key in PEM"))
 }

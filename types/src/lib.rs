@@ -14,6 +14,7 @@ pub mod extent;
 pub mod fragments;
 pub mod hash;
 pub mod ids;
+pub mod input;
 pub mod intent;
 pub mod limits;
 pub mod locks;

@@ -124,6 +124,12 @@ pub const SHARDS_MAX: usize = 4096;
 /// Longest `host:port`, in bytes: a DNS name has at most 253.
 pub const ADDRESS_BYTES_MAX: usize = 300;
 
+/// Largest file of settings, credentials or certificates, in bytes: a bundle of all public CAs
+/// takes a quarter of it.
+pub const SETTINGS_FILE_BYTES_MAX: usize = 1 << 20;
+/// Largest token file, in bytes: a token has 32, the rest is room for white space.
+pub const TOKEN_FILE_BYTES_MAX: usize = 1024;
+
 /// Largest rpc frame, in bytes: an answer with [`DIR_ENTRIES_PER_PAGE_MAX`] entries or a command of [`ENTRY_BYTES_MAX`] fits.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 /// Most requests of one connection that may be in progress; further ones wait unread.

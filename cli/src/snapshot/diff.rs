@@ -10,22 +10,26 @@ use pando_client::{Change, Detail, Difference, FileKind};
 use serde_json::json;
 
 use super::{created, exists};
+use crate::escape;
+use crate::output::{Format, null_terminated, with_name};
 use crate::place::{Place, SNAPSHOTS};
 use crate::tls::Certificates;
 
 /// A line each, or one JSON array. `after`: another snapshot, or now.
 pub async fn run(
     directory: &Path,
-    before: &str,
-    after: Option<&str>,
+    before: &OsStr,
+    after: Option<&OsStr>,
     certificates: &Certificates,
-    as_json: bool,
+    format: Format,
 ) -> anyhow::Result<()> {
     let then = created(&exists(directory, before)?)?;
     if let Some(after) = after {
         ensure!(
             then <= created(&exists(directory, after)?)?,
-            "{after} is older than {before}; name the older one first"
+            "{} is older than {}; name the older one first",
+            escape::name(after),
+            escape::name(before)
         );
     }
     let top = Place::find(&directory.canonicalize()?, certificates).await?;
@@ -36,54 +40,66 @@ pub async fn run(
     };
     let (mut out, mut first, mut failure) = (io::BufWriter::new(io::stdout()), true, Ok(()));
     let mut tell = |found: Difference| {
-        let line = if as_json { as_value(&found, first) } else { as_line(&found) };
+        let line = match format {
+            Format::Text => as_line(&found),
+            Format::Json => as_value(&found, first),
+            Format::Null => as_fields(&found),
+        };
         first = false;
         if failure.is_ok() {
             failure = out.write_all(&line);
         }
     };
     let done = top.meta.diff(old, new, Detail::All, &mut tell).await;
-    if as_json && done.is_ok() {
-        out.write_all(if first { b"[]\n" } else { b"]\n" })?;
+    if format == Format::Json && done.is_ok() {
+        failure = failure.and_then(|()| out.write_all(if first { b"[]\n" } else { b"]\n" }));
     }
-    out.flush()?;
+    let failure = failure.and_then(|()| out.flush());
     top.meta.close().await;
-    done.with_context(|| format!("cannot compare {} with {before}", directory.display()))?;
+    done.with_context(|| format!("cannot compare {} with {}", directory.display(), escape::name(before)))?;
     match failure {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(()),
     }
 }
 
-/// `+` added, `-` removed, `M` changed, `R` renamed; a directory ends with a slash.
-fn as_line(found: &Difference) -> Vec<u8> {
-    let end: &[u8] = if found.kind == FileKind::Directory { b"/\n" } else { b"\n" };
+/// The sign of a change and its paths. A rename has two, the old one first.
+fn parts(found: &Difference) -> (&'static str, Vec<&OsStr>) {
+    let path = OsStr::from_bytes(&found.path);
     match &found.change {
-        Change::Added => [b"+ ", &found.path[..], end].concat(),
-        Change::Removed => [b"- ", &found.path[..], end].concat(),
-        Change::Changed => [b"M ", &found.path[..], end].concat(),
-        Change::RenamedFrom(old) => [b"R ", &old[..], b" -> ", &found.path, end].concat(),
+        Change::Added => ("+", vec![path]),
+        Change::Removed => ("-", vec![path]),
+        Change::Changed => ("M", vec![path]),
+        Change::RenamedFrom(old) => ("R", vec![OsStr::from_bytes(old), path]),
     }
 }
 
+/// A directory ends with a slash.
+fn as_line(found: &Difference) -> Vec<u8> {
+    let (sign, paths) = parts(found);
+    let paths: Vec<String> = paths.into_iter().map(escape::name).collect();
+    let end = if found.kind == FileKind::Directory { "/" } else { "" };
+    format!("{sign} {}{end}\n", paths.join(" -> ")).into_bytes()
+}
+
+fn as_fields(found: &Difference) -> Vec<u8> {
+    let (sign, paths) = parts(found);
+    null_terminated([OsStr::new(sign)].into_iter().chain(paths))
+}
+
 fn as_value(found: &Difference, first: bool) -> Vec<u8> {
-    let text = |path: &[u8]| OsStr::from_bytes(path).to_string_lossy().into_owned();
     let change = match found.change {
         Change::Added => "added",
         Change::Removed => "removed",
         Change::Changed => "changed",
         Change::RenamedFrom(_) => "renamed",
     };
-    let mut value =
-        json!({ "path": text(&found.path), "change": change, "directory": found.kind == FileKind::Directory });
+    let value = json!({ "change": change, "directory": found.kind == FileKind::Directory });
+    let mut value = with_name(value, "path", OsStr::from_bytes(&found.path));
     if let Change::RenamedFrom(old) = &found.change {
-        value["from"] = text(old).into();
+        value = with_name(value, "from", OsStr::from_bytes(old));
     }
-    // JSON has no way to write such a name.
-    if std::str::from_utf8(&found.path).is_err() {
-        value["path_bytes"] = found.path.clone().into();
-    }
-    format!("{}{value}", if first { "[" } else { ",\n" }).into_bytes()
+    format!("{}{}", if first { "[" } else { ",\n" }, escape::json(&value)).into_bytes()
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub struct Restored {
 }
 
 /// Makes a directory what it was.
-pub async fn run(directory: &Path, name: &str, certificates: &Certificates) -> anyhow::Result<Restored> {
+pub async fn run(directory: &Path, name: &OsStr, certificates: &Certificates) -> anyhow::Result<Restored> {
     let directory = directory.canonicalize().with_context(|| directory.display().to_string())?;
     exists(&directory, name)?;
     let top = Place::find(&directory, certificates).await?;
@@ -69,7 +69,7 @@ fn keep(directory: &Path) -> anyhow::Result<String> {
 struct Restoring<'a> {
     directory: &'a Path,
     top: &'a Place,
-    name: &'a str,
+    name: &'a OsStr,
     progress: &'a CloneProgress,
 }
 

@@ -1,6 +1,8 @@
 //! `pando snapshot schedule`: snapshots that the cluster makes by itself, as long as it runs.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -57,7 +59,7 @@ pub async fn run(args: &Schedule, as_json: bool) -> anyhow::Result<()> {
     let values = schedules
         .iter()
         .map(|schedule| json!({ "name": schedule.name.to_string(), "every": schedule.every, "keep": schedule.keep }));
-    output::print(as_json, &json!({ "schedules": values.collect::<Vec<_>>() }), &output::columns(&rows))
+    output::print(as_json, &json!({ "schedules": values.collect::<Vec<_>>() }), output::columns(&rows))
 }
 
 /// The schedules of a directory.
@@ -77,7 +79,7 @@ pub async fn set(top: &Place, directory: &Path, name: &[u8], every: Duration, ke
     let schedule = Stored { directory: top.inode, name, every, keep };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let first = schedule.name_at(Timestamp(now.as_nanos() as i64)).context("that name is too long")?;
-    let path = snapshots(directory)?.join(first.to_string());
+    let path = snapshots(directory)?.join(OsStr::from_bytes(first.as_bytes()));
     if known.is_none() {
         super::make(&path).with_context(|| format!("cannot make {}", path.display()))?;
     }

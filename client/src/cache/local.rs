@@ -458,9 +458,7 @@ impl Part {
 fn claim(folder: &Path) -> io::Result<File> {
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
-    let lock = File::create(folder.join("lock"))?;
-    lock.try_lock().map_err(|_| io::Error::other("another mount uses it; give each mount a folder of its own"))?;
-    Ok(lock)
+    crate::folder_lock::acquire(folder)
 }
 
 fn parse(name: &str) -> Option<Identity> {

@@ -151,8 +151,7 @@ fn id(path: &Path) -> io::Result<String> {
 
 fn lock(config: &Staging, spilled: &str) -> io::Result<File> {
     fs::create_dir_all(&config.folder)?;
-    let lock = File::create(config.folder.join("lock"))?;
-    lock.try_lock().map_err(|_| io::Error::other("another mount uses it; give each mount a folder of its own"))?;
+    let lock = crate::folder_lock::acquire(&config.folder)?;
     match fs::remove_dir_all(config.folder.join(spilled)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(lock),

@@ -7,7 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::fs::File;
 use std::path::PathBuf;
+
+use pando_types::input;
+use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 
 use crate::error::SegmentError;
 
@@ -89,7 +93,7 @@ impl Environment {
     fn read(&self, variable: &str, file: &str) -> Result<Option<String>, SegmentError> {
         let home = || self.value("HOME").map(|home| PathBuf::from(home).join(".aws").join(file));
         let Some(path) = self.value(variable).map(PathBuf::from).or_else(home) else { return Ok(None) };
-        match std::fs::read_to_string(&path) {
+        match File::open(&path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX)) {
             Ok(text) => Ok(Some(text)),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(SegmentError::NoCredentials { why: format!("{} cannot be read: {e}", path.display()) }),
