@@ -150,10 +150,11 @@ pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Res
         Ok(led) => led,
         Err(error) if shard == ShardId(0) || here.cluster.map()?.shard(shard).is_none() => return Err(error),
         // Who leads shard 0 is asked, and knows who leads this one.
-        Err(_) if here.led(ShardId(0)).is_ok() => {
+        Err(_) => {
+            // Clients route this request by shard 0, so a redirect must name that shard's leader.
+            here.led(ShardId(0))?;
             return here.ask_shard(shard, Request::TransferShard { shard, to }).await;
         }
-        Err(error) => return Err(error),
     };
     if !shard.group.members().contains_key(&to) {
         return Err(refused(Errno::EINVAL, &format!("node {to} has no replica of shard {}", shard.id)));
