@@ -1,0 +1,1 @@
+"""A cluster under load and faults, compared with a journal. See docs/soak.md."""

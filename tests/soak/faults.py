@@ -1,0 +1,231 @@
+"""The kinds of faults. Each starts on a healthy cluster and removes its cause before it returns.
+
+None takes a majority away for as long as a mount waits, so no call of the load may fail.
+"""
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import TypeVar
+
+from .cluster import Cluster, Node
+from .host import CLIENT_IP
+from .waiting import SoakError, expect, retry
+
+T = TypeVar("T")
+
+DAY_SECONDS = 86_400
+CLOCK_OFFSETS_SECONDS = (25_000 * DAY_SECONDS, 3600, 20, -20, -3600, -4000 * DAY_SECONDS)
+# File times may stand still after a small step back, so they may be ahead by that step.
+CLOCK_TOLERANCE_SECONDS = 60
+LEADER_SHARE = 0.7
+
+
+@dataclass(frozen=True)
+class Scene:
+    """What a fault acts on."""
+
+    cluster: Cluster
+    random: Random
+    # How often this kind of fault has happened before.
+    turn: int
+    hold_seconds: float
+    directories: list[Path]
+    say: Callable[[str], None]
+
+    def victim(self, action: str) -> Node:
+        """Chooses a node with a replica, mostly a leader, and logs what is done to it."""
+        shard = self.random.choice(self.cluster.shards())
+        chosen = self.random.choice(shard.members)
+        if self.random.random() < LEADER_SHARE:
+            chosen = shard.leader or chosen
+        node = next(node for node in self.cluster.nodes if node.id == chosen)
+        role = "leader" if chosen == shard.leader else "follower"
+        self.say(f"{action}: {node}, {role} of shard {shard.id}")
+        return node
+
+    def variant(self, variants: Sequence[T]) -> T:
+        """Takes the variants in turn, so that even the shortest run has the first."""
+        return variants[self.turn % len(variants)]
+
+    def hold(self) -> None:
+        time.sleep(self.hold_seconds)
+        self.cluster.check_alive()
+
+    def sometimes_interrupt(self) -> None:
+        """Crashes a node in the middle of every other administrative change."""
+        if self.random.choice([True, False]):
+            node = self.victim("  kill meanwhile")
+            time.sleep(self.random.uniform(0, 0.5))
+            node.kill()
+            node.start()
+            node.wait_ready()
+
+
+def kill(scene: Scene) -> None:
+    node = scene.victim("kill")
+    node.kill()
+    scene.hold()
+    node.start()
+
+
+def kill_all(scene: Scene) -> None:
+    scene.say("kill all nodes")
+    for node in scene.cluster.nodes:
+        node.kill()
+    for node in scene.cluster.nodes:
+        node.start()
+
+
+def pause(scene: Scene) -> None:
+    node = scene.victim("pause")
+    node.pause()
+    scene.hold()
+    node.resume()
+
+
+def cut(scene: Scene) -> None:
+    packets = scene.variant(["all", "incoming", "outgoing"])
+    from_mounts = scene.random.choice([True, False])
+    node = scene.victim(f"cut {packets} packets with nodes{' and mounts' if from_mounts else ''}")
+    peers = [other.host.ip for other in scene.cluster.nodes if other is not node]
+    if from_mounts:
+        peers.append(CLIENT_IP)
+    node.host.cut(peers, incoming=packets != "outgoing", outgoing=packets != "incoming")
+    scene.hold()
+    node.host.reconnect()
+
+
+def drain(scene: Scene) -> None:
+    """Rolling maintenance. The second drain sends replicas back to the first node."""
+    for _ in range(2):
+        maintain(scene.cluster, scene.victim("drain, restart, undrain"))
+
+
+def maintain(cluster: Cluster, node: Node) -> None:
+    def drained() -> None:
+        status = cluster.ask("status")
+        problems = status["problems"]
+        expect(any(f"node {node.id} is drained" in line for line in problems), problems)
+        held = {each["id"]: each["replicas"] for each in status["nodes"]}
+        expect(held[node.id] == 0, f"replicas of each node: {held}")
+
+    cluster.insist(f"node drain {node.id}")
+    retry(f"the drain of {node}", drained)
+    node.stop()
+    node.start()
+    node.wait_ready()
+    cluster.insist(f"node undrain {node.id}")
+
+
+def replace(scene: Scene) -> None:
+    cluster, node = scene.cluster, scene.victim("replace")
+
+    def remove() -> None:
+        if node.address in cluster.node_ids():
+            cluster.ask(f"node remove {node.id}")
+
+    node.kill()
+    shutil.rmtree(node.data)
+    retry(f"the removal of {node}", remove)
+    cluster.join(node)
+
+
+def fill(scene: Scene) -> None:
+    node = scene.victim("fill the disk")
+    node.pause()
+    # Space reserved beyond the end of the log would hide the full disk for minutes.
+    for file in node.raft_log_files():
+        os.truncate(file, file.stat().st_size)
+    node.host.fill_disk()
+    node.resume()
+    scene.hold()
+    node.host.free_disk()
+
+
+def move_clock(scene: Scene) -> None:
+    def times_are_right() -> None:
+        for directory in scene.directories:
+            probe = directory / "clock-probe"
+            probe.mkdir()
+            error = probe.stat().st_mtime - time.time()
+            probe.rmdir()
+            expect(abs(error) < CLOCK_TOLERANCE_SECONDS, f"{probe} is off by {error:.0f} s")
+
+    offset = scene.variant(CLOCK_OFFSETS_SECONDS)
+    node = scene.victim(f"move the clock by {offset:+} s")
+    node.host.set_clock(offset)
+    scene.hold()
+    node.host.set_clock(0)
+    retry("right times on new files", times_are_right)
+
+
+def split(scene: Scene) -> None:
+    before = scene.cluster.shards()
+
+    def attempt() -> None:
+        if len(scene.cluster.shards()) == len(before):
+            shard = scene.random.choice(before)
+            scene.say(f"split shard {shard.id}")
+            scene.cluster.ask(f"shard split {shard.id}")
+
+    retry("a split", attempt)
+    scene.sometimes_interrupt()
+
+
+def move(scene: Scene) -> None:
+    def attempt() -> None:
+        shard = scene.random.choice(scene.cluster.shards())
+        source = scene.random.choice(shard.members)
+        free = [node.id for node in scene.cluster.nodes if node.id not in shard.members]
+        expect(free, shard)
+        scene.say(f"move shard {shard.id} from node {source} to node {free[0]}")
+        scene.cluster.ask(f"shard move {shard.id} {source} {free[0]}")
+
+    retry("a move", attempt)
+    scene.sometimes_interrupt()
+
+
+def lose_log(scene: Scene) -> None:
+    folders = scene.variant([["log", "state"], ["log"]])
+    node = scene.victim(f"lose {' and '.join(folders)}")
+    node.kill()
+    for folder in folders:
+        shutil.rmtree(node.data / folder)
+    node.start()
+
+
+def flip_bit(scene: Scene) -> None:
+    node = scene.victim("flip a bit in the log")
+    scene.hold()
+    node.kill()
+    files = [file for file in node.raft_log_files() if file.stat().st_size]
+    if not files:
+        raise SoakError(f"{node} has no log file to damage")
+    content = bytearray(files[-1].read_bytes())
+    offset = scene.random.randrange(len(content))
+    content[offset] ^= 1 << scene.random.randrange(8)
+    files[-1].write_bytes(content)
+    scene.say(f"  byte {offset} of {len(content)} in {files[-1].name}")
+    node.start()
+
+
+# The first round has this order: a drain while there is one shard, the rest with two.
+FAULTS: dict[str, Callable[[Scene], None]] = {
+    "drain": drain,
+    "split": split,
+    "kill": kill,
+    "pause": pause,
+    "cut": cut,
+    "clock": move_clock,
+    "fill": fill,
+    "move": move,
+    "lose-log": lose_log,
+    "flip-bit": flip_bit,
+    "replace": replace,
+    "kill-all": kill_all,
+}

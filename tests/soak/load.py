@@ -1,0 +1,71 @@
+"""Runs each worker in a process of its own, at its pace, and writes its journal."""
+
+import multiprocessing
+import sys
+import time
+import traceback
+from pathlib import Path
+
+from .waiting import SoakError, expect, retry
+from .workers import Worker
+
+
+class Load:
+    def __init__(self, journals: Path, workers: dict[str, Worker]) -> None:
+        journals.mkdir()
+        self._journals = journals
+        context = multiprocessing.get_context("fork")
+        self._stopping = context.Event()
+        self._steps = {name: context.RawValue("Q") for name in workers}
+        self._processes = [
+            context.Process(target=self._work, args=(name, worker), name=name, daemon=True)
+            for name, worker in workers.items()
+        ]
+        for process in self._processes:
+            process.start()
+
+    def _work(self, name: str, worker: Worker) -> None:
+        try:
+            with (self._journals / f"{name}.jsonl").open("w", buffering=1) as journal:
+                while not self._stopping.is_set():
+                    started, begun = time.time(), time.monotonic()
+                    change = worker.step()
+                    seconds = time.monotonic() - begun
+                    if change:
+                        change.started, change.seconds = round(started, 3), round(seconds, 3)
+                        journal.write(change.to_line())
+                    self._steps[name].value += 1
+                    if self._steps[name].value % worker.burst == 0:
+                        # Workers of one kind wake at the same moment, so that they collide.
+                        time.sleep(-time.monotonic() % worker.interval_seconds)
+        except Exception:
+            report = f"{name} at {time.strftime('%T', time.gmtime())}: {traceback.format_exc()}"
+            (self._journals / f"{name}.error").write_text(report)
+            sys.exit(1)
+
+    def _check_alive(self) -> None:
+        if failed := [process.name for process in self._processes if process.exitcode]:
+            reports = "".join(path.read_text() for path in self._journals.glob("*.error"))
+            raise SoakError(f"the load failed in {', '.join(failed)}\n{reports}")
+
+    def wait_for_progress(self) -> None:
+        """Waits until every worker has finished another step."""
+        before = {name: steps.value for name, steps in self._steps.items()}
+
+        def attempt() -> None:
+            self._check_alive()
+            stuck = [name for name, steps in self._steps.items() if steps.value == before[name]]
+            expect(not stuck, f"{stuck} hang")
+
+        retry("progress of the load", attempt)
+
+    def stop(self) -> None:
+        """Lets every worker finish its step, so that the journals have every change."""
+
+        def attempt() -> None:
+            running = [process.name for process in self._processes if process.is_alive()]
+            expect(not running, f"{running} hang")
+
+        self._stopping.set()
+        retry("the end of the load", attempt)
+        self._check_alive()

@@ -1,0 +1,171 @@
+"""One run, inside its sandbox: start, rounds of faults under load, final comparison, figures."""
+
+import os
+import shutil
+import time
+from collections import Counter
+from functools import partial
+from pathlib import Path
+from random import Random
+
+from . import checks, sandbox
+from .cluster import REPLICAS, Cluster
+from .faults import FAULTS, Scene
+from .journal import History
+from .load import Load
+from .tree import DIRECTORIES
+from .waiting import SoakError, expect, retry
+from .workers import make_workers
+
+# Long enough for an election. The first round uses it, to be quick.
+HOLD_SECONDS_MIN = 2.5
+# Leaves time to recover within the 30 s for which a mount waits and keeps its locks.
+HOLD_SECONDS_MAX = 12
+REST_SECONDS_MAX = 4
+ALONE_SECONDS = 3
+# Shards never merge, so the splits are spread over the run.
+SPLITS_MAX = 7
+# The cluster rebalances leaders five seconds after a transfer at the earliest.
+BATCH_SECONDS = 1
+
+
+def tally(counts: Counter[str]) -> str:
+    kinds = ", ".join(f"{kind} {count}" for kind, count in sorted(counts.items()))
+    return f"{counts.total()} ({kinds})"
+
+
+def lengthen_log(root: Path) -> None:
+    """Makes many log entries in which the founder is the only member, for replicas to replay."""
+    deadline = time.monotonic() + ALONE_SECONDS
+    while time.monotonic() < deadline:
+        os.utime(root)
+
+
+class Run:
+    def __init__(self, folder: Path, seed: int, seconds: float, kinds: list[str]) -> None:
+        self._folder, self._seed, self._seconds, self._kinds = folder, seed, seconds, kinds
+        self._begun = time.monotonic()
+        self._cluster = Cluster(folder)
+        self._points = [folder / "mount0", folder / "mount1"]
+        self._journals = folder / "journals"
+        self._history = History()
+        self._faults: Counter[str] = Counter()
+
+    def execute(self) -> bool:
+        """Runs to the end or to the first failure, and says whether it passed."""
+        try:
+            self._apply_load_and_faults()
+            self._compare_under_each_leader()
+            self._check_health()
+        except (SoakError, OSError) as error:
+            self._say(f"FAILED: {error}")
+            self._finish()
+            for node in self._cluster.nodes:
+                shutil.copytree(node.host.disk, node.host.folder / "disk-at-failure")
+            return False
+        self._finish()
+        self._say("passed: no difference, no failed call")
+        return True
+
+    def _elapsed(self) -> float:
+        return time.monotonic() - self._begun
+
+    def _say(self, text: str) -> None:
+        line = f"{time.strftime('%T', time.gmtime())} {self._elapsed():5.0f} s  {text}"
+        print(line, flush=True)
+        with (self._folder / "soak.txt").open("a") as log:
+            print(line, file=log)
+
+    def _apply_load_and_faults(self) -> None:
+        cluster = self._cluster
+        cluster.found()
+        mounts = [cluster.mount(point) for point in self._points]
+        load = Load(self._journals, make_workers(self._points, self._seed))
+        lengthen_log(self._points[0])
+        for node in cluster.nodes[1:]:
+            cluster.join(node)
+        cluster.settle()
+        for kind in self._kinds:
+            self._inject(kind, HOLD_SECONDS_MIN, load)
+        random = Random(self._seed)
+        while self._elapsed() < self._seconds:
+            self._check_health()
+            for kind in random.sample(self._kinds, len(self._kinds)):
+                if self._elapsed() >= self._seconds:
+                    break
+                time.sleep(random.uniform(0, REST_SECONDS_MAX))
+                hold_seconds = random.uniform(HOLD_SECONDS_MIN, HOLD_SECONDS_MAX)
+                splits_due = SPLITS_MAX * min(1, self._elapsed() / self._seconds)
+                if kind != "split" or self._faults[kind] < splits_due:
+                    self._inject(kind, hold_seconds, load)
+        load.stop()
+        for mount in mounts:
+            mount.stop()
+
+    def _inject(self, kind: str, hold_seconds: float, load: Load) -> None:
+        turn = self._faults[kind]
+        self._faults[kind] += 1
+        random = Random(f"{self._seed} {kind} {turn}")
+        directories = [self._points[0] / name for name in DIRECTORIES]
+        FAULTS[kind](Scene(self._cluster, random, turn, hold_seconds, directories, self._say))
+        self._cluster.settle()
+        load.wait_for_progress()
+        self._history.catch_up(self._journals)
+        checks.check_locks(self._history)
+
+    def _check_health(self) -> None:
+        """No thread has panicked, fsck is clean, and all replicas have equal digests."""
+
+        def fsck() -> None:
+            members = {shard.id: sorted(shard.members) for shard in self._cluster.settle()}
+            report = self._cluster.ask("fsck")
+            checks.check_fsck(report, members)
+            self._say(
+                f"fsck after {self._history.kinds.total()} changes: {report['inodes']} inodes "
+                f"clean, digests of {len(members)} shards agree"
+            )
+
+        for process in self._cluster.processes():
+            _, found, rest = process.log.read_text(errors="replace").partition("panicked at")
+            if found:
+                raise SoakError(f"{process.log.stem} panicked at{rest:.400}")
+        retry("digests of all replicas", fsck)
+
+    def _compare_under_each_leader(self) -> None:
+        self._history.catch_up(self._journals)
+        shards = self._cluster.settle()
+        for turn in range(REPLICAS):
+            leaders = {shard.id: shard.members[(shard.id + turn) % REPLICAS] for shard in shards}
+            self._say(f"compare everything; leader of each shard: {leaders}")
+            self._cluster.make_leaders(leaders)
+            point = self._folder / f"check{turn}"
+            mount = self._cluster.mount(point, "--no-cache", "-o", "ro")
+            left = checks.all_checks(point, self._history)
+            while left:
+                done = retry("steady leaders", partial(self._compare_batch, left, leaders))
+                del left[:done]
+            mount.stop()
+
+    def _compare_batch(self, left: list[checks.Check], leaders: dict[int, int]) -> int:
+        """Runs the first checks and returns how many. They count only if no leader changed."""
+        before = [(shard.leader, shard.term) for shard in self._cluster.make_leaders(leaders)]
+        deadline, done = time.monotonic() + BATCH_SECONDS, 0
+        while done < len(left) and time.monotonic() < deadline:
+            left[done]()
+            done += 1
+        after = [(shard.leader, shard.term) for shard in self._cluster.shards()]
+        expect(after == before, f"leaders and terms went from {before} to {after}")
+        return done
+
+    def _finish(self) -> None:
+        for process in self._cluster.processes():
+            process.kill()
+        history = self._history
+        history.catch_up(self._journals)
+        self._say(f"faults: {tally(self._faults)}")
+        self._say(f"acknowledged changes: {tally(history.kinds)}")
+        self._say(
+            f"{history.written_bytes / 2**20:.0f} MiB written, {len(history.names)} names at the "
+            f"end, longest step {history.longest_seconds:.1f} s, "
+            f"{sandbox.cpu_seconds() / self._elapsed():.2f} cores used"
+        )
