@@ -76,6 +76,9 @@ pub struct Settings {
     /// Replicas of each shard of a new cluster, once it has so many nodes: 1, 3, 5 or 7
     #[arg(long, value_name = "COUNT", env = "PANDO_REPLICAS")]
     replicas: Option<u8>,
+    /// Ask a majority for every read: for virtual machines that are paused or moved
+    #[arg(long, env = "PANDO_CONFIRM_READS")]
+    confirm_reads: bool,
 }
 
 impl Settings {
@@ -126,6 +129,7 @@ impl Settings {
             config.advertise.clone_from(&self.advertise);
         }
         config.allow_remote |= self.allow_remote;
+        config.confirm_reads |= self.confirm_reads;
         config.tls = self.certificates.files()?.or(config.tls.take());
         if let Some(url) = &self.object_store {
             config.object_store.clone_from(url);

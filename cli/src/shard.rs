@@ -181,10 +181,17 @@ async fn move_replica(args: &Move, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn hand_over(transfer: &Transfer, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = Connection::open(&transfer.which).await?;
-    let asked = connection.meta.transfer_shard(ShardId(transfer.shard), NodeId(transfer.to)).await;
+    let (shard, to) = (ShardId(transfer.shard), NodeId(transfer.to));
+    let asked = async {
+        let leader = connection.meta.status().await?.shard_map.shard(shard).and_then(|shard| shard.leader);
+        connection.meta.transfer_shard(shard, to).await.map(|()| leader)
+    };
+    let asked = asked.await;
     connection.close().await?;
-    asked.map_err(|e| anyhow!(e.detail))?;
-    let json = json!({ "shard": transfer.shard, "to": transfer.to });
-    output::print(as_json, &json, &format!("shard {} is being handed to node {}", transfer.shard, transfer.to))?;
+    let text = match asked.map_err(|e| anyhow!(e.detail))? == Some(to) {
+        true => format!("node {to} leads shard {shard} already"),
+        false => format!("shard {shard} is being handed to node {to}"),
+    };
+    output::print(as_json, &json!({ "shard": transfer.shard, "to": transfer.to }), &text)?;
     Ok(ExitCode::SUCCESS)
 }

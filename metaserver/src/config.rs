@@ -63,6 +63,9 @@ pub struct Config {
     /// How many replicas a shard of a new cluster has, once there are so many nodes: 1, 3, 5 or 7.
     #[serde(default = "default_replicas")]
     pub replicas: u8,
+    /// Ask a majority for every read, for virtual machines that are paused or moved.
+    #[serde(default)]
+    pub confirm_reads: bool,
 }
 
 fn default_trim_rate() -> u32 {
@@ -127,6 +130,7 @@ impl Config {
             labels: Labels::default(),
             trim_rate: DEFAULT_TRIM_RATE,
             replicas: REPLICAS_DEFAULT,
+            confirm_reads: false,
         }
     }
 

@@ -5,6 +5,7 @@
 //! TOKEN    what lets further nodes into the cluster; readable by its owner alone
 //! FOUNDING empty; there until the cluster that this directory founds has its first map
 //! LOCK     empty; held by flock while a server runs
+//! MAP      the last shard map that this node knew (`server/last_map.rs`)
 //! state/   the state database      log/   the Raft log
 //! ```
 //! Invariants: FORMAT is replaced whole or not at all; a refused directory is left as it was; a directory without FORMAT
@@ -22,7 +23,10 @@ use serde::Deserialize;
 use crate::token_file;
 
 /// The version of everything in the directory.
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
+/// The oldest version that is read. It differs only by the records that it lacks, so opening it
+/// just raises the number: a program of version 3 would run a rebuilt replica under its old id.
+const FORMAT_VERSION_MIN: u32 = 3;
 
 const FORMAT: &str = "FORMAT";
 const FORMAT_PART: &str = "FORMAT.part";
@@ -67,7 +71,7 @@ pub enum DataDirError {
     },
     /// Made by another version of Pando.
     #[error(
-        "the data directory {path} has format version {found}, this program reads version {FORMAT_VERSION}; use the Pando that made it"
+        "the data directory {path} has format version {found}, this program reads versions {FORMAT_VERSION_MIN} to {FORMAT_VERSION}; use the Pando that made it"
     )]
     Version {
         /// Which directory.
@@ -237,12 +241,21 @@ impl DataDir {
             self.write_token()?;
         }
         if !self.fresh {
+            if fs::read_to_string(self.path.join(FORMAT)).ok() != Some(self.identity.to_toml()) {
+                self.write_format()?;
+            }
             return self.make_private();
         }
         match self.founding {
             true => drop(File::create(self.path.join(FOUNDING)).map_err(|e| failed("create", &self.path, e))?),
             false => self.remove_founding()?,
         }
+        self.write_format()?;
+        self.fresh = false;
+        self.make_private()
+    }
+
+    fn write_format(&self) -> Result<(), DataDirError> {
         let part = self.path.join(FORMAT_PART);
         let written = File::create(&part)
             .and_then(|mut file| file.write_all(self.identity.to_toml().as_bytes()).and_then(|()| file.sync_all()))
@@ -250,9 +263,7 @@ impl DataDir {
             .and_then(|()| File::open(&self.path)?.sync_all())
             // The directory's own name must last, too.
             .and_then(|()| self.path.canonicalize()?.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()));
-        written.map_err(|e| failed("write", &part, e))?;
-        self.fresh = false;
-        self.make_private()
+        written.map_err(|e| failed("write", &part, e))
     }
 
     fn write_token(&self) -> Result<(), DataDirError> {
@@ -352,7 +363,7 @@ fn read_format(path: &Path) -> Result<Option<Identity>, DataDirError> {
     // The version first: another one may have other keys.
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| damaged(e.message().into()))?;
     match table.get("format").and_then(toml::Value::as_integer) {
-        Some(version) if version == i64::from(FORMAT_VERSION) => {}
+        Some(version) if (i64::from(FORMAT_VERSION_MIN)..=i64::from(FORMAT_VERSION)).contains(&version) => {}
         Some(found) => return Err(DataDirError::Version { path: path.to_path_buf(), found }),
         None => return Err(damaged("no format version".into())),
     }
@@ -420,7 +431,7 @@ fn random_id() -> Result<String, DataDirError> {
     Ok(bytes.iter().map(|b| format!("{b:02x}")).collect())
 }
 
-fn failed(action: &'static str, path: &Path, source: io::Error) -> DataDirError {
+pub(crate) fn failed(action: &'static str, path: &Path, source: io::Error) -> DataDirError {
     let path = path.to_path_buf();
     match source.kind() {
         io::ErrorKind::NotADirectory => DataDirError::NoDirectory { path },
@@ -500,7 +511,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let text = |format: &str| format!("format = {format}\ncluster = \"c\"\nnode = 1\nobject_store = \"{STORE}\"\n");
         for (file, content, expected) in [
-            (FORMAT, text("1"), "has format version 1, this program reads version 3"),
+            (FORMAT, text("1"), "has format version 1, this program reads versions 3 to 4"),
             (FORMAT, text("3") + "more = 1\n", "is damaged (unknown field"),
             (FORMAT, text("3").replace("node = 1\n", ""), "is damaged (missing field"),
             (FORMAT, String::new(), "is damaged (no format version"),
@@ -543,7 +554,7 @@ mod tests {
             s3_endpoint: Some("http://h".into()),
         };
         let golden =
-            "format = 3\ncluster = \"00ff\"\nnode = 1\nobject_store = \"s3://b/p\"\ns3_endpoint = \"http://h\"\n";
+            "format = 4\ncluster = \"00ff\"\nnode = 1\nobject_store = \"s3://b/p\"\ns3_endpoint = \"http://h\"\n";
         assert_eq!(identity.to_toml(), golden);
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FORMAT), golden).unwrap();

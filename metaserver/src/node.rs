@@ -79,6 +79,8 @@ pub struct Place {
     pub seeds: Vec<String>,
     /// The map that it was let in with.
     pub joined: Option<ShardMap>,
+    /// The last map that it knew before this start.
+    pub last_map: Option<ShardMap>,
 }
 
 /// See the module.
@@ -132,7 +134,7 @@ impl Node {
             tokio::spawn(fragments::run(replicas.clone())).abort_handle(),
             tokio::spawn(snapshots::run(replicas.clone())).abort_handle(),
             tokio::spawn(schedules::run(replicas.clone())).abort_handle(),
-            tokio::spawn(mover::ask_for_map(replicas.clone())).abort_handle(),
+            tokio::spawn(mover::ask_for_map(replicas.clone(), place.seeds.clone())).abort_handle(),
             tokio::spawn(membership::announce(replicas.clone(), place)).abort_handle(),
         ]);
     }

@@ -10,6 +10,7 @@ use pando_types::limits::FRAGMENTS_PER_DIRECTORY;
 use pando_types::shard_map::{ShardMap, SlotRange};
 use pando_types::{FileName, InodeId, NodeId, ShardId, SlotId};
 
+pub(crate) mod members;
 pub(crate) mod mover;
 pub(crate) mod planner;
 

@@ -12,7 +12,7 @@ use pando_engine::{Kv, read};
 use pando_raft::{Host, MachineError, PeerAnswer, RaftError};
 use pando_segments::Store;
 use pando_types::request::{Replica, Request, Response};
-use pando_types::{FsError, NodeId, ShardId};
+use pando_types::{FsError, NodeId, RaftId, ShardId};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
@@ -26,6 +26,8 @@ use crate::sessions;
 use crate::shard::{self, Running, Shard, ShardError};
 use crate::tasks::{Tasks, off_workers};
 
+/// A node that does not answer within this is not alive; `pando status` waits for it.
+const PING_TIMEOUT: Duration = Duration::from_millis(800);
 /// Between two tries to start what a split has begun.
 const SPLIT_RETRY: Duration = Duration::from_millis(500);
 /// The proposals still under way when the server stops get this long.
@@ -61,6 +63,17 @@ pub(crate) struct Entry {
     collector: Arc<Collector>,
     tasks: Tasks,
     proposing: JoinHandle<()>,
+    /// The slots that the first image of a new replica may bring.
+    expected: Slots,
+}
+
+impl Entry {
+    /// Whether the replica has any of these slots, or may get them with its first image.
+    fn overlaps(&self, slots: &Slots) -> bool {
+        let territory = self.shard.territory();
+        let own = if territory.slots.is_empty() { &self.expected } else { &territory.slots };
+        !own.both(slots).is_empty()
+    }
 }
 
 fn unavailable(error: &dyn std::fmt::Display) -> FsError {
@@ -116,6 +129,17 @@ impl Replicas {
         self.shards().iter().map(replica).collect()
     }
 
+    /// The same of any node, if it answers.
+    pub async fn list_of(&self, node: NodeId) -> Option<Vec<Replica>> {
+        if node == self.cluster.node {
+            return Some(self.list());
+        }
+        match tokio::time::timeout(PING_TIMEOUT, self.nodes.ask(node, Request::Replicas)).await {
+            Ok(Ok(Response::Replicas(held))) => Some(held),
+            _ => None,
+        }
+    }
+
     /// Asks whoever leads a shard; a replica of it here may know.
     pub async fn ask_shard(&self, shard: ShardId, request: Request) -> Result<Response, FsError> {
         let hint = self.shard(shard).and_then(|shard| shard.group.leader()).filter(|node| *node != self.cluster.node);
@@ -129,19 +153,22 @@ impl Replicas {
 
     /// Starts a replica of a shard that this node is new to, unless it runs already. `slots`: what the shard has; refused
     /// as unavailable while a replica here has not got so far as to have handed them over.
-    pub async fn start_new(&self, id: ShardId, slots: &Slots) -> Result<(), FsError> {
+    /// `voter` as in [`Host::join`]. Returns the id under which the replica runs.
+    pub async fn start_new(&self, id: ShardId, slots: Slots, voter: Option<RaftId>) -> Result<RaftId, FsError> {
         let _alone = self.changing.lock().await;
         // What a split has begun here is whole: it is not taken for what an earlier replica has left.
         self.start_split_alone().await.map_err(|e| unavailable(&e))?;
         if self.shard(id).is_none() && !self.host.recorded().map_err(|e| unavailable(&e))?.contains(&id) {
-            if let Some(other) = self.shards().iter().find(|shard| !shard.territory().slots.both(slots).is_empty()) {
-                let why =
-                    format!("the replica of shard {} here has not handed the slots of shard {id} over yet", other.id);
+            let other =
+                self.read(|running| running.iter().find(|(_, entry)| entry.overlaps(&slots)).map(|(id, _)| *id));
+            if let Some(other) = other {
+                let why = format!("the replica of shard {other} here has not handed the slots of shard {id} over yet");
                 return Err(FsError::unavailable(why));
             }
             shard::erase(&self.kv, id).map_err(|e| unavailable(&e))?;
+            self.host.join(id, voter).await.map_err(|e| unavailable(&e))?;
         }
-        self.start_alone(id).await.map(|_| ()).map_err(|e| unavailable(&e))
+        self.start_alone(id, slots).await.map(|shard| shard.group.raft_id()).map_err(|e| unavailable(&e))
     }
 
     /// Starts the replicas of shards that have begun with slots of others here, and have no log yet.
@@ -151,6 +178,7 @@ impl Replicas {
     }
 
     async fn start_split_alone(&self) -> Result<(), ShardError> {
+        self.finish_removals().await?;
         let recorded = self.host.recorded()?;
         let begun = read::shards(&self.kv.view()).map_err(MachineError::new)?;
         for id in begun.into_iter().filter(|id| !recorded.contains(id)) {
@@ -159,8 +187,11 @@ impl Replicas {
             let engine = pando_engine::Engine::open(self.kv.clone(), id)?;
             let mark = engine.applied().unwrap_or_default().to_vec();
             drop(engine);
-            if self.host.seed(id, &mark).await? {
-                self.start_alone(id).await?;
+            if self.host.seed(id, self.cluster.node, &mark).await? {
+                self.start_alone(id, Slots::default()).await?;
+            } else {
+                // The split was made without this node.
+                shard::erase(&self.kv, id)?;
             }
         }
         Ok(())
@@ -178,11 +209,11 @@ impl Replicas {
     /// Starts a replica, unless it runs already.
     pub async fn start(&self, id: ShardId) -> Result<Arc<Shard>, ShardError> {
         let _alone = self.changing.lock().await;
-        self.start_alone(id).await
+        self.start_alone(id, Slots::default()).await
     }
 
     /// The same for who has locked `changing`.
-    async fn start_alone(&self, id: ShardId) -> Result<Arc<Shard>, ShardError> {
+    async fn start_alone(&self, id: ShardId, expected: Slots) -> Result<Arc<Shard>, ShardError> {
         if let Some(shard) = self.shard(id) {
             return Ok(shard);
         }
@@ -195,7 +226,7 @@ impl Replicas {
             tokio::spawn(collector.clone().run_history()).abort_handle(),
             tokio::spawn(collector.clone().run_leaks()).abort_handle(),
         ]);
-        let entry = Entry { shard: shard.clone(), collector, tasks, proposing };
+        let entry = Entry { shard: shard.clone(), collector, tasks, proposing, expected };
         self.running.write().unwrap_or_else(PoisonError::into_inner).insert(id, entry);
         info!(shard = %id, "this node has a replica");
         Ok(shard)
@@ -205,7 +236,7 @@ impl Replicas {
     /// [`pando_types::request::Request::StopReplica`].
     pub async fn stop(&self, id: ShardId, members_at: u64) -> Result<(), FsError> {
         let _alone = self.changing.lock().await;
-        if self.shard(id).is_some_and(|shard| shard.is_member(self.cluster.node, members_at)) {
+        if self.shard(id).is_some_and(|shard| shard.is_member(members_at)) {
             return Err(FsError::unavailable("this node is a member by a later entry of the log"));
         }
         if self.take(id, FORMER_GRACE).await {
@@ -232,7 +263,7 @@ impl Replicas {
     /// Ends what runs for a replica but its group; tells whether there was anything.
     async fn take(&self, id: ShardId, grace: Duration) -> bool {
         let entry = self.running.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
-        let Some(Entry { shard, collector, tasks, proposing }) = entry else { return false };
+        let Some(Entry { shard, collector, tasks, proposing, .. }) = entry else { return false };
         drop((tasks, collector, shard));
         if tokio::time::timeout(grace, proposing).await.is_err() {
             warn!(shard = %id, "changes were still under way when the replica stopped");

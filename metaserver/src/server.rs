@@ -27,7 +27,9 @@ use crate::service::Service;
 use crate::shard::ShardError;
 use ground::Ground;
 
+mod damage;
 mod ground;
+mod last_map;
 
 /// A server could not be started or stopped.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +57,25 @@ pub enum ServerError {
     /// The shard.
     #[error(transparent)]
     Shard(#[from] ShardError),
+    /// Log or state is damaged, and no other nodes can rebuild it.
+    #[error(
+        "{cause}, and no majority of other nodes can rebuild it; restore {data} from a backup, or give up the \
+         changes that cannot be read: create the file {data}/ACCEPT_LOSS and start again"
+    )]
+    Damaged {
+        /// What is missing.
+        cause: String,
+        /// The data directory.
+        data: PathBuf,
+    },
+    /// The same where too little is left to go on from.
+    #[error("{cause}, and too little is left to go on from; restore {data} from a backup")]
+    Lost {
+        /// What is missing.
+        cause: String,
+        /// The data directory.
+        data: PathBuf,
+    },
     /// The cluster did not let this node in, or could not be asked.
     #[error("cannot join the cluster: {0}")]
     Join(String),
@@ -131,7 +152,7 @@ impl Server {
 
         let founding = directory.is_founding();
         let (labels, replicas, seeds) = (config.labels.clone(), config.replicas, config.join.clone());
-        let place = Place { address, labels, founding, replicas, seeds, joined };
+        let place = Place { address, labels, founding, replicas, seeds, joined, last_map: None };
         let (state, log, token) = (directory.state(), directory.log(), directory.token().clone());
         let ground = Arc::new(Ground { config, state, log, node, mount, token, store, pool, session_ttl, service });
         let mut running = ground.start(place.clone()).await?;

@@ -123,7 +123,9 @@ impl Service {
             Request::Changed { shard, from, to, behind } => past::changed(here, shard, (from, to), behind).await,
             Request::Past { generation, request } => past::answer(here, epoch, generation, *request).await,
             Request::Raft { cluster, shard, message } => node::raft(here, &cluster, shard, &message).await,
-            Request::StartReplica { cluster, shard, slots } => node::start_replica(here, &cluster, shard, slots).await,
+            Request::StartReplica { cluster, shard, slots, voter } => {
+                node::start_replica(here, &cluster, shard, slots, voter).await
+            }
             Request::StopReplica { cluster, shard, members_at } => {
                 node::stop_replica(here, &cluster, shard, members_at).await
             }

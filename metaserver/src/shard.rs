@@ -146,9 +146,9 @@ impl Shard {
         first.map_err(|source| ShardError::FirstEntry { shard: self.id, source })
     }
 
-    /// Whether this replica knows the node as a member, named by this entry of the log or a later one.
-    pub fn is_member(&self, node: NodeId, members_at: u64) -> bool {
-        self.group.members().contains_key(&node) && self.group.members_at() >= Some(members_at)
+    /// Whether this replica knows itself as a member, named by this entry of the log or a later one.
+    pub fn is_member(&self, members_at: u64) -> bool {
+        self.group.member_ids().contains_key(&self.group.raft_id()) && self.group.members_at() >= Some(members_at)
     }
 
     /// What the shard has and what is locked of it, as far as this replica has applied its log.
@@ -174,8 +174,8 @@ impl Shard {
     }
 
     /// Whether this replica is the only one.
-    pub fn is_alone(&self, node: NodeId) -> bool {
-        self.group.members().keys().eq([&node])
+    pub fn is_alone(&self) -> bool {
+        self.group.member_ids().into_keys().eq([self.group.raft_id()])
     }
 
     /// Waits until the shard has a leader.
@@ -185,12 +185,12 @@ impl Shard {
     }
 }
 
-/// Removes what an earlier replica has left of a shard's state.
+/// Removes what an earlier replica has left of a shard's state, durably.
 pub(crate) fn erase(kv: &Arc<AnyKv>, id: ShardId) -> Result<(), MachineError> {
     image::erase(kv, id)?;
     let mut batch = Batch::default();
     batch.delete(removed::key(id));
-    kv.write(batch).map_err(MachineError::new)
+    kv.write(batch).and_then(|()| kv.flush()).map_err(MachineError::new)
 }
 
 /// Notes, durably, that log and state of this node's replica are to go.

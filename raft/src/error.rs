@@ -17,6 +17,9 @@ pub enum RaftError {
         /// What the storage said.
         detail: String,
     },
+    /// Log or state lacks changes that this node has confirmed: its replicas must not vote.
+    #[error("{0}")]
+    Damaged(String),
     /// The machine failed while the group was started or stopped.
     #[error("state of shard {group}: {source}")]
     Machine {
@@ -52,6 +55,14 @@ pub enum RaftError {
         group: ShardId,
         /// Why.
         detail: String,
+    },
+    /// Leadership cannot be handed over.
+    #[error("node {to} has no vote in shard {group}, or the voters are changing; try again later")]
+    NoVoter {
+        /// The group's shard.
+        group: ShardId,
+        /// The node that was to lead.
+        to: NodeId,
     },
     /// The replica has stopped because of an error; restart the server.
     #[error("replica of shard {group} has stopped: {detail}")]

@@ -1,6 +1,7 @@
 //! One replica of one Raft group: propose, read fence, members, messages of the others, shutdown.
 //!
 //! Starting is in `group/start.rs`, the read fence in `group/fence.rs`, flushing and purging in `group/compact.rs`.
+//! Members and their changes are in `group/members.rs`.
 //!
 //! Invariants:
 //! - a reply is the machine's reply to that payload, given after a majority has the entry on disk;
@@ -8,9 +9,10 @@
 
 mod compact;
 mod fence;
+mod members;
 mod start;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -21,17 +23,18 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError};
 use openraft::{BasicNode, Instant as _};
-use pando_types::{NodeId, ShardId, codec};
+use pando_types::{NodeId, RaftId, ShardId, codec};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::applier::{State, off_workers};
 use crate::error::{ProposeError, RaftError};
 use crate::host::Options;
-use crate::image::Receiver;
+use crate::image::{ImageMessage, Receiver};
 use crate::limits::{PAYLOAD_BYTES_MAX, SHUTDOWN_TIMEOUT};
 use crate::log::LogDb;
 use crate::raft_types::{Metrics, MetricsWatch, Payload, Types};
+use crate::suspension::Suspensions;
 use crate::transport::{Answer, Consensus, Envelope, Message};
 pub(crate) use start::Parts;
 
@@ -52,7 +55,8 @@ pub struct Group(Arc<Inner>);
 
 struct Inner {
     group: ShardId,
-    node: NodeId,
+    id: RaftId,
+    suspensions: Suspensions,
     options: Options,
     raft: Consensus,
     metrics: MetricsWatch,
@@ -70,7 +74,7 @@ struct Inner {
 
 impl fmt::Debug for Group {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "shard {} on node {}", self.0.group, self.0.node)
+        write!(f, "shard {} on node {}", self.0.group, self.0.id.node())
     }
 }
 
@@ -80,6 +84,11 @@ impl Group {
         self.0.group
     }
 
+    /// The id of this replica's log.
+    pub fn raft_id(&self) -> RaftId {
+        self.0.id
+    }
+
     /// Founds the group with these voters and their addresses. Does nothing if the group has been founded before.
     ///
     /// To be called on one node of the group; a group of one has its leader when this returns. Errors: this node is not
@@ -87,6 +96,7 @@ impl Group {
     pub fn initialize(&self, members: BTreeMap<NodeId, String>) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let alone = members.len() == 1;
+            let members = members.into_iter().map(|(node, address)| (RaftId::new(node, 0), address)).collect();
             match self.0.raft.initialize(nodes(members)).await {
                 Ok(()) => {}
                 Err(openraft::errors::RaftError::APIError(InitializeError::NotAllowed(_))) => return Ok(()),
@@ -162,7 +172,7 @@ impl Group {
 
     /// The leader as far as this replica knows.
     pub fn leader(&self) -> Option<NodeId> {
-        self.0.metrics.borrow_watched().current_leader.map(NodeId)
+        self.0.metrics.borrow_watched().current_leader.map(node_of)
     }
 
     /// The term that this replica is in.
@@ -176,7 +186,7 @@ impl Group {
         let found = self.0.raft.wait(Some(timeout)).metrics(known, "a leader is known").await;
         let found = found.map_err(|_| RaftError::NoLeader { group: self.0.group, waited: timeout })?;
         found.running_state.map_err(|e| self.stopped(&e))?;
-        found.current_leader.map(NodeId).ok_or(RaftError::NoLeader { group: self.0.group, waited: timeout })
+        found.current_leader.map(node_of).ok_or(RaftError::NoLeader { group: self.0.group, waited: timeout })
     }
 
     /// Index of the last entry that the machine has applied; 0 before the first, which itself has index 0.
@@ -184,75 +194,39 @@ impl Group {
         self.0.state.applied_next().saturating_sub(1)
     }
 
-    /// The voters and learners with their addresses, as this replica knows them.
-    pub fn members(&self) -> BTreeMap<NodeId, String> {
-        let metrics = self.0.metrics.borrow_watched();
-        metrics.membership_config.nodes().map(|(id, node)| (NodeId(*id), node.addr.clone())).collect()
-    }
-
-    /// Those whose votes count, as this replica knows them, in order.
-    pub fn voters(&self) -> Vec<NodeId> {
-        let metrics = self.0.metrics.borrow_watched();
-        let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
-        voters.into_iter().collect()
-    }
-
-    /// Index of the log entry that named the members this replica knows; `None` before there is one.
-    pub fn members_at(&self) -> Option<u64> {
-        self.0.metrics.borrow_watched().membership_config.log_id().as_ref().map(|id| id.index)
-    }
-
-    /// The same if that entry is committed, so that no earlier members can come back.
-    pub fn settled_at(&self) -> Option<u64> {
-        let metrics = self.0.metrics.borrow_watched();
-        let known = metrics.membership_config.log_id();
-        if known == metrics.committed_membership_config.log_id() { known.as_ref().map(|id| id.index) } else { None }
-    }
-
     /// Whether the replica takes part: neither it nor the node's log has failed.
     pub fn is_working(&self) -> bool {
         self.0.metrics.borrow_watched().running_state.is_ok() && self.0.log.failure().message().is_none()
-    }
-
-    /// Makes `members` the voters: new ones are first brought up to date as learners, also if an earlier call that was given up has
-    /// begun that. To be called on the leader.
-    pub fn change_members(&self, members: BTreeMap<NodeId, String>) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(async move {
-            let voters = self.voters();
-            for (id, address) in members.iter().filter(|(id, _)| !voters.contains(id)) {
-                let node = BasicNode::new(address);
-                self.0.raft.add_learner(id.0, node, true).await.map_err(|e| self.members_error(&e))?;
-                // For a young log it returns before anything has arrived; the state may be large all the same.
-                let arrived =
-                    |m: &Metrics| m.replication.as_ref().is_none_or(|of| of.get(&id.0).is_none_or(Option::is_some));
-                let waited = self.0.raft.wait(None).metrics(arrived, "a learner has something").await;
-                waited.map_err(|e| RaftError::Stopped { group: self.0.group, detail: e.to_string() })?;
-            }
-            let voters: BTreeSet<u64> = members.keys().map(|id| id.0).collect();
-            self.0.raft.change_membership(voters, false).await.map_err(|e| self.members_error(&e))?;
-            Ok(())
-        })
-    }
-
-    /// Asks the leader, which must be this replica, to hand leadership to `to`. Returns before it has happened.
-    pub fn transfer(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(async move {
-            self.0.transfer_term.store(self.term(), std::sync::atomic::Ordering::SeqCst);
-            self.0.raft.trigger().transfer_leader(to.0).await.map_err(|e| self.stopped(&e))
-        })
     }
 
     /// Handles a message of another replica. Errors: it cannot be read.
     pub fn receive<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Bytes, RaftError>> {
         Box::pin(async move {
             let envelope: Envelope = codec::decode(message).map_err(|e| RaftError::Message(e.to_string()))?;
-            let answer = if envelope.to == self.0.node {
-                self.answer(envelope.message).await
+            let answer = if envelope.to != self.0.id {
+                Answer::Refused(format!("the replica that is meant is not on node {}", self.0.id.node()))
+            } else if self.predates_joining(&envelope.message) {
+                Answer::Refused("a new replica begins with an image that names it".to_owned())
             } else {
-                Answer::Refused(format!("this is node {}, not node {}", self.0.node, envelope.to))
+                self.answer(envelope.message).await
             };
             Ok(codec::encode(&answer).into())
         })
+    }
+
+    /// Whether a message would take a new replica through history from before it was a member. It
+    /// must not repeat a split, since this node may hold the other half already.
+    fn predates_joining(&self, message: &Message) -> bool {
+        if self.0.id.incarnation() == 0 || self.0.state.applied_next() > 0 {
+            return false;
+        }
+        match message {
+            Message::Append(rpc) => rpc.prev_log_id.is_none() && !rpc.entries.is_empty(),
+            Message::Image(ImageMessage::Begin { meta, .. }) => {
+                meta.last_membership.nodes().all(|(id, _)| *id != self.0.id.0)
+            }
+            Message::Image(_) | Message::Vote(_) | Message::PreVote(_) | Message::Transfer(_) => false,
+        }
     }
 
     async fn answer(&self, message: Message) -> Answer {
@@ -302,7 +276,7 @@ impl Group {
         if forward.reason == ForwardReason::LeaseExpired {
             return self.lost_majority();
         }
-        let leader = forward.leader_id.map(NodeId).filter(|leader| *leader != self.0.node);
+        let leader = forward.leader_id.map(node_of).filter(|leader| *leader != self.0.id.node());
         ProposeError::NotLeader { leader }
     }
 
@@ -328,7 +302,11 @@ fn refused(e: impl fmt::Display) -> Answer {
     Answer::Refused(e.to_string())
 }
 
-pub(crate) fn nodes(members: BTreeMap<NodeId, String>) -> BTreeMap<u64, BasicNode> {
+fn node_of(id: u64) -> NodeId {
+    RaftId(id).node()
+}
+
+pub(crate) fn nodes(members: BTreeMap<RaftId, String>) -> BTreeMap<u64, BasicNode> {
     members.into_iter().map(|(id, address)| (id.0, BasicNode::new(address))).collect()
 }
 
@@ -336,3 +314,8 @@ pub(crate) fn nodes(members: BTreeMap<NodeId, String>) -> BTreeMap<u64, BasicNod
 #[allow(clippy::unwrap_used)]
 #[path = "group/group_test.rs"]
 mod tests;
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+#[path = "group/faults_test.rs"]
+mod faults_test;

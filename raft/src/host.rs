@@ -9,14 +9,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pando_types::{NodeId, ShardId};
+use pando_types::{NodeId, RaftId, ShardId};
 
+use crate::applier::off_workers;
 use crate::error::RaftError;
 use crate::group::{Group, Parts};
+use crate::image::SpooledImage;
 pub use crate::log::SyncFault;
 use crate::log::{Disk, LogDb};
 use crate::machine::Machine;
 use crate::mark::Mark;
+use crate::suspension::{self, SuspendedTime};
 use crate::transport::{PeerAnswer, PeerError, Peers};
 
 /// How groups behave. All nodes of a cluster must use the same timings.
@@ -36,6 +39,12 @@ pub struct Options {
     pub flush_bytes: u64,
     /// Memory of each of the log database's write buffers, in bytes: purged entries mostly die there. The disk needs room for some of them.
     pub write_buffer_bytes: usize,
+    /// Every read asks a majority instead of trusting the leader lease.
+    pub confirm_reads: bool,
+    /// A leader lease ends when this grows.
+    pub suspended_time: SuspendedTime,
+    /// Opens a damaged log without the records that cannot be read. Acknowledged changes are lost.
+    pub accept_loss: bool,
     /// For tests: called before each fsync of the log, an error takes its place.
     pub sync_fault: Option<SyncFault>,
 }
@@ -50,6 +59,9 @@ impl Default for Options {
             flush_entries: 64 << 10,
             flush_bytes: 256 << 20,
             write_buffer_bytes: 16 << 20,
+            confirm_reads: false,
+            suspended_time: Arc::new(suspension::of_host),
+            accept_loss: false,
             sync_fault: None,
         }
     }
@@ -104,11 +116,17 @@ impl Host {
     pub fn open(dir: &Path, options: Options) -> Result<Host, RaftError> {
         options.validate()?;
         make_dir(&dir.join("images"))?;
-        let log = LogDb::open(&dir.join("entries"), options.write_buffer_bytes, options.sync_fault.clone())?;
+        let log = LogDb::open(&dir.join("entries"), &options)?;
         Ok(Host { options, images: dir.join("images"), log: Arc::new(log), groups: Mutex::default() })
     }
 
-    /// The same with the log on this disk; images that are being received go to `images`.
+    /// Whether [`Host::open`] would find a log in `dir`.
+    pub fn exists(dir: &Path) -> Result<bool, RaftError> {
+        let error = |e: std::io::Error| RaftError::Log { dir: dir.display().to_string(), detail: e.to_string() };
+        dir.join("entries/CURRENT").try_exists().map_err(error)
+    }
+
+    /// Opens the log on this disk; images that are being received go to `images`.
     pub fn open_on(disk: Arc<dyn Disk>, images: &Path, options: Options) -> Result<Host, RaftError> {
         options.validate()?;
         make_dir(images)?;
@@ -121,8 +139,9 @@ impl Host {
         self.log.failure().message()
     }
 
-    /// Starts the replica of `group` that this node, `node`, holds. It takes up where it stopped; a new one waits for
-    /// [`Group::initialize`] or for the leader of an existing group.
+    /// Starts the replica of `group` that this node, `node`, holds. It takes up where it stopped.
+    /// Without a log it is a founder and waits for [`Group::initialize`]; a replica of an existing
+    /// group needs [`Host::join`] first.
     ///
     /// Errors: the group is started already, log or machine cannot be read, or they do not belong together.
     pub async fn start(
@@ -137,7 +156,11 @@ impl Host {
         }
         let (options, log, images) = (self.options.clone(), self.log.clone(), self.images.clone());
         let machine = Box::new(machine);
-        let started = Parts { group, node, options, log, images, machine, peers }.start().await?;
+        let id = match log.identity(group).map_err(|e| self.log_error(&e))? {
+            Some(identity) if identity.is_erased => return Err(RaftError::NoSuchGroup(group)),
+            identity => RaftId::new(node, identity.map_or(0, |identity| identity.incarnation)),
+        };
+        let started = Parts { group, id, options, log, images, machine, peers }.start().await?;
         let before = self.lock().insert(group, started.clone());
         match before {
             None => Ok(started),
@@ -168,24 +191,50 @@ impl Host {
 
     /// The mark with which a machine begins whose state every one of these members has already: such a group is not
     /// founded with [`Group::initialize`] but seeded on each of them.
-    pub fn first_mark(members: BTreeMap<NodeId, String>) -> Result<Vec<u8>, RaftError> {
+    pub fn first_mark(members: BTreeMap<RaftId, String>) -> Result<Vec<u8>, RaftError> {
         let voters = std::collections::BTreeSet::from_iter(members.keys().map(|id| id.0));
         let nodes = crate::group::nodes(members);
         let members = crate::raft_types::Membership::new(vec![voters], nodes);
         members.map(|members| Mark::first(members).encode()).map_err(|e| RaftError::Options(e.to_string()))
     }
 
-    /// Begins the log of a group whose machine is at its first mark, durably; the machine must be durable there. False: the
-    /// machine is elsewhere, or there is a log already.
-    pub async fn seed(&self, group: ShardId, mark: &[u8]) -> Result<bool, RaftError> {
-        let unreadable = |detail| RaftError::Stopped { group, detail };
-        let is_first = Mark::decode(mark).map_err(unreadable)?.is_first();
-        if !is_first || self.recorded()?.contains(&group) {
-            return Ok(false);
+    /// Begins the log of a group whose machine is durable at its first mark, under the id that the
+    /// mark has for this node. False: it has none, or that id may have had a log before.
+    ///
+    /// Errors: [`RaftError::Damaged`] if the machine is further, so that its log is lost.
+    pub async fn seed(&self, group: ShardId, node: NodeId, mark: &[u8]) -> Result<bool, RaftError> {
+        let mark = Mark::decode(mark).map_err(|detail| RaftError::Stopped { group, detail })?;
+        if !mark.is_first() {
+            return Err(RaftError::Damaged(format!("shard {group} has a state, but there is no log")));
         }
-        self.log.begin(group).map_err(|e| self.log_error(&e))?;
-        self.log.sync().await.map_err(|e| self.log_error(&e))?;
-        Ok(true)
+        let Some(incarnation) = self.inherited(group, mark.voter_on(node))? else { return Ok(false) };
+        self.begin(group, Some(incarnation)).await.map(|()| true)
+    }
+
+    /// Begins an empty log of an existing group, unless there is a log. It takes the id `voter`
+    /// only if that id has certainly never had a log, as on a node that has missed a split.
+    /// Otherwise it takes a new id, which has no vote until [`Group::change_members`] names it.
+    pub async fn join(&self, group: ShardId, voter: Option<RaftId>) -> Result<(), RaftError> {
+        self.begin(group, self.inherited(group, voter)?).await
+    }
+
+    /// Lets a machine whose log is lost go on from `mark`, under its old id; does nothing if there
+    /// is a log. This gives up acknowledged changes: only an operator may decide it.
+    pub async fn accept_lost_log(&self, group: ShardId, node: NodeId, mark: &[u8]) -> Result<(), RaftError> {
+        let mark = Mark::decode(mark).map_err(|detail| RaftError::Stopped { group, detail })?;
+        self.begin(group, mark.voter_on(node).map(RaftId::incarnation)).await
+    }
+
+    fn inherited(&self, group: ShardId, voter: Option<RaftId>) -> Result<Option<u64>, RaftError> {
+        let Some(incarnation) = voter.map(RaftId::incarnation) else { return Ok(None) };
+        Ok(self.log.may_inherit(group, incarnation).map_err(|e| self.log_error(&e))?.then_some(incarnation))
+    }
+
+    async fn begin(&self, group: ShardId, incarnation: Option<u64>) -> Result<(), RaftError> {
+        if !self.recorded()?.contains(&group) {
+            self.log.begin(group, incarnation).map_err(|e| self.log_error(&e))?;
+        }
+        self.log.sync().await.map_err(|e| self.log_error(&e))
     }
 
     /// Forgets the log of a group that is not started: its replica is not part of the group any more.
@@ -193,6 +242,7 @@ impl Host {
         if self.group(group).is_some() {
             return Err(RaftError::AlreadyStarted(group));
         }
+        off_workers(|| SpooledImage::discard(&self.images, group)).map_err(|e| self.log_error(&e))?;
         self.log.erase(group).map_err(|e| self.log_error(&e))?;
         self.log.sync().await.map_err(|e| self.log_error(&e))
     }

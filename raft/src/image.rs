@@ -59,10 +59,7 @@ pub(crate) struct SpoolWriter {
 impl SpooledImage {
     /// The image that a crash left to be installed, if there is one, and its position. Leftover parts are removed.
     pub fn pending(dir: &Path, group: ShardId) -> io::Result<Option<(Mark, SpooledImage)>> {
-        match fs::remove_file(part_path(dir, group)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        remove_if_there(&part_path(dir, group))?;
         let image = SpooledImage { path: whole_path(dir, group) };
         let mut chunks = match image.open() {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -71,6 +68,13 @@ impl SpooledImage {
         let mark = chunks.next_chunk()?.ok_or_else(|| damaged("it has no mark"))?;
         let mark = Mark::decode(&mark).map_err(|e| damaged(&e))?;
         Ok(Some((mark, image)))
+    }
+
+    /// Removes the group's image files: they must not reach a later replica on this node.
+    pub fn discard(dir: &Path, group: ShardId) -> io::Result<()> {
+        remove_if_there(&part_path(dir, group))?;
+        remove_if_there(&whole_path(dir, group))?;
+        File::open(dir)?.sync_all()
     }
 
     /// The machine's chunks, in order.
@@ -176,6 +180,13 @@ impl SpoolWriter {
             File::open(dir)?.sync_all()?;
         }
         Ok(SpooledImage { path: self.whole })
+    }
+}
+
+fn remove_if_there(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
     }
 }
 

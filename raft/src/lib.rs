@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - a proposal is answered only after a majority has it on disk and the local machine has applied it;
+//! - a Raft id names one log for ever (`log/identity.rs`);
 //! - the log is never purged above what the machine has made durable;
 //! - after a failed write or fsync of the log nothing is accepted until restart.
 
@@ -18,6 +19,7 @@ mod log;
 mod machine;
 mod mark;
 mod raft_types;
+mod suspension;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 #[path = "testing_test.rs"]
@@ -29,4 +31,5 @@ pub use group::Group;
 pub use host::{Host, Options, SyncFault};
 pub use log::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
 pub use machine::{Flusher, ImageSource, Machine, MachineError};
+pub use suspension::SuspendedTime;
 pub use transport::{PeerAnswer, PeerError, Peers, Solo};

@@ -36,6 +36,11 @@ pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) const FORGET_TIMEOUT: Duration = Duration::from_secs(60);
 /// One try to do so waits this long.
 pub(crate) const FORGET_TRY: Duration = Duration::from_secs(5);
+/// The note of how far the log is synced reaches the disk within this. An fsync of its own for each
+/// of the log's would double the time of a change.
+pub(crate) const SYNCED_MARK_DELAY_MAX: Duration = Duration::from_secs(1);
+/// A suspension of the host below this is within the margin of the leader lease.
+pub(crate) const SUSPENSION_IGNORED: Duration = Duration::from_millis(10);
 /// A group's tasks must have ended this long after its shutdown began.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -12,11 +12,13 @@
 
 mod disk;
 mod group_log;
+mod identity;
 mod reader;
 mod recent;
 pub(crate) mod records;
 mod rocks;
 mod sync;
+mod synced_mark;
 
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -29,13 +31,15 @@ use pando_types::ShardId;
 pub use disk::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
 pub(crate) use group_log::{Durable, GroupLog};
 pub(crate) use reader::Reader;
-use records::{Kind, decode_entry, decode_log_id, encode_log_id, group_of, index_of, key};
+use records::{Kind, decode_entry, decode_log_id, group_of, index_of, key};
 use rocks::RocksDisk;
 pub(crate) use sync::Failure;
 pub use sync::SyncFault;
 
+use crate::applier::off_workers;
 use crate::error::RaftError;
-use crate::raft_types::{Entry, Flushed, LeaderId, LogId, Types};
+use crate::host::Options;
+use crate::raft_types::{Entry, Flushed, LogId, Types};
 
 /// Above every key.
 const KEYS_END: [u8; 5] = [u8::MAX; 5];
@@ -47,10 +51,16 @@ pub(crate) struct LogDb {
 }
 
 impl LogDb {
-    /// Opens or creates the database in `dir`. A torn tail of its WAL, which no fsync has confirmed, is dropped.
-    pub fn open(dir: &Path, buffer_bytes: usize, fault: Option<SyncFault>) -> Result<LogDb, RaftError> {
-        let error = |e: io::Error| RaftError::Log { dir: dir.display().to_string(), detail: e.to_string() };
-        Ok(LogDb::on(dir, Arc::new(RocksDisk::open(dir, buffer_bytes, fault).map_err(error)?)))
+    /// Opens or creates the database in `dir`. A torn tail, which no fsync has confirmed, is
+    /// dropped. If more is missing, the error is [`RaftError::Damaged`] and nothing is changed.
+    pub fn open(dir: &Path, options: &Options) -> Result<LogDb, RaftError> {
+        let error = |e: io::Error| match e.kind() {
+            io::ErrorKind::InvalidData => {
+                RaftError::Damaged(format!("the raft log in {} is damaged ({e})", dir.display()))
+            }
+            _ => RaftError::Log { dir: dir.display().to_string(), detail: e.to_string() },
+        };
+        Ok(LogDb::on(dir, Arc::new(RocksDisk::open(dir, options).map_err(error)?)))
     }
 
     /// The log on this disk, which errors call `name`.
@@ -66,7 +76,10 @@ impl LogDb {
     /// Writes without waiting for the disk; readable when this returns.
     fn write(&self, batch: DiskBatch) -> io::Result<()> {
         self.failure.check()?;
-        self.disk.write(batch).map_err(|e| self.failure.record(&e))
+        if self.disk.try_write(&batch).map_err(|e| self.failure.record(&e))? {
+            return Ok(());
+        }
+        off_workers(|| self.disk.write(batch)).map_err(|e| self.failure.record(&e))
     }
 
     /// Reports to `waiter` once everything written before is on disk.
@@ -125,8 +138,8 @@ impl LogDb {
         entry.map(|entry| Some(entry.log_id)).map_err(|e| self.failure.corrupt(&e))
     }
 
-    /// The groups that have a record.
-    pub fn groups(&self) -> io::Result<Vec<ShardId>> {
+    /// The groups that have a record, if only the identity of an erased log.
+    fn known_groups(&self) -> io::Result<Vec<ShardId>> {
         self.failure.check()?;
         let mut groups = Vec::new();
         let mut from = Vec::new();
@@ -142,22 +155,6 @@ impl LogDb {
             let Some(next) = group.0.checked_add(1) else { return Ok(groups) };
             from = next.to_be_bytes().to_vec();
         }
-    }
-
-    /// A group's log begins after its first entry.
-    pub fn begin(&self, group: ShardId) -> io::Result<()> {
-        let first = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
-        let mut batch = DiskBatch::default();
-        batch.put(key(group, Kind::Purged, 0), encode_log_id(&first));
-        self.write(batch)
-    }
-
-    /// Removes everything of a group.
-    pub fn erase(&self, group: ShardId) -> io::Result<()> {
-        let mut batch = DiskBatch::default();
-        let end = group.0.checked_add(1).map_or_else(|| KEYS_END.to_vec(), |next| next.to_be_bytes().to_vec());
-        batch.delete_range(group.0.to_be_bytes().to_vec(), end);
-        self.write(batch)
     }
 
     fn purged(&self, group: ShardId) -> io::Result<Option<LogId>> {

@@ -3,7 +3,7 @@
 //! Format (a promise, see the golden test): `types::codec` of [`Record`].
 
 use openraft::entry::RaftPayload as _;
-use pando_types::codec;
+use pando_types::{NodeId, RaftId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::log::records::MembershipRecord;
@@ -67,6 +67,11 @@ impl Mark {
     /// Whether nothing was applied since [`Mark::first`].
     pub fn is_first(&self) -> bool {
         self.applied.is_some_and(|applied| applied == LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 })
+    }
+
+    /// The voter on this node.
+    pub fn voter_on(&self, node: NodeId) -> Option<RaftId> {
+        self.membership.voter_ids().map(RaftId).find(|id| id.node() == node)
     }
 
     /// What the machine stores.

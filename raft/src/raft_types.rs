@@ -26,7 +26,7 @@ impl fmt::Display for Payload {
 }
 
 openraft::declare_raft_types!(
-    /// Node ids are integers, nodes are known by an address, payloads and replies are bytes.
+    /// The library's node ids are [`pando_types::RaftId`]s; payloads and replies are bytes.
     pub(crate) Types:
         D = Payload,
         R = Bytes,

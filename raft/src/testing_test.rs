@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pando_types::{NodeId, ShardId};
+use pando_types::{NodeId, RaftId, ShardId};
 use tokio::time::Instant;
 
 use crate::error::ProposeError;
@@ -227,8 +227,26 @@ impl Cluster {
         let content = Content { mark: Some(mark.to_vec()), payloads: vec![Bytes::from_static(b"seed")] };
         *self.disks[&id].content.lock().unwrap() = content;
         let host = Host::open(&self.path(id), self.options.clone()).unwrap();
-        assert!(host.seed(GROUP, mark).await.unwrap());
-        assert!(!host.seed(GROUP, mark).await.unwrap(), "once");
+        assert!(!host.seed(GROUP, id, mark).await.unwrap(), "an empty database cannot know that the id is unused");
+        host.log_for_test().upgrade().unwrap().begin(ShardId(0), Some(0)).unwrap();
+        assert!(host.seed(GROUP, id, mark).await.unwrap());
+        assert!(!host.seed(GROUP, id, mark).await.unwrap(), "once");
+    }
+
+    /// The members by Raft id: that of the running replica, else a founder's.
+    pub fn member_ids(&self, nodes: &[u64]) -> BTreeMap<RaftId, String> {
+        let id = |node| self.nodes.get(&node).map_or(RaftId::new(node, 0), |up| up.group.raft_id());
+        nodes.iter().map(|node| (id(NodeId(*node)), format!("node-{node}"))).collect()
+    }
+
+    /// Starts an empty replica on a node that is down, in place of any that it had.
+    pub async fn join(&mut self, id: NodeId, voter: Option<RaftId>) -> Group {
+        let host = Host::open(&self.path(id), self.options.clone()).unwrap();
+        host.erase(GROUP).await.unwrap();
+        host.join(GROUP, voter).await.unwrap();
+        drop(host);
+        self.disks.insert(id, Disk::default());
+        self.up(id).await
     }
 
     pub async fn up(&mut self, id: NodeId) -> Group {

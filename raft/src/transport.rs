@@ -16,7 +16,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, Raft};
-use pando_types::{NodeId, ShardId, codec};
+use pando_types::{NodeId, RaftId, ShardId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::applier::Applier;
@@ -69,8 +69,8 @@ impl Peers for Solo {
 /// A message as it travels.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Envelope {
-    /// Whom it is for: an address may have been given to another node.
-    pub to: NodeId,
+    /// Whom it is for: another node, or a later replica, may be at that address.
+    pub to: RaftId,
     pub message: Message,
 }
 
@@ -98,7 +98,7 @@ pub(crate) enum Answer {
 pub(crate) struct Senders {
     pub peers: Arc<dyn Peers>,
     pub group: ShardId,
-    pub node: NodeId,
+    pub id: RaftId,
     pub _alive: Alive,
 }
 
@@ -106,14 +106,14 @@ impl RaftNetworkFactory<Types> for Senders {
     type Network = Sender;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Sender {
-        Sender { senders: self.clone(), to: NodeId(target), address: node.addr.clone() }
+        Sender { senders: self.clone(), to: RaftId(target), address: node.addr.clone() }
     }
 }
 
 /// Sends to one replica.
 pub(crate) struct Sender {
     senders: Senders,
-    to: NodeId,
+    to: RaftId,
     address: String,
 }
 
@@ -121,13 +121,13 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 
 impl Sender {
     async fn call(&self, message: Message, action: RPCTypes, timeout: Duration) -> RpcResult<Answer> {
-        let Senders { peers, group, node, .. } = &self.senders;
+        let Senders { peers, group, id, .. } = &self.senders;
         let bytes = Bytes::from(codec::encode(&Envelope { to: self.to, message }));
-        let call = peers.call(self.to, &self.address, *group, bytes, timeout);
+        let call = peers.call(self.to.node(), &self.address, *group, bytes, timeout);
         // The trait's promise, kept here as well: a transport that hangs must not stop replication for ever.
         let answer = tokio::time::timeout(timeout, call).await.unwrap_or(Err(PeerError::TimedOut));
         let bytes = answer.map_err(|e| match e {
-            PeerError::TimedOut => Timeout { action, id: node.0, target: self.to.0, timeout }.into(),
+            PeerError::TimedOut => Timeout { action, id: id.node().0, target: self.to.node().0, timeout }.into(),
             PeerError::Unreachable(detail) => unreachable(detail),
         })?;
         match codec::decode(&bytes).map_err(|e| RPCError::Network(NetworkError::new(&e)))? {
@@ -200,7 +200,7 @@ impl RaftNetworkV2<Types> for Sender {
             Ok(vote) => Ok(SnapshotResponse::new(vote)),
             Err(image::SendError::Call(e)) => Err(e.into()),
             Err(image::SendError::Image(detail)) => {
-                tracing::warn!(shard = %self.senders.group, node = %self.to, "image not delivered: {detail}");
+                tracing::warn!(shard = %self.senders.group, node = %self.to.node(), "image not delivered: {detail}");
                 Err(Unreachable::from_string(detail).into())
             }
         }

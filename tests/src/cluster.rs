@@ -336,13 +336,10 @@ impl Cluster {
         self.ask(&self.members[node].address).map(|replicas| replicas.len())
     }
 
-    /// Adds the other nodes to a node's configuration, as members to join.
-    pub fn joins(&self, node: usize) {
-        let others: Vec<&str> =
-            self.members.iter().enumerate().filter(|(at, _)| *at != node).map(|(_, m)| m.address.as_str()).collect();
-        let config = fs::read_to_string(self.config(node)).expect("own folder");
-        let lines = format!("join = {others:?}\ntoken_file = {:?}\n", self.token());
-        fs::write(self.config(node), lines + &config).expect("own folder");
+    /// What a node has logged since its last start.
+    pub fn log(&self, node: usize) -> String {
+        let file = self.root.join(format!("node-{node}-{}.err", self.members[node].starts));
+        fs::read_to_string(file).expect("own folder")
     }
 
     /// What each running node knows of the replicas, for messages.

@@ -40,6 +40,34 @@ id!(
     /// A client's registration with a shard. 0 is the shard's own leader, whose commands are not deduplicated.
     SessionId(u64)
 );
+id!(
+    /// Names one log of a Raft group for ever: incarnation (40 bits) and node (24 bits). A node
+    /// that begins another log of the same group takes another incarnation.
+    RaftId(u64)
+);
+
+impl RaftId {
+    /// The highest node id that fits.
+    pub const NODE_MAX: NodeId = NodeId((1 << Self::NODE_BITS) - 1);
+    const NODE_BITS: u32 = 24;
+
+    /// Joins a node and the low 40 bits of an incarnation. Incarnation 0 gives the node's own id:
+    /// that of a founder's log, and of every log of format 3.
+    pub fn new(node: NodeId, incarnation: u64) -> RaftId {
+        assert!(node <= Self::NODE_MAX, "a node id has 24 bits");
+        RaftId((incarnation << Self::NODE_BITS) | node.0)
+    }
+
+    /// The node that holds the log.
+    pub fn node(self) -> NodeId {
+        NodeId(self.0 & Self::NODE_MAX.0)
+    }
+
+    /// Tells this log from other logs of the group on the same node.
+    pub fn incarnation(self) -> u64 {
+        self.0 >> Self::NODE_BITS
+    }
+}
 
 impl InodeId {
     /// Bits of the sequence part.

@@ -29,6 +29,6 @@ pub use epoch::{Generation, MapEpoch};
 pub use error::{Errno, ErrorKind, FsError};
 pub use extent::{Extent, FileRange};
 pub use fragments::Fragments;
-pub use ids::{InodeId, NodeId, OpId, SegmentId, SessionId, ShardId, SlotId};
+pub use ids::{InodeId, NodeId, OpId, RaftId, SegmentId, SessionId, ShardId, SlotId};
 pub use name::{FileName, XattrName};
 pub use snapshot::{NamedSnapshot, Schedule, Snapshot, Snapshots};

@@ -13,7 +13,7 @@ use crate::epoch::{Generation, MapEpoch};
 use crate::error::FsError;
 use crate::extent::Extent;
 use crate::fragments::Fragments;
-use crate::ids::{InodeId, NodeId, SegmentId, SessionId, ShardId, SlotId};
+use crate::ids::{InodeId, NodeId, RaftId, SegmentId, SessionId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::locks::Lock;
 use crate::name::{FileName, XattrName};
@@ -178,7 +178,7 @@ pub enum Request {
     },
     /// A new node wants to be part of the cluster, or one that has moved says so. Answer: [`Response::Joined`].
     Join(Join),
-    /// The receiver shall hold a replica of this shard. Answer: [`Response::Done`].
+    /// The receiver shall hold a replica of this shard. Answer: [`Response::RaftId`].
     StartReplica {
         /// The sender's cluster.
         cluster: String,
@@ -186,6 +186,8 @@ pub enum Request {
         shard: ShardId,
         /// What it has: first and last of each run.
         slots: Vec<(SlotId, SlotId)>,
+        /// The voter that the group expects on the receiver, if any.
+        voter: Option<RaftId>,
     },
     /// The receiver's replica is not part of its shard any more. Answer: [`Response::Done`].
     StopReplica {
@@ -474,6 +476,8 @@ pub enum Response {
     Status(Status),
     /// A replica's answer to another.
     Raft(Bytes),
+    /// The id under which the node's replica runs.
+    RaftId(RaftId),
     /// The node is a member.
     Joined(Joined),
     /// A node's replicas.

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, CompactOptions, DB, DBCompressionType,
-    FlushOptions, LogLevel, Options, ReadOptions, Snapshot, WriteBatch, WriteOptions,
+    ErrorKind, FlushOptions, LogLevel, Options, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
 use super::{Batch, Change, Kv, KvError, Record, View, Visit};
@@ -24,10 +24,14 @@ const LEVEL_MEMTABLES: u64 = 4;
 /// Most table files open at once.
 const OPEN_FILES_MAX: i32 = 4096;
 
+/// Runs work that waits for the disk, in a way that does not hold up the caller's other work.
+pub type RunBlocking = fn(&dyn Fn() -> Result<(), KvError>) -> Result<(), KvError>;
+
 /// The store.
 pub struct RocksKv {
     db: DB,
-    write_options: WriteOptions,
+    without_waiting: WriteOptions,
+    run_blocking: RunBlocking,
     failure: OnceLock<String>,
 }
 
@@ -44,9 +48,14 @@ impl RocksKv {
         options.set_target_file_size_base(memtable_bytes as u64);
         options.set_max_bytes_for_level_base(LEVEL_MEMTABLES * memtable_bytes as u64);
         let db = DB::open(&options, dir)?;
-        let mut write_options = WriteOptions::default();
-        write_options.disable_wal(true);
-        Ok(RocksKv { db, write_options, failure: OnceLock::new() })
+        let mut without_waiting = write_options();
+        without_waiting.set_no_slowdown(true);
+        Ok(RocksKv { db, without_waiting, run_blocking: |work| work(), failure: OnceLock::new() })
+    }
+
+    /// Has flushes, and writes that RocksDB makes wait, run through `run_blocking`.
+    pub fn blocking_through(self, run_blocking: RunBlocking) -> RocksKv {
+        RocksKv { run_blocking, ..self }
     }
 
     /// Why it takes no more changes, if so.
@@ -99,6 +108,25 @@ fn options(cache_bytes: usize) -> Options {
     options
 }
 
+fn write_options() -> WriteOptions {
+    let mut options = WriteOptions::default();
+    options.disable_wal(true);
+    options
+}
+
+fn changes(batch: &Batch) -> WriteBatch {
+    let mut changes = WriteBatch::default();
+    for change in &batch.0 {
+        match change {
+            Change::Put(key, value) => changes.put(key, value),
+            Change::Delete(key) => changes.delete(key),
+            Change::DeleteRange(from, to) if from < to => changes.delete_range(from, to),
+            Change::DeleteRange(..) => {}
+        }
+    }
+    changes
+}
+
 impl Kv for RocksKv {
     type View<'a> = RocksView<'a>;
 
@@ -107,22 +135,18 @@ impl Kv for RocksKv {
     }
 
     fn write(&self, batch: Batch) -> Result<(), KvError> {
-        let mut changes = WriteBatch::default();
-        for change in &batch.0 {
-            match change {
-                Change::Put(key, value) => changes.put(key, value),
-                Change::Delete(key) => changes.delete(key),
-                Change::DeleteRange(from, to) if from < to => changes.delete_range(from, to),
-                Change::DeleteRange(..) => {}
+        match self.db.write_opt(changes(&batch), &self.without_waiting) {
+            Err(error) if error.kind() == ErrorKind::Incomplete => {
+                (self.run_blocking)(&|| self.db.write_opt(changes(&batch), &write_options()).map_err(|e| self.noted(e)))
             }
+            written => written.map_err(|error| self.noted(error)),
         }
-        self.db.write_opt(changes, &self.write_options).map_err(|error| self.noted(error))
     }
 
     fn flush(&self) -> Result<(), KvError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db.flush_opt(&options).map_err(|error| self.noted(error))
+        (self.run_blocking)(&|| self.db.flush_opt(&options).map_err(|error| self.noted(error)))
     }
 }
 
@@ -178,5 +202,32 @@ impl View for RocksView<'_> {
             Some((key, value)) => Ok(Some((key.to_vec(), value.to_vec()))),
             None => Ok(cursor.status().map(|()| None)?),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn a_stalled_write_runs_as_blocking_work_and_is_not_lost() {
+        static STALLED: AtomicBool = AtomicBool::new(false);
+        let dir = tempfile::tempdir().unwrap();
+        let kv = RocksKv::open_on_small_disk(dir.path(), 4 << 20, 64 << 10).unwrap().blocking_through(|work| {
+            STALLED.store(true, Ordering::Relaxed);
+            work()
+        });
+        let mut written = 0u32;
+        while !STALLED.load(Ordering::Relaxed) {
+            assert!(written < 20_000, "no write has stalled");
+            let mut batch = Batch::default();
+            batch.put(written.to_be_bytes().to_vec(), vec![1; 64 << 10]);
+            kv.write(batch).unwrap();
+            written += 1;
+        }
+        assert_eq!(kv.failure(), None);
+        assert!((0..written).all(|key| kv.view().get(&key.to_be_bytes()).unwrap().is_some()));
     }
 }

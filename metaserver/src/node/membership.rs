@@ -75,21 +75,29 @@ pub(super) async fn take_place(replicas: &Replicas, place: &Place) -> Result<(),
     for shard in &held {
         replicas.start(*shard).await?;
     }
+    replicas.start_split().await?;
     if held.is_empty() && place.founding {
         replicas.start(ShardId(0)).await?.found(FOUNDER, &place.address).await?;
-    } else if held.is_empty() && cluster.map().is_err() {
-        // A member without replicas knows nothing of its own.
-        let answer = replicas.nodes.ask_leader(&place.seeds, &Request::ShardMap, JOIN_PATIENCE).await;
-        match answer.map_err(|e| ServerError::Join(format!("{}; name members in `join`", e.detail)))? {
-            Response::ShardMap(map) => cluster.adopt(map),
-            other => return Err(ServerError::Bug(format!("a question for the map was answered with {other:?}"))),
-        }
     }
-    replicas.start_split().await?;
-    match replicas.shard(ShardId(0)) {
-        Some(root) if root.is_alone(cluster.node) => settle_alone(replicas, &root, place).await,
-        // Among others a node is told to them in the background.
-        _ => Ok(()),
+    if let Some(root) = replicas.shard(ShardId(0)).filter(|root| root.is_alone()) {
+        return settle_alone(replicas, &root, place).await;
+    }
+    // Among others a node is announced in the background.
+    match &place.last_map {
+        Some(map) => cluster.adopt(map.clone()),
+        None if held.is_empty() && cluster.map().is_err() => cluster.adopt(ask_seeds_for_map(replicas, place).await?),
+        None => {}
+    }
+    Ok(())
+}
+
+/// For a member that has neither replicas nor a map of its own.
+async fn ask_seeds_for_map(replicas: &Replicas, place: &Place) -> Result<ShardMap, ServerError> {
+    let patience = if place.seeds.is_empty() { Duration::ZERO } else { JOIN_PATIENCE };
+    let answer = replicas.nodes.ask_leader(&place.seeds, &Request::ShardMap, patience).await;
+    match answer.map_err(|e| ServerError::Join(format!("{}; name members in `join`", e.detail)))? {
+        Response::ShardMap(map) => Ok(map),
+        other => Err(ServerError::Bug(format!("a question for the map was answered with {other:?}"))),
     }
 }
 

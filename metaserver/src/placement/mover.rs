@@ -12,12 +12,13 @@ use pando_engine::keys::slots::Slots;
 use pando_engine::read;
 use pando_raft::Host;
 use pando_types::request::{Replica, Request, Response};
-use pando_types::shard_map::ShardMap;
+use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{Command, Errno, FsError, NodeId, Reply, ShardId};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::members::{self, LiveNodes};
 use super::{Loads, planner};
 use crate::replicas::Replicas;
 use crate::service::placement;
@@ -30,10 +31,6 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const SPLIT_INTERVAL: Duration = Duration::from_secs(10);
 /// Between two shards that are handed over for balance: elections after a fault have ended by then.
 const SPREAD_INTERVAL: Duration = Duration::from_secs(5);
-/// A new member has this long to catch up; then it is begun anew, from where it is.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node that does not answer within this is not alive.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Works until it is dropped.
 pub(crate) async fn run(replicas: Arc<Replicas>) {
@@ -45,6 +42,7 @@ pub(crate) async fn run(replicas: Arc<Replicas>) {
             return;
         }
         replicas.shards().iter().for_each(|shard| shard.load.observe(shard.group.is_leader()));
+        members::start_missed_splits(&replicas).await;
         let led: Vec<Arc<Shard>> = replicas.shards().into_iter().filter(|shard| shard.group.is_leader()).collect();
         let Some(map) = replicas.cluster.map().ok().filter(|_| !led.is_empty()) else {
             replicas.short_of_room.send_replace(BTreeSet::new());
@@ -70,31 +68,33 @@ pub(crate) async fn run(replicas: Arc<Replicas>) {
                 looked = Instant::now();
                 log_failure(split_if_needed(&replicas, &map, &found).await, "no shard is split for now");
             }
-            stop_former(&replicas, &shard, &map, &found).await;
-            start_missing(&replicas, &shard, &found).await;
+            members::stop_former(&replicas, &shard, &map, &found).await;
             // A member that does not catch up keeps its own shard waiting, not the others.
             moving.entry(shard.id).or_insert_with(|| {
-                let replicas = replicas.clone();
-                Tasks(vec![tokio::spawn(async move { follow(&replicas, &shard).await }).abort_handle()])
+                let (replicas, found) = (replicas.clone(), found.clone());
+                Tasks(vec![tokio::spawn(async move { follow(&replicas, &shard, &found).await }).abort_handle()])
             });
         }
     }
 }
 
 /// Gives a shard the slots and the members that the map says.
-async fn follow(replicas: &Replicas, shard: &Shard) {
+async fn follow(replicas: &Replicas, shard: &Shard, found: &LiveNodes) {
     log_failure(hand_slots_over(replicas, shard).await, "a shard is not split yet");
-    log_failure(follow_map(replicas, shard).await, "the members of a shard are left as they are for now");
+    log_failure(
+        members::follow_map(replicas, shard, found).await,
+        "the members of a shard are left as they are for now",
+    );
 }
 
-fn log_failure(result: Result<(), FsError>, what: &str) {
+pub(super) fn log_failure(result: Result<(), FsError>, what: &str) {
     if let Err(error) = result {
         warn!(%error, "{what}");
     }
 }
 
 /// Changes the map by one step of the planner.
-async fn plan(replicas: &Replicas, root: &Shard, found: &BTreeMap<NodeId, Vec<Replica>>) -> Result<(), FsError> {
+async fn plan(replicas: &Replicas, root: &Shard, found: &LiveNodes) -> Result<(), FsError> {
     let map = replicas.cluster.map()?;
     let alive = found.keys().copied().collect();
     let Some(next) = planner::next(&map, &alive, is_settled(&map, found)) else { return Ok(()) };
@@ -105,11 +105,7 @@ async fn plan(replicas: &Replicas, root: &Shard, found: &BTreeMap<NodeId, Vec<Re
 }
 
 /// Splits a shard that is too large, or one more for nodes that have nothing to do.
-async fn split_if_needed(
-    replicas: &Replicas,
-    map: &ShardMap,
-    found: &BTreeMap<NodeId, Vec<Replica>>,
-) -> Result<(), FsError> {
+async fn split_if_needed(replicas: &Replicas, map: &ShardMap, found: &LiveNodes) -> Result<(), FsError> {
     let alone = map.nodes.len() == 1;
     if !alone && !is_settled(map, found) {
         return Ok(());
@@ -125,7 +121,7 @@ async fn split_if_needed(
 }
 
 /// Whether every shard has the replicas that the map says, and all of them work.
-fn is_settled(map: &ShardMap, found: &BTreeMap<NodeId, Vec<Replica>>) -> bool {
+fn is_settled(map: &ShardMap, found: &LiveNodes) -> bool {
     map.shards.iter().all(|shard| {
         shard.replicas.iter().all(|node| {
             let replica = found.get(node).and_then(|held| held.iter().find(|replica| replica.shard == shard.id));
@@ -134,18 +130,14 @@ fn is_settled(map: &ShardMap, found: &BTreeMap<NodeId, Vec<Replica>>) -> bool {
     })
 }
 
-fn loads_of(found: &BTreeMap<NodeId, Vec<Replica>>) -> Loads {
+fn loads_of(found: &LiveNodes) -> Loads {
     let led = found.iter().flat_map(|(node, held)| held.iter().map(|replica| (*node, replica)));
     let led = led.filter(|(node, replica)| replica.leader == Some(*node));
     led.filter_map(|(node, replica)| Some((replica.shard, (node, replica.load?)))).collect()
 }
 
 /// Hands one shard over if the planner says so: this node leads it and carries more than its part.
-async fn spread_leaders(
-    led: &[Arc<Shard>],
-    map: &ShardMap,
-    found: &BTreeMap<NodeId, Vec<Replica>>,
-) -> Result<(), FsError> {
+async fn spread_leaders(led: &[Arc<Shard>], map: &ShardMap, found: &LiveNodes) -> Result<(), FsError> {
     if !is_settled(map, found) {
         return Ok(());
     }
@@ -162,8 +154,8 @@ async fn hand_slots_over(replicas: &Replicas, shard: &Shard) -> Result<(), FsErr
     if surplus.is_empty() {
         return Ok(());
     }
-    let members = shard.group.members();
-    if shard.group.settled_at().is_none() || !members.keys().eq(shard.group.voters().iter()) {
+    let members = shard.group.member_ids();
+    if shard.group.members_are_changing() {
         return Err(FsError::unavailable("its members are changing"));
     }
     let mark = Host::first_mark(members).map_err(|e| FsError::bug(e.to_string()))?;
@@ -191,97 +183,13 @@ pub(crate) async fn set_map(root: &Shard, map: ShardMap) -> Result<bool, FsError
 }
 
 /// The nodes that answer, with their replicas.
-async fn ask_all(replicas: &Replicas, map: &ShardMap) -> BTreeMap<NodeId, Vec<Replica>> {
-    let pings = map.nodes.iter().map(|node| async move {
-        if node.id == replicas.cluster.node {
-            return Some((node.id, replicas.list()));
-        }
-        let asked = replicas.nodes.ask(node.id, Request::Replicas);
-        match tokio::time::timeout(PING_TIMEOUT, asked).await {
-            Ok(Ok(Response::Replicas(held))) => Some((node.id, held)),
-            _ => None,
-        }
-    });
+async fn ask_all(replicas: &Replicas, map: &ShardMap) -> LiveNodes {
+    let pings = map.nodes.iter().map(|node| async move { Some((node.id, replicas.list_of(node.id).await?)) });
     futures::future::join_all(pings).await.into_iter().flatten().collect()
 }
 
-/// A node that was away when its replica was dropped is told so.
-async fn stop_former(replicas: &Replicas, shard: &Shard, map: &ShardMap, found: &BTreeMap<NodeId, Vec<Replica>>) {
-    let Some(wanted) = map.shard(shard.id).map(|shard| &shard.replicas) else { return };
-    // Before the change of members is committed another leader may take it back, and would count a voter without a log.
-    let Some(members_at) = shard.group.settled_at() else { return };
-    let members = shard.group.members();
-    for (node, held) in found {
-        let former = !wanted.contains(node) && !members.contains_key(node);
-        if former && held.iter().any(|replica| replica.shard == shard.id) {
-            let cluster = replicas.cluster.id().to_owned();
-            let request = Request::StopReplica { cluster, shard: shard.id, members_at };
-            log_failure(
-                replicas.nodes.ask(*node, request).await.map(|_| ()),
-                "a former member keeps its replica for now",
-            );
-        }
-    }
-}
-
-/// A member without a replica is told to start one: a split begins replicas where its log entry is applied, and a node that
-/// was away gets an image in place of that entry. It has never voted in the group, since it has no log of it.
-async fn start_missing(replicas: &Replicas, shard: &Shard, found: &BTreeMap<NodeId, Vec<Replica>>) {
-    for node in shard.group.voters() {
-        if found.get(&node).is_some_and(|held| held.iter().all(|replica| replica.shard != shard.id)) {
-            let started = replicas.nodes.ask(node, start_replica(replicas, shard)).await;
-            log_failure(started.map(|_| ()), "a member does not start its replica yet");
-        }
-    }
-}
-
-fn start_replica(replicas: &Replicas, shard: &Shard) -> Request {
-    let (cluster, slots) = (replicas.cluster.id().to_owned(), shard.territory().slots.runs().to_vec());
-    Request::StartReplica { cluster, shard: shard.id, slots }
-}
-
-/// Gives the shard the members that the map says, as far as it can.
-async fn follow_map(replicas: &Replicas, shard: &Shard) -> Result<(), FsError> {
-    let map = map_of_state(replicas, shard).await?;
-    let Some(wanted) = map.shard(shard.id).map(|shard| shard.replicas.clone()) else { return Ok(()) };
-    let members = shard.group.voters();
-    if members == wanted || wanted.is_empty() {
-        return Ok(());
-    }
-    // Where all are to be others, there is nobody yet to hand it over to.
-    let stay = if wanted.iter().any(|node| members.contains(node)) { Vec::new() } else { members.clone() };
-    let wanted: Vec<NodeId> = BTreeSet::from_iter(wanted.into_iter().chain(stay)).into_iter().collect();
-    if !wanted.contains(&replicas.cluster.node) {
-        return hand_over(shard, &wanted, &members).await;
-    }
-    // A newcomer may hold replicas of shards that this one has handed slots to, and must not carry out what was before. One that
-    // is on its way already has an image, or gets one.
-    let known = shard.group.members();
-    if wanted.iter().any(|node| !known.contains_key(node)) && replicas.cluster.map()?.shards.len() > 1 {
-        shard.group.forget_log().await.map_err(|e| FsError::unavailable(e.to_string()))?;
-    }
-    for node in wanted.iter().filter(|node| !members.contains(node)) {
-        replicas.nodes.ask(*node, start_replica(replicas, shard)).await?;
-    }
-    let address = |node: &NodeId| Some((*node, map.address_of(*node)?.to_owned()));
-    let next: BTreeMap<NodeId, String> = wanted.iter().filter_map(address).collect();
-    let changed = tokio::time::timeout(CHANGE_TIMEOUT, shard.group.change_members(next)).await;
-    let late = || FsError::unavailable("a new member has not caught up in time");
-    changed.map_err(|_| late())?.map_err(|e| FsError::unavailable(e.to_string()))?;
-    info!(shard = %shard.id, ?members, ?wanted, "the members of a shard have changed");
-    Ok(())
-}
-
-/// A leader that shall not be a member any more lets another one see to it.
-async fn hand_over(shard: &Shard, wanted: &[NodeId], members: &[NodeId]) -> Result<(), FsError> {
-    let Some(heir) = wanted.iter().find(|node| members.contains(node)) else {
-        return Err(FsError::unavailable("none of the wanted members is one yet"));
-    };
-    shard.group.transfer(*heir).await.map_err(|e| FsError::unavailable(e.to_string()))
-}
-
 /// The newest map: of shard 0's own state where it is led from here.
-async fn map_of_state(replicas: &Replicas, shard: &Shard) -> Result<Arc<ShardMap>, FsError> {
+pub(super) async fn map_of_state(replicas: &Replicas, shard: &Shard) -> Result<Arc<ShardMap>, FsError> {
     if shard.id == ShardId(0)
         && let Some(map) = shard.read(|view| read::shard_map(view)).await?
     {
@@ -307,18 +215,21 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 const ASK_FIRST: Duration = Duration::from_millis(100);
 
 /// Keeps the map of a node that does not hold shard 0's state fresh; works until it is dropped.
-pub(crate) async fn ask_for_map(replicas: Arc<Replicas>) {
+pub(crate) async fn ask_for_map(replicas: Arc<Replicas>, seeds: Vec<String>) {
     let mut turn = 0;
     loop {
         let pause = if replicas.cluster.map().is_ok() { ASK_INTERVAL } else { ASK_FIRST };
         let _ = tokio::time::timeout(pause, replicas.cluster.behind.notified()).await;
-        if replicas.shard(ShardId(0)).is_some() {
+        if replicas.shard(ShardId(0)).is_some_and(|root| root.group.is_voter()) {
             continue;
         }
-        let others = others(&replicas);
+        let mut others = others(&replicas);
+        others.extend(seeds.iter().filter(|seed| !others.contains(seed)).cloned().collect::<Vec<_>>());
         let Some(address) = others.get(turn % others.len().max(1)) else { continue };
         turn += 1;
-        if let Ok(Response::ShardMap(map)) = replicas.nodes.ask_at(address, Request::ShardMap).await {
+        if let Ok(Response::ShardMap(map)) = replicas.nodes.ask_at(address, Request::ShardMap).await
+            && map.cluster == ClusterTag::of(replicas.cluster.id())
+        {
             // Who leads is known to the members; here it would grow old.
             let ids: Vec<ShardId> = map.shards.iter().map(|shard| shard.id).collect();
             replicas.cluster.adopt(ids.into_iter().fold(map, |map, id| map.led_by(id, None)));

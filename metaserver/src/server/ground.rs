@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::rocks::{MEMTABLE_BYTES_MAX, RocksKv};
-use pando_raft::{Host, Options};
+use pando_raft::{Host, Options, RaftError};
 use pando_rpc::Pool;
 use pando_segments::{Disk, Store};
 use pando_types::NodeId;
@@ -16,12 +16,13 @@ use pando_types::request::{MountInfo, Secret};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use super::ServerError;
+use super::{ServerError, damage, last_map};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::node::{Node, Parts, Place};
 use crate::room::Room;
 use crate::service::Service;
+use crate::tasks::{Tasks, off_workers};
 
 /// Wait before each try to start a node whose disk has failed.
 const RESTART_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,21 +46,28 @@ pub(super) struct Ground {
 }
 
 impl Ground {
-    /// Opens the databases, and starts the node on them.
-    pub(super) async fn start(&self, place: Place) -> Result<Node, ServerError> {
-        let (state, log, cache_bytes) = (self.state.clone(), self.log.clone(), self.config.cache_bytes);
-        let memtable_bytes = Disk::of(&self.config.data).map_or(MEMTABLE_BYTES_MAX, |disk| {
+    pub(super) fn open_state(&self) -> Result<Arc<AnyKv>, ServerError> {
+        let kv =
+            off_workers(|| RocksKv::open_on_small_disk(&self.state, self.config.cache_bytes, self.memtable_bytes()));
+        let kv = kv.map_err(|source| ServerError::State { dir: self.state.clone(), source })?;
+        Ok(Arc::new(AnyKv::Rocks(kv.blocking_through(|work| off_workers(work)))))
+    }
+
+    pub(super) fn open_log(&self, accept_loss: bool) -> Result<Host, RaftError> {
+        let mut options = Options { accept_loss, confirm_reads: self.config.confirm_reads, ..Options::default() };
+        options.write_buffer_bytes = options.write_buffer_bytes.min(self.memtable_bytes());
+        off_workers(|| Host::open(&self.log, options))
+    }
+
+    fn memtable_bytes(&self) -> usize {
+        Disk::of(&self.config.data).map_or(MEMTABLE_BYTES_MAX, |disk| {
             (disk.reserved / MEMTABLES_RESERVED).clamp(MEMTABLE_BYTES_MIN, MEMTABLE_BYTES_MAX as u64) as usize
-        });
-        // On a thread that may wait for the disk.
-        let opened = tokio::task::spawn_blocking(move || {
-            let kv = RocksKv::open_on_small_disk(&state, cache_bytes, memtable_bytes)
-                .map_err(|source| ServerError::State { dir: state, source })?;
-            let mut options = Options::default();
-            options.write_buffer_bytes = options.write_buffer_bytes.min(memtable_bytes);
-            Ok::<_, ServerError>((Arc::new(AnyKv::Rocks(kv)), Host::open(&log, options)?))
-        });
-        let (kv, host) = opened.await.map_err(|e| ServerError::Bug(e.to_string()))??;
+        })
+    }
+
+    /// Starts the node on its databases; damage is an error (see `damage.rs`).
+    pub(super) async fn start_as_it_is(&self, place: Place) -> Result<Node, ServerError> {
+        let (kv, host) = (self.open_state()?, self.open_log(false)?);
         let parts = Parts {
             node: self.node,
             mount: self.mount.clone(),
@@ -73,7 +81,19 @@ impl Ground {
             trim_rate: self.config.trim_rate,
             room: Some(Room::of(self.config.data.clone())),
         };
-        Node::start(parts, place).await
+        let node = Node::start(parts, place).await?;
+        last_map::save(&self.config.data, &node.replicas.cluster);
+        Ok(node)
+    }
+
+    /// Looks after the data directory until the node's disk fails, and tells why it has.
+    async fn until_failed(&self, node: &Node) -> String {
+        let (data, folders) = (self.config.data.clone(), [self.log.clone(), self.state.clone()]);
+        let _tasks = Tasks(vec![
+            tokio::spawn(last_map::keep_current(data, node.replicas.cluster.clone())).abort_handle(),
+            tokio::spawn(damage::discard_set_aside(folders, node.replicas.clone())).abort_handle(),
+        ]);
+        node.failed().await
     }
 
     /// Has the node run until `stop`. If its disk fails it is started anew, as often as it takes.
@@ -87,7 +107,7 @@ impl Ground {
         loop {
             let failure = tokio::select! {
                 () = stop.cancelled() => return node.shutdown().await,
-                failure = node.failed() => failure,
+                failure = self.until_failed(&node) => failure,
             };
             error!(
                 failure,

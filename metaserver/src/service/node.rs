@@ -6,7 +6,7 @@ use pando_engine::keys::slots::Slots;
 use pando_raft::PeerError;
 use pando_types::intent::IntentId;
 use pando_types::request::Response;
-use pando_types::{Command, Errno, ErrorKind, FsError, ShardId, SlotId};
+use pando_types::{Command, Errno, ErrorKind, FsError, RaftId, ShardId, SlotId};
 
 use crate::replicas::Replicas;
 
@@ -51,10 +51,10 @@ pub(super) async fn start_replica(
     cluster: &str,
     shard: ShardId,
     slots: Vec<(SlotId, SlotId)>,
+    voter: Option<RaftId>,
 ) -> Result<Response, FsError> {
     check(here, cluster)?;
-    here.start_new(shard, &Slots::of(slots)).await?;
-    Ok(Response::Done)
+    here.start_new(shard, Slots::of(slots), voter).await.map(Response::RaftId)
 }
 
 pub(super) async fn stop_replica(

@@ -4,22 +4,19 @@
 //! refused by the state and made again of the newer one.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pando_types::limits::SHARDS_MAX;
 use pando_types::request::{Join, Joined, NodeChange, NodeStatus, Replica, Request, Response};
 use pando_types::shard_map::{Node, ShardMap};
-use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, ShardId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, RaftId, ShardId};
 use tracing::info;
 
-use crate::placement::{SPREAD_LAST, mover, planner};
+use crate::placement::{SPREAD_LAST, members, mover, planner};
 use crate::replicas::Replicas;
 use crate::shard::Shard;
 
 /// Changes of the map that may be faster than ours before we give up.
 const TRIES: usize = 8;
-/// How long a node has for its line in the status.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Lets a node in, or takes note that a member has moved.
 pub(crate) async fn join(here: &Replicas, join: Join) -> Result<Response, FsError> {
@@ -78,6 +75,9 @@ fn admit(map: &mut ShardMap, join: &Join, voters: &[NodeId]) -> Result<(NodeId, 
     }
     let Some(id) = join.node else {
         let id = map.next_node;
+        if id > RaftId::NODE_MAX {
+            return Err(refused(Errno::ENOSPC, "this cluster has given out all node ids; go on with the nodes it has"));
+        }
         map.next_node = NodeId(id.0 + 1);
         map.nodes.push(Node { id, address: join.address.clone(), labels: join.labels.clone(), draining: false });
         return Ok((id, true));
@@ -158,6 +158,11 @@ pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Res
     };
     if !shard.group.members().contains_key(&to) {
         return Err(refused(Errno::EINVAL, &format!("node {to} has no replica of shard {}", shard.id)));
+    }
+    let held = here.list_of(to).await.unwrap_or_default();
+    if !members::voting(&held, to, shard.id).is_some_and(|replica| replica.working) {
+        let why = format!("node {to} does not answer, or cannot lead shard {} yet; see `pando status`", shard.id);
+        return Err(refused(Errno::EAGAIN, &why));
     }
     shard.group.transfer(to).await.map_err(|e| FsError::unavailable(e.to_string()))?;
     Ok(Response::Done)
@@ -267,18 +272,8 @@ async fn change_map(
 
 /// Every node with its replicas, and what is not as it should be.
 pub(super) async fn nodes(here: &Replicas, map: &ShardMap) -> (Vec<NodeStatus>, Vec<String>) {
-    let asked = map.nodes.iter().map(|node| async move {
-        let replicas = if node.id == here.cluster.node {
-            Some(here.list())
-        } else {
-            let asked = here.nodes.ask(node.id, Request::Replicas);
-            match tokio::time::timeout(STATUS_TIMEOUT, asked).await {
-                Ok(Ok(Response::Replicas(replicas))) => Some(replicas),
-                _ => None,
-            }
-        };
-        NodeStatus { id: node.id, replicas }
-    });
+    let asked =
+        map.nodes.iter().map(|node| async move { NodeStatus { id: node.id, replicas: here.list_of(node.id).await } });
     let nodes = futures::future::join_all(asked).await;
     let problems = problems(map, &nodes);
     (nodes, problems)
@@ -310,8 +305,15 @@ fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
                 shard.id
             )
         }));
+        let lost = without_log(shard.id, nodes);
+        problems.extend(lost.iter().map(|id| {
+            format!(
+                "node {id} lacks its log of shard {} and does not vote; a majority of the others rebuilds it",
+                shard.id
+            )
+        }));
         let works = |id: &NodeId| found.iter().any(|(node, replica)| node == id && replica.working);
-        let up = shard.replicas.iter().filter(|id| works(id)).count();
+        let up = shard.replicas.iter().filter(|id| works(id) && !lost.contains(id)).count();
         let (all, wanted) = (shard.replicas.len(), usize::from(map.replicas));
         if up < all {
             let fate = if up * 2 > all { "it works on" } else { "it takes no changes" };
@@ -342,6 +344,17 @@ fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
         });
     }
     problems
+}
+
+/// The voters of a shard that answer, and have no replica that votes.
+fn without_log(shard: ShardId, nodes: &[NodeStatus]) -> Vec<NodeId> {
+    let all = nodes.iter().flat_map(|node| node.replicas.iter().flatten());
+    let Some(newest) = all.filter(|replica| replica.shard == shard).max_by_key(|r| (r.applied, r.voters.len())) else {
+        return Vec::new();
+    };
+    let is_lost =
+        |node: &&NodeStatus| node.replicas.as_ref().is_some_and(|held| members::voting(held, node.id, shard).is_none());
+    nodes.iter().filter(is_lost).map(|node| node.id).filter(|id| newest.voters.contains(id)).collect()
 }
 
 /// The replica that leads a shard, as it sees itself.
@@ -435,6 +448,10 @@ mod tests {
         let halted = NodeStatus { id: NodeId(3), replicas: Some(vec![halted]) };
         let found = problems(&map, &[node(1, true), node(2, true), halted]);
         assert!(found[0].contains("node 3 has failed") && found[1].contains("2 of its 3"), "{found:?}");
+        let empty = Replica { voters: Vec::new(), applied: 0, ..replica.clone() };
+        let found =
+            problems(&map, &[node(1, true), node(2, true), NodeStatus { id: NodeId(3), replicas: Some(vec![empty]) }]);
+        assert!(found[0].contains("node 3 lacks its log") && found[1].contains("2 of its 3"), "{found:?}");
         map.shards[0].replicas.pop();
         let found = problems(&map, &[node(1, true), node(2, true), node(3, true)]);
         assert!(found.iter().any(|p| p.contains("is moving from nodes 1, 2, 3 to nodes 1, 2")), "{found:?}");

@@ -46,6 +46,13 @@ impl Group {
     pub fn forget_log(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let Some(last) = self.0.state.applied_next().checked_sub(1) else { return Ok(()) };
+            self.forget_log_to(last).await
+        })
+    }
+
+    /// Drops the log up to the entry `last`, which is applied.
+    pub(super) fn forget_log_to(&self, last: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
             let begun = Instant::now();
             while begun.elapsed() < FORGET_TIMEOUT {
                 if self.0.forget(last).await.map_err(|e| self.stopped(&e))? {

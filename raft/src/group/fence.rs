@@ -6,8 +6,10 @@
 //!
 //! Invariants: a follower keeps its promise for the full lease (also over a restart, `start.rs`), the fast way uses 7/8
 //! of it; a replica that hands leadership over does not take the fast way in that term.
+//! A lease from before a suspension of the host does not count.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError as ConsensusError};
@@ -23,16 +25,21 @@ impl Group {
     ///
     /// Errors: [`ProposeError::NotLeader`] elsewhere; [`ProposeError::Unavailable`] if the lease cannot be renewed.
     pub async fn read_fence(&self) -> Result<(), ProposeError> {
+        let options = &self.0.options;
+        if options.confirm_reads || self.0.suspensions.any_within(options.lease(), (options.suspended_time)()) {
+            return self.confirm_leadership(Some(Duration::ZERO)).await;
+        }
         if self.0.holds_lease(&self.0.metrics.borrow_watched()) {
             return Ok(());
         }
-        self.confirm_leadership().await
+        self.confirm_leadership(None).await
     }
 
-    async fn confirm_leadership(&self) -> Result<(), ProposeError> {
+    /// `age_max`: how old the majority's answer may be; `None` is the leader lease.
+    async fn confirm_leadership(&self, age_max: Option<Duration>) -> Result<(), ProposeError> {
         let wait = self.0.options.propose_timeout;
         let unavailable = |why: &str| ProposeError::Unavailable(format!("shard {}: {why}", self.0.group));
-        let option = LinearizerOption::new(None, true).with_wait_timeout(self.0.options.lease());
+        let option = LinearizerOption::new(age_max, true).with_wait_timeout(self.0.options.lease());
         let linearizer = match self.0.raft.get_read_linearizer(option).await {
             Ok(linearizer) => linearizer,
             Err(ConsensusError::Fatal(e)) => return Err(self.fatal(&e)),
@@ -55,7 +62,7 @@ impl Inner {
         if metrics.running_state.is_err() || !metrics.state.is_leader() || !metrics.vote.committed {
             return false;
         }
-        if leader.node_id != self.node.0 || leader.term == self.transfer_term.load(Ordering::SeqCst) {
+        if leader.node_id != self.id.0 || leader.term == self.transfer_term.load(Ordering::SeqCst) {
             return false;
         }
         if metrics.last_applied.is_none_or(|applied| applied.leader_id != leader) {
@@ -63,7 +70,7 @@ impl Inner {
         }
         let alone = |members: &StoredMembership| {
             let sets = members.get_joint_config();
-            sets.len() == 1 && sets[0].len() == 1 && sets[0].contains(&self.node.0)
+            sets.len() == 1 && sets[0].len() == 1 && sets[0].contains(&self.id.0)
         };
         if alone(&metrics.membership_config) && alone(&metrics.committed_membership_config) {
             return true;

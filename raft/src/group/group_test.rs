@@ -267,11 +267,11 @@ async fn leadership_is_handed_over_and_members_change() {
 
     // A fourth node joins and the old leader leaves.
     cluster.up(NodeId(4)).await;
-    let mut members = cluster.members();
-    members.remove(&leader);
+    let mut members = cluster.member_ids(&[1, 2, 3, 4]);
+    members.retain(|id, _| id.node() != leader);
     let (_, group) = cluster.leader().await;
     group.change_members(members.clone()).await.unwrap();
-    assert_eq!(group.members(), members);
+    assert_eq!(group.member_ids(), members);
     cluster.propose("b").await;
     cluster.caught_up(NodeId(4)).await;
     assert_eq!(once(&cluster.content(NodeId(4))), ["a", "b"]);
@@ -286,13 +286,13 @@ async fn a_newcomer_has_no_vote_before_it_has_the_state_however_often_that_is_tr
     cluster.up(NodeId(2)).await;
     cluster.net.cut(NodeId(2));
     for _ in 0..2 {
-        let change = group.change_members(cluster.members());
+        let change = group.change_members(cluster.member_ids(&[1, 2]));
         assert!(tokio::time::timeout(Duration::from_millis(300), change).await.is_err());
         assert_eq!(group.voters(), [ONE]);
     }
     assert_eq!(group.propose(bytes("b")).await.unwrap(), reply(1, b"b"));
     cluster.net.heal();
-    group.change_members(cluster.members()).await.unwrap();
+    group.change_members(cluster.member_ids(&[1, 2])).await.unwrap();
     assert_eq!(group.voters(), [ONE, NodeId(2)]);
 }
 
@@ -313,11 +313,11 @@ async fn a_restarted_replica_keeps_its_promise_to_the_leader() {
         .or(Some(crate::raft_types::LogId { leader_id: LeaderId { term: 98, node_id: 77 }, index: 1_000_000 }));
     let request = openraft::raft::VoteRequest::new(vote, last);
     for message in [Message::Vote(request.clone()), Message::PreVote(request.clone())] {
-        let message = codec::encode(&Envelope { to: follower, message });
+        let message = codec::encode(&Envelope { to: group.raft_id(), message });
         let answer: Answer = codec::decode(&group.receive(&message).await.unwrap()).unwrap();
         assert!(matches!(answer, Answer::Refused(_)));
     }
-    let elsewhere = codec::encode(&Envelope { to: leader, message: Message::Vote(request) });
+    let elsewhere = codec::encode(&Envelope { to: RaftId::new(leader, 0), message: Message::Vote(request) });
     let answer: Answer = codec::decode(&group.receive(&elsewhere).await.unwrap()).unwrap();
     assert!(matches!(answer, Answer::Refused(_)), "a message for another node");
     assert!(group.receive(b"noise").await.is_err());
@@ -422,7 +422,7 @@ async fn a_group_that_was_not_founded_has_no_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seeded_group_elects_a_leader_and_helps_who_has_no_state() {
     let mut cluster = Cluster::new(3, options());
-    let mark = Host::first_mark(cluster.members()).unwrap();
+    let mark = Host::first_mark(cluster.member_ids(&[1, 2, 3])).unwrap();
     for id in [1, 2].map(NodeId) {
         cluster.seed(id, &mark).await;
     }

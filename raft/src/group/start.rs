@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicU64;
 
 use futures::future::BoxFuture;
 use openraft::{Config, SnapshotPolicy};
-use pando_types::{NodeId, ShardId};
+use pando_types::{RaftId, ShardId};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
@@ -25,12 +25,13 @@ use crate::image::{Receiver, SpooledImage};
 use crate::limits::{APPEND_ENTRIES_MAX, GROUP_QUEUE_MAX};
 use crate::log::{Durable, GroupLog, LogDb};
 use crate::machine::{Machine, MachineError};
+use crate::suspension::Suspensions;
 use crate::transport::{Consensus, Peers, Senders};
 
 /// What a replica is made of.
 pub(crate) struct Parts {
     pub group: ShardId,
-    pub node: NodeId,
+    pub id: RaftId,
     pub options: Options,
     pub log: Arc<LogDb>,
     pub images: PathBuf,
@@ -42,7 +43,7 @@ impl Parts {
     /// Starts the replica.
     pub fn start(self) -> BoxFuture<'static, Result<Group, RaftError>> {
         Box::pin(async move {
-            let Parts { group, node, options, log, images, machine, peers } = self;
+            let Parts { group, id, options, log, images, machine, peers } = self;
             let (alive, ended) = Alive::new();
             let durable = Durable::default();
             let policy = FlushPolicy { entries: options.flush_entries, bytes: options.flush_bytes };
@@ -58,18 +59,19 @@ impl Parts {
             agree(&mut group_log, is_pristine, &state, group)?;
 
             let config = Arc::new(config(&options, group)?);
-            let senders = Senders { peers, group, node, _alive: alive.clone() };
+            let senders = Senders { peers, group, id, _alive: alive.clone() };
             let applier = Applier::new(state.clone(), alive.clone());
-            let raft = Consensus::build(node.0, config, senders, group_log, applier).await;
+            let raft = Consensus::build(id.0, config, senders, group_log, applier).await;
             let raft = raft.map_err(|e| RaftError::Stopped { group, detail: e.to_string() })?;
             state.set_running();
             raft.run();
 
-            let is_alone = is_alone(&raft, node).await;
-            let silence = (has_promised && !is_alone).then(|| options.silence(node));
+            let is_alone = is_alone(&raft, id).await;
+            let silence = (has_promised && !is_alone).then(|| options.silence(id.node()));
             let inner = Arc::new(Inner {
                 group,
-                node,
+                id,
+                suspensions: Suspensions::default(),
                 metrics: raft.metrics(),
                 raft,
                 state: state.clone(),
@@ -128,27 +130,23 @@ fn agree(log: &mut GroupLog, is_pristine: bool, state: &State, group: ShardId) -
     let stopped = |detail: String| RaftError::Stopped { group, detail };
     let applied = state.applied();
     if let Some(purged) = log.purged().filter(|purged| purged.index >= state.applied_next()) {
-        return Err(stopped(format!(
-            "its log begins after entry {}, but its state contains entries only below {}; the state was lost or is an \
-             older copy: restore it, or empty both directories so that the other replicas rebuild this one",
+        return Err(RaftError::Damaged(format!(
+            "the state was lost or is an older copy (the log of shard {group} begins after entry {}, its state ends \
+             before entry {})",
             purged.index,
             state.applied_next()
         )));
     }
     let Some(applied) = applied else { return Ok(()) };
     if is_pristine {
-        return Err(stopped(format!(
-            "its state contains entries up to {}, but there is no log; restore the log, or empty the state as well so \
-             that the other replicas rebuild this one",
-            applied.index
-        )));
+        return Err(RaftError::Damaged(format!("shard {group} has a state, but there is no log")));
     }
     log.reconcile(&applied).map_err(|e| stopped(e.to_string()))
 }
 
-async fn is_alone(raft: &Consensus, node: NodeId) -> bool {
+async fn is_alone(raft: &Consensus, id: RaftId) -> bool {
     let voters = raft.with_raft_state(|state| state.membership_state.effective().voter_ids().collect::<Vec<_>>()).await;
-    voters.is_ok_and(|voters| voters == [node.0])
+    voters.is_ok_and(|voters| voters == [id.0])
 }
 
 fn config(options: &Options, group: ShardId) -> Result<Config, RaftError> {

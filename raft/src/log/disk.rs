@@ -21,6 +21,11 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes the changes of a batch in order, atomically. Readable when this returns, durable after a later sync.
     fn write(&self, batch: DiskBatch) -> io::Result<()>;
 
+    /// The same if it needs no waiting. False: nothing is written, and [`Disk::write`] may block.
+    fn try_write(&self, _batch: &DiskBatch) -> io::Result<bool> {
+        Ok(false)
+    }
+
     /// The value of a key.
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use openraft::storage::{LogState, RaftLogStorage};
 use pando_types::ShardId;
 
-use super::records::{Kind, decode_log_id, encode_entry, encode_log_id, encode_vote, key};
+use super::records::{Kind, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote, key};
 use super::{DiskBatch, LogDb, Reader};
 use crate::group::Alive;
 use crate::raft_types::{Entry, Flushed, LogId, Types, Vote};
@@ -58,7 +58,7 @@ impl GroupLog {
 
     /// Whether nothing has ever been written for this group.
     pub fn is_pristine(&self) -> io::Result<bool> {
-        Ok(!self.has_voted()? && self.last.is_none())
+        Ok(!self.has_voted()? && self.last.is_none() && self.db().identity(self.group())?.is_none())
     }
 
     /// Whether the replica has ever voted, or followed a leader, which begins with a vote for it.
@@ -88,6 +88,11 @@ impl GroupLog {
         self.durable.raise(applied.index + 1);
         let mut batch = DiskBatch::default();
         batch.put(self.key(Kind::Purged, 0), encode_log_id(applied));
+        // No entry may be of a later leader than the vote.
+        let vote = self.db().get(&self.key(Kind::Vote, 0), decode_vote)?;
+        if applied.leader_id.term > 0 && vote.is_none_or(|vote| vote.leader_id < applied.leader_id) {
+            batch.put(self.key(Kind::Vote, 0), encode_vote(&Vote { leader_id: applied.leader_id, committed: true }));
+        }
         batch.delete_range(self.key(Kind::Entry, 0), self.key(Kind::End, 0));
         self.db().write(batch)?;
         self.reader.recent().clear();

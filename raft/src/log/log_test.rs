@@ -28,8 +28,37 @@ fn entries(term: u64, range: Range<u64>) -> Vec<Entry> {
     range.map(|index| entry(term, index)).collect()
 }
 
+fn small() -> Options {
+    Options { write_buffer_bytes: 1 << 20, ..Options::default() }
+}
+
+fn newest_wal(dir: &Path) -> String {
+    let names = std::fs::read_dir(dir).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap());
+    names.filter(|name| name.ends_with(".log")).max().unwrap()
+}
+
+/// Copies a running database between two of its background jobs: what a crash leaves.
+fn copy_running(from: &Path, to: &Path) {
+    let listing = || {
+        let files = std::fs::read_dir(from).unwrap().flatten();
+        files.map(|file| (file.file_name(), file.metadata().ok().map(|found| found.len()))).collect::<Vec<_>>()
+    };
+    loop {
+        std::fs::create_dir(to).unwrap();
+        let before = listing();
+        if before.iter().all(|(name, _)| std::fs::copy(from.join(name), to.join(name)).is_ok()) && before == listing() {
+            return;
+        }
+        std::fs::remove_dir_all(to).unwrap();
+    }
+}
+
+fn is_damaged(dir: &Path, options: &Options) -> bool {
+    matches!(LogDb::open(dir, options), Err(RaftError::Damaged(_)))
+}
+
 fn open(dir: &Path) -> Arc<LogDb> {
-    Arc::new(LogDb::open(dir, 1 << 20, None).unwrap())
+    Arc::new(LogDb::open(dir, &small()).unwrap())
 }
 
 fn group_log(db: &Arc<LogDb>, group: ShardId) -> (GroupLog, Durable) {
@@ -71,18 +100,20 @@ async fn a_torn_tail_leaves_a_consecutive_log_and_an_old_vote_or_a_new_one() {
     let whole = dir.path().join("log");
     let db = open(&whole);
     let (mut log, _) = group_log(&db, G);
+    let nothing_synced = std::fs::read(whole.join("SYNCED")).unwrap();
     for index in 0..30 {
         log.blocking_append([entry(1, index)]).await.unwrap();
         let leader_id = LeaderId { term: index, node_id: 1 };
         log.save_vote(&Vote { leader_id, committed: false }).await.unwrap();
     }
-    let wal = std::fs::read_dir(&whole).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap());
-    let wal = wal.filter(|name| name.ends_with(".log")).max().unwrap();
+    let wal = newest_wal(&whole);
     let length = std::fs::metadata(whole.join(&wal)).unwrap().len();
     for (number, cut) in (0..=length).step_by(97).enumerate() {
         let torn = dir.path().join(format!("torn-{number}"));
         copy_dir(&whole, &torn);
         std::fs::OpenOptions::new().write(true).open(torn.join(&wal)).unwrap().set_len(cut).unwrap();
+        assert_eq!(is_damaged(&torn, &small()), cut < length, "the records behind {cut} were synced");
+        std::fs::write(torn.join("SYNCED"), &nothing_synced).unwrap();
         let db = open(&torn);
         let (mut log, _) = group_log(&db, G);
         let found = indexes(&mut log).await;
@@ -97,7 +128,7 @@ async fn a_torn_tail_leaves_a_consecutive_log_and_an_old_vote_or_a_new_one() {
 #[tokio::test]
 async fn files_that_are_written_again_lose_nothing_and_bring_nothing_back() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Arc::new(LogDb::open(dir.path(), 16 << 20, None).unwrap());
+    let db = Arc::new(LogDb::open(dir.path(), &Options::default()).unwrap());
     let (mut log, _) = group_log(&db, G);
     let mut end = 0;
     while !std::fs::read_to_string(dir.path().join("LOG")).unwrap().contains("reusing log") {
@@ -107,9 +138,59 @@ async fn files_that_are_written_again_lose_nothing_and_bring_nothing_back() {
         end += 1;
     }
     log.blocking_append(entries(1, end..end + 10)).await.unwrap();
+    // A clean end cuts off the old tail of the file; a crash leaves it.
+    let copies = tempfile::tempdir().unwrap();
+    let [crashed, flipped] = ["crashed", "flipped"].map(|name| copies.path().join(name));
+    copy_running(dir.path(), &crashed);
+    copy_dir(&crashed, &flipped);
     drop((log, db));
-    let (mut log, _) = group_log(&open(dir.path()), G);
-    assert_eq!(indexes(&mut log).await, (0..end + 10).collect::<Vec<_>>());
+    let wal = flipped.join(newest_wal(&flipped));
+    let mut bytes = std::fs::read(&wal).unwrap();
+    assert!(bytes.len() > 8 << 20, "the old tail is there");
+    bytes[100] ^= 1;
+    std::fs::write(wal, bytes).unwrap();
+    assert!(is_damaged(&flipped, &Options::default()));
+    for dir in [dir.path(), &crashed] {
+        let (mut log, _) = group_log(&Arc::new(LogDb::open(dir, &Options::default()).unwrap()), G);
+        assert_eq!(indexes(&mut log).await, (0..end + 10).collect::<Vec<_>>());
+    }
+}
+
+#[tokio::test]
+async fn a_flipped_bit_in_any_synced_record_is_refused_and_changes_nothing() {
+    for options in [small(), Options::default()] {
+        let dir = tempfile::tempdir().unwrap();
+        let (whole, damaged) = (dir.path().join("log"), dir.path().join("damaged"));
+        let (mut log, _) = group_log(&Arc::new(LogDb::open(&whole, &options).unwrap()), G);
+        for index in 0..3 {
+            log.blocking_append([entry(1, index)]).await.unwrap();
+        }
+        copy_dir(&whole, &damaged);
+        let wal = damaged.join(newest_wal(&damaged));
+        let good = std::fs::read(&wal).unwrap();
+        for (at, bit) in (0..good.len()).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
+            let mut bytes = good.clone();
+            bytes[at] ^= bit;
+            std::fs::write(&wal, &bytes).unwrap();
+            assert!(is_damaged(&damaged, &options), "bit {bit:#x} of byte {at}");
+            assert_eq!(std::fs::read(&wal).unwrap(), bytes);
+        }
+        drop(LogDb::open(&damaged, &Options { accept_loss: true, ..options }).unwrap());
+        assert_eq!(indexes(&mut group_log(&open(&damaged), G).0).await, [0, 1]);
+    }
+}
+
+#[tokio::test]
+async fn an_incarnation_is_inherited_only_by_a_group_that_never_had_a_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let (db, child) = (open(dir.path()), ShardId(6));
+    assert!(!db.may_inherit(child, 7).unwrap(), "a new database knows nothing of earlier logs");
+    db.begin(G, Some(7)).unwrap();
+    assert!(db.may_inherit(child, 7).unwrap() && !db.may_inherit(child, 8).unwrap());
+    db.begin(child, Some(7)).unwrap();
+    db.erase(child).unwrap();
+    assert!(!db.may_inherit(child, 7).unwrap());
+    assert_eq!(db.groups().unwrap(), [G]);
 }
 
 #[tokio::test]
@@ -241,7 +322,7 @@ async fn after_a_failed_fsync_nothing_is_accepted_until_it_is_opened_anew() {
         let broken = broken.clone();
         Arc::new(move || if broken.load(Ordering::Relaxed) { Err(io::Error::other("EIO")) } else { Ok(()) })
     };
-    let db = Arc::new(LogDb::open(dir.path(), 1 << 20, Some(fault)).unwrap());
+    let db = Arc::new(LogDb::open(dir.path(), &Options { sync_fault: Some(fault), ..small() }).unwrap());
     let (mut log, durable) = group_log(&db, G);
     let (mut other, _) = group_log(&db, ShardId(9));
     log.blocking_append(entries(1, 0..3)).await.unwrap();
@@ -289,7 +370,7 @@ async fn one_fsync_serves_all_groups() {
             Ok(())
         })
     };
-    let db = Arc::new(LogDb::open(dir.path(), 1 << 20, Some(fault)).unwrap());
+    let db = Arc::new(LogDb::open(dir.path(), &Options { sync_fault: Some(fault), ..small() }).unwrap());
     let mut waiting = Vec::new();
     for group in 0..50 {
         let (mut log, _) = group_log(&db, ShardId(group));
@@ -310,6 +391,6 @@ fn a_directory_that_cannot_be_opened_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("occupied");
     std::fs::write(&file, "x").unwrap();
-    let error = LogDb::open(&file, 1 << 20, None).err().unwrap().to_string();
+    let error = LogDb::open(&file, &small()).err().unwrap().to_string();
     assert!(error.contains("occupied"), "{error}");
 }

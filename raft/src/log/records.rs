@@ -8,6 +8,7 @@
 //! | 2 committed | version 1, log id: term u64 BE, node u64 BE, index u64 BE |
 //! | 3 purged | version 1, log id of the last purged entry |
 //! | 4 entry | version 1, payload kind u8 (0 blank, 1 proposal, 2 membership), term, node, payload |
+//! | 6 identity | version 1, incarnation u64 BE, the log is erased u8 |
 //!
 //! A membership payload is postcard of [`MembershipRecord`]. Invariant: decoding never panics.
 
@@ -33,8 +34,10 @@ pub(crate) enum Kind {
     Committed = 2,
     Purged = 3,
     Entry = 4,
-    /// Not stored: the end of a group's records.
+    /// Not stored: the end of a group's log.
     End = 5,
+    /// Stays when the log is erased.
+    Identity = 6,
 }
 
 /// A record's key.
@@ -109,6 +112,14 @@ impl Fields<'_> {
         Ok(u64::from_be_bytes(*word))
     }
 
+    fn flag(&mut self) -> Result<bool, String> {
+        match self.byte()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            other => Err(format!("record has flag {other}")),
+        }
+    }
+
     fn version(&mut self) -> Result<(), String> {
         match self.byte()? {
             VERSION => Ok(()),
@@ -135,13 +146,31 @@ pub(crate) fn decode_vote(value: &[u8]) -> Result<Vote, String> {
     let mut fields = Fields(value);
     fields.version()?;
     let leader_id = LeaderId { term: fields.word()?, node_id: fields.word()? };
-    let committed = match fields.byte()? {
-        0 => false,
-        1 => true,
-        other => return Err(format!("vote has flag {other}")),
-    };
+    let committed = fields.flag()?;
     fields.end()?;
     Ok(Vote { leader_id, committed })
+}
+
+/// Which log of a group this node has, or had last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LogIdentity {
+    /// See [`pando_types::RaftId`].
+    pub incarnation: u64,
+    pub is_erased: bool,
+}
+
+/// Value of an identity.
+pub(crate) fn encode_identity(identity: LogIdentity) -> Vec<u8> {
+    [&[VERSION][..], &identity.incarnation.to_be_bytes(), &[u8::from(identity.is_erased)]].concat()
+}
+
+/// The inverse of [`encode_identity`].
+pub(crate) fn decode_identity(value: &[u8]) -> Result<LogIdentity, String> {
+    let mut fields = Fields(value);
+    fields.version()?;
+    let identity = LogIdentity { incarnation: fields.word()?, is_erased: fields.flag()? };
+    fields.end()?;
+    Ok(identity)
 }
 
 /// Value of a log id.
@@ -246,6 +275,15 @@ mod tests {
         assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
         assert_eq!(encode_log_id(&id(258)), golden(&[1], &[0, 0, 0, 0, 0, 0, 1, 2]));
         assert_eq!(decode_log_id(&encode_log_id(&id(258))), Ok(id(258)));
+    }
+
+    #[test]
+    fn golden_identity() {
+        let (identity, bytes) = (LogIdentity { incarnation: 258, is_erased: true }, [1, 0, 0, 0, 0, 0, 0, 1, 2, 1]);
+        assert_eq!(key(ShardId(1), Kind::Identity, 0)[4], 6);
+        assert_eq!(encode_identity(identity), bytes);
+        assert_eq!(decode_identity(&bytes), Ok(identity));
+        assert!((0..bytes.len()).all(|cut| decode_identity(&bytes[..cut]).is_err()));
     }
 
     #[test]

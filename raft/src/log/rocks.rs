@@ -7,10 +7,14 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use rocksdb::{DB, DBCompressionType, Direction, IteratorMode, Options, ReadOptions, WriteBatch};
+use rocksdb::{
+    DB, DBCompressionType, Direction, ErrorKind, IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions,
+};
 
 use super::disk::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
-use super::sync::{SyncFault, Syncer};
+use super::sync::Syncer;
+use super::synced_mark::SyncedMark;
+use crate::host;
 
 /// Files of the WAL that are kept to be written again.
 const RECYCLED_FILES: usize = 2;
@@ -22,21 +26,60 @@ const RECYCLING_BUFFER_BYTES_MIN: usize = 16 << 20;
 pub(super) struct RocksDisk {
     db: Arc<DB>,
     syncer: Syncer,
+    without_waiting: WriteOptions,
 }
 
 impl RocksDisk {
-    /// Opens or creates the database in `dir`. A torn tail of its WAL, which no fsync has confirmed, is dropped.
-    pub fn open(dir: &Path, buffer_bytes: usize, fault: Option<SyncFault>) -> io::Result<RocksDisk> {
+    /// Opens or creates the database in `dir`. Damage is an error of kind `InvalidData`.
+    pub fn open(dir: &Path, settings: &host::Options) -> io::Result<RocksDisk> {
         let mut options = options();
-        options.set_write_buffer_size(buffer_bytes);
-        if buffer_bytes >= RECYCLING_BUFFER_BYTES_MIN {
-            // An fsync of a file that is overwritten costs half of one that grows.
+        options.set_write_buffer_size(settings.write_buffer_bytes);
+        if settings.write_buffer_bytes >= RECYCLING_BUFFER_BYTES_MIN {
+            // An fsync of a file that is overwritten costs half of one that grows. Recovery of
+            // recycled files stops at a gap in the sequence numbers. There is none: every write
+            // goes through the WAL, and no file is ingested.
             options.set_recycle_log_file_num(RECYCLED_FILES);
         }
-        let db = Arc::new(DB::open(&options, dir).map_err(io::Error::other)?);
-        let syncer = Syncer::start(db.clone(), fault)?;
-        Ok(RocksDisk { db, syncer })
+        if !settings.accept_loss {
+            check_whole(dir, options.clone())?;
+        }
+        let db = Arc::new(DB::open(&options, dir).map_err(open_error)?);
+        let mark = SyncedMark::open(dir, db.latest_sequence_number())?;
+        let syncer = Syncer::start(db.clone(), mark, settings.sync_fault.clone())?;
+        let mut without_waiting = WriteOptions::default();
+        without_waiting.set_no_slowdown(true);
+        Ok(RocksDisk { db, syncer, without_waiting })
     }
+}
+
+/// Fails if recovery would drop a synced record. Read-only: real recovery deletes the WAL.
+fn check_whole(dir: &Path, mut options: Options) -> io::Result<()> {
+    let Some(synced) = SyncedMark::read(dir)? else { return Ok(()) };
+    options.create_if_missing(false);
+    let recovered = DB::open_for_read_only(&options, dir, false).map_err(open_error)?.latest_sequence_number();
+    if recovered >= synced {
+        return Ok(());
+    }
+    let detail = format!("its last {} synced records cannot be read", synced - recovered);
+    Err(io::Error::new(io::ErrorKind::InvalidData, detail))
+}
+
+fn open_error(error: rocksdb::Error) -> io::Error {
+    match error.kind() {
+        ErrorKind::Corruption => io::Error::new(io::ErrorKind::InvalidData, error),
+        _ => io::Error::other(error),
+    }
+}
+
+fn changes(batch: &DiskBatch) -> WriteBatch {
+    let mut changes = WriteBatch::default();
+    for change in &batch.0 {
+        match change {
+            DiskChange::Put(key, value) => changes.put(key, value),
+            DiskChange::DeleteRange(from, to) => changes.delete_range(from, to),
+        }
+    }
+    changes
 }
 
 fn options() -> Options {
@@ -61,14 +104,15 @@ fn range(from: &[u8], to: &[u8]) -> ReadOptions {
 
 impl Disk for RocksDisk {
     fn write(&self, batch: DiskBatch) -> io::Result<()> {
-        let mut changes = WriteBatch::default();
-        for change in &batch.0 {
-            match change {
-                DiskChange::Put(key, value) => changes.put(key, value),
-                DiskChange::DeleteRange(from, to) => changes.delete_range(from, to),
-            }
+        self.db.write(changes(&batch)).map_err(io::Error::other)
+    }
+
+    fn try_write(&self, batch: &DiskBatch) -> io::Result<bool> {
+        match self.db.write_opt(changes(batch), &self.without_waiting) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
+            Err(error) => Err(io::Error::other(error)),
         }
-        self.db.write(changes).map_err(io::Error::other)
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {

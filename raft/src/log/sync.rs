@@ -1,18 +1,19 @@
 //! The fsync of the node: one thread, one fsync for everything that was written while the last one ran.
 //!
 //! Not here: what is written. Invariant: after a failed write or fsync nobody is told that anything is durable, since
-//! the kernel may have dropped the pages; only a restart reads what the disk really has.
+//! the kernel may have dropped the pages. Recovery writes what it reads to new, synced files.
 
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use rocksdb::DB;
 
 use super::disk::Synced;
+use super::synced_mark::SyncedMark;
 use crate::limits::SYNC_QUEUE_MAX;
 
 /// Runs in place of each fsync of the log first, so that tests can make it fail.
@@ -71,11 +72,11 @@ pub(super) struct Syncer {
 }
 
 impl Syncer {
-    pub fn start(db: Arc<DB>, fault: Option<SyncFault>) -> io::Result<Syncer> {
+    pub fn start(db: Arc<DB>, mark: SyncedMark, fault: Option<SyncFault>) -> io::Result<Syncer> {
         let (queue, waiters) = sync_channel(SYNC_QUEUE_MAX);
         let thread = std::thread::Builder::new()
             .name("pando-raft-log".to_owned())
-            .spawn(move || run(&waiters, &db, fault.as_ref()))?;
+            .spawn(move || run(&waiters, &db, mark, fault.as_ref()))?;
         Ok(Syncer { queue: Some(queue), thread: Some(thread) })
     }
 
@@ -98,21 +99,30 @@ impl Drop for Syncer {
     }
 }
 
-fn run(waiters: &Receiver<Synced>, db: &DB, fault: Option<&SyncFault>) {
+fn run(waiters: &Receiver<Synced>, db: &DB, mut mark: SyncedMark, fault: Option<&SyncFault>) {
     let mut batch = Vec::new();
     let mut result = Ok(());
-    while let Ok(first) = waiters.recv() {
-        batch.push(first);
+    loop {
+        if mark.sync_due_in().is_zero() {
+            result = result.and(mark.sync().map_err(|e| e.to_string()));
+        }
+        match waiters.recv_timeout(mark.sync_due_in()) {
+            Ok(first) => batch.push(first),
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
         batch.extend(waiters.try_iter().take(SYNC_QUEUE_MAX));
         // After the first failure there is no other.
-        result = result.and_then(|()| sync(db, fault).map_err(|e: io::Error| e.to_string()));
+        result = result.and_then(|()| sync(db, &mut mark, fault).map_err(|e: io::Error| e.to_string()));
         for waiter in batch.drain(..) {
             waiter(result.clone().map_err(io::Error::other));
         }
     }
 }
 
-fn sync(db: &DB, fault: Option<&SyncFault>) -> io::Result<()> {
+fn sync(db: &DB, mark: &mut SyncedMark, fault: Option<&SyncFault>) -> io::Result<()> {
     fault.map_or(Ok(()), |fault| fault())?;
-    db.flush_wal(true).map_err(io::Error::other)
+    let sequence = db.latest_sequence_number();
+    db.flush_wal(true).map_err(io::Error::other)?;
+    mark.set(sequence)
 }

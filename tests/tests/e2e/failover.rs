@@ -208,14 +208,8 @@ fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
         let status = cluster.status()?;
         status["problems"].to_string().contains("node 1 is drained").then_some(())
     });
-    // Killed before it has forgotten its log, it comes back as a former member and is told again.
-    let said = wait_for("a founder that has forgotten its log", DEADLINE, || {
-        wait_for("a founder without a replica", DEADLINE, || (cluster.held(founder) == Some(0)).then_some(()));
-        cluster.kill(founder);
-        cluster.try_start_node(founder).err()
-    });
-    assert!(said.contains("name members in `join`"), "it founds nothing again, and says what it lacks: {said}");
-    cluster.joins(founder);
+    wait_for("a founder without a replica", DEADLINE, || (cluster.held(founder) == Some(0)).then_some(()));
+    cluster.kill(founder);
     cluster.start_node(founder);
     assert!(mount.join("file-0").exists() && cluster.leader() != founder);
     cluster.stop(founder);

@@ -27,6 +27,7 @@ mod posix_locks;
 mod posix_names;
 mod posix_range;
 mod programs;
+mod rebuilds;
 mod rolling;
 mod s3;
 mod shards;

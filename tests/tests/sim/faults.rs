@@ -43,8 +43,11 @@ pub async fn trouble(world: &Arc<World>, time: Duration) {
             10 => split(world, node).await,
             11 if nodes.len() > 3 => {
                 let change = if random.one_in(2) { NodeChange::Drain } else { NodeChange::Undrain };
-                let changed = world.ask(&address(node), Request::ChangeNode { node, change }).await;
-                world.note(&"change", &(node, change, changed.is_ok()));
+                // Only the leader of shard 0 takes it.
+                for asked in &nodes {
+                    let changed = world.ask(&address(*asked), Request::ChangeNode { node, change }).await;
+                    world.note(&"change", &(node, change, changed.is_ok()));
+                }
             }
             _ => world.flush_by_itself(node),
         }

@@ -18,6 +18,7 @@ mod ending;
 mod faults;
 mod fragments;
 mod ledger;
+mod maintenance;
 mod net;
 mod own;
 mod random;
@@ -50,6 +51,16 @@ fn one_seed_gives_one_digest() {
 #[test]
 fn faults_of_all_kinds_lose_nothing() {
     many("storm", 120);
+}
+
+#[test]
+fn drains_returning_replicas_and_lost_disks_lose_nothing() {
+    many("maintenance", 24);
+}
+
+#[test]
+fn a_voter_that_lost_its_log_elects_nobody() {
+    many("a_voter_that_lost_its_log", 6);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use pando_segments::{Store, StoreConfig};
 
 use crate::random::seed_system;
 use crate::world::World;
-use crate::{cases, snapshots, storm, verbs};
+use crate::{cases, maintenance, snapshots, storm, verbs};
 
 const SCENARIO: &str = "PANDO_SIM";
 const SEED: &str = "PANDO_SEED";
@@ -113,6 +113,8 @@ fn live(seed: u64, scenario: &str) -> Digest {
 async fn play(scenario: &str, world: Arc<World>) {
     match scenario {
         "storm" => storm::storm(world).await,
+        "maintenance" => storm::maintenance(world).await,
+        "a_voter_that_lost_its_log" => maintenance::a_voter_that_lost_its_log(world).await,
         "renames_into_each_other" => cases::renames_into_each_other(world).await,
         "rmdir_against_create" => cases::rmdir_against_create(world).await,
         "split_against_rename" => cases::split_against_rename(world).await,

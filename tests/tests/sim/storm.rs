@@ -7,41 +7,55 @@ use crate::client::Client;
 use crate::ledger::Ledger;
 use crate::own::{self, OwnNames};
 use crate::world::{World, in_time};
-use crate::{ending, faults, shared};
+use crate::{ending, faults, maintenance, shared};
 
 const CLIENTS: u64 = 3;
 const STEPS: u64 = 60;
 
-/// The whole run.
+/// A run with faults of all kinds.
 pub async fn storm(world: Arc<World>) {
     // With more nodes than replicas of a shard these move.
     let nodes = if world.random.one_in(3) { world.random.between(4, 5) } else { 3 };
     world.found(nodes, world.random.between(1, 3) as usize).await;
+    let time = Duration::from_secs(world.random.between(8, 16));
+    work_during(&world, Duration::ZERO, faults::trouble(&world, time)).await;
+}
+
+/// A run in which a lone founder gets company, and replicas leave, return and lose their disks.
+pub async fn maintenance(world: Arc<World>) {
+    world.found(1, 1).await;
+    work_during(&world, Duration::from_millis(800), maintenance::rounds(&world)).await;
+}
+
+/// Clients work, with a `pause` between their steps, while `trouble` runs; then all is checked.
+async fn work_during(world: &Arc<World>, pause: Duration, trouble: impl Future<Output = ()>) {
     let ledger = Arc::new(Ledger::default());
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
-        let mut client = Client::new(&world, number).await;
+        let mut client = Client::new(world, number).await;
         if number == 0 {
             shared::found(&mut client, &ledger).await;
         }
         let own = OwnNames::new(&mut client, number, &ledger).await;
         clients.push((client, own));
     }
-    let watching = tokio::spawn(watch(Client::new(&world, CLIENTS).await, ledger.clone()));
-    let working: Vec<_> = clients.into_iter().map(|(c, own)| tokio::spawn(work(c, own, ledger.clone()))).collect();
-    faults::trouble(&world, Duration::from_secs(world.random.between(8, 16))).await;
-    faults::mend(&world).await;
+    let watching = tokio::spawn(watch(Client::new(world, CLIENTS).await, ledger.clone()));
+    let working: Vec<_> =
+        clients.into_iter().map(|(c, own)| tokio::spawn(work(c, own, ledger.clone(), pause))).collect();
+    trouble.await;
+    faults::mend(world).await;
     let mut done = Vec::new();
     for client in working {
         let (client, own) = in_time("a client's work", client).await.unwrap();
         done.push((client, Some(own)));
     }
     watching.abort();
-    ending::check(&world, &ledger, done).await;
+    ending::check(world, &ledger, done).await;
 }
 
-async fn work(mut client: Client, mut own: OwnNames, ledger: Arc<Ledger>) -> (Client, OwnNames) {
+async fn work(mut client: Client, mut own: OwnNames, ledger: Arc<Ledger>, pause: Duration) -> (Client, OwnNames) {
     for _ in 0..STEPS {
+        tokio::time::sleep(pause).await;
         match client.random.one_in(2) {
             true => own.step(&mut client).await,
             false => shared::step(&mut client, &ledger).await,

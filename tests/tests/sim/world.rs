@@ -184,8 +184,8 @@ impl World {
         self.net.listen(&address(node), service.clone(), lives.clone());
         let parts = self.parts(node, lives);
         let seeds = self.nodes().into_iter().filter(|other| *other != node).map(address).collect();
-        let (founding, labels) = (node == NodeId(1), Labels::default());
-        let place = Place { address: address(node), labels, founding, replicas: 3, seeds, joined };
+        let (founding, labels) = (node == NodeId(1) && self.machines()[&node].starts == 1, Labels::default());
+        let place = Place { address: address(node), labels, founding, replicas: 3, seeds, joined, last_map: None };
         let mut running = match Node::start(parts, place.clone()).await {
             Ok(running) => running,
             Err(ServerError::Join(reason)) => {
@@ -243,6 +243,16 @@ impl World {
         machine.kv = Arc::new(AnyKv::Mem(mem(&machine.kv).after_crash()));
         drop(machines);
         drop(up);
+    }
+
+    /// Crashes a node and gives it an empty disk: it keeps its id, and loses log and state.
+    pub fn wipe(&self, node: NodeId) {
+        self.crash(node);
+        self.note(&"wipe", &node);
+        let starts = self.machines()[&node].starts + 1;
+        std::fs::create_dir_all(self.images(node, starts)).unwrap();
+        self.add(node);
+        self.machines().get_mut(&node).unwrap().starts = starts;
     }
 
     /// Stops a node as an operator does: nothing is lost.

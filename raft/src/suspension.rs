@@ -1,0 +1,36 @@
+//! Notices that the host was suspended: the clock that times the leader lease stands still then.
+//!
+//! Not here: a paused virtual machine whose clocks all stand still. Only
+//! [`Options::confirm_reads`](crate::Options::confirm_reads) is safe against that.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use nix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
+
+use crate::limits::SUSPENSION_IGNORED;
+
+/// Tells for how long the host has been suspended since it booted.
+pub type SuspendedTime = Arc<dyn Fn() -> Duration + Send + Sync>;
+
+/// The [`SuspendedTime`] of this host. A delay between the two readings only makes it smaller.
+pub(crate) fn of_host() -> Duration {
+    let read = |clock| Duration::from(clock_gettime(clock).expect("Linux has both clocks"));
+    read(ClockId::CLOCK_BOOTTIME).saturating_sub(read(ClockId::CLOCK_MONOTONIC))
+}
+
+/// The suspended time that was seen last, and when it was seen to grow.
+#[derive(Default)]
+pub(crate) struct Suspensions(Mutex<(Duration, Option<Instant>)>);
+
+impl Suspensions {
+    /// Whether a suspension was noticed within `period`, given the host's suspended time of now.
+    pub fn any_within(&self, period: Duration, suspended: Duration) -> bool {
+        let (seen, noticed) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if suspended > *seen + SUSPENSION_IGNORED {
+            (*seen, *noticed) = (suspended, Some(Instant::now()));
+        }
+        noticed.is_some_and(|at| at.elapsed() <= period)
+    }
+}
