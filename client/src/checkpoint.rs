@@ -8,11 +8,16 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
+
+use clock::FileClock;
+
+mod clock;
 
 /// In a checkpoint: says that it is one, since when, and of how many ranks.
 const MARK: &str = ".pando-checkpoint";
@@ -64,7 +69,10 @@ pub fn begin(path: &Path, since: Option<SystemTime>) -> io::Result<PathBuf> {
     fs::create_dir_all(above(path))?;
     let begun = attempts(path)?;
     let next = begun.last_key_value().map_or(1, |(last, _)| last + 1);
-    let attempt = attempt(path, of_rank(&begun, since).unwrap_or(next))?;
+    let attempt = attempt(
+        path,
+        of_rank(&begun, since.map(|since| FileClock::read(above(path)).span_since(since))).unwrap_or(next),
+    )?;
     fs::create_dir_all(&attempt)?;
     match File::create_new(attempt.join(BEGUN)) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
@@ -81,12 +89,13 @@ pub fn done(path: &Path, rank: u32, ranks: u32, since: Option<SystemTime>) -> io
         let why = format!("there is no rank {rank} of {ranks}; they are counted from 0");
         return Err(refused(ErrorKind::InvalidInput, &why));
     }
+    let running = since.map(|since| FileClock::read(above(path)).span_since(since));
     if let Ok(mark) = path.join(MARK).metadata() {
-        let is_older = since.is_some_and(|since| mark.modified().is_ok_and(|time| time < since));
+        let is_older = running.is_some_and(|running| mark.modified().is_ok_and(|time| !running.contains(&time)));
         let why = "an earlier attempt of this job has made it; nothing of this one is in it";
         return if is_older { Err(refused(ErrorKind::AlreadyExists, why)) } else { Ok(Progress::Published) };
     }
-    let Some(number) = of_rank(&attempts(path)?, since) else {
+    let Some(number) = of_rank(&attempts(path)?, running) else {
         let why = match since {
             Some(_) => "it was not begun since this job was started; begin it in the same process or script as this",
             None => "it was not begun",
@@ -147,9 +156,9 @@ fn attempts(path: &Path) -> io::Result<BTreeMap<u32, SystemTime>> {
 }
 
 /// The one that a rank writes: the first since it was started, whatever others have begun after that.
-fn of_rank(attempts: &BTreeMap<u32, SystemTime>, since: Option<SystemTime>) -> Option<u32> {
-    match since {
-        Some(since) => attempts.iter().find(|(_, begun)| **begun >= since).map(|(number, _)| *number),
+fn of_rank(attempts: &BTreeMap<u32, SystemTime>, running: Option<Range<SystemTime>>) -> Option<u32> {
+    match running {
+        Some(running) => attempts.iter().find(|(_, begun)| running.contains(*begun)).map(|(number, _)| *number),
         None => attempts.last_key_value().map(|(number, _)| *number),
     }
 }
@@ -215,7 +224,10 @@ pub fn discard(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// Deletes all but the latest `keep` checkpoints of a directory, each at once for everybody who looks, what an earlier call has left, and other
 /// attempts at what is there. Tells which. Many ranks may do it at the same time: each tells what it has deleted.
 pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
-    let (whole, staged) = list(directory)?;
+    let (mut whole, staged) = list(directory)?;
+    // The age of a checkpoint dated in the future is unknown: it is neither counted nor deleted.
+    let horizon = FileClock::read(directory).horizon();
+    whole.retain(|checkpoint| checkpoint.time < horizon);
     for other in staged.iter().filter(|other| other.path.join(MARK).exists()) {
         unless_gone(fs::remove_dir_all(&other.directory))?;
     }

@@ -34,18 +34,19 @@ pub(crate) mod testing;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use pando_segments::Store;
 use pando_types::command::AttrChange;
 use pando_types::limits::FILE_BYTES_MAX;
-use pando_types::{Attr, Errno, FileKind, FsError, InodeId, SegmentId, SessionId, Timestamp};
+use pando_types::{Attr, Errno, FileKind, FsError, InodeId, SegmentId, SessionId};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::cache::local::Cache;
 use crate::cache::recent::Recent;
 use crate::client::Usage;
+use crate::clock::now;
 use crate::file::chunks::Chunks;
 use crate::file::destager::Destager;
 use crate::file::handle::{Handle, HandleId, OpenMode, Opened};
@@ -445,12 +446,6 @@ fn check_kind(kind: FileKind) -> Result<(), FsError> {
         FileKind::Directory => Err(FsError::user(Errno::EISDIR)),
         _ => Err(FsError::user(Errno::EINVAL)),
     }
-}
-
-/// The wall clock.
-fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

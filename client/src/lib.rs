@@ -5,6 +5,7 @@
 mod cache;
 pub mod checkpoint;
 pub mod client;
+mod clock;
 mod delegation;
 mod detached;
 mod file;
@@ -33,6 +34,7 @@ pub use meta::clone::{CloneProgress, Others};
 pub use meta::diff::{Change, Detail, Difference};
 pub use meta::{Meta, Renamed, Unlinked};
 pub use pando_rpc::{Local, Pool, Role, Tls, TlsError, TlsFiles};
+pub use pando_types::comparison::Comparison;
 pub use pando_types::request::{NodeChange, NodeStatus, Replica, Status};
 pub use pando_types::shard_map::Shard;
 pub use pando_types::{FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Schedule, ShardId, Timestamp};

@@ -85,11 +85,13 @@ pub(crate) fn call<'a>(
             message.cluster = router.cluster();
             message.epoch = router.epoch();
             message.generation = router.generation();
-            let left = deadline.saturating_duration_since(Instant::now());
+            let sent = Instant::now();
+            let left = deadline.saturating_duration_since(sent);
             let recalls = leases.recalls();
             let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
                 Ok(answer) => {
                     router.saw(answer.generation);
+                    crate::clock::observe(answer.time, sent);
                     leases.accept(&answer.leases, recalls);
                     router.reached(&address);
                     tries.judge(router, slot, &address, answer.result, policy)

@@ -85,6 +85,11 @@ impl<K: Kv> Engine<K> {
         self.state.map_or(Generation::FIRST, |state| state.generation)
     }
 
+    /// The shard's time: that of its last change.
+    pub fn time(&self) -> Timestamp {
+        self.state.unwrap_or(State::EMPTY).time
+    }
+
     /// What the shard knows of snapshots.
     pub fn snapshots(&self) -> &Arc<Snapshots> {
         &self.snapshots

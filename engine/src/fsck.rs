@@ -167,6 +167,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::SnapshotName => self.snapshot_name(rest, value)?,
             KeyKind::Schedule => drop(keys::schedule::decode(rest, value)?),
             KeyKind::Removed => {}
+            KeyKind::Divergence => drop(keys::divergence::decode(value)?),
             KeyKind::Moving => self.moving(key, value)?,
             KeyKind::Intent => drop((keys::intent::parse(key)?, keys::intent::decode(value)?)),
             KeyKind::Decided => drop((keys::intent::parse(key)?, keys::intent::decode_decided(value)?)),

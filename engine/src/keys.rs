@@ -14,6 +14,7 @@ pub mod backlink;
 pub mod counter;
 pub mod delegation;
 pub mod dentry;
+pub mod divergence;
 pub mod extent;
 pub mod file_lock;
 pub mod history;
@@ -104,11 +105,13 @@ pub enum KeyKind {
     SnapshotName = 0x4f,
     /// Snapshots that are made by themselves; of shard 0 alone.
     Schedule = 0x50,
+    /// The shard's replicas differ.
+    Divergence = 0x58,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 29] = {
+    pub const ALL: [KeyKind; 30] = {
         use KeyKind::*;
         [
             Counter,
@@ -140,6 +143,7 @@ impl KeyKind {
             Snapshots,
             SnapshotName,
             Schedule,
+            Divergence,
         ]
     };
 
@@ -237,7 +241,7 @@ mod tests {
             bytes,
             [
                 0x10, 0x11, 0x12, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x40, 0x41,
-                0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50
+                0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58
             ],
             "byte values are never reused"
         );

@@ -45,6 +45,11 @@ pub trait View {
     /// Visits the keys of `[from, to)` in ascending order.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError>;
 
+    /// As [`View::scan`], for a long pass that must not push hot records out of a cache.
+    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+        self.scan(from, to, visit)
+    }
+
     /// The greatest key of `[from, to)` with its value.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Record>, KvError>;
 }

@@ -4,6 +4,7 @@
 //! Not here: consensus, clocks, randomness, sockets, and whatever a leader does about an [`Effect`].
 //! Invariant: the same entries, in whatever batches, give the same bytes in the store.
 
+pub mod digest;
 pub mod effect;
 pub mod engine;
 pub mod error;

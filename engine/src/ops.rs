@@ -17,6 +17,7 @@ mod clone;
 mod commit;
 mod create;
 mod delegation;
+mod divergence;
 mod extents;
 mod file_lock;
 mod fragment;
@@ -136,6 +137,9 @@ fn waits(command: &Command) -> bool {
             | Command::Finish { .. }
             | Command::Abort { .. }
             | Command::Forget { .. }
+            | Command::PrepareDigest
+            | Command::SetDivergence(_)
+            | Command::RewindTime(_)
             | Command::Revoke { .. }
             | Command::Split { .. }
             | Command::Lock { .. }
@@ -157,6 +161,9 @@ fn forbidden(session: SessionId, command: &Command) -> Option<Errno> {
         | Command::Finish { .. }
         | Command::Abort { .. }
         | Command::Forget { .. }
+        | Command::PrepareDigest
+        | Command::SetDivergence(_)
+        | Command::RewindTime(_)
         | Command::Revoke { .. }
         | Command::Fragment { .. }
         | Command::TakeNames { .. }
@@ -197,6 +204,12 @@ fn carry_out<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resu
         Command::Finish { intent, steps } => intent::finish(txn, *intent, steps),
         Command::Abort { intent } => intent::abort(txn, *intent),
         Command::Forget { intents } => intent::forget(txn, intents),
+        Command::PrepareDigest => Ok(Reply::Done),
+        Command::SetDivergence(comparison) => Ok(divergence::set(txn, comparison.as_deref())),
+        Command::RewindTime(time) => {
+            txn.rewind_time(*time);
+            Ok(Reply::Done)
+        }
         Command::Split { shard, slots, mark } => split::split(txn, *shard, slots, mark),
         Command::ReserveInodes { directory, count } => delegation::reserve(txn, session, *directory, *count),
         Command::Deliver(delivery) => delegation::deliver(txn, session, delivery),
@@ -233,6 +246,10 @@ mod tests;
 #[cfg(test)]
 #[path = "ops/delegation_test.rs"]
 mod delegation_tests;
+
+#[cfg(test)]
+#[path = "ops/time_test.rs"]
+mod time_tests;
 
 #[cfg(test)]
 #[path = "ops/data_test.rs"]

@@ -115,6 +115,13 @@ impl<'v, V: View> Txn<'v, V> {
         std::mem::take(&mut self.fresh)
     }
 
+    /// Sets the shard's time back. Only a command does this, never an entry's stamp: logs without
+    /// that command must replay to the state that other replicas already have.
+    pub fn rewind_time(&mut self, time: Timestamp) {
+        self.state.time = self.state.time.min(time);
+        self.now = self.state.time;
+    }
+
     pub fn shard(&self) -> ShardId {
         self.shard
     }

@@ -142,6 +142,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Snapshots => round_trip!(bytes, snapshots::decode, snapshots::encode),
         KeyKind::History | KeyKind::HistoryByTime => drop(history::decode(bytes)),
         KeyKind::SnapshotName => drop((snapshot_name::decode(bytes, &[1; 17]), snapshot_name::decode(b"directory", bytes))),
+        KeyKind::Divergence => drop(keys::divergence::decode(bytes)),
         KeyKind::Schedule => drop((schedule::decode(bytes, &[1; 9]), schedule::decode(b"directory", bytes))),
     }
 }

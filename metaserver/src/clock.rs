@@ -1,14 +1,21 @@
 //! The clocks of a node: wall time, and the generation, which counts snapshots. `propose.rs` alone stamps with them; whatever waits uses the
 //! runtime's monotonic clock.
 //!
-//! Invariant: what one clock and its clones tell never goes back, whatever the system's clock does.
+//! The time is the machine's while that agrees with the cluster's (`clock/survey.rs`), else the
+//! cluster's. Invariant: it stands still for a small step back, and follows only a large one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pando_types::{Generation, Timestamp};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
+pub(crate) mod survey;
+
+/// The first change after a start waits this long for another node's clock: several surveys.
+const CHECK_PATIENCE: Duration = Duration::from_secs(2);
 /// A message that is further ahead is not believed: more snapshots are never made while a node is away.
 const GENERATIONS_AHEAD_MAX: u64 = 1 << 20;
 
@@ -18,13 +25,27 @@ pub struct Clock {
     wall: Arc<dyn Fn() -> Timestamp + Send + Sync>,
     latest: Arc<AtomicI64>,
     generation: Arc<AtomicU64>,
+    reference: watch::Sender<Reference>,
+}
+
+/// What the machine's clock is checked against.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reference {
+    /// Nothing: no other node can be asked.
+    Alone,
+    /// There are other nodes, and none has answered since the start.
+    Unchecked,
+    /// The cluster's time at an instant. The monotonic clock carries it on, so a jump of the
+    /// machine's clock is noticed at once.
+    Cluster(Timestamp, Instant),
 }
 
 impl Clock {
     /// A clock that follows this one.
     pub fn new(wall: impl Fn() -> Timestamp + Send + Sync + 'static) -> Clock {
         let (latest, generation) = (AtomicI64::new(i64::MIN), AtomicU64::new(Generation::FIRST.0));
-        Clock { wall: Arc::new(wall), latest: Arc::new(latest), generation: Arc::new(generation) }
+        let reference = watch::Sender::new(Reference::Alone);
+        Clock { wall: Arc::new(wall), latest: Arc::new(latest), generation: Arc::new(generation), reference }
     }
 
     /// The system's.
@@ -34,9 +55,52 @@ impl Clock {
         })
     }
 
+    /// The time to stamp a change with.
     pub(crate) fn now(&self) -> Timestamp {
-        let wall = (self.wall)();
-        Timestamp(self.latest.fetch_max(wall.0, Ordering::Relaxed).max(wall.0))
+        let time = self.cluster_time().unwrap_or_else(|| self.wall());
+        let latest = Timestamp(self.latest.fetch_max(time.0, Ordering::Relaxed));
+        if latest.is_far_after(time) {
+            self.latest.store(time.0, Ordering::Relaxed);
+            return time;
+        }
+        latest.max(time)
+    }
+
+    /// The machine's clock, right or wrong.
+    pub(crate) fn wall(&self) -> Timestamp {
+        (self.wall)()
+    }
+
+    /// The cluster's time, once it is known.
+    pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
+        let wall = self.wall();
+        match *self.reference.borrow() {
+            Reference::Alone => Some(wall),
+            Reference::Unchecked => None,
+            Reference::Cluster(time, at) => {
+                let time = time.plus(at.elapsed());
+                Some(if wall.agrees_with(time) { wall } else { time })
+            }
+        }
+    }
+
+    /// Whether the machine's clock is known to agree with the cluster's time.
+    pub(crate) fn is_wall_right(&self) -> bool {
+        self.cluster_time().is_some_and(|time| time.agrees_with(self.wall()))
+    }
+
+    /// Waits until the cluster's time is known. If no other node answers, it is this machine's.
+    pub(crate) async fn wait_checked(&self) {
+        if *self.reference.borrow() != Reference::Unchecked {
+            return;
+        }
+        let mut changes = self.reference.subscribe();
+        let _ = tokio::time::timeout(CHECK_PATIENCE, changes.wait_for(|known| *known != Reference::Unchecked)).await;
+        self.reference.send_modify(|known| {
+            if *known == Reference::Unchecked {
+                *known = Reference::Alone;
+            }
+        });
     }
 
     /// The latest generation that this node knows of.
@@ -73,6 +137,27 @@ mod tests {
         assert_eq!(clock.clone().now(), Timestamp(7));
         wall.store(9, Ordering::Relaxed);
         assert_eq!(clock.now(), Timestamp(9));
+    }
+
+    #[test]
+    fn large_step_back_is_followed() {
+        let wall = AtomicI64::new(1 << 62);
+        let clock = Clock::new(move || Timestamp(wall.swap(7, Ordering::Relaxed)));
+        assert_eq!([clock.now(), clock.now()], [Timestamp(1 << 62), Timestamp(7)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_stamp_waits_for_the_clusters_time_but_not_for_ever() {
+        let clock = Clock::new(|| Timestamp(1 << 62));
+        clock.reference.send_replace(Reference::Unchecked);
+        let mut checked = Box::pin(clock.wait_checked());
+        assert!(futures::poll!(&mut checked).is_pending());
+        clock.reference.send_replace(Reference::Cluster(Timestamp(7), Instant::now()));
+        checked.await;
+        assert_eq!((clock.now(), clock.is_wall_right()), (Timestamp(7), false));
+        clock.reference.send_replace(Reference::Unchecked);
+        clock.wait_checked().await;
+        assert_eq!((clock.now(), clock.is_wall_right()), (Timestamp(1 << 62), true));
     }
 
     #[test]

@@ -119,7 +119,7 @@ struct Attempt<'a> {
 
 impl<'a> Attempt<'a> {
     fn new(here: &'a Replicas, shard: &'a Shard, envelope: &'a Envelope) -> Attempt<'a> {
-        let intent = shard.new_intent();
+        let intent = shard.new_intent(here.cluster.node);
         Attempt { here, shard, envelope, intent, facts: BTreeMap::new(), asked: BTreeSet::new(), moved: None }
     }
 

@@ -25,6 +25,8 @@ use crate::recall::TTL;
 use crate::replicas::Replicas;
 use crate::shard::Shard;
 
+pub(crate) mod in_doubt;
+
 /// A client answers programs for [`LEASE_MS`] after it was told something, and is told it so long after it was given the lease.
 const VALID: Duration = Duration::from_millis(2 * LEASE_MS + 1000);
 /// After a recall others get no lease on the directory for this long: whoever goes on changing it does not ask them each time.
@@ -43,6 +45,7 @@ pub(crate) struct Leases {
     /// The term since whose leader nobody trusts what an earlier one has let it keep.
     settled: AtomicU64,
     reign: Mutex<Option<(u64, Instant)>>,
+    in_doubt: Mutex<in_doubt::InDoubt>,
 }
 
 #[derive(Default)]
@@ -73,7 +76,13 @@ struct Holder {
 impl Default for Leases {
     fn default() -> Leases {
         let stripes = (0..STRIPES).map(|_| Mutex::default()).collect();
-        Leases { stripes, hash: RandomState::new(), settled: AtomicU64::new(0), reign: Mutex::new(None) }
+        Leases {
+            stripes,
+            hash: RandomState::new(),
+            settled: AtomicU64::new(0),
+            reign: Mutex::new(None),
+            in_doubt: Mutex::default(),
+        }
     }
 }
 
@@ -196,10 +205,15 @@ pub(crate) struct Way<'a> {
     /// What is changed wherever its name is.
     files: Vec<InodeId>,
     by: SessionId,
+    /// The change may be in the log, and its result is not known; see [`in_doubt`].
+    is_in_doubt: bool,
 }
 
 impl Drop for Way<'_> {
     fn drop(&mut self) {
+        if self.is_in_doubt {
+            self.leases.keep_blocked(&self.directories, &self.files);
+        }
         let now = Instant::now();
         for directory in &self.directories {
             let mut stripe = self.leases.stripe(*directory);
@@ -219,8 +233,9 @@ impl Shard {
         self.settle(by).await?;
         let Touched { mut directories, files } = touched(&self.kv.view(), command, by);
         directories.extend(self.covered(&files));
-        let mut way = Way { leases: &self.leases, directories: Vec::new(), files, by };
+        let mut way = Way { leases: &self.leases, directories: Vec::new(), files, by, is_in_doubt: false };
         self.clear(&mut way, directories).await;
+        way.is_in_doubt = true;
         Ok(way)
     }
 
@@ -228,6 +243,7 @@ impl Shard {
     pub(crate) async fn follow_moved(&self, way: &mut Way<'_>) {
         let directories = self.covered(&way.files);
         self.clear(way, directories).await;
+        way.is_in_doubt = false;
     }
 
     /// The directories whose leases cover the attributes of these.
@@ -260,8 +276,10 @@ impl Shard {
     /// A change of another shard takes part here.
     pub(crate) async fn take_part(&self, command: Command) -> Result<Reply, FsError> {
         // What is locked then is not leased until the end of that change.
-        let _way = self.make_way(&command, SessionId::LEADER).await?;
-        self.proposer.propose_own(command).await
+        let mut way = self.make_way(&command, SessionId::LEADER).await?;
+        let reply = self.proposer.propose_own(command).await?;
+        way.is_in_doubt = false;
+        Ok(reply)
     }
 
     /// Waits until no client trusts what an earlier leader has let it keep.
@@ -413,7 +431,7 @@ mod tests {
 
     fn change(leases: &Leases, by: SessionId) -> (Way<'_>, Vec<(SessionId, u64)>) {
         let waits = leases.begin(DIR, by, |holder| Some(holder.0 * 10));
-        (Way { leases, directories: vec![DIR], files: Vec::new(), by }, waits)
+        (Way { leases, directories: vec![DIR], files: Vec::new(), by, is_in_doubt: false }, waits)
     }
 
     #[test]

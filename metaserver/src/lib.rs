@@ -6,6 +6,7 @@
 
 mod clock;
 mod cluster;
+mod compare;
 pub mod config;
 mod crowds;
 pub mod data_dir;

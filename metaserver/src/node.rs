@@ -29,7 +29,7 @@ use crate::room::Room;
 use crate::server::ServerError;
 use crate::service::Service;
 use crate::tasks::Tasks;
-use crate::{schedules, snapshots};
+use crate::{clock, compare, lease, schedules, snapshots};
 
 pub(crate) mod membership;
 
@@ -131,6 +131,9 @@ impl Node {
             tokio::spawn(mover::run(replicas.clone())).abort_handle(),
             tokio::spawn(replicas::follow_splits(replicas.clone())).abort_handle(),
             tokio::spawn(intents::run(replicas.clone())).abort_handle(),
+            tokio::spawn(clock::survey::run(replicas.clone())).abort_handle(),
+            tokio::spawn(compare::run(replicas.clone(), compare::INTERVAL)).abort_handle(),
+            tokio::spawn(lease::in_doubt::run(replicas.clone())).abort_handle(),
             tokio::spawn(fragments::run(replicas.clone())).abort_handle(),
             tokio::spawn(snapshots::run(replicas.clone())).abort_handle(),
             tokio::spawn(schedules::run(replicas.clone())).abort_handle(),

@@ -83,7 +83,7 @@ impl Nodes {
     }
 
     /// A question and its answer; both sides know the latest generation of either then.
-    async fn send(&self, address: &str, request: Request) -> Result<ResponseMessage, RpcError> {
+    pub async fn send(&self, address: &str, request: Request) -> Result<ResponseMessage, RpcError> {
         let clock = &self.cluster.clock;
         let message = RequestMessage { generation: clock.generation(), ..unrouted(request) };
         let answer = self.transport.call(address, &message, ASK_TIMEOUT).await?;

@@ -4,11 +4,13 @@
 //! Commands that arrive while an entry's fsync is under way go together into the next one, so that throughput is not
 //! bounded by entries per second. Two entries may be under way: while one is synced, the next is on its way to the log.
 //! Invariants: an entry holds at most [`COMMANDS_PER_ENTRY_MAX`] commands and [`ENTRY_BYTES_MAX`] bytes (one command always
-//! fits); stamped times never go back; every command gets exactly one answer.
+//! fits); every command gets exactly one answer. If the shard's time is far ahead of the clock,
+//! one more command at the start of the entry sets it back.
 
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +27,7 @@ use pando_types::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tracing::error;
+use tracing::{error, warn};
 
 use crate::clock::Clock;
 
@@ -44,11 +46,26 @@ const COMMAND_BYTES: usize = 1 << 10;
 pub trait Log: Clone + Send + Sync + 'static {
     /// Appends a payload and returns what the machine answered.
     fn append(&self, payload: Bytes) -> impl Future<Output = Result<Bytes, ProposeError>> + Send;
+
+    /// The shard's time, as far as the log is applied.
+    fn time(&self) -> Timestamp;
 }
 
-impl Log for Group {
+/// The log of a shard's replica.
+#[derive(Clone)]
+pub struct ShardLog {
+    pub group: Group,
+    /// The shard's time, published by the replica after each batch.
+    pub time: Arc<AtomicI64>,
+}
+
+impl Log for ShardLog {
+    fn time(&self) -> Timestamp {
+        Timestamp(self.time.load(Ordering::Relaxed))
+    }
+
     async fn append(&self, payload: Bytes) -> Result<Bytes, ProposeError> {
-        self.propose(payload).await
+        self.group.propose(payload).await
     }
 }
 
@@ -96,8 +113,13 @@ impl Proposer {
 
     /// Carries out a command of the leader itself, which is not deduplicated.
     pub async fn propose_own(&self, command: Command) -> Result<Reply, FsError> {
-        self.propose(Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command }).await
+        self.propose(own_envelope(command)).await
     }
+}
+
+/// Wraps a command of the leader itself.
+pub fn own_envelope(command: Command) -> Envelope {
+    Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command }
 }
 
 /// Proposes an entry without commands: it stamps the state with the time, and makes the root directory of an empty one.
@@ -128,6 +150,7 @@ async fn serve(log: impl Log, clock: Clock, mut arrivals: mpsc::Receiver<Waiting
                 },
             }
         }
+        clock.wait_checked().await;
         while queue.len() < COMMANDS_PER_ENTRY_MAX {
             let Ok(next) = arrivals.try_recv() else { break };
             queue.push_back(next);
@@ -159,14 +182,20 @@ async fn propose_batch(log: impl Log, (time, generation): (Timestamp, Generation
     if batch.is_empty() {
         return;
     }
-    let (commands, reply_to): (Vec<_>, Vec<_>) = batch.into_iter().map(|w| (w.envelope, w.reply_to)).unzip();
+    let (mut commands, reply_to): (Vec<_>, Vec<_>) = batch.into_iter().map(|w| (w.envelope, w.reply_to)).unzip();
+    let shard_time = log.time();
+    if shard_time.is_far_after(time) {
+        warn!(seconds = shard_time.distance(time).as_secs(), "a shard's time is ahead of the clock and is set back");
+        commands.insert(0, own_envelope(Command::RewindTime(time)));
+    }
+    let (count, added) = (commands.len(), commands.len() - reply_to.len());
     let payload = codec::encode(&LogEntry { time, generation, commands });
     let replies = match log.append(payload.into()).await {
-        Ok(answer) => decode_replies(&answer, reply_to.len()),
+        Ok(answer) => decode_replies(&answer, count),
         Err(error) => Err(not_proposed(error)),
     };
     match replies {
-        Ok(replies) => reply_to.into_iter().zip(replies).for_each(|(to, reply)| {
+        Ok(replies) => reply_to.into_iter().zip(replies.into_iter().skip(added)).for_each(|(to, reply)| {
             let _ = to.send(Ok(reply));
         }),
         Err(error) => reply_to.into_iter().for_each(|to| {
@@ -215,6 +244,7 @@ pub(crate) fn size_bound(command: &Command) -> usize {
             facts + size_bound(&decide.command)
         }
         Command::Lock { change: LockChange::HandBack(locks), .. } => locks.len() * 50,
+        Command::SetDivergence(comparison) => codec::encode(comparison).len(),
         Command::Forget { intents } => intents.len() * 30,
         Command::SetShardMap(map) => map.nodes.len() * 1000 + map.shards.len() * 100 + map.ranges.len() * 20,
         Command::Split { slots, mark, .. } => slots.len() * 12 + mark.len(),

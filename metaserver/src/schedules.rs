@@ -47,6 +47,7 @@ async fn keep_up(here: &Replicas, shard: &Shard) -> Result<(), FsError> {
 async fn follow(here: &Replicas, shard: &Shard, schedule: &Schedule) -> Result<(), FsError> {
     let directory = schedule.directory;
     let made = shard.read(|view| read::named_snapshots(view, &[directory])).await?;
+    here.cluster.clock.wait_checked().await;
     let (is_due, old) = due(schedule, made, here.cluster.clock.now());
     let mut result = Ok(());
     if is_due && let Some(name) = schedule.name_at(here.cluster.clock.now()) {
@@ -77,7 +78,8 @@ fn due(schedule: &Schedule, mut made: Vec<NamedSnapshot>, now: Timestamp) -> (bo
     made.retain(|snapshot| schedule.has_made(&snapshot.name));
     made.sort_by_key(|snapshot| snapshot.snapshot.generation);
     let next = |last: &NamedSnapshot| last.created.0.saturating_add(i64::from(schedule.every) * 1_000_000_000);
-    let is_due = made.last().is_none_or(|last| now.0 >= next(last));
+    // A snapshot that a wrong clock has dated in the future must not stop the schedule.
+    let is_due = made.last().is_none_or(|last| now.0 >= next(last) || last.created.is_far_after(now));
     made.truncate((made.len() + usize::from(is_due)).saturating_sub(schedule.keep as usize).min(made.len()));
     (is_due, made)
 }
@@ -108,6 +110,7 @@ mod tests {
         assert_eq!(due(&[1], 2), (true, vec![]));
         assert_eq!(due(&[2, 1], 3), (true, vec![1]));
         assert_eq!(due(&[1, 2, 3, 4], 4), (false, vec![1, 2]), "fewer are kept than before");
+        assert_eq!(due(&[1, 5000], 2), (true, vec![1]), "the last one is dated in the future");
         assert_eq!(due(&[1, 2], 50), (true, vec![1]), "what was missed is not made up for");
     }
 }

@@ -6,10 +6,11 @@
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use pando_rpc::{Handler, Role};
-use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
+use pando_types::request::{Listener, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::{ClusterTag, ShardMap};
-use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, ShardId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, SessionId, ShardId};
 
+use crate::compare;
 use crate::lease;
 use crate::replicas::Replicas;
 use crate::room::Room;
@@ -18,6 +19,7 @@ use namespace::{Page, Try};
 
 mod admin;
 mod check;
+mod detached;
 mod namespace;
 mod node;
 mod past;
@@ -25,12 +27,13 @@ pub(crate) mod placement;
 mod role;
 mod session;
 
-/// Answers requests with one node's shards.
-#[derive(Default)]
+/// Answers requests with one node's shards. Clones are the same service.
+#[derive(Default, Clone)]
 pub struct Service {
-    replicas: RwLock<Answering>,
+    replicas: Arc<RwLock<Answering>>,
     /// One check of everything at a time.
-    checking: tokio::sync::Mutex<()>,
+    checking: Arc<tokio::sync::Mutex<()>>,
+    detached: detached::Permits,
 }
 
 /// Who answers.
@@ -83,14 +86,7 @@ impl Service {
             Request::KeepAlive { shard, session } => session::keep_alive(here, epoch, shard, session).await,
             Request::CloseSession { shard, session } => session::close(here, shard, session).await,
             Request::Recalls { shard, session, listener, open } => {
-                let mut map = here.cluster.changes();
-                here.check_epoch(epoch)?;
-                let shard = here.led(shard)?;
-                tokio::select! {
-                    recalled = shard.recalled(session, listener, open) => recalled.map(Response::Recalled),
-                    // A new shard lets no change through before it has heard of the clients: they learn of it at once.
-                    _ = map.changed() => Err(redirect(here.hinted_map()?)),
-                }
+                recalls(here, epoch, shard, session, listener, open).await
             }
             Request::LockRecalls { shard, session } => {
                 here.led(shard)?.lock_recalls(session).await.map(Response::Wanted)
@@ -113,6 +109,10 @@ impl Service {
             Request::Parent { inode } => namespace::parent(here, epoch, inode).await,
             Request::Totals { shard } => admin::totals(here, shard).await,
             Request::Fsck { shard } => admin::fsck(here, shard, &self.checking).await,
+            Request::CompareReplicas { shard } => compare::now(here, shard).await.map(Response::Comparison),
+            Request::Digest { cluster, shard, index } => node::digest(here, &cluster, shard, index).await,
+            Request::Divergence { shard } => here.led(shard)?.divergence().await.map(Response::Divergence),
+            Request::Time => Ok(node::time(here)),
             Request::SegmentsInUse { shard, segments } => admin::segments_in_use(here, shard, segments).await,
             Request::Collect { shard } => admin::collect(here, shard).await,
             Request::Status => admin::status(here).await,
@@ -140,6 +140,24 @@ impl Service {
             Request::TakePart { cluster, shard, command } => node::take_part(here, &cluster, shard, command).await,
             Request::Outcome { cluster, shard, intent } => node::outcome(here, &cluster, shard, intent).await,
         }
+    }
+}
+
+async fn recalls(
+    here: &Replicas,
+    epoch: MapEpoch,
+    shard: ShardId,
+    session: SessionId,
+    listener: Listener,
+    open: Vec<InodeId>,
+) -> Result<Response, FsError> {
+    let mut map = here.cluster.changes();
+    here.check_epoch(epoch)?;
+    let shard = here.led(shard)?;
+    tokio::select! {
+        recalled = shard.recalled(session, listener, open) => recalled.map(Response::Recalled),
+        // A new shard lets no change through before it has heard of the clients: they learn of it at once.
+        _ = map.changed() => Err(redirect(here.hinted_map()?)),
     }
 }
 
@@ -216,10 +234,15 @@ fn redirect(map: ShardMap) -> FsError {
 impl Handler for Service {
     async fn handle(&self, request: RequestMessage) -> ResponseMessage {
         let (client, asked, here) = (request.session, lease::asked(&request.request), self.replicas().ok());
-        let result = self.answer(request).await;
+        let tells_time = session::tells_time(&request.request);
+        let result = match detached::is_needed(&request.request) {
+            true => self.answer_detached(request).await,
+            false => self.answer(request).await,
+        };
         let Some(here) = here else { return ResponseMessage::new(result) };
         let leases = asked.map(|asked| here.leases(client, asked, &result)).unwrap_or_default();
-        ResponseMessage { generation: here.cluster.clock.generation(), leases, result }
+        let time = if tells_time { here.cluster.clock.cluster_time() } else { None };
+        ResponseMessage { generation: here.cluster.clock.generation(), leases, time, result }
     }
 
     fn needs(&self, message: &RequestMessage) -> Role {

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,23 +19,26 @@ use pando_engine::{Applied, Effect, Engine, EngineError, Kv, Locks, read};
 use pando_raft::{Flusher, Group, Host, ImageSource, Machine, MachineError, Peers, ProposeError, RaftError};
 use pando_types::intent::IntentId;
 use pando_types::limits::EFFECTS_QUEUED_MAX;
-use pando_types::{LogEntry, NodeId, Reply, ShardId, Snapshots, codec};
+use pando_types::{LogEntry, NodeId, Reply, ShardId, Snapshots, Timestamp, codec};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tracing::{error, warn};
 
 use crate::clock::Clock;
 use crate::cluster::Cluster;
+use crate::compare::ComparisonLock;
 use crate::crowds::Crowds;
 use crate::lease::Leases;
 use crate::load::Load;
 use crate::locks;
 use crate::open_files::OpenFiles;
-use crate::propose::{self, Proposer};
+use crate::propose::{self, Proposer, ShardLog};
 use crate::recall::Recalls;
 use crate::sessions;
 use crate::tasks::off_workers;
+use digest::DigestSlot;
 
+mod digest;
 mod image;
 
 /// A shard of one replica has its leader at once; one of several within an election.
@@ -86,7 +89,10 @@ pub struct Shard {
     attempts: AtomicU64,
     /// What its clients ask of it.
     pub(crate) load: Load,
-    clock: Clock,
+    pub(crate) digests: Arc<DigestSlot>,
+    pub(crate) comparing: ComparisonLock,
+    log: ShardLog,
+    pub(crate) clock: Clock,
 }
 
 /// What a started shard leaves running.
@@ -113,12 +119,15 @@ impl Shard {
         let node = cluster.node;
         let (territory, known) = watch::channel(Arc::default());
         let clock = cluster.clock.clone();
-        let replica = Replica { engine: Engine::open(kv.clone(), id)?, territory, effects: effects_to, cluster };
+        let (engine, digests, time) = (Engine::open(kv.clone(), id)?, Arc::default(), Arc::default());
+        let replica = Replica { engine, territory, effects: effects_to, cluster, digests, time };
+        let (digests, time) = (replica.digests.clone(), replica.time.clone());
         replica.publish();
         clock.reached(replica.engine.generation());
         replica.adopt_map()?;
         let group = host.start(id, node, replica, peers).await?;
-        let (proposer, proposing) = Proposer::start(group.clone(), clock.clone());
+        let log = ShardLog { group: group.clone(), time };
+        let (proposer, proposing) = Proposer::start(log.clone(), clock.clone());
         let shard = Arc::new(Shard {
             id,
             group,
@@ -133,6 +142,9 @@ impl Shard {
             territory: known,
             attempts: AtomicU64::new(0),
             load: Load::default(),
+            digests,
+            comparing: ComparisonLock::default(),
+            log,
             clock,
         });
         Ok(Running { shard, effects, proposing })
@@ -142,7 +154,7 @@ impl Shard {
     pub async fn found(&self, node: NodeId, address: &str) -> Result<(), ShardError> {
         self.group.initialize(BTreeMap::from([(node, address.to_string())])).await?;
         self.wait_leader().await?;
-        let first = propose::propose_empty(&self.group, &self.clock).await;
+        let first = propose::propose_empty(&self.log, &self.clock).await;
         first.map_err(|source| ShardError::FirstEntry { shard: self.id, source })
     }
 
@@ -168,9 +180,13 @@ impl Shard {
     }
 
     /// Names an attempt at a change of several shards; for the leader.
-    pub fn new_intent(&self) -> IntentId {
-        let number = self.attempts.fetch_add(1, Ordering::Relaxed);
-        IntentId { shard: self.id, term: self.group.term(), number }
+    pub fn new_intent(&self, node: NodeId) -> IntentId {
+        IntentId::new(self.id, self.group.term(), node, self.attempts.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// The time of the last change that this replica has applied.
+    pub fn time(&self) -> Timestamp {
+        propose::Log::time(&self.log)
     }
 
     /// Whether this replica is the only one.
@@ -214,6 +230,9 @@ struct Replica {
     territory: watch::Sender<Arc<Territory>>,
     effects: mpsc::Sender<Effect>,
     cluster: Arc<Cluster>,
+    digests: Arc<DigestSlot>,
+    /// See [`ShardLog::time`].
+    time: Arc<AtomicI64>,
 }
 
 impl Replica {
@@ -242,6 +261,7 @@ impl Replica {
 
     /// Lets readers know what is theirs to read. After the write: who sees no lock reads what came of it.
     fn publish(&self) {
+        self.time.store(self.engine.time().0, Ordering::Relaxed);
         let (slots, locks, snapshots) = (self.engine.slots(), self.engine.locks(), self.engine.snapshots());
         self.territory.send_if_modified(|known| {
             let changed =
@@ -283,7 +303,19 @@ impl Machine for Replica {
                 break;
             }
         }
-        Ok(applied.replies.iter().map(|replies: &Vec<Reply>| codec::encode(replies).into()).collect())
+        let mut answers: Vec<Bytes> =
+            applied.replies.iter().map(|replies: &Vec<Reply>| codec::encode(replies).into()).collect();
+        if payloads.last().is_some_and(|last| digest::is_entry(last))
+            && let (Some(index), Some(answer)) = (pando_raft::index_of_mark(mark), answers.last_mut())
+        {
+            self.digests.take_view(self.engine.kv().clone(), self.engine.shard(), index);
+            *answer = codec::encode(&index).into();
+        }
+        Ok(answers)
+    }
+
+    fn ends_batch(&self) -> fn(&[u8]) -> bool {
+        digest::is_entry
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {

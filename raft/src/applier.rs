@@ -52,6 +52,7 @@ pub(crate) struct State {
     applied_next: AtomicU64,
     durable: Durable,
     policy: FlushPolicy,
+    ends_batch: fn(&[u8]) -> bool,
     /// Wakes the task that flushes and purges.
     pub flush_due: Notify,
     /// Set when the group has started: from then on images are of the machine as it is.
@@ -70,6 +71,7 @@ impl State {
         };
         durable.raise(mark.next_index());
         Ok(State {
+            ends_batch: machine.ends_batch(),
             applied_next: AtomicU64::new(mark.next_index()),
             inside: Mutex::new(Inside { machine: Some(machine), mark, entries_since_flush: 0, bytes_since_flush: 0 }),
             durable,
@@ -260,7 +262,7 @@ impl RaftStateMachine<Types> for Applier {
         while let Some(item) = entries.next().await {
             let (entry, waiter) = item?;
             batch.push(entry, waiter);
-            if batch.is_full() {
+            if batch.is_full() || batch.payloads.last().is_some_and(|last| (self.state.ends_batch)(last)) {
                 self.apply_batch(std::mem::take(&mut batch))?;
             }
         }

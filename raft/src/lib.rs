@@ -31,5 +31,6 @@ pub use group::Group;
 pub use host::{Host, Options, SyncFault};
 pub use log::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
 pub use machine::{Flusher, ImageSource, Machine, MachineError};
+pub use mark::index_of_mark;
 pub use suspension::SuspendedTime;
 pub use transport::{PeerAnswer, PeerError, Peers, Solo};

@@ -33,6 +33,12 @@ pub trait Machine: Send + 'static {
     /// be durable yet. Should take about a millisecond at most.
     fn apply(&mut self, mark: &[u8], payloads: &[Bytes]) -> Result<Vec<Bytes>, MachineError>;
 
+    /// A test for payloads that must be the last entry of their batch, because the machine wants
+    /// to see its state at exactly that entry.
+    fn ends_batch(&self) -> fn(&[u8]) -> bool {
+        |_| false
+    }
+
     /// Makes everything applied durable. The log may be purged up to there afterwards.
     fn flush(&mut self) -> Result<(), MachineError>;
 

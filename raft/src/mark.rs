@@ -99,6 +99,11 @@ impl Mark {
     }
 }
 
+/// The index of the last entry that a state with this mark contains.
+pub fn index_of_mark(mark: &[u8]) -> Option<u64> {
+    Mark::decode(mark).ok()?.applied.map(|id| id.index)
+}
+
 impl From<&ImageMeta> for Mark {
     fn from(meta: &ImageMeta) -> Mark {
         Mark { applied: meta.last_log_id, membership: meta.last_membership.clone() }

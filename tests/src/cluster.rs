@@ -39,6 +39,8 @@ pub struct Cluster {
     members: Vec<Member>,
     mounts: Vec<(PathBuf, Child)>,
     tls: bool,
+    /// Further environment variables for the programs that are started from now on.
+    pub envs: Vec<(&'static str, String)>,
     root: PathBuf,
     // Last, so that it is removed after all processes have gone.
     _scratch: tempfile::TempDir,
@@ -69,7 +71,8 @@ impl Cluster {
         let scratch = scratch();
         let root = scratch.path().canonicalize().expect("own folder");
         fs::create_dir(root.join("objects")).expect("own folder");
-        let mut cluster = Cluster { net, members: Vec::new(), mounts: Vec::new(), tls, root, _scratch: scratch };
+        let mut cluster =
+            Cluster { net, members: Vec::new(), mounts: Vec::new(), tls, envs: Vec::new(), root, _scratch: scratch };
         if tls {
             cluster.cert(&["ca", "ca"]);
             cluster.cert(&["admin", "ca", "admin"]);
@@ -146,7 +149,7 @@ impl Cluster {
     /// The program, to be run as that node, or outside.
     fn program(&self, node: Option<usize>) -> Command {
         let mut command = Command::new(binary());
-        command.current_dir(&self.root);
+        command.current_dir(&self.root).envs(self.envs.clone());
         if let Some(net) = &self.net {
             net.place(node.unwrap_or(net.hosts() - 1), &mut command);
         }

@@ -1,12 +1,37 @@
 //! Attributes of an inode, as a system call sees them.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::InodeId;
+use crate::limits::{CLOCK_SKEW_MAX_MS, CLOCK_STANDSTILL_MAX_MS};
 
 /// Nanoseconds since 1970, UTC; reaches from 1677 to 2262.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Timestamp(pub i64);
+
+impl Timestamp {
+    /// This time plus a duration, saturating.
+    pub fn plus(self, duration: Duration) -> Timestamp {
+        Timestamp(self.0.saturating_add(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)))
+    }
+
+    /// How far apart two times are.
+    pub fn distance(self, other: Timestamp) -> Duration {
+        Duration::from_nanos(self.0.abs_diff(other.0))
+    }
+
+    /// Whether two clocks that show these times count as agreeing.
+    pub fn agrees_with(self, other: Timestamp) -> bool {
+        self.distance(other) <= Duration::from_millis(CLOCK_SKEW_MAX_MS)
+    }
+
+    /// Whether this is so far after `now` that a wrong clock must have stamped it.
+    pub fn is_far_after(self, now: Timestamp) -> bool {
+        self > now.plus(Duration::from_millis(CLOCK_STANDSTILL_MAX_MS))
+    }
+}
 
 /// What an inode is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

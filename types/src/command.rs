@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::attr::{Attr, FileKind, Timestamp};
+use crate::comparison::Comparison;
 use crate::delegation::Delivery;
 use crate::epoch::Generation;
 use crate::error::Errno;
@@ -21,7 +22,7 @@ use crate::snapshot::{Schedule, Snapshots};
 /// One entry of a shard's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// The proposer's clock. The engine never lets a shard's time go backwards.
+    /// The proposer's clock. A shard's time goes back only by [`Command::RewindTime`].
     pub time: Timestamp,
     /// Highest generation the proposer had seen.
     pub generation: Generation,
@@ -276,6 +277,13 @@ pub enum Command {
     /// Has the leader of shard 0 make snapshots of a directory, and delete old ones. To shard 0. ENOSPC beyond
     /// [`crate::limits::SCHEDULES_MAX`]. Reply: [`Reply::Done`].
     SetSchedule(Schedule),
+    /// Changes nothing. As the only command of an entry it makes every replica keep a view of its
+    /// state at that entry, for a digest. Reply: [`Reply::Done`].
+    PrepareDigest,
+    /// Records that the shard's replicas differ; `None`: they agree again. Reply: [`Reply::Done`].
+    SetDivergence(Option<Box<Comparison>>),
+    /// Sets the shard's time back to this, if it is later. Reply: [`Reply::Done`].
+    RewindTime(Timestamp),
 }
 
 /// See [`Command::Create`].
@@ -683,6 +691,9 @@ impl Command {
             | Command::Finish { .. }
             | Command::Abort { .. }
             | Command::Forget { .. }
+            | Command::PrepareDigest
+            | Command::SetDivergence(_)
+            | Command::RewindTime(_)
             | Command::Revoke { .. }
             | Command::TakeNames { .. }
             | Command::Stage { .. }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::attr::FileKind;
 use crate::command::{AttrChange, Command};
 use crate::epoch::Generation;
-use crate::ids::{InodeId, OpId, SessionId, ShardId, SlotId};
+use crate::ids::{InodeId, NodeId, OpId, SessionId, ShardId, SlotId};
 use crate::name::FileName;
 
 /// Names one attempt to carry out such a change.
@@ -17,10 +17,21 @@ use crate::name::FileName;
 pub struct IntentId {
     /// Who coordinates it.
     pub shard: ShardId,
-    /// The term in which its leader began it.
+    /// The term that its node was in when it began; the node may have lost the lead by then.
     pub term: u64,
-    /// Unique within the term.
+    /// Unique within the term, over all nodes.
     pub number: u64,
+}
+
+impl IntentId {
+    /// The low bits of `number` count attempts; the others hold the node's id.
+    const COUNT_BITS: u32 = 40;
+
+    /// Names a node's attempt. A former leader can begin one in its successor's term, so term and
+    /// count alone are not unique.
+    pub fn new(shard: ShardId, term: u64, node: NodeId, count: u64) -> IntentId {
+        IntentId { shard, term, number: (node.0 << Self::COUNT_BITS) | (count % (1 << Self::COUNT_BITS)) }
+    }
 }
 
 /// Something of another shard that a change needs to know, and that shall not change until it is over.

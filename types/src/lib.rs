@@ -7,6 +7,7 @@ pub mod acl;
 pub mod attr;
 pub mod codec;
 pub mod command;
+pub mod comparison;
 pub mod delegation;
 pub mod epoch;
 pub mod error;

@@ -130,6 +130,17 @@ pub const SETTINGS_FILE_BYTES_MAX: usize = 1 << 20;
 /// Largest token file, in bytes: a token has 32, the rest is room for white space.
 pub const TOKEN_FILE_BYTES_MAX: usize = 1024;
 
+/// Clocks that differ by no more than this agree: far above the error of NTP and of reading a
+/// clock over a busy network.
+pub const CLOCK_SKEW_MAX_MS: u64 = 10_000;
+/// Time stands still for a step back up to this, and follows a larger one. Several times the
+/// skew, so that a change between leaders whose clocks agree never sets time back.
+pub const CLOCK_STANDSTILL_MAX_MS: u64 = 6 * CLOCK_SKEW_MAX_MS;
+/// Bytes of state that a replica hashes for one request: some milliseconds of work.
+pub const DIGEST_STEP_BYTES: usize = 2 << 20;
+/// Most requests of a node that run on after their connection has ended; further ones wait.
+pub const DETACHED_REQUESTS_MAX: usize = 1024;
+
 /// Largest rpc frame, in bytes: an answer with [`DIR_ENTRIES_PER_PAGE_MAX`] entries or a command of [`ENTRY_BYTES_MAX`] fits.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 /// Most requests of one connection that may be in progress; further ones wait unread.

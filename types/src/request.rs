@@ -7,8 +7,9 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::attr::{Attr, FileKind};
+use crate::attr::{Attr, FileKind, Timestamp};
 use crate::command::{Command, Envelope, Reply};
+use crate::comparison::{Comparison, DigestProgress};
 use crate::epoch::{Generation, MapEpoch};
 use crate::error::FsError;
 use crate::extent::Extent;
@@ -43,6 +44,8 @@ pub struct ResponseMessage {
     /// Directories that are leased to the client that asked: what it is told of them from now on, it may keep until they are
     /// recalled.
     pub leases: Vec<InodeId>,
+    /// The cluster's time, with answers that open a session or keep it alive.
+    pub time: Option<Timestamp>,
     /// The answer.
     pub result: Result<Response, FsError>,
 }
@@ -50,7 +53,7 @@ pub struct ResponseMessage {
 impl ResponseMessage {
     /// An answer that leases nothing.
     pub fn new(result: Result<Response, FsError>) -> ResponseMessage {
-        ResponseMessage { generation: Generation::FIRST, leases: Vec::new(), result }
+        ResponseMessage { generation: Generation::FIRST, leases: Vec::new(), time: None, result }
     }
 }
 
@@ -327,6 +330,27 @@ pub enum Request {
         /// Where the last answer ended.
         behind: Option<Vec<u8>>,
     },
+    /// Compares the replicas of a shard. Answer: [`Response::Comparison`].
+    CompareReplicas {
+        /// Which shard.
+        shard: ShardId,
+    },
+    /// The receiver hashes the next part of its replica's state. Answer: [`Response::Digest`].
+    Digest {
+        /// The sender's cluster.
+        cluster: String,
+        /// Which shard.
+        shard: ShardId,
+        /// The log index of a [`Command::PrepareDigest`].
+        index: u64,
+    },
+    /// Whether a shard's replicas are known to differ. Answer: [`Response::Divergence`].
+    Divergence {
+        /// Which shard.
+        shard: ShardId,
+    },
+    /// Reads the receiver's clock. Answer: [`Response::Time`].
+    Time,
 }
 
 impl Request {
@@ -514,6 +538,19 @@ pub enum Response {
         directories: Vec<InodeId>,
         /// There is more behind this.
         behind: Option<Vec<u8>>,
+    },
+    /// The digests of a shard's replicas.
+    Comparison(Comparison),
+    /// How far a replica is with its digest.
+    Digest(DigestProgress),
+    /// The last comparison that found a difference, unless the replicas agree again.
+    Divergence(Option<Comparison>),
+    /// A node's clock.
+    Time {
+        /// The clock of its machine.
+        wall: Timestamp,
+        /// The cluster's time, if the node knows it.
+        cluster: Option<Timestamp>,
     },
 }
 

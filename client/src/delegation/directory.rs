@@ -426,8 +426,7 @@ impl State {
     /// The shard's time now, as far as it is known here: its own clock when the directory was made, and what has passed since.
     fn now(&self) -> Timestamp {
         let (then, at) = self.clock;
-        let passed = i64::try_from(at.elapsed().as_nanos()).unwrap_or(i64::MAX);
-        Timestamp(then.0.saturating_add(passed))
+        crate::clock::corrected(then.plus(at.elapsed()))
     }
 
     fn push(&mut self, time: Timestamp, change: LocalChange, answer: Option<oneshot::Sender<Committed>>) {

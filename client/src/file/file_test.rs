@@ -386,7 +386,7 @@ async fn attributes_of_a_dirty_file_are_shown_at_once_and_committed_with_its_byt
     let none = AttrChange::default();
     assert_eq!(setup.files.set_pending(InodeId(1), &none, None, None).await, Ok(None), "a clean file's are not kept");
     setup.write(handle, 0, &[1; 5000]).await;
-    let mtime = Timestamp(123_456_789);
+    let mtime = pando_types::Timestamp(123_456_789);
     let change = AttrChange { mode: Some(0o600), mtime: Some(pando_types::command::SetTime::At(mtime)), ..none };
     let shown = setup.files.set_pending(InodeId(1), &change, None, None).await.unwrap().unwrap();
     assert_eq!((shown.mode, shown.mtime, shown.size), (0o600, mtime, 5000));

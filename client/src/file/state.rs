@@ -199,7 +199,7 @@ impl State {
         if attr.version > self.attr.version && attr.version != self.content.version() {
             self.content.forget(attr.version);
         }
-        if attr.version > self.attr.version || attr.ctime >= self.attr.ctime {
+        if attr.version > self.attr.version || crate::clock::later(self.attr.ctime, attr.ctime) == attr.ctime {
             let before = std::mem::replace(&mut self.attr, attr.clone()).size;
             self.follow_size(before);
         }

@@ -5,6 +5,8 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt};
+use pando_types::comparison::Comparison;
 use pando_types::request::{Collected, FsckReport, MountInfo, NodeChange, Request, Response, Status, Totals};
 use pando_types::shard_map::ShardMap;
 use pando_types::{Command, Errno, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId};
@@ -14,6 +16,8 @@ use crate::retry::{self, RetryPolicy};
 
 /// A check is repeated while shards disagree, which changes that are made meanwhile explain.
 const FSCK_REPEATS: usize = 3;
+/// Shards that are compared at once: each keeps one core of its nodes busy.
+const COMPARISONS_IN_PARALLEL: usize = 4;
 
 impl Meta {
     /// How the cluster's data is stored.
@@ -171,6 +175,18 @@ impl Meta {
             ));
         }
         Ok(report)
+    }
+
+    /// Compares the replicas of every shard; may take `time_max`.
+    pub async fn compare_replicas(&self, time_max: Duration) -> Result<Vec<Comparison>, FsError> {
+        let deadline = Instant::now() + time_max;
+        let compared = futures::stream::iter(self.shards_now().await?).map(|(shard, slot)| async move {
+            match self.0.call_long(slot, Request::CompareReplicas { shard }, deadline).await? {
+                Response::Comparison(comparison) => Ok(comparison),
+                other => Err(unexpected(&other)),
+            }
+        });
+        compared.buffered(COMPARISONS_IN_PARALLEL).try_collect().await
     }
 
     async fn fsck_shards(&self, deadline: Instant) -> Result<FsckReport, FsError> {

@@ -108,8 +108,8 @@ impl Meta {
             };
             sum.size += part.size;
             sum.nlink = sum.nlink.saturating_add(part.nlink.saturating_sub(2));
-            sum.mtime = sum.mtime.max(part.mtime);
-            sum.ctime = sum.ctime.max(part.ctime);
+            sum.mtime = crate::clock::later(sum.mtime, part.mtime);
+            sum.ctime = crate::clock::later(sum.ctime, part.ctime);
             sum.version += part.version;
         }
         Ok(sum)

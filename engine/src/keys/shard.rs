@@ -1,7 +1,8 @@
 //! The shard's own records: its state, and the mark of the last applied batch.
 //!
 //! State: key shard; value version, time i64, generation, sessions, inodes, bytes u64. Applied: key shard; value version, the mark's
-//! bytes (opaque here). Invariants: time and generation never go back; inodes and bytes are the sums over all inodes.
+//! bytes (opaque here). Invariants: the generation never goes back, time only by `RewindTime`;
+//! inodes and bytes are the sums over all inodes.
 
 use pando_types::{Generation, ShardId, Timestamp};
 
@@ -12,7 +13,7 @@ use crate::error::Corrupt;
 /// The state's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct State {
-    /// The highest time of an entry.
+    /// The highest time of an entry since the last `RewindTime`.
     pub time: Timestamp,
     /// The highest generation of an entry.
     pub generation: Generation,

@@ -79,6 +79,13 @@ impl View for AnyView<'_> {
         }
     }
 
+    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+        match self {
+            AnyView::Rocks(view) => view.scan_uncached(from, to, visit),
+            AnyView::Mem(view) => view.scan_uncached(from, to, visit),
+        }
+    }
+
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Record>, KvError> {
         match self {
             AnyView::Rocks(view) => view.last(from, to),

@@ -157,6 +157,23 @@ pub struct RocksView<'a> {
 }
 
 impl RocksView<'_> {
+    fn visit_range(&self, from: &[u8], to: &[u8], fill_cache: bool, visit: &mut Visit<'_>) -> Result<(), KvError> {
+        if from >= to {
+            return Ok(());
+        }
+        let mut options = self.range(from, to);
+        options.fill_cache(fill_cache);
+        let mut cursor = self.db.raw_iterator_opt(options);
+        cursor.seek(from);
+        while let Some((key, value)) = cursor.item() {
+            if let ControlFlow::Break(()) = visit(key, value) {
+                return Ok(());
+            }
+            cursor.next();
+        }
+        Ok(cursor.status()?)
+    }
+
     fn range(&self, from: &[u8], to: &[u8]) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
@@ -178,18 +195,11 @@ impl View for RocksView<'_> {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
-        if from >= to {
-            return Ok(());
-        }
-        let mut cursor = self.db.raw_iterator_opt(self.range(from, to));
-        cursor.seek(from);
-        while let Some((key, value)) = cursor.item() {
-            if let ControlFlow::Break(()) = visit(key, value) {
-                return Ok(());
-            }
-            cursor.next();
-        }
-        Ok(cursor.status()?)
+        self.visit_range(from, to, true, visit)
+    }
+
+    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+        self.visit_range(from, to, false, visit)
     }
 
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Record>, KvError> {

@@ -244,6 +244,9 @@ impl Model {
             | Command::Finish { .. }
             | Command::Abort { .. }
             | Command::Forget { .. }
+            | Command::PrepareDigest
+            | Command::SetDivergence(_)
+            | Command::RewindTime(_)
             | Command::Fragment { .. }
             | Command::TakeNames { .. }
             | Command::ReleaseNames { .. }

@@ -84,7 +84,10 @@ pub(super) async fn collect_leaked(
         leaked += delete(store, unused).await.len() as u64;
         pace.pause(begun).await;
     }
-    store.sweep_unfinished(UNFINISHED_AGE).await?;
+    // To a clock that is ahead, puts in progress look old.
+    if root.clock.is_wall_right() {
+        store.sweep_unfinished(UNFINISHED_AGE).await?;
+    }
     Ok((leaked, objects))
 }
 

@@ -31,6 +31,10 @@ impl GatedLog {
 }
 
 impl Log for GatedLog {
+    fn time(&self) -> Timestamp {
+        Timestamp(0)
+    }
+
     async fn append(&self, payload: Bytes) -> Result<Bytes, ProposeError> {
         *self.started.lock().unwrap() += 1;
         self.gate.acquire().await.unwrap().forget();

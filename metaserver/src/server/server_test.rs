@@ -536,5 +536,11 @@ async fn what_cannot_start_says_why_and_leaves_no_trace() {
     Server::start(good).await.unwrap().shutdown().await.unwrap();
 }
 
+#[path = "cancel_test.rs"]
+mod cancel;
+
+#[path = "compare_test.rs"]
+mod compare;
+
 #[path = "locks_test.rs"]
 mod locks;

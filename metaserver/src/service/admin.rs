@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::{join, join_all};
 use pando_engine::read;
 use pando_segments::Store;
 use pando_types::limits::{ANCESTORS_PER_RENAME_MAX, SEGMENTS_PER_REQUEST_MAX};
@@ -12,6 +13,7 @@ use tokio::sync::Mutex;
 
 use super::placement;
 use crate::replicas::Replicas;
+use crate::{clock, compare};
 
 /// What a client is told to wait while the same long work is under way for another, in milliseconds.
 const BUSY_WAIT_MS: u64 = 500;
@@ -55,11 +57,13 @@ pub(super) async fn status(here: &Replicas) -> Result<Response, FsError> {
     let shard = here.led(ShardId(0))?;
     let sessions = shard.read(|view| Ok(read::sessions(view, shard.id)?.len())).await?;
     let map = here.hinted_map()?;
-    let (nodes, mut problems) = placement::nodes(here, &map).await;
+    let ((nodes, mut problems), clocks) = join(placement::nodes(here, &map), clock::survey::problems(here)).await;
     let shard_map = with_leaders(map, &nodes);
     let mut totals = Totals::default();
     let asked = shard_map.shards.iter().map(|shard| async move { (shard.id, here.totals(shard.id).await) });
-    for (id, found) in futures::future::join_all(asked).await {
+    let (answers, differences) = join(join_all(asked), compare::problems(here, &shard_map)).await;
+    problems.extend(differences.into_iter().chain(clocks));
+    for (id, found) in answers {
         match found {
             Ok(found) => (totals.inodes, totals.bytes) = (totals.inodes + found.inodes, totals.bytes + found.bytes),
             Err(error) => problems.push(format!("shard {id} does not answer: {}", error.detail)),

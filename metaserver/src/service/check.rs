@@ -44,6 +44,9 @@ fn command(command: &Command, session: SessionId) -> Result<(), Errno> {
         | Command::Finish { .. }
         | Command::Abort { .. }
         | Command::Forget { .. }
+        | Command::PrepareDigest
+        | Command::SetDivergence(_)
+        | Command::RewindTime(_)
         | Command::Revoke { .. }
         | Command::Fragment { .. }
         | Command::TakeNames { .. }

@@ -36,6 +36,16 @@ pub(super) async fn take_part(
     here.led(shard)?.take_part(command).await.map(Response::Reply)
 }
 
+pub(super) async fn digest(here: &Replicas, cluster: &str, shard: ShardId, index: u64) -> Result<Response, FsError> {
+    check(here, cluster)?;
+    let shard = here.shard(shard).ok_or_else(|| FsError::unavailable("it is not running"))?;
+    shard.digest_step(index).await.map(Response::Digest)
+}
+
+pub(super) fn time(here: &Replicas) -> Response {
+    Response::Time { wall: here.cluster.clock.wall(), cluster: here.cluster.clock.cluster_time() }
+}
+
 pub(super) async fn outcome(
     here: &Replicas,
     cluster: &str,

@@ -38,6 +38,7 @@ pub(super) fn needed(request: &Request) -> Role {
         | Request::Replicas => Role::Client,
         Request::Fsck { .. }
         | Request::Collect { .. }
+        | Request::CompareReplicas { .. }
         | Request::ChangeNode { .. }
         | Request::TransferShard { .. }
         | Request::SplitShard { .. }
@@ -48,6 +49,9 @@ pub(super) fn needed(request: &Request) -> Role {
         | Request::StartReplica { .. }
         | Request::StopReplica { .. }
         | Request::HalfOf { .. }
+        | Request::Digest { .. }
+        | Request::Divergence { .. }
+        | Request::Time
         | Request::SegmentsInUse { .. }
         | Request::TakePart { .. }
         | Request::Outcome { .. } => Role::Node,

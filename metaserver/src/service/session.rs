@@ -1,7 +1,7 @@
 //! Sessions: open, join, keep alive, close.
 
 use pando_types::limits::SESSIONS_MAX;
-use pando_types::request::Response;
+use pando_types::request::{Request, Response};
 use pando_types::{Command, Errno, ErrorKind, FsError, MapEpoch, SessionId, ShardId};
 
 use crate::replicas::Replicas;
@@ -33,6 +33,14 @@ pub(super) async fn keep_alive(
 ) -> Result<Response, FsError> {
     here.check_epoch(epoch)?;
     here.led(shard)?.keep_alive(session).await.map(|()| Response::Done)
+}
+
+/// Whether the answer carries the cluster's time: mounts send these first, and then regularly.
+pub(super) fn tells_time(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Mount | Request::OpenSession { .. } | Request::KeepAlive { .. } | Request::Recalls { .. }
+    )
 }
 
 fn check_room(shard: &Shard) -> Result<(), FsError> {

@@ -7,10 +7,12 @@
 
 mod appends;
 mod checkpoints;
+mod clocks;
 mod clones;
 mod coherence;
 mod crash;
 mod delegation;
+mod digests;
 mod failover;
 mod faults;
 mod fragments;

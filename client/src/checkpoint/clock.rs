@@ -1,0 +1,78 @@
+//! The clock that dates the files of a directory, which need not be this machine's.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use pando_types::limits::{CLOCK_SKEW_MAX_MS, CLOCK_STANDSTILL_MAX_MS};
+
+/// One moment by both clocks.
+pub(super) struct FileClock {
+    machine: SystemTime,
+    files: SystemTime,
+}
+
+impl FileClock {
+    /// Reads it from a new file. It is the machine's if the two agree, or no file can be made.
+    pub(super) fn read(directory: &Path) -> FileClock {
+        let before = SystemTime::now();
+        let probe = directory.join(format!(".pando-clock-{:016x}", RandomState::new().hash_one(before)));
+        let dated = File::create_new(&probe).and_then(|file| file.metadata()?.modified());
+        let (machine, skew) = (SystemTime::now(), Duration::from_millis(CLOCK_SKEW_MAX_MS));
+        let _ = fs::remove_file(&probe);
+        let files = dated.ok().filter(|time| !(before - skew..machine + skew).contains(time));
+        FileClock { machine, files: files.unwrap_or(machine) }
+    }
+
+    /// Only a wrong clock has dated a file later than this.
+    pub(super) fn horizon(&self) -> SystemTime {
+        self.files + 2 * Duration::from_millis(CLOCK_STANDSTILL_MAX_MS)
+    }
+
+    /// The times that files can have which were made since `start`, a time of this machine.
+    pub(super) fn span_since(&self, start: SystemTime) -> Range<SystemTime> {
+        self.files - self.machine.duration_since(start).unwrap_or_default()..self.horizon()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{BEGUN, MARK, begin, done, prune};
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn date(path: &Path, time: SystemTime) {
+        File::open(path).unwrap().set_modified(time).unwrap();
+    }
+
+    #[test]
+    fn checkpoint_dated_in_the_future_does_not_make_prune_delete_the_newest() {
+        let (directory, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
+        for (name, time) in [("future", now + DAY), ("old", now - DAY), ("new", now)] {
+            let path = directory.path().join(name);
+            begin(&path, None).unwrap();
+            done(&path, 0, 1, None).unwrap();
+            date(&path.join(MARK), time);
+        }
+        assert_eq!(prune(directory.path(), 1).unwrap(), [directory.path().join("old")]);
+    }
+
+    #[test]
+    fn attempt_dated_in_the_future_is_not_joined_by_a_restarted_job() {
+        let (directory, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
+        let path = directory.path().join("step");
+        let ended = begin(&path, None).unwrap();
+        date(&ended.with_file_name(BEGUN), now + DAY);
+        assert_ne!(begin(&path, Some(now)).unwrap(), ended);
+    }
+
+    #[test]
+    fn start_of_a_rank_is_translated_to_the_clock_of_the_files() {
+        let now = SystemTime::now();
+        let clock = FileClock { machine: now + 9 * DAY, files: now };
+        assert_eq!(clock.span_since(now + 8 * DAY).start, now - DAY);
+    }
+}

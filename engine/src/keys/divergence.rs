@@ -1,0 +1,41 @@
+//! The last comparison in which a shard's replicas differed; absent while they agree.
+//!
+//! Key: shard. Value: version, then `types::codec` of the comparison.
+
+use pando_types::comparison::Comparison;
+use pando_types::{ShardId, codec};
+
+use super::layout::{Fields, VERSION};
+use super::{KeyKind, of_shard};
+use crate::error::Corrupt;
+
+/// The key.
+pub fn key(shard: ShardId) -> Vec<u8> {
+    of_shard(KeyKind::Divergence, shard, 0)
+}
+
+/// The value.
+pub fn encode(comparison: &Comparison) -> Vec<u8> {
+    [vec![VERSION], codec::encode(comparison)].concat()
+}
+
+/// Reads a value.
+pub fn decode(bytes: &[u8]) -> Result<Comparison, Corrupt> {
+    codec::decode(Fields::value("divergence", bytes)?.rest()).map_err(|e| Corrupt(format!("divergence record: {e}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pando_types::NodeId;
+
+    #[test]
+    fn golden_and_back() {
+        let (digests, skipped) = (vec![(NodeId(4), 5)], vec![(NodeId(6), "x".into())]);
+        let comparison = Comparison { shard: ShardId(2), index: 3, digests, skipped };
+        assert_eq!(key(ShardId(2)), [255, 255, 255, 255, 0x58, 0, 0, 0, 0, 0, 0, 0, 2]);
+        assert_eq!(encode(&comparison), [1, 1, 2, 3, 1, 4, 5, 1, 6, 1, b'x']);
+        assert_eq!(decode(&encode(&comparison)).unwrap(), comparison);
+        assert!(decode(&[1, 1, 2]).is_err());
+    }
+}

@@ -1,0 +1,138 @@
+//! Finds the cluster's time: each node reads the others' clocks and follows the largest group
+//! that agrees.
+//!
+//! Not here: stamping (`clock.rs`, `propose.rs`). Invariant: only the machines' own clocks vote,
+//! so a wrong time does not outlive the clocks that showed it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use pando_types::request::{Request, Response};
+use pando_types::{NodeId, Timestamp};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+use super::Reference;
+use crate::replicas::Replicas;
+
+/// Between two surveys.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The same until another node has answered: changes wait for that.
+const FIRST_INTERVAL: Duration = Duration::from_millis(100);
+/// A slower answer is no usable reading of a clock.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The clocks of the nodes that answer, this one included, at one instant.
+struct Survey {
+    at: Instant,
+    clocks: Vec<(NodeId, Timestamp)>,
+    /// The best earlier knowledge of the time; it decides between groups of equal size.
+    expected: Timestamp,
+}
+
+/// Keeps this node's clock checked; works until it is dropped.
+pub(crate) async fn run(here: Arc<Replicas>) {
+    let clock = &here.cluster.clock;
+    clock.reference.send_replace(Reference::Unchecked);
+    let (mut was_right, mut map) = (true, here.cluster.changes());
+    loop {
+        let survey = Survey::take(&here).await;
+        if survey.clocks.len() > 1 {
+            clock.reference.send_replace(Reference::Cluster(survey.time(), survey.at));
+            let is_right = clock.is_wall_right();
+            if was_right && !is_right {
+                warn!("this machine's clock differs from the other nodes' and is not used; set it, best with NTP");
+            }
+            was_right = is_right;
+        } else if others(&here).is_empty() {
+            clock.reference.send_replace(Reference::Alone);
+        }
+        sleep(FIRST_INTERVAL).await;
+        if clock.cluster_time().is_some() {
+            // A new map may name new nodes.
+            let _ = timeout(INTERVAL, map.changed()).await;
+        }
+    }
+}
+
+/// For the status: a sentence for each node whose clock is wrong.
+pub(crate) async fn problems(here: &Replicas) -> Vec<String> {
+    let survey = Survey::take(here).await;
+    let time = survey.time();
+    let sentence = |(node, clock): &(NodeId, Timestamp)| {
+        let (amount, side) = (rounded(clock.distance(time)), if *clock > time { "ahead of" } else { "behind" });
+        format!(
+            "the clock of node {node} is {amount} {side} the cluster's time and is not used; \
+             synchronize the nodes' clocks, best with NTP"
+        )
+    };
+    survey.clocks.iter().filter(|(_, clock)| !clock.agrees_with(time)).map(sentence).collect()
+}
+
+fn rounded(duration: Duration) -> String {
+    let (seconds, units) = (duration.as_secs(), [(86_400, "days"), (3600, "hours"), (60, "minutes")]);
+    let (unit, name) = units.into_iter().find(|(unit, _)| seconds >= 2 * unit).unwrap_or((1, "seconds"));
+    format!("{} {name}", (seconds + unit / 2) / unit)
+}
+
+/// The other nodes' addresses. After a crash the groups know their members before the map is read.
+fn others(here: &Replicas) -> BTreeMap<NodeId, String> {
+    let mut nodes: BTreeMap<_, _> = here.shards().iter().flat_map(|shard| shard.group.members()).collect();
+    if let Ok(map) = here.cluster.map() {
+        nodes.extend(map.nodes.iter().map(|node| (node.id, node.address.clone())));
+    }
+    nodes.remove(&here.cluster.node);
+    nodes
+}
+
+impl Survey {
+    async fn take(here: &Replicas) -> Survey {
+        let asked = others(here).into_iter().map(|(node, address)| async move {
+            let sent = Instant::now();
+            let answer = timeout(ANSWER_TIMEOUT, here.nodes.ask_at(&address, Request::Time)).await;
+            let Ok(Ok(Response::Time { wall, cluster })) = answer else { return None };
+            // A process that was stopped finds an old answer before it notices the timeout.
+            let took = sent.elapsed();
+            (took <= ANSWER_TIMEOUT).then_some((node, wall, cluster, sent + took / 2))
+        });
+        let answers = join_all(asked).await;
+        let (clock, at) = (&here.cluster.clock, Instant::now());
+        let (mut clocks, mut expected) = (vec![(here.cluster.node, clock.wall())], clock.cluster_time());
+        for (node, wall, cluster, read) in answers.into_iter().flatten() {
+            clocks.push((node, wall.plus(at - read)));
+            expected = expected.or(cluster);
+        }
+        let last_change = || here.shards().iter().map(|shard| shard.time()).max();
+        Survey { at, clocks, expected: expected.or_else(last_change).unwrap_or_default() }
+    }
+
+    /// The clock that most others agree with.
+    fn time(&self) -> Timestamp {
+        let clocks = || self.clocks.iter().map(|(_, clock)| *clock);
+        let votes = |clock: Timestamp| clocks().filter(|other| other.agrees_with(clock)).count();
+        clocks().max_by_key(|clock| (votes(*clock), Reverse(clock.distance(self.expected)))).unwrap_or(self.expected)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn time(clocks: &[i64], expected: i64) -> i64 {
+        const SECOND: i64 = 1_000_000_000;
+        let clocks = clocks.iter().map(|seconds| (NodeId(1), Timestamp(seconds * SECOND))).collect();
+        Survey { at: Instant::now(), clocks, expected: Timestamp(expected * SECOND) }.time().0 / SECOND
+    }
+
+    #[test]
+    fn largest_group_of_clocks_wins_and_expected_time_breaks_ties() {
+        assert_eq!(time(&[9000, 500, 502], 9000), 502);
+        assert_eq!(time(&[0, 500, 502], 0), 500);
+        assert_eq!(time(&[9000, 500], 400), 500);
+        assert_eq!(time(&[0, 500], 400), 500);
+        assert_eq!(time(&[0, 9000, 500], 400), 500);
+    }
+}

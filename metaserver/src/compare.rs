@@ -1,0 +1,203 @@
+//! Compares the replicas of a shard, on its leader: for `pando fsck`, and every hour.
+//!
+//! Not here: a replica's digest (`shard/digest.rs`). It repairs nothing. Invariant: a difference
+//! stays recorded in the shard's state until all voters have given the same digest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use pando_engine::digest::{self, Digest};
+use pando_engine::{Kv, ReadError, View, keys};
+use pando_rpc::RpcError;
+use pando_types::comparison::{Comparison, DigestProgress};
+use pando_types::request::{Request, Response};
+use pando_types::shard_map::ShardMap;
+use pando_types::{Command, FsError, NodeId, ShardId};
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep};
+use tracing::{error, info, warn};
+
+use crate::gc::Pace;
+use crate::replicas::Replicas;
+use crate::shard::Shard;
+
+/// Between two background comparisons of a shard.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(3600);
+/// The same while its replicas differ; a change of its members is followed by one at once.
+const DIVERGED_INTERVAL: Duration = Duration::from_secs(300);
+/// How often a node checks whether a comparison is due.
+const TICK: Duration = Duration::from_secs(2);
+/// A replica that makes no progress for this long is skipped.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Between two requests to a replica that is not ready.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// In the background a replica rests this many times as long as it has hashed,
+const REST_FACTOR: u32 = 9;
+/// but not so long that it drops its view.
+const REST_MAX: Duration = Duration::from_secs(2);
+
+/// Lets one comparison of a shard run at a time; a requested one cancels a background one.
+#[derive(Default)]
+pub(crate) struct ComparisonLock {
+    running: Mutex<()>,
+    requested: Notify,
+}
+
+/// Compares at full speed.
+pub(crate) async fn now(here: &Replicas, shard: ShardId) -> Result<Comparison, FsError> {
+    let shard = here.led(shard)?;
+    shard.comparing.requested.notify_waiters();
+    let _alone = shard.comparing.running.lock().await;
+    compare(here, &shard, Pace::Now).await
+}
+
+/// Compares the shards that this node leads, one at a time; works until it is dropped.
+pub(crate) async fn run(here: Arc<Replicas>, interval: Duration) {
+    let started = Instant::now();
+    let mut compared_members = BTreeMap::new();
+    loop {
+        sleep(TICK.min(interval)).await;
+        let ids: Vec<ShardId> = here.shards().iter().map(|shard| shard.id).collect();
+        for id in ids {
+            let Some(shard) = here.shard(id).filter(|shard| shard.group.is_leader()) else { continue };
+            let Some(members) = shard.group.settled_at() else { continue };
+            let age = shard.digests.last_taken().unwrap_or(started).elapsed();
+            let is_due = match digest::divergence(&shard.kv.view(), id) {
+                Ok(Some(found)) => {
+                    let has_new_members = members > found.index && compared_members.get(&id) != Some(&members);
+                    has_new_members || age >= DIVERGED_INTERVAL.min(interval)
+                }
+                _ => age >= interval && shard.group.voters().len() > 1,
+            };
+            if is_due {
+                compared_members.insert(id, members);
+                in_background(&here, &shard).await;
+            }
+        }
+    }
+}
+
+async fn in_background(here: &Replicas, shard: &Shard) {
+    let requested = shard.comparing.requested.notified();
+    let Ok(_alone) = shard.comparing.running.try_lock() else { return };
+    tokio::select! {
+        biased;
+        () = requested => {}
+        compared = compare(here, shard, Pace::Background) => match compared {
+            Ok(comparison) => for (node, reason) in comparison.skipped {
+                warn!(shard = %shard.id, %node, reason, "a replica was not compared");
+            },
+            Err(error) => warn!(shard = %shard.id, %error, "the replicas were not compared"),
+        },
+    }
+}
+
+async fn compare(here: &Replicas, shard: &Shard, pace: Pace) -> Result<Comparison, FsError> {
+    let (id, node, voters) = (shard.id, here.cluster.node, shard.group.voters());
+    let comparison = if voters == [node] {
+        shard.read_long(move |view| only_replica(view, id, node)).await?
+    } else {
+        let index = shard.prepare_digests().await?;
+        let digests = join_all(voters.iter().map(|node| digest_of(here, shard, *node, index, pace))).await;
+        let mut comparison = Comparison { shard: id, index, digests: Vec::new(), skipped: Vec::new() };
+        for (node, digest) in voters.into_iter().zip(digests) {
+            match digest {
+                Ok(digest) => comparison.digests.push((node, digest)),
+                Err(reason) => comparison.skipped.push((node, reason)),
+            }
+        }
+        comparison
+    };
+    record(shard, &comparison).await?;
+    Ok(comparison)
+}
+
+/// A single replica needs no log entry, so fsck also works when nothing can be written.
+fn only_replica(view: &impl View, shard: ShardId, node: NodeId) -> Result<Comparison, ReadError> {
+    let applied = view.get(&keys::shard::applied_key(shard))?;
+    let mark = applied.as_deref().map(keys::shard::decode_applied).transpose()?;
+    let index = mark.and_then(pando_raft::index_of_mark).unwrap_or_default();
+    let digest = Digest::new(view, shard)?.step(view, usize::MAX)?;
+    Ok(Comparison { shard, index, digests: Vec::from_iter(digest.map(|digest| (node, digest))), skipped: Vec::new() })
+}
+
+async fn record(shard: &Shard, comparison: &Comparison) -> Result<(), FsError> {
+    if let Some(problem) = comparison.problem() {
+        error!("{problem}");
+        shard.proposer.propose_own(Command::SetDivergence(Some(Box::new(comparison.clone())))).await?;
+    } else if shard.divergence().await?.is_some() && comparison.skipped.is_empty() {
+        shard.proposer.propose_own(Command::SetDivergence(None)).await?;
+        info!(shard = %shard.id, "the replicas agree again");
+    }
+    Ok(())
+}
+
+/// Drives one replica through its digest. The error says why it gave none.
+async fn digest_of(here: &Replicas, shard: &Shard, node: NodeId, index: u64, pace: Pace) -> Result<u64, String> {
+    let (mut progressed, mut applied) = (Instant::now(), 0);
+    while shard.group.is_leader() {
+        let begun = Instant::now();
+        let obstacle = match ask_step(here, shard, node, index).await.ok_or("its node cannot be reached")? {
+            Ok(DigestProgress::Done(digest)) => return Ok(digest),
+            Ok(DigestProgress::Missed) => return Err("it was restarted or rebuilt meanwhile".into()),
+            Ok(DigestProgress::Running) => {
+                if pace == Pace::Background {
+                    sleep((begun.elapsed() * REST_FACTOR).min(REST_MAX)).await;
+                }
+                progressed = Instant::now();
+                continue;
+            }
+            Ok(DigestProgress::Behind(reached)) => {
+                if reached > applied {
+                    (progressed, applied) = (Instant::now(), reached);
+                }
+                format!("it has applied its log only up to index {reached}")
+            }
+            Err(error) => error.detail,
+        };
+        if progressed.elapsed() > PATIENCE {
+            return Err(obstacle);
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+    Err("the leader changed meanwhile".into())
+}
+
+/// `None` if the node takes no connection.
+async fn ask_step(here: &Replicas, shard: &Shard, node: NodeId, index: u64) -> Option<Result<DigestProgress, FsError>> {
+    if node == here.cluster.node {
+        return Some(shard.digest_step(index).await);
+    }
+    let request = Request::Digest { cluster: here.cluster.id().to_owned(), shard: shard.id, index };
+    match here.nodes.send(&here.cluster.address_of(node)?, request).await {
+        Err(RpcError::Connect { .. }) => None,
+        Err(error) => Some(Err(error.into())),
+        Ok(answer) => Some(answer.result.and_then(|response| match response {
+            Response::Digest(progress) => Ok(progress),
+            other => Err(FsError::bug(format!("a request for a digest was answered with {other:?}"))),
+        })),
+    }
+}
+
+impl Shard {
+    /// The recorded difference between the shard's replicas, if any.
+    pub(crate) async fn divergence(&self) -> Result<Option<Comparison>, FsError> {
+        self.read(|view| digest::divergence(view, self.id)).await
+    }
+}
+
+/// For the status: a sentence for each shard that answers and whose replicas differ.
+pub(crate) async fn problems(here: &Replicas, map: &ShardMap) -> Vec<String> {
+    let asked = map.shards.iter().map(|shard| async move {
+        match here.led(shard.id) {
+            Ok(led) => led.divergence().await.ok()?,
+            Err(_) => match here.ask_shard(shard.id, Request::Divergence { shard: shard.id }).await {
+                Ok(Response::Divergence(found)) => found,
+                _ => None,
+            },
+        }
+    });
+    join_all(asked).await.into_iter().filter_map(|found| found?.problem()).collect()
+}

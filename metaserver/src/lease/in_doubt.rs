@@ -1,0 +1,65 @@
+//! Blocks client leases for changes whose handler ended without their result.
+//!
+//! A closed connection or a timeout ends a handler, but its log entry may still take effect.
+//! Invariant: the directories of such a change are not leased until a later entry is applied, or
+//! this replica has lost the lead.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use pando_types::{Command, InodeId, SessionId};
+
+use super::{Leases, Way};
+use crate::peers::ASK_TIMEOUT;
+use crate::replicas::Replicas;
+use crate::shard::Shard;
+
+/// How often blocked directories are released. Until then clients only cache less.
+const INTERVAL: Duration = Duration::from_millis(300);
+
+/// The inodes that changes in doubt touch. Each directory counts as being changed by the leader.
+#[derive(Default)]
+pub(super) struct InDoubt {
+    directories: BTreeSet<InodeId>,
+    files: BTreeSet<InodeId>,
+}
+
+impl Leases {
+    pub(super) fn keep_blocked(&self, directories: &[InodeId], files: &[InodeId]) {
+        let mut in_doubt = self.in_doubt.lock().unwrap_or_else(PoisonError::into_inner);
+        in_doubt.files.extend(files);
+        for &directory in directories {
+            if in_doubt.directories.insert(directory) {
+                self.stripe(directory).directories.entry(directory).or_default().changing.push(SessionId::LEADER);
+            }
+        }
+    }
+}
+
+/// Releases blocked directories; works until it is dropped.
+pub(crate) async fn run(here: Arc<Replicas>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let shards = here.shards();
+        join_all(shards.iter().map(|shard| tokio::time::timeout(ASK_TIMEOUT, release(shard)))).await;
+    }
+}
+
+/// If this fails or is cancelled, dropping the guard blocks the directories again.
+async fn release(shard: &Shard) {
+    let leases = &shard.leases;
+    let InDoubt { directories, files } =
+        std::mem::take(&mut *leases.in_doubt.lock().unwrap_or_else(PoisonError::into_inner));
+    if directories.is_empty() && files.is_empty() {
+        return;
+    }
+    let (directories, files) = (Vec::from_iter(directories), Vec::from_iter(files));
+    let mut way = Way { leases, directories, files, by: SessionId::LEADER, is_in_doubt: shard.group.is_leader() };
+    // A command without effect: proposals are applied in order, so its reply settles earlier ones.
+    let barrier = Command::Forget { intents: Vec::new() };
+    if way.is_in_doubt && shard.proposer.propose_own(barrier).await.is_ok() {
+        shard.follow_moved(&mut way).await;
+    }
+}

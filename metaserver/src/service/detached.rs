@@ -1,0 +1,48 @@
+//! Requests that run to their end even if their connection ends first.
+//!
+//! These have several steps that no background task would finish. All others may be dropped at any
+//! await: they are one log entry, or `intents::run` and `lease::in_doubt` take over.
+
+use std::sync::Arc;
+
+use pando_types::limits::DETACHED_REQUESTS_MAX;
+use pando_types::request::{Request, RequestMessage, Response};
+use pando_types::{Command, FsError};
+use tokio::sync::Semaphore;
+
+use super::Service;
+
+/// Bounds the detached requests, which no connection's limit covers.
+#[derive(Clone)]
+pub(super) struct Permits(Arc<Semaphore>);
+
+impl Default for Permits {
+    fn default() -> Permits {
+        Permits(Arc::new(Semaphore::new(DETACHED_REQUESTS_MAX)))
+    }
+}
+
+pub(super) fn is_needed(request: &Request) -> bool {
+    match request {
+        Request::StartReplica { .. } | Request::StopReplica { .. } | Request::CloseSession { .. } => true,
+        Request::Change(envelope) | Request::ChangeAgain(envelope) => {
+            matches!(envelope.command, Command::CreateSnapshot { .. })
+        }
+        _ => false,
+    }
+}
+
+impl Service {
+    /// Answers on a task of its own.
+    pub(super) async fn answer_detached(&self, message: RequestMessage) -> Result<Response, FsError> {
+        let (service, permit) = (self.clone(), self.detached.0.clone().acquire_owned().await);
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            service.answer(message).await
+        });
+        task.await.map_err(|error| match error.is_cancelled() {
+            true => FsError::unavailable("the server is stopping"),
+            false => FsError::bug("the server failed while it carried out the request"),
+        })?
+    }
+}
