@@ -5,7 +5,7 @@
 //! shard that has not answered for [`DELEGATION_TTL_MS`]; a lease that was given before a recall arrived is not taken after it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
@@ -14,6 +14,8 @@ use pando_types::{InodeId, ShardId};
 
 /// Leases remembered, at about 50 bytes each; with more, nothing further is kept until some have run out.
 const LEASES_MAX: usize = 256 << 10;
+/// Time between two sweeps of a full table: each walks all of it.
+const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
 
@@ -46,6 +48,7 @@ pub(crate) struct Leases {
     clock: AtomicU64,
     recalls: AtomicU64,
     held: DashMap<InodeId, Held>,
+    swept: Mutex<Option<Instant>>,
     /// When a question that each shard has answered was sent.
     heard: DashMap<ShardId, Instant>,
     keeper: OnceLock<Arc<dyn Keeper>>,
@@ -86,10 +89,7 @@ impl Leases {
     pub(crate) fn accept(&self, leases: &[InodeId], recalls: u64) {
         let now = Instant::now();
         for directory in leases {
-            if self.held.len() >= LEASES_MAX {
-                self.held.retain(|_, held| now.saturating_duration_since(held.renewed) < LEASE);
-            }
-            if self.held.len() < LEASES_MAX {
+            if self.held.contains_key(directory) || self.has_room(now) {
                 let mut held =
                     self.held.entry(*directory).or_insert_with(|| Held { since: self.advance(), renewed: now });
                 held.renewed = now;
@@ -99,6 +99,20 @@ impl Leases {
                 self.held.remove(directory);
             }
         }
+    }
+
+    fn has_room(&self, now: Instant) -> bool {
+        if self.held.len() < LEASES_MAX {
+            return true;
+        }
+        let mut swept = self.swept.lock().unwrap_or_else(PoisonError::into_inner);
+        if swept.is_some_and(|at| now < at + SWEEP_PAUSE) {
+            return false;
+        }
+        *swept = Some(now);
+        drop(swept);
+        self.held.retain(|_, held| now.saturating_duration_since(held.renewed) < LEASE);
+        self.held.len() < LEASES_MAX
     }
 
     /// Whether what was told of a directory since then may be kept.
@@ -206,5 +220,18 @@ mod tests {
         leases.lose(SHARD, |_| SHARD);
         assert!(!leases.covers(DIR, SHARD, leases.now()));
         assert_eq!(*kernel.0.lock().unwrap(), [vec![DIR], vec![]]);
+    }
+
+    #[test]
+    fn full_table_renews_its_leases_and_is_not_swept_for_every_answer() {
+        let (leases, renewed) = (Leases::default(), Instant::now());
+        for inode in 0..LEASES_MAX as u64 {
+            leases.held.insert(InodeId(inode), Held { since: Moment::FIRST, renewed });
+        }
+        leases.accept(&[DIR], leases.recalls());
+        assert!(leases.held.get(&DIR).unwrap().renewed > renewed);
+        assert!(!leases.has_room(renewed + LEASE - SWEEP_PAUSE / 2));
+        assert!(!leases.has_room(renewed + LEASE), "they have run out, but no sweep is due");
+        assert!(leases.has_room(renewed + LEASE + SWEEP_PAUSE));
     }
 }

@@ -36,6 +36,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// after a pause.
 const WAITS_ASKED_MAX: usize = 256;
 const WAIT_PAUSE: Duration = Duration::from_millis(100);
+/// Time between two looks for idle files: each walks all files.
+const SWEEP_PAUSE: Duration = Duration::from_millis(500);
 /// Wait before a shard that could not be asked is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(100);
 
@@ -440,9 +442,13 @@ impl Drop for Waiting<'_> {
 /// Asks a shard, as long as there are files of it that this client decides about, which of them others want.
 fn tend(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
+        let mut swept: Option<(Instant, InodeId)> = None;
         loop {
             let Some(own) = locks.upgrade() else { return };
-            let Some(one) = own.sweep(shard).await else { return };
+            if swept.is_none_or(|(at, one)| at.elapsed() >= SWEEP_PAUSE || own.meta.shard(one) != shard) {
+                swept = own.sweep(shard).await.map(|one| (Instant::now(), one));
+            }
+            let Some((_, one)) = swept else { return };
             let sent = Instant::now();
             match own.meta.lock_recalls(shard, one).await {
                 Ok(files) => {

@@ -31,6 +31,7 @@ mod service;
 mod sessions;
 mod shard;
 mod snapshots;
+mod sweep;
 mod tasks;
 mod token_file;
 

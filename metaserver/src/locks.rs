@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::intents;
 use crate::replicas::Replicas;
 use crate::shard::Shard;
+use crate::sweep;
 
 /// Questions are answered after this at the latest; well before their clients send them again, and often within a session's time.
 const ANSWER_AFTER: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
@@ -66,7 +67,7 @@ impl Locks {
         if let Some(notify) = watched.get(&file).and_then(Weak::upgrade) {
             return notify;
         }
-        watched.retain(|_, notify| notify.strong_count() > 0);
+        sweep::before_insert(&mut watched, |notify| notify.strong_count() > 0);
         let notify = Arc::new(Notify::new());
         watched.insert(file, Arc::downgrade(&notify));
         notify

@@ -4,7 +4,7 @@
 //! the name says by itself (engine, `ops/orphan.rs`) spares the question as long as that has it open. Leader memory: what a new leader finds nameless it asks about anew.
 //! Invariant: an inode is removed only after every client that follows recalls has said that it has it closed, or its session has ended.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pando_types::{InodeId, SessionId};
@@ -34,13 +34,14 @@ impl OpenFiles {
         clients: &[SessionId],
         ask: impl Fn(SessionId, InodeId),
     ) -> Vec<InodeId> {
+        let living: HashSet<&SessionId> = clients.iter().collect();
         let mut nameless = self.lock();
         let is_closed = |inode: &InodeId| {
             if nameless.len() >= ASKED_MAX && !nameless.contains_key(inode) {
                 return false;
             }
             let open = nameless.entry(*inode).or_insert_with(|| clients.to_vec());
-            open.retain(|session| clients.contains(session));
+            open.retain(|session| living.contains(session));
             open.iter().for_each(|session| ask(*session, *inode));
             open.is_empty()
         };

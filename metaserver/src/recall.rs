@@ -20,6 +20,7 @@ use tracing::{debug, info};
 
 use crate::read::is_open;
 use crate::shard::Shard;
+use crate::sweep;
 
 /// What a client was told it may keep for this long after it has asked.
 pub(crate) const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
@@ -42,6 +43,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Recalls {
     clients: Mutex<HashMap<SessionId, Client>>,
+    /// When silent clients were last looked for.
+    swept: Mutex<Option<Instant>>,
     /// A client has dropped leases.
     dropped: Notify,
     /// Numbers given to clients, see [`Listener::attachment`].
@@ -145,7 +148,11 @@ impl Recalls {
     /// A client has asked.
     fn hear(&self, session: SessionId, said: Listener, term: u64, now: Instant) -> Heard {
         let mut clients = lock(&self.clients);
-        clients.retain(|_, client| now.saturating_duration_since(client.heard) <= SILENCE_MAX);
+        let mut swept = lock(&self.swept);
+        if swept.is_none_or(|at| now >= at + ANSWER_AFTER) {
+            *swept = Some(now);
+            clients.retain(|_, client| now.saturating_duration_since(client.heard) <= SILENCE_MAX);
+        }
         let client = clients.entry(session).or_insert_with(|| Client::new(now));
         let silent = std::mem::replace(&mut client.heard, now) + TTL < now;
         // What another leader has told is not what this one will.
@@ -254,8 +261,11 @@ impl Recalls {
     /// How long somebody has waited for the directory, whoever it was.
     fn waits(&self, directory: InodeId, now: Instant) -> Duration {
         let mut waited = lock(&self.waited);
-        waited.retain(|_, (_, last)| now.saturating_duration_since(*last) < FORGET_AFTER);
+        sweep::before_insert(&mut waited, |(_, last)| now.saturating_duration_since(*last) < FORGET_AFTER);
         let (since, last) = waited.entry(directory).or_insert((now, now));
+        if now.saturating_duration_since(*last) >= FORGET_AFTER {
+            *since = now;
+        }
         *last = now;
         now.saturating_duration_since(*since)
     }

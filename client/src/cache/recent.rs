@@ -1,6 +1,6 @@
 //! A map that remembers about its last N keys: two generations, the older one dropped as a whole.
 //!
-//! Used for hints (which inode a name had; which version the kernel's pages have). Bounded: at most two generations.
+//! Used for hints (which version the kernel's pages have). Bounded: at most two generations.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -46,27 +46,6 @@ impl<K: Hash + Eq, V: Copy> Recent<K, V> {
         generations.young.remove(key).or(old)
     }
 
-    /// Everything that is remembered.
-    pub(crate) fn all(&self) -> Vec<(K, V)>
-    where
-        K: Clone,
-    {
-        let generations = self.lock();
-        let is_last = |(key, _): &(&K, &V)| !generations.young.contains_key(key);
-        let old = generations.old.iter().filter(is_last);
-        generations.young.iter().chain(old).map(|(key, value)| (key.clone(), *value)).collect()
-    }
-
-    /// A key with such a value.
-    pub(crate) fn key_of(&self, is: impl Fn(&V) -> bool) -> Option<K>
-    where
-        K: Clone,
-    {
-        let generations = self.lock();
-        let mut all = generations.young.iter().chain(&generations.old);
-        all.find(|(_, value)| is(value)).map(|(key, _)| key.clone())
-    }
-
     fn lock(&self) -> std::sync::MutexGuard<'_, Generations<K, V>> {
         self.generations.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -87,7 +66,6 @@ mod tests {
             let generations = recent.lock();
             assert!(generations.young.len() + generations.old.len() <= 8);
         }
-        assert_eq!(recent.key_of(|value| *value == 196), Some(98));
         assert_eq!(recent.remove(&99), Some(198));
         assert_eq!(recent.find(&99), None);
         assert_eq!(recent.find(&0), None);

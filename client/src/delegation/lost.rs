@@ -22,8 +22,9 @@ impl Lost {
     /// What concerns these inodes is lost.
     pub(super) fn note(&self, inodes: impl IntoIterator<Item = InodeId>, error: &FsError) {
         let mut lost = self.lock();
+        let mut is_swept = false;
         for inode in inodes {
-            if lost.len() >= INODES_MAX {
+            if lost.len() >= INODES_MAX && !std::mem::replace(&mut is_swept, true) {
                 lost.retain(|_, (_, known)| !*known);
             }
             if lost.len() < INODES_MAX {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an inode is never open and given up at once: an open waits for the unlink, an unlink of an open inode keeps it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use pando_types::InodeId;
@@ -19,6 +19,8 @@ pub(crate) struct Table {
 #[derive(Default)]
 struct Entries {
     open: HashMap<InodeId, Entry>,
+    /// The open inodes whose `closing` is not 0.
+    closing: BTreeSet<InodeId>,
     /// Dropping the sender wakes those who wait.
     given_up: HashMap<InodeId, watch::Sender<()>>,
 }
@@ -80,6 +82,7 @@ impl Table {
         let Some(entry) = entries.open.get_mut(&inode) else { return false };
         entry.opens += 1;
         entry.closing += 1;
+        entries.closing.insert(inode);
         true
     }
 
@@ -96,6 +99,9 @@ impl Table {
             return None;
         }
         entry.closing -= 1;
+        if entry.closing == 0 {
+            entries.closing.remove(&inode);
+        }
         Some(take_back(&mut entries, inode))
     }
 
@@ -132,7 +138,8 @@ impl Table {
 
     /// The closed files among them that are still to be committed.
     pub(crate) fn closing(&self) -> Vec<Arc<OpenFile>> {
-        self.lock().open.values().filter(|e| e.closing > 0).filter_map(|e| e.file.clone()).collect()
+        let entries = self.lock();
+        entries.closing.iter().filter_map(|inode| entries.open.get(inode)?.file.clone()).collect()
     }
 
     /// Inodes that are open.
