@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 
 use crate::backing::Backings;
 use crate::convert::{dot_attr, entry_attr, errno, file_attr, file_type, lock_kind, open_flags, set_time};
-use crate::fs::{Caller, Entry, Fs, LockRequest, Need, NewName, SetAttr, Sized as Answer, WriteTo};
+use crate::fs::{Caller, Entry, Fs, LockRequest, Need, NewName, ReadFrom, SetAttr, Sized as Answer, WriteTo};
 use crate::mount;
 use crate::thread::{ASKING, Thread};
 
@@ -197,11 +197,14 @@ impl Filesystem for Adapter {
 
     #[rustfmt::skip]
     fn read(
-        &self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, size: u32, _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>, reply: ReplyData,
+        &self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, size: u32, _flags: OpenFlags,
+        lock_owner: Option<LockOwner>, reply: ReplyData,
     ) {
         let fs = self.fs.clone();
-        self.run(req, async move { data(reply, fs.read(fh.0, offset, size).await) });
+        // Only direct I/O names a lock owner.
+        let into_pages = lock_owner.is_none();
+        let from = ReadFrom { inode: fs.inode(ino.0), handle: fh.0, offset, length: size, into_pages };
+        self.run(req, async move { data(reply, fs.read(from).await) });
     }
 
     #[rustfmt::skip]
@@ -211,7 +214,8 @@ impl Filesystem for Adapter {
     ) {
         let kill_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let from_page = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let to = WriteTo { inode: self.fs.inode(ino.0), handle: fh.0, offset, kill_privileges, from_page };
+        let (caller, inode) = (self.caller(req), self.fs.inode(ino.0));
+        let to = WriteTo { caller, inode, handle: fh.0, offset, kill_privileges, from_page };
         // A block that this write fills is stored by a task of the runtime.
         let _runtime = self.runtime.enter();
         match ASKING.sync_scope(Thread(req.pid()), || self.fs.try_write(to, data)) {
@@ -344,7 +348,10 @@ impl Filesystem for Adapter {
         let (fs, caller, inode) = (self.fs.clone(), self.caller(req), self.fs.inode(ino.0));
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
         self.run(req, async move {
-            let set = fs.setxattr(inode, &name, value, flags);
+            let set = async {
+                fs.clear_setgid_for_xattr(caller, inode, &name).await?;
+                fs.setxattr(inode, &name, value, flags).await
+            };
             empty(reply, fs.allowed(caller, &[Need::SetXattr(inode, &name)], set).await);
         });
     }

@@ -15,6 +15,8 @@ use crate::handles::{Directories, Listed};
 use crate::host::Openers;
 use crate::inodes::Inodes;
 use crate::kept::Kept;
+use crate::lock_ledger::LockLedger;
+use crate::page_cache::PageCache;
 use crate::passing::Passing;
 use crate::running::Running;
 use crate::volume::Volume;
@@ -22,11 +24,15 @@ use crate::volume::Volume;
 mod files;
 mod keep;
 mod locks;
+mod pages;
+mod read;
+mod setgid;
 mod squash;
 mod xattr;
 
 pub(crate) use keep::Entry;
 pub(crate) use locks::LockRequest;
+pub(crate) use read::ReadFrom;
 pub(crate) use squash::Need;
 pub use squash::Squash;
 pub(crate) use xattr::Sized;
@@ -77,12 +83,20 @@ pub(crate) enum Caching {
 /// A write request beside its bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriteTo {
+    pub(crate) caller: Caller,
     pub(crate) inode: InodeId,
     pub(crate) handle: u64,
     pub(crate) offset: u64,
     pub(crate) kill_privileges: bool,
     /// A dirty page of a shared mapping: of any handle that may write, and always at its offset.
     pub(crate) from_page: bool,
+}
+
+impl WriteTo {
+    /// The kernel decides by the real caller, who may be a squashed root.
+    fn kills_privileges(self) -> bool {
+        self.kill_privileges || self.caller.is_squashed && !self.from_page
+    }
 }
 
 /// New attributes as setattr asks for them.
@@ -116,7 +130,8 @@ pub(crate) struct Fs<V> {
     appending: DashSet<HandleId>,
     running: Running,
     pub(crate) openers: Openers,
-    lockers: locks::Lockers,
+    ledger: LockLedger,
+    pages: PageCache,
     pub(crate) kept: Kept,
     /// Whether the kernel may keep anything.
     caches: bool,
@@ -134,7 +149,7 @@ impl<V: Volume> Fs<V> {
     pub(crate) fn new(volume: V, root: InodeId, caches: bool, squash: Option<Squash>, passes: bool) -> Fs<V> {
         let (inodes, directories) = (Inodes::new(root), Directories::new());
         let (appending, running, openers) = (DashSet::new(), Running::default(), Openers::default());
-        let (lockers, kept) = (locks::Lockers::default(), Kept::default());
+        let (ledger, pages, kept) = (LockLedger::default(), PageCache::default(), Kept::default());
         let passing = passes.then(Passing::default);
         Fs {
             volume,
@@ -143,7 +158,8 @@ impl<V: Volume> Fs<V> {
             appending,
             running,
             openers,
-            lockers,
+            ledger,
+            pages,
             kept,
             caches,
             drops_absent: true,
@@ -170,9 +186,12 @@ impl<V: Volume> Fs<V> {
                 return match self.volume.lookup(parent, &name).await {
                     Ok(attr) => {
                         self.forget_old_place(&attr, parent).await;
+                        self.prepare_size(&attr, since).await;
                         Ok(self.entry(parent, &name, attr, since))
                     }
-                    Err(error) if error.errno == Errno::ENOENT && self.drops_absent => {
+                    Err(error)
+                        if error.errno == Errno::ENOENT && self.drops_absent && self.kept.has_room_for_files() =>
+                    {
                         match self.name_ttl(parent, &name, since) {
                             Duration::ZERO => Err(error),
                             name_ttl => Ok(Entry { attr: None, name_ttl, attr_ttl: Duration::ZERO, generation: 0 }),
@@ -182,6 +201,7 @@ impl<V: Volume> Fs<V> {
                 };
             }
         };
+        self.prepare_size(&attr, since).await;
         self.looked_up(&attr, None, since);
         let generation = self.generation(attr.inode);
         Ok(Entry { attr: Some(attr), name_ttl: Duration::ZERO, attr_ttl: Duration::ZERO, generation })
@@ -208,6 +228,7 @@ impl<V: Volume> Fs<V> {
             }
             result => result?,
         };
+        self.prepare_size(&attr, since).await;
         self.inodes.told(&attr);
         Ok((attr, self.attr_ttl(inode, since)))
     }
@@ -220,6 +241,9 @@ impl<V: Volume> Fs<V> {
     ) -> Result<(Attr, Duration), FsError> {
         let since = self.volume.moment();
         let to = if caller.is_squashed { self.may_set(caller, inode, to).await? } else { to };
+        if to.size.is_some() || to.uid.is_some() || to.gid.is_some() {
+            self.clear_setgid_for_change(caller, inode).await.map_err(|error| self.gone(inode, error))?;
+        }
         let change = AttrChange {
             mode: to.mode.map(|m| m & pando_types::attr::MODE_BITS),
             uid: to.uid,
@@ -228,8 +252,12 @@ impl<V: Volume> Fs<V> {
             mtime: to.mtime,
             kill_privileges: to.size.is_some() && caller.loses_privileges(),
         };
-        let attr = self.volume.setattr(inode, change, to.size, to.handle.map(HandleId)).await;
+        let attr =
+            self.truncating(inode, to.size, self.volume.setattr(inode, change, to.size, to.handle.map(HandleId))).await;
         let attr = attr.map_err(|error| self.gone(inode, error))?;
+        if to.size.is_none() {
+            self.prepare_size(&attr, since).await;
+        }
         self.inodes.xattrs_change(inode);
         self.inodes.told(&attr);
         Ok((attr, self.attr_ttl(inode, since)))
@@ -314,6 +342,7 @@ impl<V: Volume> Fs<V> {
     pub(crate) async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Entry, FsError> {
         let (since, name) = (self.volume.moment(), FileName::new(name)?);
         let attr = self.volume.link(inode, parent, &name).await?;
+        self.prepare_size(&attr, since).await;
         self.changed([parent, inode]);
         Ok(self.entry(parent, &name, attr, since))
     }
@@ -338,6 +367,10 @@ impl<V: Volume> Fs<V> {
         let mut counted = |entry: Listed<'_>| {
             let Some(attr) = entry.attr.filter(|_| plus) else { return emit(entry, Duration::ZERO) };
             let is_plain = entry.is_plain;
+            if !self.accept_size(attr, since) {
+                // After this notice the kernel ignores the listed attributes and asks for them.
+                self.kept.drop_attributes(attr.inode);
+            }
             // Counted before the kernel can know it, and taken back if there was no room for it.
             let told = FileName::new(entry.name).map(|name| self.entry(directory, &name, attr.clone(), since));
             let full = emit(entry, told.map_or(Duration::ZERO, |told| told.ttl()));

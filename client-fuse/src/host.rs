@@ -45,6 +45,12 @@ pub fn share_memory() {
     unsafe { libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX) };
 }
 
+/// The size of a page of the kernel's cache.
+pub(crate) fn page_bytes() -> usize {
+    // SAFETY: takes no pointers.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+}
+
 /// The kernel's read-ahead in a mount. INIT cannot agree on more than 128 KiB; 16 MiB make buffered and mapped sequential reads 17 times
 /// faster over a store with latency.
 pub(crate) struct ReadAhead(Option<PathBuf>);

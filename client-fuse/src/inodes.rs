@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dashmap::DashMap;
 use pando_client::Moment;
+use pando_types::attr::MODE_SETGID;
 use pando_types::{Attr, FileKind, FileName, InodeId, Timestamp, XattrName};
 
 use crate::thread::Thread;
@@ -27,6 +28,8 @@ struct Known {
     lookups: u64,
     seen: Seen,
     size: u64,
+    /// The kernel was told a smaller size before, and may have ignored the later one.
+    has_grown: bool,
     mtime: Timestamp,
     version: u64,
     /// When each was asked for and found absent.
@@ -54,6 +57,8 @@ struct Directory {
 pub(crate) struct Seen {
     pub(crate) kind: FileKind,
     pub(crate) nlink: u32,
+    /// Its group, if it has the setgid bit.
+    pub(crate) setgid: Option<u32>,
     /// The directory in which it was last seen, and by a question of when.
     pub(crate) parent: Option<(InodeId, Moment)>,
 }
@@ -80,8 +85,9 @@ impl Known {
     fn new(lookups: u64) -> Known {
         Known {
             lookups,
-            seen: Seen { kind: FileKind::Directory, nlink: 2, parent: None },
+            seen: Seen { kind: FileKind::Directory, nlink: 2, setgid: None, parent: None },
             size: 0,
+            has_grown: false,
             mtime: Timestamp(0),
             version: 0,
             absent: [None; 3],
@@ -94,6 +100,8 @@ impl Known {
     }
 
     fn note(&mut self, attr: &Attr) {
+        self.has_grown |= self.lookups > 0 && attr.size > self.size;
+        self.seen.setgid = setgid(attr);
         (self.size, self.mtime, self.version) = (attr.size, attr.mtime, attr.version);
         (self.seen.kind, self.seen.nlink) = (attr.kind, attr.nlink);
         let name = self.directory.take().and_then(|directory| directory.name);
@@ -119,8 +127,8 @@ impl Inodes {
     /// The kernel is about to be told of an inode, by a name unless it asked for `.` or `..`: one more lookup. Tells whether it is the first.
     pub(crate) fn looked_up(&self, attr: &Attr, place: Option<(InodeId, &FileName)>, since: Moment) -> bool {
         let mut known = self.table.entry(attr.inode).or_insert_with(|| Known::new(0));
-        known.lookups += 1;
         known.note(attr);
+        known.lookups += 1;
         if let Some((parent, name)) = place {
             known.is_at(parent, name, since);
         }
@@ -132,6 +140,18 @@ impl Inodes {
         if let Some(mut known) = self.table.get_mut(&attr.inode) {
             known.note(attr);
         }
+    }
+
+    /// Records the setgid bit of attributes that the kernel is not told.
+    pub(crate) fn note_setgid(&self, attr: &Attr) {
+        if let Some(mut known) = self.table.get_mut(&attr.inode) {
+            known.seen.setgid = setgid(attr);
+        }
+    }
+
+    /// Whether the kernel may have a smaller size than this.
+    pub(crate) fn has_grown(&self, attr: &Attr) -> bool {
+        self.table.get(&attr.inode).is_some_and(|known| known.has_grown || attr.size > known.size)
     }
 
     /// The kernel is about to keep what a question of then has told, unless this mount has changed the inode meanwhile.
@@ -260,6 +280,10 @@ impl Inodes {
     pub(crate) fn lookups(&self, inode: InodeId) -> u64 {
         self.table.get(&inode).map_or(0, |k| k.lookups)
     }
+}
+
+fn setgid(attr: &Attr) -> Option<u32> {
+    (attr.mode & MODE_SETGID != 0).then_some(attr.gid)
 }
 
 fn asked(name: &XattrName) -> Option<usize> {

@@ -19,7 +19,9 @@ use tokio::sync::{Semaphore, watch};
 /// How long the kernel keeps what a lease covers.
 pub(crate) const KEEP: Duration = Duration::from_millis(LEASE_MS);
 /// Names and inodes noted, at about 60 bytes each; what comes beyond is not kept. The kernel itself needs 20 times that for each.
-const KEPT_MAX: usize = 1 << 20;
+const KEPT_MAX: usize = FILES_KEPT_MAX + (1 << 18);
+/// Beyond this only directories are noted: one that is not kept costs every path through it.
+const FILES_KEPT_MAX: usize = 1 << 20;
 /// Whoever is held up goes on when no name has been dropped for so long: it may hold the lock that the next one needs.
 const STUCK: Duration = Duration::from_millis(50);
 /// Names are dropped again after this: an answer may have been on its way to a program that looked at a name it knew.
@@ -33,6 +35,10 @@ const GIVEN_BACK_AT_ONCE: usize = 1024;
 pub(crate) trait Kernel: Send + Sync {
     /// What the kernel knows of an inode's attributes is outdated. Must not wait for requests in progress.
     fn drop_attributes(&self, inode: InodeId);
+    /// Drops a file's attributes, and its pages from `offset` on. Waits for reads in progress.
+    fn drop_pages(&self, inode: InodeId, offset: u64);
+    /// Puts bytes into a file's pages and raises its size to their end. Waits for reads too.
+    fn store(&self, inode: InodeId, offset: u64, bytes: &[u8]);
     /// The kernel shall ask again what a name means. Waits for requests in progress that change the directory.
     fn drop_name(&self, parent: InodeId, name: &[u8]);
     /// The same, and it forgets what it has below the name, unless that is in use.
@@ -90,17 +96,18 @@ impl Told {
     }
 
     /// Forgets what the kernel does not keep any more. Tells how much that was.
-    fn turn(&mut self) -> usize {
-        if self.turned.elapsed() < KEEP {
+    fn turn(&mut self, now: Instant) -> usize {
+        let age = now.saturating_duration_since(self.turned);
+        if age < KEEP {
             return 0;
         }
         // Nobody came for so long that also the recent ones have run out.
-        let both = self.turned.elapsed() >= KEEP * 2;
+        let both = age >= KEEP * 2;
         let mut gone = std::mem::replace(&mut self.older, std::mem::take(&mut self.recent)).len();
         if both {
             gone += std::mem::take(&mut self.older).len();
         }
-        self.turned = Instant::now();
+        self.turned = now;
         gone
     }
 }
@@ -116,6 +123,32 @@ impl Kept {
         if let Some(kernel) = self.0.kernel.get() {
             kernel.drop_attributes(inode);
         }
+    }
+
+    /// Returns when the kernel has dropped a file's pages from `offset` on.
+    pub(crate) async fn drop_pages(&self, inode: InodeId, offset: u64) {
+        self.blocking(move |kernel| kernel.drop_pages(inode, offset)).await;
+    }
+
+    /// Raises the kernel's size of a file to the end of this byte.
+    pub(crate) async fn store_last_byte(&self, inode: InodeId, offset: u64, byte: u8) {
+        let store = move |kernel: &dyn Kernel| {
+            kernel.store(inode, offset, &[byte]);
+            // The byte may have been overwritten since it was read.
+            kernel.drop_pages(inode, offset);
+        };
+        self.blocking(store).await;
+    }
+
+    async fn blocking(&self, notify: impl FnOnce(&dyn Kernel) + Send + 'static) {
+        if let Some(kernel) = self.0.kernel.get().cloned() {
+            let _ = tokio::task::spawn_blocking(move || notify(&*kernel)).await;
+        }
+    }
+
+    /// Whether other things than directories may be noted.
+    pub(crate) fn has_room_for_files(&self) -> bool {
+        self.0.noted.load(Ordering::Relaxed) < FILES_KEPT_MAX
     }
 
     /// The kernel shall forget these inodes, but for those that are in use. May wait for requests.
@@ -136,17 +169,11 @@ impl Kept {
     }
 
     fn note(&self, lease: InodeId, insert: impl FnOnce(&mut Things) -> bool) -> bool {
-        if self.0.kernel.get().is_none() {
+        if self.0.kernel.get().is_none() || self.0.noted.load(Ordering::Relaxed) >= KEPT_MAX {
             return false;
         }
-        if self.0.noted.load(Ordering::Relaxed) >= KEPT_MAX {
-            self.forget_old();
-            if self.0.noted.load(Ordering::Relaxed) >= KEPT_MAX {
-                return false;
-            }
-        }
         let mut told = self.0.told.entry(lease).or_insert_with(Told::new);
-        let gone = told.turn();
+        let gone = told.turn(Instant::now());
         self.0.noted.fetch_sub(gone, Ordering::Relaxed);
         if insert(&mut told.recent) {
             self.0.noted.fetch_add(1, Ordering::Relaxed);
@@ -154,10 +181,11 @@ impl Kept {
         true
     }
 
-    /// Forgets what the kernel does not keep any more.
+    /// Forgets what the kernel does not keep any more. Walks the whole table: not for requests.
     pub(crate) fn forget_old(&self) {
+        let now = Instant::now();
         self.0.told.retain(|_, told| {
-            self.0.noted.fetch_sub(told.turn(), Ordering::Relaxed);
+            self.0.noted.fetch_sub(told.turn(now), Ordering::Relaxed);
             told.recent.len() + told.older.len() > 0
         });
     }
@@ -291,6 +319,10 @@ mod tests {
     }
 
     impl Kernel for Double {
+        fn drop_pages(&self, _inode: InodeId, _offset: u64) {}
+
+        fn store(&self, _inode: InodeId, _offset: u64, _bytes: &[u8]) {}
+
         fn drop_attributes(&self, inode: InodeId) {
             self.dropped.lock().unwrap().push(format!("attributes of {}", inode.0));
         }
@@ -345,5 +377,19 @@ mod tests {
         drop(lock);
         kept.dropped(DIR).await;
         assert!(!kept.is_dropping(DIR));
+    }
+
+    #[test]
+    fn full_table_is_swept_by_the_timer_and_not_by_requests() {
+        let (kept, _) = kept();
+        kept.0.noted.store(FILES_KEPT_MAX, Ordering::Relaxed);
+        assert!(!kept.has_room_for_files() && kept.note_inode(DIR, DIR), "directories have room left");
+        kept.0.noted.store(KEPT_MAX, Ordering::Relaxed);
+        // Any sweep removes an empty entry.
+        kept.0.told.insert(InodeId(8), Told::new());
+        assert!(!kept.note_name(DIR, DIR, b"a"));
+        assert!(kept.0.told.contains_key(&InodeId(8)));
+        kept.forget_old();
+        assert!(!kept.0.told.contains_key(&InodeId(8)));
     }
 }

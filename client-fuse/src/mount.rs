@@ -324,6 +324,18 @@ impl Kernel for KernelCaches {
         }
     }
 
+    fn drop_pages(&self, inode: InodeId, offset: u64) {
+        if let Err(error) = self.notifier.inval_inode(INodeNo(self.number(inode)), offset as i64, 0) {
+            tracing::debug!(%error, "the kernel's pages of a file could not be dropped");
+        }
+    }
+
+    fn store(&self, inode: InodeId, offset: u64, bytes: &[u8]) {
+        if let Err(error) = self.notifier.store(INodeNo(self.number(inode)), offset, bytes) {
+            tracing::debug!(%error, "the kernel's size of a file could not be raised");
+        }
+    }
+
     fn drop_name(&self, parent: InodeId, name: &[u8]) {
         self.invalidate(parent, name, EXPIRE_ONLY);
     }

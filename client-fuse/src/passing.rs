@@ -8,9 +8,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use pando_client::LocalCopy;
-use pando_types::InodeId;
+use pando_types::{Errno, InodeId};
+use tokio::time::Instant;
 
 use crate::fs::{Caching, OpenReply};
+use crate::running::{POLL, RELEASE_TIME_MAX};
 
 /// See the module.
 #[derive(Default)]
@@ -20,6 +22,8 @@ pub(crate) struct Passing(Mutex<State>);
 struct State {
     inodes: HashMap<InodeId, Handles>,
     handles: HashMap<u64, InodeId>,
+    /// The mount has been made writable: no further copy is begun with.
+    is_stopped: bool,
 }
 
 #[derive(Default)]
@@ -40,9 +44,10 @@ impl Passing {
         let copy = if usual.caching == Caching::DirectReader { None } else { copy() };
         let mut state = self.lock();
         state.handles.insert(usual.handle, inode);
+        let may_begin = !state.is_stopped;
         let handles = state.inodes.entry(inode).or_default();
         handles.count += 1;
-        if handles.count == 1 {
+        if handles.count == 1 && may_begin {
             handles.copy = copy.clone();
         }
         let caching = match (&handles.copy, copy) {
@@ -52,6 +57,25 @@ impl Passing {
             (Some(_), _) => Caching::BesideCopy,
         };
         OpenReply { caching, ..usual }
+    }
+
+    /// A request shows that the mount was remounted writable.
+    pub(crate) fn stop(&self) {
+        self.lock().is_stopped = true;
+    }
+
+    /// Returns once a file may be opened for writing. ETXTBSY while a program reads its copy: the
+    /// kernel would write to the copy.
+    pub(crate) async fn admit_writer(&self, inode: InodeId) -> Result<(), Errno> {
+        self.stop();
+        let deadline = Instant::now() + RELEASE_TIME_MAX;
+        while self.copy(inode).is_some() {
+            if Instant::now() >= deadline {
+                return Err(Errno::ETXTBSY);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
     }
 
     /// The kernel has closed a handle.

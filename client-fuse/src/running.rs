@@ -14,8 +14,8 @@ use tokio::time::Instant;
 /// Set in the flags of an open by exec (Linux, `__FMODE_EXEC`).
 const FMODE_EXEC: i32 = 0x20;
 /// The release of a program that has just ended is sent after its parent was told so: a truncation waits this long for it.
-const RELEASE_TIME_MAX: Duration = Duration::from_millis(200);
-const POLL: Duration = Duration::from_millis(1);
+pub(crate) const RELEASE_TIME_MAX: Duration = Duration::from_millis(200);
+pub(crate) const POLL: Duration = Duration::from_millis(1);
 
 /// Handle -> inode.
 #[derive(Default)]

@@ -5,8 +5,16 @@
 
 use std::time::Duration;
 
+use pando_types::Errno;
+
 /// How often a thread that waits is looked at: what a signal is late at most, twice.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+/// Looks at a thread that has not gone to sleep yet: the first ones at once, the others a
+/// millisecond apart. Enough for a control group that is throttled for seconds.
+const QUICK_LOOKS: u32 = 4;
+const LOOKS_MAX: u32 = 30_000;
+/// Processor time within which a thread gets from finding a cached page to reading the size.
+const PROGRESS_NS: u64 = 50_000;
 
 /// A thread's id, as the mount's process sees it; 0 if it is of a container that cannot be seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,12 +52,45 @@ impl Thread {
     }
 
     fn read(self, file: &str) -> Option<String> {
-        std::fs::read_to_string(format!("/proc/{}/{file}", self.0)).ok()
+        // A thread's name, which is in `status`, need not be UTF-8.
+        let bytes = std::fs::read(format!("/proc/{}/{file}", self.0)).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// The locking call that it waits in.
-    pub(crate) fn lock_call(self) -> Option<LockCall> {
-        parse_call(&self.read("syscall")?)
+    /// The locking call that it waits in. ENOLCK if it never comes to wait.
+    pub(crate) async fn lock_call(self) -> Result<Option<LockCall>, Errno> {
+        call_once_asleep(|| self.read("syscall")).await
+    }
+
+    /// Returns when the thread sleeps, has run for a moment, or cannot be seen: it has then left
+    /// the place in the kernel at which it may have been preempted.
+    pub(crate) async fn moved_on(self) {
+        let Some(before) = self.run_time_ns() else { return };
+        while self.run_time_ns().is_some_and(|now| now < before + PROGRESS_NS) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Whether it sleeps in `read` or one of its variants.
+    pub(crate) fn is_in_read(self) -> bool {
+        let number = self.read("syscall").and_then(|line| line.split(' ').next()?.parse().ok());
+        matches!(
+            number,
+            Some(libc::SYS_read | libc::SYS_pread64 | libc::SYS_readv | libc::SYS_preadv | libc::SYS_preadv2)
+        )
+    }
+
+    /// The processor time that it has had; `None` unless it is runnable.
+    fn run_time_ns(self) -> Option<u64> {
+        self.read("stat")?.rsplit_once(") ").filter(|(_, fields)| fields.starts_with('R'))?;
+        self.read("schedstat")?.split(' ').next()?.parse().ok()
+    }
+
+    /// Whether this is one of its supplementary groups.
+    pub(crate) fn is_in_group(self, group: u32) -> bool {
+        let status = self.read("status").unwrap_or_default();
+        let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
+        groups.split_whitespace().any(|listed| listed.parse() == Ok(group))
     }
 
     /// Returns when the thread has a signal to handle, or is gone.
@@ -69,6 +110,19 @@ impl Thread {
             before = now;
         }
     }
+}
+
+/// A request can arrive before its thread sleeps, and until then `/proc` says only "running".
+/// A flock that is taken for an fcntl lock would not exclude other flocks.
+async fn call_once_asleep(mut read: impl FnMut() -> Option<String>) -> Result<Option<LockCall>, Errno> {
+    for look in 0..LOOKS_MAX {
+        match read() {
+            Some(line) if line.starts_with("running") && look < QUICK_LOOKS => std::thread::yield_now(),
+            Some(line) if line.starts_with("running") => tokio::time::sleep(Duration::from_millis(1)).await,
+            line => return Ok(line.as_deref().and_then(parse_call)),
+        }
+    }
+    Err(Errno::ENOLCK)
 }
 
 /// Of `/proc/TID/syscall`: the number, then the arguments in hexadecimal.
@@ -123,5 +177,12 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(10), thread.interrupted()).await.unwrap();
         let own = Thread(std::process::id()).interrupted();
         assert!(tokio::time::timeout(5 * LOOK_INTERVAL, own).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn flock_is_recognised_when_its_request_arrives_before_the_thread_sleeps() {
+        let mut lines = std::iter::repeat_n("running\n".to_owned(), 8).chain([format!("{} 0x3 0x2", libc::SYS_flock)]);
+        assert_eq!(call_once_asleep(|| lines.next()).await, Ok(Some(LockCall::Flock)));
+        assert_eq!(call_once_asleep(|| None).await, Ok(None));
     }
 }

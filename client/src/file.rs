@@ -400,6 +400,11 @@ impl Files {
         self.signals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// See [`crate::Client::handle_attr`].
+    pub(crate) fn attr(&self, id: HandleId) -> Result<Attr, FsError> {
+        self.handle(id).map(|handle| handle.file.with(|state| state.attr()))
+    }
+
     /// Whose handle it is.
     pub(crate) fn inode(&self, id: HandleId) -> Result<InodeId, FsError> {
         self.handle(id).map(|handle| handle.file.inode)

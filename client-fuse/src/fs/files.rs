@@ -5,8 +5,7 @@
 use std::future::ready;
 use std::iter::successors;
 
-use bytes::Bytes;
-use pando_client::{HandleId, OpenMode, SeekTo};
+use pando_client::{HandleId, OpenMode, Opened, SeekTo};
 use pando_types::command::{AttrChange, NewNode};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
@@ -27,10 +26,14 @@ impl<V: Volume> Fs<V> {
         self.allowed(caller, &[Need::open(inode, flags)], ready(Ok(()))).await?;
         let kill_privileges = caller.loses_privileges();
         let mode = OpenMode { kill_privileges, staged: self.is_staged(inode), ..open_mode(flags) };
+        if let Some(passing) = self.passing.as_ref().filter(|_| mode.write) {
+            passing.admit_writer(inode).await?;
+        }
         if mode.truncate {
             self.running.may_truncate(inode).await?;
+            self.clear_setgid_for_change(caller, inode).await.map_err(|error| self.gone(inode, error))?;
         }
-        let opened = match self.volume.open(inode, mode).await {
+        let opened = match self.truncating(inode, mode.truncate.then_some(0), self.volume.open(inode, mode)).await {
             // Removed, perhaps to make it anew: after ESTALE the kernel walks the path again.
             Err(error) if error.errno == Errno::ENOENT => return Err(Errno::ESTALE.into()),
             opened => opened?,
@@ -41,16 +44,13 @@ impl<V: Volume> Fs<V> {
             // The open itself tells no attributes, and a size from before it would hide what was appended elsewhere.
             self.kept.drop_attributes(inode);
         }
-        let reply = self.opened(opened.handle, mode, opened.keep_cache);
-        Ok(match &self.passing {
-            Some(passing) => passing.open(inode, reply, || self.volume.local_copy(opened.handle)),
-            None => reply,
-        })
+        Ok(self.opened(&opened, mode))
     }
 
     /// open(2) of a name that was absent when the kernel looked.
     pub(crate) async fn create(&self, new: NewName, flags: i32) -> Result<(Entry, OpenReply), FsError> {
         self.may_make(&new).await?;
+        self.passing.iter().for_each(|passing| passing.stop());
         let since = self.volume.moment();
         let mode = OpenMode { truncate: false, staged: self.is_staged(new.parent), ..open_mode(flags) };
         let create = new.clone().into_create(NewNode::File)?;
@@ -58,8 +58,8 @@ impl<V: Volume> Fs<V> {
             match self.volume.create_open(create.clone(), mode).await {
                 Ok(opened) => {
                     self.changed([new.parent]);
-                    let entry = self.entry(new.parent, &create.name, opened.attr, since);
-                    return Ok((entry, self.opened(opened.handle, mode, opened.keep_cache)));
+                    let entry = self.entry(new.parent, &create.name, opened.attr.clone(), since);
+                    return Ok((entry, self.opened(&opened, mode)));
                 }
                 Err(e) if e.errno == Errno::EEXIST && flags & libc::O_EXCL == 0 => {}
                 Err(e) => return Err(e),
@@ -89,6 +89,7 @@ impl<V: Volume> Fs<V> {
         let reply = self.open(new.caller, attr.inode, flags).await?;
         let since = self.volume.moment();
         let attr = self.volume.getattr(attr.inode).await?;
+        self.prepare_size(&attr, since).await;
         Ok((self.entry(new.parent, name, attr, since), reply))
     }
 
@@ -98,7 +99,8 @@ impl<V: Volume> Fs<V> {
         !self.staged.is_empty() && successors(Some(inode), up).take(DEPTH_MAX).any(|at| self.staged.contains(&at))
     }
 
-    fn opened(&self, handle: HandleId, mode: OpenMode, keep_cache: bool) -> OpenReply {
+    fn opened(&self, opened: &Opened, mode: OpenMode) -> OpenReply {
+        let (handle, inode) = (opened.handle, opened.attr.inode);
         if mode.append {
             self.appending.insert(handle);
         }
@@ -106,14 +108,14 @@ impl<V: Volume> Fs<V> {
             OpenMode { write: true, .. } => Caching::DirectWriter,
             OpenMode { direct: true, .. } => Caching::DirectReader,
             _ if !self.caches => Caching::DirectReader,
-            _ if keep_cache => Caching::Keep,
+            _ if opened.keep_cache => Caching::Keep,
             _ => Caching::Fresh,
         };
-        OpenReply { handle: handle.0, caching }
-    }
-
-    pub(crate) async fn read(&self, handle: u64, offset: u64, length: u32) -> Result<Bytes, FsError> {
-        self.volume.read(HandleId(handle), offset, length as usize).await
+        let mut reply = OpenReply { handle: handle.0, caching };
+        if let Some(passing) = &self.passing {
+            reply = passing.open(inode, reply, || self.volume.local_copy(handle));
+        }
+        if mode.read { self.pages.open(inode, opened.attr.size, reply) } else { reply }
     }
 
     /// The write, if it can be done without waiting.
@@ -121,7 +123,14 @@ impl<V: Volume> Fs<V> {
         if to.from_page && self.appending.contains(&HandleId(to.handle)) {
             return None;
         }
-        let result = self.volume.try_write(HandleId(to.handle), to.offset, data, to.kill_privileges)?;
+        if to.kills_privileges() && self.loses_setgid(to.caller, to.inode) || self.write_exposes_padding(to, data.len())
+        {
+            return None;
+        }
+        let result = self.volume.try_write(HandleId(to.handle), to.offset, data, to.kills_privileges())?;
+        if let Ok(written) = result {
+            self.extended(to.inode, to.offset + written as u64);
+        }
         self.changed([to.inode]);
         Some(result.map(|n| n as u32))
     }
@@ -131,7 +140,13 @@ impl<V: Volume> Fs<V> {
         if to.from_page && self.appending.contains(&handle) {
             return self.write_page(to, data).await;
         }
-        let written = self.volume.write(handle, to.offset, data, to.kill_privileges).await?;
+        if to.kills_privileges() {
+            self.clear_setgid_for_change(to.caller, to.inode).await?;
+        }
+        let written = self.volume.write(handle, to.offset, data, to.kills_privileges()).await?;
+        if !to.from_page {
+            self.prepare_extension(to.inode, to.offset + written as u64).await;
+        }
         self.changed([to.inode]);
         Ok(written as u32)
     }
@@ -157,6 +172,7 @@ impl<V: Volume> Fs<V> {
     pub(crate) async fn release(&self, handle: u64) {
         self.appending.remove(&HandleId(handle));
         self.running.released(handle);
+        self.pages.close(handle);
         self.passing.iter().for_each(|passing| passing.close(handle));
         self.volume.release(HandleId(handle)).await;
     }
@@ -170,7 +186,11 @@ impl<V: Volume> Fs<V> {
         offset: u64,
         length: u64,
     ) -> Result<(), FsError> {
+        self.clear_setgid_for_change(caller, to.0).await?;
         self.volume.fallocate(HandleId(to.1), mode, offset, length).await?;
+        if mode & libc::FALLOC_FL_KEEP_SIZE == 0 {
+            self.extended(to.0, offset + length);
+        }
         self.bytes_changed(caller, to.0).await
     }
 
@@ -205,7 +225,11 @@ impl<V: Volume> Fs<V> {
         length: u64,
     ) -> Result<u32, FsError> {
         let length = length.min(COPY_BYTES_MAX);
+        self.clear_setgid_for_change(caller, to.0).await?;
         let copied = self.volume.copy_range(HandleId(from.0), from.1, HandleId(to.1), to.2, length).await?;
+        if copied > 0 {
+            self.prepare_extension(to.0, to.2 + copied).await;
+        }
         self.bytes_changed(caller, to.0).await?;
         Ok(copied as u32)
     }

@@ -17,6 +17,9 @@ use super::*;
 use crate::kept::{KEEP, Kernel};
 use crate::thread::{ASKING, Thread};
 
+#[path = "pages_test.rs"]
+mod pages;
+
 pub(crate) fn file_attr(inode: u64) -> Attr {
     Attr {
         inode: InodeId(inode),
@@ -201,7 +204,9 @@ impl Volume for Double {
         state.calls.push(format!("open read {} write {} truncate {} append {}", mode.read, mode.write, mode.truncate, mode.append));
         Ok(Opened { handle, keep_cache: state.keep_cache, attr })
     }
-    async fn read(&self, _handle: HandleId, _offset: u64, length: usize) -> Result<Bytes, FsError> { Ok(vec![0; length].into()) }
+    async fn read(&self, _handle: HandleId, offset: u64, length: usize) -> Result<Bytes, FsError> {
+        Ok(vec![1; length.min(self.by_inode(InodeId(101))?.size.saturating_sub(offset) as usize)].into())
+    }
     async fn write(&self, handle: HandleId, offset: u64, data: &[u8], kill_privileges: bool) -> Result<usize, FsError> {
         self.call(format!("write {} at {offset} kill {kill_privileges}", handle.0));
         Ok(data.len())
@@ -228,6 +233,14 @@ struct Dropped(Arc<AtomicU64>, Arc<Mutex<Vec<String>>>);
 impl Kernel for Dropped {
     fn drop_attributes(&self, _inode: InodeId) {
         self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn drop_pages(&self, _inode: InodeId, offset: u64) {
+        self.1.lock().unwrap().push(format!("drop from {offset}"));
+    }
+
+    fn store(&self, _inode: InodeId, offset: u64, bytes: &[u8]) {
+        self.1.lock().unwrap().push(format!("size {}", offset + bytes.len() as u64));
     }
 
     fn drop_name(&self, _parent: InodeId, _name: &[u8]) {}
@@ -349,6 +362,9 @@ async fn how_a_file_is_opened_decides_how_it_is_cached() {
     let caching = |flags| fs.open(ROOT, inode, flags);
     assert_eq!(caching(libc::O_RDONLY).await.unwrap().caching, Caching::Fresh);
     fs.volume.state().keep_cache = true;
+    let second = caching(libc::O_RDONLY).await.unwrap();
+    assert_eq!(second.caching, Caching::Fresh, "the first open may not have dropped the old pages yet");
+    fs.release(second.handle).await;
     assert_eq!(caching(libc::O_RDONLY).await.unwrap().caching, Caching::Keep);
     assert_eq!(caching(libc::O_RDONLY | libc::O_DIRECT).await.unwrap().caching, Caching::DirectReader);
     assert_eq!(caching(libc::O_RDWR).await.unwrap().caching, Caching::DirectWriter);
@@ -377,7 +393,8 @@ async fn a_page_of_a_mapping_never_appends() {
     let (fs, _) = setup();
     fs.volume.add_file("x");
     let handle = fs.open(ROOT, InodeId(101), libc::O_RDWR | libc::O_APPEND).await.unwrap().handle;
-    let own = WriteTo { inode: InodeId(101), handle, offset: 5, kill_privileges: false, from_page: false };
+    let own =
+        WriteTo { caller: ROOT, inode: InodeId(101), handle, offset: 5, kill_privileges: false, from_page: false };
     assert_eq!(fs.try_write(own, b"abc").unwrap().unwrap(), 3);
     let page = WriteTo { from_page: true, ..own };
     assert!(fs.try_write(page, b"abc").is_none());
@@ -395,7 +412,7 @@ async fn a_page_of_a_mapping_never_appends() {
 async fn a_write_that_would_wait_is_left_to_wait() {
     let (fs, _) = setup();
     fs.volume.state().would_wait = true;
-    let to = WriteTo { inode: InodeId(5), handle: 1, offset: 0, kill_privileges: true, from_page: false };
+    let to = WriteTo { caller: USER, inode: InodeId(5), handle: 1, offset: 0, kill_privileges: true, from_page: false };
     assert!(fs.try_write(to, b"abc").is_none());
     fs.write(to, b"abc").await.unwrap();
     assert_eq!(fs.volume.calls(), ["write 1 at 0 kill true"]);

@@ -38,9 +38,12 @@ impl<V: Volume> Fs<V> {
     /// The answer to a question about a name that was asked since then. The kernel counts it as a lookup.
     pub(super) fn entry(&self, parent: InodeId, name: &FileName, attr: Attr, since: Moment) -> Entry {
         self.looked_up(&attr, Some((parent, name)), since);
+        let has_room =
+            attr.kind == FileKind::Directory || self.kept.has_room_for_files() || self.volume.is_frozen(parent);
         let name_ttl = match self.caches && self.squash.is_none() && self.volume.are_snapshots(parent) {
             true => SNAPSHOTS_TTL,
-            false => self.name_ttl(parent, name, since),
+            false if has_room => self.name_ttl(parent, name, since),
+            false => Duration::ZERO,
         };
         let attr_ttl = self.attr_ttl(attr.inode, since);
         let generation = self.volume.generation(attr.inode);
@@ -77,9 +80,11 @@ impl<V: Volume> Fs<V> {
         if self.volume.are_snapshots(inode) {
             return SNAPSHOTS_TTL;
         }
+        let is_directory = || self.inodes.seen(inode).is_some_and(|seen| seen.kind == FileKind::Directory);
         let ttl = match self.volume.is_fragmented(inode) {
             true if self.kept.is_dropping(inode) => Duration::ZERO,
             true => GATHERED_TTL,
+            false if !self.kept.has_room_for_files() && !is_directory() => Duration::ZERO,
             false => self.as_long_as(|| self.attr_lease(inode, since), |lease| self.kept.note_inode(lease, inode)),
         };
         if ttl.is_zero() || self.inodes.keeps(inode, since) { ttl } else { Duration::ZERO }

@@ -3,11 +3,10 @@
 //! Not here: who holds what (the client). Invariants: a caller who waits is answered when it has a signal to handle; a process's
 //! byte ranges go when it closes any descriptor of the file, those of an open file with its last one.
 
-use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::pin::pin;
 use std::time::Duration;
 
-use pando_client::{Client, Locking};
+use pando_client::{Client, HandleId, Locking};
 use pando_types::locks::{Flavour, LAST_BYTE, Lock, Owner};
 use pando_types::{Errno, FsError, InodeId, SessionId};
 
@@ -17,6 +16,10 @@ use crate::thread::{LockCall, Thread};
 /// The kernel tells of a last close a moment after the program has gone on, who may have told another by then. So a lock in the way is
 /// looked at again, after this if it is of this mount, and after the second if of another.
 const CLOSE_TIME_MAX: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
+/// A deadlock is reported only if it lasts this long, on one mount and between mounts. It may run
+/// through a closed file whose owner number is reused, or through an interrupted wait, which a
+/// shard remembers for a second.
+const DEADLOCK_TIME_MIN: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(1100)];
 
 /// A request of getlk or setlk.
 #[derive(Debug, Clone, Copy)]
@@ -45,31 +48,6 @@ impl LockRequest {
     }
 }
 
-/// Through which open files of an inode locks were taken, and for whom.
-#[derive(Default)]
-pub(super) struct Lockers(Mutex<HashMap<InodeId, BTreeSet<(u64, u64)>>>);
-
-impl Lockers {
-    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, BTreeSet<(u64, u64)>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn add(&self, inode: InodeId, handle: u64, owner: u64) {
-        self.lock().entry(inode).or_default().insert((handle, owner));
-    }
-
-    /// Forgets those that are `gone`, by handle and owner: the owners.
-    fn remove(&self, inode: InodeId, gone: impl Fn(u64, u64) -> bool) -> BTreeSet<u64> {
-        let mut all = self.lock();
-        let Some(lockers) = all.get_mut(&inode) else { return BTreeSet::new() };
-        let owners = lockers.extract_if(.., |(handle, owner)| gone(*handle, *owner)).map(|(_, owner)| owner).collect();
-        if lockers.is_empty() {
-            all.remove(&inode);
-        }
-        owners
-    }
-}
-
 impl Fs<Client> {
     /// The lock that is in the way of this one.
     pub(crate) async fn getlk(&self, request: LockRequest) -> Result<Option<Lock>, FsError> {
@@ -85,87 +63,94 @@ impl Fs<Client> {
         if self.volume.is_frozen(request.inode) {
             return Ok(());
         }
-        let call = if request.is_ambiguous() { request.thread.lock_call() } else { None };
+        let call = if request.is_ambiguous() { request.thread.lock_call().await? } else { None };
         let flavour = if call == Some(LockCall::Flock) { Flavour::Flock } else { Flavour::Range };
         if request.kind != libc::F_UNLCK {
-            self.lockers.add(request.inode, request.handle, request.owner);
             return self.take_lock(request, request.lock(flavour), wait).await;
         }
         let unknown = request.is_ambiguous() && call.is_none();
         let flavours = if unknown { vec![Flavour::Flock, Flavour::Range] } else { vec![flavour] };
+        let mut account = self.ledger.account(request.inode, request.owner).await;
         for flavour in flavours {
             self.volume.locks().release(request.inode, request.lock(flavour)).await?;
+            account.unlocked(request.lock(flavour));
         }
         Ok(())
     }
 
     async fn take_lock(&self, request: LockRequest, wanted: Lock, wait: bool) -> Result<(), FsError> {
-        let (inode, locks) = (request.inode, self.volume.locks());
-        let mut looked = false;
+        let (mut looked, mut deadlocked) = (false, false);
+        // One for all tries: on a busy lock each wait is shorter than the time between two looks.
+        let mut interrupted = pin!(request.thread.interrupted());
         loop {
-            let blocker = match locks.take(inode, wanted).await? {
-                Locking::Held { anew } => {
-                    if anew {
-                        self.kept.drop_attributes(inode);
-                    }
-                    return Ok(());
-                }
-                Locking::Blocked(blocker) => blocker,
-            };
+            let Some(blocker) = self.try_lock(request, wanted).await? else { return Ok(()) };
+            let remote = usize::from(blocker.owner.session != SessionId::LEADER);
             if !wait {
                 if std::mem::replace(&mut looked, true) {
                     return Err(Errno::EAGAIN.into());
                 }
-                let patience = CLOSE_TIME_MAX[usize::from(blocker.owner.session != SessionId::LEADER)];
-                tokio::time::sleep(patience).await;
+                tokio::time::sleep(CLOSE_TIME_MAX[remote]).await;
                 continue;
             }
             // As Linux: nobody looks for circles of flock and of locks of open files.
-            let detect = wanted.flavour == Flavour::Range && request.thread.lock_call() != Some(LockCall::Ofd);
-            tokio::select! {
-                waited = locks.wait(inode, wanted, blocker, detect) => waited?,
-                () = request.thread.interrupted() => return Err(Errno::EINTR.into()),
-            }
-        }
-    }
-
-    /// A process has closed a descriptor.
-    pub(crate) async fn descriptor_closed(&self, inode: InodeId, owner: u64) {
-        self.release_locks(inode, |_, of| of == owner).await;
-    }
-
-    /// The last descriptor of an open file was closed.
-    pub(crate) async fn handle_closed(&self, inode: InodeId, handle: u64) {
-        self.release_locks(inode, |through, _| through == handle).await;
-    }
-
-    async fn release_locks(&self, inode: InodeId, gone: impl Fn(u64, u64) -> bool) {
-        for id in self.lockers.remove(inode, gone) {
-            for flavour in [Flavour::Flock, Flavour::Range] {
-                let owner = Owner { session: SessionId::LEADER, id };
-                let all = Lock { owner, flavour, start: 0, end: LAST_BYTE, exclusive: false, pid: 0 };
-                if let Err(error) = self.volume.locks().release(inode, all).await {
-                    tracing::warn!(%inode, %error, "a closed file stays locked until this mount ends");
+            let detect = wanted.flavour == Flavour::Range && request.thread.lock_call().await? != Some(LockCall::Ofd);
+            let waiting = async move {
+                match self.volume.locks().wait(request.inode, wanted, blocker, detect).await {
+                    Err(error) if error.errno == Errno::EDEADLK && !deadlocked => {
+                        tokio::time::sleep(DEADLOCK_TIME_MIN[remote]).await;
+                        Ok(true)
+                    }
+                    waited => waited.map(|()| false),
                 }
+            };
+            tokio::select! {
+                waited = waiting => deadlocked = waited?,
+                () = &mut interrupted => return Err(Errno::EINTR.into()),
             }
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lockers_go_by_handle_or_by_owner() {
-        let (lockers, inode) = (Lockers::default(), InodeId(5));
-        for (handle, owner) in [(1, 10), (1, 11), (2, 10), (2, 12)] {
-            lockers.add(inode, handle, owner);
+    /// Takes a lock, or returns the one that is in its way.
+    async fn try_lock(&self, request: LockRequest, wanted: Lock) -> Result<Option<Lock>, FsError> {
+        let mut account = self.ledger.account(request.inode, request.owner).await;
+        if account.is_full() {
+            return Err(Errno::ENOLCK.into());
         }
-        assert_eq!(lockers.remove(InodeId(6), |_, _| true), BTreeSet::new());
-        assert_eq!(lockers.remove(inode, |_, owner| owner == 10), BTreeSet::from([10]));
-        assert_eq!(lockers.remove(inode, |handle, _| handle == 1), BTreeSet::from([11]));
-        assert_eq!(lockers.remove(inode, |handle, _| handle == 2), BTreeSet::from([12]));
-        assert!(lockers.lock().is_empty());
+        let taken = self.volume.locks().take(request.inode, wanted).await;
+        match &taken {
+            Ok(Locking::Blocked(blocker)) => return Ok(Some(*blocker)),
+            Err(error) if error.errno == Errno::ENOLCK => {}
+            // After any other failure the shard may have granted it.
+            _ => account.locked(request.handle, wanted),
+        }
+        if taken? == (Locking::Held { anew: true }) {
+            let since = self.volume.moment();
+            self.refresh_size(&self.volume.handle_attr(HandleId(request.handle))?, since).await;
+        }
+        Ok(None)
+    }
+
+    /// A process has closed a descriptor. It waits for the reply, so `owner` is still its number.
+    pub(crate) async fn descriptor_closed(&self, inode: InodeId, owner: u64) {
+        if self.ledger.has_account(inode, owner) {
+            self.release_locks(inode, owner, None).await;
+        }
+    }
+
+    /// The last descriptor of an open file was closed, some time ago.
+    pub(crate) async fn handle_closed(&self, inode: InodeId, handle: u64) {
+        for owner in self.ledger.close(inode, handle) {
+            self.release_locks(inode, owner, Some(handle)).await;
+        }
+    }
+
+    async fn release_locks(&self, inode: InodeId, owner: u64, handle: Option<u64>) {
+        let mut account = self.ledger.account(inode, owner).await;
+        for range in account.ranges_of(handle) {
+            if let Err(error) = self.volume.locks().release(inode, range).await {
+                tracing::warn!(%inode, %error, "a closed file stays locked until this mount ends");
+            }
+            account.unlocked(range);
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pando_types::command::CloneRange;
-use pando_types::{Errno, ErrorKind, FsError, InodeId};
+use pando_types::{Attr, Errno, ErrorKind, FsError, InodeId};
 
 use crate::cache::local::LocalCopy;
 use crate::client::Client;
@@ -27,6 +27,11 @@ impl Client {
             false => self.0.meta.join(inode).await?,
         }
         self.0.files.open(inode, mode).await
+    }
+
+    /// The attributes of an open file as its reads see it. Asks no server.
+    pub fn handle_attr(&self, handle: HandleId) -> Result<Attr, FsError> {
+        self.0.files.attr(handle)
     }
 
     /// Whether files that are read may have copies on a local disk.

@@ -30,6 +30,8 @@ const STAGED_TIME_MAX: Duration = Duration::from_secs(30);
 const STAGED_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a read begins anew because the file is written over meanwhile: longer than it waits for bytes on the way.
 const CHANGING_TIME_MAX: Duration = Duration::from_secs(60);
+/// How often a read looks whether the commit that it waits for has ended.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(1);
 /// Largest read: memory for it must fit into what reads always have.
 const READ_BYTES_MAX: usize = 8 << 20;
 /// Parts of one read that are fetched at the same time.
@@ -154,10 +156,14 @@ impl Files {
 
     /// Looks at the state; fetches pages of the content map as long as it asks for them.
     async fn with_map<T>(&self, file: &OpenFile, look: impl Fn(&State) -> Result<T, Missing>) -> Result<T, FsError> {
-        for _ in 0..PAGES_PER_READ_MAX {
-            match file.with(|state| look(state)) {
-                Ok(found) => return Ok(found),
-                Err(Missing(at)) => {
+        let (begun, mut pages) = (Instant::now(), 0);
+        while pages < PAGES_PER_READ_MAX {
+            match file.with(|state| (!state.is_behind()).then(|| look(state))) {
+                None if begun.elapsed() > CHANGING_TIME_MAX => break,
+                None => tokio::time::sleep(COMMIT_INTERVAL).await,
+                Some(Ok(found)) => return Ok(found),
+                Some(Err(Missing(at))) => {
+                    pages += 1;
                     let page = self.metadata.content(file.inode, at).await?;
                     file.with(|state| state.take_page(at, &page));
                 }

@@ -93,6 +93,8 @@ pub(crate) struct State {
     sealed: SealedMap,
     pending: Pending,
     flight: Option<Flight>,
+    /// The newest attributes seen during a commit; they apply once it has ended.
+    deferred: Option<Attr>,
     /// The last write that appended, if more of it may come.
     unfinished: Option<Unfinished>,
     sequence: u64,
@@ -118,6 +120,7 @@ impl State {
             sealed: SealedMap::default(),
             pending: Pending::default(),
             flight: None,
+            deferred: None,
             unfinished: None,
             sequence: 0,
             unused,
@@ -193,6 +196,9 @@ impl State {
 
     /// Committed attributes were seen. While a commit is in flight its own answer says more.
     pub(crate) fn observe(&mut self, attr: &Attr) {
+        if self.flight.is_some() && attr.version > self.deferred.as_ref().unwrap_or(&self.attr).version {
+            self.deferred = Some(attr.clone());
+        }
         if self.flight.is_some() || attr.version < self.attr.version {
             return;
         }
@@ -202,6 +208,18 @@ impl State {
         if attr.version > self.attr.version || crate::clock::later(self.attr.ctime, attr.ctime) == attr.ctime {
             let before = std::mem::replace(&mut self.attr, attr.clone()).size;
             self.follow_size(before);
+        }
+    }
+
+    /// Whether a newer version was seen during the commit in progress. Until that ends, the size
+    /// and the content map may be of different versions, and a read could find false holes.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.deferred.is_some() && self.flight.is_some() && self.in_doubt().is_none()
+    }
+
+    fn observe_deferred(&mut self) {
+        if let Some(attr) = self.deferred.take().filter(|attr| attr.version > self.attr.version) {
+            self.observe(&attr);
         }
     }
 
@@ -512,6 +530,7 @@ impl State {
     fn finish(&mut self, flight: &Flight, attr: Attr) {
         self.sealed.remove_blocks(flight.sequence);
         self.arrive(&flight.pending, attr);
+        self.observe_deferred();
         // What has come since is not older than the last of it.
         self.changed = self.changed.filter(|_| !self.is_clean()).map(|(_, last)| (last, last));
     }
@@ -533,6 +552,7 @@ impl State {
         if !self.sealed.blocks().iter().all(at_hand) {
             self.lose();
         }
+        self.observe_deferred();
     }
 
     /// Drops everything that is not committed: the file is what it was, and stays so until it is emptied.
@@ -549,6 +569,7 @@ impl State {
         self.sealed.clear();
         self.content.forget(self.attr.version);
         self.changed = None;
+        self.observe_deferred();
     }
 
     /// Remembers when something changed.

@@ -112,3 +112,18 @@ fn a_page_of_another_version_never_mixes_with_a_commit_of_ours() {
     state.land(attr, &CommitContent::Extents(extents));
     assert_eq!(state.source(0, 5000).err(), Some(Missing(0)), "the map has to be asked for");
 }
+
+#[test]
+fn version_seen_during_a_commit_holds_reads_and_applies_after_it() {
+    let budget = Budget::new(64 * MIB, MIB);
+    let mut state = new(&budget);
+    write(&mut state, &budget, 0, &[1; 100]);
+    state.seal_all().iter().for_each(|block| store(block, 1));
+    let commit = state.take_off(&Wanted::ALL, None).unwrap();
+    assert!(!state.is_behind());
+    state.observe(&Attr { version: state.version() + 2, size: 300, ..attr(InodeId(9)) });
+    assert!(state.is_behind());
+    land(&mut state, &commit);
+    assert_eq!((state.is_behind(), state.size()), (false, 300));
+    assert_eq!(state.source(100, 300).err(), Some(Missing(100)), "the other client's bytes are no hole");
+}

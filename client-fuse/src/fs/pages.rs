@@ -1,0 +1,153 @@
+//! Keeps the zeros that pad a file's last cached page from being read as content.
+//!
+//! Given a larger size in a reply, Linux first sets it and then drops the pages, and other threads
+//! read in between. So the mount drops the pages first. That notice makes the kernel ignore the
+//! reply, so the mount also sets the size, by storing the file's last byte in the cache.
+//! Not here: the records (`page_cache.rs`), files that shrink (`read.rs`).
+//! See docs/internals/page-cache.md.
+//! Invariant: reads, page writes and truncations never wait for pages, which may wait for them.
+
+use std::time::Duration;
+
+use pando_client::{HandleId, Moment, OpenMode};
+use pando_types::{Attr, Errno, InodeId};
+
+use super::{Fs, WriteTo};
+use crate::thread::Thread;
+use crate::volume::Volume;
+
+/// How long a `stat` waits for the object store. Without the last byte the kernel takes the size
+/// from its next request.
+const LAST_BYTE_TIME_MAX: Duration = Duration::from_secs(2);
+/// How long a request waits for other threads that get no processor time.
+pub(super) const THREADS_TIME_MAX: Duration = Duration::from_millis(250);
+
+impl<V: Volume> Fs<V> {
+    /// To be awaited before a reply gives the kernel these attributes.
+    pub(super) async fn prepare_size(&self, attr: &Attr, since: Moment) {
+        if !self.accept_size(attr, since) {
+            Box::pin(self.grow(attr, since)).await;
+        }
+    }
+
+    /// Records the size of a reply; false if the kernel must not take it from there.
+    pub(super) fn accept_size(&self, attr: &Attr, since: Moment) -> bool {
+        let accepted = self.pages.with(attr.inode, |file| {
+            file.note_reader(Some(attr.size));
+            let is_safe = !file.exposes_padding(attr.size);
+            if is_safe {
+                file.ends_at(attr.size, since);
+            }
+            is_safe
+        });
+        accepted.unwrap_or(true)
+    }
+
+    async fn grow(&self, attr: &Attr, since: Moment) {
+        let (inode, size) = (attr.inode, attr.size);
+        let Some(growing) = self.pages.with(inode, |file| file.growing.clone()) else { return };
+        let _growing = growing.lock().await;
+        let must_drop = self.pages.with(inode, |file| {
+            let must_drop = size > file.padded_from && !file.is_truncated_since(since);
+            match must_drop {
+                true => (file.padded_from, file.growths) = (size, file.growths + 1),
+                false => file.ends_at(size, since),
+            }
+            must_drop
+        });
+        if must_drop == Some(true) {
+            self.drop_padding(inode, 0).await;
+            self.raise_size(inode, size, since).await;
+        }
+    }
+
+    /// Drops the pages from `offset` on. A `read` takes its pages first and the size second, so
+    /// this also waits for threads that were preempted between the two.
+    async fn drop_padding(&self, inode: InodeId, offset: u64) {
+        let was_padded = self.pages.with(inode, |file| std::mem::take(&mut file.is_padded));
+        self.kept.drop_pages(inode, offset).await;
+        if was_padded == Some(true) {
+            let readers = self.pages.with(inode, |file| file.readers.clone()).unwrap_or_default();
+            let moved_on = async {
+                for reader in
+                    readers.into_iter().map(|(thread, _)| thread).filter(|reader| Some(*reader) != Thread::asking())
+                {
+                    reader.moved_on().await;
+                }
+            };
+            let _ = tokio::time::timeout(THREADS_TIME_MAX, moved_on).await;
+        }
+    }
+
+    /// Whether the reply to a write makes the kernel raise its size over a padded page.
+    pub(super) fn write_exposes_padding(&self, to: WriteTo, length: usize) -> bool {
+        let end = to.offset + length as u64;
+        !to.from_page
+            && self.pages.with(to.inode, |file| end > file.size && (file.is_padded || file.growing.try_lock().is_err()))
+                == Some(true)
+    }
+
+    /// To be awaited between a change of this mount that ends at `end` and its reply.
+    pub(super) async fn prepare_extension(&self, inode: InodeId, end: u64) {
+        let growing = self.pages.with(inode, |file| (end > file.size).then(|| file.growing.clone()));
+        let Some(growing) = growing.flatten() else { return };
+        self.extended(inode, end);
+        let _growing = growing.lock().await;
+        if let Some(offset) = self.pages.with(inode, |file| file.is_padded.then_some(file.padded_from)).flatten() {
+            self.drop_padding(inode, offset).await;
+        }
+    }
+
+    /// A file lock came from another mount: `lseek` to the end must find the true end, although
+    /// the kernel ignores any reply that crosses a notice.
+    pub(super) async fn refresh_size(&self, attr: &Attr, since: Moment) {
+        self.kept.drop_attributes(attr.inode);
+        self.prepare_size(attr, since).await;
+        if self.inodes.has_grown(attr) {
+            self.raise_size(attr.inode, attr.size, since).await;
+        }
+    }
+
+    /// Makes the kernel's size at least `size`.
+    async fn raise_size(&self, inode: InodeId, size: u64, since: Moment) {
+        // A byte within the kernel's size may be changed through a mapping at any time.
+        let may_store = || {
+            self.pages
+                .with(inode, |file| !file.is_truncated_since(since) && (!file.has_pages || file.size < size))
+                .unwrap_or(true)
+        };
+        if size > 0
+            && may_store()
+            && let Some(byte) = self.byte_at(inode, size - 1).await
+            && may_store()
+        {
+            self.kept.store_last_byte(inode, size - 1, byte).await;
+            self.extended(inode, size);
+        }
+    }
+
+    async fn byte_at(&self, inode: InodeId, offset: u64) -> Option<u8> {
+        let read = |handle| tokio::time::timeout(LAST_BYTE_TIME_MAX, self.volume.read(handle, offset, 1));
+        if let Some(handle) = self.pages.with(inode, |file| file.handles.first().copied()).flatten() {
+            match read(HandleId(handle)).await.ok()? {
+                Err(error) if error.errno == Errno::EBADF => {}
+                bytes => return bytes.ok()?.first().copied(),
+            }
+        }
+        let mode = OpenMode { read: true, direct: true, ..OpenMode::default() };
+        let handle = self.volume.open(inode, mode).await.ok()?.handle;
+        let bytes = read(handle).await;
+        self.volume.release(handle).await;
+        bytes.ok()?.ok()?.first().copied()
+    }
+
+    /// The kernel raises its size to `end` by itself, as after a write.
+    pub(super) fn extended(&self, inode: InodeId, end: u64) {
+        self.pages.with(inode, |file| {
+            if end > file.size {
+                (file.size, file.resized) = (end, self.volume.next_moment());
+                file.growths += 1;
+            }
+        });
+    }
+}
