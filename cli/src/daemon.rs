@@ -39,7 +39,10 @@ pub fn start() -> anyhow::Result<ExitCode> {
         pipe.read_to_string(&mut said).context("cannot hear from the process in the background")?;
     }
     if said.contains("ready") {
-        io::stdout().write_all(said.as_bytes()).ok();
+        // A mount helper is silent when it succeeds.
+        if !std::env::args_os().nth(1).is_some_and(|arg| crate::fstab::is_source(&arg)) {
+            io::stdout().write_all(said.as_bytes()).ok();
+        }
         return Ok(ExitCode::SUCCESS);
     }
     let status = child.wait().context("cannot wait for the process in the background")?;

@@ -1,9 +1,9 @@
 //! `mount -t fuse.pando META DIR -o OPTION,...`, and such lines of /etc/fstab: mount(8) calls `pando META DIR -o OPTION,...`, which is
-//! read here as `pando mount`.
+//! read here as `pando mount`, or as a remount (`remount.rs`).
 //!
 //! Pure. Invariant: an option that would change something and is not known is refused, never left out.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use crate::front::restriction;
 
@@ -59,24 +59,25 @@ const FLAGS: [&str; 15] = [
 /// mount(8) may run before anybody has a home.
 const LOG: &str = "/var/log/pando.log";
 
-/// The command line as it was meant: as it is, unless its first argument is an address, which no verb is.
+/// Whether a first argument is what mount(8) passes, which no verb is: an address, or a running
+/// mount's name in the kernel's table.
+pub fn is_source(arg: &OsStr) -> bool {
+    arg.to_str().is_some_and(|arg| arg.starts_with("pando@") || arg.contains(':') && !arg.starts_with('-'))
+}
+
+/// The command line as it was meant: as it is, unless mount(8) has written it.
 pub fn as_verb(args: Vec<OsString>) -> Result<Vec<OsString>, String> {
-    let is_address = |arg: &OsString| arg.to_str().is_some_and(|arg| arg.contains(':') && !arg.starts_with('-'));
-    if !args.get(1).is_some_and(is_address) {
+    if !args.get(1).is_some_and(|arg| is_source(arg)) {
         return Ok(args);
     }
     let mut args = args.into_iter();
     let mut verb: Vec<OsString> = args.next().into_iter().collect();
-    verb.extend(["mount", "--daemon"].map(OsString::from));
-    let (mut places, mut has_log) = (Vec::new(), false);
+    let (mut places, mut options) = (Vec::new(), Vec::new());
     while let Some(arg) = args.next() {
         match arg.to_str() {
             Some("-o") => {
-                let options = args.next().unwrap_or_default();
-                for option in options.to_str().ok_or("the mount options are no text")?.split(',') {
-                    has_log |= option.starts_with("log=");
-                    verb.extend(flag(option)?);
-                }
+                let list = args.next().unwrap_or_default();
+                options.extend(list.to_str().ok_or("the mount options are no text")?.split(',').map(String::from));
             }
             // What mount(8) was told for itself; the type comes with a value.
             Some("-t") => drop(args.next()),
@@ -84,7 +85,16 @@ pub fn as_verb(args: Vec<OsString>) -> Result<Vec<OsString>, String> {
             _ => places.push(arg),
         }
     }
-    if !has_log {
+    if options.iter().any(|option| option == "remount") {
+        verb.extend(["remount", &format!("-o{}", options.join(",")), "--"].map(OsString::from));
+        verb.extend(places.into_iter().skip(1));
+        return Ok(verb);
+    }
+    verb.extend(["mount", "--daemon"].map(OsString::from));
+    for option in &options {
+        verb.extend(flag(option)?);
+    }
+    if !options.iter().any(|option| option.starts_with("log=")) {
         verb.push(format!("--log={LOG}").into());
     }
     verb.push("--".into());
@@ -93,7 +103,7 @@ pub fn as_verb(args: Vec<OsString>) -> Result<Vec<OsString>, String> {
 }
 
 /// The flag that an option stands for, if it needs one.
-fn flag(option: &str) -> Result<Option<OsString>, String> {
+pub fn flag(option: &str) -> Result<Option<OsString>, String> {
     let name = option.split('=').next().unwrap_or_default();
     if option.is_empty() || LEFT_OUT.contains(&name) || name.starts_with("x-") {
         return Ok(None);
@@ -109,8 +119,6 @@ fn flag(option: &str) -> Result<Option<OsString>, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsStr;
-
     use super::*;
 
     fn read(line: &str) -> Result<String, String> {

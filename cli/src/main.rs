@@ -45,6 +45,8 @@ mod mount;
 mod mountpoint;
 #[cfg(feature = "mount")]
 mod mounts;
+#[cfg(feature = "mount")]
+mod remount;
 #[cfg(feature = "server")]
 mod server;
 #[cfg(feature = "mount")]
@@ -84,6 +86,9 @@ enum Verb {
     Mount(mount::Mount),
     #[cfg(feature = "mount")]
     Umount(umount::Umount),
+    #[cfg(feature = "mount")]
+    #[command(hide = true)]
+    Remount(remount::Remount),
     Status(status::Status),
     Top(top::Top),
     Snapshot(snapshot::Snapshot),
@@ -132,6 +137,8 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Mount(args) => mount::run(args, cli.json),
         #[cfg(feature = "mount")]
         Verb::Umount(args) => umount::run(args),
+        #[cfg(feature = "mount")]
+        Verb::Remount(args) => remount::run(args),
         Verb::Status(args) => wait(status::run(args, cli.json)),
         Verb::Top(args) => top::run(args, cli.json),
         Verb::Snapshot(args) => snapshot::run(args, cli.json),

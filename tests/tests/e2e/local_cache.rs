@@ -12,7 +12,7 @@ use pando_tests::sys;
 
 use crate::wiring::Wired;
 
-const SIZE: usize = 20 << 20;
+pub const SIZE: usize = 20 << 20;
 
 /// The whole copies in a folder.
 fn copies(folder: &Path) -> Vec<PathBuf> {
@@ -31,7 +31,7 @@ pub fn wait_for_copies(folder: &Path, count: usize) {
 }
 
 /// A file that can be read while the mount's process is stopped: the kernel does it.
-fn open_by_copy(wired: &Wired, path: &Path) -> File {
+pub fn open_by_copy(wired: &Wired, path: &Path) -> File {
     wait_for("the kernel reads the copy", Duration::from_secs(20), || {
         let mut file = File::open(path).unwrap();
         let mut byte = [0];
