@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::output;
-use crate::place::{Place, SNAPSHOTS, absolute};
+use crate::place::{Place, SNAPSHOTS, absolute, must_be_writable};
 use crate::scratch::Scratch;
 use crate::tls::Certificates;
 
@@ -52,6 +52,7 @@ pub async fn to(source: &Path, target: &Path, certificates: &Certificates, as_js
     // Before anything is made: who may do this, and whether both are in one file system.
     let from = Place::find(&source, certificates).await?;
     from.at(above).await?;
+    must_be_writable(above)?;
     let mut scratch = Scratch::within(above)?;
     // What is changed while it is copied is copied as it is now.
     let is_past = source.iter().any(|name| name == SNAPSHOTS);

@@ -29,7 +29,11 @@ pub struct Gc {
 pub async fn run(args: &Gc, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = Connection::open_or_start(&args.which).await?;
     if let Some(place) = &args.give_up {
-        give_up(&connection, place).await?;
+        let given_up = give_up(&connection, place).await;
+        if let Err(error) = given_up {
+            connection.close().await?;
+            return Err(error);
+        }
     }
     let collected = connection.meta.collect(Duration::from_secs(args.timeout)).await;
     connection.close().await?;

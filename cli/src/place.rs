@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use pando_client::{InodeId, Meta, Pool, RetryPolicy};
+use rustix::fs::StatVfsMountFlags;
 
 use crate::tls::Certificates;
 
@@ -18,6 +19,9 @@ use crate::tls::Certificates;
 pub const SNAPSHOTS: &str = ".snap";
 /// What a mount tells of each file: its number, and the cluster.
 const ORIGIN: &str = "pando.origin";
+/// The uid that root counts as on a mount, in decimal.
+const ROOT_UID: &str = "pando.root_uid";
+const UID_DIGITS_MAX: usize = 10;
 /// More than the addresses of all nodes of a cluster take.
 const ORIGIN_BYTES_MAX: usize = 64 << 10;
 
@@ -33,6 +37,7 @@ pub struct Place {
 
 impl Place {
     /// Of a file in a mount; it may be in a snapshot.
+    /// The connection bypasses the mount, so a caller checks [`must_be_writable`] before a change.
     pub async fn find(path: &Path, certificates: &Certificates) -> anyhow::Result<Place> {
         ensure!(
             nix::unistd::geteuid().is_root(),
@@ -41,6 +46,12 @@ impl Place {
         let path = absolute(path)?;
         let mount = mount_of(&path)?;
         let foreign = || format!("{} is not in a mount of Pando", path.display());
+        let uid = root_uid(&mount).with_context(foreign)?;
+        ensure!(
+            uid == 0,
+            "only root may do this, and {} squashes root to user {uid}; use a mount without --root-squash or --all-squash",
+            mount.display()
+        );
         let (root, addresses) = origin(&File::open(&mount).with_context(foreign)?).with_context(foreign)?;
         let pool = Pool::new().with_tls(certificates.read()?);
         let meta = Meta::connect_by(pool, &addresses, RetryPolicy::default()).await.map_err(|e| anyhow!(e.detail))?;
@@ -74,6 +85,23 @@ pub fn must_be_mounted(path: &Path) -> anyhow::Result<()> {
     let mut buffer = vec![0; ORIGIN_BYTES_MAX];
     let found = rustix::fs::getxattr(there, ORIGIN, &mut buffer);
     found.map(|_| ()).with_context(|| format!("{} is not in a mount of Pando; mount it first", path.display()))
+}
+
+/// Refuses a path in a read-only mount.
+pub fn must_be_writable(path: &Path) -> anyhow::Result<()> {
+    let flags = rustix::fs::statvfs(path).with_context(|| path.display().to_string())?.f_flag;
+    ensure!(
+        !flags.contains(StatVfsMountFlags::RDONLY),
+        "{} is in a read-only mount; use a writable one",
+        path.display()
+    );
+    Ok(())
+}
+
+fn root_uid(mount: &Path) -> anyhow::Result<u32> {
+    let mut digits = [0; UID_DIGITS_MAX];
+    let length = rustix::fs::getxattr(mount, ROOT_UID, &mut digits)?;
+    Ok(std::str::from_utf8(&digits[..length])?.parse()?)
 }
 
 /// Where the file system of a path is mounted.

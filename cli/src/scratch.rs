@@ -67,8 +67,8 @@ impl Scratch {
 
     fn mark(&self) -> anyhow::Result<()> {
         let paths: Vec<&[u8]> = self.snapshots.iter().map(|path| path.as_os_str().as_bytes()).collect();
-        fsetxattr(&self.directory, MARK, &paths.join(&b'\n'), XattrFlags::empty())?;
-        Ok(())
+        fsetxattr(&self.directory, MARK, &paths.join(&b'\n'), XattrFlags::empty())
+            .context("cannot mark a temporary directory, which takes root with CAP_SYS_ADMIN")
     }
 
     /// Has a file or tree stand still: where it can be read as it is now.
@@ -123,7 +123,8 @@ fn open_directory(path: &Path) -> anyhow::Result<File> {
     Ok(File::from(openat(CWD, path, flags, Mode::empty())?))
 }
 
-fn remove_snapshot(snapshot: &Path) {
+/// Deletes a temporary snapshot; a failure is logged.
+pub fn remove_snapshot(snapshot: &Path) {
     match fs::remove_dir(snapshot) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             tracing::warn!(path = %snapshot.display(), %error, "a snapshot is left over; remove it with rmdir");

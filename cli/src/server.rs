@@ -41,7 +41,7 @@ pub struct Settings {
     /// HOST:PORT that clients are told, if it is another one
     #[arg(long, value_name = "ADDRESS", env = "PANDO_ADVERTISE")]
     advertise: Option<String>,
-    /// Without certificates, permit a --listen address that other machines can reach: on a network that you trust
+    /// Without certificates, permit a --listen address that other machines can reach, and trust every user who connects
     #[arg(long, env = "PANDO_ALLOW_REMOTE")]
     allow_remote: bool,
     #[command(flatten)]

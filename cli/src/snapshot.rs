@@ -15,6 +15,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use pando_client::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED, USER_SNAPSHOTS_MAX};
 use serde_json::{Value, json};
 
 use crate::output::{self, Format, Listing, with_name};
@@ -100,8 +101,35 @@ pub fn make(path: &Path) -> io::Result<()> {
     loop {
         match fs::create_dir(path) {
             Err(error) if error.kind() == ErrorKind::WouldBlock && begun.elapsed() < PATIENCE => sleep(PAUSE),
-            made => return made,
+            made => return made.map_err(explain_limit),
         }
+    }
+}
+
+/// Names the limit behind the errno of a refused snapshot.
+fn explain_limit(error: io::Error) -> io::Error {
+    let text = match error.kind() {
+        ErrorKind::QuotaExceeded => format!(
+            "a user may have {SNAPSHOTS_PER_USER_MAX} snapshots, all users together {USER_SNAPSHOTS_MAX}, and the \
+             cluster's last {SNAPSHOTS_RESERVED} are kept for root; delete some with `pando snapshot delete`"
+        ),
+        ErrorKind::StorageFull => format!(
+            "the cluster has its limit of {SNAPSHOTS_MAX} snapshots, or its servers' disks are full; `pando status` \
+             tells which, and `pando snapshot delete` makes room"
+        ),
+        _ => return error,
+    };
+    io::Error::new(error.kind(), text)
+}
+
+/// As [`Path::is_dir`], but missing permission is an error.
+fn is_directory(path: &Path) -> anyhow::Result<bool> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => bail!(
+            "no permission to enter {}; use an account that has it, on a mount that does not squash it",
+            path.display()
+        ),
+        found => Ok(found.is_ok_and(|found| found.is_dir())),
     }
 }
 
@@ -166,7 +194,9 @@ pub fn snapshots(directory: &Path) -> anyhow::Result<PathBuf> {
     let snapshots = directory.join(".snap");
     match fs::metadata(directory) {
         Ok(found) if !found.is_dir() => bail!("{} is no directory; name one in a mount", directory.display()),
-        Ok(_) if !snapshots.is_dir() => bail!("{} is not in a mount of Pando, or in a snapshot", directory.display()),
+        Ok(_) if !is_directory(&snapshots)? => {
+            bail!("{} is not in a mount of Pando, or in a snapshot", directory.display())
+        }
         found => found.map(|_| snapshots).with_context(|| directory.display().to_string()),
     }
 }
@@ -174,7 +204,10 @@ pub fn snapshots(directory: &Path) -> anyhow::Result<PathBuf> {
 /// The same of one that is there.
 pub fn exists(directory: &Path, name: impl AsRef<OsStr>) -> anyhow::Result<PathBuf> {
     let (path, shown, name) = (place(directory, &name)?, directory.display(), escape::name(&name));
-    ensure!(path.is_dir(), "{shown} has no snapshot {name}; `pando snapshot list {shown}` shows those that it has");
+    ensure!(
+        is_directory(&path)?,
+        "{shown} has no snapshot {name}; `pando snapshot list {shown}` shows those that it has"
+    );
     Ok(path)
 }
 
@@ -191,7 +224,11 @@ fn list(directory: &Path, format: Format) -> anyhow::Result<()> {
     let mut found = Vec::new();
     for entry in fs::read_dir(snapshots(directory)?)? {
         let path = entry?.path();
-        found.push((created(&path).with_context(|| path.display().to_string())?, path));
+        match created(&path) {
+            // The caller may not enter this snapshot.
+            Err(error) if error.downcast_ref() == Some(&rustix::io::Errno::ACCESS) => {}
+            time => found.push((time.with_context(|| path.display().to_string())?, path)),
+        }
     }
     found.sort();
     if format == Format::Null {

@@ -17,7 +17,7 @@ use pando_client::{Change, Detail, Difference, FileKind, FileName, NamedSnapshot
 use serde_json::json;
 
 use crate::output::{self, Format, Listing, with_name};
-use crate::place::{Place, SNAPSHOTS, absolute, must_be_mounted};
+use crate::place::{Place, SNAPSHOTS, absolute, must_be_mounted, must_be_writable};
 use crate::snapshot::{self, schedule};
 use crate::tls::Certificates;
 use crate::{clone, escape};
@@ -97,7 +97,7 @@ pub async fn run(args: &Trash, as_json: bool) -> anyhow::Result<ExitCode> {
         }
         What::List { directory, listing } => list(directory, certificates, listing.format(as_json)?).await?,
         What::Restore { path, to } => {
-            let (path, kept) = find(path, certificates).await?;
+            let (path, kept) = find(path, to.as_deref(), certificates).await?;
             return clone::to(&kept, to.as_deref().unwrap_or(&path), certificates, as_json).await;
         }
         What::Empty { directory } => {
@@ -219,10 +219,12 @@ async fn list(directory: &Path, certificates: &Certificates, format: Format) -> 
     output::print(format == Format::Json, &json!({ "deleted": values.collect::<Vec<_>>() }), output::columns(&rows))
 }
 
-/// An absolute path, and where it is in the newest snapshot of a trash that has it. The directories above it are made again, as they were.
-async fn find(path: &Path, certificates: &Certificates) -> anyhow::Result<(PathBuf, PathBuf)> {
+/// An absolute path, and where it is in the newest snapshot of a trash that has it.
+/// Deleted directories above it are made again as they were, if the target (`to`) is in them.
+async fn find(path: &Path, to: Option<&Path>, certificates: &Certificates) -> anyhow::Result<(PathBuf, PathBuf)> {
     let path = std::path::absolute(path).with_context(|| path.display().to_string())?;
     let path = absolute(&path).unwrap_or(path);
+    let target = std::path::absolute(to.unwrap_or(&path))?;
     for directory in path.ancestors().skip(1).filter(|directory| directory.is_dir()) {
         let below = path.strip_prefix(directory)?;
         if must_be_mounted(directory).is_err() {
@@ -233,7 +235,9 @@ async fn find(path: &Path, certificates: &Certificates) -> anyhow::Result<(PathB
         if let Some(then) = all.into_iter().find(|then| fs::symlink_metadata(then.join(below)).is_ok()) {
             for above in below.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev() {
                 let now = directory.join(above);
-                if fs::symlink_metadata(&now).is_err() {
+                if target.parent().is_some_and(|parent| parent.starts_with(&now)) && fs::symlink_metadata(&now).is_err()
+                {
+                    must_be_writable(directory)?;
                     DirBuilder::new().mode(0o700).create(&now).with_context(|| now.display().to_string())?;
                     let (from, to) = (kept.top.at(&then.join(above)).await?, kept.top.at(&now).await?);
                     kept.top.meta.copy_attributes(from, to).await?;
@@ -249,10 +253,11 @@ async fn find(path: &Path, certificates: &Certificates) -> anyhow::Result<(PathB
 async fn empty(directory: &Path, certificates: &Certificates, end: bool) -> anyhow::Result<usize> {
     let kept = Kept::of(directory, certificates).await?;
     kept.refuse_none()?;
+    must_be_writable(&kept.directory)?;
     let schedules = schedule::of(&kept.top.meta, &kept.top).await?;
     let known = schedules.into_iter().find(|schedule| schedule.name.as_bytes() == NAME);
     match known {
-        Some(_) if end => schedule::end(&kept.top, NAME).await?,
+        Some(_) if end => schedule::end(&kept.top, &kept.directory, NAME).await?,
         // As long as it is kept there is always a snapshot: a new one is made first.
         Some(known) => loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos() as i64;

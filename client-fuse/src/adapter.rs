@@ -76,7 +76,10 @@ impl Filesystem for Adapter {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (fs, parent, name) = (self.fs.clone(), self.fs.inode(parent.0), name.as_bytes().to_vec());
         let (caller, needs) = (self.caller(req), [Need::Access(parent, EXECUTE)]);
-        self.run(req, async move { entry(reply, fs.allowed(caller, &needs, fs.lookup(parent, &name)).await) });
+        self.run(
+            req,
+            async move { entry(reply, fs.allowed(caller, &needs, fs.lookup_as(caller, parent, &name)).await) },
+        );
     }
 
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {

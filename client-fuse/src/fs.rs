@@ -27,6 +27,7 @@ mod locks;
 mod pages;
 mod read;
 mod setgid;
+mod snapshot_access;
 mod squash;
 mod xattr;
 
@@ -138,6 +139,7 @@ pub(crate) struct Fs<V> {
     /// Whether the kernel drops a name when it is told to that it knows as absent.
     pub(crate) drops_absent: bool,
     squash: Option<Squash>,
+    snapshot_names: snapshot_access::SnapshotNames,
     /// None if the kernel shall not read copies by itself.
     pub(crate) passing: Option<Passing>,
     /// Directories below which files need not be in the store when they are closed.
@@ -164,6 +166,7 @@ impl<V: Volume> Fs<V> {
             caches,
             drops_absent: true,
             squash,
+            snapshot_names: snapshot_access::SnapshotNames::default(),
             passing,
             staged: Vec::new(),
         }
@@ -280,6 +283,7 @@ impl<V: Volume> Fs<V> {
         let (since, create) = (self.volume.moment(), new.into_create(node)?);
         let (parent, name) = (create.parent, create.name.clone());
         let attr = self.volume.create(create).await?;
+        self.snapshot_names_changed(parent);
         self.changed([parent]);
         Ok(self.entry(parent, &name, attr, since))
     }
@@ -315,6 +319,7 @@ impl<V: Volume> Fs<V> {
 
     pub(crate) async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), FsError> {
         self.volume.rmdir(parent, &FileName::new(name)?).await?;
+        self.snapshot_names_changed(parent);
         self.changed([parent]);
         Ok(())
     }

@@ -51,6 +51,13 @@ impl Thread {
         ASKING.try_with(|thread| *thread).ok().filter(|thread| thread.0 != 0)
     }
 
+    /// Its groups besides the primary one, which is the only one that FUSE tells.
+    pub(crate) fn supplementary_groups(self) -> Option<Vec<u32>> {
+        let status = self.read("status")?;
+        let groups = status.lines().find_map(|line| line.strip_prefix("Groups:"))?;
+        groups.split_whitespace().map(|gid| gid.parse().ok()).collect()
+    }
+
     fn read(self, file: &str) -> Option<String> {
         // A thread's name, which is in `status`, need not be UTF-8.
         let bytes = std::fs::read(format!("/proc/{}/{file}", self.0)).ok()?;
@@ -88,9 +95,7 @@ impl Thread {
 
     /// Whether this is one of its supplementary groups.
     pub(crate) fn is_in_group(self, group: u32) -> bool {
-        let status = self.read("status").unwrap_or_default();
-        let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
-        groups.split_whitespace().any(|listed| listed.parse() == Ok(group))
+        self.supplementary_groups().is_some_and(|groups| groups.contains(&group))
     }
 
     /// Returns when the thread has a signal to handle, or is gone.

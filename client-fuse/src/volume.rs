@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pando_client::{Client, HandleId, LocalCopy, Moment, OpenMode, Opened, Renamed, SeekTo, Space, Unstored};
+use pando_client::{
+    Client, HandleId, LocalCopy, Moment, OpenMode, Opened, Renamed, SeekTo, SnapshotAncestor, Space, Unstored,
+};
 use pando_types::command::{AttrChange, Create, RenameMode, XattrMode};
 use pando_types::request::DirectoryPage;
 use pando_types::{Attr, FileName, FsError, InodeId, Timestamp, XattrName};
@@ -44,6 +46,7 @@ pub(crate) trait Volume: Send + Sync + 'static {
     fn are_snapshots(&self, directory: InodeId) -> bool;
     fn generation(&self, inode: InodeId) -> u64;
     fn created(&self, inode: InodeId) -> impl Future<Output = Result<Timestamp, FsError>> + Send;
+    fn snapshot_ancestors(&self, inode: InodeId) -> impl Future<Output = Result<Arc<[SnapshotAncestor]>, FsError>> + Send;
     fn addresses(&self) -> String;
     fn hold(&self, inode: InodeId, is_known: bool);
     fn unstored(&self, inode: InodeId) -> impl Future<Output = Result<Unstored, FsError>> + Send;
@@ -94,6 +97,7 @@ impl Volume for Client {
     fn are_snapshots(&self, directory: InodeId) -> bool { self.are_snapshots(directory) }
     fn generation(&self, inode: InodeId) -> u64 { self.generation(inode) }
     async fn created(&self, inode: InodeId) -> Result<Timestamp, FsError> { self.snapshot_created(inode).await }
+    async fn snapshot_ancestors(&self, inode: InodeId) -> Result<Arc<[SnapshotAncestor]>, FsError> { self.meta().snapshot_ancestors(inode).await }
     fn addresses(&self) -> String { self.meta().addresses() }
     fn hold(&self, inode: InodeId, is_known: bool) { self.hold(inode, is_known); }
     async fn unstored(&self, inode: InodeId) -> Result<Unstored, FsError> { self.unstored(inode).await }

@@ -114,6 +114,8 @@ impl Client {
         Box::pin(async move {
             let pool = config.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.tls.clone());
             let meta = Meta::connect_by(pool, meta_addr, config.retry).await?;
+            // A user who may not use the cluster is refused before any local folder is touched.
+            meta.getattr(InodeId::ROOT).await?;
             if let Some(file) = &config.session_file {
                 meta.take_the_place(file).await;
             }
@@ -335,7 +337,7 @@ impl Client {
         self.0.files.settle_closed().await?;
         self.0.namespace.flush().await?;
         let name = create.name.clone();
-        self.0.meta.change_snapshots(Command::CreateSnapshot { directory, name: name.clone() }).await?;
+        self.0.meta.create_snapshot(directory, name.clone(), create.uid).await?;
         let made = self.0.meta.lookup(create.parent, &name).await;
         if made.as_ref().is_err_and(|error| error.errno == Errno::ENOENT) {
             // Somebody has removed the directory at the same moment, and nobody could reach its snapshot.

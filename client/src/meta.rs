@@ -35,6 +35,7 @@ mod locks;
 pub(crate) mod past;
 mod remove;
 mod seeds;
+pub(crate) mod snapshot_access;
 
 /// A first connection fails sooner than a later call: a wrong address should be told at once.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);

@@ -441,8 +441,8 @@ impl Metadata for Namespace {
         Box::pin(self.meta.segment_id(inode))
     }
 
-    fn stage(&self, session: SessionId, place: Option<String>) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.stage(session, place))
+    fn stage(&self, session: SessionId, place: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.meta.report_staged(session, place, is_stored))
     }
 
     fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {

@@ -164,6 +164,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Slots => drop(Slots::decode(value)?),
             KeyKind::Staged => drop((keys::staged::parse(rest)?, keys::staged::decode(value)?)),
             KeyKind::Snapshots => drop(keys::snapshots::decode(value)?),
+            KeyKind::SnapshotOwner => self.snapshot_owner(rest, value)?,
             KeyKind::SnapshotName => self.snapshot_name(rest, value)?,
             KeyKind::Schedule => drop(keys::schedule::decode(rest, value)?),
             KeyKind::Removed => {}

@@ -32,6 +32,7 @@ pub mod shard;
 pub mod shard_map;
 pub mod slots;
 pub mod snapshot_name;
+pub mod snapshot_owner;
 pub mod snapshots;
 pub mod staged;
 pub mod usage;
@@ -107,11 +108,13 @@ pub enum KeyKind {
     Schedule = 0x50,
     /// The shard's replicas differ.
     Divergence = 0x58,
+    /// The ordinary user who made a snapshot; of shard 0 alone.
+    SnapshotOwner = 0x59,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 30] = {
+    pub const ALL: [KeyKind; 31] = {
         use KeyKind::*;
         [
             Counter,
@@ -144,6 +147,7 @@ impl KeyKind {
             SnapshotName,
             Schedule,
             Divergence,
+            SnapshotOwner,
         ]
     };
 
@@ -241,7 +245,7 @@ mod tests {
             bytes,
             [
                 0x10, 0x11, 0x12, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x40, 0x41,
-                0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58
+                0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59
             ],
             "byte values are never reused"
         );

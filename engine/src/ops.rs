@@ -144,6 +144,7 @@ fn waits(command: &Command) -> bool {
             | Command::Split { .. }
             | Command::Lock { .. }
             | Command::Stage { .. }
+            | Command::ReportStaged { .. }
             | Command::DropHistory { .. }
     )
 }
@@ -224,7 +225,9 @@ fn carry_out<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resu
         Command::Stage { session, place } => staged::set(txn, *session, place.as_deref()),
         Command::SetSnapshots(snapshots) => snapshots::set(txn, snapshots),
         Command::DropHistory { records } => snapshots::drop_history(txn, records),
-        Command::CreateSnapshot { directory, name } => snapshots::create(txn, *directory, name),
+        Command::CreateSnapshot { directory, name } => snapshots::create(txn, *directory, name, None),
+        Command::CreateUserSnapshot { directory, name, uid } => snapshots::create(txn, *directory, name, Some(*uid)),
+        Command::ReportStaged { session, place, is_stored } => staged::report(txn, *session, place, *is_stored),
         Command::DeleteSnapshot { directory, name } => snapshots::delete(txn, *directory, name),
         Command::SetSchedule(schedule) => snapshots::schedule(txn, schedule),
     };
@@ -242,6 +245,10 @@ fn carry_out<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resu
 #[cfg(test)]
 #[path = "ops/ops_test.rs"]
 mod tests;
+
+#[cfg(test)]
+#[path = "ops/access_test.rs"]
+mod access_tests;
 
 #[cfg(test)]
 #[path = "ops/delegation_test.rs"]

@@ -14,7 +14,7 @@ mod xattr;
 
 pub use admin::{
     dead_segments, decided, free_orphans, generation, half, kept, named_snapshots, removed_shards, schedules,
-    segments_in_use, sessions, shard_map, shards, slots, snapshots, staged, totals, usage,
+    segments_in_use, sessions, shard_map, shards, slots, snapshot_owners, snapshots, staged, totals, usage,
 };
 pub use changes::changed;
 pub use content::{content, readlink};

@@ -109,7 +109,7 @@ macro_rules! round_trip {
 fn value(kind: KeyKind, bytes: &[u8]) {
     use keys::{
         counter, dentry::Dentry, file_lock::FileLocks, history, inode::Inode, intent, moving, op_result::OpResults, orphan::Orphan, schedule, segment, session,
-        shard, shard_map, slots::Slots, snapshot_name, snapshots, staged, usage::Usage, xattr,
+        shard, shard_map, slots::Slots, snapshot_name, snapshot_owner, snapshots, staged, usage::Usage, xattr,
     };
     match kind {
         KeyKind::Counter => round_trip!(bytes, counter::decode, |next: &u64| counter::encode(*next)),
@@ -143,6 +143,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::History | KeyKind::HistoryByTime => drop(history::decode(bytes)),
         KeyKind::SnapshotName => drop((snapshot_name::decode(bytes, &[1; 17]), snapshot_name::decode(b"directory", bytes))),
         KeyKind::Divergence => drop(keys::divergence::decode(bytes)),
+        KeyKind::SnapshotOwner => drop((snapshot_owner::parse(bytes), snapshot_owner::decode(bytes))),
         KeyKind::Schedule => drop((schedule::decode(bytes, &[1; 9]), schedule::decode(b"directory", bytes))),
     }
 }

@@ -99,6 +99,8 @@ pub fn commands() -> Vec<Command> {
         Command::Stage { session: SESSION, place: Some("node:/disk".into()) },
         Command::CreateSnapshot { directory: ROOT, name: name("s") },
         Command::CreateSnapshot { directory: ROOT, name: name("t") },
+        Command::CreateUserSnapshot { directory: ROOT, name: name("u"), uid: 1000 },
+        Command::ReportStaged { session: SESSION, place: "node:/disk".into(), is_stored: true },
         Command::SetSchedule(Schedule { directory: ROOT, name: name("daily"), every: 86400, keep: 7 }),
         Command::DeleteSnapshot { directory: ROOT, name: name("s") },
         Command::CreateNear(make("near", NewNode::Directory { slot: SlotId(0) })),

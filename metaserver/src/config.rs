@@ -33,7 +33,7 @@ pub struct Config {
     /// `host:port` that clients are told, when it differs from `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// Without TLS, listen also where other machines can connect.
+    /// Without TLS, listen also where other machines can connect, and trust all who connect.
     #[serde(default)]
     pub allow_remote: bool,
     /// This node's certificates. With them everybody who connects shows one of the same CA, and so does this node.

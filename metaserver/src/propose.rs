@@ -249,6 +249,7 @@ pub(crate) fn size_bound(command: &Command) -> usize {
         Command::SetShardMap(map) => map.nodes.len() * 1000 + map.shards.len() * 100 + map.ranges.len() * 20,
         Command::Split { slots, mark, .. } => slots.len() * 12 + mark.len(),
         Command::Stage { place, .. } => place.as_ref().map_or(0, String::len),
+        Command::ReportStaged { place, .. } => place.len(),
         Command::SetSnapshots(snapshots) => snapshots.live.len() * 20,
         Command::DropHistory { records } => records.iter().map(|key| key.len() + 2).sum(),
         _ => 0,

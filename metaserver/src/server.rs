@@ -133,7 +133,8 @@ impl Server {
             config.validate_first()?;
         }
         let tls = read_tls(&config)?;
-        let pool = Arc::new(Pool::new().with_tls(tls.clone()));
+        let pool = if config.allow_remote { Pool::new() } else { Pool::new().with_trusted_users_only() };
+        let pool = Arc::new(pool.with_tls(tls.clone()));
         let service = Arc::new(Service::default());
         let rpc = pando_rpc::Server::bind(&config.listen, access(&config, tls), service.clone()).await?;
         let address = config.advertise.clone().unwrap_or_else(|| rpc.address().to_string());

@@ -26,6 +26,7 @@ mod past;
 pub(crate) mod placement;
 mod role;
 mod session;
+mod snapshot_usage;
 
 /// Answers requests with one node's shards. Clones are the same service.
 #[derive(Default, Clone)]
@@ -247,5 +248,9 @@ impl Handler for Service {
 
     fn needs(&self, message: &RequestMessage) -> Role {
         role::needed(&message.request)
+    }
+
+    fn is_public(&self, message: &RequestMessage) -> bool {
+        role::is_public(&message.request)
     }
 }

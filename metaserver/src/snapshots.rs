@@ -25,7 +25,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Makes a snapshot. EAGAIN if a shard cannot be reached.
 pub(crate) async fn create(here: &Replicas, shard: &Shard, envelope: Envelope) -> Result<Reply, FsError> {
     let late = || FsError::unavailable("it takes too long");
-    let Command::CreateSnapshot { directory, name } = envelope.command.clone() else {
+    let (Command::CreateSnapshot { directory, name } | Command::CreateUserSnapshot { directory, name, .. }) =
+        envelope.command.clone()
+    else {
         return Err(FsError::bug("another change was taken for a new snapshot"));
     };
     // A client that asks again, or another one, must not meet a snapshot that is about to be taken back.

@@ -15,6 +15,7 @@ mod frame;
 mod local;
 mod pool;
 mod server;
+mod socket_owner;
 mod tls;
 
 pub use deadline::Deadline;

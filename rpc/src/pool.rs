@@ -26,6 +26,9 @@ use crate::fault::{Fault, Faults};
 use crate::frame::READ_BYTES;
 use crate::tls::{Tls, disagreement};
 use crate::{Deadline, Local, RpcError, frame};
+use server_users::ServerUsers;
+
+mod server_users;
 
 /// With up to this many calls in progress a caller writes itself (no task switch); with more, one task writes for many.
 const DIRECT_WRITE_CALLS: usize = 2;
@@ -45,6 +48,7 @@ pub struct Pool {
     faults: Option<Arc<Faults>>,
     local: Option<Local>,
     tls: Option<Tls>,
+    server_users: ServerUsers,
 }
 
 impl Pool {
@@ -66,6 +70,11 @@ impl Pool {
     /// The same pool, with TLS on every connection if there are certificates.
     pub fn with_tls(self, tls: Option<Tls>) -> Pool {
         Pool { tls, ..self }
+    }
+
+    /// The same pool; without TLS it talks on loopback only to servers of root and its own user.
+    pub fn with_trusted_users_only(self) -> Pool {
+        Pool { server_users: ServerUsers::TrustedOnly, ..self }
     }
 
     /// Sends a request to `host:port` and waits for its answer. After [`RpcError::TimedOut`] and [`RpcError::Disconnected`]
@@ -112,7 +121,7 @@ impl Pool {
         if let Some(connection) = place.as_ref().filter(|c| !c.shared.is_closed()) {
             return Ok(connection.clone());
         }
-        let connection = Arc::new(Connection::open(address, self.tls.as_ref()).await?);
+        let connection = Arc::new(Connection::open(address, self.tls.as_ref(), &self.server_users).await?);
         *place = Some(connection.clone());
         Ok(connection)
     }
@@ -158,10 +167,11 @@ struct State {
 }
 
 impl Connection {
-    async fn open(address: &str, tls: Option<&Tls>) -> Result<Connection, RpcError> {
+    async fn open(address: &str, tls: Option<&Tls>, users: &ServerUsers) -> Result<Connection, RpcError> {
         let failed = |error| cannot_connect(address, error);
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
+        let (local, server) = (stream.local_addr().map_err(failed)?, stream.peer_addr().map_err(failed)?);
         let (mut read, mut write): (ReadHalf, WriteHalf) = match tls {
             None => {
                 let (read, write) = stream.into_split();
@@ -173,6 +183,9 @@ impl Connection {
             }
         };
         greet(address, &mut read, &mut write).await?;
+        if tls.is_none() {
+            users.check(address, local, server)?;
+        }
         let shared = Arc::new(Shared {
             address: address.to_string(),
             write: Mutex::new(write),

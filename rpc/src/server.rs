@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::request::{RequestMessage, ResponseMessage};
-use pando_types::{Errno, ErrorKind, FsError, codec};
+use pando_types::{Errno, ErrorKind, FsError, Generation, SessionId, codec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::task::{JoinHandle, JoinSet};
@@ -26,7 +26,7 @@ use tracing::{debug, warn};
 
 use crate::frame::READ_BYTES;
 use crate::local::{AnyHandler, Local};
-use crate::server::door::{Door, Stream};
+use crate::server::door::{Door, Identity, Stream};
 use crate::{Role, RpcError, Tls, frame};
 
 mod door;
@@ -50,12 +50,17 @@ pub trait Handler: Send + Sync + 'static {
     fn needs(&self, _request: &RequestMessage) -> Role {
         Role::Client
     }
+
+    /// Whether any local user may ask this of a server with [`Access::Loopback`].
+    fn is_public(&self, _request: &RequestMessage) -> bool {
+        false
+    }
 }
 
 /// Who may connect to a server.
 #[derive(Clone)]
 pub enum Access {
-    /// Programs of this machine.
+    /// Root and the server's own user on this machine; other local users for public requests.
     Loopback,
     /// Whoever has a certificate of the same CA, from anywhere.
     Tls(Tls),
@@ -83,8 +88,7 @@ impl Server {
         let address = listener.local_addr().map_err(failed)?;
         let stop = CancellationToken::new();
         let weak: Weak<H> = Arc::downgrade(&handler);
-        let tls = if let Access::Tls(tls) = access { Some(tls) } else { None };
-        let accept = tokio::spawn(accept_all(listener, Arc::new(Door::new(tls)), handler, stop.clone()));
+        let accept = tokio::spawn(accept_all(listener, Arc::new(Door::new(access)), handler, stop.clone()));
         Ok(Server { address, handler: weak, stop, accept })
     }
 
@@ -154,17 +158,17 @@ async fn serve<H: Handler>(
     handler: Arc<H>,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((stream, role)) = stop.run_until_cancelled(door.admit(stream, from)).await.flatten() else {
+    let Some((stream, identity)) = stop.run_until_cancelled(door.admit(stream, from)).await.flatten() else {
         return Ok(());
     };
     let (input, output) = (BytesMut::new(), BytesMut::new());
-    Connection { stream, from, role, door, handler, load: 0, tasks: JoinSet::new(), input, output }.run(stop).await
+    Connection { stream, from, identity, door, handler, load: 0, tasks: JoinSet::new(), input, output }.run(stop).await
 }
 
 struct Connection<H> {
     stream: Box<dyn Stream>,
     from: IpAddr,
-    role: Role,
+    identity: Identity,
     door: Arc<Door>,
     handler: Arc<H>,
     /// What the requests in `tasks` cost.
@@ -228,14 +232,13 @@ impl<H: Handler> Connection<H> {
 
     fn start(&mut self, id: u64, body: Bytes) {
         let cost = frame::cost(body.len());
-        let request = match codec::decode::<RequestMessage>(&body) {
+        let mut request = match codec::decode::<RequestMessage>(&body) {
             Ok(request) => request,
             Err(error) => return self.answer(id, &failed(format!("the request cannot be read: {error}"))),
         };
         drop(body);
-        let needed = self.handler.needs(&request);
-        if self.role < needed {
-            return self.refuse(id, needed);
+        if let Err(why) = self.authorize(&mut request) {
+            return self.refuse(id, why);
         }
         let handler = self.handler.clone();
         let mut work = Box::pin(
@@ -252,9 +255,27 @@ impl<H: Handler> Connection<H> {
         }
     }
 
-    fn refuse(&mut self, id: u64, needed: Role) {
-        let (needed, own) = (needed.name(), self.role.name());
-        let why = format!("this needs a certificate for {needed} (`pando cert`), and the one shown is for {own}");
+    /// Checks that the peer may send this request; the error is a sentence for its user.
+    fn authorize(&self, request: &mut RequestMessage) -> Result<(), String> {
+        let needed = self.handler.needs(request);
+        match self.identity {
+            Identity::Role(own) if own >= needed => Ok(()),
+            Identity::Role(own) => {
+                let (needed, own) = (needed.name(), own.name());
+                Err(format!("this needs a certificate for {needed} (`pando cert`), and the one shown is for {own}"))
+            }
+            Identity::Guest { .. } if self.handler.is_public(request) => {
+                // A guest must not advance the snapshot clock or speak for a session.
+                (request.generation, request.session) = (Generation::FIRST, SessionId::LEADER);
+                Ok(())
+            }
+            Identity::Guest { .. } => Err("without certificates only root and the server's own user may do this; \
+                 run it as one of them, or give the cluster certificates (`pando cert`)"
+                .into()),
+        }
+    }
+
+    fn refuse(&mut self, id: u64, why: String) {
         let error = FsError { kind: ErrorKind::User, errno: Errno::EPERM, detail: why.clone() };
         self.door.tell(self.from, why);
         self.answer(id, &ResponseMessage::new(Err(error)));

@@ -37,7 +37,7 @@ pub enum Role {
     Client,
     /// Change the cluster: its nodes, its shards.
     Admin,
-    /// Be a node: vote, hold replicas. Without TLS nobody can be told from a node, and everybody is taken for one.
+    /// Be a node: vote, hold replicas. Without TLS, every trusted peer has this role.
     Node,
 }
 

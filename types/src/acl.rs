@@ -123,14 +123,19 @@ impl Acl {
     /// Whether it grants all of these (bits of [`READ`], [`WRITE`], [`EXECUTE`]) to a user with one group who is not the owner
     /// (`posix_acl_permission`).
     pub fn permits(&self, (uid, gid): (u32, u32), owning_group: u32, wanted: u32) -> bool {
+        self.permits_groups(uid, &[gid], owning_group, wanted)
+    }
+
+    /// As [`Acl::permits`], for a user with several groups.
+    pub fn permits_groups(&self, uid: u32, gids: &[u32], owning_group: u32, wanted: u32) -> bool {
         let mask = self.find(Mask).map_or(7, |entry| u32::from(entry.permissions));
         let grants = |entry: &Entry| u32::from(entry.permissions) & wanted == wanted;
         if let Some(entry) = self.entries.iter().find(|entry| entry.tag == User && entry.id == uid) {
             return grants(entry) && mask & wanted == wanted;
         }
         let of_group = |entry: &&Entry| match entry.tag {
-            OwningGroup => owning_group == gid,
-            Group => entry.id == gid,
+            OwningGroup => gids.contains(&owning_group),
+            Group => gids.contains(&entry.id),
             _ => false,
         };
         let mut groups = self.entries.iter().filter(of_group).peekable();

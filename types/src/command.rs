@@ -235,7 +235,7 @@ pub enum Command {
     },
     /// Segments that a session commits are on a disk of its client, and come to the store later. To shard 0. Reply: [`Reply::Done`].
     Stage {
-        /// Which session; not always the one that says so, since a client that starts again finishes what it left.
+        /// Which session; only an administrator may name another than the sender's.
         session: SessionId,
         /// Where, for people: at most [`crate::limits::STAGED_PLACE_BYTES_MAX`]. None: all are in the store.
         place: Option<String>,
@@ -284,6 +284,26 @@ pub enum Command {
     SetDivergence(Option<Box<Comparison>>),
     /// Sets the shard's time back to this, if it is later. Reply: [`Reply::Done`].
     RewindTime(Timestamp),
+    /// As `CreateSnapshot`, charged to an ordinary user. EDQUOT beyond the share of this user or
+    /// of all users (see [`crate::limits::SNAPSHOTS_PER_USER_MAX`]).
+    CreateUserSnapshot {
+        /// Of which directory.
+        directory: InodeId,
+        /// Its name.
+        name: FileName,
+        /// The user who makes it.
+        uid: u32,
+    },
+    /// As `Stage`, from the mount that has the staging folder. EPERM if the session's segments are
+    /// recorded in another folder.
+    ReportStaged {
+        /// The mount's session, or that of an earlier mount with the same folder.
+        session: SessionId,
+        /// The folder, as `HOST:PATH#ID`. The id identifies it; host and path may change.
+        place: String,
+        /// All of the session's segments have reached the store.
+        is_stored: bool,
+    },
 }
 
 /// See [`Command::Create`].
@@ -700,6 +720,8 @@ impl Command {
             | Command::SetSnapshots(_)
             | Command::DropHistory { .. }
             | Command::CreateSnapshot { .. }
+            | Command::CreateUserSnapshot { .. }
+            | Command::ReportStaged { .. }
             | Command::DeleteSnapshot { .. }
             | Command::SetSchedule(_)
             | Command::Split { .. } => Vec::new(),

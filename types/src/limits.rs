@@ -99,6 +99,16 @@ pub const LOCKS_PER_FILE_MAX: usize = 4096;
 pub const DELEGATION_TTL_MS: u64 = 3_000;
 /// Most snapshots of a cluster: every shard has the list, at 20 bytes each, and writes it with each change of it.
 pub const SNAPSHOTS_MAX: usize = 8192;
+/// Most snapshots made by one ordinary user: it takes 16 users to exhaust the users' share.
+pub const SNAPSHOTS_PER_USER_MAX: usize = 256;
+/// Most snapshots made by all ordinary users together; the rest is for root and schedules.
+pub const USER_SNAPSHOTS_MAX: usize = SNAPSHOTS_MAX / 2;
+/// The last free snapshots, which ordinary users cannot take: clone and restore need one each.
+pub const SNAPSHOTS_RESERVED: usize = 256;
+/// Deepest path inside a snapshot whose permissions a client caches; deeper ones are read again.
+pub const CACHED_SNAPSHOT_ANCESTORS_MAX: usize = 32;
+/// Most names in `.snap` directories that a mount caches, each for a second.
+pub const CACHED_SNAPSHOT_NAMES_MAX: usize = 1024;
 /// Most schedules of snapshots in a cluster: each keeps one or more of them.
 pub const SCHEDULES_MAX: usize = 1024;
 /// Most bytes of a schedule's name: the time that follows it takes 20 more.
@@ -150,6 +160,9 @@ pub const CONNECTIONS_MAX: usize = 4096;
 /// Most connections of a server that have not shown yet who they are; further ones wait. A handshake is the most that a
 /// stranger can make a server do.
 pub const HANDSHAKES_MAX: usize = 256;
+/// Most connections of other local users to a server without certificates. Well below
+/// [`HANDSHAKES_MAX`], so that they cannot keep mounts and nodes out.
+pub const GUEST_CONNECTIONS_MAX: usize = 64;
 
 const _: () = assert!(FRAME_BYTES_MAX >= 2 * ENTRY_BYTES_MAX);
 const _: () = assert!(PROPOSAL_BYTES_QUEUED_MAX >= 2 * ENTRY_BYTES_MAX);

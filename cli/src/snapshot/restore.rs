@@ -17,8 +17,8 @@ use pando_client::{Change, CloneProgress, Detail, Difference, FileKind, FileName
 
 use super::{exists, place};
 use crate::clone::watched;
-use crate::place::{Place, SNAPSHOTS};
-use crate::scratch::Scratch;
+use crate::place::{Place, SNAPSHOTS, must_be_writable};
+use crate::scratch::{Scratch, remove_snapshot};
 use crate::tls::Certificates;
 
 /// Paths that are looked for, or put in their places, at once.
@@ -39,13 +39,14 @@ pub async fn run(directory: &Path, name: &OsStr, certificates: &Certificates) ->
     let directory = directory.canonicalize().with_context(|| directory.display().to_string())?;
     exists(&directory, name)?;
     let top = Place::find(&directory, certificates).await?;
+    must_be_writable(&directory)?;
     let before = keep(&directory)?;
     let (old, new) =
         (top.below(&Path::new(SNAPSHOTS).join(name)).await?, top.below(&Path::new(SNAPSHOTS).join(&before)).await?);
     let mut found = Vec::new();
     top.meta.diff(old, new, Detail::Tops, &mut |difference| found.push(difference)).await?;
     let progress = CloneProgress::default();
-    let restoring = Restoring { directory: &directory, top: &top, name, progress: &progress };
+    let restoring = Restoring { directory: &directory, top: &top, name, before: &before, progress: &progress };
     let left = format!("a part of it is done: run it again to go on, or restore {before}");
     let removed = watched(&progress, &left, restoring.run(&found)).await;
     top.meta.close().await;
@@ -70,6 +71,8 @@ struct Restoring<'a> {
     directory: &'a Path,
     top: &'a Place,
     name: &'a OsStr,
+    /// The snapshot of the state before the restore.
+    before: &'a str,
     progress: &'a CloneProgress,
 }
 
@@ -84,7 +87,7 @@ fn name_of(path: &Path) -> anyhow::Result<FileName> {
 impl Restoring<'_> {
     async fn run(&self, found: &[Difference]) -> anyhow::Result<u64> {
         let new: Vec<PathBuf> = found.iter().filter(|found| found.change == Change::Added).map(path).collect();
-        self.refuse_snapshots(&new).await?;
+        let scratch = self.prepare(&new).await?;
         // First what is in the way.
         for path in &new {
             let parent = self.parent(path).await?;
@@ -94,7 +97,7 @@ impl Restoring<'_> {
         let is_same_directory =
             |found: &&Difference| found.kind == FileKind::Directory && found.change == Change::Changed;
         let lost = found.iter().filter(|found| found.change != Change::Added && !is_same_directory(found));
-        self.bring_back(lost.map(path).collect()).await?;
+        self.bring_back(scratch, lost.map(path).collect()).await?;
         let mut touched: BTreeSet<PathBuf> =
             found.iter().filter_map(|found| Some(path(found).parent()?.into())).collect();
         touched.extend(found.iter().filter(is_same_directory).map(path));
@@ -104,6 +107,15 @@ impl Restoring<'_> {
             self.top.meta.copy_attributes(self.then(&path).await?, now).await?;
         }
         Ok(new.len() as u64)
+    }
+
+    /// The steps that can be refused, before any file is touched. A refusal leaves no snapshot.
+    async fn prepare(&self, new: &[PathBuf]) -> anyhow::Result<Scratch> {
+        let scratch = self.refuse_snapshots(new).await.and_then(|()| Scratch::within(self.directory));
+        if scratch.is_err() {
+            remove_snapshot(&self.directory.join(SNAPSHOTS).join(self.before));
+        }
+        scratch
     }
 
     /// A directory with snapshots cannot go: that is told before anything is done.
@@ -128,8 +140,7 @@ impl Restoring<'_> {
         Ok(())
     }
 
-    async fn bring_back(&self, paths: Vec<PathBuf>) -> anyhow::Result<()> {
-        let scratch = Scratch::within(self.directory)?;
+    async fn bring_back(&self, scratch: Scratch, paths: Vec<PathBuf>) -> anyhow::Result<()> {
         let here = scratch.inode(self.top).await?;
         let name = |number: usize| FileName::new(number.to_string().as_bytes());
         let sources = stream::iter(paths.iter().enumerate());

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::snapshots;
 use crate::output;
-use crate::place::Place;
+use crate::place::{Place, must_be_writable};
 use crate::tls::Certificates;
 
 /// Snapshots that are kept unless something else is said.
@@ -44,7 +44,7 @@ pub async fn run(args: &Schedule, as_json: bool) -> anyhow::Result<()> {
     let top = Place::find(&directory, &args.certificates).await?;
     let done = match (args.every, args.end) {
         (Some(every), _) => set(&top, &directory, args.name.as_bytes(), every, args.keep).await,
-        (None, true) => end(&top, args.name.as_bytes()).await,
+        (None, true) => end(&top, &directory, args.name.as_bytes()).await,
         (None, false) => Ok(()),
     };
     let schedules = of(&top.meta, &top).await;
@@ -71,6 +71,7 @@ pub async fn of(meta: &Meta, top: &Place) -> anyhow::Result<Vec<Stored>> {
 
 /// Begins a schedule, or changes it. The first snapshot is made at once: as long as a directory has a schedule it has one, and is not removed.
 pub async fn set(top: &Place, directory: &Path, name: &[u8], every: Duration, keep: Option<u32>) -> anyhow::Result<()> {
+    must_be_writable(directory)?;
     let every = u32::try_from(every.as_secs()).ok().filter(|seconds| *seconds > 0);
     let every = every.context("a snapshot is made once a second at most; say how often with --every, like 1h")?;
     let name = FileName::new(name).map_err(|_| anyhow!("a schedule cannot be called {}", name.escape_ascii()))?;
@@ -91,7 +92,8 @@ pub async fn set(top: &Place, directory: &Path, name: &[u8], every: Duration, ke
 }
 
 /// Ends a schedule.
-pub async fn end(top: &Place, name: &[u8]) -> anyhow::Result<()> {
+pub async fn end(top: &Place, directory: &Path, name: &[u8]) -> anyhow::Result<()> {
+    must_be_writable(directory)?;
     let known = of(&top.meta, top).await?.into_iter().find(|schedule| schedule.name.as_bytes() == name);
     let Some(schedule) = known else {
         bail!("there is no schedule {}; without flags this shows those that there are", name.escape_ascii())

@@ -190,6 +190,7 @@ impl Volume for Double {
     fn are_snapshots(&self, _directory: InodeId) -> bool { false }
     fn generation(&self, inode: InodeId) -> u64 { u64::from(inode == FROZEN) }
     async fn created(&self, _inode: InodeId) -> Result<Timestamp, FsError> { Err(Errno::ENODATA.into()) }
+    async fn snapshot_ancestors(&self, _inode: InodeId) -> Result<Arc<[pando_client::SnapshotAncestor]>, FsError> { Ok(Arc::new([])) }
     fn addresses(&self) -> String { "host:1".into() }
     fn hold(&self, _inode: InodeId, _is_known: bool) {}
     async fn unstored(&self, _inode: InodeId) -> Result<Unstored, FsError> { Ok(Unstored { staged: 7, lost: 8 }) }

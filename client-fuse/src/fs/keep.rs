@@ -14,7 +14,7 @@ use crate::volume::Volume;
 /// Attributes of a directory that is spread over shards are gathered from all of them, and may be this old.
 const GATHERED_TTL: Duration = Duration::from_secs(1);
 /// A snapshot that is deleted elsewhere may be shown for so long. Every path into one passes here.
-const SNAPSHOTS_TTL: Duration = Duration::from_secs(1);
+pub(super) const SNAPSHOTS_TTL: Duration = Duration::from_secs(1);
 
 /// What a name means, and for how long the kernel may keep that.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,11 +40,7 @@ impl<V: Volume> Fs<V> {
         self.looked_up(&attr, Some((parent, name)), since);
         let has_room =
             attr.kind == FileKind::Directory || self.kept.has_room_for_files() || self.volume.is_frozen(parent);
-        let name_ttl = match self.caches && self.squash.is_none() && self.volume.are_snapshots(parent) {
-            true => SNAPSHOTS_TTL,
-            false if has_room => self.name_ttl(parent, name, since),
-            false => Duration::ZERO,
-        };
+        let name_ttl = if has_room { self.name_ttl(parent, name, since) } else { Duration::ZERO };
         let attr_ttl = self.attr_ttl(attr.inode, since);
         let generation = self.volume.generation(attr.inode);
         Entry { attr: Some(attr), name_ttl, attr_ttl, generation }
@@ -59,7 +55,8 @@ impl<V: Volume> Fs<V> {
 
     /// For how long the kernel may keep what it is told of a name, or that it is absent.
     pub(super) fn name_ttl(&self, parent: InodeId, name: &FileName, since: Moment) -> Duration {
-        if self.squash.is_some() {
+        // These names are checked for each caller.
+        if self.squash.is_some() || self.volume.are_snapshots(parent) {
             return Duration::ZERO;
         }
         if self.caches && self.volume.is_frozen(parent) {

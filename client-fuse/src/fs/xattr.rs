@@ -28,6 +28,8 @@ const METRICS: &[u8] = b"pando.metrics";
 const CREATED: &[u8] = b"pando.created";
 /// The same way, of any file: its inode's number, and where the cluster's nodes listen, with commas between.
 const ORIGIN: &[u8] = b"pando.origin";
+/// The same way, of any file: the uid that root counts as on this mount.
+const ROOT_UID: &[u8] = b"pando.root_uid";
 const CAPABILITY: &[u8] = b"security.capability";
 const ACL_NAMES: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default"];
 
@@ -39,6 +41,9 @@ impl<V: Volume> Fs<V> {
         }
         if name == ORIGIN {
             return sized(format!("{} {}", inode.0, self.volume.addresses()).into_bytes(), size);
+        }
+        if name == ROOT_UID {
+            return sized(self.squash.map_or(0, |squash| squash.uid).to_string().into_bytes(), size);
         }
         if name == CREATED {
             return sized(self.volume.created(inode).await?.0.to_string().into_bytes(), size);

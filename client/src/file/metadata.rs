@@ -20,8 +20,8 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     fn release_orphans(&self, inodes: Vec<InodeId>) -> BoxFuture<'_, Result<(), FsError>>;
     /// A new name for an object that is committed to this inode's shard.
     fn segment_id(&self, inode: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>>;
-    /// Tells where the segments of a session are that are not in the store; `None`: all are.
-    fn stage(&self, _session: SessionId, _place: Option<String>) -> BoxFuture<'_, Result<(), FsError>> {
+    /// Reports that a session has segments in this staging folder, or that all are stored.
+    fn stage(&self, _session: SessionId, _place: String, _is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async { Err(FsError::bug("there is no staging here")) })
     }
     /// The sessions that have such segments, and where.

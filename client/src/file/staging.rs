@@ -294,7 +294,7 @@ impl StagingArea {
     async fn tell(&self, session: SessionId) -> Result<(), FsError> {
         let mut told = self.told.lock().await;
         if !told.contains(&session) {
-            self.metadata.stage(session, Some(self.disk.place.clone())).await?;
+            self.metadata.stage(session, self.disk.place.clone(), false).await?;
             told.insert(session);
         }
         Ok(())
@@ -305,7 +305,7 @@ impl StagingArea {
         let mut told = self.told.lock().await;
         for session in told.clone() {
             let is_here = self.lock().staged().any(|(id, _)| id.session == session);
-            if !is_here && self.metadata.stage(session, None).await.is_ok() {
+            if !is_here && self.metadata.stage(session, self.disk.place.clone(), true).await.is_ok() {
                 told.remove(&session);
             }
         }

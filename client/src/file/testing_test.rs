@@ -248,11 +248,11 @@ impl Metadata for Server {
         Box::pin(async move { Ok(SegmentId { session: SessionId(1), sequence }) })
     }
 
-    fn stage(&self, session: SessionId, place: Option<String>) -> BoxFuture<'_, Result<(), FsError>> {
+    fn stage(&self, session: SessionId, place: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
         let mut staged = self.staged.lock().unwrap();
-        match place {
-            Some(place) => drop(staged.insert(session, place)),
-            None => drop(staged.remove(&session)),
+        match is_stored {
+            false => drop(staged.insert(session, place)),
+            true => drop(staged.remove(&session)),
         }
         Box::pin(async { Ok(()) })
     }

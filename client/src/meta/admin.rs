@@ -56,8 +56,19 @@ impl Meta {
     }
 
     /// Tells where the segments of a session are that are not in the store; `None`: all are, or are given up.
+    /// EPERM for another client's session, unless this is an administrator.
     pub async fn stage(&self, session: SessionId, place: Option<String>) -> Result<(), FsError> {
         done(self.change(ROOT_SLOT, Command::Stage { session, place }).await?)
+    }
+
+    /// See [`Command::ReportStaged`].
+    pub(crate) async fn report_staged(
+        &self,
+        session: SessionId,
+        place: String,
+        is_stored: bool,
+    ) -> Result<(), FsError> {
+        done(self.change(ROOT_SLOT, Command::ReportStaged { session, place, is_stored }).await?)
     }
 
     /// Changes what a node is for.

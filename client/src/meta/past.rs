@@ -4,13 +4,16 @@
 //! inodes works with these, and only the question to a server is another one. `.snap` itself is made up: it is in every directory and in
 //! no listing. Not here: making and deleting them (`client.rs`). Invariant: a number means the same as long as this client lives.
 
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
+use pando_types::acl::ACCESS_XATTR;
 use pando_types::command::Command;
 use pando_types::fragments::Fragments;
+use pando_types::limits::CACHED_SNAPSHOT_ANCESTORS_MAX;
 use pando_types::request::{Content, DirectoryEntry, DirectoryPage, Request, Response};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, Generation, InodeId, NamedSnapshot, Snapshot, Timestamp};
 
+use super::snapshot_access::SnapshotAncestor;
 use super::{Meta, ROOT_SLOT, unexpected};
 
 /// The directory of snapshots.
@@ -38,6 +41,8 @@ struct Known {
     snapshot: Snapshot,
     /// Inodes in it that the front end knows. It may be told of one before it has said that it knows it.
     held: i64,
+    /// Cache of [`Meta::snapshot_ancestors`].
+    ancestors: Option<Arc<[SnapshotAncestor]>>,
 }
 
 /// What such a number means.
@@ -95,12 +100,12 @@ impl Past {
         }
         let count = seen.all.len();
         if count + 1 < 1 << WHICH_BITS {
-            seen.all.push(Known { snapshot, held: 0 });
+            seen.all.push(Known { snapshot, held: 0, ancestors: None });
             return Ok((count as u64 + 1, false));
         }
         let free = (0..count).map(|n| (seen.next + n) % count).find(|at| seen.all[*at].held == 0);
         let free = free.ok_or_else(|| FsError::user(Errno::ENFILE))?;
-        seen.all[free] = Known { snapshot, held: 0 };
+        seen.all[free] = Known { snapshot, held: 0, ancestors: None };
         seen.next = free + 1;
         Ok((free as u64 + 1, true))
     }
@@ -110,6 +115,12 @@ impl Past {
         if let Some(known) = which(number).checked_sub(1).and_then(|at| seen.all.get_mut(at as usize)) {
             known.held += more;
         }
+    }
+
+    /// Runs `visit` on a snapshot's entry, unless its number has gone to another snapshot.
+    fn with_known<T>(&self, number: InodeId, snapshot: Snapshot, visit: impl FnOnce(&mut Known) -> T) -> Option<T> {
+        let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        seen.all.get_mut(which(number).checked_sub(1)? as usize).filter(|known| known.snapshot == snapshot).map(visit)
     }
 
     fn meaning(&self, number: InodeId) -> Result<Meaning, FsError> {
@@ -241,6 +252,10 @@ impl Meta {
                 Ok(Response::Directory(DirectoryPage { entries, end }))
             }
             Request::ListXattr { .. } => Ok(Response::Xattrs(Vec::new())),
+            // Without the directory's ACL, its mode would grant the mask to the whole owning group.
+            Request::GetXattr { name, .. } if name.as_bytes() == ACCESS_XATTR => {
+                self.getxattr(directory, &name).await.map(Response::Bytes)
+            }
             Request::GetXattr { .. } => Err(FsError::user(Errno::ENODATA)),
             _ => Err(FsError::bug(format!("directory {own} of snapshots was taken for a file"))),
         }
@@ -302,6 +317,23 @@ impl Meta {
         };
         let of = |known: &NamedSnapshot| known.snapshot.generation == seen.generation;
         self.snapshots(seen.directory, of).await?.pop().map(|known| known.created).ok_or_else(absent)
+    }
+
+    /// For the inode of `E/.snap/NAME`: the directories that were above E, nearest first, up to
+    /// the one that the snapshot was made of. Empty for a snapshot of E itself.
+    pub async fn snapshot_ancestors(&self, number: InodeId) -> Result<Arc<[SnapshotAncestor]>, FsError> {
+        let (generation, directory) = self.origin(number).ok_or(Errno::ESTALE)?;
+        let seen = Snapshot { generation, directory };
+        if let Some(cached) = self.0.past.with_known(number, seen, |known| known.ancestors.clone()).flatten() {
+            return Ok(cached);
+        }
+        let named = self.snapshots(directory, |named| named.snapshot.generation == generation).await?.pop();
+        let top = named.ok_or(Errno::ENOENT)?.snapshot.directory;
+        let ancestors: Arc<[SnapshotAncestor]> = self.read_ancestors(number, top).await?.into();
+        if ancestors.len() <= CACHED_SNAPSHOT_ANCESTORS_MAX {
+            self.0.past.with_known(number, seen, |known| known.ancestors = Some(ancestors.clone()));
+        }
+        Ok(ancestors)
     }
 
     /// Whether a directory was in a snapshot's when that was made.

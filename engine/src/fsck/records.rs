@@ -11,7 +11,7 @@ use crate::keys::op_result::{self, OpResults};
 use crate::keys::orphan::{self, Orphan};
 use crate::keys::segment::{self, Segment};
 use crate::keys::session::{self, Session};
-use crate::keys::{extent, history, moving, owner, snapshot_name, snapshots};
+use crate::keys::{extent, history, moving, owner, snapshot_name, snapshot_owner, snapshots};
 use crate::kv::View;
 
 impl<V: View> Check<'_, V> {
@@ -84,6 +84,14 @@ impl<V: View> Check<'_, V> {
         self.expect(known, || {
             format!("snapshot {} of directory {} is in no list", named.name, named.snapshot.directory)
         });
+        Ok(())
+    }
+
+    pub(super) fn snapshot_owner(&mut self, rest: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let (generation, uid) = (snapshot_owner::parse(rest)?, snapshot_owner::decode(value)?);
+        let listed = self.view.get(&snapshots::key(self.shard))?.map(|value| snapshots::decode(&value)).transpose()?;
+        let known = listed.is_some_and(|all| all.live.iter().any(|snapshot| snapshot.generation == generation));
+        self.expect(known, || format!("user {uid} is charged for snapshot {}, which does not exist", generation.0));
         Ok(())
     }
 

@@ -1,15 +1,24 @@
 //! Snapshots: made and forgotten on shard 0, told to the others; and the history that none of them has any more.
 
-use pando_types::limits::{SCHEDULE_NAME_BYTES_MAX, SCHEDULES_MAX, SNAPSHOTS_MAX};
+use pando_types::limits::{
+    SCHEDULE_NAME_BYTES_MAX, SCHEDULES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED,
+    USER_SNAPSHOTS_MAX,
+};
 use pando_types::{Errno, FileName, Generation, InodeId, Reply, Schedule, ShardId, SlotId, Snapshot, Snapshots};
 
 use super::{OpError, segments};
-use crate::keys::{PREFIX_BYTES, after, extent, history, inode, owner, schedule, snapshot_name};
+use crate::keys::{PREFIX_BYTES, after, extent, history, inode, owner, schedule, snapshot_name, snapshot_owner};
 use crate::kv::View;
 use crate::txn::Txn;
 
 /// EEXIST, ENOSPC; EINVAL on another shard than 0. Busy while a change of several shards is under way here.
-pub(super) fn create<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, name: &FileName) -> Result<Reply, OpError> {
+/// EDQUOT if it is charged to a `user` who has no share left.
+pub(super) fn create<V: View>(
+    txn: &mut Txn<'_, V>,
+    directory: InodeId,
+    name: &FileName,
+    user: Option<u32>,
+) -> Result<Reply, OpError> {
     if txn.shard() != ShardId(0) {
         return Err(Errno::EINVAL.into());
     }
@@ -21,13 +30,31 @@ pub(super) fn create<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, name: &F
     if known.live.len() >= SNAPSHOTS_MAX || generation == Generation::LAST {
         return Err(Errno::ENOSPC.into());
     }
+    if let Some(uid) = user {
+        let prefix = snapshot_owner::prefix();
+        let owners =
+            txn.scan(&prefix, &after(&prefix), USER_SNAPSHOTS_MAX, |_, value| snapshot_owner::decode(value))?;
+        if !has_share(uid, &owners, known.live.len()) {
+            return Err(Errno::EDQUOT.into());
+        }
+    }
     if !txn.raise(generation.next()) {
         return Err(OpError::Busy);
     }
     let live = known.live.into_iter().chain([Snapshot { generation, directory }]).collect();
     txn.set_snapshots(Snapshots { version: known.version + 1, upto: generation, live });
     txn.put(key, snapshot_name::encode(generation, txn.now()));
+    if let Some(uid) = user {
+        txn.put(snapshot_owner::key(generation), snapshot_owner::encode(uid));
+    }
     Ok(Reply::Snapshot(generation))
+}
+
+/// Whether a user may make another snapshot. `owners` has a uid for each snapshot of a user.
+pub(super) fn has_share(uid: u32, owners: &[u32], total: usize) -> bool {
+    owners.iter().filter(|owner| **owner == uid).count() < SNAPSHOTS_PER_USER_MAX
+        && owners.len() < USER_SNAPSHOTS_MAX
+        && total < SNAPSHOTS_MAX - SNAPSHOTS_RESERVED
 }
 
 /// ENOENT; EBUSY for the last one of a directory that has a schedule; EINVAL on another shard than 0.
@@ -46,6 +73,7 @@ pub(super) fn delete<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, name: &F
     snapshots.version += 1;
     snapshots.live.retain(|snapshot| *snapshot != gone);
     txn.set_snapshots(snapshots);
+    txn.delete(snapshot_owner::key(gone.generation));
     txn.delete(key);
     Ok(Reply::Done)
 }

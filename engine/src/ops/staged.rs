@@ -27,3 +27,21 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, place: Opti
     txn.put(key, staged::encode(place));
     Ok(Reply::Done)
 }
+
+/// As [`set`], on behalf of one staging folder. EPERM if the record belongs to another folder.
+pub(super) fn report<V: View>(
+    txn: &mut Txn<'_, V>,
+    session: SessionId,
+    place: &str,
+    is_stored: bool,
+) -> Result<Reply, OpError> {
+    let recorded = txn.get(&staged::key(session))?.map(|value| staged::decode(&value)).transpose()?;
+    if recorded.is_some_and(|recorded| folder_id(&recorded) != folder_id(place)) {
+        return Err(Errno::EPERM.into());
+    }
+    set(txn, session, (!is_stored).then_some(place))
+}
+
+fn folder_id(place: &str) -> &str {
+    place.rsplit_once('#').map_or(place, |(_, id)| id)
+}

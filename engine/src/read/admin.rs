@@ -153,6 +153,12 @@ pub fn named_snapshots(view: &impl View, of: &[InodeId]) -> Result<Vec<NamedSnap
     Ok(found)
 }
 
+/// A uid for each snapshot that is charged to an ordinary user; in the state of shard 0.
+pub fn snapshot_owners(view: &impl View) -> Result<Vec<u32>, ReadError> {
+    let prefix = keys::snapshot_owner::prefix();
+    collect(view, &prefix, &after(&prefix), SNAPSHOTS_MAX, |_, value| keys::snapshot_owner::decode(value))
+}
+
 /// The schedules of snapshots, by directory and name; in the state of shard 0.
 pub fn schedules(view: &impl View) -> Result<Vec<Schedule>, ReadError> {
     let prefix = schedule::prefix();

@@ -256,6 +256,8 @@ impl Model {
             | Command::SetSnapshots(_)
             | Command::DropHistory { .. }
             | Command::CreateSnapshot { .. }
+            | Command::CreateUserSnapshot { .. }
+            | Command::ReportStaged { .. }
             | Command::DeleteSnapshot { .. }
             | Command::SetSchedule(_)
             | Command::CreateNear(_)

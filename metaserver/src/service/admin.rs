@@ -59,6 +59,7 @@ pub(super) async fn status(here: &Replicas) -> Result<Response, FsError> {
     let map = here.hinted_map()?;
     let ((nodes, mut problems), clocks) = join(placement::nodes(here, &map), clock::survey::problems(here)).await;
     let shard_map = with_leaders(map, &nodes);
+    problems.extend(super::snapshot_usage::problem(&shard).await?);
     let mut totals = Totals::default();
     let asked = shard_map.shards.iter().map(|shard| async move { (shard.id, here.totals(shard.id).await) });
     let (answers, differences) = join(join_all(asked), compare::problems(here, &shard_map)).await;

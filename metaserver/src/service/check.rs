@@ -81,11 +81,13 @@ fn command(command: &Command, session: SessionId) -> Result<(), Errno> {
         Command::Stage { place, .. } => {
             refuse(place.as_ref().is_some_and(|place| place.len() > STAGED_PLACE_BYTES_MAX), Errno::EINVAL)
         }
+        Command::ReportStaged { place, .. } => refuse(place.len() > STAGED_PLACE_BYTES_MAX, Errno::EINVAL),
         Command::CloneFiles(clone) => refuse(clone.files.len() > FILES_PER_CLONE_MAX, Errno::E2BIG),
         Command::CloneRange(_)
         | Command::ClonePast { .. }
         | Command::SetSchedule(_)
         | Command::CreateSnapshot { .. }
+        | Command::CreateUserSnapshot { .. }
         | Command::DeleteSnapshot { .. }
         | Command::Lock { .. }
         | Command::Unlink { .. }
@@ -105,6 +107,7 @@ pub(super) fn needs_room(command: &Command) -> bool {
         | Command::CreateNear(_)
         | Command::ReserveInodes { .. }
         | Command::CreateSnapshot { .. }
+        | Command::CreateUserSnapshot { .. }
         | Command::CloneFiles(_)
         | Command::CloneRange(_)
         | Command::ClonePast { .. }

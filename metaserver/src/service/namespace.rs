@@ -69,7 +69,7 @@ pub(super) async fn change(
             return Ok(Response::Reply(Reply::Refused(Errno::EEXIST)));
         }
     }
-    if let Command::CreateSnapshot { .. } = &envelope.command {
+    if let Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } = &envelope.command {
         return snapshots::create(here, &shard, envelope).await.map(Response::Reply);
     }
     if let Command::Lock { .. } = &envelope.command {

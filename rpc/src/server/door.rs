@@ -7,17 +7,17 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
 use std::net::IpAddr;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use pando_types::limits::HANDSHAKES_MAX;
+use pando_types::limits::{GUEST_CONNECTIONS_MAX, HANDSHAKES_MAX};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{debug, warn};
 
-use crate::frame;
-use crate::tls::{Role, Tls, disagreement};
+use crate::tls::{Role, disagreement};
+use crate::{Access, frame, socket_owner};
 
 /// A peer that connects has shown who it is within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,11 +33,20 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// See the module.
 pub(super) struct Door {
-    tls: Option<Tls>,
+    access: Access,
+    guests: Arc<Semaphore>,
     /// [`HELLO_TIMEOUT`], but in tests.
     patience: Duration,
     turns: Semaphore,
     told: Mutex<HashMap<(IpAddr, String), Instant>>,
+}
+
+/// Who is at the other end of a connection.
+pub(super) enum Identity {
+    /// It has this role, by its certificate or as a trusted user.
+    Role(Role),
+    /// Another local user, of a server without certificates: it may send public requests only.
+    Guest { _slot: OwnedSemaphorePermit },
 }
 
 /// Why a connection is not let in.
@@ -55,12 +64,13 @@ impl From<io::Error> for Refusal {
 }
 
 impl Door {
-    pub fn new(tls: Option<Tls>) -> Door {
-        Door { tls, patience: HELLO_TIMEOUT, turns: Semaphore::new(HANDSHAKES_MAX), told: Mutex::default() }
+    pub fn new(access: Access) -> Door {
+        let guests = Arc::new(Semaphore::new(GUEST_CONNECTIONS_MAX));
+        Door { access, guests, patience: HELLO_TIMEOUT, turns: Semaphore::new(HANDSHAKES_MAX), told: Mutex::default() }
     }
 
     /// The connection once it may send requests, and what its peer may ask for.
-    pub async fn admit(&self, stream: TcpStream, from: IpAddr) -> Option<(Box<dyn Stream>, Role)> {
+    pub async fn admit(&self, stream: TcpStream, from: IpAddr) -> Option<(Box<dyn Stream>, Identity)> {
         match tokio::time::timeout(self.patience, self.shake_hands(stream)).await {
             Ok(Ok(admitted)) => return Some(admitted),
             Ok(Err(Refusal::Wrong(why))) => self.tell(from, why),
@@ -70,14 +80,28 @@ impl Door {
         None
     }
 
-    async fn shake_hands(&self, stream: TcpStream) -> Result<(Box<dyn Stream>, Role), Refusal> {
+    /// The peer's identity if it is a guest. A socket whose owner is unknown counts as one.
+    fn guest(&self, stream: &TcpStream) -> Result<Option<Identity>, Refusal> {
+        if !matches!(self.access, Access::Loopback)
+            || socket_owner::peer_uid(stream.local_addr()?, stream.peer_addr()?).is_some_and(socket_owner::is_trusted)
+        {
+            return Ok(None);
+        }
+        match self.guests.clone().try_acquire_owned() {
+            Ok(slot) => Ok(Some(Identity::Guest { _slot: slot })),
+            Err(_) => Err(Refusal::Wrong(format!("other users have {GUEST_CONNECTIONS_MAX} connections open already"))),
+        }
+    }
+
+    async fn shake_hands(&self, stream: TcpStream) -> Result<(Box<dyn Stream>, Identity), Refusal> {
+        let guest = self.guest(&stream)?;
         let _turn = self.turns.acquire().await.expect("the semaphore is never closed");
         stream.set_nodelay(true)?;
-        let (mut stream, role): (Box<dyn Stream>, Role) = match &self.tls {
-            None => (Box::new(stream), Role::Node),
-            Some(tls) => {
+        let (mut stream, identity): (Box<dyn Stream>, Identity) = match &self.access {
+            Access::Loopback | Access::Anybody => (Box::new(stream), guest.unwrap_or(Identity::Role(Role::Node))),
+            Access::Tls(tls) => {
                 let (stream, role) = tls.accept(stream).await?;
-                (Box::new(stream), role)
+                (Box::new(stream), Identity::Role(role))
             }
         };
         let mut theirs = [0; frame::HELLO_BYTES];
@@ -90,7 +114,7 @@ impl Door {
             stream.flush().await?;
         }
         Err(Refusal::Wrong(match version {
-            Some(frame::VERSION) => return Ok((stream, role)),
+            Some(frame::VERSION) => return Ok((stream, identity)),
             Some(version) => format!(
                 "it speaks rpc version {version}, this server {}; run the same version of Pando on both sides",
                 frame::VERSION
@@ -118,8 +142,6 @@ impl Door {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tokio::net::TcpListener;
 
     use super::*;
@@ -127,7 +149,7 @@ mod tests {
     #[tokio::test]
     async fn those_who_say_nothing_take_a_turn_each_and_not_for_long() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let door = Arc::new(Door { patience: Duration::from_secs(1), ..Door::new(None) });
+        let door = Arc::new(Door { patience: Duration::from_secs(1), ..Door::new(Access::Loopback) });
         let mut silent = Vec::new();
         let mut asked = tokio::task::JoinSet::new();
         for _ in 0..HANDSHAKES_MAX + 20 {
@@ -149,7 +171,7 @@ mod tests {
 
     #[test]
     fn what_has_been_told_is_not_told_again_and_not_kept_for_ever() {
-        let door = Door::new(None);
+        let door = Door::new(Access::Loopback);
         let from = |n: usize| IpAddr::from([10, 0, (n >> 8) as u8, n as u8]);
         for n in 0..3 * TOLD_MAX {
             door.tell(from(n), "why".into());

@@ -136,7 +136,7 @@ async fn a_certificate_says_what_its_holder_may_ask() {
     }
     let (_server, address) = serve(Access::Loopback).await;
     let answer = ask(None, &address, Request::ShardMap).await.unwrap();
-    assert_eq!(answer, Ok(Response::Done), "without TLS there is nobody to tell from a node");
+    assert_eq!(answer, Ok(Response::Done), "without TLS the server's own user may do everything");
 }
 
 /// Each pair of ends that must not meet; both are told why, the connecting one in its error.

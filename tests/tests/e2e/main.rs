@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod access_roles;
+mod access_snapshots;
 mod appends;
 mod checkpoints;
 mod clocks;

@@ -1,0 +1,45 @@
+//! Users' shares of snapshots, and which folder may change a record of staged segments.
+
+use pando_types::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED, USER_SNAPSHOTS_MAX};
+use pando_types::{Command, Errno, Reply, SessionId};
+
+use super::snapshots::has_share;
+use crate::harness::{ROOT, World, name};
+use crate::read;
+
+#[test]
+fn user_at_snapshot_limit_is_refused_until_one_is_deleted() {
+    let mut world = World::new();
+    let create = |text: &str, uid| Command::CreateUserSnapshot { directory: ROOT, name: name(text), uid };
+    for number in 0..SNAPSHOTS_PER_USER_MAX {
+        assert!(matches!(world.lead(create(&number.to_string(), 7)), Reply::Snapshot(_)));
+    }
+    assert_eq!(world.run(create("more", 7)), Reply::Refused(Errno::EDQUOT));
+    assert!(matches!(world.run(create("other", 8)), Reply::Snapshot(_)));
+    assert_eq!(world.run(Command::DeleteSnapshot { directory: ROOT, name: name("0") }), Reply::Done);
+    assert!(matches!(world.run(create("more", 7)), Reply::Snapshot(_)));
+    world.fsck();
+}
+
+#[test]
+fn users_together_leave_snapshots_for_root() {
+    let owners: Vec<u32> = (0..USER_SNAPSHOTS_MAX as u32).collect();
+    assert!(has_share(7, &owners[1..], owners.len()) && !has_share(7, &owners, owners.len()));
+    let open = SNAPSHOTS_MAX - SNAPSHOTS_RESERVED;
+    assert!(has_share(7, &[], open - 1) && !has_share(7, &[], open));
+}
+
+#[test]
+fn staged_record_is_changed_only_from_its_folder() {
+    let mut world = World::new();
+    let report =
+        |place: &str, is_stored| Command::ReportStaged { session: SessionId(9), place: place.into(), is_stored };
+    assert_eq!(world.run(report("a:/disk#1", false)), Reply::Done);
+    for is_stored in [false, true] {
+        assert_eq!(world.run(report("a:/disk#2", is_stored)), Reply::Refused(Errno::EPERM));
+    }
+    assert_eq!(world.run(report("b:/moved#1", false)), Reply::Done);
+    assert_eq!(read::staged(&world.view()).unwrap(), [(SessionId(9), "b:/moved#1".to_owned())]);
+    assert_eq!(world.run(report("b:/moved#1", true)), Reply::Done);
+    assert_eq!(read::staged(&world.view()).unwrap(), []);
+}
