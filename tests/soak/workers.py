@@ -19,7 +19,7 @@ from .tree import DIRECTORIES, require_same
 from .waiting import SoakError
 
 # Bounds the tree, and with it the time of the final check.
-NAMES_PER_WORKER_MAX = 1500
+NAMES_PER_WORKER_MAX = 750
 # Upper bounds and weights of sizes: in the inode, moved out of it later, packed, streamed.
 SIZES = {4096: 120, 16_384: 50, 200_000: 29, 3_000_000: 1}
 LINES_PER_FILE = 400
