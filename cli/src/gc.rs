@@ -7,7 +7,7 @@ use anyhow::anyhow;
 use serde_json::json;
 
 use crate::address::{Connection, Which};
-use crate::output;
+use crate::{escape, output};
 
 /// A mount tells the servers within 2 s if they do not know what it has.
 const OBJECTION_TIME: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub async fn run(args: &Gc, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn give_up(connection: &Connection, place: &str) -> anyhow::Result<()> {
     let staged = connection.meta.staged().await.map_err(|e| anyhow!(e.detail))?;
-    let lost: Vec<_> = staged.into_iter().filter(|(_, at)| at == place).collect();
+    let lost: Vec<_> = staged.into_iter().filter(|(_, at)| escape::line(at) == escape::line(place)).collect();
     anyhow::ensure!(!lost.is_empty(), "nothing is only on {place}; `pando status` tells the places");
     for (session, _) in lost {
         connection.meta.stage(session, None).await.map_err(|e| anyhow!(e.detail))?;
@@ -63,7 +63,7 @@ async fn give_up(connection: &Connection, place: &str) -> anyhow::Result<()> {
     while Instant::now() < until {
         tokio::time::sleep(OBJECTION_TIME / 10).await;
         let staged = connection.meta.staged().await.map_err(|e| anyhow!(e.detail))?;
-        let is_back = staged.iter().any(|(_, at)| at == place);
+        let is_back = staged.iter().any(|(_, at)| escape::line(at) == escape::line(place));
         anyhow::ensure!(!is_back, "the mount that has {place} is alive and stores what is there; nothing was given up");
     }
     Ok(())

@@ -59,7 +59,9 @@ fn only_a_disk_that_is_lost_can_be_given_up_and_what_was_on_it_is_told() {
     }
     let folder = scratch();
     let mut wired = Wired::start(1);
-    wired.add_mount(&["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
+    // `status` shows this name escaped on one line, and `gc` takes it as shown.
+    let staging = folder.path().join("s\x1b[31m\nhealth on fire");
+    wired.add_mount(&["--staging", staging.to_str().unwrap(), "--staged", "/"]);
     let path = wired.mount(0).join("file");
     fs::write(&path, seeded(1, 1 << 20)).unwrap();
     let (objects, away) = (wired.objects(), wired.objects().with_extension("away"));
