@@ -11,12 +11,12 @@ mod tree;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::time::Instant;
 
 use dashmap::DashMap;
 use pando_types::delegation::Delivery;
 use pando_types::{Attr, FsError, InodeId, SessionId, ShardId};
 
+use crate::boot_clock::BootInstant;
 use crate::file::Files;
 use crate::meta::Meta;
 use crate::meta::listen::Delegated;
@@ -77,7 +77,7 @@ impl Delegations {
     }
 
     /// A directory that was made by a call that began then, and is delegated.
-    pub(crate) fn begin(self: &Arc<Self>, attr: Attr, begun: Instant) {
+    pub(crate) fn begin(self: &Arc<Self>, attr: Attr, begun: BootInstant) {
         let root = attr.inode;
         let Some(session) = self.meta.session() else { return };
         let delegation = Arc::new(Delegation::new(attr, session, begun, self.lost.clone()));
@@ -192,7 +192,7 @@ impl Delegations {
 }
 
 impl Delegated for Delegations {
-    fn heard(&self, session: SessionId, shard: ShardId, sent: Instant) {
+    fn heard(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
         let (roots, live) = (self.roots(), self.meta.session());
         for delegation in roots.values().filter(|delegation| self.meta.shard(delegation.root) == shard) {
             match live == Some(delegation.session) {

@@ -12,6 +12,8 @@ use dashmap::DashMap;
 use pando_types::limits::{DELEGATION_TTL_MS, LEASE_MS};
 use pando_types::{InodeId, ShardId};
 
+use crate::boot_clock::BootInstant;
+
 /// Leases remembered, at about 50 bytes each; with more, nothing further is kept until some have run out.
 const LEASES_MAX: usize = 256 << 10;
 /// Time between two sweeps of a full table: each walks all of it.
@@ -50,7 +52,7 @@ pub(crate) struct Leases {
     held: DashMap<InodeId, Held>,
     swept: Mutex<Option<Instant>>,
     /// When a question that each shard has answered was sent.
-    heard: DashMap<ShardId, Instant>,
+    heard: DashMap<ShardId, BootInstant>,
     keeper: OnceLock<Arc<dyn Keeper>>,
 }
 
@@ -122,7 +124,7 @@ impl Leases {
     }
 
     /// A shard has answered a question that was sent then: the leases are still good.
-    pub(crate) fn hear(&self, shard: ShardId, sent: Instant) {
+    pub(crate) fn hear(&self, shard: ShardId, sent: BootInstant) {
         self.heard.insert(shard, sent);
     }
 
@@ -162,7 +164,7 @@ mod tests {
 
     fn leased() -> Leases {
         let leases = Leases::default();
-        leases.hear(SHARD, Instant::now());
+        leases.hear(SHARD, BootInstant::now());
         leases.accept(&[DIR], leases.recalls());
         leases
     }
@@ -171,7 +173,7 @@ mod tests {
     fn only_what_was_asked_under_a_lease_is_kept() {
         let leases = Leases::default();
         let before = leases.now();
-        leases.hear(SHARD, Instant::now());
+        leases.hear(SHARD, BootInstant::now());
         leases.accept(&[DIR], leases.recalls());
         assert!(!leases.covers(DIR, SHARD, before), "it may have changed before the lease was given");
         let since = leases.now();
@@ -194,7 +196,7 @@ mod tests {
     #[test]
     fn nothing_is_kept_of_a_shard_that_is_silent() {
         let leases = leased();
-        leases.hear(SHARD, Instant::now().checked_sub(TTL).expect("the machine has run for some seconds"));
+        leases.hear(SHARD, BootInstant::now().checked_sub(TTL).expect("the machine has run for some seconds"));
         assert!(!leases.covers(DIR, SHARD, leases.now()));
     }
 

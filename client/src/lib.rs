@@ -2,6 +2,7 @@
 //!
 //! Not here: FUSE (client-fuse), servers. Invariant: what `lib.rs` exports is all that front ends use.
 
+mod boot_clock;
 mod cache;
 pub mod checkpoint;
 pub mod client;

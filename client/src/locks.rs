@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dashmap::DashMap;
 use futures::future::BoxFuture;
@@ -18,6 +18,7 @@ use pando_types::locks::{Lock, LockChange, LockReply, Owner, Table, Waits};
 use pando_types::{Errno, ErrorKind, FsError, InodeId, Reply, SessionId, ShardId};
 use tokio::sync::{Notify, Semaphore};
 
+use crate::boot_clock::BootInstant;
 use crate::file::Files;
 use crate::meta::Meta;
 use crate::namespace::Namespace;
@@ -67,7 +68,7 @@ pub enum Locking {
 /// A shard with files that are this client's to decide about.
 struct Heard {
     /// When the last question was sent that it has answered.
-    at: Option<Instant>,
+    at: Option<BootInstant>,
     /// It is being asked who wants one.
     asked: bool,
 }
@@ -90,7 +91,7 @@ struct State {
     session: Option<SessionId>,
     /// There are no others, and no shard is asked.
     home: bool,
-    used: Option<Instant>,
+    used: Option<BootInstant>,
 }
 
 impl State {
@@ -108,7 +109,7 @@ impl State {
             let own = locks.into_iter().map(|lock| lock.of(SessionId::LEADER)).collect();
             self.table = Table::of(own).unwrap_or_default();
         }
-        (self.home, self.used) = (true, Some(Instant::now()));
+        (self.home, self.used) = (true, Some(BootInstant::now()));
     }
 
     fn lose(&mut self) {
@@ -176,7 +177,7 @@ impl Locks {
             if file.with(|state| state.table.converts(&wanted)) {
                 self.release_there(inode, file, wanted).await?;
             }
-            let sent = Instant::now();
+            let sent = BootInstant::now();
             let reply = self.ask(inode, file, wanted).await?;
             anew = true;
             match reply {
@@ -221,7 +222,7 @@ impl Locks {
             if !state.home || !trusted || state.session != self.meta.session() {
                 return None;
             }
-            state.used = Some(Instant::now());
+            state.used = Some(BootInstant::now());
             if state.table.converts(&wanted) {
                 state.table.release(&wanted);
                 file.changed.notify_waiters();
@@ -348,7 +349,7 @@ impl Locks {
     }
 
     /// A shard, which has answered a question of then, is asked from now on who wants a file back.
-    fn attend(self: &Arc<Self>, shard: ShardId, sent: Option<Instant>) {
+    fn attend(self: &Arc<Self>, shard: ShardId, sent: Option<BootInstant>) {
         let mut shards = lock(&self.shards);
         let heard = shards.entry(shard).or_insert(Heard { at: None, asked: false });
         heard.at = heard.at.max(sent);
@@ -359,7 +360,7 @@ impl Locks {
 
     /// Nothing was heard of a file's shard for long: is it still this client's?
     async fn confirm(self: &Arc<Self>, inode: InodeId, file: &File) -> Result<(), FsError> {
-        let sent = Instant::now();
+        let sent = BootInstant::now();
         let known = self.meta.keep_session(inode).await;
         match known {
             Ok(()) if file.with(|state| state.session == self.meta.session()) => {
@@ -442,14 +443,14 @@ impl Drop for Waiting<'_> {
 /// Asks a shard, as long as there are files of it that this client decides about, which of them others want.
 fn tend(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut swept: Option<(Instant, InodeId)> = None;
+        let mut swept: Option<(BootInstant, InodeId)> = None;
         loop {
             let Some(own) = locks.upgrade() else { return };
             if swept.is_none_or(|(at, one)| at.elapsed() >= SWEEP_PAUSE || own.meta.shard(one) != shard) {
-                swept = own.sweep(shard).await.map(|one| (Instant::now(), one));
+                swept = own.sweep(shard).await.map(|one| (BootInstant::now(), one));
             }
             let Some((_, one)) = swept else { return };
-            let sent = Instant::now();
+            let sent = BootInstant::now();
             match own.meta.lock_recalls(shard, one).await {
                 Ok(files) => {
                     own.attend(shard, Some(sent));

@@ -6,7 +6,6 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Instant;
 
 use futures::future::BoxFuture;
 use pando_types::command::{AttrChange, CloneRange, Commit, Create, Rename, RenameMode, XattrMode};
@@ -16,6 +15,7 @@ use pando_types::{
     Attr, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, SegmentId, SessionId, ShardId, XattrName,
 };
 
+use crate::boot_clock::BootInstant;
 use crate::client::names::Names;
 use crate::delegation::{Delegation, Delegations, Found, Local};
 use crate::file::{Committed, Files, Metadata};
@@ -153,7 +153,7 @@ impl Namespace {
         let (parent, name, kind) = (create.parent, create.name.clone(), create.node.kind());
         let attr = match kind == FileKind::Directory && !self.sync_names && self.delegations.have_room() {
             true => {
-                let begun = Instant::now();
+                let begun = BootInstant::now();
                 let (attr, delegated) = self.meta.create_delegated(create).await?;
                 if delegated {
                     self.delegations.begin(attr.clone(), begun);

@@ -21,13 +21,6 @@ pub enum KvError {
     Injected,
 }
 
-impl KvError {
-    /// Whether the store's files are damaged, so that another try cannot help.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, KvError::Rocks(error) if error.kind() == rocksdb::ErrorKind::Corruption)
-    }
-}
-
 /// What [`View::scan`] calls for each key and value; `Break` ends the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 

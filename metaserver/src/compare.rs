@@ -142,6 +142,7 @@ async fn digest_of(here: &Replicas, shard: &Shard, node: NodeId, index: u64, pac
         let obstacle = match ask_step(here, shard, node, index).await.ok_or("its node cannot be reached")? {
             Ok(DigestProgress::Done(digest)) => return Ok(digest),
             Ok(DigestProgress::Missed) => return Err("it was restarted or rebuilt meanwhile".into()),
+            Ok(DigestProgress::Unreadable) => return Err(Comparison::UNREADABLE.into()),
             Ok(DigestProgress::Running) => {
                 if pace == Pace::Background {
                     sleep((begun.elapsed() * REST_FACTOR).min(REST_MAX)).await;

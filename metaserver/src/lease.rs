@@ -291,10 +291,10 @@ impl Shard {
                 reign.filter(|(of, _)| *of == term).unwrap_or_else(|| *reign.insert((term, Instant::now()))).1
             };
             let known = self.read(|view| read::sessions(view, self.id)).await?;
-            let all = known.iter().all(|session| self.recalls.is_attached(*session));
+            let all = known.iter().all(|session| self.recalls.is_attached(*session, term));
             if all || since.elapsed() > TTL {
                 self.leases.settled.store(term, Ordering::Release);
-            } else if known.iter().all(|session| *session == by || self.recalls.is_attached(*session)) {
+            } else if known.iter().all(|session| *session == by || self.recalls.is_attached(*session, term)) {
                 return Ok(());
             } else {
                 tokio::time::sleep(PAUSE).await;

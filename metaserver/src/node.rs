@@ -115,7 +115,9 @@ impl Node {
                 changing,
             });
             if let Err(error) = membership::take_place(&replicas, &place).await {
-                replicas.shutdown().await?;
+                if let Err(error) = replicas.shutdown().await {
+                    warn!(%error, "a node that could not start did not stop cleanly");
+                }
                 close(replicas).await;
                 return Err(error);
             }
@@ -158,9 +160,9 @@ impl Node {
         Box::pin(async move {
             let Node { replicas, tasks } = self;
             drop(tasks);
-            replicas.shutdown().await?;
+            let stopped = replicas.shutdown().await;
             close(replicas).await;
-            Ok(())
+            Ok(stopped?)
         })
     }
 }

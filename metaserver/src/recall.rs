@@ -77,6 +77,8 @@ struct Client {
     listener: Listener,
     /// It has answered to its number: it keeps nothing from before.
     attached: bool,
+    /// The term in which it was last heard. Other leaders may have given it leases since.
+    term: u64,
     /// It has asked what is wanted of it.
     follows: bool,
     heard: Instant,
@@ -100,6 +102,7 @@ impl Client {
             number: 0,
             listener: Listener::default(),
             attached: false,
+            term: 0,
             follows: false,
             heard: now,
             more: Arc::default(),
@@ -135,8 +138,10 @@ impl Client {
 
 impl Recalls {
     /// A session has begun. There is nothing that it could have kept under an earlier leader.
-    pub(crate) fn greet(&self, session: SessionId) {
-        lock(&self.clients).entry(session).or_insert_with(|| Client::new(Instant::now())).attached = true;
+    pub(crate) fn greet(&self, session: SessionId, term: u64) {
+        let mut clients = lock(&self.clients);
+        let client = clients.entry(session).or_insert_with(|| Client::new(Instant::now()));
+        (client.attached, client.term) = (true, term);
     }
 
     /// A session has ended: nobody waits for it any more.
@@ -156,7 +161,8 @@ impl Recalls {
         let client = clients.entry(session).or_insert_with(|| Client::new(now));
         let silent = std::mem::replace(&mut client.heard, now) + TTL < now;
         // What another leader has told is not what this one will.
-        let known = said.attachment != 0 && said.attachment == client.listener.attachment && !silent;
+        let same_term = std::mem::replace(&mut client.term, term) == term;
+        let known = same_term && said.attachment != 0 && said.attachment == client.listener.attachment && !silent;
         let number = self.attachments.fetch_add(u64::from(!known), Ordering::Relaxed) + 1;
         let attachment = if known { client.listener.attachment } else { term << 32 | number & u64::from(u32::MAX) };
         client.listener = Listener { attachment, ..said };
@@ -173,8 +179,8 @@ impl Recalls {
     }
 
     /// Whether this client has answered to this leader: it keeps nothing that an earlier one has let it keep.
-    pub(crate) fn is_attached(&self, session: SessionId) -> bool {
-        lock(&self.clients).get(&session).is_some_and(|client| client.attached)
+    pub(crate) fn is_attached(&self, session: SessionId, term: u64) -> bool {
+        lock(&self.clients).get(&session).is_some_and(|client| client.attached && client.term == term)
     }
 
     /// Asks for a directory that is delegated.
@@ -342,6 +348,17 @@ mod tests {
     const CLIENT: SessionId = SessionId(1);
 
     #[test]
+    fn a_leader_that_leads_again_waits_for_clients_to_drop_what_they_keep() {
+        let recalls = Recalls::default();
+        let attachment = recalls.hear(CLIENT, Listener::default(), 3, Instant::now()).attachment;
+        let said = Listener { attachment, ..Listener::default() };
+        recalls.hear(CLIENT, said, 3, Instant::now());
+        assert!(recalls.is_attached(CLIENT, 3));
+        assert!(!recalls.is_attached(CLIENT, 5), "it may hold leases of the leader of term 4");
+        assert_ne!(recalls.hear(CLIENT, said, 5, Instant::now()).attachment, attachment);
+    }
+
+    #[test]
     fn a_wait_is_counted_over_those_who_wait_but_not_over_a_pause() {
         let recalls = Recalls::default();
         let (begin, step) = (Instant::now(), FORGET_AFTER / 2);
@@ -409,7 +426,7 @@ mod tests {
     #[test]
     fn what_a_client_has_told_another_leader_answers_no_question_of_this_one() {
         let recalls = Recalls::default();
-        recalls.greet(CLIENT);
+        recalls.greet(CLIENT, 3);
         recalls.ask_open(CLIENT, InodeId(7));
         let said = Listener { attachment: 2 << 32 | 5, dropped: 40, keeps: false };
         let heard = recalls.hear(CLIENT, said, 3, Instant::now());
@@ -461,6 +478,6 @@ mod tests {
             () = recalls.dropped(CLIENT, number) => {}
             () = asks => {}
         }
-        assert!(!recalls.is_attached(CLIENT));
+        assert!(!recalls.is_attached(CLIENT, 3));
     }
 }

@@ -57,10 +57,21 @@ pub enum ServerError {
     /// The shard.
     #[error(transparent)]
     Shard(#[from] ShardError),
-    /// Log or state is damaged, and no other nodes can rebuild it.
+    /// Log or state is damaged, and the other nodes are too few to rebuild it, or not known.
     #[error(
-        "{cause}, and no majority of other nodes can rebuild it; restore {data} from a backup, or give up the \
-         changes that cannot be read: create the file {data}/ACCEPT_LOSS and start again"
+        "{cause}, and no majority of other nodes is known that can rebuild it; name them in `join`, or else stop \
+         the others, create the file {data}/ACCEPT_LOSS, and start this node together with an undamaged one"
+    )]
+    NoMajority {
+        /// What is missing.
+        cause: String,
+        /// The data directory.
+        data: PathBuf,
+    },
+    /// Log or state of the only node is damaged.
+    #[error(
+        "{cause}, and there is no other replica; restore {data} from a backup, or give up the changes that cannot \
+         be read: create the file {data}/ACCEPT_LOSS and start again"
     )]
     Damaged {
         /// What is missing.
@@ -156,7 +167,7 @@ impl Server {
         let place = Place { address, labels, founding, replicas, seeds, joined, last_map: None };
         let (state, log, token) = (directory.state(), directory.log(), directory.token().clone());
         let ground = Arc::new(Ground { config, state, log, node, mount, token, store, pool, session_ttl, service });
-        let mut running = ground.start(place.clone()).await?;
+        let mut running = ground.start(place.clone(), None).await?;
         directory.founded()?;
         running.serve(&ground.service, place.clone());
         info!(address = %rpc.address(), cluster = ground.mount.cluster, %node, "metadata server started");

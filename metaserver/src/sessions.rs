@@ -85,7 +85,7 @@ impl Shard {
         match self.proposer.propose_own(open).await? {
             Reply::Session(session) => {
                 self.sessions.insert(session);
-                self.recalls.greet(session);
+                self.recalls.greet(session, self.group.term());
                 Ok(session)
             }
             other => Err(FsError::bug(format!("opening a session was answered with {other:?}"))),

@@ -30,18 +30,28 @@ pub enum DigestProgress {
     Done(u64),
     /// The replica is past the index and has no view of it.
     Missed,
+    /// The replica cannot read its state.
+    Unreadable,
 }
 
 impl Comparison {
+    /// The reason in `skipped` for [`DigestProgress::Unreadable`]. Stored, so it never changes.
+    pub const UNREADABLE: &str = "its state cannot be read";
+
     /// Whether all replicas that gave a digest gave the same one.
     pub fn agree(&self) -> bool {
         self.digests.windows(2).all(|pair| pair[0].1 == pair[1].1)
     }
 
-    /// If the replicas differ: a sentence that names them and says what to do.
+    /// If the replicas differ or one is damaged: a sentence that names them and says what to do.
     pub fn problem(&self) -> Option<String> {
         if self.agree() {
-            return None;
+            let (node, _) = self.skipped.iter().find(|(_, reason)| reason == Self::UNREADABLE)?;
+            return Some(format!(
+                "node {node} cannot read its replica of shard {}; check its disk, then stop it, remove its folder \
+                 `log`, and start it so that it is rebuilt",
+                self.shard
+            ));
         }
         let start = format!("replicas of shard {} differ at log index {}", self.shard, self.index);
         let replace = "`pando node remove` it, let it join again with an empty data directory, and run `pando fsck`";

@@ -8,7 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pando_types::command::{AttrChange, Commit, CommitContent, Create, NewNode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
@@ -19,6 +19,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::lost::{Lost, concerned};
 use super::tree::{Found, Tree};
+use crate::boot_clock::BootInstant;
 use crate::detached::detached;
 use crate::file::Committed;
 use crate::meta::Meta;
@@ -42,7 +43,7 @@ pub(crate) struct Delegation {
     /// Somebody waits for what is in the outbox.
     hurried: AtomicUsize,
     hurry: Notify,
-    begun: Instant,
+    begun: BootInstant,
     /// When the shard was last heard, in milliseconds since `begun`: a question that it has answered was sent then.
     heard: AtomicU64,
     lost: Arc<Lost>,
@@ -53,7 +54,7 @@ struct State {
     tree: Tree,
     ids: Range<u64>,
     /// The shard's time at a moment before this one, so that nothing is done here later than the shard is told.
-    clock: (Timestamp, Instant),
+    clock: (Timestamp, BootInstant),
     outbox: VecDeque<Outgoing>,
     /// Attributes that were set and are not told yet, with the number of the change: a commit that was made before them does not know
     /// them.
@@ -97,10 +98,10 @@ pub(crate) enum Local<T> {
 
 impl Delegation {
     /// A directory that was just made, by a call that began then.
-    pub(crate) fn new(attr: Attr, session: SessionId, begun: Instant, lost: Arc<Lost>) -> Delegation {
+    pub(crate) fn new(attr: Attr, session: SessionId, begun: BootInstant, lost: Arc<Lost>) -> Delegation {
         let state = State {
             phase: Phase::New,
-            clock: (attr.ctime, Instant::now()),
+            clock: (attr.ctime, BootInstant::now()),
             ids: 0..0,
             outbox: VecDeque::new(),
             sets: HashMap::new(),
@@ -139,7 +140,7 @@ impl Delegation {
     }
 
     /// The shard has answered a question that was sent then.
-    pub(crate) fn hear(&self, sent: Instant) {
+    pub(crate) fn hear(&self, sent: BootInstant) {
         let at = sent.saturating_duration_since(self.begun).as_millis() as u64;
         self.heard.fetch_max(at, Ordering::AcqRel);
     }

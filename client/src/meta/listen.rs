@@ -13,6 +13,7 @@ use pando_types::request::{Listener, Recalled, Request, Response};
 use pando_types::{ErrorKind, FsError, InodeId, SessionId, ShardId};
 
 use super::{Inner, unexpected};
+use crate::boot_clock::BootInstant;
 use crate::session::Session;
 
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
@@ -26,7 +27,7 @@ const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
 /// Who has directories that are delegated to this client.
 pub(crate) trait Delegated: Send + Sync {
     /// A shard has answered a question of this session that was sent then.
-    fn heard(&self, session: SessionId, shard: ShardId, sent: Instant);
+    fn heard(&self, session: SessionId, shard: ShardId, sent: BootInstant);
     /// Others want these.
     fn wanted(self: Arc<Self>, directories: Vec<InodeId>);
 }
@@ -59,15 +60,15 @@ impl Inner {
 fn follow(inner: Weak<Inner>, session: Arc<Session>, shard: ShardId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (mut said, mut open) = (Listener::default(), Vec::new());
-        let (mut heard, mut trusted) = (Instant::now(), true);
+        let (mut heard, mut trusted) = (BootInstant::now(), true);
         loop {
             let Some(own) = inner.upgrade() else { return };
             if session.has_ended() {
                 return own.lose(shard);
             }
             said.keeps = own.leases.are_wanted() && session.has_joined(shard);
-            let (sent, epoch) = (Instant::now(), own.router.epoch());
-            let until = if trusted { heard + TTL - MARGIN } else { sent + TTL };
+            let (sent, epoch) = (BootInstant::now(), own.router.epoch());
+            let until = Instant::now() + if trusted { (TTL - MARGIN).saturating_sub(heard.elapsed()) } else { TTL };
             let asked = tokio::time::timeout_at(until.into(), own.ask(&session, shard, (said, open.clone()), until));
             match asked.await.unwrap_or_else(|_| Err(FsError::unavailable("no answer in time"))) {
                 Ok(recalled) => {
@@ -97,7 +98,7 @@ impl Inner {
     fn take(
         &self,
         (session, shard): (SessionId, ShardId),
-        sent: Instant,
+        sent: BootInstant,
         said: &mut Listener,
         recalled: Recalled,
     ) -> Vec<InodeId> {

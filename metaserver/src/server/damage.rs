@@ -2,7 +2,7 @@
 //!
 //! Where other nodes can rebuild its replicas, it sets both aside and starts empty. Otherwise it
 //! refuses, until the operator accepts the loss. Not here: the rebuild (`placement/members.rs`).
-//! Invariant: nothing is deleted before every shard has shown a majority without it.
+//! Invariant: nothing is deleted before the replicas are rebuilt.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,13 +13,15 @@ use std::time::Duration;
 use pando_engine::{Engine, Kv, read};
 use pando_raft::{Host, MachineError, RaftError};
 use pando_types::NodeId;
-use pando_types::shard_map::{Shard, ShardMap};
+use pando_types::request::{Request, Response};
+use pando_types::shard_map::{ClusterTag, Shard, ShardMap};
 use tracing::{error, info, warn};
 
 use super::ground::Ground;
 use super::{ServerError, last_map};
 use crate::data_dir::failed;
 use crate::node::{Node, Place};
+use crate::peers::{ASK_TIMEOUT, ask_leader};
 use crate::replicas::Replicas;
 use crate::shard::ShardError;
 use crate::tasks::off_workers;
@@ -28,31 +30,60 @@ use crate::tasks::off_workers;
 const ACCEPT_LOSS: &str = "ACCEPT_LOSS";
 /// Begins the names of folders with files that are set aside.
 const ASIDE: &str = "damaged-";
-/// How often a node with such folders looks whether the cluster does without them.
-const DISCARD_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a node with such folders looks whether it is rebuilt; longer than a leader lease.
+const DISCARD_INTERVAL: Duration = Duration::from_secs(2);
+/// Begins RocksDB's errors about damaged files. The consensus library passes errors on as text.
+const CORRUPTION: &str = "Corruption: ";
 
 impl Ground {
-    /// Opens the databases, and starts the node on them.
-    pub(super) async fn start(&self, place: Place) -> Result<Node, ServerError> {
+    /// Opens the databases, and starts the node on them. `failure`: why it has just stopped.
+    pub(super) async fn start(&self, place: Place, failure: Option<String>) -> Result<Node, ServerError> {
         let (data, consent) = (&self.config.data, self.config.data.join(ACCEPT_LOSS));
         if consent.exists() {
+            let removed = fs::remove_file(&consent).and_then(|()| File::open(data)?.sync_all());
+            removed.map_err(|e| failed("remove", &consent, e))?;
             self.accept_loss().await.map_err(|error| self.lost(error))?;
-            fs::remove_file(&consent).map_err(|e| failed("remove", &consent, e))?;
             return self.start_as_it_is(place).await.map_err(|error| self.lost(error));
         }
         let place = Place { last_map: last_map::read(data), ..place };
+        let rebuildable = place.last_map.as_ref().is_some_and(|map| can_be_rebuilt(map, self.node));
         let cause = if place.last_map.is_some() && !Host::exists(&self.log)? {
             format!("the raft log in {} is missing", self.log.display())
+        } else if let Some(failure) = failure.filter(|failure| rebuildable && failure.contains(CORRUPTION)) {
+            // Opening does not read every block: the same failure would come again and again.
+            failure
         } else {
             match self.start_as_it_is(place.clone()).await {
                 Ok(node) => return Ok(node),
                 Err(error) => damage_of(&error).ok_or(error)?,
             }
         };
-        let map = place.last_map.clone().or_else(|| read::shard_map(&self.open_state().ok()?.view()).ok()?);
-        let Some(map) = map.filter(|map| held(map, self.node).all(has_majority_without_one)) else {
-            return Err(ServerError::Damaged { cause, data: data.clone() });
-        };
+        let is_unreplicated = |map: &ShardMap| map.shards.iter().all(|shard| shard.replicas.len() == 1);
+        match self.find_map(&place).await {
+            Some(map) if can_be_rebuilt(&map, self.node) => self.start_empty(place, map, &cause).await,
+            Some(map) if is_unreplicated(&map) => Err(ServerError::Damaged { cause, data: data.clone() }),
+            _ => Err(ServerError::NoMajority { cause, data: data.clone() }),
+        }
+    }
+
+    /// The shard map: of the file MAP, else of a node in `join`, else of the state.
+    async fn find_map(&self, place: &Place) -> Option<ShardMap> {
+        if place.last_map.is_some() {
+            return place.last_map.clone();
+        }
+        if !place.seeds.is_empty()
+            && let Ok(Response::ShardMap(map)) =
+                ask_leader(&*self.pool, &place.seeds, &Request::ShardMap, ASK_TIMEOUT).await
+            && map.cluster == ClusterTag::of(&self.mount.cluster)
+        {
+            return Some(map);
+        }
+        read::shard_map(&self.open_state().ok()?.view()).ok()?
+    }
+
+    /// Sets log and state aside, and starts without replicas.
+    async fn start_empty(&self, place: Place, map: ShardMap, cause: &str) -> Result<Node, ServerError> {
+        let data = &self.config.data;
         let shards: Vec<u32> = held(&map, self.node).map(|shard| shard.id.0).collect();
         error!(?shards, "{cause}; this node has lost its replicas, and has no vote until the others have rebuilt them");
         // In this order: a start that is cut off finds a map and no log, and comes here again.
@@ -95,19 +126,27 @@ fn damage_of(error: &ServerError) -> Option<String> {
     match error {
         ServerError::Raft(RaftError::Damaged(cause))
         | ServerError::Shard(ShardError::Raft(RaftError::Damaged(cause))) => Some(cause.clone()),
-        ServerError::State { dir, source } if source.is_damage() => {
-            Some(format!("the state database in {} is damaged ({source})", dir.display()))
-        }
-        _ => None,
+        other => other.to_string().contains(CORRUPTION).then(|| format!("a database is damaged ({other})")),
     }
+}
+
+/// Refuses tables without the file that lists them: RocksDB would begin anew and delete them.
+pub(super) fn check_state_files(state: &Path) -> Result<(), RaftError> {
+    let has = |end: &str| names_in(state, |name| name.ends_with(end)).map(|names| !names.is_empty());
+    if let (Ok(true), Ok(false)) = (has(".sst"), has("CURRENT")) {
+        return Err(RaftError::Damaged(format!("the file CURRENT in {} is missing", state.display())));
+    }
+    Ok(())
 }
 
 fn held(map: &ShardMap, node: NodeId) -> impl Iterator<Item = &Shard> {
     map.shards.iter().filter(move |shard| shard.replicas.contains(&node))
 }
 
-fn has_majority_without_one(shard: &Shard) -> bool {
-    shard.replicas.len() >= 3
+/// Whether every shard has a majority without this node. The map runs ahead of the replicas, so
+/// with one replica a shard it is never certain.
+fn can_be_rebuilt(map: &ShardMap, node: NodeId) -> bool {
+    map.replicas >= 3 && held(map, node).all(|shard| shard.replicas.len() >= 3)
 }
 
 /// Moves a folder's files into a new folder inside it: the folder itself may be a disk of its own.
@@ -130,11 +169,12 @@ fn names_in(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<P
     Ok(names)
 }
 
-/// Deletes what was set aside in these folders, once every shard works without it.
+/// Deletes what was set aside in these folders, once the node is rebuilt.
 pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Replicas>) {
     for folder in folders {
         for name in names_in(&folder, |name| name.starts_with(ASIDE)).unwrap_or_default() {
-            while !all_shards_answer(&replicas).await {
+            tokio::time::sleep(DISCARD_INTERVAL).await;
+            while !is_rebuilt(&replicas).await {
                 tokio::time::sleep(DISCARD_INTERVAL).await;
             }
             let aside = folder.join(name);
@@ -146,7 +186,11 @@ pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Repli
     }
 }
 
-async fn all_shards_answer(replicas: &Replicas) -> bool {
+/// Whether this node votes wherever the map wants it, and every shard has a majority.
+async fn is_rebuilt(replicas: &Replicas) -> bool {
     let Ok(map) = replicas.cluster.map() else { return false };
-    futures::future::try_join_all(map.shards.iter().map(|shard| replicas.totals(shard.id))).await.is_ok()
+    let votes =
+        |id| replicas.shard(id).is_some_and(|shard| shard.group.is_voter() && !shard.group.members_are_changing());
+    held(&map, replicas.cluster.node).all(|shard| votes(shard.id))
+        && futures::future::try_join_all(map.shards.iter().map(|shard| replicas.totals(shard.id))).await.is_ok()
 }

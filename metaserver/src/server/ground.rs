@@ -47,6 +47,7 @@ pub(super) struct Ground {
 
 impl Ground {
     pub(super) fn open_state(&self) -> Result<Arc<AnyKv>, ServerError> {
+        damage::check_state_files(&self.state)?;
         let kv =
             off_workers(|| RocksKv::open_on_small_disk(&self.state, self.config.cache_bytes, self.memtable_bytes()));
         let kv = kv.map_err(|source| ServerError::State { dir: self.state.clone(), source })?;
@@ -114,13 +115,14 @@ impl Ground {
                 "the disk of the metadata has failed; the server goes on as soon as it can be written again"
             );
             self.service.refuse(format!("the disk of the metadata server has failed: {failure}"));
+            let mut failure = Some(failure);
             let mut stopped = node.shutdown().await;
             node = loop {
                 tokio::select! {
                     () = stop.cancelled() => return stopped,
                     () = tokio::time::sleep(RESTART_INTERVAL) => {}
                 }
-                match self.start(place.clone()).await {
+                match self.start(place.clone(), failure.take()).await {
                     Ok(node) => break node,
                     Err(error) => {
                         warn!(%error, "the disk of the metadata still fails");

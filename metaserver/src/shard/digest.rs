@@ -83,7 +83,9 @@ impl Shard {
         };
         let mut worker = held.worker.try_lock_owned().map_err(|_| FsError::unavailable("its disk is too slow"))?;
         let stepped = tokio::task::spawn_blocking(move || worker.step()).await;
-        stepped.map_err(|e| FsError::bug(e.to_string()))?.map_err(|e| FsError::unavailable(e.to_string()))
+        let stepped = stepped.map_err(|e| FsError::bug(e.to_string()))?;
+        let stepped = stepped.inspect_err(|error| warn!(shard = %self.id, %error, "the state cannot be read"));
+        Ok(stepped.unwrap_or(DigestProgress::Unreadable))
     }
 }
 

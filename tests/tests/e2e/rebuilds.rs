@@ -38,8 +38,11 @@ fn newest(folder: &Path, extension: &str) -> PathBuf {
 }
 
 fn flip_a_bit(data: &Path) {
-    let file = newest(&data.join("log/entries"), "log");
-    let mut bytes = fs::read(&file).unwrap();
+    flip_middle(&newest(&data.join("log/entries"), "log"));
+}
+
+fn flip_middle(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 8;
     fs::write(file, bytes).unwrap();
@@ -51,10 +54,11 @@ fn a_node_with_a_damaged_or_lost_log_or_state_says_so_and_is_rebuilt() {
     write_files(&cluster.mount().join("d"));
     let data = cluster.data(0);
     let remove = |folder: &str| fs::remove_dir_all(data.join(folder)).unwrap();
-    let faults: [(&str, &dyn Fn()); 5] = [
+    let faults: [(&str, &dyn Fn()); 6] = [
         ("synced records cannot be read", &|| flip_a_bit(&data)),
         ("is missing", &|| remove("log")),
         ("is missing", &|| ["log", "state"].into_iter().for_each(remove)),
+        ("CURRENT", &|| fs::remove_file(data.join("state/CURRENT")).unwrap()),
         ("the state was lost", &|| remove("state")),
         ("is damaged", &|| fs::write(newest(&data.join("state"), "sst"), "").unwrap()),
     ];
@@ -70,6 +74,34 @@ fn a_node_with_a_damaged_or_lost_log_or_state_says_so_and_is_rebuilt() {
     }
     cluster.fsck();
     wait_for("damaged files are deleted", DEADLINE, || (!data.join("state/damaged-1").exists()).then_some(()));
+}
+
+#[test]
+fn a_flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
+    let mut cluster = Cluster::start(3);
+    let mount = cluster.mount();
+    // Small files lie in the state; these fill the middle of its table.
+    for n in 0..FILES {
+        let noise =
+            (0..400).flat_map(|at| pando_types::hash::fnv1a(format!("{at} {n} noise").as_bytes()).to_le_bytes());
+        fs::write(mount.join(n.to_string()), noise.collect::<Vec<u8>>()).unwrap();
+    }
+    cluster.fsck();
+    let follower = (cluster.leader() + 1) % 3;
+    cluster.stop(follower);
+    flip_middle(&newest(&cluster.data(follower).join("state"), "sst"));
+    cluster.start_node(follower);
+    // A compaction may meet the block first; then the node is rebuilt by itself.
+    wait_for("the damage is told", DEADLINE, || {
+        let checked = cluster.verb(&["fsck"]);
+        let is_named = !checked.status.success() && text(&checked).contains("cannot read its replica");
+        (is_named || cluster.log(follower).contains("has lost its replicas")).then_some(())
+    });
+    cluster.kill(follower);
+    fs::remove_dir_all(cluster.data(follower).join("log")).unwrap();
+    cluster.start_node(follower);
+    cluster.wait_healthy();
+    cluster.fsck();
 }
 
 #[test]
