@@ -29,3 +29,29 @@ impl BootInstant {
         self.0.checked_sub(time).map(BootInstant)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs itself again in a time namespace whose clocks are those after a day of suspension.
+    #[test]
+    fn suspended_time_is_counted() {
+        const BEFORE: &str = "PANDO_TEST_SECONDS_BEFORE";
+        if let Ok(before) = std::env::var(BEFORE) {
+            let before = BootInstant(Duration::from_secs(before.parse().unwrap()));
+            return assert!(before.elapsed() >= Duration::from_secs(86_400));
+        }
+        let output = std::process::Command::new("unshare")
+            .args(["--user", "--map-root-user", "--time", "--fork", "--boottime", "86400"])
+            .arg(std::env::current_exe().unwrap())
+            .arg("suspended_time_is_counted")
+            .env(BEFORE, BootInstant::now().0.as_secs().to_string())
+            .output()
+            .unwrap();
+        if output.stderr.starts_with(b"unshare:") {
+            return eprintln!("skipped: this host has no time namespaces");
+        }
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+    }
+}

@@ -11,5 +11,5 @@ mod psi;
 
 /// Whether this process is in a control group with a limit.
 pub fn is_limited() -> bool {
-    cgroup::Groups::of("self").smallest().is_some()
+    cgroup::Groups::of("self").with_smallest_limit().is_some()
 }

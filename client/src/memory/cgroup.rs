@@ -1,6 +1,7 @@
 //! The control groups around a process: which has the least room (cgroup-v2.rst; cgroup-v1/memory.rst).
 //!
-//! Invariants: both versions are read; without a limit there is no group; what is dropped without harm, clean file pages, does not count as used.
+//! Invariants: both versions are read; without a limit there is no group; memory that the kernel
+//! can drop (clean file pages, reclaimable slab) does not count as used.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
@@ -19,27 +20,32 @@ pub(crate) struct Folder {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Names {
-    limit: &'static str,
+    /// The smallest counts: above `memory.high` a group is throttled.
+    limits: &'static [&'static str],
     used: &'static str,
     /// Of lines in `memory.stat`: file pages, and those of them that must be written first.
     clean: [&'static str; 2],
     dirty: [&'static str; 2],
+    /// The line for dentries and inodes; version 1 has none.
+    slab: Option<&'static str>,
     killed: &'static str,
 }
 
 const V1: Names = Names {
-    limit: "memory.limit_in_bytes",
+    limits: &["memory.limit_in_bytes"],
     used: "memory.usage_in_bytes",
     clean: ["total_inactive_file", "total_active_file"],
     dirty: ["total_dirty", "total_writeback"],
+    slab: None,
     killed: "memory.oom_control",
 };
 
 const V2: Names = Names {
-    limit: "memory.max",
+    limits: &["memory.max", "memory.high"],
     used: "memory.current",
     clean: ["inactive_file", "active_file"],
     dirty: ["file_dirty", "file_writeback"],
+    slab: Some("slab_reclaimable"),
     killed: "memory.events",
 };
 
@@ -59,13 +65,22 @@ impl Groups {
     }
 
     /// The group that has the least room; none if no group has a limit.
-    pub(crate) fn smallest(&mut self) -> Option<Folder> {
+    pub(crate) fn with_least_room(&mut self) -> Option<Folder> {
+        least_room(self.locate()?)
+    }
+
+    /// The group with the smallest limit, however full it is.
+    pub(crate) fn with_smallest_limit(&mut self) -> Option<Folder> {
+        limited(self.locate()?).min_by_key(Folder::limit_bytes)
+    }
+
+    fn locate(&mut self) -> Option<&(Folder, PathBuf)> {
         let groups = read_to_string(&self.process).unwrap_or_default();
         if groups != self.groups {
             self.found = find(&groups, &read_to_string("/proc/self/mountinfo").unwrap_or_default());
             self.groups = groups;
         }
-        smallest(self.found.as_ref()?)
+        self.found.as_ref()
     }
 }
 
@@ -95,10 +110,18 @@ fn find(groups: &str, mounts: &str) -> Option<(Folder, PathBuf)> {
     })
 }
 
-fn smallest((innermost, top): &(Folder, PathBuf)) -> Option<Folder> {
-    let around = innermost.path.ancestors().take_while(|path| path.starts_with(top));
+fn least_room(located: &(Folder, PathBuf)) -> Option<Folder> {
+    limited(located).min_by_key(|folder| {
+        let group = folder.read();
+        group.limit_bytes.saturating_sub(group.used_bytes)
+    })
+}
+
+/// The groups that have a limit, from the innermost outwards.
+fn limited((innermost, top): &(Folder, PathBuf)) -> impl Iterator<Item = Folder> {
+    let around = innermost.path.ancestors().take_while(move |path| path.starts_with(top));
     let around = around.map(|path| Folder { path: path.into(), names: innermost.names });
-    around.filter(|folder| folder.limit_bytes() < UNLIMITED_BYTES).min_by_key(Folder::limit_bytes)
+    around.filter(|folder| folder.limit_bytes() < UNLIMITED_BYTES)
 }
 
 impl Folder {
@@ -106,7 +129,8 @@ impl Folder {
     pub(crate) fn read(&self) -> Group {
         let stat = self.text("memory.stat");
         let sum = |lines: [&str; 2]| lines.iter().map(|line| number_of(&stat, line)).sum::<u64>();
-        let droppable = sum(self.names.clean).saturating_sub(sum(self.names.dirty));
+        let slab = self.names.slab.map_or(0, |line| number_of(&stat, line));
+        let droppable = sum(self.names.clean).saturating_sub(sum(self.names.dirty)) + slab;
         Group {
             limit_bytes: self.limit_bytes(),
             used_bytes: self.number(self.names.used).unwrap_or(0).saturating_sub(droppable),
@@ -121,7 +145,7 @@ impl Folder {
     }
 
     fn limit_bytes(&self) -> u64 {
-        self.number(self.names.limit).unwrap_or(u64::MAX)
+        self.names.limits.iter().filter_map(|name| self.number(name)).min().unwrap_or(u64::MAX)
     }
 
     fn number(&self, name: &str) -> Option<u64> {
@@ -159,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_limit_around_counts_and_clean_pages_do_not() {
+    fn group_with_least_room_counts_and_droppable_memory_does_not() {
         let top = tempfile::tempdir().unwrap();
         let inner = top.path().join("pod/task");
         std::fs::create_dir_all(&inner).unwrap();
@@ -167,7 +191,7 @@ mod tests {
         write("memory.max", "max\n");
         let folder = Folder { path: inner, names: &V2 };
         write("pod/task/memory.max", "max\n");
-        assert_eq!(smallest(&(folder.clone(), top.path().into())), None);
+        assert_eq!(least_room(&(folder.clone(), top.path().into())), None);
         write("pod/memory.max", "1000\n");
         write("pod/memory.current", "900\n");
         write(
@@ -175,7 +199,17 @@ mod tests {
             "anon 300\nfile 600\ninactive_file 400\nactive_file 200\nfile_dirty 50\nfile_writeback 10\n",
         );
         write("pod/memory.events", "low 0\nmax 17\noom 3\noom_kill 2\n");
-        let group = smallest(&(folder, top.path().into())).unwrap().read();
-        assert_eq!((group.limit_bytes, group.used_bytes, group.killed), (1000, 360, 2));
+        let read = || {
+            let group = least_room(&(folder.clone(), top.path().into())).unwrap().read();
+            (group.limit_bytes, group.used_bytes, group.killed)
+        };
+        assert_eq!(read(), (1000, 360, 2));
+        write("pod/task/memory.max", "800\n");
+        write("pod/task/memory.current", "100\n");
+        assert_eq!(read(), (1000, 360, 2), "the smaller limit has more room");
+        write("pod/task/memory.high", "200\n");
+        assert_eq!(read(), (200, 100, 0));
+        write("pod/task/memory.stat", "slab_reclaimable 70\nslab_unreclaimable 9\n");
+        assert_eq!(read(), (200, 30, 0));
     }
 }

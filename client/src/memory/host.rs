@@ -8,24 +8,31 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::memory::cgroup;
-use crate::memory::pressure::{Group, Level, Signals};
+use crate::memory::jobs::GroupHistory;
+use crate::memory::pressure::{Level, Signals};
 use crate::memory::psi::Recent;
 
 /// Reads signals, again and again.
 #[derive(Debug)]
 pub(crate) struct Host {
     stalls: Recent,
-    group_stalls: Recent,
+    history: GroupHistory,
     groups: cgroup::Groups,
 }
 
 impl Default for Host {
     fn default() -> Host {
-        Host { stalls: Recent::default(), group_stalls: Recent::default(), groups: cgroup::Groups::of("self") }
+        Host { stalls: Recent::default(), history: GroupHistory::default(), groups: cgroup::Groups::of("self") }
     }
 }
 
 impl Host {
+    /// The signals with the group that has the smallest limit: buffers must fit into every group.
+    pub(crate) fn limits() -> Signals {
+        let mut host = Host::default();
+        Signals { group: host.groups.with_smallest_limit().map(|group| group.read()), ..host.read(Duration::ZERO) }
+    }
+
     /// The signals at `now`. Reads a few small files of the kernel.
     pub(crate) fn read(&mut self, now: Duration) -> Signals {
         let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -34,10 +41,7 @@ impl Host {
             total_bytes: bytes("MemTotal"),
             available_bytes: bytes("MemAvailable"),
             stalls: self.stalls.read(Path::new("/proc/pressure/memory"), now),
-            group: self
-                .groups
-                .smallest()
-                .map(|group| Group { stalls: self.group_stalls.read(&group.pressure(), now), ..group.read() }),
+            group: self.history.read(self.groups.with_least_room().into_iter(), now),
         }
     }
 }
@@ -87,7 +91,7 @@ fn line(now: Duration, signals: &Signals, level: Level, buffers: (u64, u64)) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::pressure::{Governor, Stalls};
+    use crate::memory::pressure::{Governor, Group, Stalls};
 
     /// The time, the signals and the level of a line.
     fn parse(line: &str) -> Option<(Duration, Signals, u64)> {

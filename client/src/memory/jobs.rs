@@ -6,17 +6,23 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::memory::cgroup::Groups;
+use crate::memory::cgroup::{Folder, Groups};
 use crate::memory::pressure::{Governor, Group, Level, Signals};
 use crate::memory::psi::Recent;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Jobs {
+    history: GroupHistory,
+    governor: Governor,
+}
+
+/// Stalls and kills by group, so that the counters of two groups are never compared.
+#[derive(Debug, Default)]
+pub(crate) struct GroupHistory {
     seen: HashMap<PathBuf, Seen>,
     /// Processes killed in any of the groups while it was looked at.
     killed: u64,
-    governor: Governor,
 }
 
 /// What is known of a group from earlier.
@@ -29,7 +35,15 @@ struct Seen {
 impl Jobs {
     /// How short memory is for the worst off of these threads, at a time that only grows. Reads a few small files for each.
     pub fn level(&mut self, threads: &[u32], now: Duration) -> Level {
-        let around = threads.iter().filter_map(|thread| Groups::of(&thread.to_string()).smallest());
+        let around = threads.iter().filter_map(|thread| Groups::of(&thread.to_string()).with_least_room());
+        let group = self.history.read(around, now);
+        self.governor.decide(&Signals { group, ..Signals::default() }, now)
+    }
+}
+
+impl GroupHistory {
+    /// Reads these groups, and returns the fullest.
+    pub(crate) fn read(&mut self, around: impl Iterator<Item = Folder>, now: Duration) -> Option<Group> {
         let folders: HashMap<PathBuf, _> = around.map(|folder| (folder.pressure(), folder)).collect();
         self.seen.retain(|pressure, _| folders.contains_key(pressure));
         let mut groups = Vec::new();
@@ -41,8 +55,7 @@ impl Jobs {
             groups.push(Group { stalls: seen.stalls.read(&pressure, now), ..group });
         }
         let room = |group: &Group| group.limit_bytes.saturating_sub(group.used_bytes) * 1000 / group.limit_bytes.max(1);
-        let group = groups.into_iter().min_by_key(room).map(|group| Group { killed: self.killed, ..group });
-        self.governor.decide(&Signals { group, ..Signals::default() }, now)
+        groups.into_iter().min_by_key(room).map(|group| Group { killed: self.killed, ..group })
     }
 }
 
