@@ -4,6 +4,7 @@
 //! Invariant: whatever fails, the mount point is free when this returns.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -13,6 +14,7 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::monitor::Monitor;
 use crate::mountpoint::Mountpoint;
 use crate::mounts;
 use crate::stop::Stop;
@@ -133,7 +135,14 @@ pub struct Ready {
 
 impl Front {
     /// Connects, mounts, says so, waits for the end, unmounts, stores what is left.
-    pub async fn serve(&self, way: Way, point: &Mountpoint, ready: &Ready, stop: &mut Stop) -> anyhow::Result<()> {
+    pub async fn serve(
+        &self,
+        way: Way,
+        point: &Mountpoint,
+        ready: &Ready,
+        stop: &mut Stop,
+        monitor: &mut Monitor,
+    ) -> anyhow::Result<()> {
         let Way { address, directory, local, tls, session_file } = way;
         let bytes_max = self.local_cache_size;
         // Of now: a process in the background leaves the directory that it was started in.
@@ -156,7 +165,7 @@ impl Front {
             ..ClientConfig::default()
         };
         let client = Client::connect(&address, config).await.map_err(|e| anyhow!(e.detail))?;
-        let served = self.serve_client(client.clone(), directory, point, ready, stop).await;
+        let served = self.serve_client(client.clone(), directory, point, ready, stop, monitor).await;
         let stored = client.close().await;
         served?;
         stored.map_err(|e| {
@@ -171,6 +180,7 @@ impl Front {
         point: &Mountpoint,
         ready: &Ready,
         stop: &mut Stop,
+        monitor: &mut Monitor,
     ) -> anyhow::Result<()> {
         let (restrictions, squash) = (self.options.clone(), self.squash());
         let (caches, passthrough) = (!self.no_cache, !self.no_passthrough);
@@ -184,6 +194,8 @@ impl Front {
         let mounted = pando_client_fuse::mount(client, point.path(), options).await?;
         let served = async {
             answers(point.path()).await?;
+            monitor.add(Arc::new(mounted.probe()));
+            monitor.started();
             self.announce(ready)?;
             made.keep();
             tokio::select! {

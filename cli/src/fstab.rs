@@ -39,7 +39,7 @@ const LEFT_OUT: [&str; 28] = [
     "allow_other",
 ];
 /// Flags of `pando mount` as options, with `_` for `-`.
-const FLAGS: [&str; 15] = [
+const FLAGS: [&str; 18] = [
     "memory_max",
     "memory_log",
     "local_cache",
@@ -53,6 +53,9 @@ const FLAGS: [&str; 15] = [
     "no_cache",
     "root_squash",
     "all_squash",
+    "http",
+    "http_allow_remote",
+    "slow_operation",
     "tls",
     "log",
 ];

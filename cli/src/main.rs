@@ -17,6 +17,8 @@ mod fsck;
 mod gc;
 mod limits;
 mod log;
+#[cfg(any(feature = "server", feature = "mount"))]
+mod monitor;
 mod node;
 mod output;
 mod place;

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use serde_json::json;
 
 use crate::front::{Front, Ready, Way, program};
+use crate::monitor::{Monitor, MonitorArgs};
 use crate::mountpoint::Mountpoint;
 use crate::output::{Text, with_name};
 use crate::stop::Stop;
@@ -28,6 +29,8 @@ pub struct Mount {
     /// Log of a mount in the background
     #[arg(long, value_name = "FILE", env = "PANDO_LOG_FILE")]
     log: Option<PathBuf>,
+    #[command(flatten)]
+    monitor: MonitorArgs,
 }
 
 fn with_ports(meta: &str) -> Result<String, String> {
@@ -74,7 +77,8 @@ pub fn run(args: &Mount, as_json: bool) -> anyhow::Result<ExitCode> {
     };
     wait(async {
         let mut stop = Stop::listen()?;
-        args.front.serve(way, &point, &ready, &mut stop).await
+        let mut monitor = Monitor::start(&args.monitor).await?;
+        args.front.serve(way, &point, &ready, &mut stop, &mut monitor).await
     })?;
     Ok(ExitCode::SUCCESS)
 }

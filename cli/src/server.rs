@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::address::publish;
 use crate::data::Data;
+use crate::monitor::{Monitor, MonitorArgs};
 use crate::stop::Stop;
 use crate::tls::Certificates;
 use crate::{log, output, size};
@@ -30,6 +31,8 @@ pub struct Server {
     data: Option<PathBuf>,
     #[command(flatten)]
     settings: Settings,
+    #[command(flatten)]
+    monitor: MonitorArgs,
 }
 
 /// A server's settings as flags; what is not given is left as it is.
@@ -175,7 +178,10 @@ pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
     args.settings.apply(&mut config)?;
     let mut stop = Stop::listen()?;
     let data = Data::at(Some(&config.data))?;
+    let mut monitor = Monitor::start(&args.monitor).await?;
     let server = Running::start(config).await?;
+    monitor.add(server.service());
+    monitor.started();
     let served = async {
         let address = server.address().to_string();
         let _published = publish(&data, &address, server.cluster())?;

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
-use serde_json::json;
+use serde_json::{Number, json};
 
 use crate::{output, size};
 
@@ -28,8 +28,8 @@ pub struct Top {
     interval: u32,
 }
 
-/// By name, without the `pando_` before each.
-type Numbers = BTreeMap<String, u64>;
+/// By name, without the `pando_` before each. Of histograms only the counts and sums.
+type Numbers = BTreeMap<String, Number>;
 
 /// Runs the verb.
 pub fn run(args: &Top, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -61,22 +61,65 @@ fn look(path: &Path) -> anyhow::Result<Numbers> {
     };
     let text = String::from_utf8_lossy(&text[..length]);
     let lines = text.lines().filter_map(|line| line.strip_prefix("pando_")?.split_once(' '));
+    let lines = lines.filter(|(name, _)| !name.contains("_bucket{"));
     Ok(lines.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
 }
 
+/// Two looks at a mount, and the time between them.
+struct Interval<'a> {
+    before: &'a Numbers,
+    now: &'a Numbers,
+    seconds: f64,
+}
+
+impl Interval<'_> {
+    /// The growth a second of all series whose names begin with `prefix`.
+    fn rate(&self, prefix: &str) -> f64 {
+        let sum = |numbers: &Numbers| {
+            let series = numbers.iter().filter(|(name, _)| name.starts_with(prefix));
+            series.filter_map(|(_, value)| value.as_f64()).fold(0.0, |sum, value| sum + value)
+        };
+        (sum(self.now) - sum(self.before)).max(0.0) / self.seconds
+    }
+
+    /// Rate and mean duration from a histogram.
+    fn calls(&self, histogram: &str) -> String {
+        let (calls, seconds) = (self.rate(&format!("{histogram}_count")), self.rate(&format!("{histogram}_sum")));
+        if calls > 0.0 { format!("{calls:.0}/s, {:.2} ms each", 1000.0 * seconds / calls) } else { "0/s".into() }
+    }
+
+    fn most_frequent(&self) -> String {
+        let kinds = self.now.keys().filter_map(|name| {
+            let kind = name.strip_prefix("operation_seconds_count")?.split('"').nth(1)?;
+            Some((self.rate(name).round() as u64, kind))
+        });
+        let mut kinds: Vec<_> = kinds.filter(|(rate, _)| *rate > 0).collect();
+        kinds.sort_unstable();
+        kinds.iter().rev().take(3).map(|(rate, kind)| format!("{kind} {rate}/s")).collect::<Vec<_>>().join(", ")
+    }
+}
+
 fn show(before: &Numbers, now: &Numbers, time: Duration) -> output::Text {
-    let number = |name: &str| now.get(name).copied().unwrap_or(0);
+    let number = |name: &str| now.get(name).and_then(Number::as_u64).unwrap_or(0);
     let bytes = |name: &str| size::show(number(name));
-    let rate = |name: &str| {
-        let more = number(name).saturating_sub(before.get(name).copied().unwrap_or(0));
-        format!("{}/s", size::show((more as f64 / time.as_secs_f64()) as u64))
-    };
+    let interval = Interval { before, now, seconds: time.as_secs_f64() };
+    let rate = |name: &str| format!("{}/s", size::show(interval.rate(name) as u64));
+    let errors = |name: &str| format!("{:.0}/s, {} in all", interval.rate(name), number(name));
+    let (hits, misses) = (interval.rate("local_cache_hits_total"), interval.rate("local_cache_misses_total"));
     let level = ["there is enough", "it gets short", "others wait for it", "somebody is about to be killed"];
     let group = match number("group_limit_bytes") {
         0 => "no limit".into(),
         limit => format!("{} of {}", bytes("group_used_bytes"), size::show(limit)),
     };
     output::table(&[
+        ("operations", interval.calls("operation_seconds")),
+        ("most frequent", interval.most_frequent()),
+        ("ended with EIO", errors("io_errors_total")),
+        ("metadata calls", interval.calls("metadata_call_seconds")),
+        ("metadata retries", errors("metadata_retries_total")),
+        ("store calls", interval.calls("store_call_seconds")),
+        ("store errors", errors("store_errors_total")),
+        ("local cache", format!("{hits:.0} hits/s, {misses:.0} misses/s")),
         ("programs read", rate("read_bytes_total")),
         ("programs write", rate("written_bytes_total")),
         ("the store sends", rate("fetched_bytes_total")),
@@ -96,10 +139,20 @@ mod tests {
 
     #[test]
     fn what_only_grows_is_shown_by_the_second() {
-        let numbers = |read| Numbers::from([("read_bytes_total".into(), read), ("memory_level".into(), 2)]);
+        let numbers = |read: u64| {
+            let series = [
+                ("read_bytes_total", read),
+                ("memory_level", 2),
+                ("operation_seconds_count{operation=\"open\"}", 250 * (read >> 20)),
+                ("operation_seconds_count{operation=\"read\"}", 750 * (read >> 20)),
+                ("operation_seconds_sum{operation=\"read\"}", read >> 20),
+            ];
+            Numbers::from(series.map(|(name, value)| (name.to_owned(), value.into())))
+        };
         let text = show(&numbers(1 << 20), &numbers(5 << 20), Duration::from_secs(2));
         let text = text.as_str();
         assert!(text.contains("programs read        2.0 MiB/s") && text.contains("others wait"), "{text}");
+        assert!(text.contains("2000/s, 1.00 ms each") && text.contains("read 1500/s, open 500/s"), "{text}");
         assert!(look(Path::new("/proc")).unwrap_err().to_string().contains("not in a mount"));
     }
 }

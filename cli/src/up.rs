@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::address::publish;
 use crate::data::Data;
 use crate::front::{Front, Ready, Way, program};
+use crate::monitor::{Monitor, MonitorArgs};
 use crate::mountpoint::Mountpoint;
 use crate::output::{Text, with_name};
 use crate::server::Settings;
@@ -32,6 +33,8 @@ pub struct Up {
     settings: Settings,
     #[command(flatten)]
     front: Front,
+    #[command(flatten)]
+    monitor: MonitorArgs,
 }
 
 /// Runs the verb.
@@ -53,17 +56,19 @@ pub fn run(args: &Up, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn serve(args: &Up, data: &Data, point: &Mountpoint, config: Config, as_json: bool) -> anyhow::Result<()> {
     let mut stop = Stop::listen()?;
+    let mut monitor = Monitor::start(&args.monitor).await?;
     let first_start = data.prepare(config.object_store == Settings::local_store(data)?)?;
     let tls = config.tls.as_ref().map(Tls::read).transpose()?;
     let server = Server::start(config).await?;
     drop(first_start);
+    monitor.add(server.service());
     let served = async {
         let address = server.address().to_string();
         let _published = publish(data, &address, server.cluster())?;
         let ready = ready(args, data, point, &address, as_json);
         let session_file = Some(data.session());
         let way = Way { address, directory: String::new(), local: Some(server.local()), tls, session_file };
-        args.front.serve(way, point, &ready, &mut stop).await
+        args.front.serve(way, point, &ready, &mut stop, &mut monitor).await
     };
     let served = served.await;
     let stopped = server.shutdown().await;

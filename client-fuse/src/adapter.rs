@@ -10,7 +10,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation, INodeNo, IoctlFlags,
@@ -19,6 +19,7 @@ use fuser::{
     ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use pando_client::Client;
+use pando_metrics::{CLIENT, Operation};
 use pando_types::acl::{EXECUTE, READ, WRITE};
 use pando_types::locks::Lock;
 use pando_types::{Attr, FsError};
@@ -47,8 +48,9 @@ impl Adapter {
     }
 
     /// Tries the work here, where most of it ends or at least sends its question; what must wait goes on in the runtime.
-    fn run(&self, req: &Request, work: impl Future<Output = ()> + Send + 'static) {
+    fn run(&self, req: &Request, kind: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let _runtime = self.runtime.enter();
+        let work = Operation::begin(&CLIENT.operations, kind, ("thread", req.pid().into())).run(work);
         let mut work: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(ASKING.scope(Thread(req.pid()), work));
         match work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(()) => {}
@@ -76,16 +78,15 @@ impl Filesystem for Adapter {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (fs, parent, name) = (self.fs.clone(), self.fs.inode(parent.0), name.as_bytes().to_vec());
         let (caller, needs) = (self.caller(req), [Need::Access(parent, EXECUTE)]);
-        self.run(
-            req,
-            async move { entry(reply, fs.allowed(caller, &needs, fs.lookup_as(caller, parent, &name)).await) },
-        );
+        self.run(req, "lookup", async move {
+            entry(reply, fs.allowed(caller, &needs, fs.lookup_as(caller, parent, &name)).await)
+        });
     }
 
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
         let (fs, caller, needs) =
             (self.fs.clone(), self.caller(req), [Need::Access(self.fs.inode(ino.0), mask.bits() as u32)]);
-        self.run(req, async move { empty(reply, fs.allowed(caller, &needs, ready(Ok(()))).await) });
+        self.run(req, "getattr", async move { empty(reply, fs.allowed(caller, &needs, ready(Ok(()))).await) });
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
@@ -94,7 +95,7 @@ impl Filesystem for Adapter {
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = self.fs.clone();
-        self.run(req, async move { attributes(reply, fs.getattr(fs.inode(ino.0)).await) });
+        self.run(req, "getattr", async move { attributes(reply, fs.getattr(fs.inode(ino.0)).await) });
     }
 
     #[rustfmt::skip]
@@ -107,29 +108,29 @@ impl Filesystem for Adapter {
         let (fs, caller) = (self.fs.clone(), self.caller(req));
         let (atime, mtime, handle) = (atime.map(set_time), mtime.map(set_time), fh.map(|h| h.0));
         let to = SetAttr { mode, uid, gid, size, atime, mtime, handle };
-        self.run(req, async move { attributes(reply, fs.setattr(caller, fs.inode(ino.0), to).await) });
+        self.run(req, "setattr", async move { attributes(reply, fs.setattr(caller, fs.inode(ino.0), to).await) });
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let fs = self.fs.clone();
-        self.run(req, async move { data(reply, fs.readlink(fs.inode(ino.0)).await) });
+        self.run(req, "getattr", async move { data(reply, fs.readlink(fs.inode(ino.0)).await) });
     }
 
     #[rustfmt::skip]
     fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, reply: ReplyEntry) {
         let (fs, new) = (self.fs.clone(), self.new_name(req, parent, name, mode, umask));
-        self.run(req, async move { entry(reply, fs.mknod(new, rdev).await) });
+        self.run(req, "create", async move { entry(reply, fs.mknod(new, rdev).await) });
     }
 
     fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         let (fs, new) = (self.fs.clone(), self.new_name(req, parent, name, mode, umask));
-        self.run(req, async move { entry(reply, fs.mkdir(new).await) });
+        self.run(req, "create", async move { entry(reply, fs.mkdir(new).await) });
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (fs, caller, name) = (self.fs.clone(), self.caller(req), name.as_bytes().to_vec());
         let parent = self.fs.inode(parent.0);
-        self.run(req, async move {
+        self.run(req, "remove", async move {
             empty(reply, fs.allowed(caller, &[Need::Name(parent, &name)], fs.unlink(parent, &name)).await);
         });
     }
@@ -137,7 +138,7 @@ impl Filesystem for Adapter {
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (fs, caller, name) = (self.fs.clone(), self.caller(req), name.as_bytes().to_vec());
         let parent = self.fs.inode(parent.0);
-        self.run(req, async move {
+        self.run(req, "remove", async move {
             empty(reply, fs.allowed(caller, &[Need::Name(parent, &name)], fs.rmdir(parent, &name)).await);
         });
     }
@@ -145,7 +146,7 @@ impl Filesystem for Adapter {
     fn symlink(&self, req: &Request, parent: INodeNo, link_name: &OsStr, target: &Path, reply: ReplyEntry) {
         let (fs, new) = (self.fs.clone(), self.new_name(req, parent, link_name, 0o777, 0));
         let target = target.as_os_str().as_bytes().to_vec();
-        self.run(req, async move { entry(reply, fs.symlink(new, target).await) });
+        self.run(req, "create", async move { entry(reply, fs.symlink(new, target).await) });
     }
 
     #[rustfmt::skip]
@@ -156,7 +157,7 @@ impl Filesystem for Adapter {
         let (fs, caller) = (self.fs.clone(), self.caller(req));
         let (old, new) = (name.as_bytes().to_vec(), newname.as_bytes().to_vec());
         let (from, to) = (self.fs.inode(parent.0), self.fs.inode(newparent.0));
-        self.run(req, async move {
+        self.run(req, "rename", async move {
             let needs = Need::rename((from, &old), (to, &new), flags.bits());
             empty(reply, fs.allowed(caller, &needs, fs.rename((from, &old), (to, &new), flags.bits())).await);
         });
@@ -166,12 +167,14 @@ impl Filesystem for Adapter {
         let (fs, caller, name) = (self.fs.clone(), self.caller(req), newname.as_bytes().to_vec());
         let (inode, parent) = (self.fs.inode(ino.0), self.fs.inode(newparent.0));
         let needs = [Need::Access(parent, WRITE | EXECUTE)];
-        self.run(req, async move { entry(reply, fs.allowed(caller, &needs, fs.link(inode, parent, &name)).await) });
+        self.run(req, "create", async move {
+            entry(reply, fs.allowed(caller, &needs, fs.link(inode, parent, &name)).await)
+        });
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let (fs, caller, backings) = (self.fs.clone(), self.caller(req), self.backings.clone());
-        self.run(req, async move {
+        self.run(req, "open", async move {
             let inode = fs.inode(ino.0);
             match fs.open(caller, inode, flags.0).await {
                 Ok(opened) => {
@@ -187,7 +190,7 @@ impl Filesystem for Adapter {
         &self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, reply: ReplyCreate,
     ) {
         let (fs, new) = (self.fs.clone(), self.new_name(req, parent, name, mode, umask));
-        self.run(req, async move {
+        self.run(req, "create", async move {
             match fs.create(new, flags).await {
                 Ok((entry, opened)) => {
                     let (handle, flags) = (FileHandle(opened.handle), open_flags(opened.caching));
@@ -207,7 +210,7 @@ impl Filesystem for Adapter {
         // Only direct I/O names a lock owner.
         let into_pages = lock_owner.is_none();
         let from = ReadFrom { inode: fs.inode(ino.0), handle: fh.0, offset, length: size, into_pages };
-        self.run(req, async move { data(reply, fs.read(from).await) });
+        self.run(req, "read", async move { data(reply, fs.read(from).await) });
     }
 
     #[rustfmt::skip]
@@ -221,18 +224,22 @@ impl Filesystem for Adapter {
         let to = WriteTo { caller, inode, handle: fh.0, offset, kill_privileges, from_page };
         // A block that this write fills is stored by a task of the runtime.
         let _runtime = self.runtime.enter();
+        let began = Instant::now();
         match ASKING.sync_scope(Thread(req.pid()), || self.fs.try_write(to, data)) {
-            Some(result) => written(reply, result),
+            Some(result) => {
+                written(reply, result);
+                CLIENT.operations.add("write", began.elapsed());
+            }
             None => {
                 let (fs, data) = (self.fs.clone(), data.to_vec());
-                self.run(req, async move { written(reply, fs.write(to, &data).await) });
+                self.run(req, "write", async move { written(reply, fs.write(to, &data).await) });
             }
         }
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
         let fs = self.fs.clone();
-        self.run(req, async move {
+        self.run(req, "close", async move {
             let flushed = fs.flush(fh.0).await;
             fs.descriptor_closed(fs.inode(ino.0), lock_owner.0).await;
             empty(reply, flushed);
@@ -247,7 +254,7 @@ impl Filesystem for Adapter {
         let (fs, thread) = (self.fs.clone(), Thread(req.pid()));
         let (inode, handle, owner, range) = (self.fs.inode(ino.0), fh.0, lock_owner.0, (start, end));
         let request = LockRequest { inode, handle, owner, range, kind: typ, pid, thread };
-        self.run(req, async move { locked(reply, fs.getlk(request).await) });
+        self.run(req, "lock", async move { locked(reply, fs.getlk(request).await) });
     }
 
     #[rustfmt::skip]
@@ -258,12 +265,12 @@ impl Filesystem for Adapter {
         let (fs, thread) = (self.fs.clone(), Thread(req.pid()));
         let (inode, handle, owner, range) = (self.fs.inode(ino.0), fh.0, lock_owner.0, (start, end));
         let request = LockRequest { inode, handle, owner, range, kind: typ, pid, thread };
-        self.run(req, async move { empty(reply, fs.setlk(request, sleep).await) });
+        self.run(req, "lock", async move { empty(reply, fs.setlk(request, sleep).await) });
     }
 
     fn fsync(&self, req: &Request, _ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = self.fs.clone();
-        self.run(req, async move { empty(reply, fs.fsync(fh.0).await) });
+        self.run(req, "fsync", async move { empty(reply, fs.fsync(fh.0).await) });
     }
 
     #[rustfmt::skip]
@@ -273,7 +280,7 @@ impl Filesystem for Adapter {
     ) {
         let fs = self.fs.clone();
         self.backings.release(fh.0);
-        self.run(req, async move {
+        self.run(req, "close", async move {
             fs.release(fh.0).await;
             fs.handle_closed(fs.inode(ino.0), fh.0).await;
             reply.ok();
@@ -282,7 +289,7 @@ impl Filesystem for Adapter {
 
     fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         let (fs, caller, inode) = (self.fs.clone(), self.caller(req), self.fs.inode(ino.0));
-        self.run(req, async move {
+        self.run(req, "open", async move {
             match fs.allowed(caller, &[Need::Access(inode, READ)], ready(Ok(()))).await {
                 Ok(()) => reply.opened(FileHandle(fs.opendir(inode)), fuser::FopenFlags::empty()),
                 Err(error) => reply.error(errno(error)),
@@ -292,7 +299,7 @@ impl Filesystem for Adapter {
 
     fn readdir(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let fs = self.fs.clone();
-        self.run(req, async move {
+        self.run(req, "readdir", async move {
             let listed = fs.readdir(fh.0, offset, false, |e, _| {
                 reply.add(INodeNo(e.inode.0), e.next, file_type(e.kind), OsStr::from_bytes(e.name))
             });
@@ -305,7 +312,7 @@ impl Filesystem for Adapter {
 
     fn readdirplus(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
         let fs = self.fs.clone();
-        self.run(req, async move {
+        self.run(req, "readdir", async move {
             let listed = fs.readdir(fh.0, offset, true, |e, ttl| {
                 let ino = INodeNo(e.inode.0);
                 let attr = e.attr.map_or_else(|| dot_attr(ino), file_attr);
@@ -326,12 +333,12 @@ impl Filesystem for Adapter {
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = self.fs.clone();
-        self.run(req, async move { empty(reply, fs.fsyncdir(fs.inode(ino.0)).await) });
+        self.run(req, "fsync", async move { empty(reply, fs.fsyncdir(fs.inode(ino.0)).await) });
     }
 
     fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         let fs = self.fs.clone();
-        self.run(req, async move {
+        self.run(req, "getattr", async move {
             match fs.statfs().await {
                 Ok(space) => {
                     let (total, free) = (space.total_bytes / BLOCK_BYTES, space.free_bytes / BLOCK_BYTES);
@@ -350,7 +357,7 @@ impl Filesystem for Adapter {
     ) {
         let (fs, caller, inode) = (self.fs.clone(), self.caller(req), self.fs.inode(ino.0));
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
-        self.run(req, async move {
+        self.run(req, "xattr", async move {
             let set = async {
                 fs.clear_setgid_for_xattr(caller, inode, &name).await?;
                 fs.setxattr(inode, &name, value, flags).await
@@ -362,7 +369,7 @@ impl Filesystem for Adapter {
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let (fs, caller) = (self.fs.clone(), self.caller(req));
         let (inode, name) = (self.fs.inode(ino.0), name.as_bytes().to_vec());
-        self.run(req, async move {
+        self.run(req, "xattr", async move {
             let get = fs.getxattr(inode, &name, size);
             xattr(reply, fs.allowed(caller, &[Need::GetXattr(inode, &name)], get).await);
         });
@@ -370,13 +377,13 @@ impl Filesystem for Adapter {
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let (fs, caller) = (self.fs.clone(), self.caller(req));
-        self.run(req, async move { xattr(reply, fs.listxattr(caller, fs.inode(ino.0), size).await) });
+        self.run(req, "xattr", async move { xattr(reply, fs.listxattr(caller, fs.inode(ino.0), size).await) });
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (fs, caller) = (self.fs.clone(), self.caller(req));
         let (inode, name) = (self.fs.inode(ino.0), name.as_bytes().to_vec());
-        self.run(req, async move {
+        self.run(req, "xattr", async move {
             let remove = fs.removexattr(inode, &name);
             empty(reply, fs.allowed(caller, &[Need::SetXattr(inode, &name)], remove).await);
         });
@@ -405,13 +412,13 @@ impl Filesystem for Adapter {
         &self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty,
     ) {
         let (fs, caller, to) = (self.fs.clone(), self.caller(req), (self.fs.inode(ino.0), fh.0));
-        self.run(req, async move { empty(reply, fs.fallocate(caller, to, mode, offset, length).await) });
+        self.run(req, "write", async move { empty(reply, fs.fallocate(caller, to, mode, offset, length).await) });
     }
 
     #[rustfmt::skip]
     fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         let fs = self.fs.clone();
-        self.run(req, async move {
+        self.run(req, "read", async move {
             match fs.lseek(fh.0, offset, whence).await {
                 Ok(offset) => reply.offset(offset),
                 Err(error) => reply.error(errno(error)),
@@ -426,7 +433,7 @@ impl Filesystem for Adapter {
     ) {
         let (fs, caller) = (self.fs.clone(), self.caller(req));
         let (from, to) = ((fh_in.0, offset_in), (self.fs.inode(ino_out.0), fh_out.0, offset_out));
-        self.run(req, async move { written(reply, fs.copy(caller, from, to, len).await) });
+        self.run(req, "write", async move { written(reply, fs.copy(caller, from, to, len).await) });
     }
 }
 

@@ -101,6 +101,7 @@ pub(crate) fn set_time(time: TimeOrNow) -> SetTime {
 /// What the system call reports. EIO is logged here: the program learns only that something failed.
 pub(crate) fn errno(error: FsError) -> fuser::Errno {
     if error.errno == Errno::EIO {
+        pando_metrics::CLIENT.io_errors.inc();
         tracing::warn!(kind = ?error.kind, "a request fails with EIO: {}", error.detail);
     }
     fuser::Errno::from_i32(error.errno.0)

@@ -25,6 +25,7 @@ mod files;
 mod keep;
 mod locks;
 mod pages;
+mod probe;
 mod read;
 mod setgid;
 mod snapshot_access;
@@ -33,6 +34,7 @@ mod xattr;
 
 pub(crate) use keep::Entry;
 pub(crate) use locks::LockRequest;
+pub use probe::MountProbe;
 pub(crate) use read::ReadFrom;
 pub(crate) use squash::Need;
 pub use squash::Squash;

@@ -21,7 +21,7 @@ mod running;
 mod thread;
 mod volume;
 
-pub use fs::Squash;
+pub use fs::{MountProbe, Squash};
 pub use host::{protect_process, share_memory};
 pub use mount::{MountOptions, Mounted, Restriction, mount};
 pub use mountpoint::{MountError, unmount};

@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::adapter::Adapter;
-use crate::fs::{Fs, KERNEL_ROOT, Squash};
+use crate::fs::{Fs, KERNEL_ROOT, MountProbe, Squash};
 use crate::host::{self, ReadAhead};
 use crate::kept::Kernel;
 use crate::mountpoint::{self, MountError};
@@ -88,6 +88,7 @@ impl Default for MountOptions {
 
 /// A live mount. Dropping it leaves it mounted, until its process ends.
 pub struct Mounted {
+    probe: MountProbe,
     mountpoint: PathBuf,
     ended: watch::Receiver<Option<Result<(), String>>>,
 }
@@ -162,7 +163,7 @@ fn start(
     std::thread::Builder::new().name("pando-fuse".into()).spawn(serve).map_err(refused)?;
     let read_ahead = ReadAhead::of(&path);
     read_ahead.set(Level::Free);
-    Ok((Mounted { mountpoint: path, ended }, fs, read_ahead))
+    Ok((Mounted { probe: MountProbe(Arc::downgrade(&fs)), mountpoint: path, ended }, fs, read_ahead))
 }
 
 /// Whether this release of Linux drops a name that it knows as absent when it is told to. From 6.19 on it did not, until 7.2:
@@ -174,6 +175,11 @@ fn drops_absent(release: &str) -> bool {
 }
 
 impl Mounted {
+    /// For its metrics and readiness.
+    pub fn probe(&self) -> MountProbe {
+        self.probe.clone()
+    }
+
     /// Where it is mounted.
     pub fn mountpoint(&self) -> &Path {
         &self.mountpoint

@@ -212,6 +212,11 @@ impl Client {
         self.0.files.metrics(inodes)
     }
 
+    /// Adds the same to a scrape, without the series of the object store.
+    pub fn add_metrics(&self, page: &mut pando_metrics::Page, inodes: usize) {
+        self.0.files.add_metrics(page, inodes);
+    }
+
     /// Commits everything and ends the sessions. Tells the first failure.
     pub fn close(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move {
@@ -522,7 +527,7 @@ fn open_cache(config: &LocalCache, cluster: &str) -> Result<Arc<Cache>, FsError>
 }
 
 fn buffers(config: &ClientConfig) -> Buffers {
-    let by_host = || pressure::buffer_bytes(&Host::default().read(Duration::ZERO), BUFFER_BYTES_MIN);
+    let by_host = || pressure::buffer_bytes(&Host::limits(), BUFFER_BYTES_MIN);
     let bytes = config.memory_max.unwrap_or_else(by_host).max(BUFFER_BYTES_MIN);
     let record = config.memory_log.as_ref().and_then(|path| {
         let failed = |error: &std::io::Error| tracing::warn!(path = %path.display(), %error, "memory is not recorded");

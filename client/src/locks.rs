@@ -13,6 +13,7 @@ use std::time::Duration;
 use dashmap::DashMap;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use pando_metrics::Wait;
 use pando_types::limits::{LOCKS_PER_FILE_MAX, SESSION_TTL_MS};
 use pando_types::locks::{Lock, LockChange, LockReply, Owner, Table, Waits};
 use pando_types::{Errno, ErrorKind, FsError, InodeId, Reply, SessionId, ShardId};
@@ -306,15 +307,15 @@ impl Locks {
                 file.with(|state| state.table.blockers(&wanted).map(|held| held.owner).collect());
             if !blockers.is_empty() {
                 let _waiting = begin(blockers)?;
-                let _ = tokio::time::timeout(WAIT_MAX, changed).await;
+                let _ = Wait::FileLock.during(tokio::time::timeout(WAIT_MAX, changed)).await;
             }
             return Ok(());
         }
         let _waiting = begin(BTreeSet::from([blocker.owner]))?;
         match self.asked_to_wait.try_acquire() {
-            Ok(_asked) => self.meta.blocker(inode, wanted, true, detect).await.map(|_| ()),
+            Ok(_asked) => Wait::FileLock.during(self.meta.blocker(inode, wanted, true, detect)).await.map(|_| ()),
             Err(_) => {
-                tokio::time::sleep(WAIT_PAUSE).await;
+                Wait::FileLock.during(tokio::time::sleep(WAIT_PAUSE)).await;
                 Ok(())
             }
         }

@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use pando_metrics::{CLIENT, Wait, note_op_id, request_kind};
 use pando_rpc::RpcError;
 use pando_types::request::{RequestMessage, Response};
 use pando_types::{ErrorKind, FsError, Reply, SlotId};
@@ -78,7 +79,8 @@ pub(crate) fn call<'a>(
     policy: &'a RetryPolicy,
     deadline: Instant,
 ) -> BoxFuture<'a, Result<Response, Failure>> {
-    Box::pin(async move {
+    Box::pin(Wait::Metadata.during(async move {
+        note_op_id(&message.request);
         let mut tries = Tries { perhaps_done: false, failed: 0, redirects: 0, strangers: BTreeSet::new() };
         loop {
             let address = router.address(slot);
@@ -98,6 +100,10 @@ pub(crate) fn call<'a>(
                 }
                 Err(error) => tries.not_answered(router, slot, &address, error, policy),
             };
+            if let Some(kind) = request_kind(&message.request) {
+                CLIENT.metadata_calls.add(kind, sent.elapsed());
+                CLIENT.metadata_retries.inc_by(u64::from(matches!(next, Next::After(..))));
+            }
             message.request.again();
             match next {
                 Next::Return(result) => return result,
@@ -112,7 +118,7 @@ pub(crate) fn call<'a>(
                 }
             }
         }
-    })
+    }))
 }
 
 /// What has happened to a call so far.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyView;
 use pando_engine::{Kv, read};
+use pando_metrics::Wait;
 use pando_types::delegation::{Delivered, LocalChange};
 use pando_types::intent::Want;
 use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX, SESSION_TTL_MS};
@@ -267,7 +268,7 @@ impl Shard {
         }
         for (directory, holders) in &waits {
             for (holder, number) in holders {
-                self.recalls.dropped(*holder, *number).await;
+                Wait::Recall.during(self.recalls.dropped(*holder, *number)).await;
             }
             self.leases.end_recall(*directory, holders);
         }
@@ -297,7 +298,7 @@ impl Shard {
             } else if known.iter().all(|session| *session == by || self.recalls.is_attached(*session, term)) {
                 return Ok(());
             } else {
-                tokio::time::sleep(PAUSE).await;
+                Wait::Recall.during(tokio::time::sleep(PAUSE)).await;
             }
         }
         Ok(())

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dashmap::DashMap;
 use futures::future::BoxFuture;
+use pando_metrics::Wait;
 use pando_raft::{PeerAnswer, PeerError, Peers};
 use pando_rpc::{Pool, RpcError};
 use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
@@ -115,7 +116,7 @@ impl Nodes {
         while let Some(node) = next.pop() {
             let Some(address) = self.cluster.address_of(node).filter(|_| asked.insert(node)) else { continue };
             self.leaders.remove(&shard);
-            match self.send(&address, request.clone()).await {
+            match Wait::OtherShard.during(self.send(&address, request.clone())).await {
                 Ok(answer) => match answer.result {
                     Err(FsError { kind: ErrorKind::Redirect(map), .. }) => {
                         next.extend(map.shard(shard).and_then(|shard| shard.leader));

@@ -11,10 +11,11 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
+use pando_metrics::{SERVER, Wait};
 use pando_raft::{Group, ProposeError};
 use pando_rpc::Deadline;
 use pando_types::command::{Commit, CommitContent, Create, FileCommit, NewNode};
@@ -104,7 +105,7 @@ impl Proposer {
             mpsc::error::TrySendError::Full(_) => throttled(),
             mpsc::error::TrySendError::Closed(_) => FsError::unavailable("the server is stopping"),
         })?;
-        match Deadline::after(REPLY_TIMEOUT).run(reply).await {
+        match Wait::Log.during(Deadline::after(REPLY_TIMEOUT).run(reply)).await {
             Some(Ok(reply)) => reply,
             Some(Err(_)) => Err(FsError::unavailable("the server is stopping")),
             None => Err(FsError::unavailable("the log did not take the change in time")),
@@ -190,10 +191,12 @@ async fn propose_batch(log: impl Log, (time, generation): (Timestamp, Generation
     }
     let (count, added) = (commands.len(), commands.len() - reply_to.len());
     let payload = codec::encode(&LogEntry { time, generation, commands });
+    let proposed = Instant::now();
     let replies = match log.append(payload.into()).await {
         Ok(answer) => decode_replies(&answer, count),
         Err(error) => Err(not_proposed(error)),
     };
+    SERVER.log_entries.add("append", proposed.elapsed());
     match replies {
         Ok(replies) => reply_to.into_iter().zip(replies.into_iter().skip(added)).for_each(|(to, reply)| {
             let _ = to.send(Ok(reply));

@@ -8,6 +8,7 @@ use pando_engine::keys::slots::Slots;
 use pando_engine::keys::{op_result, session};
 use pando_engine::kv::any::AnyView;
 use pando_engine::{Corrupt, Kv, Locks, ReadError, View};
+use pando_metrics::Wait;
 use pando_raft::ProposeError;
 use pando_types::{Errno, ErrorKind, FsError, OpId, SessionId, ShardId, SlotId};
 use tracing::error;
@@ -52,7 +53,7 @@ impl Shard {
             if !locked(&self.territory().locks) {
                 break;
             }
-            if !self.wait_for(|territory| !locked(&territory.locks), LOCK_PATIENCE).await {
+            if !Wait::OtherShard.during(self.wait_for(|territory| !locked(&territory.locks), LOCK_PATIENCE)).await {
                 return Err(FsError::unavailable("a change of these files is under way"));
             }
         }
@@ -77,7 +78,7 @@ impl Shard {
     }
 
     async fn fence(&self) -> Result<(), FsError> {
-        self.group.read_fence().await.map_err(|failure| match failure {
+        Wait::Majority.during(self.group.read_fence()).await.map_err(|failure| match failure {
             ProposeError::TooLarge { .. } => FsError::bug(failure.to_string()),
             ProposeError::NotLeader { .. } | ProposeError::Unavailable(_) | ProposeError::Fatal(_) => {
                 FsError::unavailable(failure.to_string())

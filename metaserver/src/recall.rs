@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pando_engine::{Kv, ReadError, read};
+use pando_metrics::Wait;
 use pando_types::limits::{DELEGATION_TTL_MS, RECALLS_PER_ANSWER_MAX};
 use pando_types::request::{Listener, Recalled};
 use pando_types::{Command, FsError, InodeId, SessionId};
@@ -306,7 +307,7 @@ impl Shard {
                 return Err(FsError::unavailable("a directory is being asked for from the client that fills it"));
             }
             self.recalls.ask(holder, directory);
-            tokio::time::sleep(pause).await;
+            Wait::Recall.during(tokio::time::sleep(pause)).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
     }

@@ -191,6 +191,11 @@ impl Server {
         self.ground.node
     }
 
+    /// Its service, for metrics and readiness.
+    pub fn service(&self) -> Arc<Service> {
+        self.ground.service.clone()
+    }
+
     /// The way to it for clients in this process.
     pub fn local(&self) -> pando_rpc::Local {
         self.rpc.local()

@@ -20,6 +20,7 @@ use namespace::{Page, Try};
 mod admin;
 mod check;
 mod detached;
+mod monitor;
 mod namespace;
 mod node;
 mod past;
@@ -236,10 +237,7 @@ impl Handler for Service {
     async fn handle(&self, request: RequestMessage) -> ResponseMessage {
         let (client, asked, here) = (request.session, lease::asked(&request.request), self.replicas().ok());
         let tells_time = session::tells_time(&request.request);
-        let result = match detached::is_needed(&request.request) {
-            true => self.answer_detached(request).await,
-            false => self.answer(request).await,
-        };
+        let result = self.answer_measured(request).await;
         let Some(here) = here else { return ResponseMessage::new(result) };
         let leases = asked.map(|asked| here.leases(client, asked, &result)).unwrap_or_default();
         let time = if tells_time { here.cluster.clock.cluster_time() } else { None };

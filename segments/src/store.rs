@@ -10,6 +10,7 @@
 mod classify;
 mod credentials;
 mod local;
+mod measure;
 pub(crate) mod objects;
 mod retry;
 mod s3;

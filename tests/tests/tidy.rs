@@ -13,14 +13,15 @@ use std::path::{Path, PathBuf};
 /// The arrows of ARCHITECTURE.md: a crate's folder, and the folders it may import. A crate that is not here may not exist.
 const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
+    ("metrics", &["types"]),
     ("rpc", &["types"]),
     ("engine", &["types"]),
-    ("segments", &["types"]),
+    ("segments", &["types", "metrics"]),
     ("raft", &["types"]),
-    ("metaserver", &["types", "rpc", "engine", "raft", "segments"]),
-    ("client", &["types", "rpc", "segments"]),
-    ("client-fuse", &["types", "client"]),
-    ("cli", &["metaserver", "client", "client-fuse"]),
+    ("metaserver", &["types", "metrics", "rpc", "engine", "raft", "segments"]),
+    ("client", &["types", "metrics", "rpc", "segments"]),
+    ("client-fuse", &["types", "metrics", "client"]),
+    ("cli", &["metrics", "metaserver", "client", "client-fuse"]),
     ("tests", ALL),
     ("benches", &["types", "rpc", "engine", "segments", "raft", "metaserver", "client", "client-fuse", "cli", "tests"]),
 ];
@@ -34,6 +35,7 @@ const FENCES: &[(&str, &[&str])] = &[
     ("object_store", &["segments"]),
     ("rustls", &["rpc", "segments"]),
     ("tokio-rustls", &["rpc"]),
+    ("prometheus-client", &["metrics"]),
     ("rcgen", &["cli", "rpc"]),
     ("anyhow", &["cli", "tests", "benches"]),
 ];

@@ -48,6 +48,8 @@ pub const COMMANDS_PER_ENTRY_MAX: usize = 256;
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// Most commands that wait for a place in a log entry; a further one is answered `Throttled`.
 pub const PROPOSALS_QUEUED_MAX: usize = 8192;
+/// Log lines about slow operations a minute: at most 12 MB a day, however long an outage lasts.
+pub const SLOW_LINES_PER_MINUTE_MAX: u32 = 60;
 /// Most bytes of commands that wait for a place in a log entry.
 pub const PROPOSAL_BYTES_QUEUED_MAX: usize = 64 << 20;
 /// Most effects that wait for the leader's collectors; further ones are dropped, and found again by the next scan.

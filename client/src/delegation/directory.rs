@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pando_metrics::Wait;
 use pando_types::command::{AttrChange, Commit, CommitContent, Create, NewNode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, DELEGATION_TTL_MS, ENTRY_BYTES_MAX, INODES_PER_RESERVE_MAX};
@@ -222,7 +223,7 @@ impl Delegation {
 
     /// Asks for more ids; false if the directory is not delegated any more.
     pub(crate) async fn reserve(&self, meta: &Meta) -> bool {
-        let _turn = self.sending.lock().await;
+        let _turn = Wait::Metadata.during(self.sending.lock()).await;
         if !self.lock().ids.is_empty() {
             return true;
         }
@@ -294,7 +295,7 @@ impl Delegation {
     async fn send(&self, meta: &Meta) {
         let wanted = self.lock().made;
         while self.lock().told < wanted {
-            let _turn = self.sending.lock().await;
+            let _turn = Wait::Metadata.during(self.sending.lock()).await;
             self.send_some(meta, false).await;
         }
     }
@@ -367,7 +368,7 @@ impl Delegation {
 
     /// Tells the shard everything, and that others may have the directory. Tells which inodes were known here.
     pub(crate) async fn end(&self, meta: &Meta) -> Vec<InodeId> {
-        let _turn = self.sending.lock().await;
+        let _turn = Wait::Metadata.during(self.sending.lock()).await;
         while !self.send_some(meta, true).await {}
         self.lock().tree.forget(self.root)
     }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt};
+use pando_metrics::Wait;
 use pando_types::command::CommitContent;
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
 use pando_types::request::Content;
@@ -182,7 +183,7 @@ impl Files {
     }
 
     async fn commit_with_others(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
-        let turn = file.committing.clone().lock_owned().await;
+        let turn = Wait::SharedCommit.during(file.committing.clone().lock_owned()).await;
         let (files, file) = (self.clone(), file.clone());
         // A caller that goes away must not leave a commit in the air, nor its turn to others.
         detached(async move {
@@ -266,7 +267,7 @@ impl Files {
         self.store_blocks(file, blocks.clone());
         let mut all_stored = true;
         for block in &blocks {
-            all_stored &= block.settled().await == Progress::Stored;
+            all_stored &= Wait::Store.during(block.settled()).await == Progress::Stored;
         }
         if !all_stored {
             return Err(file.last_failure()); // noted by the upload
@@ -284,7 +285,7 @@ impl Files {
 
     /// Sends a commit that has taken off and brings its result home.
     async fn fly(&self, file: &OpenFile, take_off: TakeOff, lane: Lane) -> Result<(), FsError> {
-        let outcome = self.packer.submit(file.inode, take_off, lane).await;
+        let outcome = Wait::SharedCommit.during(self.packer.submit(file.inode, take_off, lane)).await;
         self.bring_home(file, outcome)
     }
 

@@ -3,10 +3,14 @@
 //!
 //! Invariant: a name keeps its meaning and its unit; what only grows ends in `_total`.
 
-use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use pando_metrics::{CLIENT, Page, STORE};
 
 use crate::file::Files;
+
+const STALLED_HELP: &str = "Time in the last 2 s in which a task of the host waited for memory";
 
 /// Bytes that have passed since the client began.
 #[derive(Debug, Default)]
@@ -29,6 +33,16 @@ pub(crate) fn count(counter: &AtomicU64, bytes: usize) {
 impl Files {
     /// See [`crate::Client::metrics`].
     pub(crate) fn metrics(&self, inodes: usize) -> String {
+        let mut page = Page::default();
+        self.add_metrics(&mut page, inodes);
+        STORE.add_to(&mut page);
+        // A released name. Prometheus wants seconds, so `/metrics` leaves it out.
+        page.number("host_stalled_milliseconds", STALLED_HELP, self.lock_signals().stalls.some_ms);
+        page.text()
+    }
+
+    /// See [`crate::Client::add_metrics`].
+    pub(crate) fn add_metrics(&self, page: &mut Page, inodes: usize) {
         let (host, limit) = (*self.lock_signals(), self.budget.limit());
         let ((used, peak), group) = (self.budget.usage(), host.group.unwrap_or_default());
         let traffic = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -43,11 +57,6 @@ impl Files {
             ("buffer_bytes", "What they take", used),
             ("buffer_peak_bytes", "The most they have taken", peak),
             ("host_available_bytes", "Memory that programs of this host could take", host.available_bytes),
-            (
-                "host_stalled_milliseconds",
-                "Time in the last 2 s in which a task of the host waited for memory",
-                host.stalls.some_ms,
-            ),
             ("group_limit_bytes", "Limit of the control group that has least room; 0 is none", group.limit_bytes),
             ("group_used_bytes", "What that group uses and cannot simply drop", group.used_bytes),
             ("inodes", "Inodes that the kernel remembers", inodes as u64),
@@ -59,11 +68,10 @@ impl Files {
             ("fetched_bytes_total", "Bytes that the store has sent", traffic(fetched)),
             ("stored_bytes_total", "Bytes that the store has taken", traffic(stored)),
         ];
-        let mut text = String::new();
         for (name, help, value) in all {
-            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            let _ = write!(text, "# HELP pando_{name} {help}\n# TYPE pando_{name} {kind}\npando_{name} {value}\n");
+            page.number(name, help, value);
         }
-        text
+        page.seconds("host_stalled_seconds", STALLED_HELP, Duration::from_millis(host.stalls.some_ms));
+        CLIENT.add_to(page);
     }
 }

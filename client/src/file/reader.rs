@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_metrics::{CLIENT, Wait};
 use pando_segments::SegmentError;
 use pando_types::{Errno, Extent, FsError, SegmentId};
 
@@ -86,9 +87,14 @@ impl Files {
             return self.read_stored(file, since, offset, length as u64).await;
         };
         let (from, to) = Pages::around(offset, length as u64);
-        let bytes = match self.read_local(file, what, from, to).await {
-            Some(bytes) => bytes,
+        let bytes = match Wait::LocalCache.during(self.read_local(file, what, from, to)).await {
+            Some(bytes) => {
+                CLIENT.local_cache_hits.inc();
+                bytes
+            }
             None => {
+                // Small files are cached by their segments, and counted there.
+                CLIENT.local_cache_misses.inc_by(u64::from(!self.is_kept_by_segment(what.size())));
                 let bytes = self.read_stored(file, None, from, to - from).await?;
                 self.keep_local(file, what, from, &bytes).await;
                 bytes
@@ -138,7 +144,7 @@ impl Files {
         // The kernel asks again for each page that it could not read ahead.
         let is_overdue = self.overdue.get(&session).is_some_and(|since| since.elapsed() < STAGED_TIME_MAX);
         if !is_overdue && begun.elapsed() < STAGED_TIME_MAX {
-            tokio::time::sleep(STAGED_INTERVAL).await;
+            Wait::Store.during(tokio::time::sleep(STAGED_INTERVAL)).await;
             return Ok(true);
         }
         if !is_overdue {
@@ -208,7 +214,7 @@ impl Files {
             let found = self.chunks.find(segment, at, end);
             if let Some(chunk) = found.filter(|chunk| since.is_none_or(|since| chunk.begun >= since)) {
                 let (start, to) = (chunk.start, end.min(chunk.start + chunk.length));
-                if let Some(Ok(bytes)) = chunk.bytes().await {
+                if let Some(Ok(bytes)) = Wait::Store.during(chunk.bytes()).await {
                     pieces.push(bytes.slice((at - start) as usize..(to - start) as usize));
                     at = to;
                     continue;
@@ -234,12 +240,14 @@ impl Files {
         copy: Option<Arc<LocalPart>>,
     ) -> Result<Bytes, SegmentError> {
         if let Some(copy) = &copy
-            && let Some(bytes) = self.read_shared(copy, &range).await
+            && let Some(bytes) = Wait::LocalCache.during(self.read_shared(copy, &range)).await
         {
+            CLIENT.local_cache_hits.inc();
             return Ok(bytes);
         }
         let (start, bytes) = self.fetch_blocks(segment, range.clone()).await?;
         if let Some(copy) = copy {
+            CLIENT.local_cache_misses.inc();
             self.keep_shared(copy, start, &bytes).await;
         }
         Ok(bytes.slice((range.start - start) as usize..(range.end - start) as usize))

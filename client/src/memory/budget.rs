@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pando_metrics::Wait;
 use tokio::sync::{Notify, oneshot};
 
 /// What memory is for.
@@ -107,7 +108,7 @@ impl Budget {
         self.serve();
         self.pressure.notify_one();
         // A grant that arrives in the same moment lies in the channel and is given back with it.
-        match tokio::time::timeout(wait, granted).await {
+        match Wait::Memory.during(tokio::time::timeout(wait, granted)).await {
             Ok(Ok(grant)) => Ok(grant),
             _ => {
                 self.serve();

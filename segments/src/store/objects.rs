@@ -15,6 +15,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
+use pando_metrics::Wait;
 use pando_types::limits::STORE_REQUESTS_MAX;
 use tokio::sync::Semaphore;
 
@@ -213,7 +214,10 @@ impl Objects {
         let began = Instant::now();
         let mut failed = 0;
         loop {
-            let failure = match self.try_once(operation, bytes, &one_try).await {
+            let try_began = Instant::now();
+            let tried = Wait::Store.during(self.try_once(operation, bytes, &one_try)).await;
+            super::measure::count_try(operation, try_began, tried.as_ref().err());
+            let failure = match tried {
                 Ok(value) => return Ok(value),
                 Err(failure) => failure,
             };
@@ -226,7 +230,7 @@ impl Objects {
             };
             let Some(pause) = pause else { return Err(failure) };
             tracing::debug!(?operation, failed, ?pause, ?failure, "the object store is tried again");
-            tokio::time::sleep(pause).await;
+            Wait::Store.during(tokio::time::sleep(pause)).await;
         }
     }
 

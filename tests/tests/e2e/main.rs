@@ -25,6 +25,7 @@ mod local_cache;
 mod local_files;
 mod lock_owners;
 mod memory;
+mod monitoring;
 mod noise;
 mod output;
 mod posix_attrs;

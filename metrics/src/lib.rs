@@ -1,0 +1,17 @@
+//! Counts and times the operations of this process, and logs the slow ones.
+//!
+//! Not here: HTTP (cli), and gauges, which their owners read at each scrape.
+//! Invariants: nothing measured here changes what an operation does; label values are constants,
+//! so the number of series does not depend on the data.
+
+mod operation;
+mod page;
+mod series;
+mod slow_log;
+mod wait;
+
+pub use operation::Operation;
+pub use page::{CONTENT_TYPE, Page};
+pub use series::{CLIENT, SERVER, STORE, Timings, request_kind};
+pub use slow_log::{log_slower_than, slow_operations};
+pub use wait::{Wait, note_op_id};

@@ -1,0 +1,109 @@
+//! The counters and histograms of this process. docs/monitoring.md lists them.
+//!
+//! Invariant: a released name keeps its meaning and its unit.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use pando_types::request::Request;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
+
+use crate::Page;
+
+/// Upper bounds of the buckets: from an answer out of memory to a call's deadline.
+const BUCKETS_SECONDS: [f64; 9] = [0.0001, 0.0005, 0.002, 0.01, 0.05, 0.25, 1.0, 5.0, 30.0];
+
+/// The series of all clients in this process.
+pub static CLIENT: LazyLock<ClientSeries> = LazyLock::new(ClientSeries::default);
+/// The series of the metadata server in this process.
+pub static SERVER: LazyLock<ServerSeries> = LazyLock::new(ServerSeries::default);
+/// The series of this process's calls to the object store.
+pub static STORE: LazyLock<StoreSeries> = LazyLock::new(StoreSeries::default);
+
+/// A histogram of durations for each kind of operation.
+pub struct Timings(pub(crate) Family<[(&'static str, &'static str); 1], Histogram>);
+
+impl Default for Timings {
+    fn default() -> Timings {
+        Timings(Family::new_with_constructor(|| Histogram::new(BUCKETS_SECONDS)))
+    }
+}
+
+impl Timings {
+    /// Counts one operation.
+    pub fn add(&self, kind: &'static str, time: Duration) {
+        self.0.get_or_create(&[("operation", kind)]).observe(time.as_secs_f64());
+    }
+}
+
+/// See [`ClientSeries::add_to`] for the meaning of each field.
+#[derive(Default)]
+pub struct ClientSeries {
+    pub operations: Timings,
+    pub io_errors: Counter,
+    pub metadata_calls: Timings,
+    pub metadata_retries: Counter,
+    pub local_cache_hits: Counter,
+    pub local_cache_misses: Counter,
+}
+
+impl ClientSeries {
+    /// Adds these series to a scrape.
+    pub fn add_to(&self, page: &mut Page) {
+        page.timings("operation_seconds", "Requests of the kernel", &self.operations);
+        page.number("io_errors_total", "Requests of the kernel that ended with EIO", self.io_errors.get());
+        page.timings("metadata_call_seconds", "Calls to metadata servers, each try", &self.metadata_calls);
+        page.number("metadata_retries_total", "Tries of these calls that failed", self.metadata_retries.get());
+        page.number("local_cache_hits_total", "Reads served by the local cache", self.local_cache_hits.get());
+        page.number("local_cache_misses_total", "Reads that the local cache lacked", self.local_cache_misses.get());
+    }
+}
+
+/// See [`ServerSeries::add_to`] for the meaning of each field.
+#[derive(Default)]
+pub struct ServerSeries {
+    pub requests: Timings,
+    pub failed_requests: Counter,
+    pub log_entries: Timings,
+}
+
+impl ServerSeries {
+    /// Adds these series to a scrape.
+    pub fn add_to(&self, page: &mut Page) {
+        page.timings("server_request_seconds", "Requests of clients about files", &self.requests);
+        let failed = self.failed_requests.get();
+        page.number("server_failed_requests_total", "Requests that met an outage, overload or damage", failed);
+        page.timings("server_log_entry_seconds", "Log entries, from proposal until applied", &self.log_entries);
+    }
+}
+
+/// See [`StoreSeries::add_to`] for the meaning of each field.
+#[derive(Default)]
+pub struct StoreSeries {
+    pub calls: Timings,
+    pub errors: Counter,
+}
+
+impl StoreSeries {
+    /// Adds these series to a scrape.
+    pub fn add_to(&self, page: &mut Page) {
+        page.timings("store_call_seconds", "Calls to the object store, each try", &self.calls);
+        page.number("store_errors_total", "Tries of these calls that failed", self.errors.get());
+    }
+}
+
+/// The label of a request about files. Other requests are not timed: many wait by design.
+pub fn request_kind(request: &Request) -> Option<&'static str> {
+    match request {
+        Request::Change(_) | Request::ChangeAgain(_) => Some("change"),
+        Request::Lookup { .. } | Request::GetAttr { .. } | Request::Parent { .. } => Some("lookup"),
+        Request::ReadDir { .. } => Some("readdir"),
+        Request::Content { .. } | Request::ReadLink { .. } | Request::GetXattr { .. } | Request::ListXattr { .. } => {
+            Some("read")
+        }
+        Request::Past { request, .. } => request_kind(request),
+        _ => None,
+    }
+}
