@@ -1,28 +1,47 @@
-//! Which cluster a verb talks to: an address given, or the one whose data lies in a folder of this machine.
+//! Which cluster a verb talks to: that of an address, a mount, or a data folder of this machine.
 //!
 //! Invariants: a server is started here only for a folder that no running server uses, and it is stopped before the verb
 //! ends; an address left by a server that was killed is never taken for that of another one that has its port now.
 
-use std::path::PathBuf;
+use std::fmt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::anyhow;
-use pando_client::{Meta, Pool, RetryPolicy};
+use anyhow::{anyhow, bail};
+use pando_client::report::{self, ClusterReport, ReportError};
+use pando_client::{FsError, Meta, Pool, RetryPolicy};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::data::Data;
 #[cfg(feature = "server")]
 use crate::data::{Address, Published};
+use crate::mount_attribute;
 use crate::tls::Certificates;
 
 /// A server on this machine accepts within this, or is not there.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+/// How often a verb that waits checks a working cluster.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The same at first, and after a check that found an outage.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(300);
+/// A verb gives up after so many checks in a row found an outage; one may be a slow moment.
+const OUTAGES_MAX: u32 = 3;
+
+/// A mistake on the command line that the parser cannot see. The exit code is that of usage.
+#[derive(Debug)]
+pub struct Mistake(String);
+
+impl fmt::Display for Mistake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 /// How a verb is told which cluster it is for.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub struct Which {
-    /// Address of a metadata server, HOST:PORT; without it, the one that runs on --data
+    /// HOST:PORT of metadata servers, or a mount point; without it, the server that runs on --data
     #[arg(value_name = "META", env = "PANDO_META")]
     meta: Option<String>,
     /// Folder of the data [default: ~/.local/share/pando]
@@ -32,12 +51,118 @@ pub struct Which {
     certificates: Certificates,
 }
 
+/// A cluster of which a node is alive.
+struct Reached {
+    address: String,
+    pool: Pool,
+    report: Result<ClusterReport, ReportError>,
+}
+
+impl Which {
+    /// The state of the cluster, and the address that was asked. Needs no majority.
+    pub async fn report(&self) -> anyhow::Result<(String, ClusterReport)> {
+        let reached = self.must_reach().await?;
+        Ok((reached.address, reached.report?))
+    }
+
+    /// The ids of a verb, and its cluster. META may stand after the ids or before them.
+    pub fn with_ids<const N: usize>(&self, words: [&str; N]) -> anyhow::Result<(Which, [u32; N])> {
+        let is_id = |word: &str| word.parse::<u32>().is_ok();
+        let (which, words) = self.reordered(words, |first, last| !is_id(first) && is_id(last));
+        let mut ids = [0; N];
+        for (id, word) in ids.iter_mut().zip(words) {
+            let hint = "give the number that `pando node list` or `pando shard list` shows";
+            *id = word.parse().map_err(|_| anyhow::Error::msg(Mistake(format!("'{word}' is no id; {hint}"))))?;
+        }
+        Ok((which, ids))
+    }
+
+    /// The same for a verb that takes a directory.
+    pub fn with_directory<'a>(&'a self, word: &'a str) -> (Which, &'a str) {
+        let (which, [word]) = self.reordered([word], |first, last| servers(first).is_some() && servers(last).is_none());
+        (which, word)
+    }
+
+    fn reordered<'a, const N: usize>(
+        &'a self,
+        mut words: [&'a str; N],
+        is_meta_first: impl Fn(&str, &str) -> bool,
+    ) -> (Which, [&'a str; N]) {
+        let mut which = self.clone();
+        if let Some(last) = self.meta.as_deref().filter(|last| is_meta_first(words[0], last)) {
+            which.meta = Some(std::mem::replace(&mut words[0], last).to_owned());
+            words.rotate_left(1);
+        }
+        (which, words)
+    }
+
+    async fn must_reach(&self) -> anyhow::Result<Reached> {
+        match self.reach().await? {
+            Some(reached) => Ok(reached),
+            None => bail!("nothing runs on {0}; start it with `pando up --data {0}`", self.data()?.folder().display()),
+        }
+    }
+
+    /// `None`: there is no META, and no server runs on the data folder.
+    async fn reach(&self) -> anyhow::Result<Option<Reached>> {
+        let (address, cluster) = match &self.meta {
+            Some(meta) => (resolve(meta)?, None),
+            None => {
+                let Some(address) = self.data()?.address()? else { return Ok(None) };
+                if !matches!(timeout(CONNECT_TIME_MAX, TcpStream::connect(&address.server)).await, Ok(Ok(_))) {
+                    return Ok(None);
+                }
+                (address.server, Some(address.cluster))
+            }
+        };
+        let pool = Pool::new().with_tls(self.certificates.read()?);
+        match (report::ask(&pool, &address).await, cluster) {
+            (Err(error @ ReportError::Unreachable(_)), _) | (Err(error), Some(_)) => Err(error.into()),
+            (Ok(report), Some(cluster)) if report.mount.cluster != cluster => Ok(None),
+            (report, _) => Ok(Some(Reached { address, pool, report })),
+        }
+    }
+
+    fn data(&self) -> anyhow::Result<Data> {
+        Data::at(self.data.as_deref())
+    }
+}
+
+/// The addresses in `HOST:PORT[,HOST:PORT][/DIRECTORY]`, if `meta` has that form.
+fn servers(meta: &str) -> Option<&str> {
+    let has_port = |address: &str| {
+        address.trim().rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+    };
+    meta.split('/').next().map(|list| list.trim_matches(',')).filter(|list| list.split(',').all(has_port))
+}
+
+/// The addresses that META stands for.
+fn resolve(meta: &str) -> anyhow::Result<String> {
+    if let Some(addresses) = servers(meta) {
+        return Ok(addresses.to_owned());
+    }
+    let path = Path::new(meta);
+    let mount = mount_attribute::enclosing(path);
+    // In a working directory inside a mount, a host name without its port is no path.
+    let is_path = meta.contains('/') || meta == "." || mount.as_ref().is_none_or(|(point, _)| point.ends_with(path));
+    match (mount_attribute::read(path, "origin"), mount) {
+        (Ok(origin), _) if is_path => Ok(origin.split_once(' ').map_or("", |(_, addresses)| addresses).to_owned()),
+        (Err(error), Some((point, source))) if is_path => bail!(
+            "cannot ask the mount at {}: {error}; give {} instead to ask its servers",
+            point.display(),
+            servers(&source).unwrap_or("HOST:PORT")
+        ),
+        _ => bail!(
+            "'{meta}' is neither HOST:PORT nor a mount of Pando; give an address like meta-1:7420, a mount point, \
+             or a data folder with --data"
+        ),
+    }
+}
+
 /// A connection, and what must be stopped after it.
 pub struct Connection {
     /// To the cluster.
     pub meta: Meta,
-    /// The address it goes to.
-    pub address: String,
     #[cfg(feature = "server")]
     server: Option<pando_metaserver::Server>,
 }
@@ -45,42 +170,46 @@ pub struct Connection {
 impl Connection {
     /// To the running server.
     pub async fn open(which: &Which) -> anyhow::Result<Connection> {
-        let data = Data::at(which.data.as_deref())?;
-        let running = Connection::running(which, &data).await?;
-        running
-            .ok_or_else(|| anyhow!("nothing runs on {0}; start it with `pando up --data {0}`", data.folder().display()))
+        let reached = which.must_reach().await?;
+        Connection::to(reached.address, reached.pool).await
     }
 
     /// To the running server; if none runs on the folder, to one that is started for this verb alone.
     pub async fn open_or_start(which: &Which) -> anyhow::Result<Connection> {
-        let data = Data::at(which.data.as_deref())?;
-        match Connection::running(which, &data).await? {
-            Some(connection) => Ok(connection),
-            None => Connection::start(&data).await,
+        match which.reach().await? {
+            Some(reached) => Connection::to(reached.address, reached.pool).await,
+            None => Connection::start(&which.data()?).await,
         }
     }
 
-    async fn running(which: &Which, data: &Data) -> anyhow::Result<Option<Connection>> {
-        let pool = || anyhow::Ok(Pool::new().with_tls(which.certificates.read()?));
-        if let Some(address) = &which.meta {
-            return Ok(Some(Connection::to(address.clone(), pool()?).await?));
+    /// Waits for a call, but fails with the cause soon after the cluster is without a majority.
+    pub async fn watch<T>(&self, call: impl Future<Output = Result<T, FsError>>) -> anyhow::Result<T> {
+        tokio::select! {
+            done = call => done.map_err(|e| anyhow!(e.detail)),
+            cause = self.outage() => Err(anyhow!(cause)),
         }
-        let Some(address) = data.address()? else { return Ok(None) };
-        if !matches!(timeout(CONNECT_TIME_MAX, TcpStream::connect(&address.server)).await, Ok(Ok(_))) {
-            return Ok(None);
+    }
+
+    async fn outage(&self) -> String {
+        let (mut outages, mut pause) = (0, RECHECK_INTERVAL);
+        loop {
+            sleep(pause).await;
+            (outages, pause) =
+                match self.meta.report().await.map_or_else(|e| Some(e.to_string()), |report| report.outage) {
+                    Some(cause) if outages + 1 == OUTAGES_MAX => return cause,
+                    Some(_) => (outages + 1, RECHECK_INTERVAL),
+                    None => (0, WATCH_INTERVAL),
+                };
         }
-        let connection = Connection::to(address.server, pool()?).await?;
-        let cluster = connection.meta.mount_info().await.map_err(|e| anyhow!(e.detail))?.cluster;
-        Ok((cluster == address.cluster).then_some(connection))
     }
 
     async fn to(address: String, pool: Pool) -> anyhow::Result<Connection> {
         let meta = Meta::connect_by(pool, &address, RetryPolicy::default()).await;
         let meta = meta.map_err(|e| anyhow!(e.detail))?;
         #[cfg(feature = "server")]
-        return Ok(Connection { meta, address, server: None });
+        return Ok(Connection { meta, server: None });
         #[cfg(not(feature = "server"))]
-        Ok(Connection { meta, address })
+        Ok(Connection { meta })
     }
 
     #[cfg(feature = "server")]

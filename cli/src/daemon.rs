@@ -4,9 +4,7 @@
 //! start are seen by whoever started it. Then both become the log.
 //! Invariants: the parent returns when the child is ready or has ended; a child whose parent has gone does not stay.
 
-use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
@@ -14,10 +12,6 @@ use anyhow::Context;
 
 /// Set for the child.
 const CHILD: &str = "PANDO_IN_BACKGROUND";
-/// A log that is larger at a start becomes `.old`.
-const LOG_BYTES_MAX: u64 = 16 << 20;
-/// Logs name files in directories that other users may not enter.
-const LOG_MODE: u32 = 0o600;
 
 /// Whether this process is the child.
 pub fn is_child() -> bool {
@@ -62,48 +56,6 @@ pub fn leave_terminal() -> anyhow::Result<()> {
 
 /// In the child, once it is ready: the parent is let go, and what is said from now on goes to the log.
 pub fn detach(log: &Path) -> anyhow::Result<()> {
-    let file = open_log(log).with_context(|| format!("cannot write the log {}", log.display()))?;
-    nix::unistd::dup2_stdout(&file).context("cannot redirect the output to the log")?;
-    nix::unistd::dup2_stderr(&file).context("cannot redirect the output to the log")?;
+    crate::log::file::redirect(log)?;
     std::env::set_current_dir("/").context("cannot leave the working directory")
-}
-
-fn open_log(log: &Path) -> io::Result<fs::File> {
-    if let Some(folder) = log.parent() {
-        fs::create_dir_all(folder)?;
-    }
-    let mut old = log.as_os_str().to_owned();
-    old.push(".old");
-    if fs::metadata(log).is_ok_and(|m| m.len() > LOG_BYTES_MAX) {
-        fs::rename(log, &old)?;
-    }
-    make_private(log);
-    make_private(Path::new(&old));
-    OpenOptions::new().create(true).append(true).mode(LOG_MODE).open(log)
-}
-
-/// Closes an existing log that is open to everybody. Devices, links, and a log that an
-/// administrator has opened to a group alone keep their modes.
-fn make_private(log: &Path) {
-    let is_public = |found: fs::Metadata| found.is_file() && found.permissions().mode() & 0o007 != 0;
-    if fs::symlink_metadata(log).is_ok_and(is_public)
-        && let Err(error) = fs::set_permissions(log, fs::Permissions::from_mode(LOG_MODE))
-    {
-        tracing::warn!(%error, "everybody can read the log {0}; as its owner run: chmod 600 {0}", log.display());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_large_log_is_put_aside() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let log = dir.path().join("x/pando.log");
-        open_log(&log).and_then(|f| f.set_len(LOG_BYTES_MAX + 1)).expect("made");
-        open_log(&log).expect("made again");
-        assert_eq!(fs::metadata(&log).expect("there").len(), 0);
-        assert_eq!(fs::metadata(dir.path().join("x/pando.log.old")).expect("there").len(), LOG_BYTES_MAX + 1);
-    }
 }

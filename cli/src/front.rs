@@ -197,6 +197,7 @@ impl Front {
             monitor.add(Arc::new(mounted.probe()));
             monitor.started();
             self.announce(ready)?;
+            log::started(format!("mount at {}", point.path().display()));
             made.keep();
             tokio::select! {
                 () = stop.wait() => Ok(()),

@@ -4,12 +4,11 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use pando_client::Comparison;
 use serde_json::{Value, json};
 
 use crate::address::{Connection, Which};
-use crate::output;
+use crate::output::{self, count};
 
 /// Check the metadata and compare its replicas; of a stopped server too
 #[derive(Debug, clap::Args)]
@@ -25,15 +24,13 @@ pub struct Fsck {
 pub async fn run(args: &Fsck, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = Connection::open_or_start(&args.which).await?;
     let (begun, time_max) = (Instant::now(), Duration::from_secs(args.timeout));
-    let checked = match connection.meta.fsck(time_max).await {
-        Ok(report) => {
-            let left = time_max.saturating_sub(begun.elapsed());
-            connection.meta.compare_replicas(left).await.map(|comparisons| (report, comparisons))
-        }
-        Err(error) => Err(error),
-    };
+    let checked = connection.watch(async {
+        let report = connection.meta.fsck(time_max).await?;
+        Ok((report, connection.meta.compare_replicas(time_max.saturating_sub(begun.elapsed())).await?))
+    });
+    let checked = checked.await;
     connection.close().await?;
-    let (mut report, comparisons) = checked.map_err(|e| anyhow!(e.detail))?;
+    let (mut report, comparisons) = checked?;
     report.problems.extend(comparisons.iter().filter_map(Comparison::problem));
     let clean = report.problems.is_empty();
     let json = json!({
@@ -47,12 +44,12 @@ pub async fn run(args: &Fsck, as_json: bool) -> anyhow::Result<ExitCode> {
     let mut text: output::Text = report.problems.iter().collect();
     text.push(coverage(&comparisons));
     text.push(&format!(
-        "{}: {} inodes checked, {} problems; waiting to be collected: {} orphans, {} dead segments",
+        "{}: {} checked, {}; waiting to be collected: {}, {}",
         if clean { "clean" } else { "DAMAGED" },
-        report.inodes,
-        report.problems.len(),
-        report.orphans,
-        report.dead_segments
+        count(report.inodes, "inode"),
+        count(report.problems.len() as u64, "problem"),
+        count(report.orphans, "orphan"),
+        count(report.dead_segments, "dead segment")
     ));
     output::print(as_json, &json, &text)?;
     Ok(ExitCode::from(u8::from(!clean)))

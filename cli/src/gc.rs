@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use serde_json::json;
 
 use crate::address::{Connection, Which};
+use crate::output::count;
 use crate::{escape, output};
 
 /// A mount tells the servers within 2 s if they do not know what it has.
@@ -35,9 +35,9 @@ pub async fn run(args: &Gc, as_json: bool) -> anyhow::Result<ExitCode> {
             return Err(error);
         }
     }
-    let collected = connection.meta.collect(Duration::from_secs(args.timeout)).await;
+    let collected = connection.watch(connection.meta.collect(Duration::from_secs(args.timeout))).await;
     connection.close().await?;
-    let collected = collected.map_err(|e| anyhow!(e.detail))?;
+    let collected = collected?;
     let json = json!({
         "orphans": collected.orphans,
         "dead_segments": collected.dead_segments,
@@ -45,24 +45,27 @@ pub async fn run(args: &Gc, as_json: bool) -> anyhow::Result<ExitCode> {
         "objects": collected.objects,
     });
     let text = format!(
-        "{} objects looked at; deleted {} orphaned inodes, {} dead segments, {} leaked segments",
-        collected.objects, collected.orphans, collected.dead_segments, collected.leaked_segments
+        "{} looked at; deleted {}, {}, {}",
+        count(collected.objects, "object"),
+        count(collected.orphans, "orphaned inode"),
+        count(collected.dead_segments, "dead segment"),
+        count(collected.leaked_segments, "leaked segment")
     );
     output::print(as_json, &json, &text)?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn give_up(connection: &Connection, place: &str) -> anyhow::Result<()> {
-    let staged = connection.meta.staged().await.map_err(|e| anyhow!(e.detail))?;
+    let staged = connection.watch(connection.meta.staged()).await?;
     let lost: Vec<_> = staged.into_iter().filter(|(_, at)| escape::line(at) == escape::line(place)).collect();
     anyhow::ensure!(!lost.is_empty(), "nothing is only on {place}; `pando status` tells the places");
     for (session, _) in lost {
-        connection.meta.stage(session, None).await.map_err(|e| anyhow!(e.detail))?;
+        connection.watch(connection.meta.stage(session, None)).await?;
     }
     let until = Instant::now() + OBJECTION_TIME;
     while Instant::now() < until {
         tokio::time::sleep(OBJECTION_TIME / 10).await;
-        let staged = connection.meta.staged().await.map_err(|e| anyhow!(e.detail))?;
+        let staged = connection.watch(connection.meta.staged()).await?;
         let is_back = staged.iter().any(|(_, at)| escape::line(at) == escape::line(place));
         anyhow::ensure!(!is_back, "the mount that has {place} is alive and stores what is there; nothing was given up");
     }

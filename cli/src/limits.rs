@@ -6,5 +6,9 @@ pub const HTTP_CONNECTIONS_MAX: usize = 32;
 pub const HTTP_HEAD_BYTES_MAX: usize = 16 << 10;
 /// Longest error or log line, in bytes: a few long paths fit, and the line fits on one screen.
 pub const MESSAGE_BYTES_MAX: usize = 1800;
+/// A log file that is larger becomes `.old`: weeks of warnings, and no danger to a small disk.
+pub const LOG_BYTES_MAX: u64 = 16 << 20;
+/// Most distinct log lines whose repetitions are counted at a time; further ones are all written.
+pub const LOG_LINES_COUNTED_MAX: usize = 1024;
 /// Longest line of a list of paths, in bytes: Linux opens no longer path (`PATH_MAX`).
 pub const LIST_LINE_BYTES_MAX: usize = 4096;

@@ -3,26 +3,40 @@
 //! Without it: until a verb serves, next to nothing, for what goes wrong then is told by its one error.
 
 use std::io::{self, Write};
-use std::sync::OnceLock;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use tracing_subscriber::EnvFilter;
 
 use crate::escape;
+use repeats::Repeats;
 
+pub mod file;
+mod repeats;
+
+/// The target of the lines about a process's start, signals and end.
+pub const PROCESS: &str = "pando::process";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 const STARTING: &str = "error,pando::mountpoint=warn,pando_metaserver::token_file=warn";
 /// Of all our crates (a name stands for all that begin with it) warnings, of the libraries what a person must look at.
-const SERVING: &str = "error,pando=warn";
+const SERVING: &str = "error,pando=warn,pando::process=info";
 
 /// Changes what is logged, once the process serves.
 static RAISE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
+/// The role of this process, like `server at HOST:PORT`, once it serves.
+static ROLE: OnceLock<String> = OnceLock::new();
+static REPEATS: Mutex<Repeats> = Mutex::new(Repeats::new());
 
 /// Writes each event as one safe line. The subscriber hands over a whole event in one call.
 struct EscapedStderr;
 
 impl Write for EscapedStderr {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let line = escape::message(String::from_utf8_lossy(event).trim_end()) + "\n";
-        io::stderr().write_all(line.as_bytes()).map(|()| event.len())
+        let line = escape::message(String::from_utf8_lossy(event).trim_end());
+        if repeats().admit(&line, Instant::now()) {
+            write_line(line);
+        }
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -30,10 +44,28 @@ impl Write for EscapedStderr {
     }
 }
 
+fn repeats() -> MutexGuard<'static, Repeats> {
+    REPEATS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A full disk or a closed pipe loses the line. Told of the error, the subscriber would panic.
+fn write_line(line: String) {
+    io::stderr().write_all((line + "\n").as_bytes()).ok();
+}
+
+/// Applies a bare level in `PANDO_LOG` to Pando's crates only; libraries have to be named.
+fn own_crates(filter: &str) -> String {
+    let scoped = |directive: &str| match directive.trim().to_ascii_lowercase().as_str() {
+        level @ ("warn" | "info" | "debug" | "trace") => format!("error,pando={level}"),
+        _ => directive.to_owned(),
+    };
+    filter.split(',').map(scoped).collect::<Vec<_>>().join(",")
+}
+
 /// Starts logging.
 pub fn start() -> anyhow::Result<()> {
     let chosen = match std::env::var("PANDO_LOG") {
-        Ok(text) => Some(EnvFilter::try_new(&text).map_err(|e| {
+        Ok(text) => Some(EnvFilter::try_new(own_crates(&text)).map_err(|e| {
             anyhow::anyhow!("PANDO_LOG is not understood ({e}); write it like `info` or `warn,pando_client=debug`")
         })?),
         Err(_) => None,
@@ -59,4 +91,31 @@ pub fn serving() {
     if let Some(raise) = RAISE.get() {
         raise();
     }
+}
+
+/// Logs that this process serves in a role, like `server at HOST:PORT`.
+pub fn started(role: String) {
+    tracing::info!(target: PROCESS, pid = std::process::id(), "pando {VERSION} started: {role}");
+    ROLE.set(role).ok();
+}
+
+/// Writes the summaries that are due, and bounds the size of the log file.
+pub fn maintain() {
+    write_summaries(repeats::INTERVAL);
+    file::limit_size();
+}
+
+/// Writes the last lines of this process.
+pub fn stopped(is_clean: bool) {
+    write_summaries(Duration::ZERO);
+    if let Some(role) = ROLE.get() {
+        let cause = crate::stop::received().map(|signal| format!(" by {signal}")).unwrap_or_default();
+        let outcome = if is_clean { "" } else { " with an error" };
+        tracing::info!(target: PROCESS, pid = std::process::id(), "pando {VERSION} stopped{cause}{outcome}: {role}");
+    }
+}
+
+fn write_summaries(age_min: Duration) {
+    let lines = repeats().summaries(Instant::now(), age_min);
+    lines.into_iter().for_each(write_line);
 }

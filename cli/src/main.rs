@@ -19,6 +19,7 @@ mod limits;
 mod log;
 #[cfg(any(feature = "server", feature = "mount"))]
 mod monitor;
+mod mount_attribute;
 mod node;
 mod output;
 mod place;
@@ -107,7 +108,11 @@ enum Verb {
 }
 
 fn main() -> ExitCode {
-    let args = std::env::args_os().collect();
+    let args: Vec<OsString> = std::env::args_os().collect();
+    #[cfg(feature = "server")]
+    if args.get(1..).is_some_and(|words| words == ["help", "config"]) {
+        return server::config_file::print_example();
+    }
     #[cfg(feature = "mount")]
     let args = match fstab::as_verb(args) {
         Ok(args) => args,
@@ -120,11 +125,13 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
-    match log::start().and_then(|()| run(&cli)) {
+    let outcome = log::start().and_then(|()| run(&cli));
+    log::stopped(outcome.is_ok());
+    match outcome {
         Ok(code) => code,
         Err(error) => {
             output::report(&sentence(&error));
-            ExitCode::from(FAILED)
+            ExitCode::from(if error.is::<address::Mistake>() { USAGE } else { FAILED })
         }
     }
 }

@@ -2,14 +2,19 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail};
-use pando_client::{NodeChange, NodeId, Status};
+use anyhow::{bail, ensure};
+use pando_client::report::ClusterReport;
+use pando_client::{NodeChange, NodeId};
 use serde_json::{Value, json};
 
 use crate::address::{Connection, Which};
 use crate::data::Data;
-use crate::output;
+use crate::output::{self, count};
+
+/// How often `drain --wait` asks how far the node is.
+const DRAIN_POLL: Duration = Duration::from_millis(500);
 
 /// Show and change the nodes of a cluster
 #[derive(Debug, clap::Args)]
@@ -27,7 +32,7 @@ enum Verb {
     /// Say how a further node is started
     Add(Which),
     /// Move a node's replicas elsewhere, so that it can be switched off
-    Drain(One),
+    Drain(Drain),
     /// Let a drained node hold replicas again
     Undrain(One),
     /// Forget a node that will not come back; its replicas are rebuilt elsewhere
@@ -36,11 +41,23 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct One {
-    /// The node's id, as `pando node list` shows it
+    /// The node's id, as `pando node list` shows it; META may also stand before it
     #[arg(value_name = "NODE")]
-    node: u64,
+    node: String,
     #[command(flatten)]
     which: Which,
+}
+
+#[derive(Debug, clap::Args)]
+struct Drain {
+    #[command(flatten)]
+    one: One,
+    /// Return only when the node can be switched off
+    #[arg(long, env = "PANDO_DRAIN_WAIT")]
+    wait: bool,
+    /// Seconds that --wait may take; the drain goes on afterwards
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_DRAIN_TIMEOUT")]
+    timeout: u64,
 }
 
 #[derive(Debug, clap::Args)]
@@ -56,22 +73,21 @@ pub async fn run(args: &Node, as_json: bool) -> anyhow::Result<ExitCode> {
         Verb::List(which) => list(which, as_json).await,
         Verb::Token(folder) => token(folder, as_json),
         Verb::Add(which) => add(which, as_json).await,
-        Verb::Drain(one) => change(one, NodeChange::Drain, as_json).await,
+        Verb::Drain(args) if args.wait => drain_and_wait(args, as_json).await,
+        Verb::Drain(args) => change(&args.one, NodeChange::Drain, as_json).await,
         Verb::Undrain(one) => change(one, NodeChange::Undrain, as_json).await,
         Verb::Remove(one) => change(one, NodeChange::Remove, as_json).await,
     }
 }
 
 async fn list(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(which).await?;
-    let status = connection.meta.status().await.map_err(|e| anyhow!(e.detail))?;
+    let (_, status) = which.report().await?;
     output::print(as_json, &json!(as_values(&status)), as_table(&status))?;
-    connection.close().await?;
-    Ok(ExitCode::SUCCESS)
+    crate::status::conclude(status)
 }
 
 /// Each node as JSON.
-pub fn as_values(status: &Status) -> Vec<Value> {
+pub fn as_values(status: &ClusterReport) -> Vec<Value> {
     let map = &status.shard_map;
     let value = |node: &pando_client::NodeStatus| {
         let known = map.node(node.id);
@@ -85,6 +101,8 @@ pub fn as_values(status: &Status) -> Vec<Value> {
             "leads": leads(status, node.id),
             "zone": labels.map(|l| &l.zone),
             "rack": labels.map(|l| &l.rack),
+            "machine": labels.map(|l| &l.node),
+            "version": status.versions.get(&node.id),
             "node": labels.map(|l| &l.node),
         })
     };
@@ -92,7 +110,7 @@ pub fn as_values(status: &Status) -> Vec<Value> {
 }
 
 /// The nodes in columns.
-pub fn as_table(status: &Status) -> output::Text {
+pub fn as_table(status: &ClusterReport) -> output::Text {
     let mut rows = vec![["node", "address", "state", "replicas", "leads", "zone/rack/machine"].map(str::to_owned)];
     for node in &status.nodes {
         let Some(known) = status.shard_map.node(node.id) else { continue };
@@ -115,7 +133,7 @@ pub fn as_table(status: &Status) -> output::Text {
     output::columns(&rows)
 }
 
-fn leads(status: &Status, node: NodeId) -> usize {
+fn leads(status: &ClusterReport, node: NodeId) -> usize {
     status.shard_map.shards.iter().filter(|shard| shard.leader == Some(node)).count()
 }
 
@@ -130,9 +148,7 @@ fn token(folder: &Folder, as_json: bool) -> anyhow::Result<ExitCode> {
 }
 
 async fn add(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(which).await?;
-    let status = connection.meta.status().await.map_err(|e| anyhow!(e.detail))?;
-    connection.close().await?;
+    let (_, status) = which.report().await?;
     let join = status.shard_map.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(",");
     let command = format!("  pando server --config FILE --join {join} --token-file TOKENFILE");
     let text = output::Text::from_iter([
@@ -142,19 +158,62 @@ async fn add(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
         "add --tls DIR with a certificate that `pando cert node` made, or --allow-remote if the cluster has none",
     ]);
     output::print(as_json, &json!({ "join": join }), &text)?;
-    Ok(ExitCode::SUCCESS)
+    crate::status::conclude(status)
 }
 
 async fn change(one: &One, change: NodeChange, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(&one.which).await?;
-    let changed = connection.meta.change_node(NodeId(one.node), change).await;
+    let (connection, node) = request(one, change).await?;
     connection.close().await?;
-    changed.map_err(|e| anyhow!(e.detail))?;
     let (word, next) = match change {
         NodeChange::Drain => ("draining", "; `pando status` says when it can be switched off"),
         NodeChange::Undrain => ("taken back", ""),
         NodeChange::Remove => ("removed", "; its replicas are rebuilt where there is room"),
     };
-    output::print(as_json, &json!({ "node": one.node, "state": word }), &format!("node {} is {word}{next}", one.node))?;
+    output::print(as_json, &json!({ "node": node.0, "state": word }), &format!("node {node} is {word}{next}"))?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn request(one: &One, change: NodeChange) -> anyhow::Result<(Connection, NodeId)> {
+    let (which, [node]) = one.which.with_ids([&one.node])?;
+    let (connection, node) = (Connection::open(&which).await?, NodeId(node.into()));
+    connection.watch(connection.meta.change_node(node, change)).await?;
+    Ok((connection, node))
+}
+
+async fn drain_and_wait(args: &Drain, as_json: bool) -> anyhow::Result<ExitCode> {
+    let (connection, node) = request(&args.one, NodeChange::Drain).await?;
+    connection.watch(async { Ok(until_drained(&connection, node, args.timeout).await) }).await??;
+    connection.close().await?;
+    let text = format!("node {node} is drained and can be switched off");
+    output::print(as_json, &json!({ "node": node.0, "state": "drained" }), &text)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn until_drained(connection: &Connection, node: NodeId, timeout_s: u64) -> anyhow::Result<()> {
+    let (begun, mut told) = (Instant::now(), 0);
+    loop {
+        // Only with the leader of shard 0 is the map certain to be the newest.
+        if let Some(report) = connection.meta.report().await.ok().filter(|report| report.root.is_some()) {
+            let (map, left) = (&report.shard_map, report.shards_needing(node));
+            ensure!(
+                map.node(node).is_none_or(|node| node.draining),
+                "node {node} was undrained meanwhile; leave it on"
+            );
+            ensure!(
+                map.nodes.iter().any(|other| !other.draining),
+                "no node can take the replicas of node {node}; add one (`pando node add`), or run `pando node undrain {node}`"
+            );
+            if left == 0 {
+                return Ok(());
+            }
+            if std::mem::replace(&mut told, left) != left {
+                output::report(&format!("node {node} is draining, waiting for {}", count(left as u64, "shard")));
+            }
+        }
+        ensure!(
+            begun.elapsed().as_secs() < timeout_s,
+            "node {node} is still draining after {timeout_s} s; leave it on, and see `pando status`"
+        );
+        tokio::time::sleep(DRAIN_POLL).await;
+    }
 }

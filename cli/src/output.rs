@@ -132,6 +132,11 @@ pub fn with_name(mut object: Value, key: &str, name: impl AsRef<OsStr>) -> Value
     object
 }
 
+/// `1 file`, `2 files`.
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 /// Two columns: names, and what they are.
 pub fn table(rows: &[(&str, String)]) -> Text {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);

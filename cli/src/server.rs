@@ -17,18 +17,23 @@ use crate::stop::Stop;
 use crate::tls::Certificates;
 use crate::{log, output, size};
 
+pub mod config_file;
+
 /// Any free port at the first start: who needs a certain one says so.
 const UP_LISTEN: &str = "127.0.0.1:0";
 
 /// Run a metadata server
 #[derive(Debug, clap::Args)]
 pub struct Server {
-    /// Settings, as TOML; flags and environment variables go before them
+    /// Settings, as TOML; flags and environment variables go before them. `pando help config` shows all keys
     #[arg(long, value_name = "FILE", env = "PANDO_CONFIG")]
     config: PathBuf,
     /// Directory of the metadata
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
+    /// Log to this file instead of stderr once the server is ready; SIGHUP reopens it
+    #[arg(long, value_name = "FILE", env = "PANDO_SERVER_LOG_FILE")]
+    log: Option<PathBuf>,
     #[command(flatten)]
     settings: Settings,
     #[command(flatten)]
@@ -38,7 +43,8 @@ pub struct Server {
 /// A server's settings as flags; what is not given is left as it is.
 #[derive(Debug, Default, clap::Args)]
 pub struct Settings {
-    /// HOST:PORT to listen on; port 0 is any free one
+    /// HOST:PORT to listen on; port 0 is any free one [default: 127.0.0.1:7420; for `pando up` a
+    /// free port of 127.0.0.1, the same at the next start]
     #[arg(long, value_name = "ADDRESS", env = "PANDO_LISTEN")]
     listen: Option<String>,
     /// HOST:PORT that clients are told, if it is another one
@@ -55,11 +61,11 @@ pub struct Settings {
     /// Endpoint of an S3-compatible store; credentials come from AWS_* variables or ~/.aws/credentials
     #[arg(long, value_name = "URL", env = "PANDO_S3_ENDPOINT")]
     s3_endpoint: Option<String>,
-    /// Memory for the state database, like 256M
+    /// Memory for the state database, like 2G [default: 256M]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_CACHE_MEMORY")]
     cache_memory: Option<u64>,
     /// Records a second that each shard frees at most of what only deleted snapshots had [default: 10000]
-    #[arg(long, value_name = "RECORDS", env = "PANDO_TRIM_RATE")]
+    #[arg(long, value_name = "RECORDS", value_parser = records, env = "PANDO_TRIM_RATE")]
     trim_rate: Option<u32>,
     /// HOST:PORT of members of a cluster to join, with commas between
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "PANDO_JOIN")]
@@ -76,12 +82,20 @@ pub struct Settings {
     /// Machine of this node, where several run on one
     #[arg(long, value_name = "NAME", env = "PANDO_MACHINE")]
     machine: Option<String>,
-    /// Replicas of each shard of a new cluster, once it has so many nodes: 1, 3, 5 or 7
-    #[arg(long, value_name = "COUNT", env = "PANDO_REPLICAS")]
+    /// Replicas of each shard of a new cluster, once it has so many nodes: 1, 3, 5 or 7 [default: 3]
+    #[arg(long, value_name = "COUNT", value_parser = replicas, env = "PANDO_REPLICAS")]
     replicas: Option<u8>,
     /// Ask a majority for every read: for virtual machines that are paused or moved
     #[arg(long, env = "PANDO_CONFIRM_READS")]
     confirm_reads: bool,
+}
+
+fn records(text: &str) -> Result<u32, &'static str> {
+    text.trim().parse().map_err(|_| "give a whole number of records, like 10000")
+}
+
+fn replicas(text: &str) -> Result<u8, &'static str> {
+    text.trim().parse().map_err(|_| "give 1, 3, 5 or 7")
 }
 
 impl Settings {
@@ -150,7 +164,7 @@ impl Settings {
                 usize::try_from(bytes).context("--cache-memory is more than this machine can address")?;
         }
         if !self.join.is_empty() {
-            config.join.clone_from(&self.join);
+            config.join = self.join.iter().map(|a| a.trim().to_owned()).filter(|a| !a.is_empty()).collect();
         }
         if self.token_file.is_some() {
             config.token_file.clone_from(&self.token_file);
@@ -171,11 +185,8 @@ impl Settings {
 
 /// Runs the verb until it is told to stop.
 pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
-    let mut config = Config::read(&args.config)?;
-    if let Some(data) = &args.data {
-        config.data.clone_from(data);
-    }
-    args.settings.apply(&mut config)?;
+    let flags: Vec<_> = std::env::args_os().skip(1).collect();
+    let (args, config) = config_file::load(&args.config, &flags)?;
     let mut stop = Stop::listen()?;
     let data = Data::at(Some(&config.data))?;
     let mut monitor = Monitor::start(&args.monitor).await?;
@@ -188,8 +199,11 @@ pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
         let text =
             format!("pando server is ready at {address}, data in {}; stop it with Ctrl-C", data.folder().display());
         let json = json!({ "ready": true, "address": address, "node": server.node().0, "pid": std::process::id() });
+        args.log.as_deref().map(log::file::open).transpose()?;
         log::serving();
         output::print(as_json, &output::with_name(json, "data", data.folder()), &text)?;
+        args.log.as_deref().map(log::file::redirect).transpose()?;
+        log::started(format!("server at {address}, node {} of cluster {}", server.node(), server.cluster()));
         stop.wait().await;
         anyhow::Ok(())
     };

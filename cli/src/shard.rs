@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::anyhow;
-use pando_client::{NodeId, Replica, ShardId, Status};
+use pando_client::report::ClusterReport;
+use pando_client::{NodeId, Replica, ShardId};
 use serde_json::{Value, json};
 
 use crate::address::{Connection, Which};
@@ -34,7 +35,7 @@ enum Verb {
 struct Split {
     /// The shard's id
     #[arg(value_name = "SHARD")]
-    shard: u32,
+    shard: String,
     #[command(flatten)]
     which: Which,
 }
@@ -52,13 +53,13 @@ struct Fragment {
 struct Move {
     /// The shard's id
     #[arg(value_name = "SHARD")]
-    shard: u32,
+    shard: String,
     /// The node that has the replica
     #[arg(value_name = "FROM")]
-    from: u64,
+    from: String,
     /// The node that shall have it
     #[arg(value_name = "TO")]
-    to: u64,
+    to: String,
     #[command(flatten)]
     which: Which,
 }
@@ -67,10 +68,10 @@ struct Move {
 struct Transfer {
     /// The shard's id
     #[arg(value_name = "SHARD")]
-    shard: u32,
+    shard: String,
     /// The node that shall lead it
     #[arg(value_name = "NODE")]
-    to: u64,
+    to: String,
     #[command(flatten)]
     which: Which,
 }
@@ -87,15 +88,13 @@ pub async fn run(args: &Shard, as_json: bool) -> anyhow::Result<ExitCode> {
 }
 
 async fn list(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(which).await?;
-    let status = connection.meta.status().await.map_err(|e| anyhow!(e.detail))?;
+    let (_, status) = which.report().await?;
     output::print(as_json, &json!(values(&status)), table(&status))?;
-    connection.close().await?;
-    Ok(ExitCode::SUCCESS)
+    crate::status::conclude(status)
 }
 
 /// The replicas of a shard that answer, each with its node.
-fn replicas(status: &Status, shard: ShardId) -> Vec<(NodeId, &Replica)> {
+fn replicas(status: &ClusterReport, shard: ShardId) -> Vec<(NodeId, &Replica)> {
     let of = |node: &'_ pando_client::NodeStatus| -> Option<(NodeId, usize)> {
         Some((node.id, node.replicas.as_ref()?.iter().position(|r| r.shard == shard)?))
     };
@@ -106,7 +105,7 @@ fn replicas(status: &Status, shard: ShardId) -> Vec<(NodeId, &Replica)> {
     found.collect()
 }
 
-fn values(status: &Status) -> Vec<Value> {
+fn values(status: &ClusterReport) -> Vec<Value> {
     let value = |shard: &pando_client::Shard| {
         let replicas: Vec<_> = replicas(status, shard.id)
             .into_iter()
@@ -125,11 +124,11 @@ fn values(status: &Status) -> Vec<Value> {
 }
 
 /// What is asked of a shard per second, if its leader knows yet.
-fn load(status: &Status, shard: &pando_client::Shard) -> Option<u32> {
+fn load(status: &ClusterReport, shard: &pando_client::Shard) -> Option<u32> {
     replicas(status, shard.id).into_iter().find(|(node, _)| shard.leader == Some(*node))?.1.load
 }
 
-fn table(status: &Status) -> output::Text {
+fn table(status: &ClusterReport) -> output::Text {
     let mut rows = vec![["shard", "leader", "ops/s", "replica on node", "term", "applied"].map(str::to_owned)];
     for shard in &status.shard_map.shards {
         let leader = shard.leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
@@ -148,50 +147,53 @@ fn table(status: &Status) -> output::Text {
 }
 
 async fn split(args: &Split, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(&args.which).await?;
-    let split = connection.meta.split_shard(ShardId(args.shard)).await;
+    let (which, [shard]) = args.which.with_ids([&args.shard])?;
+    let connection = Connection::open(&which).await?;
+    let split = connection.watch(connection.meta.split_shard(ShardId(shard))).await;
     connection.close().await?;
-    let map = split.map_err(|e| anyhow!(e.detail))?;
-    let new = map.shards.last().map_or(0, |shard| shard.id.0);
-    let json = json!({ "shard": args.shard, "new": new });
-    output::print(as_json, &json, &format!("shard {} hands half of what it has to shard {new}", args.shard))?;
+    let new = split?.shards.last().map_or(0, |shard| shard.id.0);
+    let json = json!({ "shard": shard, "new": new });
+    output::print(as_json, &json, &format!("shard {shard} hands half of what it has to shard {new}"))?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn fragment(args: &Fragment, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(&args.which).await?;
-    let asked = connection.meta.fragment(&args.directory).await;
+    let (which, directory) = args.which.with_directory(&args.directory);
+    let connection = Connection::open(&which).await?;
+    let asked = connection.watch(async { Ok(connection.meta.fragment(directory).await) }).await;
     connection.close().await?;
-    asked.map_err(|e| anyhow!("{}: {e}", args.directory))?;
-    let text = format!("{} is being spread over the shards", args.directory);
-    output::print(as_json, &json!({ "directory": args.directory }), &text)?;
+    asked?.map_err(|e| anyhow!("{directory}: {e}"))?;
+    let text = format!("{directory} is being spread over the shards");
+    output::print(as_json, &json!({ "directory": directory }), &text)?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn move_replica(args: &Move, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(&args.which).await?;
-    let asked = connection.meta.move_replica(ShardId(args.shard), NodeId(args.from), NodeId(args.to)).await;
+    let (which, [shard, from, to]) = args.which.with_ids([&args.shard, &args.from, &args.to])?;
+    let connection = Connection::open(&which).await?;
+    let asked = connection.meta.move_replica(ShardId(shard), NodeId(from.into()), NodeId(to.into()));
+    let asked = connection.watch(asked).await;
     connection.close().await?;
-    asked.map_err(|e| anyhow!(e.detail))?;
-    let json = json!({ "shard": args.shard, "from": args.from, "to": args.to });
-    let text = format!("a replica of shard {} is being moved from node {} to node {}", args.shard, args.from, args.to);
-    output::print(as_json, &json, &text)?;
+    asked?;
+    let text = format!("a replica of shard {shard} is being moved from node {from} to node {to}");
+    output::print(as_json, &json!({ "shard": shard, "from": from, "to": to }), &text)?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn hand_over(transfer: &Transfer, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(&transfer.which).await?;
-    let (shard, to) = (ShardId(transfer.shard), NodeId(transfer.to));
+    let (which, [shard, to]) = transfer.which.with_ids([&transfer.shard, &transfer.to])?;
+    let connection = Connection::open(&which).await?;
+    let (shard, to) = (ShardId(shard), NodeId(to.into()));
     let asked = async {
         let leader = connection.meta.status().await?.shard_map.shard(shard).and_then(|shard| shard.leader);
         connection.meta.transfer_shard(shard, to).await.map(|()| leader)
     };
-    let asked = asked.await;
+    let asked = connection.watch(asked).await;
     connection.close().await?;
-    let text = match asked.map_err(|e| anyhow!(e.detail))? == Some(to) {
+    let text = match asked? == Some(to) {
         true => format!("node {to} leads shard {shard} already"),
         false => format!("shard {shard} is being handed to node {to}"),
     };
-    output::print(as_json, &json!({ "shard": transfer.shard, "to": transfer.to }), &text)?;
+    output::print(as_json, &json!({ "shard": shard.0, "to": to.0 }), &text)?;
     Ok(ExitCode::SUCCESS)
 }

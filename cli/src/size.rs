@@ -1,16 +1,16 @@
 //! Sizes on the command line and on the screen.
 
-/// Bytes of `4096`, `256M`, `256MiB`, `2g`: units are powers of 1024.
+/// Bytes of `4096`, `256M`, `256MiB`, `2GB`, `2g`: units are powers of 1024.
 pub fn parse(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let shift = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 0,
-        "k" | "kib" => 10,
-        "m" | "mib" => 20,
-        "g" | "gib" => 30,
-        "t" | "tib" => 40,
+        "k" | "kb" | "ki" | "kib" => 10,
+        "m" | "mb" | "mi" | "mib" => 20,
+        "g" | "gb" | "gi" | "gib" => 30,
+        "t" | "tb" | "ti" | "tib" => 40,
         _ => return Err(format!("'{text}' is no size; write it like 256M or 2G")),
     };
     let bytes = number.parse::<u64>().ok().and_then(|n| n.checked_mul(1 << shift));
@@ -38,9 +38,17 @@ mod tests {
 
     #[test]
     fn sizes_are_read_and_shown() {
-        for (text, bytes) in
-            [("0", 0), ("4096", 4096), ("256M", 256 << 20), ("1 GiB", 1 << 30), ("2k", 2048), ("1T", 1 << 40)]
-        {
+        for (text, bytes) in [
+            ("0", 0),
+            ("4096", 4096),
+            ("256M", 256 << 20),
+            ("1 GiB", 1 << 30),
+            ("2k", 2048),
+            ("2GB", 2 << 30),
+            ("3 kB", 3072),
+            ("1Mi", 1 << 20),
+            ("1T", 1 << 40),
+        ] {
             assert_eq!(parse(text), Ok(bytes), "{text}");
         }
         for bad in ["", "M", "-1", "1.5G", "1X", "99999999999T"] {

@@ -1,82 +1,122 @@
 //! `pando status [META]`: a cluster's state and health in one screen.
+//!
+//! Invariant: a figure that is not known is left out of the text and is `null` in JSON, never 0.
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::anyhow;
-use serde_json::json;
+use anyhow::bail;
+use pando_client::report::ClusterReport;
+use serde_json::{Value, json};
 
-use crate::address::{Connection, Which};
+use crate::address::Which;
+use crate::output::count;
 use crate::{node, output, size};
+
+/// The exit code of `--check` for a cluster that works and has problems.
+const PROBLEMS: u8 = 3;
 
 /// Show the state of a running cluster
 #[derive(Debug, clap::Args)]
 pub struct Status {
     #[command(flatten)]
     which: Which,
+    /// Exit with 3 if the cluster works but has problems; 0 is healthy, 1 is unavailable
+    #[arg(long, env = "PANDO_STATUS_CHECK")]
+    check: bool,
 }
 
 /// Runs the verb.
 pub async fn run(args: &Status, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(&args.which).await?;
-    let status = connection.meta.status().await.map_err(|e| anyhow!(e.detail))?;
-    let info = connection.meta.mount_info().await.map_err(|e| anyhow!(e.detail))?;
-    let staged = connection.meta.staged().await.map_err(|e| anyhow!(e.detail))?;
-    let kept = connection.meta.kept().await.map_err(|e| anyhow!(e.detail))?;
-    let staged: BTreeSet<String> = staged.into_iter().map(|(_, place)| place).collect();
-    let json = json!({
-        "address": connection.address,
-        "version": status.version,
-        "cluster": info.cluster,
-        "object_store": info.object_store,
-        "inodes": status.totals.inodes,
-        "bytes": status.totals.bytes,
-        "snapshots_only": { "inodes": kept.inodes, "bytes": kept.bytes, "trim_rate": status.trim_rate },
-        "sessions": status.sessions,
-        "applied": status.applied,
-        "map_epoch": status.shard_map.epoch.0,
-        "shards": status.shard_map.shards.len(),
-        "leader": status.leader.0,
-        "nodes": node::as_values(&status),
-        "staged": staged,
-        "health": if status.problems.is_empty() { "ok" } else { "problems" },
-        "problems": status.problems,
-    });
-    let health =
-        if status.problems.is_empty() { "ok".to_owned() } else { format!("{} problems", status.problems.len()) };
-    let mut text = output::table(&[
-        ("health", health),
-        ("address", connection.address.clone()),
-        ("version", status.version.clone()),
-        ("cluster", info.cluster.clone()),
-        ("object store", info.object_store.clone()),
-        ("inodes", status.totals.inodes.to_string()),
-        ("data", size::show(status.totals.bytes)),
-        (
-            "only in snapshots",
-            format!(
-                "{}, {} deleted files; freed at {} records/s once nothing needs them",
-                size::show(kept.bytes),
-                kept.inodes,
-                status.trim_rate
-            ),
-        ),
-        ("sessions", status.sessions.to_string()),
-        ("log applied", status.applied.to_string()),
-        ("nodes", status.shard_map.nodes.len().to_string()),
-        ("shards", status.shard_map.shards.len().to_string()),
-    ]);
-    if status.nodes.len() > 1 {
-        text.push("");
-        text.push(node::as_table(&status));
+    let (address, report) = args.which.report().await?;
+    output::print(as_json, &as_value(&address, &report), as_text(&address, &report))?;
+    Ok(match health(&report) {
+        "unavailable" => ExitCode::FAILURE,
+        "problems" if args.check => ExitCode::from(PROBLEMS),
+        _ => ExitCode::SUCCESS,
+    })
+}
+
+/// Ends a verb that has printed a part of the report: with the cause, if a majority is missing.
+pub fn conclude(report: ClusterReport) -> anyhow::Result<ExitCode> {
+    match report.outage {
+        Some(cause) => bail!(cause),
+        None => Ok(ExitCode::SUCCESS),
     }
-    for place in &staged {
+}
+
+fn health(report: &ClusterReport) -> &'static str {
+    if report.outage.is_some() || report.root.is_none() {
+        "unavailable"
+    } else if report.problems.is_empty() {
+        "ok"
+    } else {
+        "problems"
+    }
+}
+
+fn as_value(address: &str, report: &ClusterReport) -> Value {
+    let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
+    json!({
+        "address": address,
+        "reported_by": report.reporter.0,
+        "version": report.versions.get(&report.reporter),
+        "cluster": report.mount.cluster,
+        "object_store": report.mount.object_store,
+        "inodes": figures.map(|all| all.totals.inodes),
+        "bytes": figures.map(|all| all.totals.bytes),
+        "snapshots_only": {
+            "inodes": figures.map(|all| all.snapshots_only.inodes),
+            "bytes": figures.map(|all| all.snapshots_only.bytes),
+            "trim_rate": root.map(|root| root.trim_rate),
+        },
+        "sessions": root.map(|root| root.sessions),
+        "applied": root.map(|root| root.applied),
+        "map_epoch": report.shard_map.epoch.0,
+        "shards": report.shard_map.shards.len(),
+        "leader": root.map(|root| root.leader.0),
+        "nodes": node::as_values(report),
+        "staged": root.map(|root| &root.staged),
+        "health": health(report),
+        "problems": report.problems,
+    })
+}
+
+fn as_text(address: &str, report: &ClusterReport) -> output::Text {
+    let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
+    let health = match health(report) {
+        "problems" => count(report.problems.len() as u64, "problem"),
+        "unavailable" => format!("unavailable, as node {} sees it", report.reporter),
+        word => word.to_owned(),
+    };
+    let snapshots_only = figures.zip(root).map(|(all, root)| {
+        let (bytes, files) = (size::show(all.snapshots_only.bytes), count(all.snapshots_only.inodes, "deleted file"));
+        format!("{bytes}, {files}; freed at {} records/s once nothing needs them", root.trim_rate)
+    });
+    let rows = [
+        ("health", Some(health)),
+        ("address", Some(address.to_owned())),
+        ("version", report.versions.get(&report.reporter).cloned()),
+        ("cluster", Some(report.mount.cluster.clone())),
+        ("object store", Some(report.mount.object_store.clone())),
+        ("inodes", figures.map(|all| all.totals.inodes.to_string())),
+        ("data", figures.map(|all| size::show(all.totals.bytes))),
+        ("only in snapshots", snapshots_only),
+        ("sessions", root.map(|root| root.sessions.to_string())),
+        ("log applied", root.map(|root| root.applied.to_string())),
+        ("nodes", Some(report.nodes.len().to_string())),
+        ("shards", Some(report.shard_map.shards.len().to_string())),
+    ];
+    let known: Vec<_> = rows.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+    let mut text = output::table(&known);
+    if report.nodes.len() > 1 {
+        text.push("");
+        text.push(node::as_table(report));
+    }
+    for place in root.iter().flat_map(|root| &root.staged) {
         text.push(&format!("bytes of files are only on {place}"));
     }
-    for problem in &status.problems {
+    for problem in &report.problems {
         text.push(&format!("! {problem}"));
     }
-    output::print(as_json, &json, &text)?;
-    connection.close().await?;
-    Ok(ExitCode::SUCCESS)
+    text
 }

@@ -1,27 +1,74 @@
-//! When a serving process is told to end: SIGINT, SIGTERM, or the terminal's end (SIGHUP).
+//! Signals to a serving process: SIGINT and SIGTERM end it, SIGHUP reopens its log.
 //!
+//! SIGHUP ends only a process that logs to a terminal which has been closed.
 //! Invariant: a signal that arrives before `wait` is kept for it.
 
+use std::io::{self, IsTerminal};
+use std::sync::OnceLock;
+use std::time::Duration;
+
 use anyhow::Context;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tracing::{error, info};
+
+use crate::log::{self, PROCESS};
+
+/// How often the log's size and its counted lines are checked.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+
+static RECEIVED: OnceLock<&str> = OnceLock::new();
 
 /// Listens for the signals from when it is made.
-pub struct Stop([Signal; 3]);
+pub struct Stop(watch::Receiver<bool>);
 
 impl Stop {
-    /// From now on the signals do not kill the process.
+    /// From now on the signals do not kill the process, and its log is maintained.
     pub fn listen() -> anyhow::Result<Stop> {
         let listen = |kind| signal(kind).context("cannot listen for signals");
-        Ok(Stop([listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?, listen(SignalKind::hangup())?]))
+        let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+        let (mut hangup, had_terminal) = (listen(SignalKind::hangup())?, io::stderr().is_terminal());
+        let (sender, receiver) = watch::channel(false);
+        let stop = move |signal| {
+            RECEIVED.set(signal).ok();
+            sender.send_replace(true);
+        };
+        log::file::note_inherited();
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    Some(()) = interrupt.recv() => stop("signal 2 (SIGINT)"),
+                    Some(()) = terminate.recv() => stop("signal 15 (SIGTERM)"),
+                    Some(()) = hangup.recv() => match log::file::path() {
+                        Some(path) => reopen(path),
+                        None if had_terminal && !io::stderr().is_terminal() => stop("signal 1 (SIGHUP)"),
+                        None => info!(target: PROCESS, "SIGHUP: no log file to reopen; settings are read only at a start"),
+                    },
+                    () = tokio::time::sleep(LOG_INTERVAL) => log::maintain(),
+                }
+            }
+        });
+        Ok(Stop(receiver))
     }
 
-    /// Waits for the next one.
+    /// Waits until the process is told to end.
     pub async fn wait(&mut self) {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
+        // It fails only when the runtime ends.
+        self.0.wait_for(|is_told| *is_told).await.ok();
+    }
+}
+
+/// The signal that has told this process to end, if any.
+pub fn received() -> Option<&'static str> {
+    RECEIVED.get().copied()
+}
+
+fn reopen(path: &std::path::Path) {
+    let pid = std::process::id();
+    match log::file::reopen(path) {
+        Ok(()) => info!(target: PROCESS, pid, "SIGHUP: reopened the log {}", path.display()),
+        Err(error) => {
+            error!(target: PROCESS, pid, %error, "SIGHUP: cannot reopen {}; the log goes on here", path.display())
         }
     }
 }

@@ -8,7 +8,7 @@ use anyhow::Context;
 use pando_client::{Tls, TlsFiles};
 
 /// The flag.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, Default, Clone, clap::Args)]
 pub struct Certificates {
     /// Folder with this side's certificates, where a cluster uses TLS: ca.pem, cert.pem, key.pem (`pando cert` makes them)
     #[arg(long, value_name = "DIR", env = "PANDO_TLS", global = true)]

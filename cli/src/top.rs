@@ -10,12 +10,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
+use rustix::io::Errno;
 use serde_json::{Number, json};
 
 use crate::{output, size};
-
-/// More than the numbers take.
-const TEXT_BYTES_MAX: usize = 64 << 10;
 
 /// Show what a mount does, again and again on a terminal
 #[derive(Debug, clap::Args)]
@@ -52,14 +50,12 @@ pub fn run(args: &Top, as_json: bool) -> anyhow::Result<ExitCode> {
 }
 
 fn look(path: &Path) -> anyhow::Result<Numbers> {
-    let mut text = vec![0; TEXT_BYTES_MAX];
-    let length = match rustix::fs::getxattr(path, "pando.metrics", &mut text) {
-        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NODATA) => {
+    let text = match crate::mount_attribute::read(path, "metrics") {
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::NODATA)) => {
             return Err(anyhow!("{} is not in a mount of Pando", path.display()));
         }
         found => found.with_context(|| format!("cannot ask the mount at {}", path.display()))?,
     };
-    let text = String::from_utf8_lossy(&text[..length]);
     let lines = text.lines().filter_map(|line| line.strip_prefix("pando_")?.split_once(' '));
     let lines = lines.filter(|(name, _)| !name.contains("_bucket{"));
     Ok(lines.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())

@@ -34,7 +34,7 @@ pub(crate) mod listen;
 mod locks;
 pub(crate) mod past;
 mod remove;
-mod seeds;
+pub(crate) mod seeds;
 pub(crate) mod snapshot_access;
 
 /// A first connection fails sooner than a later call: a wrong address should be told at once.

@@ -111,7 +111,7 @@ pub(crate) fn call<'a>(
                 Next::After(wait, reason) => {
                     if Instant::now() + wait >= deadline {
                         return Err(Failure::Error(FsError::unavailable(format!(
-                            "no answer from the metadata server at {address} in time ({reason}); see that it runs and can be reached"
+                            "no answer from the metadata server at {address} in time ({reason}); `pando status` tells which nodes are alive"
                         ))));
                     }
                     tokio::time::sleep(wait).await;

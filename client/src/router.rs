@@ -3,9 +3,10 @@
 //! Not here: retrying. Invariants: the map's epoch never goes back; a wrong guess costs a redirect, never a wrong answer.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock};
 
+use dashmap::DashSet;
 use pando_rpc::Pool;
 use pando_types::epoch::{Generation, MapEpoch};
 use pando_types::shard_map::{ClusterTag, ShardMap};
@@ -20,8 +21,8 @@ pub(crate) struct Router {
     seed: AtomicUsize,
     table: RwLock<Table>,
     generation: AtomicU64,
-    /// Whether the last try failed, so that an outage is logged once.
-    out: AtomicBool,
+    /// The servers whose last try failed, so that each outage of a server is logged once.
+    silent: DashSet<String>,
 }
 
 #[derive(Default)]
@@ -49,7 +50,7 @@ impl Router {
             seed: AtomicUsize::new(0),
             table: RwLock::default(),
             generation: AtomicU64::new(Generation::FIRST.0),
-            out: AtomicBool::new(false),
+            silent: DashSet::new(),
         }
     }
 
@@ -157,17 +158,17 @@ impl Router {
         true
     }
 
-    /// A server answered: an outage, if there was one, is over.
+    /// A server answered: its outage, if there was one, is over.
     pub(crate) fn reached(&self, address: &str) {
-        if self.out.load(Ordering::Relaxed) && self.out.swap(false, Ordering::Relaxed) {
+        if self.silent.contains(address) && self.silent.remove(address).is_some() {
             tracing::warn!(address, "the metadata server answers again");
         }
     }
 
     /// A server could not be reached: ask the next one.
     pub(crate) fn lost(&self, slot: SlotId, address: &str, reason: &str) {
-        if !self.out.swap(true, Ordering::Relaxed) {
-            tracing::warn!(address, reason, "the metadata server does not answer, retrying");
+        if self.silent.insert(address.to_owned()) {
+            tracing::warn!(address, reason, "the metadata server does not answer; retrying, with the others too");
         }
         self.unavailable(slot, address);
     }

@@ -13,7 +13,6 @@ use pando_engine::{Kv, ReadError, View, keys};
 use pando_rpc::RpcError;
 use pando_types::comparison::{Comparison, DigestProgress};
 use pando_types::request::{Request, Response};
-use pando_types::shard_map::ShardMap;
 use pando_types::{Command, FsError, NodeId, ShardId};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
@@ -187,18 +186,4 @@ impl Shard {
     pub(crate) async fn divergence(&self) -> Result<Option<Comparison>, FsError> {
         self.read(|view| digest::divergence(view, self.id)).await
     }
-}
-
-/// For the status: a sentence for each shard that answers and whose replicas differ.
-pub(crate) async fn problems(here: &Replicas, map: &ShardMap) -> Vec<String> {
-    let asked = map.shards.iter().map(|shard| async move {
-        match here.led(shard.id) {
-            Ok(led) => led.divergence().await.ok()?,
-            Err(_) => match here.ask_shard(shard.id, Request::Divergence { shard: shard.id }).await {
-                Ok(Response::Divergence(found)) => found,
-                _ => None,
-            },
-        }
-    });
-    join_all(asked).await.into_iter().filter_map(|found| found?.problem()).collect()
 }

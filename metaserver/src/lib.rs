@@ -24,6 +24,7 @@ mod propose;
 mod read;
 mod recall;
 mod replicas;
+mod report;
 mod room;
 mod schedules;
 mod server;

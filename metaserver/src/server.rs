@@ -30,6 +30,7 @@ use ground::Ground;
 mod damage;
 mod ground;
 mod last_map;
+mod removal;
 
 /// A server could not be started or stopped.
 #[derive(Debug, thiserror::Error)]
@@ -90,6 +91,9 @@ pub enum ServerError {
     /// The cluster did not let this node in, or could not be asked.
     #[error("cannot join the cluster: {0}")]
     Join(String),
+    /// This node was removed from its cluster.
+    #[error("{0}")]
+    Removed(String),
     /// The map could not be read or written.
     #[error("this node cannot take its place in the cluster: {0}")]
     Member(String),
@@ -169,6 +173,10 @@ impl Server {
         let ground = Arc::new(Ground { config, state, log, node, mount, token, store, pool, session_ttl, service });
         let mut running = ground.start(place.clone(), None).await?;
         directory.founded()?;
+        if let Some(notice) = removal::refusal(&running.replicas).await {
+            running.shutdown().await?;
+            return Err(ServerError::Removed(notice));
+        }
         running.serve(&ground.service, place.clone());
         info!(address = %rpc.address(), cluster = ground.mount.cluster, %node, "metadata server started");
         let stop = CancellationToken::new();

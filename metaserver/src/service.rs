@@ -27,7 +27,7 @@ mod past;
 pub(crate) mod placement;
 mod role;
 mod session;
-mod snapshot_usage;
+pub(crate) mod snapshot_usage;
 
 /// Answers requests with one node's shards. Clones are the same service.
 #[derive(Default, Clone)]
@@ -113,7 +113,8 @@ impl Service {
             Request::Fsck { shard } => admin::fsck(here, shard, &self.checking).await,
             Request::CompareReplicas { shard } => compare::now(here, shard).await.map(Response::Comparison),
             Request::Digest { cluster, shard, index } => node::digest(here, &cluster, shard, index).await,
-            Request::Divergence { shard } => here.led(shard)?.divergence().await.map(Response::Divergence),
+            Request::NodeReport { cluster, epoch } => node::report(here, &cluster, epoch).await,
+            Request::ClusterReport => Ok(Response::ClusterReport(Box::new(admin::report(here).await?))),
             Request::Time => Ok(node::time(here)),
             Request::SegmentsInUse { shard, segments } => admin::segments_in_use(here, shard, segments).await,
             Request::Collect { shard } => admin::collect(here, shard).await,

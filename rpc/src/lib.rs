@@ -100,7 +100,7 @@ pub enum RpcError {
     },
     /// Refused to listen where other machines could connect.
     #[error(
-        "{address} is not a loopback address, and this server has no certificates; give it some ([tls], made by `pando cert`), or set allow_remote on a network you trust"
+        "{address} is not a loopback address, and this server has no certificates; give it some (`tls` or --tls, made by `pando cert`), or set allow_remote on a network you trust"
     )]
     NotLoopback {
         /// Where.

@@ -323,8 +323,8 @@ impl Cluster {
     }
 
     fn shard_list(&self) -> Vec<Value> {
-        let output = self.verb(&["shard", "list", "--json"]);
-        assert!(output.status.success(), "{}", text(&output));
+        let listed = || Some(self.verb(&["shard", "list", "--json"])).filter(|output| output.status.success());
+        let output = wait_for("a majority of every shard", DEADLINE, listed);
         serde_json::from_slice(&output.stdout).expect("one JSON value")
     }
 

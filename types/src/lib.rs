@@ -20,6 +20,7 @@ pub mod intent;
 pub mod limits;
 pub mod locks;
 pub mod name;
+pub mod report;
 pub mod request;
 pub mod shard_map;
 pub mod snapshot;

@@ -162,6 +162,9 @@ pub const CONNECTIONS_MAX: usize = 4096;
 /// Most connections of a server that have not shown yet who they are; further ones wait. A handshake is the most that a
 /// stranger can make a server do.
 pub const HANDSHAKES_MAX: usize = 256;
+/// How long a node waits for the others when it reports on the cluster: half of the second within
+/// which `pando status` answers.
+pub const REPORT_WAIT_MS: u64 = 500;
 /// Most connections of other local users to a server without certificates. Well below
 /// [`HANDSHAKES_MAX`], so that they cannot keep mounts and nodes out.
 pub const GUEST_CONNECTIONS_MAX: usize = 64;

@@ -18,6 +18,7 @@ use crate::ids::{InodeId, NodeId, RaftId, SegmentId, SessionId, ShardId, SlotId}
 use crate::intent::{IntentId, Step};
 use crate::locks::Lock;
 use crate::name::{FileName, XattrName};
+use crate::report::{ClusterReport, NodeReport};
 use crate::shard_map::{ClusterTag, Labels, ShardMap};
 use crate::snapshot::{NamedSnapshot, Schedule};
 
@@ -344,11 +345,15 @@ pub enum Request {
         /// The log index of a [`Command::PrepareDigest`].
         index: u64,
     },
-    /// Whether a shard's replicas are known to differ. Answer: [`Response::Divergence`].
-    Divergence {
-        /// Which shard.
-        shard: ShardId,
+    /// The receiver's own state. Answer: [`Response::NodeReport`].
+    NodeReport {
+        /// The sender's cluster.
+        cluster: String,
+        /// Of the sender's shard map.
+        epoch: MapEpoch,
     },
+    /// The cluster as the receiver sees it; needs no leader. Answer: [`Response::ClusterReport`].
+    ClusterReport,
     /// Reads the receiver's clock. Answer: [`Response::Time`].
     Time,
 }
@@ -543,8 +548,10 @@ pub enum Response {
     Comparison(Comparison),
     /// How far a replica is with its digest.
     Digest(DigestProgress),
-    /// The last comparison that found a difference, unless the replicas agree again.
-    Divergence(Option<Comparison>),
+    /// A node's own state.
+    NodeReport(Box<NodeReport>),
+    /// The cluster as one node sees it.
+    ClusterReport(Box<ClusterReport>),
     /// A node's clock.
     Time {
         /// The clock of its machine.
@@ -701,7 +708,7 @@ pub struct Collected {
     pub objects: u64,
 }
 
-/// A node as the leader of shard 0 finds it.
+/// A node as another one finds it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// Which.

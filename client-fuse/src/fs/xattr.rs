@@ -36,6 +36,8 @@ const ACL_NAMES: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_de
 impl<V: Volume> Fs<V> {
     /// `size`: of the caller's buffer; 0 asks for the size.
     pub(crate) async fn getxattr(&self, inode: InodeId, name: &[u8], size: u32) -> Result<Sized, FsError> {
+        // The kernel checks no permission for `system.*`, so it needs no attributes from a server.
+        let name = name.strip_prefix(b"system.").filter(|rest| [METRICS, ORIGIN].contains(rest)).unwrap_or(name);
         if name == METRICS {
             return sized(self.volume.metrics(self.inodes.len()).into_bytes(), size);
         }

@@ -9,9 +9,12 @@ use futures::{StreamExt, TryStreamExt};
 use pando_types::comparison::Comparison;
 use pando_types::request::{Collected, FsckReport, MountInfo, NodeChange, Request, Response, Status, Totals};
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, Errno, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId};
+use pando_types::{
+    Command, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId,
+};
 
 use super::{Inner, Meta, ROOT_SLOT, done, unexpected};
+use crate::report::{self, ClusterReport, ReportError};
 use crate::retry::{self, RetryPolicy};
 
 /// A check is repeated while shards disagree, which changes that are made meanwhile explain.
@@ -44,6 +47,15 @@ impl Meta {
         match self.read(ROOT_SLOT, Request::Status).await? {
             Response::Status(status) => Ok(status),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// See [`report::ask`].
+    pub async fn report(&self) -> Result<ClusterReport, ReportError> {
+        let router = &self.0.router;
+        match report::ask(router.pool(), &router.seeds().join(",")).await {
+            Ok(report) => Ok(report),
+            Err(_) => report::ask(router.pool(), &router.addresses()).await,
         }
     }
 
@@ -243,6 +255,13 @@ impl Meta {
 
 impl Inner {
     async fn call_long(&self, slot: SlotId, request: Request, deadline: Instant) -> Result<Response, FsError> {
+        // A short call finds the leader first: a long one would wait on a paused node to the end.
+        let probe = Request::Totals { shard: self.router.shard(slot) };
+        match self.call(slot, probe, deadline.min(Instant::now() + self.policy.deadline)).await {
+            Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+            // Damage and refusals are for the long call to tell.
+            Ok(_) | Err(_) => {}
+        }
         let left = deadline.saturating_duration_since(Instant::now());
         let policy = RetryPolicy { attempt: left, deadline: left, ..self.policy };
         let mut message = self.message(request);

@@ -34,7 +34,7 @@ impl Inner {
 }
 
 /// A cluster that still names the server of another one has lost it to that.
-fn choose(first: ShardMap, told: &[(&str, ShardMap)]) -> Result<ShardMap, FsError> {
+pub(crate) fn choose(first: ShardMap, told: &[(&str, ShardMap)]) -> Result<ShardMap, FsError> {
     let names = |map: &ShardMap, address: &str| map.nodes.iter().any(|node| node.address == address);
     let mut chosen = first;
     for (address, map) in told {

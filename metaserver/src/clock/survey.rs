@@ -39,7 +39,7 @@ pub(crate) async fn run(here: Arc<Replicas>) {
     clock.reference.send_replace(Reference::Unchecked);
     let (mut was_right, mut map) = (true, here.cluster.changes());
     loop {
-        let survey = Survey::take(&here).await;
+        let survey = Survey::take(&here, ANSWER_TIMEOUT).await;
         if survey.clocks.len() > 1 {
             clock.reference.send_replace(Reference::Cluster(survey.time(), survey.at));
             let is_right = clock.is_wall_right();
@@ -60,7 +60,7 @@ pub(crate) async fn run(here: Arc<Replicas>) {
 
 /// For the status: a sentence for each node whose clock is wrong.
 pub(crate) async fn problems(here: &Replicas) -> Vec<String> {
-    let survey = Survey::take(here).await;
+    let survey = Survey::take(here, crate::report::WAIT_MAX).await;
     let time = survey.time();
     let sentence = |(node, clock): &(NodeId, Timestamp)| {
         let (amount, side) = (rounded(clock.distance(time)), if *clock > time { "ahead of" } else { "behind" });
@@ -89,14 +89,14 @@ fn others(here: &Replicas) -> BTreeMap<NodeId, String> {
 }
 
 impl Survey {
-    async fn take(here: &Replicas) -> Survey {
+    async fn take(here: &Replicas, wait_max: Duration) -> Survey {
         let asked = others(here).into_iter().map(|(node, address)| async move {
             let sent = Instant::now();
-            let answer = timeout(ANSWER_TIMEOUT, here.nodes.ask_at(&address, Request::Time)).await;
+            let answer = timeout(wait_max, here.nodes.ask_at(&address, Request::Time)).await;
             let Ok(Ok(Response::Time { wall, cluster })) = answer else { return None };
             // A process that was stopped finds an old answer before it notices the timeout.
             let took = sent.elapsed();
-            (took <= ANSWER_TIMEOUT).then_some((node, wall, cluster, sent + took / 2))
+            (took <= wait_max).then_some((node, wall, cluster, sent + took / 2))
         });
         let answers = join_all(asked).await;
         let (clock, at) = (&here.cluster.clock, Instant::now());

@@ -16,7 +16,7 @@ use pando_types::request::{MountInfo, Secret};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use super::{ServerError, damage, last_map};
+use super::{ServerError, damage, last_map, removal};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::node::{Node, Parts, Place};
@@ -92,6 +92,7 @@ impl Ground {
         let (data, folders) = (self.config.data.clone(), [self.log.clone(), self.state.clone()]);
         let _tasks = Tasks(vec![
             tokio::spawn(last_map::keep_current(data, node.replicas.cluster.clone())).abort_handle(),
+            tokio::spawn(removal::watch(node.replicas.clone())).abort_handle(),
             tokio::spawn(damage::discard_set_aside(folders, node.replicas.clone())).abort_handle(),
         ]);
         node.failed().await

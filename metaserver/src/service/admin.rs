@@ -1,24 +1,19 @@
 //! What operators and mounts ask of the whole cluster.
 
-use std::time::Duration;
-
-use futures::future::{join, join_all};
+use futures::future::join3;
 use pando_engine::read;
 use pando_segments::Store;
 use pando_types::limits::{ANCESTORS_PER_RENAME_MAX, SEGMENTS_PER_REQUEST_MAX};
-use pando_types::request::{NodeStatus, Request, Response, Status, Totals};
-use pando_types::shard_map::ShardMap;
+use pando_types::report::{ClusterReport, RootFigures};
+use pando_types::request::{Request, Response, Status, Totals};
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SegmentId, ShardId};
 use tokio::sync::Mutex;
 
-use super::placement;
 use crate::replicas::Replicas;
-use crate::{clock, compare};
+use crate::{clock, report};
 
 /// What a client is told to wait while the same long work is under way for another, in milliseconds.
 const BUSY_WAIT_MS: u64 = 500;
-/// How long the status waits for a local store's disk.
-const STORE_TIME_MAX: Duration = Duration::from_millis(800);
 
 pub(super) async fn totals(here: &Replicas, shard: ShardId) -> Result<Response, FsError> {
     let shard = here.led(shard)?;
@@ -53,41 +48,39 @@ pub(super) async fn collect(here: &Replicas, shard: ShardId) -> Result<Response,
     }
 }
 
+/// The cluster as this node sees it, within [`report::WAIT_MAX`].
+pub(super) async fn report(here: &Replicas) -> Result<ClusterReport, FsError> {
+    let (report, clocks, store) =
+        join3(report::collect(here), clock::survey::problems(here), store_problem(here.store.clone())).await;
+    let mut report = report?;
+    report.problems.extend(clocks.into_iter().chain(store));
+    Ok(report)
+}
+
+/// The report of the leader of shard 0, for callers that wait for one.
 pub(super) async fn status(here: &Replicas) -> Result<Response, FsError> {
-    let shard = here.led(ShardId(0))?;
-    let sessions = shard.read(|view| Ok(read::sessions(view, shard.id)?.len())).await?;
-    let map = here.hinted_map()?;
-    let ((nodes, mut problems), clocks) = join(placement::nodes(here, &map), clock::survey::problems(here)).await;
-    let shard_map = with_leaders(map, &nodes);
-    problems.extend(super::snapshot_usage::problem(&shard).await?);
-    let mut totals = Totals::default();
-    let asked = shard_map.shards.iter().map(|shard| async move { (shard.id, here.totals(shard.id).await) });
-    let (answers, differences) = join(join_all(asked), compare::problems(here, &shard_map)).await;
-    problems.extend(differences.into_iter().chain(clocks));
-    for (id, found) in answers {
-        match found {
-            Ok(found) => (totals.inodes, totals.bytes) = (totals.inodes + found.inodes, totals.bytes + found.bytes),
-            Err(error) => problems.push(format!("shard {id} does not answer: {}", error.detail)),
-        }
-    }
-    problems.extend(store_problem(here.store.clone()).await);
+    here.led(ShardId(0))?;
+    let ClusterReport { shard_map, nodes, figures, root, problems, .. } = report(here).await?;
+    let RootFigures { leader, sessions, applied, trim_rate, .. } =
+        root.ok_or_else(|| FsError::unavailable(problems.join("; ")))?;
+    let version = env!("CARGO_PKG_VERSION").into();
     Ok(Response::Status(Status {
         shard_map,
-        sessions: sessions as u64,
-        totals,
-        applied: shard.group.applied_index(),
-        leader: here.cluster.node,
-        trim_rate: here.trim_rate,
+        sessions,
+        totals: figures.totals,
+        applied,
+        leader,
+        trim_rate,
         nodes,
         problems,
-        version: env!("CARGO_PKG_VERSION").into(),
+        version,
     }))
 }
 
 /// Whether a local store's directory is there. One that does not answer, on a network disk say, keeps a thread of its own waiting.
 async fn store_problem(store: Store) -> Option<String> {
     let looked = tokio::task::spawn_blocking(move || store.missing_directory());
-    match tokio::time::timeout(STORE_TIME_MAX, looked).await {
+    match tokio::time::timeout(report::WAIT_MAX, looked).await {
         Ok(missing) => {
             let directory = missing.ok().flatten()?;
             Some(format!("the object store's directory {} does not exist; mount its disk", directory.display()))
@@ -114,13 +107,6 @@ pub(super) async fn schedules(here: &Replicas) -> Result<Response, FsError> {
 pub(super) async fn kept(here: &Replicas, shard: ShardId) -> Result<Response, FsError> {
     let shard = here.led(shard)?;
     shard.read(|view| read::kept(view, shard.id)).await.map(Response::Totals)
-}
-
-/// The map with those as leaders who say so themselves.
-fn with_leaders(map: ShardMap, nodes: &[NodeStatus]) -> ShardMap {
-    let led = nodes.iter().flat_map(|node| node.replicas.iter().flatten().map(|replica| (node.id, replica)));
-    let led = led.filter(|(node, replica)| replica.leader == Some(*node));
-    led.fold(map, |map, (node, replica)| map.led_by(replica.shard, Some(node)))
 }
 
 impl Replicas {

@@ -6,7 +6,7 @@ use pando_engine::keys::slots::Slots;
 use pando_raft::PeerError;
 use pando_types::intent::IntentId;
 use pando_types::request::Response;
-use pando_types::{Command, Errno, ErrorKind, FsError, RaftId, ShardId, SlotId};
+use pando_types::{Command, Errno, ErrorKind, FsError, MapEpoch, RaftId, ShardId, SlotId};
 
 use crate::replicas::Replicas;
 
@@ -40,6 +40,11 @@ pub(super) async fn digest(here: &Replicas, cluster: &str, shard: ShardId, index
     check(here, cluster)?;
     let shard = here.shard(shard).ok_or_else(|| FsError::unavailable("it is not running"))?;
     shard.digest_step(index).await.map(Response::Digest)
+}
+
+pub(super) async fn report(here: &Replicas, cluster: &str, epoch: MapEpoch) -> Result<Response, FsError> {
+    check(here, cluster)?;
+    Ok(Response::NodeReport(Box::new(crate::report::own::collect(here, epoch).await)))
 }
 
 pub(super) fn time(here: &Replicas) -> Response {

@@ -13,6 +13,7 @@ use tracing::info;
 
 use crate::placement::{SPREAD_LAST, members, mover, planner};
 use crate::replicas::Replicas;
+use crate::report::outage;
 use crate::shard::Shard;
 
 /// Changes of the map that may be faster than ours before we give up.
@@ -50,7 +51,7 @@ async fn voters(here: &Replicas, join: &Join) -> Result<Vec<NodeId>, FsError> {
     if !is_known {
         return Ok(Vec::new());
     }
-    let (nodes, _) = nodes(here, &map).await;
+    let nodes = nodes(here, &map).await;
     let replicas = nodes.into_iter().filter_map(|node| node.replicas).flatten();
     Ok(replicas.flat_map(|replica| replica.voters).collect())
 }
@@ -97,7 +98,7 @@ pub(super) async fn change_node(here: &Replicas, id: NodeId, change: NodeChange)
     let root = here.led(ShardId(0))?;
     if change == NodeChange::Remove {
         let map = here.cluster.map()?;
-        let (nodes, _) = nodes(here, &map).await;
+        let nodes = nodes(here, &map).await;
         for shard in &map.shards {
             // The map may say already where a replica will be, and one that is still to come knows no voters.
             let mut held = nodes.iter().flat_map(|node| node.replicas.iter().flatten());
@@ -270,25 +271,16 @@ async fn change_map(
     Err(FsError::unavailable("the shard map is being changed by others"))
 }
 
-/// Every node with its replicas, and what is not as it should be.
-pub(super) async fn nodes(here: &Replicas, map: &ShardMap) -> (Vec<NodeStatus>, Vec<String>) {
+/// Every node with its replicas.
+async fn nodes(here: &Replicas, map: &ShardMap) -> Vec<NodeStatus> {
     let asked =
         map.nodes.iter().map(|node| async move { NodeStatus { id: node.id, replicas: here.list_of(node.id).await } });
-    let nodes = futures::future::join_all(asked).await;
-    let problems = problems(map, &nodes);
-    (nodes, problems)
+    futures::future::join_all(asked).await
 }
 
 /// A sentence for each thing that is not as it should be.
-fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
-    let mut problems = Vec::new();
-    for node in nodes.iter().filter(|node| node.replicas.is_none()) {
-        let address = map.address_of(node.id).unwrap_or("an unknown address");
-        problems.push(format!(
-            "node {0} at {address} does not answer; start it, or `pando node remove {0}` if it will not come back",
-            node.id
-        ));
-    }
+pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
+    let mut problems = outage::silent_nodes(map, nodes);
     let is_short = |node: &&NodeStatus| node.replicas.iter().flatten().any(|replica| replica.short_of_room);
     for node in nodes.iter().filter(is_short) {
         problems.push(format!("the disk of node {} is nearly full; delete files, or give it a larger one", node.id));
@@ -315,14 +307,15 @@ fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
         let works = |id: &NodeId| found.iter().any(|(node, replica)| node == id && replica.working);
         let up = shard.replicas.iter().filter(|id| works(id) && !lost.contains(id)).count();
         let (all, wanted) = (shard.replicas.len(), usize::from(map.replicas));
-        if up < all {
+        if up < all && all > 1 {
             let fate = if up * 2 > all { "it works on" } else { "it takes no changes" };
             problems.push(format!("shard {} has {up} of its {all} replicas, {fate}", shard.id));
         }
         if all < wanted && map.nodes.len() > 1 {
             problems.push(format!(
-                "shard {} has {all} replicas instead of {wanted}; add nodes with `pando node add`",
-                shard.id
+                "shard {} has {all} replica{} instead of {wanted}; add nodes with `pando node add`",
+                shard.id,
+                if all == 1 { "" } else { "s" }
             ));
         }
         if let Some(leader) = leader_of(shard.id, nodes).filter(|leader| leader.voters != shard.replicas) {
@@ -340,6 +333,7 @@ fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
         let held = held.count();
         problems.push(match held {
             0 => format!("node {0} is drained and can be switched off and removed (`pando node remove {0}`)", node.id),
+            1 => format!("node {} is draining, 1 replica is still on it", node.id),
             held => format!("node {} is draining, {held} replicas are still on it", node.id),
         });
     }
@@ -347,7 +341,7 @@ fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
 }
 
 /// The voters of a shard that answer, and have no replica that votes.
-fn without_log(shard: ShardId, nodes: &[NodeStatus]) -> Vec<NodeId> {
+pub(crate) fn without_log(shard: ShardId, nodes: &[NodeStatus]) -> Vec<NodeId> {
     let all = nodes.iter().flat_map(|node| node.replicas.iter().flatten());
     let Some(newest) = all.filter(|replica| replica.shard == shard).max_by_key(|r| (r.applied, r.voters.len())) else {
         return Vec::new();

@@ -29,6 +29,7 @@ pub(super) fn needed(request: &Request) -> Role {
         | Request::Parent { .. }
         | Request::Totals { .. }
         | Request::Status
+        | Request::ClusterReport
         | Request::Staged
         | Request::Snapshots { .. }
         | Request::Past { .. }
@@ -50,7 +51,7 @@ pub(super) fn needed(request: &Request) -> Role {
         | Request::StopReplica { .. }
         | Request::HalfOf { .. }
         | Request::Digest { .. }
-        | Request::Divergence { .. }
+        | Request::NodeReport { .. }
         | Request::Time
         | Request::SegmentsInUse { .. }
         | Request::TakePart { .. }
@@ -69,5 +70,13 @@ fn needed_for_change(envelope: &Envelope) -> Role {
 /// Whether any local user may ask this of a server without certificates: the requests of
 /// `pando status`, which change nothing and show no file.
 pub(super) fn is_public(request: &Request) -> bool {
-    matches!(request, Request::ShardMap | Request::Mount | Request::Status | Request::Staged | Request::Kept { .. })
+    matches!(
+        request,
+        Request::ShardMap
+            | Request::Mount
+            | Request::Status
+            | Request::ClusterReport
+            | Request::Staged
+            | Request::Kept { .. }
+    )
 }

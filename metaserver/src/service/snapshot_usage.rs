@@ -14,7 +14,7 @@ use crate::shard::Shard;
 const WARN_PERCENT: usize = 90;
 
 /// The warning, if one is due. `shard` is shard 0.
-pub(super) async fn problem(shard: &Shard) -> Result<Option<String>, FsError> {
+pub(crate) async fn problem(shard: &Shard) -> Result<Option<String>, FsError> {
     shard.read(|view| Ok(warning(read::snapshots(view, shard.id)?.live.len(), &read::snapshot_owners(view)?))).await
 }
 

@@ -179,7 +179,7 @@ fn nodes_join_by_token_and_nothing_else_gets_in() {
     assert_eq!(cluster.replicas(), [1], "two replicas would survive no more than one");
     cluster.add("[labels]\nzone = \"a\"\n");
     wait_for("three replicas", DEADLINE, || (cluster.replicas() == [1, 2, 3]).then_some(()));
-    let status = cluster.status().unwrap();
+    let status = wait_for("the status", DEADLINE, || cluster.status());
     let problems = status["problems"].to_string();
     assert!(problems.contains("share a zone"), "{problems}");
     cluster.add("[labels]\nzone = \"b\"\n");

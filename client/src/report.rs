@@ -1,0 +1,127 @@
+//! Asks nodes directly for the state of their cluster, without routing, retries or a majority.
+//!
+//! The named nodes and the replicas of shard 0 are asked at once. The report of that shard's leader
+//! is preferred, so that a node that is cut off does not make a working cluster look dead.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use pando_rpc::Pool;
+use pando_types::limits::REPORT_WAIT_MS;
+pub use pando_types::report::{ClusterReport, RootFigures, ShardFigures};
+use pando_types::report::{removal_notice, silence_notice};
+use pando_types::request::{Request, RequestMessage, Response};
+use pando_types::shard_map::ClusterTag;
+use pando_types::{Generation, MapEpoch, SessionId, ShardId};
+use tokio::time::{Instant, timeout_at};
+
+use crate::meta::seeds;
+
+/// How long the first report may take: an overloaded node is better than none.
+const FIRST_WAIT_MAX: Duration = Duration::from_secs(3);
+/// How long further reports may take: a node's own wait, and time to connect.
+const FURTHER_WAIT_MAX: Duration = Duration::from_millis(REPORT_WAIT_MS * 3 / 2);
+
+/// None of the named nodes gave a report.
+#[derive(Debug, thiserror::Error)]
+pub enum ReportError {
+    /// None can be reached or lets this client in, or they are of different clusters.
+    #[error("{0}")]
+    Unreachable(String),
+    /// A node is alive, and is starting or has a failed disk.
+    #[error("{0}")]
+    NotServing(String),
+}
+
+/// The best report on the cluster of `addresses` (`host:port`, with commas between). Takes less
+/// than a second if one of them is alive.
+pub async fn ask(pool: &Pool, addresses: &str) -> Result<ClusterReport, ReportError> {
+    let begun = Instant::now();
+    let named: BTreeSet<String> = addresses.split(',').map(|address| address.trim().to_owned()).collect();
+    let (mut asked, mut pending) = (named.clone(), FuturesUnordered::new());
+    for address in &named {
+        pending.extend([Request::ShardMap, Request::ClusterReport].map(|request| call(pool, address.clone(), request)));
+    }
+    let (mut reports, mut failures, mut is_alive) = (Vec::new(), BTreeSet::new(), false);
+    // Until the first report the calls' own timeouts apply.
+    let mut deadline = begun + 2 * FIRST_WAIT_MAX;
+    while let Ok(Some((address, answer))) = timeout_at(deadline, pending.next()).await {
+        match answer {
+            Ok(Response::ShardMap(map)) => {
+                let root = map.shard(ShardId(0)).into_iter().flat_map(|shard| &shard.replicas);
+                let others = root.filter_map(|node| map.address_of(*node)).map(str::to_owned);
+                for other in others.filter(|other| asked.insert(other.clone())) {
+                    pending.push(call(pool, other, Request::ClusterReport));
+                }
+            }
+            Ok(Response::ClusterReport(report)) => {
+                if named.contains(&address) {
+                    deadline = begun + FURTHER_WAIT_MAX;
+                }
+                reports.push((address, *report));
+            }
+            Err(error) if named.contains(&address) => {
+                is_alive |= matches!(error, ReportError::NotServing(_));
+                failures.insert(error.to_string());
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+    best(reports, &named)?.ok_or_else(|| {
+        let reasons = Vec::from_iter(failures).join("; ");
+        if is_alive { ReportError::NotServing(reasons) } else { ReportError::Unreachable(reasons) }
+    })
+}
+
+async fn call(pool: &Pool, address: String, request: Request) -> (String, Result<Response, ReportError>) {
+    let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, MapEpoch(0), Generation::FIRST);
+    let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request };
+    let answer = match pool.call(&address, &message, FIRST_WAIT_MAX).await {
+        Ok(answer) => answer.result.map_err(|error| {
+            let reason = error.detail;
+            ReportError::NotServing(format!(
+                "the node at {address} is alive, but {reason}; see its log, or ask another node"
+            ))
+        }),
+        Err(pando_rpc::RpcError::TimedOut { .. }) => Err(ReportError::Unreachable(format!(
+            "no answer from {address} within {} s: it is off, paused or cut off from here; ask another node",
+            FIRST_WAIT_MAX.as_secs()
+        ))),
+        Err(error) => Err(ReportError::Unreachable(error.to_string())),
+    };
+    (address, answer)
+}
+
+/// Chooses a report, and adds the problems that only the comparison of several shows.
+fn best(
+    mut reports: Vec<(String, ClusterReport)>,
+    named: &BTreeSet<String>,
+) -> Result<Option<ClusterReport>, ReportError> {
+    let of_named = reports.iter().filter(|(address, _)| named.contains(address));
+    let maps: Vec<_> = of_named.map(|(address, report)| (address.as_str(), report.shard_map.clone())).collect();
+    let Some((_, first)) = maps.first() else { return Ok(None) };
+    let cluster = seeds::choose(first.clone(), &maps).map_err(|e| ReportError::Unreachable(e.detail))?.cluster;
+    reports.retain(|(_, report)| report.shard_map.cluster == cluster);
+    reports.sort_by_key(|(_, report)| report.reporter);
+    reports.dedup_by_key(|(_, report)| report.reporter);
+    let rank = |report: &&ClusterReport| {
+        let leads = report.root.as_ref().map(|root| root.leader == report.reporter);
+        (report.outage.is_none(), leads, report.shard_map.epoch, report.versions.len())
+    };
+    let Some(mut best) = reports.iter().map(|(_, report)| report).max_by_key(rank).cloned() else { return Ok(None) };
+    for (_, ClusterReport { reporter: node, .. }) in &reports {
+        if best.nodes.iter().any(|status| status.id == *node && status.replicas.is_none()) {
+            let (other, silence) = (best.reporter, silence_notice(&best.shard_map, *node));
+            best.problems.retain(|problem| !problem.starts_with(&silence));
+            best.problems.insert(
+                0,
+                format!("node {node} is alive, but node {other} cannot reach it; repair the network between them"),
+            );
+        } else if let Some(notice) = removal_notice(&best.shard_map, *node) {
+            best.problems.insert(0, notice);
+        }
+    }
+    Ok(Some(best))
+}

@@ -1,0 +1,145 @@
+//! The operator's verbs on a cluster with dead, paused, cut off, drained and removed nodes.
+
+use std::fs;
+use std::process::Output;
+use std::time::{Duration, Instant};
+
+use pando_tests::cluster::Cluster;
+use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
+use pando_tests::port::Port;
+use serde_json::{Value, json};
+
+const SECOND: Duration = Duration::from_secs(1);
+const NO_MAJORITY: &str = "node 1 is alive, nodes 2 and 3 do not answer, so shard 0 has no majority; start one of them";
+
+/// Runs a command line in which `@1` to `@3` stand for the nodes' addresses.
+fn pando(cluster: &Cluster, line: &str) -> Output {
+    let line =
+        (0..cluster.len()).fold(line.to_owned(), |line, at| line.replace(&format!("@{}", at + 1), cluster.address(at)));
+    let mut command = cluster.command(None);
+    command.args(line.split(' '));
+    run(command, DEADLINE)
+}
+
+/// Asserts exit code, words and time. A busy machine gets further tries.
+#[track_caller]
+fn expect(cluster: &Cluster, line: &str, code: i32, words: &str, time_max: Duration) -> Output {
+    let first = Instant::now();
+    loop {
+        let begun = Instant::now();
+        let output = pando(cluster, line);
+        let (took, said) = (begun.elapsed(), text(&output));
+        if output.status.code() == Some(code) && said.contains(words) && took < time_max {
+            println!("pando {line}: {took:?}, {said}");
+            return output;
+        }
+        assert!(first.elapsed() < 25 * SECOND, "pando {line}: {took:?}, {said}");
+        std::thread::sleep(SECOND / 10);
+    }
+}
+
+#[test]
+fn status_without_a_majority_names_the_nodes_within_a_second() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let mount = cluster.mount();
+    fs::create_dir(mount.join("below")).unwrap();
+    expect(&cluster, "status --check mnt-0", 0, " ok\n", SECOND);
+    cluster.pause(2);
+    expect(&cluster, "status @2", 0, "2 of its 3 replicas, it works on", SECOND);
+    expect(&cluster, "status --check @3,@1", 3, "`pando node remove 3`", SECOND);
+    cluster.pause(1);
+    assert!(!text(&expect(&cluster, "status @1", 1, NO_MAJORITY, SECOND)).contains("node remove"));
+    expect(&cluster, "fsck @1", 1, NO_MAJORITY, 10 * SECOND);
+
+    cluster.kill(1);
+    cluster.kill(2);
+    for line in
+        ["status @1", "status mnt-0/", "status mnt-0/below", "status --data data-0", "node list @1", "shard list @1"]
+    {
+        expect(&cluster, line, 1, NO_MAJORITY, SECOND);
+    }
+    expect(&cluster, "top --json mnt-0", 0, "open_files", SECOND);
+    for line in ["gc @1", "node remove 3 @1"] {
+        expect(&cluster, line, 1, NO_MAJORITY, 5 * SECOND);
+    }
+    let log = cluster.log(0);
+    assert!(log.matches("the members of a shard are left").count() < 6, "{log}");
+
+    for has_map in [true, false] {
+        cluster.kill(0);
+        if !has_map {
+            fs::remove_file(cluster.data(0).join("MAP")).unwrap();
+        }
+        cluster.start_node(0);
+        let status: Value =
+            serde_json::from_slice(&expect(&cluster, "status --json @1", 1, NO_MAJORITY, SECOND).stdout).unwrap();
+        let found = json!([status["health"], status["inodes"], status["nodes"][0]["up"], status["nodes"][1]["up"]]);
+        assert_eq!(found, json!(["unavailable", null, true, false]));
+    }
+    cluster.start_node(1);
+    expect(&cluster, "status @1", 0, "it works on", SECOND);
+}
+
+#[test]
+fn status_of_a_cut_off_node_blames_the_network() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let cluster = match Cluster::start_on_net(3) {
+        Ok(cluster) => cluster,
+        Err(why) => return eprintln!("skipped: {why}"),
+    };
+    let net = cluster.net().unwrap();
+    for other in [1, 2] {
+        net.cut(0, other);
+    }
+    let said = text(&expect(&cluster, "status --check @1", 3, "node 1 is alive, but node", SECOND));
+    assert!(!said.contains("node remove 1"), "{said}");
+    // The operator is on the side of node 1.
+    for other in [1, 2] {
+        net.cut(3, other);
+    }
+    expect(&cluster, "status @1", 1, NO_MAJORITY, SECOND);
+    net.heal();
+}
+
+#[test]
+fn drain_waits_and_removed_nodes_say_that_they_are() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    cluster.stop(2);
+    expect(&cluster, "node remove 3 @1", 0, "removed", DEADLINE);
+    wait_for("two voters", DEADLINE, || (!cluster.status()?["problems"].to_string().contains("moving")).then_some(()));
+    // A node whose peers are too slow to tell it starts.
+    let refusal = (0..5).find_map(|_| cluster.try_start_node(2).inspect(|()| cluster.kill(2)).err());
+    assert!(refusal.expect("a refusal to start").contains("node 3 was removed from this cluster"));
+
+    expect(&cluster, "node drain @1 1 --wait", 0, "node 1 is drained", DEADLINE);
+    cluster.pause(0);
+    expect(&cluster, "node remove @2 1", 0, "removed", DEADLINE);
+    cluster.resume(0);
+    expect(&cluster, "status --check @1", 3, "! node 1 was removed from this cluster", SECOND);
+    wait_for("a line in the log", DEADLINE, || cluster.log(0).contains("not a member any more").then_some(()));
+}
+
+#[test]
+fn wrong_addresses_and_ids_are_refused_at_once() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let (cluster, closed) = (Cluster::start(1), Port::free());
+    for verb in ["status", "fsck"] {
+        expect(&cluster, &format!("{verb} {}", closed.address()), 1, "Connection refused", SECOND);
+        expect(&cluster, &format!("{verb} ./objects"), 1, "neither HOST:PORT nor a mount", SECOND);
+    }
+    expect(&cluster, "node drain one @1", 2, "'one' is no id", SECOND);
+    expect(&cluster, "shard transfer @1 0 1", 0, "node 1 leads shard 0", DEADLINE);
+    expect(&cluster, "node drain 1 @1 --wait", 1, "no node can take the replicas", DEADLINE);
+    expect(&cluster, "status @1", 0, " 1 problem\n", SECOND);
+    expect(&cluster, "fsck @1", 0, " 1 inode checked", DEADLINE);
+}

@@ -1,0 +1,111 @@
+//! The state of a cluster as any node can tell it, with or without a majority.
+//!
+//! Not here: collecting it (metaserver), choosing among several nodes' reports (client).
+//! These values are sent and never stored.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{NodeId, ShardId};
+use crate::request::{MountInfo, NodeStatus, Replica, Totals};
+use crate::shard_map::ShardMap;
+
+/// A node's report on itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// Its id.
+    pub node: NodeId,
+    /// Its program's version.
+    pub version: String,
+    /// Its shard map, if that is newer than the asker's.
+    pub newer_map: Option<ShardMap>,
+    /// Its replicas.
+    pub replicas: Vec<Replica>,
+    /// The shards that it leads with the confirmation of a majority.
+    pub led: BTreeMap<ShardId, ShardFigures>,
+    /// Present if shard 0 is among them.
+    pub root: Option<RootFigures>,
+    /// Problems that only this node can know, a sentence each.
+    pub problems: Vec<String>,
+}
+
+/// Sums over one shard, or over all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ShardFigures {
+    /// Of the files that exist.
+    pub totals: Totals,
+    /// Of deleted inodes and bytes that only snapshots hold.
+    pub snapshots_only: Totals,
+}
+
+/// The figures that the leader of shard 0 has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RootFigures {
+    /// That leader.
+    pub leader: NodeId,
+    /// Live sessions.
+    pub sessions: u64,
+    /// Last index applied from its log.
+    pub applied: u64,
+    /// Its `trim_rate` setting.
+    pub trim_rate: u32,
+    /// Staging folders with bytes that are not in the object store yet.
+    pub staged: Vec<String>,
+}
+
+/// One node's report on its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterReport {
+    /// The node that has asked the others.
+    pub reporter: NodeId,
+    /// The cluster's id and object store.
+    pub mount: MountInfo,
+    /// The newest map of any node that answers. It names confirmed leaders only.
+    pub shard_map: ShardMap,
+    /// Every node of that map.
+    pub nodes: Vec<NodeStatus>,
+    /// The program versions of the nodes that answer.
+    pub versions: BTreeMap<NodeId, String>,
+    /// Sums over the shards that have a leader.
+    pub figures: ShardFigures,
+    /// Present if shard 0 has a leader.
+    pub root: Option<RootFigures>,
+    /// If shards lack a majority: which nodes are alive, which are not, and what to do.
+    pub outage: Option<String>,
+    /// All problems, a sentence each; the outage is among them.
+    pub problems: Vec<String>,
+}
+
+impl ClusterReport {
+    /// Whether every shard has a leader, so that the figures are complete.
+    pub fn is_complete(&self) -> bool {
+        self.shard_map.shards.iter().all(|shard| shard.leader.is_some())
+    }
+
+    /// How many shards may need a node. A shard without a leader counts: its voters are unknown.
+    pub fn shards_needing(&self, node: NodeId) -> usize {
+        let needing = self.shard_map.shards.iter().filter(|shard| {
+            let leader = self.nodes.iter().find(|status| Some(status.id) == shard.leader);
+            let led = leader.and_then(|status| status.replicas.as_ref()?.iter().find(|held| held.shard == shard.id));
+            shard.replicas.contains(&node) || led.is_none_or(|replica| replica.voters.contains(&node))
+        });
+        needing.count()
+    }
+}
+
+/// If the map shows that a node was removed: a sentence that says so, and what to do.
+pub fn removal_notice(map: &ShardMap, node: NodeId) -> Option<String> {
+    // Ids are never used again, so a map from before the node joined is told apart.
+    (node < map.next_node && map.node(node).is_none()).then(|| {
+        format!(
+            "node {node} was removed from this cluster and is not a member any more; switch it off, or empty its \
+             data directory and let it join as a new node (`pando node add`)"
+        )
+    })
+}
+
+/// The beginning of the problem that a node does not answer.
+pub fn silence_notice(map: &ShardMap, node: NodeId) -> String {
+    format!("node {node} at {} does not answer", map.address_of(node).unwrap_or("an unknown address"))
+}
