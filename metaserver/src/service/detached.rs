@@ -26,7 +26,7 @@ pub(super) fn is_needed(request: &Request) -> bool {
     match request {
         Request::StartReplica { .. } | Request::StopReplica { .. } | Request::CloseSession { .. } => true,
         Request::Change(envelope) | Request::ChangeAgain(envelope) => {
-            matches!(envelope.command, Command::CreateSnapshot { .. })
+            matches!(envelope.command, Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. })
         }
         _ => false,
     }
