@@ -120,6 +120,7 @@ impl Client {
         let envelope = Envelope { op, acked: self.sequence, command };
         let shard = self.map.shard_of(envelope.command.home()[0].slot()).expect("a map has no gaps").id;
         self.join(shard).await;
+        self.wait_attached().await;
         let leader = self.world.leader(shard).await;
         self.world.net.cut(&address(leader), &self.name);
         let answer = self.ask_node(leader, Request::Change(envelope.clone())).await;
@@ -133,6 +134,20 @@ impl Client {
         assert_eq!(again, reply);
         self.world.start(leader, None).await;
         reply
+    }
+
+    /// Waits until the leaders have stayed the same for two rounds of this client's listening. A new
+    /// leader holds changes back until it has heard the client, and a cut link stalls a round.
+    async fn wait_attached(&self) {
+        let mut before = Vec::new();
+        loop {
+            let leaders = join_all(self.map.shards.iter().map(|shard| self.world.leader(shard.id))).await;
+            if leaders == before {
+                return;
+            }
+            before = leaders;
+            tokio::time::sleep(2 * TRY_TIMEOUT).await;
+        }
     }
 
     /// Sends an operation that was answered once more: it gets its first reply.

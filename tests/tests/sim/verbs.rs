@@ -67,8 +67,6 @@ async fn once(scene: &mut Scene, command: Command) -> Reply {
     let world = scene.world.clone();
     let carried_out = async |op: OpId, shard: ShardId| {
         let leader = world.leader(shard).await;
-        // A new leader applies earlier entries only after it has committed one of its own.
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         let kv = world.kv(leader);
         let record = kv.view().get(&op_result::key(shard, op.session, op_result::record_of(op.sequence))).unwrap();
         let results = record.map(|record| op_result::OpResults::decode(&record).unwrap());
