@@ -9,11 +9,11 @@ use anyhow::Context;
 use pando_client::checkpoint::{self, Progress};
 use serde_json::json;
 
-use crate::output::{self, Format, Listing, with_name};
+use crate::output::{self, Format, Listing, Text, with_name};
 use crate::place::must_be_mounted;
 use crate::process::{rank_of_launcher, rank_started};
-use crate::reading::{Act, complain, for_all, walk};
-use crate::{escape, size};
+use crate::reading::{Act, complain, for_tree, tree_bytes};
+use crate::{escape, human, size};
 
 /// Files that are checked at once.
 const THREADS: usize = 16;
@@ -59,6 +59,9 @@ enum What {
     Discard {
         /// The directory
         directory: PathBuf,
+        /// Show what would be deleted, and delete nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Delete all but the latest checkpoints of a directory
     Prune {
@@ -67,6 +70,9 @@ enum What {
         /// How many to keep
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), env = "PANDO_CHECKPOINT_KEEP")]
         keep: u32,
+        /// Show what would be deleted, and delete nothing
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -84,14 +90,22 @@ pub fn run(args: &Checkpoint, as_json: bool) -> anyhow::Result<ExitCode> {
             let progress = checkpoint::done(path, rank, ranks, rank_started());
             let (published, text) = match progress.with_context(|| path.display().to_string())? {
                 Progress::Published => (true, format!("{} is there", path.display())),
-                Progress::Waiting(done) => (false, format!("{done} of {ranks} ranks are done")),
+                Progress::Waiting(done) => {
+                    (false, format!("{done} of {ranks} ranks {} done", if done == 1 { "is" } else { "are" }))
+                }
             };
             output::print(as_json, &json!({ "published": published }), &text)?;
         }
         What::List { directory, listing } => list(directory, listing.format(as_json)?)?,
         What::Verify { path } => return verify(path, as_json),
-        What::Discard { directory } => deleted(directory, checkpoint::discard(directory), as_json)?,
-        What::Prune { directory, keep } => deleted(directory, checkpoint::prune(directory, *keep as usize), as_json)?,
+        What::Discard { directory, dry_run } => {
+            let paths = if *dry_run { unfinished(directory) } else { checkpoint::discard(directory) };
+            deleted(directory, paths, *dry_run, as_json)?;
+        }
+        What::Prune { directory, keep, dry_run } => {
+            let prune = if *dry_run { checkpoint::prunable } else { checkpoint::prune };
+            deleted(directory, prune(directory, *keep as usize), *dry_run, as_json)?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -107,10 +121,21 @@ fn place_in_job(rank: Option<u32>, ranks: Option<u32>) -> anyhow::Result<(u32, u
     }
 }
 
-fn deleted(directory: &Path, deleted: io::Result<Vec<PathBuf>>, as_json: bool) -> anyhow::Result<()> {
+fn unfinished(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(checkpoint::list(directory)?.1.into_iter().map(|staged| staged.path).collect())
+}
+
+fn name(path: &Path) -> String {
+    escape::name(path.file_name().unwrap_or_default())
+}
+
+fn deleted(directory: &Path, deleted: io::Result<Vec<PathBuf>>, dry_run: bool, as_json: bool) -> anyhow::Result<()> {
     let deleted = deleted.with_context(|| directory.display().to_string())?;
     let names: Vec<_> = deleted.iter().map(|path| path.to_string_lossy()).collect();
-    output::print(as_json, &json!({ "deleted": names }), &format!("{} checkpoints deleted", names.len()))
+    let (key, outcome) = if dry_run { ("would_delete", "would be deleted") } else { ("deleted", "deleted") };
+    let mut text = Text::from(&format!("{} {outcome}", human::count(names.len(), "checkpoint")));
+    text.push(Text::from_iter(deleted.iter().map(|path| format!("  {}", name(path)))));
+    output::print(as_json, &json!({ key: names }), text)
 }
 
 fn list(directory: &Path, format: Format) -> anyhow::Result<()> {
@@ -118,31 +143,44 @@ fn list(directory: &Path, format: Format) -> anyhow::Result<()> {
     if format == Format::Null {
         return output::print_null(whole.iter().map(|found| &found.path));
     }
-    let mut rows = vec![["checkpoint", "ranks", "age"].map(str::to_owned)];
-    for found in &whole {
-        let age = found.time.elapsed().unwrap_or_default().as_secs();
-        let age = format!("{}:{:02}:{:02} h", age / 3600, age / 60 % 60, age % 60);
-        rows.push([escape::name(&found.path), found.ranks.to_string(), age]);
+    let sizes: Vec<Option<u64>> = whole.iter().map(|found| tree_bytes(&found.path)).collect();
+    let mut rows = vec![["checkpoint", "ranks", "size", "made", "age"].map(str::to_owned)];
+    for (found, bytes) in whole.iter().zip(&sizes) {
+        let size = bytes.map_or("?".into(), size::show);
+        rows.push([name(&found.path), found.ranks.to_string(), size, human::date(found.time), human::ago(found.time)]);
     }
     for found in &staged {
-        rows.push([escape::name(&found.path), format!("{} so far", found.done), "being written".into()]);
+        rows.push([
+            name(&found.path),
+            format!("{} so far", found.done),
+            "-".into(),
+            "-".into(),
+            "being written".into(),
+        ]);
     }
-    let whole = whole.iter().map(|found| {
+    let mut text = Text::from(&format!("{} in {}", human::count(whole.len(), "checkpoint"), escape::name(directory)));
+    text.push(output::columns(&rows));
+    let whole = whole.iter().zip(sizes).map(|(found, bytes)| {
         let seconds = found.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        with_name(json!({ "ranks": found.ranks, "time": seconds }), "path", &found.path)
+        with_name(json!({ "ranks": found.ranks, "time": seconds, "bytes": bytes }), "path", &found.path)
     });
     let staged = staged.iter().map(|found| with_name(json!({ "done": found.done }), "path", &found.path));
     let json = json!({ "checkpoints": whole.collect::<Vec<_>>(), "staged": staged.collect::<Vec<_>>() });
-    output::print(format == Format::Json, &json, output::columns(&rows))
+    output::print(format == Format::Json, &json, text)
 }
 
 fn verify(path: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
-    let total = for_all(Act::ReadStored, THREADS, |found| walk(path, found));
+    let total = for_tree(Act::ReadStored, THREADS, path);
     let total = total.with_context(|| format!("cannot read {}", path.display()))?;
     complain(&total);
     let text = match total.failed {
+        0 if total.files == 1 => format!("1 file is right, {}", size::show(total.bytes)),
         0 => format!("all {} files are right, {}", total.files, size::show(total.bytes)),
-        failed => format!("{failed} files are damaged or cannot be read; {} are right", total.files),
+        failed => format!(
+            "{} damaged or cannot be read; {} right",
+            human::count_as(failed, "file is", "files are"),
+            human::count_as(total.files, "is", "are")
+        ),
     };
     output::print(as_json, &json!({ "files": total.files, "bytes": total.bytes, "failed": total.failed }), &text)?;
     Ok(if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -4,24 +4,21 @@
 
 use std::fs;
 use std::future::Future;
-use std::io::{IsTerminal, stderr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pando_client::{CloneProgress, FileName, Others};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::output;
+use crate::limits::PROGRESS_INTERVAL;
 use crate::place::{Place, SNAPSHOTS, absolute, must_be_writable};
+use crate::progress::Progress;
 use crate::scratch::Scratch;
 use crate::tls::Certificates;
-
-/// How often a person is told how far it is.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+use crate::{human, output};
 
 /// Copy a file or a tree without copying a byte: both share what is stored, and either can be changed
 #[derive(Debug, clap::Args)]
@@ -69,7 +66,7 @@ pub async fn to(source: &Path, target: &Path, certificates: &Certificates, as_js
     made?;
     scratch.publish(&target)?;
     let (files, directories) = (progress.files.load(Ordering::Relaxed), progress.directories.load(Ordering::Relaxed));
-    let text = format!("{} is there: {files} files, {directories} directories", target.display());
+    let text = format!("{} is there: {}", target.display(), counts(&progress));
     let json = output::with_name(json!({ "files": files, "directories": directories }), "path", &target);
     output::print(as_json, &json, &text)?;
     Ok(ExitCode::SUCCESS)
@@ -82,17 +79,23 @@ pub async fn watched<T>(
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
-    ticks.tick().await;
+    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL / 4);
+    let mut shown = Progress::start();
     tokio::pin!(work);
     loop {
         tokio::select! {
             done = &mut work => return done,
             _ = interrupt.recv() => bail!("interrupted; {left}"),
             _ = terminate.recv() => bail!("told to end; {left}"),
-            _ = ticks.tick() => if stderr().is_terminal() {
-                eprint!("\r{} files    ", progress.files.load(Ordering::Relaxed));
-            }
+            _ = ticks.tick() => shown.tick(|seconds| {
+                let rate = progress.files.load(Ordering::Relaxed) as f64 / seconds;
+                format!("so far {}, {rate:.0} files/s", counts(progress))
+            }),
         }
     }
+}
+
+fn counts(progress: &CloneProgress) -> String {
+    let directories = human::count_as(progress.directories.load(Ordering::Relaxed), "directory", "directories");
+    format!("{}, {directories}", human::count(progress.files.load(Ordering::Relaxed), "file"))
 }

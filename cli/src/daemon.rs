@@ -2,7 +2,8 @@
 //!
 //! The child's stdout is a pipe to the parent until it is ready, its stderr the parent's: so errors and warnings of the
 //! start are seen by whoever started it. Then both become the log.
-//! Invariants: the parent returns when the child is ready or has ended; a child whose parent has gone does not stay.
+//! Invariants: the parent returns when the child is ready, waits under `--bg`, or has ended;
+//! a child whose parent has gone does not stay.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -24,6 +25,8 @@ pub fn start() -> anyhow::Result<ExitCode> {
     let mut child = Command::new(program)
         .args(std::env::args_os().skip(1))
         .env(CHILD, "1")
+        // The socket belongs to the service that runs this command.
+        .env_remove(crate::systemd::SOCKET_VARIABLE)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -32,9 +35,9 @@ pub fn start() -> anyhow::Result<ExitCode> {
     if let Some(mut pipe) = child.stdout.take() {
         pipe.read_to_string(&mut said).context("cannot hear from the process in the background")?;
     }
-    if said.contains("ready") {
+    if said.contains("ready") || said.contains("waiting") {
         // A mount helper is silent when it succeeds.
-        if !std::env::args_os().nth(1).is_some_and(|arg| crate::fstab::is_source(&arg)) {
+        if !crate::fstab::is_mount_helper() {
             io::stdout().write_all(said.as_bytes()).ok();
         }
         return Ok(ExitCode::SUCCESS);

@@ -44,6 +44,16 @@ pub fn name(name: impl AsRef<OsStr>) -> String {
     safe
 }
 
+/// A path as one word of a shell, for commands that are shown to be pasted.
+pub fn shell(word: impl AsRef<OsStr>) -> String {
+    let is_plain = |character: char| character.is_alphanumeric() || "/._-+:,@%".contains(character);
+    match word.as_ref().to_str() {
+        Some(text) if !text.is_empty() && text.chars().all(is_plain) => text.into(),
+        Some(text) if !text.chars().any(is_unsafe) => format!("'{}'", text.replace('\'', r"'\''")),
+        _ => format!("$'{}'", name(word).replace('\'', r"\'")),
+    }
+}
+
 /// A value as one line of JSON. JSON's own rules leave DEL, C1 controls and marks unescaped.
 pub fn json(value: &serde_json::Value) -> String {
     replace_unsafe(&value.to_string(), |character| format!("\\u{:04x}", u32::from(character)))
@@ -71,6 +81,14 @@ mod tests {
         assert_eq!(line(UNSAFE), r"a\n\r\x07\x1b\x7f\xc2\x9b\xe2\x80\xae");
         assert_eq!(line(&name(UNSAFE)), line(UNSAFE));
         assert_eq!(name("é 模型 'a' \"b\""), "é 模型 'a' \"b\"");
+    }
+
+    #[test]
+    fn bash_reads_a_quoted_word_back() {
+        for word in [b"/plain".as_slice(), b"a b", b"it's $HOME \\ *", b"'\xffa\\n", UNSAFE.as_bytes()] {
+            let script = line(&format!("printf %s {}", shell(OsStr::from_bytes(word))));
+            assert_eq!(std::process::Command::new("bash").args(["-c", &script]).output().unwrap().stdout, word);
+        }
     }
 
     #[test]

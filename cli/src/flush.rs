@@ -8,8 +8,8 @@ use anyhow::Context;
 use serde_json::json;
 
 use crate::place::must_be_mounted;
-use crate::reading::{Act, complain, for_all, walk};
-use crate::{output, size};
+use crate::reading::{Act, complain, for_tree};
+use crate::{human, output, size};
 
 /// Files that are looked at at once.
 const THREADS: usize = 16;
@@ -29,10 +29,11 @@ pub struct Flush {
 pub fn run(args: &Flush, as_json: bool) -> anyhow::Result<ExitCode> {
     must_be_mounted(&args.path)?;
     let until = Instant::now() + Duration::from_secs(args.timeout.into());
-    let total = for_all(Act::AwaitStored(until), THREADS, |found| walk(&args.path, found));
+    let total = for_tree(Act::AwaitStored(until), THREADS, &args.path);
     let total = total.with_context(|| format!("cannot look into {}", args.path.display()))?;
     complain(&total);
     let json = json!({ "files": total.files, "bytes": total.bytes, "failed": total.failed });
-    output::print(as_json, &json, &format!("{} files are in the store, {}", total.files, size::show(total.bytes)))?;
+    let files = human::count_as(total.files, "file is", "files are");
+    output::print(as_json, &json, &format!("{files} in the store, {}", size::show(total.bytes)))?;
     Ok(if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

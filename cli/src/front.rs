@@ -9,16 +9,19 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use pando_client::{BUFFER_BYTES_MIN, Client, ClientConfig, Local, LocalCache, Staging, Tls};
-use pando_client_fuse::{MountOptions, Restriction, Squash};
+use pando_client_fuse::{MountOptions, Squash};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::fstab::{self, GenericOption};
 use crate::monitor::Monitor;
 use crate::mountpoint::Mountpoint;
 use crate::mounts;
+use crate::reservation::Reservation;
+use crate::retry::Retry;
 use crate::stop::Stop;
-use crate::{daemon, log, output, size};
+use crate::{daemon, escape, log, output, size, systemd};
 
 /// A mount answers its first call within this, or something is wrong.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
@@ -70,9 +73,10 @@ pub struct Front {
     #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
         default_missing_value = NOBODY, env = "PANDO_ALL_SQUASH")]
     all_squash: Option<(u32, u32)>,
-    /// What programs may not do in the mount, as of mount(8): ro, nosuid, nodev, noexec
-    #[arg(short = 'o', value_name = "OPTION,...", value_delimiter = ',', value_parser = restriction, env = "PANDO_OPTIONS")]
-    options: Vec<Restriction>,
+    /// Options of mount(8): ro, nosuid, nodev, noexec and their opposites. Others, like defaults
+    /// and noatime, are accepted and change nothing
+    #[arg(short = 'o', value_name = "OPTION,...", value_delimiter = ',', value_parser = fstab::generic_option, env = "PANDO_OPTIONS")]
+    options: Vec<GenericOption>,
     /// Go to the background once the mount answers
     #[arg(long, env = "PANDO_DAEMON")]
     pub daemon: bool,
@@ -96,19 +100,12 @@ fn user(text: &str) -> Result<(u32, u32), String> {
         .ok_or_else(|| "give the numbers of a user and a group, like 1000:100; `id` tells them".into())
 }
 
-/// An option as mount(8) calls it.
-pub fn restriction(text: &str) -> Result<Restriction, String> {
-    match text {
-        "ro" => Ok(Restriction::ReadOnly),
-        "nosuid" => Ok(Restriction::NoSuid),
-        "nodev" => Ok(Restriction::NoDev),
-        "noexec" => Ok(Restriction::NoExec),
-        _ => Err("there are ro, nosuid, nodev and noexec; other options of /etc/fstab are flags here".into()),
-    }
-}
-
 /// How a mount reaches its cluster.
 pub struct Way {
+    /// The cluster as the user wrote it, for the mount table.
+    pub source: String,
+    /// How long to wait for it.
+    pub retry: Retry,
     /// Addresses of servers, with commas between.
     pub address: String,
     /// The directory that is mounted, from the root; empty for all.
@@ -143,7 +140,8 @@ impl Front {
         stop: &mut Stop,
         monitor: &mut Monitor,
     ) -> anyhow::Result<()> {
-        let Way { address, directory, local, tls, session_file } = way;
+        let Way { source, retry, address, directory, local, tls, session_file } = way;
+        let is_remote = local.is_none();
         let bytes_max = self.local_cache_size;
         // Of now: a process in the background leaves the directory that it was started in.
         let place = |folder: &PathBuf| std::path::absolute(folder).with_context(|| folder.display().to_string());
@@ -154,7 +152,7 @@ impl Front {
         let staging = folder.map(|folder| Staging { folder, bytes_max });
         let config = ClientConfig {
             memory_max: self.memory_max,
-            memory_log: self.memory_log.clone(),
+            memory_log: self.memory_log.as_ref().map(place).transpose()?,
             local_cache,
             staging,
             local,
@@ -164,8 +162,19 @@ impl Front {
             async_close: self.async_close,
             ..ClientConfig::default()
         };
-        let client = Client::connect(&address, config).await.map_err(|e| anyhow!(e.detail))?;
-        let served = self.serve_client(client.clone(), directory, point, ready, stop, monitor).await;
+        let mut made = point.create()?;
+        let reservation = (!retry.limit().is_zero()).then(|| Reservation::new(point.path())).transpose()?;
+        let client = tokio::select! {
+            connected = retry.connect(&address, config, ready) => connected?,
+            // A server in this process answers at once, and the signal then ends it in order.
+            () = stop.wait(), if is_remote => bail!("stopped before {} was mounted", point.path().display()),
+        };
+        let on_mounted = || {
+            drop(reservation);
+            self.announce(ready).map(|()| made.keep())
+        };
+        let options = self.mount_options(source, directory);
+        let served = self.serve_client(client.clone(), options, point, on_mounted, stop, monitor).await;
         let stored = client.close().await;
         served?;
         stored.map_err(|e| {
@@ -173,32 +182,32 @@ impl Front {
         })
     }
 
+    fn mount_options(&self, source: String, directory: String) -> MountOptions {
+        let (restrictions, squash) = (fstab::restrictions(&self.options), self.squash());
+        let (caches, passthrough) = (!self.no_cache, !self.no_passthrough);
+        let staged = self.staged.clone();
+        MountOptions { source, restrictions, directory, caches, passthrough, squash, staged, ..MountOptions::default() }
+    }
+
     async fn serve_client(
         &self,
         client: Client,
-        directory: String,
+        options: MountOptions,
         point: &Mountpoint,
-        ready: &Ready,
+        on_mounted: impl FnOnce() -> anyhow::Result<()>,
         stop: &mut Stop,
         monitor: &mut Monitor,
     ) -> anyhow::Result<()> {
-        let (restrictions, squash) = (self.options.clone(), self.squash());
-        let (caches, passthrough) = (!self.no_cache, !self.no_passthrough);
-        let staged = self.staged.clone();
-        let options =
-            MountOptions { restrictions, directory, caches, passthrough, squash, staged, ..MountOptions::default() };
         // So that the room is known should the servers be away when somebody asks. Nobody waits for it: one shard may be away now.
         let asks = client.clone();
         tokio::spawn(async move { asks.statfs().await });
-        let mut made = point.create()?;
         let mounted = pando_client_fuse::mount(client, point.path(), options).await?;
         let served = async {
             answers(point.path()).await?;
             monitor.add(Arc::new(mounted.probe()));
             monitor.started();
-            self.announce(ready)?;
+            on_mounted()?;
             log::started(format!("mount at {}", point.path().display()));
-            made.keep();
             tokio::select! {
                 () = stop.wait() => Ok(()),
                 ended = mounted.wait() => ended.map_err(|e| anyhow!("the mount failed ({e}); start it again")),
@@ -224,6 +233,7 @@ impl Front {
     fn announce(&self, ready: &Ready) -> anyhow::Result<()> {
         log::serving();
         output::print(ready.as_json, &ready.json, &ready.text)?;
+        systemd::ready();
         if self.daemon {
             daemon::detach(&ready.log)?;
         }
@@ -252,6 +262,6 @@ pub fn program() -> String {
     });
     match found.and_then(|path| path.canonicalize().ok()) {
         Some(path) if path == me => "pando".into(),
-        _ => me.display().to_string(),
+        _ => escape::shell(me),
     }
 }

@@ -8,7 +8,8 @@ use pando_client::Comparison;
 use serde_json::{Value, json};
 
 use crate::address::{Connection, Which};
-use crate::output::{self, count};
+use crate::human::count;
+use crate::output;
 
 /// Check the metadata and compare its replicas; of a stopped server too
 #[derive(Debug, clap::Args)]

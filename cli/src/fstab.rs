@@ -1,14 +1,25 @@
 //! `mount -t fuse.pando META DIR -o OPTION,...`, and such lines of /etc/fstab: mount(8) calls `pando META DIR -o OPTION,...`, which is
 //! read here as `pando mount`, or as a remount (`remount.rs`).
 //!
-//! Pure. Invariant: an option that would change something and is not known is refused, never left out.
+//! Also here: the options that `pando mount -o` shares with them.
+//! Invariant: an option that would change something and is not known is refused, never left out.
 
 use std::ffi::{OsStr, OsString};
 
-use crate::front::restriction;
+use pando_client_fuse::Restriction;
 
+/// The option that sets a restriction, and the one that lifts it.
+const RESTRICTIONS: [(&str, &str, Restriction); 4] = [
+    ("ro", "rw", Restriction::ReadOnly),
+    ("nosuid", "suid", Restriction::NoSuid),
+    ("nodev", "dev", Restriction::NoDev),
+    ("noexec", "exec", Restriction::NoExec),
+];
+/// Options that mount(8) turns into restrictions before it calls `pando`.
+const USER_OPTIONS: [&str; 4] = ["user", "users", "owner", "group"];
 /// Options for mount(8) or systemd alone, or those that hold here anyway.
-const LEFT_OUT: [&str; 28] = [
+const LEFT_OUT: [&str; 29] = [
+    "fg",
     "comment",
     "rw",
     "defaults",
@@ -39,7 +50,9 @@ const LEFT_OUT: [&str; 28] = [
     "allow_other",
 ];
 /// Flags of `pando mount` as options, with `_` for `-`.
-const FLAGS: [&str; 18] = [
+const FLAGS: &[&str] = &[
+    "retry",
+    "bg",
     "memory_max",
     "memory_log",
     "local_cache",
@@ -64,8 +77,13 @@ const LOG: &str = "/var/log/pando.log";
 
 /// Whether a first argument is what mount(8) passes, which no verb is: an address, or a running
 /// mount's name in the kernel's table.
-pub fn is_source(arg: &OsStr) -> bool {
+fn is_source(arg: &OsStr) -> bool {
     arg.to_str().is_some_and(|arg| arg.starts_with("pando@") || arg.contains(':') && !arg.starts_with('-'))
+}
+
+/// Whether mount(8) has started this process.
+pub fn is_mount_helper() -> bool {
+    std::env::args_os().nth(1).is_some_and(|arg| is_source(&arg))
 }
 
 /// The command line as it was meant: as it is, unless mount(8) has written it.
@@ -94,7 +112,9 @@ pub fn as_verb(args: Vec<OsString>) -> Result<Vec<OsString>, String> {
         return Ok(verb);
     }
     verb.extend(["mount", "--daemon"].map(OsString::from));
-    for option in &options {
+    // Of `bg` and `fg` the last one holds.
+    let last_mode = options.iter().rfind(|option| ["bg", "fg"].contains(&option.as_str()));
+    for option in options.iter().filter(|option| *option != "bg").chain(last_mode) {
         verb.extend(flag(option)?);
     }
     if !options.iter().any(|option| option.starts_with("log=")) {
@@ -111,13 +131,56 @@ pub fn flag(option: &str) -> Result<Option<OsString>, String> {
     if option.is_empty() || LEFT_OUT.contains(&name) || name.starts_with("x-") {
         return Ok(None);
     }
-    if restriction(option).is_ok() {
+    if RESTRICTIONS.iter().any(|(on, ..)| *on == option) {
         return Ok(Some(format!("-o{option}").into()));
+    }
+    // A bare number means minutes, as in nfs(5).
+    if let Some(minutes) = option.strip_prefix("retry=").and_then(|value| value.parse::<u32>().ok()) {
+        return Ok(Some(format!("--retry={minutes}m").into()));
     }
     if FLAGS.contains(&name) {
         return Ok(Some(format!("--{}{}", name.replace('_', "-"), &option[name.len()..]).into()));
     }
     Err(format!("the mount option `{option}` is not known; there are ro, nosuid, nodev, noexec, {}", FLAGS.join(", ")))
+}
+
+/// An option of `pando mount -o`.
+#[derive(Debug, Clone, Copy)]
+pub enum GenericOption {
+    Set(Restriction),
+    Lift(Restriction),
+    NoEffect,
+}
+
+/// Parses one.
+pub fn generic_option(option: &str) -> Result<GenericOption, String> {
+    if let Some((on, _, restriction)) = RESTRICTIONS.into_iter().find(|(on, off, _)| [*on, *off].contains(&option)) {
+        return Ok(if option == on { GenericOption::Set(restriction) } else { GenericOption::Lift(restriction) });
+    }
+    if USER_OPTIONS.contains(&option) {
+        return Err("it is for /etc/fstab; here write nosuid, nodev or noexec".into());
+    }
+    if option == "allow_other" && !nix::unistd::geteuid().is_root() {
+        return Err("only a mount of root is open to other users".into());
+    }
+    match flag(option) {
+        Ok(None) => Ok(GenericOption::NoEffect),
+        Ok(Some(flag)) => Err(format!("outside /etc/fstab write it as {}", flag.display())),
+        Err(_) => Err("there are ro, nosuid, nodev, noexec and their opposites".into()),
+    }
+}
+
+/// The restrictions that hold; of two opposite options the later one counts.
+pub fn restrictions(options: &[GenericOption]) -> Vec<Restriction> {
+    let mut holding = Vec::new();
+    for option in options {
+        match option {
+            GenericOption::Set(restriction) => holding.push(*restriction),
+            GenericOption::Lift(restriction) => holding.retain(|other| other != restriction),
+            GenericOption::NoEffect => {}
+        }
+    }
+    holding
 }
 
 #[cfg(test)]
@@ -141,6 +204,18 @@ mod tests {
             "pando mount --daemon --log=/l -- h:1 /a"
         );
         assert!(read("pando h:1 /a -o quota").unwrap_err().contains("`quota` is not known"));
+    }
+
+    #[test]
+    fn retry_and_bg_mean_what_they_do_for_nfs() {
+        for (options, flags) in [
+            ("retry=5", "--retry=5m"),
+            ("bg,retry=90s,bg", "--retry=90s --bg"),
+            ("bg,fg,retry=forever", "--retry=forever"),
+        ] {
+            let expected = format!("pando mount --daemon {flags} --log={LOG} -- h:1 /a");
+            assert_eq!(read(&format!("pando h:1 /a -o {options}")).unwrap(), expected);
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::address::{Connection, Which};
-use crate::output::count;
+use crate::human::count;
 use crate::{escape, output};
 
 /// A mount tells the servers within 2 s if they do not know what it has.

@@ -10,13 +10,17 @@ mod address;
 mod cert;
 mod checkpoint;
 mod clone;
+mod completions;
 mod data;
 mod escape;
 mod flush;
 mod fsck;
 mod gc;
+mod help;
+mod human;
 mod limits;
 mod log;
+mod man_pages;
 #[cfg(any(feature = "server", feature = "mount"))]
 mod monitor;
 mod mount_attribute;
@@ -24,6 +28,7 @@ mod node;
 mod output;
 mod place;
 mod process;
+mod progress;
 mod reading;
 mod scratch;
 mod shard;
@@ -31,9 +36,11 @@ mod size;
 mod snapshot;
 mod status;
 mod stop;
+mod systemd;
 mod tls;
 mod top;
 mod trash;
+mod usage;
 mod warm;
 
 #[cfg(feature = "mount")]
@@ -45,11 +52,17 @@ mod fstab;
 #[cfg(feature = "mount")]
 mod mount;
 #[cfg(feature = "mount")]
+mod mount_copies;
+#[cfg(feature = "mount")]
 mod mountpoint;
 #[cfg(feature = "mount")]
 mod mounts;
 #[cfg(feature = "mount")]
 mod remount;
+#[cfg(feature = "mount")]
+mod reservation;
+#[cfg(feature = "mount")]
+mod retry;
 #[cfg(feature = "server")]
 mod server;
 #[cfg(feature = "mount")]
@@ -62,7 +75,6 @@ use std::future::Future;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 
 const FAILED: u8 = 1;
@@ -73,6 +85,8 @@ const USAGE: u8 = 2;
 #[command(name = "pando", version, propagate_version = true, disable_help_subcommand = false)]
 struct Cli {
     /// Print JSON instead of text
+    ///
+    /// Errors and progress stay plain text on stderr.
     #[arg(long, global = true, env = "PANDO_JSON")]
     json: bool,
     #[command(subcommand)]
@@ -105,6 +119,9 @@ enum Verb {
     Cert(cert::Cert),
     Fsck(fsck::Fsck),
     Gc(gc::Gc),
+    Completions(completions::Completions),
+    #[command(hide = true)]
+    ManPages(man_pages::ManPages),
 }
 
 fn main() -> ExitCode {
@@ -121,9 +138,9 @@ fn main() -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    let cli = match Cli::try_parse_from::<Vec<OsString>, _>(args) {
+    let cli = match usage::parse(&args) {
         Ok(cli) => cli,
-        Err(error) => return usage(&error),
+        Err(code) => return code,
     };
     let outcome = log::start().and_then(|()| run(&cli));
     log::stopped(outcome.is_ok());
@@ -161,6 +178,8 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Cert(args) => cert::run(args, cli.json),
         Verb::Fsck(args) => wait(fsck::run(args, cli.json)),
         Verb::Gc(args) => wait(gc::run(args, cli.json)),
+        Verb::Completions(args) => completions::run(args),
+        Verb::ManPages(args) => man_pages::run(args),
     }
 }
 
@@ -179,31 +198,6 @@ fn sentence(error: &anyhow::Error) -> String {
         }
     }
     said.join(": ")
-}
-
-/// What clap has to say: help and version to stdout, a mistake as one sentence.
-fn usage(error: &clap::Error) -> ExitCode {
-    match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            print!("{error}");
-            ExitCode::SUCCESS
-        }
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            eprint!("{error}");
-            ExitCode::from(USAGE)
-        }
-        _ => {
-            output::report(&mistake(&error.to_string()));
-            ExitCode::from(USAGE)
-        }
-    }
-}
-
-/// The first paragraph of clap's message, without its label.
-fn mistake(message: &str) -> String {
-    let first = message.split("\n\n").next().unwrap_or_default();
-    let words: Vec<&str> = first.trim_start_matches("error: ").split_whitespace().collect();
-    format!("{}; `--help` after the verb shows how it is written", words.join(" "))
 }
 
 #[cfg(test)]
@@ -231,13 +225,5 @@ mod tests {
     fn causes_are_told_once() {
         let error = anyhow::anyhow!("no\nroom").context("cannot write x: no room; free some").context("it failed");
         assert_eq!(sentence(&error), "it failed: cannot write x: no room; free some");
-    }
-
-    #[test]
-    fn a_mistake_is_one_sentence() {
-        let message =
-            "error: the following required arguments were not provided:\n  <META>\n  <DIR>\n\nUsage: pando mount";
-        let expected = "the following required arguments were not provided: <META> <DIR>; `--help` after the verb shows how it is written";
-        assert_eq!(mistake(message), expected);
     }
 }

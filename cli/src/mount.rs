@@ -9,9 +9,11 @@ use crate::front::{Front, Ready, Way, program};
 use crate::monitor::{Monitor, MonitorArgs};
 use crate::mountpoint::Mountpoint;
 use crate::output::{Text, with_name};
+use crate::process::Process;
+use crate::retry::Retry;
 use crate::stop::Stop;
 use crate::tls::Certificates;
-use crate::{daemon, data, wait};
+use crate::{daemon, data, escape, fstab, mounts, output, remount, reservation, wait};
 
 /// Mount a running cluster
 #[derive(Debug, clap::Args)]
@@ -22,6 +24,8 @@ pub struct Mount {
     /// Where to mount: an empty directory, or a new name
     #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT")]
     mountpoint: PathBuf,
+    #[command(flatten)]
+    retry: Retry,
     #[command(flatten)]
     front: Front,
     #[command(flatten)]
@@ -45,10 +49,28 @@ fn with_ports(meta: &str) -> Result<String, String> {
     }
 }
 
+/// Whether mount(8) asks again for a mount that it cannot find in the kernel's table: one that
+/// still waits under `bg`, or one that version 0.1.0 made under another name.
+fn is_repeated(args: &Mount) -> anyhow::Result<bool> {
+    if !fstab::is_mount_helper() {
+        return Ok(false);
+    }
+    let point = mounts::absolute(&args.mountpoint)?;
+    let has_same_source = |process: &Process| remount::started_with(process).contains(&args.meta.as_str().into());
+    if let Some(mount) = mounts::at(&point)? {
+        return Ok(mount.named_process().is_some() && mounts::server(&mount).as_ref().is_some_and(has_same_source));
+    }
+    let waiting = reservation::holder(&point).filter(|process| args.retry.bg && has_same_source(process));
+    if let Some(Process { pid, .. }) = &waiting {
+        output::report(&format!("{} is not mounted yet; process {pid} keeps trying", point.display()));
+    }
+    Ok(waiting.is_some())
+}
+
 /// Runs the verb.
 pub fn run(args: &Mount, as_json: bool) -> anyhow::Result<ExitCode> {
     if args.front.daemon && !daemon::is_child() {
-        return daemon::start();
+        return if is_repeated(args)? { Ok(ExitCode::SUCCESS) } else { daemon::start() };
     }
     if args.front.daemon {
         daemon::leave_terminal()?;
@@ -62,8 +84,10 @@ pub fn run(args: &Mount, as_json: bool) -> anyhow::Result<ExitCode> {
     pando_client_fuse::share_memory();
     let (address, directory) = args.meta.split_once('/').unwrap_or((&args.meta, ""));
     let (tls, session_file) = (args.certificates.read()?, None);
-    let way = Way { address: address.into(), directory: directory.into(), local: None, tls, session_file };
-    let shown = point.path().display();
+    let (source, retry) = (args.meta.clone(), args.retry);
+    let way =
+        Way { source, retry, address: address.into(), directory: directory.into(), local: None, tls, session_file };
+    let shown = escape::shell(point.path());
     let json = json!({ "ready": true, "address": args.meta, "pid": std::process::id() });
     let ready = Ready {
         text: Text::from(&format!(

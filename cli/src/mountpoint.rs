@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::mounts;
+use crate::{escape, mounts, reservation};
 
 /// Mounts on top of each other that are taken away at most; more is no accident of ours.
 const DEAD_MOUNTS_MAX: usize = 16;
@@ -29,8 +29,12 @@ impl Mountpoint {
                 path.display(),
                 if mount.is_pando() { "a Pando" } else { &mount.kind },
                 if mount.is_pando() { "pando umount" } else { "umount" },
-                path.display()
+                escape::shell(&path)
             );
+        }
+        if let Some(waiting) = reservation::holder(&path) {
+            let shown = escape::shell(&path);
+            bail!("process {} waits to mount at {shown}; `pando umount {shown}` stops it", waiting.pid);
         }
         match fs::read_dir(&path) {
             Ok(mut entries) => match entries.next() {
@@ -101,11 +105,11 @@ fn free_dead(path: &Path) -> anyhow::Result<()> {
         }
         match mounts::at(path)? {
             Some(mount) if mount.is_pando() => mounts::unmount(path, true)?,
-            _ => bail!("{} is a dead mount of another file system; free it with `umount -l {0}`", path.display()),
+            _ => bail!("{} is a dead mount of another file system; free it with `umount -l {0}`", escape::shell(path)),
         };
         tracing::warn!("freed {}, where a crash had left a dead mount", path.display());
     }
-    bail!("{} has too many dead mounts; free it with `umount -l {0}`", path.display())
+    bail!("{} has too many dead mounts; free it with `umount -l {0}`", escape::shell(path))
 }
 
 #[cfg(test)]

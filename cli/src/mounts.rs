@@ -13,6 +13,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::statvfs;
 use pando_client_fuse::mounts::Mount;
 
+use crate::escape;
 use crate::process::Process;
 
 /// The mount at exactly this path, the topmost if there are several. Works for dead mounts too.
@@ -20,9 +21,11 @@ pub fn at(path: &Path) -> anyhow::Result<Option<Mount>> {
     pando_client_fuse::mounts::at(path).context("cannot read the list of mounts")
 }
 
-/// The process that serves a mount, while it lives.
+/// The process that serves a mount, if it lives and can be seen from this PID namespace.
 pub fn server(mount: &Mount) -> Option<Process> {
-    Process::find(mount.server()?)
+    let thread = mount.session_thread();
+    let mut serving = Process::with_thread(mount.owner?, &thread);
+    serving.find(|process| mount.named_process().is_none_or(|pid| pid == process.pid))
 }
 
 /// An absolute path without symbolic links; of the last component nothing is asked, since it may be a dead mount.
@@ -81,14 +84,14 @@ fn fusermount(point: &Path, detach: bool) -> anyhow::Result<Unmounted> {
     }
 }
 
-/// The processes that have something below `point` open, mapped, or as their working directory; those this user may see.
+/// The other processes that have something below `point` open, mapped, or as their working
+/// directory; those this user may see.
 pub fn users(point: &Path) -> Vec<Process> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    let pids = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok());
-    pids.filter(|pid| uses(*pid, point)).filter_map(Process::find).collect()
+    Process::all().filter(|process| uses(process.pid, point)).collect()
 }
 
-fn uses(pid: u32, point: &Path) -> bool {
+/// Whether a process is one of these; `point` is a path of its mount namespace.
+pub fn uses(pid: u32, point: &Path) -> bool {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let below = |link: io::Result<PathBuf>| link.is_ok_and(|target| target.starts_with(point));
     let open = |folder: &str| {
@@ -112,7 +115,7 @@ pub fn list(processes: &[Process]) -> String {
 /// Who makes a mount busy, as the end of a sentence.
 pub fn busy(point: &Path) -> String {
     match users(point) {
-        found if found.is_empty() => format!("see who with `fuser -vm {}`", point.display()),
+        found if found.is_empty() => format!("see who with `fuser -vm {}`", escape::shell(point)),
         found => format!("used by {}; end them or leave the directory", list(&found)),
     }
 }
@@ -125,10 +128,13 @@ mod tests {
     fn open_files_make_a_directory_used() {
         let dir = tempfile::tempdir().expect("a directory");
         let point = dir.path().canonicalize().expect("it exists");
-        assert!(!users(&point).iter().any(|p| p.pid == std::process::id()));
-        let _open = fs::File::create(point.join("x")).expect("a file");
-        assert!(users(&point).iter().any(|p| p.pid == std::process::id()));
-        assert!(busy(&point).contains(&std::process::id().to_string()));
+        assert_eq!(users(&point), []);
+        let open = fs::File::create(point.join("x")).expect("a file");
+        let mut user = Command::new("sleep").arg("60").stdout(open.try_clone().unwrap()).spawn().unwrap();
+        let said = busy(&point);
+        user.kill().and_then(|()| user.wait()).unwrap();
+        let names = |pid: u32| said.contains(&format!("(process {pid})"));
+        assert!(names(user.id()) && !names(std::process::id()), "{said}");
     }
 
     #[test]

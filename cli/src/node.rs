@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use crate::address::{Connection, Which};
 use crate::data::Data;
-use crate::output::{self, count};
+use crate::human::count;
+use crate::output;
 
 /// How often `drain --wait` asks how far the node is.
 const DRAIN_POLL: Duration = Duration::from_millis(500);

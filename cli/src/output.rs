@@ -11,6 +11,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::escape;
+use crate::progress::CLEAR_LINE;
 
 /// Moves a terminal's cursor to the upper left and clears everything after it.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
@@ -107,10 +108,17 @@ pub fn print_screen(text: &Text) -> anyhow::Result<()> {
     write(&[CLEAR_SCREEN, text.as_str().as_bytes()].concat())
 }
 
+/// Prints text of the program itself, such as help, which holds no names to escape.
+pub fn print_own(text: &[u8]) -> anyhow::Result<()> {
+    write(text)
+}
+
 /// Prints an error or a notice on stderr, as one line of bounded length.
 pub fn report(message: &str) {
+    // The line may still show progress.
+    let clear = if io::stderr().is_terminal() { CLEAR_LINE } else { "" };
     // If stderr fails, there is no place left to say so.
-    io::stderr().write_all(format!("pando: {}\n", escape::message(message)).as_bytes()).ok();
+    io::stderr().write_all(format!("{clear}pando: {}\n", escape::message(message)).as_bytes()).ok();
 }
 
 fn write(bytes: &[u8]) -> anyhow::Result<()> {
@@ -130,11 +138,6 @@ pub fn with_name(mut object: Value, key: &str, name: impl AsRef<OsStr>) -> Value
         object[format!("{key}_bytes")] = name.as_bytes().into();
     }
     object
-}
-
-/// `1 file`, `2 files`.
-pub fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Two columns: names, and what they are.

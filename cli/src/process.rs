@@ -38,6 +38,48 @@ impl Process {
         parse(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?)
     }
 
+    /// All that this one may see, except itself.
+    pub fn all() -> impl Iterator<Item = Process> {
+        let (entries, own) = (fs::read_dir("/proc").into_iter().flatten().flatten(), own_pid());
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.filter(move |pid| Some(*pid) != own).filter_map(Process::find)
+    }
+
+    /// Those of a user that have a thread of this name.
+    pub fn with_thread(uid: u32, thread: &str) -> impl Iterator<Item = Process> {
+        Process::all().filter(move |process| process.uid() == Some(uid) && process.has_thread(thread))
+    }
+
+    /// Whether one of its threads has this name.
+    pub fn has_thread(&self, name: &str) -> bool {
+        let mut threads = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten().flatten();
+        threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|found| found.trim_end() == name))
+    }
+
+    /// Its real user.
+    fn uid(&self) -> Option<u32> {
+        let status = fs::read(format!("/proc/{}/status", self.pid)).ok()?;
+        String::from_utf8_lossy(&status).split_once("\nUid:")?.1.split_whitespace().next()?.parse().ok()
+    }
+
+    /// Sends it SIGTERM, if it still runs.
+    #[cfg(feature = "mount")]
+    pub fn terminate(&self) -> anyhow::Result<()> {
+        use nix::sys::signal::{Signal, kill};
+        let pid = self.pid;
+        // With the `/proc` of another PID namespace the number would mean another process.
+        anyhow::ensure!(
+            own_pid() == Some(std::process::id()),
+            "process {pid} is outside this PID namespace; run `kill {pid}` there"
+        );
+        match self.lives().then(|| kill(nix::unistd::Pid::from_raw(pid as i32), Signal::SIGTERM)) {
+            Some(Err(error)) if self.lives() => {
+                anyhow::bail!("cannot stop process {pid} ({}); run `kill {pid}` as root", error.desc())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Whether it still runs.
     #[cfg(feature = "mount")]
     pub fn lives(&self) -> bool {
@@ -55,6 +97,11 @@ impl Process {
         let uptime: f64 = uptime.split(' ').next()?.parse().ok()?;
         Duration::try_from_secs_f64(uptime - self.started as f64 / TICKS_PER_SECOND as f64).ok()
     }
+}
+
+/// The id under which `/proc` shows this process.
+fn own_pid() -> Option<u32> {
+    fs::read_link("/proc/self").ok()?.to_str()?.parse().ok()
 }
 
 /// Which rank this process is and how many there are, if its launcher has said so.

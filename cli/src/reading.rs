@@ -4,23 +4,21 @@
 //! cannot be read does not stop the others.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use crate::{escape, output, size};
+use crate::limits::PROGRESS_COUNT_DELAY;
+use crate::progress::Progress;
+use crate::{escape, human, output, size};
 
 /// Paths that are found before they are read.
 const QUEUE_MAX: usize = 1024;
 /// Bytes that a read asks for: the most that a mount takes at once.
 const READ_BYTES: usize = 1 << 20;
-/// How often a person is told how far it is.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The same where stderr is no terminal and each report takes a line.
-const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Files that are named when they cannot be read; the others are counted.
 const NAMED_MAX: u64 = 10;
 
@@ -59,48 +57,88 @@ struct Shared {
     failed: AtomicU64,
 }
 
-/// Does it with what `find` sends, so many at once; `find` ends when nobody takes any more.
+impl Shared {
+    fn total(&self) -> Total {
+        let [files, bytes, failed] = [&self.files, &self.bytes, &self.failed].map(|n| n.load(Ordering::Relaxed));
+        Total { files, bytes, failed }
+    }
+}
+
+/// Takes each path that is found; `false` ends the search.
+pub type Visit<'a> = &'a mut dyn FnMut(PathBuf) -> bool;
+
+/// Does it with all files of a tree, so many at once.
+pub fn for_tree(act: Act, threads: usize, top: &Path) -> io::Result<Total> {
+    for_all(act, threads, true, |found| walk(top, found))
+}
+
+/// Does it with what `find` finds, so many at once. If `find` is repeatable, a second run of it
+/// counts the total for the progress line.
 pub fn for_all(
     act: Act,
     threads: usize,
-    find: impl FnOnce(&mpsc::SyncSender<PathBuf>) -> io::Result<()> + Send,
+    is_repeatable: bool,
+    find: impl Fn(Visit) -> io::Result<()> + Sync,
 ) -> io::Result<Total> {
     let (send, queue) = mpsc::sync_channel(QUEUE_MAX);
-    let (queue, shared) = (Mutex::new(queue), Shared::default());
+    let (queue, shared, find) = (Mutex::new(queue), Shared::default(), &find);
+    let (expected, is_over) = (OnceLock::new(), AtomicBool::new(false));
     let found = std::thread::scope(|scope| {
         let readers: Vec<_> = (0..threads).map(|_| scope.spawn(|| take_queue(&queue, act, &shared))).collect();
-        let finder = scope.spawn(move || find(&send));
-        show_progress(&shared, || readers.iter().all(|reader| reader.is_finished()));
+        let finder = scope.spawn(move || find(&mut |path| send.send(path).is_ok()));
+        let (begun, mut progress, mut must_count) = (Instant::now(), Progress::start(), is_repeatable);
+        while !readers.iter().all(|reader| reader.is_finished()) {
+            std::thread::sleep(Duration::from_millis(5));
+            if must_count && begun.elapsed() > PROGRESS_COUNT_DELAY {
+                must_count = false;
+                scope.spawn(|| measure(find, &is_over).map(|total| expected.set(total)));
+            }
+            progress.tick(|seconds| progress_line(&shared.total(), expected.get(), seconds));
+        }
+        is_over.store(true, Ordering::Relaxed);
         finder.join().expect("finding paths does not panic")
     });
-    found?;
-    Ok(Total { files: shared.files.into_inner(), bytes: shared.bytes.into_inner(), failed: shared.failed.into_inner() })
+    found.map(|()| shared.total())
 }
 
-/// Reports the counts on stderr until the work is done.
-fn show_progress(shared: &Shared, is_done: impl Fn() -> bool) {
-    let is_terminal = io::stderr().is_terminal();
-    let interval = if is_terminal { PROGRESS_INTERVAL } else { PROGRESS_LINE_INTERVAL };
-    let begun = Instant::now();
-    let mut told = begun;
-    while !is_done() {
-        std::thread::sleep(Duration::from_millis(5));
-        if told.elapsed() < interval {
-            continue;
+/// The bytes of all files in a tree, if all of it can be seen.
+pub fn tree_bytes(top: &Path) -> Option<u64> {
+    let total = measure(|found| walk(top, found), &AtomicBool::new(false)).ok()?;
+    (total.failed == 0).then_some(total.bytes)
+}
+
+/// Counts files and their sizes without reading them.
+fn measure(find: impl Fn(Visit) -> io::Result<()>, is_over: &AtomicBool) -> io::Result<Total> {
+    let mut total = Total::default();
+    find(&mut |path| {
+        match fs::metadata(path) {
+            Ok(found) if found.is_file() => {
+                total.files += 1;
+                total.bytes = total.bytes.saturating_add(found.len());
+            }
+            _ => total.failed += 1,
         }
-        told = Instant::now();
-        let [files, bytes, failed] = [&shared.files, &shared.bytes, &shared.failed].map(|n| n.load(Ordering::Relaxed));
-        let rate = size::show((bytes as f64 / begun.elapsed().as_secs_f64()) as u64);
-        let counts = format!("so far {files} files, {}, {rate}/s, {failed} failed", size::show(bytes));
-        if is_terminal {
-            eprint!("{counts}    \r");
-        } else {
-            output::report(&counts);
+        !is_over.load(Ordering::Relaxed)
+    })?;
+    Ok(total)
+}
+
+fn progress_line(done: &Total, expected: Option<&Total>, seconds: f64) -> String {
+    let (bytes, rate) = (size::show(done.bytes), done.bytes as f64 / seconds);
+    let mut line = match expected {
+        Some(all) => {
+            format!("{} of {}, {bytes} of {}", done.files, human::count(all.files, "file"), size::show(all.bytes))
         }
+        None => format!("so far {}, {bytes}", human::count(done.files, "file")),
+    };
+    line += &format!(", {}/s", size::show(rate as u64));
+    if let Some(all) = expected.filter(|all| (1..all.bytes).contains(&done.bytes)) {
+        line += &format!(", {} left", human::span(((all.bytes - done.bytes) as f64 / rate).ceil() as u64));
     }
-    if is_terminal && told > begun {
-        eprintln!();
+    if done.failed > 0 {
+        line += &format!(", {} failed", done.failed);
     }
+    line
 }
 
 fn take_queue(queue: &Mutex<mpsc::Receiver<PathBuf>>, act: Act, shared: &Shared) {
@@ -156,12 +194,18 @@ fn await_stored(path: &Path, until: Instant, bytes: &AtomicU64) -> io::Result<()
         let text = str::from_utf8(&digits[..length]).unwrap_or_default();
         if let Some((_, lost)) = text.split_once(", ") {
             let lost = lost.trim_end_matches(" lost");
-            return Err(io::Error::other(format!("{lost} bytes of it are lost with the disk that they were on")));
+            return Err(io::Error::other(format!(
+                "{} lost with a staging disk",
+                human::count_as(lost, "byte of it is", "bytes of it are")
+            )));
         }
         match text {
             "0" => break,
             left if Instant::now() > until => {
-                let why = format!("{left} bytes are still on a staging disk; `pando status` tells where");
+                let why = format!(
+                    "{} still on a staging disk; `pando status` tells where",
+                    human::count_as(left, "byte is", "bytes are")
+                );
                 return Err(io::Error::new(io::ErrorKind::TimedOut, why));
             }
             _ => std::thread::sleep(STORED_INTERVAL),
@@ -174,10 +218,10 @@ fn await_stored(path: &Path, until: Instant, bytes: &AtomicU64) -> io::Result<()
 /// Sends the regular files below a path in the order of their directories; symbolic links are not followed, but the path itself is.
 ///
 /// A directory that cannot be listed is sent too, since it fails like a file that cannot be read; what is gone meanwhile is left out.
-pub fn walk(path: &Path, found: &mpsc::SyncSender<PathBuf>) -> io::Result<()> {
+fn walk(path: &Path, found: Visit) -> io::Result<()> {
     let kind = fs::metadata(path)?.file_type();
     if kind.is_file() {
-        let _ = found.send(path.into());
+        found(path.into());
     }
     if !kind.is_dir() {
         return Ok(());
@@ -196,7 +240,7 @@ pub fn walk(path: &Path, found: &mpsc::SyncSender<PathBuf>) -> io::Result<()> {
             Some(Ok(level)) => levels.push(level),
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => {}
             None if !kind.is_file() => {}
-            _ if found.send(path).is_err() => return Ok(()),
+            _ if !found(path) => return Ok(()),
             _ => {}
         }
     }
@@ -206,7 +250,7 @@ pub fn walk(path: &Path, found: &mpsc::SyncSender<PathBuf>) -> io::Result<()> {
 /// Says on stderr how many failures were not named when they happened.
 pub fn complain(total: &Total) {
     if total.failed > NAMED_MAX {
-        output::report(&format!("and {} more files", total.failed - NAMED_MAX));
+        output::report(&format!("and {}", human::count(total.failed - NAMED_MAX, "more file")));
     }
 }
 
@@ -215,13 +259,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn progress_has_total_and_time_left_once_they_are_known() {
+        let total = |files, mib: u64| Total { files, bytes: mib << 20, failed: 0 };
+        assert_eq!(progress_line(&total(1, 10), None, 5.0), "so far 1 file, 10.0 MiB, 2.0 MiB/s");
+        let line = |done| progress_line(&done, Some(&total(8, 370)), 5.0);
+        assert_eq!(line(total(1, 10)), "1 of 8 files, 10.0 MiB of 370.0 MiB, 2.0 MiB/s, 3 min left");
+        assert!(!line(total(0, 0)).contains("left") && !line(total(9, 400)).contains("left"));
+    }
+
+    #[test]
     fn what_is_gone_when_its_turn_comes_is_no_failure_unless_it_was_named() {
         for (may_be_gone, failed) in [(true, 0), (false, 1)] {
-            let find = |found: &mpsc::SyncSender<PathBuf>| {
-                found.send("/no/such/file".into()).expect("somebody reads");
+            let find = |found: Visit| {
+                assert!(found("/no/such/file".into()));
                 Ok(())
             };
-            let total = for_all(Act::Read { may_be_gone }, 2, find).expect("it was found");
+            let total = for_all(Act::Read { may_be_gone }, 2, false, find).expect("it was found");
             assert_eq!((total.files, total.failed), (0, failed));
         }
     }

@@ -15,10 +15,13 @@ use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use pando_client_fuse::mounts::Mount;
 
+use crate::process::Process;
 use crate::{fstab, mounts};
 
 /// Options that the kernel's table shows for every FUSE mount.
 const KERNEL_OPTIONS: [&str; 3] = ["user_id", "group_id", "default_permissions"];
+/// Options that have no meaning once a mount runs.
+const START_OPTIONS: [&str; 2] = ["retry", "bg"];
 /// The option that sets a flag, and the one that clears it.
 const SWITCHES: [(&str, &str, MsFlags); 4] = [
     ("ro", "rw", MsFlags::MS_RDONLY),
@@ -45,7 +48,8 @@ pub fn run(args: &Remount) -> anyhow::Result<ExitCode> {
     let Some(mounted) = mounts::at(&point)?.filter(Mount::is_pando) else {
         bail!("Pando is not mounted at {shown}; `findmnt -t fuse.pando` lists where it is");
     };
-    let flags = flags(&args.options, &started_with(&mounted))?;
+    let arguments = mounts::server(&mounted).as_ref().map(started_with).unwrap_or_default();
+    let flags = flags(&args.options, &arguments)?;
     match mount(None::<&str>, &point, None::<&str>, flags, None::<&str>) {
         Ok(()) => {}
         Err(Errno::EBUSY) => bail!("{shown} has files open for writing: {}", mounts::busy(&point)),
@@ -62,8 +66,8 @@ pub fn run(args: &Remount) -> anyhow::Result<ExitCode> {
 }
 
 /// The arguments of the process that serves a mount.
-fn started_with(mounted: &Mount) -> Vec<OsString> {
-    let line = mounted.server().and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok()).unwrap_or_default();
+pub fn started_with(server: &Process) -> Vec<OsString> {
+    let line = fs::read(format!("/proc/{}/cmdline", server.pid)).unwrap_or_default();
     let args = line.split(|byte| *byte == 0).map(|arg| OsStr::from_bytes(arg).to_owned());
     fstab::as_verb(args.collect()).unwrap_or_default()
 }
@@ -75,6 +79,7 @@ fn flags(options: &[String], started_with: &[OsString]) -> anyhow::Result<MsFlag
         if let Some((on, _, flag)) = SWITCHES.iter().find(|(on, off, _)| [*on, *off].contains(&option)) {
             flags.set(*flag, option == *on);
         } else if !KERNEL_OPTIONS.contains(&name)
+            && !START_OPTIONS.contains(&name)
             && fstab::flag(option).map_err(anyhow::Error::msg)?.is_some_and(|flag| !started_with.contains(&flag))
         {
             bail!("a remount cannot change `{name}`; unmount, and mount again with it");

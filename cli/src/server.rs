@@ -204,6 +204,7 @@ pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
         output::print(as_json, &output::with_name(json, "data", data.folder()), &text)?;
         args.log.as_deref().map(log::file::redirect).transpose()?;
         log::started(format!("server at {address}, node {} of cluster {}", server.node(), server.cluster()));
+        crate::systemd::ready();
         stop.wait().await;
         anyhow::Ok(())
     };

@@ -1,6 +1,7 @@
 //! `pando snapshot ...`: directories as they were. To make, show and delete one is the same as `mkdir`, `ls` and `rmdir` in their `.snap`, with times
 //! and better sentences.
 
+mod delete;
 pub mod diff;
 pub mod restore;
 pub mod schedule;
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::output::{self, Format, Listing, with_name};
 use crate::tls::Certificates;
-use crate::{clone, escape};
+use crate::{clone, escape, human};
 
 /// Of nanoseconds, as decimal digits.
 const CREATED_BYTES_MAX: usize = 20;
@@ -86,13 +87,8 @@ enum What {
     },
     /// Have the cluster make snapshots of a directory by itself; without --every, show when it does
     Schedule(schedule::Schedule),
-    /// Delete a snapshot; what only it had is freed in the background
-    Delete {
-        /// The directory that it was made of
-        directory: PathBuf,
-        /// Which
-        name: OsString,
-    },
+    /// Delete snapshots; what only they had is freed in the background
+    Delete(delete::Delete),
 }
 
 /// Makes a snapshot by its path, a new name in a `.snap`. It is refused while a shard has no leader, which is waited for.
@@ -153,7 +149,7 @@ pub fn run(args: &Snapshot, as_json: bool) -> anyhow::Result<ExitCode> {
             let text = output::table(&[
                 ("path", escape::name(&path)),
                 ("made", humantime::format_rfc3339_seconds(time).to_string()),
-                ("age", age(time.elapsed().unwrap_or_default())),
+                ("age", human::ago(time)),
             ]);
             output::print(as_json, &as_value(&path, time), &text)?;
         }
@@ -167,24 +163,16 @@ pub fn run(args: &Snapshot, as_json: bool) -> anyhow::Result<ExitCode> {
             let restore::Restored { files, removed, before } =
                 crate::wait(restore::run(directory, name, certificates))?;
             let text = format!(
-                "{} is as it was in {}: {files} files came back, {removed} names went; what it was before is in .snap/{before}",
+                "{} is as it was in {}: {} came back, {} went; what it was before is in .snap/{before}",
                 directory.display(),
-                escape::name(name)
+                escape::name(name),
+                human::count(files, "file"),
+                human::count(removed, "name")
             );
             output::print(as_json, &json!({ "files": files, "removed": removed, "before": before }), &text)?;
         }
         What::Schedule(args) => crate::wait(schedule::run(args, as_json))?,
-        What::Delete { directory, name } => {
-            let path = place(directory, name)?;
-            fs::remove_dir(&path).map_err(|error| match error.kind() {
-                ErrorKind::NotFound => {
-                    anyhow!("{} has no snapshot {} of its own", directory.display(), escape::name(name))
-                }
-                _ => anyhow!(error).context(format!("cannot delete {}", path.display())),
-            })?;
-            let text = format!("{} is deleted", escape::name(&path));
-            output::print(as_json, &with_name(json!({}), "deleted", &path), &text)?;
-        }
+        What::Delete(args) => return delete::run(args, as_json),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -203,7 +191,7 @@ pub fn snapshots(directory: &Path) -> anyhow::Result<PathBuf> {
 
 /// The same of one that is there.
 pub fn exists(directory: &Path, name: impl AsRef<OsStr>) -> anyhow::Result<PathBuf> {
-    let (path, shown, name) = (place(directory, &name)?, directory.display(), escape::name(&name));
+    let (path, shown, name) = (place(directory, &name)?, escape::shell(directory), escape::name(&name));
     ensure!(
         is_directory(&path)?,
         "{shown} has no snapshot {name}; `pando snapshot list {shown}` shows those that it has"
@@ -234,10 +222,8 @@ fn list(directory: &Path, format: Format) -> anyhow::Result<()> {
     if format == Format::Null {
         return output::print_null(found.iter().map(|(_, path)| name_of(path)));
     }
-    let mut rows = vec![["snapshot", "age"].map(str::to_owned)];
-    rows.extend(
-        found.iter().map(|(time, path)| [escape::name(name_of(path)), age(time.elapsed().unwrap_or_default())]),
-    );
+    let mut rows = vec![["snapshot", "made", "age"].map(str::to_owned)];
+    rows.extend(found.iter().map(|(time, path)| [escape::name(name_of(path)), human::date(*time), human::ago(*time)]));
     let snapshots: Vec<Value> = found.iter().map(|(time, path)| as_value(path, *time)).collect();
     output::print(format == Format::Json, &json!({ "snapshots": snapshots }), output::columns(&rows))
 }
@@ -258,11 +244,6 @@ pub fn created(snapshot: &Path) -> anyhow::Result<SystemTime> {
     Ok(UNIX_EPOCH + Duration::from_nanos(std::str::from_utf8(&text[..length])?.parse()?))
 }
 
-fn age(age: Duration) -> String {
-    let seconds = age.as_secs();
-    format!("{} d {:02}:{:02}:{:02}", seconds / 86400, seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,6 +257,5 @@ mod tests {
         assert!(
             refused("/proc", "x").contains("not in a mount") && refused("/proc/uptime", "x").contains("no directory")
         );
-        assert_eq!(age(Duration::from_secs(90_061)), "1 d 01:01:01");
     }
 }

@@ -9,7 +9,7 @@ use pando_client::report::ClusterReport;
 use serde_json::{Value, json};
 
 use crate::address::Which;
-use crate::output::count;
+use crate::human::count;
 use crate::{node, output, size};
 
 /// The exit code of `--check` for a cluster that works and has problems.

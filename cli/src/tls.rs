@@ -27,7 +27,7 @@ impl Certificates {
 
     /// As it is written on the command line after something else: nothing if there are none.
     pub fn as_flag(&self) -> String {
-        self.tls.as_ref().map_or_else(String::new, |folder| format!(" --tls {}", folder.display()))
+        self.tls.as_ref().map_or_else(String::new, |folder| format!(" --tls {}", crate::escape::shell(folder)))
     }
 
     /// Ready to connect with.

@@ -138,7 +138,7 @@ impl Kept {
     }
 
     fn refuse_none(&self) -> anyhow::Result<()> {
-        let shown = self.directory.display();
+        let shown = escape::shell(&self.directory);
         ensure!(!self.snapshots.is_empty(), "{shown} has no trash; `pando trash keep {shown} 7days` begins one");
         Ok(())
     }

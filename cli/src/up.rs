@@ -16,9 +16,10 @@ use crate::front::{Front, Ready, Way, program};
 use crate::monitor::{Monitor, MonitorArgs};
 use crate::mountpoint::Mountpoint;
 use crate::output::{Text, with_name};
+use crate::retry::Retry;
 use crate::server::Settings;
 use crate::stop::Stop;
-use crate::{daemon, wait};
+use crate::{daemon, escape, wait};
 
 /// Start everything on this machine and mount it
 #[derive(Debug, clap::Args)]
@@ -67,7 +68,9 @@ async fn serve(args: &Up, data: &Data, point: &Mountpoint, config: Config, as_js
         let _published = publish(data, &address, server.cluster())?;
         let ready = ready(args, data, point, &address, as_json);
         let session_file = Some(data.session());
-        let way = Way { address, directory: String::new(), local: Some(server.local()), tls, session_file };
+        let (source, retry) = (address.clone(), Retry::default());
+        let way =
+            Way { source, retry, address, directory: String::new(), local: Some(server.local()), tls, session_file };
         args.front.serve(way, point, &ready, &mut stop, &mut monitor).await
     };
     let served = served.await;
@@ -77,7 +80,7 @@ async fn serve(args: &Up, data: &Data, point: &Mountpoint, config: Config, as_js
 }
 
 fn ready(args: &Up, data: &Data, point: &Mountpoint, address: &str, as_json: bool) -> Ready {
-    let (shown, folder, pando) = (point.path().display(), data.folder().display(), program());
+    let (shown, folder, pando) = (escape::shell(point.path()), escape::shell(data.folder()), program());
     let stop = if args.front.daemon { String::new() } else { "Ctrl-C, or ".into() };
     let tls = args.settings.certificates.as_flag();
     let ready = format!(

@@ -8,15 +8,14 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::mpsc::SyncSender;
 
 use anyhow::Context;
 use serde_json::json;
 
 use crate::limits::LIST_LINE_BYTES_MAX;
 use crate::place::must_be_mounted;
-use crate::reading::{Act, complain, for_all, walk};
-use crate::{output, size};
+use crate::reading::{Act, Visit, complain, for_all, for_tree};
+use crate::{human, output, size};
 
 /// Read files ahead, so that they are in the mount's caches when a job needs them
 #[derive(Debug, clap::Args)]
@@ -37,26 +36,26 @@ pub fn run(args: &Warm, as_json: bool) -> anyhow::Result<ExitCode> {
     must_be_mounted(&args.path)?;
     let threads = args.threads.into();
     let total = match &args.list {
-        None => for_all(Act::Read { may_be_gone: true }, threads, |found| walk(&args.path, found))
+        None => for_tree(Act::Read { may_be_gone: true }, threads, &args.path)
             .with_context(|| format!("cannot read {}", args.path.display()))?,
         Some(list) => {
-            let named = || format!("cannot read the list {}", list.display());
-            let lines: Box<dyn BufRead + Send> = match list.as_os_str() == "-" {
-                true => Box::new(BufReader::new(io::stdin())),
-                false => Box::new(BufReader::new(File::open(list).with_context(named)?)),
+            let is_stdin = list.as_os_str() == "-";
+            let find = |found: Visit| match is_stdin {
+                true => send_list(io::stdin().lock(), &args.path, found),
+                false => send_list(BufReader::new(File::open(list)?), &args.path, found),
             };
-            for_all(Act::Read { may_be_gone: false }, threads, |found| send_list(lines, &args.path, found))
-                .with_context(named)?
+            for_all(Act::Read { may_be_gone: false }, threads, !is_stdin && list.is_file(), find)
+                .with_context(|| format!("cannot read the list {}", list.display()))?
         }
     };
     complain(&total);
     let json = json!({ "files": total.files, "bytes": total.bytes, "failed": total.failed });
-    output::print(as_json, &json, &format!("{} files read, {}", total.files, size::show(total.bytes)))?;
+    output::print(as_json, &json, &format!("{} read, {}", human::count(total.files, "file"), size::show(total.bytes)))?;
     Ok(if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Sends the path below `top` that each line names.
-fn send_list(mut lines: impl BufRead, top: &Path, found: &SyncSender<PathBuf>) -> io::Result<()> {
+fn send_list(mut lines: impl BufRead, top: &Path, found: Visit) -> io::Result<()> {
     let mut line = Vec::new();
     for number in 1u64.. {
         line.clear();
@@ -64,22 +63,33 @@ fn send_list(mut lines: impl BufRead, top: &Path, found: &SyncSender<PathBuf>) -
             break;
         }
         let name = line.strip_suffix(b"\n").unwrap_or(&line);
+        if name.contains(&0) {
+            let why = format!("line {number} has a NUL byte, as UTF-16 has; save the list as UTF-8, one path a line");
+            return Err(io::Error::other(why));
+        }
+        // A list with CR line ends is one line without a line feed.
+        let is_whole_list = number == 1 && name == line;
+        if is_whole_list && name.trim_ascii().contains(&b'\r') && !top.join(OsStr::from_bytes(name)).exists() {
+            return Err(io::Error::other("its lines end with CR alone; save it with LF or CRLF line ends"));
+        }
         if name.len() > LIST_LINE_BYTES_MAX {
             let why = format!("line {number} is longer than {LIST_LINE_BYTES_MAX} bytes; give one path a line");
             return Err(io::Error::other(why));
         }
-        if !matches!(name, b"" | b"\r") && found.send(listed_path(top, name)).is_err() {
+        if listed_path(top, name).is_some_and(|path| !found(path)) {
             break;
         }
     }
     Ok(())
 }
 
-/// Drops the byte order mark and carriage return of a list from Windows, unless a file has them
-/// in its name.
-fn listed_path(top: &Path, line: &[u8]) -> PathBuf {
+/// The path that a line names; none for a blank line. A byte order mark, a carriage return and
+/// blanks around the name are dropped, unless a file has them in its name.
+fn listed_path(top: &Path, line: &[u8]) -> Option<PathBuf> {
     let plain = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
     let plain = plain.strip_suffix(b"\r").unwrap_or(plain);
-    let exact = top.join(OsStr::from_bytes(line));
-    if plain == line || exact.exists() { exact } else { top.join(OsStr::from_bytes(plain)) }
+    let trimmed = plain.trim_ascii();
+    let path = |name: &[u8]| top.join(OsStr::from_bytes(name));
+    let mut exact = [line, plain].into_iter().filter(|name| *name != trimmed).map(path);
+    exact.find(|path| path.exists()).or_else(|| (!trimmed.is_empty()).then(|| path(trimmed)))
 }

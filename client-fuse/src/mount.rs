@@ -21,6 +21,7 @@ use crate::fs::{Fs, KERNEL_ROOT, MountProbe, Squash};
 use crate::host::{self, ReadAhead};
 use crate::kept::Kernel;
 use crate::mountpoint::{self, MountError};
+use crate::mounts;
 
 /// Two loops double the rate of one caller; more of them lose on two cores, and each holds a buffer of 16 MiB.
 const LOOP_THREADS: usize = 2;
@@ -36,6 +37,8 @@ const END_TIME_MAX: Duration = Duration::from_secs(10);
 /// How to mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountOptions {
+    /// Its name in the mount table, by which mount(8) recognises a line of /etc/fstab.
+    pub source: String,
     /// Users other than the one who mounts may use it; the permission bits decide. Needs root or `user_allow_other` in fuse.conf.
     pub allow_other: bool,
     /// What nobody may do there.
@@ -75,6 +78,7 @@ impl Default for MountOptions {
     /// Everybody, if root mounts.
     fn default() -> MountOptions {
         MountOptions {
+            source: "pando".into(),
             allow_other: nix::unistd::geteuid().is_root(),
             restrictions: Vec::new(),
             directory: String::new(),
@@ -90,6 +94,7 @@ impl Default for MountOptions {
 pub struct Mounted {
     probe: MountProbe,
     mountpoint: PathBuf,
+    device_number: Option<String>,
     ended: watch::Receiver<Option<Result<(), String>>>,
 }
 
@@ -160,10 +165,12 @@ fn start(
         let result = session.run().map_err(|e| e.to_string());
         let _ = tell.send(Some(result));
     };
-    std::thread::Builder::new().name("pando-fuse".into()).spawn(serve).map_err(refused)?;
+    let device_number = mountpoint::find_fuse(&path);
+    let thread = mounts::session_thread(device_number.as_deref().unwrap_or_default());
+    std::thread::Builder::new().name(thread).spawn(serve).map_err(refused)?;
     let read_ahead = ReadAhead::of(&path);
     read_ahead.set(Level::Free);
-    Ok((Mounted { probe: MountProbe(Arc::downgrade(&fs)), mountpoint: path, ended }, fs, read_ahead))
+    Ok((Mounted { probe: MountProbe(Arc::downgrade(&fs)), mountpoint: path, device_number, ended }, fs, read_ahead))
 }
 
 /// Whether this release of Linux drops a name that it knows as absent when it is told to. From 6.19 on it did not, until 7.2:
@@ -198,6 +205,10 @@ impl Mounted {
     /// ends. Close the client afterwards: what they wrote is committed then.
     pub async fn unmount(&self) -> Result<(), MountError> {
         let path = self.mountpoint.clone();
+        // Only copies in other mount namespaces are left; the path may have a new mount by now.
+        if mountpoint::find_fuse(&path) != self.device_number {
+            return Ok(());
+        }
         if self.ended.borrow().is_none() {
             let unmounted = tokio::task::spawn_blocking(move || mountpoint::unmount(&path)).await;
             unmounted.unwrap_or_else(|e| {
@@ -214,8 +225,7 @@ impl Mounted {
 fn config(options: &MountOptions) -> Config {
     let mut config = Config::default();
     config.mount_options = vec![
-        // `pando umount` waits for the end of the process that is named here.
-        MountOption::FSName(format!("pando@{}", std::process::id())),
+        MountOption::FSName(mounts::source_option(&options.source)),
         // As `Subtype` it would reach fusermount3 only, not the mount call of root.
         MountOption::CUSTOM("subtype=pando".into()),
     ];

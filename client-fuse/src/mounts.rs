@@ -16,26 +16,56 @@ pub struct Mount {
     pub point: PathBuf,
     /// File system type: `fuse.pando`.
     pub kind: String,
-    /// What is mounted: `pando@` and the id of the process that serves it.
+    /// What is mounted, as the user wrote it: `meta-1:7420/data`.
     pub source: String,
+    /// The user who made a FUSE mount.
+    pub owner: Option<u32>,
 }
 
 impl Mount {
     /// A mount of Pando.
     pub fn is_pando(&self) -> bool {
-        self.kind == "fuse.pando" || self.source.starts_with("pando")
+        self.kind == "fuse.pando" || self.named_process().is_some()
     }
 
-    /// The process that serves it, by its own word.
-    pub fn server(&self) -> Option<u32> {
+    /// The number in `pando@PID`, the source of mounts of version 0.1.0. It may be of another PID
+    /// namespace.
+    pub fn named_process(&self) -> Option<u32> {
         self.source.strip_prefix("pando@")?.parse().ok()
+    }
+
+    /// The name of a thread that the serving process has as long as the FUSE session lasts.
+    pub fn session_thread(&self) -> String {
+        if self.named_process().is_some() { "pando-fuse".into() } else { session_thread(&self.device) }
+    }
+}
+
+/// Ties a process to its mount in a way that needs no answer from it and holds across PID
+/// namespaces. The longest, `pando@0:1048575`, just fits the 15 bytes of a thread's name.
+pub(crate) fn session_thread(device: &str) -> String {
+    format!("pando@{device}")
+}
+
+/// A source as fuser must be given it. Without `CAP_SYS_ADMIN` fuser passes it to fusermount3
+/// unescaped, in a list with commas between.
+pub(crate) fn source_option(source: &str) -> String {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let effective = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    match effective.unwrap_or(0) & CAP_SYS_ADMIN {
+        0 => source.replace('\\', r"\\").replace(',', r"\,"),
+        _ => source.into(),
     }
 }
 
 /// The mount at exactly this absolute path, the topmost if there are several. Works for dead mounts too.
 pub fn at(path: &Path) -> io::Result<Option<Mount>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    Ok(parse(&table).into_iter().rev().find(|mount| mount.point == path))
+    Ok(table_of("self")?.into_iter().rev().find(|mount| mount.point == path))
+}
+
+/// The mounts that a process (an id, or `self`) sees.
+pub fn table_of(process: &str) -> io::Result<Vec<Mount>> {
+    Ok(parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?))
 }
 
 fn parse(table: &[u8]) -> Vec<Mount> {
@@ -48,7 +78,9 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let dash = fields.iter().skip(6).position(|field| *field == b"-")? + 6;
     let text = |at: usize| fields.get(at).map(|field| String::from_utf8_lossy(&unescape(field)).into_owned());
     let point = PathBuf::from(OsString::from_vec(unescape(fields.get(4)?)));
-    Some(Mount { device: text(2)?, point, kind: text(dash + 1)?, source: text(dash + 2)? })
+    let options = text(dash + 3).unwrap_or_default();
+    let owner = options.split(',').find_map(|option| option.strip_prefix("user_id=")?.parse().ok());
+    Some(Mount { owner, device: text(2)?, point, kind: text(dash + 1)?, source: text(dash + 2)? })
 }
 
 /// The kernel writes blanks, newlines and backslashes as three octal digits.
@@ -80,9 +112,9 @@ mod tests {
             40 35 0:52 / /tmp/a\\040b\\134c rw,nosuid shared:7 master:2 - fuse.pando pando@812 rw,user_id=0\n\nbroken line\n";
         let mounts = parse(table);
         assert_eq!(mounts.len(), 2);
-        assert_eq!((mounts[0].kind.as_str(), mounts[0].is_pando(), mounts[0].server()), ("ext3", false, None));
+        assert_eq!((mounts[0].kind.as_str(), mounts[0].is_pando(), mounts[0].named_process()), ("ext3", false, None));
         assert_eq!((mounts[1].device.as_str(), mounts[1].point.as_path()), ("0:52", Path::new("/tmp/a b\\c")));
         assert!(mounts[1].is_pando());
-        assert_eq!(mounts[1].server(), Some(812));
+        assert_eq!((mounts[1].named_process(), mounts[1].owner), (Some(812), Some(0)));
     }
 }

@@ -224,15 +224,12 @@ pub fn discard(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// Deletes all but the latest `keep` checkpoints of a directory, each at once for everybody who looks, what an earlier call has left, and other
 /// attempts at what is there. Tells which. Many ranks may do it at the same time: each tells what it has deleted.
 pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
-    let (mut whole, staged) = list(directory)?;
-    // The age of a checkpoint dated in the future is unknown: it is neither counted nor deleted.
-    let horizon = FileClock::read(directory).horizon();
-    whole.retain(|checkpoint| checkpoint.time < horizon);
+    let (whole, staged) = list(directory)?;
     for other in staged.iter().filter(|other| other.path.join(MARK).exists()) {
         unless_gone(fs::remove_dir_all(&other.directory))?;
     }
     let mut old = Vec::new();
-    for path in whole.into_iter().skip(keep).map(|checkpoint| checkpoint.path) {
+    for path in beyond(directory, whole, keep) {
         if unless_gone(fs::rename(&path, beside(&path, DELETED)?))? {
             old.push(path);
         }
@@ -244,6 +241,18 @@ pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
         }
     }
     Ok(old)
+}
+
+/// The checkpoints that [`prune`] would delete.
+pub fn prunable(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
+    Ok(beyond(directory, list(directory)?.0, keep))
+}
+
+fn beyond(directory: &Path, mut whole: Vec<Checkpoint>, keep: usize) -> Vec<PathBuf> {
+    // The age of a checkpoint dated in the future is unknown: it is neither counted nor deleted.
+    let horizon = FileClock::read(directory).horizon();
+    whole.retain(|checkpoint| checkpoint.time < horizon);
+    whole.into_iter().skip(keep).map(|checkpoint| checkpoint.path).collect()
 }
 
 /// The mark goes last: without it nobody would know that the rest may go.

@@ -37,6 +37,7 @@ pub use meta::diff::{Change, Detail, Difference};
 pub use meta::snapshot_access::SnapshotAncestor;
 pub use meta::{Meta, Renamed, Unlinked};
 pub use pando_rpc::{Local, Pool, Role, Tls, TlsError, TlsFiles};
+pub use pando_types::ErrorKind;
 pub use pando_types::comparison::Comparison;
 pub use pando_types::input;
 pub use pando_types::limits;

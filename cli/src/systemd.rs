@@ -1,0 +1,44 @@
+//! Tells systemd the state of a service of `Type=notify`, as sd_notify(3) describes.
+//!
+//! Invariant: nothing is sent without `NOTIFY_SOCKET`, and a failure to send stops nothing.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use crate::escape;
+use crate::limits::{MOUNT_ATTEMPT_TIME_MAX, NOTIFY_TIME_MAX};
+
+/// Names systemd's socket: a path, or `@` and an abstract name.
+pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+
+/// The process serves, so units that are ordered after it may start.
+pub fn ready() {
+    notify("READY=1\nSTATUS=serving\n");
+}
+
+/// Shows the reason in `systemctl status`, and extends the start timeout by one more attempt.
+pub fn waiting(reason: &str) {
+    let extension = MOUNT_ATTEMPT_TIME_MAX.as_micros();
+    notify(&format!("STATUS=waiting: {}\nEXTEND_TIMEOUT_USEC={extension}\n", escape::message(reason)));
+}
+
+fn notify(state: &str) {
+    if let Some(name) = std::env::var_os(SOCKET_VARIABLE).filter(|name| !name.is_empty())
+        && let Err(error) = send(&name, state)
+    {
+        tracing::warn!(%error, "cannot notify systemd at {}; check {SOCKET_VARIABLE}", name.display());
+    }
+}
+
+fn send(name: &OsStr, state: &str) -> io::Result<()> {
+    let address = match name.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(name)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(NOTIFY_TIME_MAX))?;
+    socket.send_to_addr(state.as_bytes(), &address).map(drop)
+}

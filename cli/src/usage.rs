@@ -1,0 +1,84 @@
+//! Parses the command line, and answers requests for help and mistakes in it.
+//!
+//! Not here: the layout of help (`help.rs`). Invariant: a mistake is one line, which ends with a
+//! help command that works.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::FromArgMatches;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+use crate::{Cli, FAILED, USAGE, help, output};
+
+/// The parsed command line, or the exit code after help or a mistake has been printed.
+pub fn parse(args: &[OsString]) -> Result<Cli, ExitCode> {
+    let parsed = help::command().try_get_matches_from(args).and_then(|matches| Cli::from_arg_matches(&matches));
+    parsed.map_err(|error| answer(&error, args))
+}
+
+fn answer(error: &clap::Error, args: &[OsString]) -> ExitCode {
+    match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
+            let Err(error) = output::print_own(error.to_string().as_bytes()) else { return ExitCode::SUCCESS };
+            output::report(&format!("cannot print: {error}"));
+            return ExitCode::from(FAILED);
+        }
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => _ = write!(io::stderr(), "{error}"),
+        _ => output::report(&mistake(error, args)),
+    }
+    ExitCode::from(USAGE)
+}
+
+/// The first paragraph of clap's message, the nearest valid word, and where to read on.
+fn mistake(error: &clap::Error, args: &[OsString]) -> String {
+    let message = error.to_string();
+    let first = message.split("\n\n").next().unwrap_or_default();
+    let words: Vec<&str> = first.trim_start_matches("error: ").split_whitespace().collect();
+    let guess = suggestion(error).cloned().or_else(|| suggestion_after_help(args));
+    let guess = guess.map(|word| format!(" did you mean '{word}'?")).unwrap_or_default();
+    format!("{};{guess} `{}` shows how it is written", words.join(" "), help_command(args))
+}
+
+fn suggestion(error: &clap::Error) -> Option<&String> {
+    let kinds = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedValue];
+    match kinds.into_iter().find_map(|kind| error.get(kind))? {
+        ContextValue::String(word) => Some(word),
+        // The most similar word comes last.
+        ContextValue::Strings(words) => words.last(),
+        _ => None,
+    }
+}
+
+/// clap suggests nothing for `pando help stats`, but does for `pando stats`.
+fn suggestion_after_help(args: &[OsString]) -> Option<String> {
+    let error = help::command().try_get_matches_from(args.iter().filter(|arg| *arg != "help")).err()?;
+    suggestion(&error).cloned()
+}
+
+/// `pando help`, followed by those leading words of the command line that are verbs.
+fn help_command(args: &[OsString]) -> String {
+    let top = help::command();
+    let (mut verb, mut words) = (&top, vec!["pando help"]);
+    for arg in args.iter().skip(1).filter(|arg| !arg.as_encoded_bytes().starts_with(b"-")) {
+        let Some(below) = verb.find_subcommand(arg) else { break };
+        words.push(below.get_name());
+        verb = below;
+    }
+    words.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistake_is_one_sentence() {
+        let args = ["pando", "clone"].map(OsString::from);
+        let error = help::command().try_get_matches_from(&args).unwrap_err();
+        let expected = "the following required arguments were not provided: <SOURCE> <TARGET>; \
+                        `pando help clone` shows how it is written";
+        assert_eq!(mistake(&error, &args), expected);
+    }
+}
