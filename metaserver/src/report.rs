@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pando_rpc::RpcError;
 use pando_types::limits::REPORT_WAIT_MS;
-use pando_types::report::{ClusterReport, NodeReport, ShardFigures};
+use pando_types::report::{ClusterReport, NodeReport, ShardFigures, silence_notice};
 use pando_types::request::{NodeStatus, Request, Response, Totals};
 use pando_types::shard_map::{ClusterTag, Labels, Node, Shard, ShardMap};
 use pando_types::{FsError, MapEpoch, NodeId};
@@ -60,9 +60,14 @@ pub(crate) async fn collect(here: &Replicas) -> Result<ClusterReport, FsError> {
             None => break,
         }
     }
-    refusals.retain(|node, _| map.node(*node).is_some() && !reports.contains_key(node));
     let mut report = combine(here, map, &reports);
-    report.problems.extend(refusals.into_values());
+    for (node, refusal) in refusals {
+        // The reason replaces the advice to start a node that runs.
+        let silence = silence_notice(&report.shard_map, node);
+        if let Some(problem) = report.problems.iter_mut().find(|problem| problem.starts_with(&silence)) {
+            *problem = refusal;
+        }
+    }
     Ok(report)
 }
 

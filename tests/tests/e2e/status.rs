@@ -128,6 +128,20 @@ fn drain_waits_and_removed_nodes_say_that_they_are() {
 }
 
 #[test]
+fn status_gives_the_reason_of_a_node_that_runs_and_cannot_take_part() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    // Without its disk the first node founds another cluster.
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.data(0)).unwrap();
+    cluster.start_node(0);
+    let reason = "node 1 cannot take part: this node is of another cluster";
+    assert!(!text(&expect(&cluster, "status @1,@2", 0, reason, SECOND)).contains("start it"));
+}
+
+#[test]
 fn wrong_addresses_and_ids_are_refused_at_once() {
     if plain_dir().is_some() {
         return;
