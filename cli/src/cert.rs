@@ -1,18 +1,21 @@
-//! `pando cert ca|node|admin|client`: a small CA for a first cluster, and certificates of it.
+//! `pando cert ca|node|admin|client|show`: a small CA for a first cluster, and certificates of it.
 //!
 //! Not here: what a certificate lets its holder do (rpc, metaserver). Any other CA will do as well, if its certificates have
 //! the role as DNS name: docs/design/2026-12-01-tls.md.
 //! Invariants: no file is written over; only their owner can read keys; no key is printed.
 
-use std::fs::{self, OpenOptions};
-use std::io::Write;
+mod show;
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, bail};
-use pando_client::{Role, TlsFiles};
+use pando_client::limits::SETTINGS_FILE_BYTES_MAX;
+use pando_client::{CertificateInfo, Role, TlsFiles, input};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
@@ -45,6 +48,12 @@ enum Verb {
     Admin(Signed),
     /// Make a certificate for mounts
     Client(Signed),
+    /// Show the role of a certificate, and until when it is valid
+    Show {
+        /// Folder of a certificate or of a CA
+        #[arg(value_name = "DIR")]
+        folder: PathBuf,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -62,7 +71,7 @@ struct Signed {
     /// Folder to make the certificate in, for --tls
     #[arg(value_name = "OUT")]
     folder: PathBuf,
-    /// How long it is valid, like 90d or 8h
+    /// How long it is valid, like 90d or 8h; it ends with its CA at the latest
     #[arg(long, value_name = "TIME", value_parser = lifetime, default_value = "365d", env = "PANDO_CERT_VALID")]
     valid: Duration,
 }
@@ -74,6 +83,7 @@ pub fn run(args: &Cert, as_json: bool) -> anyhow::Result<ExitCode> {
         Verb::Node(signed) => sign(signed, Role::Node, as_json),
         Verb::Admin(signed) => sign(signed, Role::Admin, as_json),
         Verb::Client(signed) => sign(signed, Role::Client, as_json),
+        Verb::Show { folder } => show::run(folder, as_json),
     }?;
     Ok(ExitCode::SUCCESS)
 }
@@ -111,6 +121,12 @@ fn sign(args: &Signed, role: Role, as_json: bool) -> anyhow::Result<()> {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     last(&mut params, args.valid);
+    // Handshakes ignore the dates of a CA, so its end is enforced here.
+    let ca_end = CertificateInfo::of_ca(&args.ca.join(CA_CERT))?.valid_until;
+    if ca_end <= SystemTime::now() {
+        bail!("the CA in {} has expired; make a new one with `pando cert ca`", args.ca.display());
+    }
+    params.not_after = params.not_after.min(ca_end.into());
     let key = KeyPair::generate()?;
     let certificate = params.signed_by(&key, &Issuer::from_params(&authority(), &ca_key))?.pem();
     let files = TlsFiles::in_folder(&args.folder);
@@ -125,8 +141,14 @@ fn sign(args: &Signed, role: Role, as_json: bool) -> anyhow::Result<()> {
 /// A CA's certificate, and its key.
 fn open_ca(folder: &Path) -> anyhow::Result<(String, KeyPair)> {
     let read = |name: &str| {
-        let missing = || format!("there is no CA in {0}; make one with `pando cert ca {0}`", folder.display());
-        fs::read_to_string(folder.join(name)).with_context(missing)
+        let path = folder.join(name);
+        let text = File::open(&path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX));
+        text.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => {
+                anyhow!("there is no CA in {0}; make one with `pando cert ca {0}`", folder.display())
+            }
+            _ => anyhow!("cannot read {} ({error}); name a folder of yours that `pando cert ca` made", path.display()),
+        })
     };
     let (certificate, key, path) = (read(CA_CERT)?, read(CA_KEY)?, folder.join(CA_KEY));
     if fs::metadata(&path)?.mode() & 0o077 != 0 {
@@ -209,6 +231,24 @@ mod tests {
         fs::set_permissions(ca.join(CA_KEY), std::os::unix::fs::PermissionsExt::from_mode(0o644)).expect("own file");
         let refused = format!("{:#}", sign(&signed("late"), Role::Node, true).expect_err("exposed"));
         assert!(refused.contains("chmod 600"), "{refused}");
+    }
+
+    #[test]
+    fn certificate_ends_with_its_ca_and_an_expired_ca_signs_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let signed_by_ca_of = |seconds: u64| {
+            let (ca, key, mut params) =
+                (dir.path().join(seconds.to_string()), KeyPair::generate().unwrap(), authority());
+            last(&mut params, Duration::from_secs(seconds));
+            let certificate = params.self_signed(&key).unwrap().pem();
+            write_new(&ca, &[(ca.join(CA_KEY), 0o600, key.serialize_pem()), (ca.join(CA_CERT), 0o644, certificate)])?;
+            let args = Signed { folder: ca.join("out"), ca, valid: Duration::from_secs(DAY_SECONDS) };
+            sign(&args, Role::Node, true).map(|()| TlsFiles::in_folder(&args.folder))
+        };
+        let files = signed_by_ca_of(3600).unwrap();
+        let end = |file| CertificateInfo::of_chain(file).unwrap().valid_until;
+        assert_eq!(end(&files.cert), end(&files.ca));
+        assert!(signed_by_ca_of(0).unwrap_err().to_string().contains("has expired"));
     }
 
     #[test]

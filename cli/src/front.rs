@@ -150,6 +150,7 @@ impl Front {
         let bytes_max = self.staging_size;
         let folder = self.staging.as_ref().map(place).transpose()?;
         let staging = folder.map(|folder| Staging { folder, bytes_max });
+        crate::tls::announce_expiry(tls.clone());
         let config = ClientConfig {
             memory_max: self.memory_max,
             memory_log: self.memory_log.as_ref().map(place).transpose()?,

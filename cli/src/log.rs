@@ -17,7 +17,8 @@ mod repeats;
 /// The target of the lines about a process's start, signals and end.
 pub const PROCESS: &str = "pando::process";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const STARTING: &str = "error,pando::mountpoint=warn,pando_metaserver::token_file=warn";
+const STARTING: &str =
+    "error,pando::mountpoint=warn,pando_metaserver::token_file=warn,pando_metaserver::server::reserve=warn";
 /// Of all our crates (a name stands for all that begin with it) warnings, of the libraries what a person must look at.
 const SERVING: &str = "error,pando=warn,pando::process=info";
 
@@ -25,6 +26,8 @@ const SERVING: &str = "error,pando=warn,pando::process=info";
 static RAISE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 /// The role of this process, like `server at HOST:PORT`, once it serves.
 static ROLE: OnceLock<String> = OnceLock::new();
+/// Set once lines go where they will go for the rest of the process.
+pub static STARTED: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
 static REPEATS: Mutex<Repeats> = Mutex::new(Repeats::new());
 
 /// Writes each event as one safe line. The subscriber hands over a whole event in one call.
@@ -97,6 +100,7 @@ pub fn serving() {
 pub fn started(role: String) {
     tracing::info!(target: PROCESS, pid = std::process::id(), "pando {VERSION} started: {role}");
     ROLE.set(role).ok();
+    STARTED.set(()).ok();
 }
 
 /// Writes the summaries that are due, and bounds the size of the log file.

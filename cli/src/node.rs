@@ -104,6 +104,7 @@ pub fn as_values(status: &ClusterReport) -> Vec<Value> {
             "rack": labels.map(|l| &l.rack),
             "machine": labels.map(|l| &l.node),
             "version": status.versions.get(&node.id),
+            "certificate_valid_until": status.certificate_ends.get(&node.id),
             "node": labels.map(|l| &l.node),
         })
     };

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use pando_client::Tls;
 use pando_metaserver::data_dir::recorded;
 use pando_metaserver::{Config, Server as Running};
 use serde_json::json;
@@ -190,6 +191,7 @@ pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
     let mut stop = Stop::listen()?;
     let data = Data::at(Some(&config.data))?;
     let mut monitor = Monitor::start(&args.monitor).await?;
+    crate::tls::announce_expiry(config.tls.as_ref().map(Tls::read).transpose()?);
     let server = Running::start(config).await?;
     monitor.add(server.service());
     monitor.started();

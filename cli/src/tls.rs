@@ -35,3 +35,12 @@ impl Certificates {
         Ok(self.files()?.as_ref().map(Tls::read).transpose()?)
     }
 }
+
+/// Has the log announce the end of a certificate, from when this process serves until it ends.
+pub fn announce_expiry(tls: Option<Tls>) {
+    let Some(tls) = tls else { return };
+    tokio::spawn(async move {
+        crate::log::STARTED.wait().await;
+        tls.warn_of_expiry().await;
+    });
+}

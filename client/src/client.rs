@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pando_rpc::{Local, Pool, Tls};
-use pando_segments::{Store, StoreConfig};
+use pando_segments::{Environment, Store};
 use pando_types::command::{AttrChange, Create, NewNode, Rename, RenameMode, XattrMode};
 use pando_types::request::{DirectoryPage, Totals};
 use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, InodeId, Timestamp, XattrName};
@@ -63,7 +63,7 @@ pub struct ClientConfig {
 /// Room in the file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes there are; of an object store without limits: a very large number.
+    /// Bytes of files and free bytes together; of an object store without limits: a very large number.
     pub total_bytes: u64,
     /// Bytes that can be written.
     pub free_bytes: u64,
@@ -84,6 +84,8 @@ pub struct Usage {
 
 /// What is reported as the size of a store that has no limit: 1 EiB.
 const UNLIMITED_BYTES: u64 = 1 << 60;
+/// The least size that is reported: `df` hides a file system without blocks.
+const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// How long the servers are asked for the room that is taken, before it is what it was: programs that ask all file systems do not wait for one
 /// that is away.
 const TOTALS_TIME_MAX: Duration = Duration::from_secs(5);
@@ -120,13 +122,13 @@ impl Client {
                 meta.take_the_place(file).await;
             }
             let info = meta.mount_info().await?;
-            let store = StoreConfig { url: info.object_store, s3_endpoint: info.s3_endpoint, cluster: info.cluster };
             let mut buffers = buffers(&config);
-            buffers.local = config.local_cache.as_ref().map(|local| open_cache(local, &store.cluster)).transpose()?;
+            buffers.local = config.local_cache.as_ref().map(|local| open_cache(local, &info.cluster)).transpose()?;
             if let Some(staging) = &config.staging {
-                buffers.staging = Some(StagingDisk::open(staging, &store.cluster).await?);
+                buffers.staging = Some(StagingDisk::open(staging, &info.cluster).await?);
             }
-            let store = Store::find(&store).await.map_err(|e| FsError::unavailable(e.to_string()))?;
+            let store = Store::connect(&info, Environment::of_process()).await;
+            let store = store.map_err(|e| FsError::unavailable(e.to_string()))?;
             Ok(Client::build(meta, store, &config, buffers))
         })
     }
@@ -472,7 +474,9 @@ impl Client {
         let store = self.0.store.clone();
         let space = tokio::task::spawn_blocking(move || store.space()).await.ok().flatten();
         let unlimited = (UNLIMITED_BYTES, UNLIMITED_BYTES.saturating_sub(totals.bytes));
-        let (total_bytes, free_bytes) = space.unwrap_or(unlimited);
+        // Used is what the files hold, not what other programs and reserves take of the disk.
+        let own = |(disk, free): (u64, u64)| (totals.bytes.saturating_add(free).max(SIZE_BYTES_MIN).min(disk), free);
+        let (total_bytes, free_bytes) = space.map_or(unlimited, own);
         Ok(Space { total_bytes, free_bytes, inodes: totals.inodes })
     }
 

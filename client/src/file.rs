@@ -12,6 +12,7 @@ mod dirty;
 mod flush;
 pub(crate) mod handle;
 mod local;
+mod memory_wait;
 mod metadata;
 mod metrics;
 mod open_file;

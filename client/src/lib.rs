@@ -36,7 +36,7 @@ pub use meta::clone::{CloneProgress, Others};
 pub use meta::diff::{Change, Detail, Difference};
 pub use meta::snapshot_access::SnapshotAncestor;
 pub use meta::{Meta, Renamed, Unlinked};
-pub use pando_rpc::{Local, Pool, Role, Tls, TlsError, TlsFiles};
+pub use pando_rpc::{CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
 pub use pando_types::ErrorKind;
 pub use pando_types::comparison::Comparison;
 pub use pando_types::input;

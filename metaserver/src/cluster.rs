@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn an_older_map_is_not_taken() {
-        let mount = MountInfo { object_store: "file:///o".into(), s3_endpoint: None, cluster: "c".into() };
+        let mount = MountInfo { object_store: "file:///o".into(), cluster: "c".into(), ..MountInfo::default() };
         let cluster = Cluster::new(NodeId(1), mount, Secret("t".into()), Clock::system());
         assert!(cluster.map().is_err());
         let mut map = ShardMap::single(NodeId(1), "new:1".into());

@@ -6,6 +6,8 @@
 //! FOUNDING empty; there until the cluster that this directory founds has its first map
 //! LOCK     empty; held by flock while a server runs
 //! MAP      the last shard map that this node knew (`server/last_map.rs`)
+//! BUCKET   the S3 endpoint at which the cluster's bucket was last found (`server/store.rs`)
+//! RESERVE  empty, with disk space for a start on a full disk (`server/reserve.rs`)
 //! state/   the state database      log/   the Raft log
 //! ```
 //! Invariants: FORMAT is replaced whole or not at all; a refused directory is left as it was; a directory without FORMAT

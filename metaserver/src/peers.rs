@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use dashmap::DashMap;
@@ -35,9 +35,18 @@ pub trait Transport: Send + Sync + 'static {
         request: &'a RequestMessage,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>>;
+
+    /// The end of the certificate that it shows, if it uses TLS.
+    fn certificate_end(&self) -> Option<SystemTime> {
+        None
+    }
 }
 
 impl Transport for Pool {
+    fn certificate_end(&self) -> Option<SystemTime> {
+        self.tls()?.valid_until()
+    }
+
     fn call<'a>(
         &'a self,
         address: &'a str,
@@ -61,6 +70,11 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub fn new(cluster: Arc<Cluster>, transport: Arc<dyn Transport>) -> Nodes {
         Nodes { cluster, transport, leaders: DashMap::new(), turn: AtomicUsize::new(0) }
+    }
+
+    /// The end of this node's certificate, if it has one.
+    pub fn certificate_end(&self) -> Option<SystemTime> {
+        self.transport.certificate_end()
     }
 
     /// The newest map that is known here.

@@ -12,25 +12,27 @@ use futures::future::BoxFuture;
 use pando_engine::KvError;
 use pando_raft::RaftError;
 use pando_rpc::{Access, Pool, Role, RpcError, Tls, TlsError};
-use pando_segments::{SegmentError, Store, StoreConfig};
+use pando_segments::SegmentError;
 use pando_types::limits::SESSION_TTL_MS;
-use pando_types::request::MountInfo;
 use pando_types::{FsError, NodeId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use crate::config::{Config, ConfigError};
-use crate::data_dir::{DataDir, DataDirError, Identity};
+use crate::data_dir::{DataDir, DataDirError};
 use crate::node::{Place, membership};
 use crate::service::Service;
 use crate::shard::ShardError;
 use ground::Ground;
+use reserve::Reserve;
 
 mod damage;
 mod ground;
 mod last_map;
 mod removal;
+mod reserve;
+mod store;
 
 /// A server could not be started or stopped.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +90,14 @@ pub enum ServerError {
         /// The data directory.
         data: PathBuf,
     },
+    /// Not even the reserve makes room for a start.
+    #[error("the disk of {data} is full and no reserve is left; free {mebibytes} MiB there, then start again")]
+    DiskFull {
+        /// The data directory.
+        data: PathBuf,
+        /// What a start may need.
+        mebibytes: u64,
+    },
     /// The cluster did not let this node in, or could not be asked.
     #[error("cannot join the cluster: {0}")]
     Join(String),
@@ -138,7 +148,11 @@ pub struct Server {
 impl Server {
     /// Starts a server; it answers when this returns. Needs a tokio runtime.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Server, ServerError>> {
-        Box::pin(async move { Server::start_with_ttl(config, Duration::from_millis(SESSION_TTL_MS)).await })
+        Box::pin(async move {
+            let data = config.data.clone();
+            let started = Server::start_with_ttl(config, Duration::from_millis(SESSION_TTL_MS)).await;
+            started.map_err(|error| reserve::explain(error, data))
+        })
     }
 
     async fn start_with_ttl(config: Config, session_ttl: Duration) -> Result<Server, ServerError> {
@@ -147,30 +161,35 @@ impl Server {
         if directory.is_fresh() {
             config.validate_first()?;
         }
+        let reserve = Reserve::of(&config.data);
+        reserve.release_if_needed();
         let tls = read_tls(&config)?;
         let pool = if config.allow_remote { Pool::new() } else { Pool::new().with_trusted_users_only() };
         let pool = Arc::new(pool.with_tls(tls.clone()));
         let service = Arc::new(Service::default());
         let rpc = pando_rpc::Server::bind(&config.listen, access(&config, tls), service.clone()).await?;
         let address = config.advertise.clone().unwrap_or_else(|| rpc.address().to_string());
-        let joined = match directory.is_fresh() && !config.join.is_empty() {
+        let ((store, mount), joined) = match directory.is_fresh() && !config.join.is_empty() {
             true => {
                 // One that cannot reach the bytes does not become a member.
-                open_store(&membership::mount_info(&pool, &config).await?, false).await?;
-                Some(membership::join(&pool, &config, &mut directory, &address).await?)
+                let opened = store::open(membership::mount_info(&pool, &config).await?, false).await?;
+                (opened, Some(membership::join(&pool, &config, &mut directory, &address).await?))
             }
-            false => None,
+            false => {
+                let recorded = store::recorded(&config.data, directory.identity())?;
+                (store::open(recorded, directory.is_founding()).await?, None)
+            }
         };
-        let Identity { object_store, s3_endpoint, cluster, node, .. } = directory.identity().clone();
-        let mount = MountInfo { object_store, s3_endpoint, cluster };
-        let store = open_store(&mount, directory.is_founding()).await?;
+        let node = directory.identity().node;
         directory.keep()?;
+        store::record(&config.data, &mount)?;
 
         let founding = directory.is_founding();
         let (labels, replicas, seeds) = (config.labels.clone(), config.replicas, config.join.clone());
         let place = Place { address, labels, founding, replicas, seeds, joined, last_map: None };
         let (state, log, token) = (directory.state(), directory.log(), directory.token().clone());
-        let ground = Arc::new(Ground { config, state, log, node, mount, token, store, pool, session_ttl, service });
+        let ground =
+            Arc::new(Ground { config, state, log, node, mount, token, store, pool, session_ttl, service, reserve });
         let mut running = ground.start(place.clone(), None).await?;
         directory.founded()?;
         if let Some(notice) = removal::refusal(&running.replicas).await {
@@ -237,18 +256,6 @@ fn access(config: &Config, tls: Option<Tls>) -> Access {
         None if config.allow_remote => Access::Anybody,
         None => Access::Loopback,
     }
-}
-
-async fn open_store(mount: &MountInfo, is_founding: bool) -> Result<Store, SegmentError> {
-    let config = StoreConfig {
-        url: mount.object_store.clone(),
-        s3_endpoint: mount.s3_endpoint.clone(),
-        cluster: mount.cluster.clone(),
-    };
-    // What is made anew later would lie below a disk that is not mounted yet.
-    let store = if is_founding { Store::open(&config).await? } else { Store::find(&config).await? };
-    store.check().await?;
-    Ok(store)
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ pub use fault::{Faults, Rates};
 pub use local::Local;
 pub use pool::Pool;
 pub use server::{Access, Handler, Server};
+pub use tls::validity::{CertificateInfo, expiry_warning};
 pub use tls::{Role, Tls, TlsError, TlsFiles};
 
 /// Why a message could not be moved.

@@ -72,6 +72,11 @@ impl Pool {
         Pool { tls, ..self }
     }
 
+    /// The certificates that it connects with.
+    pub fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
     /// The same pool; without TLS it talks on loopback only to servers of root and its own user.
     pub fn with_trusted_users_only(self) -> Pool {
         Pool { server_users: ServerUsers::TrustedOnly, ..self }

@@ -7,12 +7,15 @@
 //! Invariants: TLS 1.3 only; every connection is checked anew (nothing is resumed); no error and no log line holds a part of a
 //! key.
 
+pub(crate) mod validity;
+
 use std::fmt;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
@@ -152,6 +155,7 @@ struct Ends {
     connect: TlsConnector,
     accept: TlsAcceptor,
     role: Role,
+    valid_until: Option<SystemTime>,
 }
 
 impl Tls {
@@ -204,6 +208,7 @@ fn load(files: &TlsFiles) -> Result<Ends, TlsError> {
     }
     let (roots, chain, key) = (Arc::new(roots), certificates(&files.cert)?, private_key(&files.key)?);
     let role = chain.first().map_or(Role::Nobody, Role::of);
+    let valid_until = validity::of_chain(&chain).map(|info| info.valid_until);
     let provider = Arc::new(ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
     let verifier = verifier.map_err(|e| unusable(&files.ca, e.to_string()))?;
@@ -221,7 +226,7 @@ fn load(files: &TlsFiles) -> Result<Ends, TlsError> {
     let mut connect = connect.with_client_auth_cert(chain, key).map_err(not_ours)?;
     connect.resumption = Resumption::disabled();
     connect.enable_sni = false;
-    Ok(Ends { connect: Arc::new(connect).into(), accept: Arc::new(accept).into(), role })
+    Ok(Ends { connect: Arc::new(connect).into(), accept: Arc::new(accept).into(), role, valid_until })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
@@ -265,7 +270,7 @@ pub(crate) fn disagreement(error: &io::Error) -> Option<String> {
 fn of_certificate(why: &CertificateError) -> Option<&'static str> {
     match why {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            Some("its certificate has expired; make it a new one with `pando cert`")
+            Some("its certificate has expired; make it a new one with `pando cert`, unless the clock here is wrong")
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             Some("its certificate is not valid yet; set the clocks of both machines")
@@ -288,9 +293,11 @@ fn of_certificate(why: &CertificateError) -> Option<&'static str> {
 /// What the other side finds wrong with the certificate of this one.
 fn of_alert(alert: AlertDescription) -> Option<&'static str> {
     match alert {
-        AlertDescription::CertificateExpired => {
-            Some("it finds that the certificate of this side has expired; make a new one with `pando cert`")
-        }
+        // The same alert is sent for a certificate that is not valid yet.
+        AlertDescription::CertificateExpired => Some(
+            "it finds that the certificate of this side has expired, or that machine's clock is wrong; see the dates \
+             with `pando cert show`, then make a new one or set the clock",
+        ),
         AlertDescription::UnknownCA | AlertDescription::DecryptError => Some(
             "it finds that the certificate of this side is of another CA; use certificates of one CA on both sides",
         ),

@@ -89,8 +89,54 @@ pub enum SegmentError {
         /// What happened.
         why: String,
     },
+    /// The store asks for fewer requests.
+    #[error("the object store {store} stays too busy ({why}); lower the load on it, or raise its request limit")]
+    Busy {
+        /// The store's address.
+        store: String,
+        /// The error code.
+        why: String,
+    },
+    /// The bucket has the right name, but not the cluster's identity object.
+    #[error(
+        "the object store {store} is not this cluster's: it has no object {key}; set AWS_ENDPOINT_URL to the \
+         cluster's store, or, if that object was deleted, create it again with any content"
+    )]
+    OtherBucket {
+        /// The store's address.
+        store: String,
+        /// The identity object.
+        key: String,
+    },
+    /// A variable or a key of the profile has a bad value.
+    #[error("{name} cannot be used ({why}); correct it or remove it")]
+    Setting {
+        /// The variable or key.
+        name: &'static str,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// HTTPS has no CA to check servers against.
+    #[error(
+        "HTTPS to the object store cannot be set up ({why}); install the package ca-certificates, or name a file \
+         of CA certificates in AWS_CA_BUNDLE or SSL_CERT_FILE"
+    )]
+    NoCertificates {
+        /// What the TLS library says.
+        why: String,
+    },
+    /// The store is set up in a way that an operator must change.
+    #[error("the object store {store} {why}; {advice}")]
+    Unsuitable {
+        /// The store's address.
+        store: String,
+        /// What it does.
+        why: String,
+        /// What to do.
+        advice: &'static str,
+    },
     /// No space.
-    #[error("the object store {store} is full; free space there, or move it to a larger disk")]
+    #[error("the object store {store} is full; free space there, raise its quota, or move it to a larger disk")]
     Full {
         /// The store's address.
         store: String,
@@ -142,8 +188,8 @@ pub enum SegmentError {
 impl SegmentError {
     /// Whether the same request may well succeed a little later.
     pub fn is_transient(&self) -> bool {
-        use SegmentError::{Failed, NoDirectory, Unreachable};
-        matches!(self, Unreachable { .. } | NoDirectory { .. } | Failed { transient: true, .. })
+        use SegmentError::{Busy, Failed, NoDirectory, Unreachable};
+        matches!(self, Busy { .. } | Unreachable { .. } | NoDirectory { .. } | Failed { transient: true, .. })
     }
 }
 

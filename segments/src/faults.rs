@@ -26,8 +26,10 @@ pub enum Operation {
 pub enum Fault {
     /// It answers later by this much; other faults of the same call still happen.
     Slow(Duration),
-    /// It is too busy and says so; a later try may succeed.
+    /// It fails; a later try may succeed.
     Refuse,
+    /// It asks for fewer requests.
+    Throttle,
     /// It does not accept the credentials.
     Deny,
     /// It has no space left.

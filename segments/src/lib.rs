@@ -10,6 +10,9 @@
 pub mod error;
 pub mod faults;
 pub mod format;
+#[cfg(test)]
+#[path = "../tests/s3/mock.rs"]
+mod mock;
 mod reader;
 pub mod store;
 pub mod writer;

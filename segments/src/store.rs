@@ -9,11 +9,16 @@
 
 mod classify;
 mod credentials;
+mod environment;
+mod identity;
+mod listing;
 mod local;
 mod measure;
 pub(crate) mod objects;
 mod retry;
 mod s3;
+mod throttle;
+mod transport;
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -24,11 +29,11 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
 use object_store::{GetRange, ObjectMeta};
 use pando_types::SegmentId;
+use pando_types::request::MountInfo;
 
-pub use self::credentials::Environment;
+pub use self::environment::Environment;
 pub use self::local::Disk;
 use self::objects::Objects;
 pub use self::retry::RetryPolicy;
@@ -46,6 +51,13 @@ pub struct StoreConfig {
     pub s3_endpoint: Option<String>,
     /// The cluster's id: the folder that keeps it apart from other clusters in the same place.
     pub cluster: String,
+}
+
+impl From<&MountInfo> for StoreConfig {
+    fn from(info: &MountInfo) -> StoreConfig {
+        let MountInfo { object_store: url, s3_endpoint, cluster, .. } = info.clone();
+        StoreConfig { url, s3_endpoint, cluster }
+    }
 }
 
 /// A segment that was found in the store.
@@ -67,6 +79,11 @@ impl Store {
 
     /// As [`Store::open`], for a cluster that has used the store before: a directory of the same name on another machine is not taken for it.
     pub async fn find(config: &StoreConfig) -> Result<Store, SegmentError> {
+        Store::find_in(config, Environment::of_process()).await
+    }
+
+    /// As [`Store::find`], with the given variables in place of the process's.
+    pub async fn find_in(config: &StoreConfig, environment: Environment) -> Result<Store, SegmentError> {
         if let Some(path) = config.url.strip_prefix("file://").map(str::to_owned) {
             let folder = PathBuf::from(&path).join(&config.cluster);
             let is_other = move || {
@@ -77,7 +94,7 @@ impl Store {
                 return Err(SegmentError::OtherDirectory { path });
             }
         }
-        Store::open(config).await
+        Store::open_in(config, environment).await
     }
 
     /// As [`Store::open`], with the given variables in place of the process's.
@@ -112,23 +129,22 @@ impl Store {
     /// Whether the store can be reached, listed, written and read, tried with an object that is deleted again. Fails
     /// within seconds, for a person waits.
     pub async fn check(&self) -> Result<(), SegmentError> {
-        let mut objects = self.objects().clone();
-        objects.policy = objects.policy.impatient();
+        let objects = self.objects().impatient();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let probe = self.cluster.clone().join(format!("probe-{:x}-{now:x}", std::process::id()));
         let content = Bytes::from_static(b"written by a check of pando; may be deleted");
+        // First, since some servers make a bucket that is written to. Nothing was ever stored below
+        // this prefix, so a versioned bucket has no delete markers to skip.
+        objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.refuse(failure))?;
+        // A key that may not delete would leave a probe behind at each start.
+        objects.delete(&probe).await.map_err(|failure| objects.refuse(failure))?;
         let tried = async {
-            // First, since some servers make a bucket that is written to.
-            objects.list(self.cluster.clone().join("00")).next().await.transpose()?;
             objects.put(&probe, vec![content.clone()]).await?;
             objects.read(&probe, GetRange::Suffix(content.len() as u64)).await
         };
         let tried = tried.await;
         // Also after a failure: the put may have been done.
-        let deleted = match &tried {
-            Ok(_) => objects.delete(&probe).await,
-            Err(_) => Ok(()),
-        };
+        let deleted = objects.delete(&probe).await;
         let found = tried.map_err(|failure| objects.refuse(failure))?;
         deleted.map_err(|failure| objects.refuse(failure))?;
         match found.bytes == content {
@@ -222,6 +238,16 @@ impl Store {
         local::space(self.objects().directory.as_deref()?)
     }
 
+    /// A number that grows while transfers that already take long keep moving bytes.
+    pub fn slow_progress(&self) -> u64 {
+        self.objects().slow_progress.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// See [`RetryPolicy::visibility_delay`].
+    pub fn visibility_delay(&self) -> Duration {
+        self.objects().policy.visibility_delay
+    }
+
     /// The directory of a local store, if it is not there: its disk may not be mounted.
     pub fn missing_directory(&self) -> Option<PathBuf> {
         let directory = self.objects().directory.as_ref()?.join(self.cluster.as_ref());
@@ -259,13 +285,13 @@ fn open_blocking(config: &StoreConfig, environment: &Environment) -> Result<Stor
         let why = format!("the cluster id {:?} is not 1 to 64 letters, digits, - or _", config.cluster);
         return Err(address_error(url, &why));
     }
-    let objects = match (url.strip_prefix("file://"), url.strip_prefix("s3://")) {
-        (Some(directory), _) => open_local(directory, &config.cluster)?,
+    let (objects, prefix) = match (url.strip_prefix("file://"), url.strip_prefix("s3://")) {
+        (Some(directory), _) => (open_local(directory, &config.cluster)?, Path::default()),
         (_, Some(rest)) => open_s3(url, rest, config.s3_endpoint.as_deref(), environment)?,
         _ if url.contains('@') => return Err(address_error("...", "it is of an unknown kind")),
         _ => return Err(address_error(url, "it is of an unknown kind")),
     };
-    Ok(Store { reader: Arc::new(Reader::new(objects)), cluster: Path::from(config.cluster.as_str()) })
+    Ok(Store { reader: Arc::new(Reader::new(objects)), cluster: prefix.join(config.cluster.as_str()) })
 }
 
 fn open_local(directory: &str, cluster: &str) -> Result<Objects, SegmentError> {
@@ -277,7 +303,12 @@ fn open_local(directory: &str, cluster: &str) -> Result<Objects, SegmentError> {
     Ok(Objects::new(Arc::new(opened), Some(root), directory))
 }
 
-fn open_s3(url: &str, rest: &str, endpoint: Option<&str>, environment: &Environment) -> Result<Objects, SegmentError> {
+fn open_s3(
+    url: &str,
+    rest: &str,
+    endpoint: Option<&str>,
+    environment: &Environment,
+) -> Result<(Objects, Path), SegmentError> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let sane = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     if bucket.contains('@') || bucket.contains(':') {
@@ -287,15 +318,12 @@ fn open_s3(url: &str, rest: &str, endpoint: Option<&str>, environment: &Environm
         return Err(address_error(url, "it names no bucket"));
     }
     let prefix = Path::parse(prefix.trim_matches('/')).map_err(|_| address_error(url, "its prefix is not a path"))?;
-    let opened = s3::open(bucket, endpoint, environment)?;
-    let name = match endpoint {
+    let opened = s3::Bucket::open(bucket, endpoint, environment)?;
+    let name = match &opened.endpoint {
         Some(endpoint) => format!("{url} at {endpoint}"),
         None => url.to_owned(),
     };
-    Ok(match prefix.as_ref().is_empty() {
-        true => Objects::new(Arc::new(opened), None, &name),
-        false => Objects::new(Arc::new(PrefixStore::new(opened, prefix)), None, &name),
-    })
+    Ok((Objects::of_bucket(opened, &name), prefix))
 }
 
 fn address_error(url: &str, why: &str) -> SegmentError {
@@ -305,3 +333,6 @@ fn address_error(url: &str, why: &str) -> SegmentError {
 #[cfg(test)]
 #[path = "store/store_test.rs"]
 mod tests;
+
+#[cfg(test)]
+mod patience_test;

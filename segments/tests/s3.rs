@@ -4,6 +4,13 @@
 //! `./dev test` installs the server. Without it this test fails; it is never skipped.
 #![allow(clippy::unwrap_used)]
 
+#[path = "s3/credentials.rs"]
+mod credentials;
+#[path = "s3/mock.rs"]
+mod mock;
+#[path = "s3/stores.rs"]
+mod stores;
+
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -141,8 +148,16 @@ fn answers(child: &mut Child, port: u16) -> bool {
     false
 }
 
+fn environment(variables: &[(&str, &str)]) -> Environment {
+    mock::variables(variables).into_iter().collect()
+}
+
+fn config_at(endpoint: &str) -> StoreConfig {
+    StoreConfig { url: "s3://grove".into(), s3_endpoint: Some(endpoint.into()), cluster: "c1".into() }
+}
+
 fn keys(id: &str, secret: &str) -> Environment {
-    Environment::of([("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret), ("AWS_REGION", "us-east-1")])
+    environment(&[("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret)])
 }
 
 fn id(sequence: u64) -> SegmentId {
@@ -249,13 +264,14 @@ async fn what_is_wrong_is_said_in_a_sentence_without_secrets() {
     let server = Server::start();
     let good = server.config("s3://grove");
     let closed = StoreConfig { s3_endpoint: Some(format!("http://127.0.0.1:{}", free_port())), ..good.clone() };
-    let nowhere = StoreConfig { s3_endpoint: Some("http://no-such-host.invalid".into()), ..good.clone() };
+    let hangs_up = mock::Mock::start(|_| String::new());
+    let nowhere = config_at(&hangs_up.url());
     let other_bucket = server.config("s3://no-such-bucket/x");
     let bad_bucket = server.config("s3://x");
     let cases = [
         (&good, keys(KEY, "a-wrong-secret"), "does not accept the credentials"),
         (&good, keys("AKIAUNKNOWN", SECRET), "does not accept the credentials"),
-        (&good, Environment::of([]), "no usable S3 credentials"),
+        (&good, environment(&[]), "no usable S3 credentials"),
         (&other_bucket, keys(KEY, SECRET), "the bucket of s3://no-such-bucket/x"),
         (&bad_bucket, keys(KEY, SECRET), "name of its bucket"),
         (&closed, keys(KEY, SECRET), "does not answer"),
@@ -285,7 +301,7 @@ async fn credentials_are_taken_from_a_profile() {
     );
     std::fs::write(&file, text).unwrap();
     let environment =
-        |profile| Environment::of([("AWS_SHARED_CREDENTIALS_FILE", file.to_str().unwrap()), ("AWS_PROFILE", profile)]);
+        |profile| environment(&[("AWS_SHARED_CREDENTIALS_FILE", file.to_str().unwrap()), ("AWS_PROFILE", profile)]);
     checked(&server.config("s3://grove"), environment("grove")).await.unwrap();
     let error = checked(&server.config("s3://grove"), environment("default")).await.unwrap_err();
     assert!(matches!(error, SegmentError::Credentials { .. }), "{error}");
@@ -328,6 +344,7 @@ async fn a_lost_answer_does_no_harm() {
 async fn a_server_that_does_not_serve_is_given_up_in_time() {
     let policy = RetryPolicy {
         tries: 3,
+        busy_patience: Duration::ZERO,
         first_pause: Duration::from_millis(10),
         try_timeout: Duration::from_millis(300),
         ..RetryPolicy::REMOTE

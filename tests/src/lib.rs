@@ -9,6 +9,8 @@ pub mod history;
 pub mod net;
 pub mod pando;
 pub mod port;
+#[path = "../../segments/tests/s3/mock.rs"]
+pub mod s3_mock;
 pub mod slow;
 pub mod spawn;
 pub mod sys;

@@ -33,6 +33,15 @@ pub const OWNERS_PER_SEGMENT_MAX: usize = EXTENTS_PER_COMMIT_MAX;
 pub const FOOTER_CACHE_BYTES: usize = 8 << 20;
 /// Most requests to the object store in progress at once; further ones wait. Beyond it, requests only queue at the store.
 pub const STORE_REQUESTS_MAX: usize = 128;
+/// The same while the store says that it is busy: a long upload must not hold up every read.
+pub const STORE_REQUESTS_MIN: usize = 4;
+/// Largest file of CA certificates for the object store; many times a system's whole bundle.
+pub const CA_BUNDLE_BYTES_MAX: usize = 8 << 20;
+/// Most disk space that a server holds back for a start on a full disk: enough to recover its log
+/// and to flush its state once.
+pub const RESERVE_FILE_BYTES_MAX: u64 = 128 << 20;
+/// Days before a certificate's end from which it is announced: longer than a vacation.
+pub const CERTIFICATE_WARNING_DAYS: u64 = 30;
 /// Segment size for the first [`SMALL_BLOCKS_UNTIL`] bytes of a file and for random writers.
 pub const BLOCK_BYTES_SMALL: usize = 4 << 20;
 /// Segment size of a stream beyond [`SMALL_BLOCKS_UNTIL`].

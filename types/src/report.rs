@@ -18,6 +18,8 @@ pub struct NodeReport {
     pub node: NodeId,
     /// Its program's version.
     pub version: String,
+    /// The end of its certificate in RFC 3339, if it has one.
+    pub certificate_end: Option<String>,
     /// Its shard map, if that is newer than the asker's.
     pub newer_map: Option<ShardMap>,
     /// Its replicas.
@@ -67,6 +69,8 @@ pub struct ClusterReport {
     pub nodes: Vec<NodeStatus>,
     /// The program versions of the nodes that answer.
     pub versions: BTreeMap<NodeId, String>,
+    /// The ends of their certificates, in RFC 3339.
+    pub certificate_ends: BTreeMap<NodeId, String>,
     /// Sums over the shards that have a leader.
     pub figures: ShardFigures,
     /// Present if shard 0 has a leader.

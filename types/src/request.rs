@@ -594,7 +594,7 @@ pub struct Replica {
 }
 
 /// How the cluster's data is stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountInfo {
     /// The object store's URL without credentials: `file:///...` or `s3://bucket/prefix`.
     pub object_store: String,
@@ -602,6 +602,10 @@ pub struct MountInfo {
     pub s3_endpoint: Option<String>,
     /// Names the cluster; segments lie under it.
     pub cluster: String,
+    /// The endpoint that the answering server uses, for a machine that names none itself.
+    pub server_endpoint: Option<String>,
+    /// Whether the bucket is known to hold the cluster's identity object.
+    pub has_identity: bool,
 }
 
 /// Where a file's bytes are.

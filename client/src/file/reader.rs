@@ -79,7 +79,7 @@ impl Files {
         let _memory = match self.budget.try_take(Purpose::Read, length as u64) {
             Some(grant) => grant,
             None => {
-                let taken = self.budget.take(Purpose::Read, length as u64, MEMORY_WAIT_MAX).await;
+                let taken = self.take_memory(Purpose::Read, length as u64, MEMORY_WAIT_MAX).await;
                 taken.map_err(|e| FsError::unavailable(e.to_string()))?
             }
         };
@@ -126,6 +126,12 @@ impl Files {
                     file.with(|state| state.forget_content());
                 }
                 Err(Fault::Missing(error)) => {
+                    if let SegmentError::Missing { segment, .. } = error
+                        && begun.elapsed() < CHANGING_TIME_MAX + self.segments.store.visibility_delay()
+                        && self.segments.appears(segment).await?
+                    {
+                        continue;
+                    }
                     tracing::error!(file = self.metadata.path(file.inode), %error, "a file needs a segment that is gone");
                     return Err(error.into());
                 }

@@ -6,11 +6,12 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store};
-use pando_types::{FsError, InodeId, SegmentId};
+use pando_types::{FsError, InodeId, SegmentId, SessionId};
 
 use crate::cache::recent::Recent;
 use crate::file::Files;
@@ -21,6 +22,13 @@ use crate::file::staging::StagingArea;
 const CHECKS_PARALLEL_MAX: usize = 8;
 /// Segments that are not looked for again: files of one tree share them.
 const STORED_KNOWN: usize = 4096;
+/// How often a segment is looked for that a network file system may not show yet.
+const APPEAR_INTERVAL: Duration = Duration::from_millis(200);
+/// After a wait in vain, segments of the same session are not waited for during this time: a lost
+/// staging disk takes many with it.
+const LOST_TIME: Duration = Duration::from_secs(600);
+/// Sessions for which that is remembered.
+const LOST_KNOWN: usize = 256;
 
 /// Committed bytes that are not in the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -44,11 +52,18 @@ pub(crate) struct Segments {
     pub(crate) staging: Option<Arc<StagingArea>>,
     pub(crate) traffic: Arc<Traffic>,
     stored: Arc<Recent<SegmentId, ()>>,
+    lost: Arc<Recent<SessionId, Instant>>,
 }
 
 impl Segments {
     pub(crate) fn new(store: Store, staging: Option<Arc<StagingArea>>, traffic: Arc<Traffic>) -> Segments {
-        Segments { store, staging, traffic, stored: Arc::new(Recent::new(STORED_KNOWN)) }
+        Segments {
+            store,
+            staging,
+            traffic,
+            stored: Arc::new(Recent::new(STORED_KNOWN)),
+            lost: Arc::new(Recent::new(LOST_KNOWN)),
+        }
     }
 
     /// Makes a segment durable: if it may be `staged`, on the staging disk if there is room.
@@ -131,6 +146,23 @@ impl Segments {
         Ok(true)
     }
 
+    /// Waits for a missing segment as long as the store may hide it; false if it is really gone.
+    pub(crate) async fn appears(&self, id: SegmentId) -> Result<bool, SegmentError> {
+        if self.lost.find(&id.session).is_some_and(|since| since.elapsed() < LOST_TIME) {
+            return Ok(false);
+        }
+        let begun = Instant::now();
+        while begun.elapsed() < self.store.visibility_delay() {
+            tokio::time::sleep(APPEAR_INTERVAL).await;
+            match Box::pin(self.store.read(id, 0..1)).await {
+                Err(SegmentError::Missing { .. }) => {}
+                read => return read.map(|_| true),
+            }
+        }
+        self.lost.insert(id.session, Instant::now());
+        Ok(false)
+    }
+
     fn disk(&self, id: SegmentId) -> Option<&Store> {
         self.staging.as_ref()?.find(id)
     }
@@ -178,6 +210,7 @@ impl Files {
             return Ok(Place::Disk);
         }
         // It was stored between the two questions, or never will be.
-        Ok(if self.segments.is_stored(id).await? { Place::Store } else { Place::Nowhere })
+        let is_stored = self.segments.is_stored(id).await? || self.segments.appears(id).await?;
+        Ok(if is_stored { Place::Store } else { Place::Nowhere })
     }
 }

@@ -228,3 +228,23 @@ async fn a_folder_is_for_one_mount() {
     let refused = StagingDisk::open(&config, "test").await.err().unwrap();
     assert!(refused.detail.contains("another mount uses it"), "{}", refused.detail);
 }
+
+/// NFS caches that a name is absent, also after another machine has stored the segment.
+#[tokio::test(flavor = "multi_thread")]
+async fn segment_that_a_shared_directory_shows_late_is_not_lost() {
+    let mut setup = setup().await;
+    let shared = pando_segments::RetryPolicy::SHARED;
+    setup.store = setup.store.with_retry(shared);
+    let data = Random::new(1).bytes(100_000);
+    write(&setup.client(None, 0).await, &data).await.unwrap();
+    let elsewhere = setup.client(None, 0).await;
+    setup.faults.inject(Operation::Get, Fault::Forget, 8);
+    assert!(read(&elsewhere).await.unwrap() == data);
+    setup.faults.inject(Operation::Get, Fault::Forget, 4);
+    assert_eq!(elsewhere.unstored(FILE).await, Ok(Unstored::default()));
+
+    let visibility_delay = Duration::from_millis(300);
+    setup.store = setup.store.with_retry(pando_segments::RetryPolicy { visibility_delay, ..shared });
+    setup.faults.inject(Operation::Get, Fault::Forget, u32::MAX);
+    assert!(read(&setup.client(None, 0).await).await.unwrap_err().detail.contains("is missing"));
+}

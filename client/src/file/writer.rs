@@ -131,7 +131,7 @@ impl Files {
                     return Ok(());
                 }
                 Tried::NeedsMemory(bytes) => {
-                    let taken = self.budget.take(Purpose::Keep, bytes, MEMORY_WAIT_MAX).await;
+                    let taken = self.take_memory(Purpose::Keep, bytes, MEMORY_WAIT_MAX).await;
                     grant = taken.map_err(|e| FsError::unavailable(e.to_string()))?;
                 }
                 Tried::NeedsCommit => {

@@ -30,7 +30,9 @@ pub(crate) async fn collect(here: &Replicas, epoch: MapEpoch) -> NodeReport {
         led: BTreeMap::new(),
         root: None,
         problems: Vec::new(),
+        certificate_end: None,
     };
+    add_certificate(here, &mut report);
     for (shard, read) in reads {
         match read {
             Ok(Ok((figures, root, problems))) => {
@@ -68,4 +70,12 @@ async fn read_led(here: &Replicas, shard: &Shard) -> Result<(ShardFigures, Optio
         Ok(ShardFigures { totals: read::totals(view, shard.id)?, snapshots_only: read::kept(view, shard.id)? })
     });
     Ok((figures.await?, root, problems))
+}
+
+fn add_certificate(here: &Replicas, report: &mut NodeReport) {
+    let (Some(end), node) = (here.nodes.certificate_end(), report.node) else { return };
+    report.certificate_end = Some(humantime::format_rfc3339_seconds(end).to_string());
+    report.problems.extend(pando_rpc::expiry_warning(end, std::time::SystemTime::now()).map(|warning| {
+        format!("the certificate of node {node} {warning}; make a new one with `pando cert node` and copy it over the old files")
+    }));
 }

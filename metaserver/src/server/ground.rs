@@ -13,9 +13,11 @@ use pando_rpc::Pool;
 use pando_segments::{Disk, Store};
 use pando_types::NodeId;
 use pando_types::request::{MountInfo, Secret};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::reserve::Reserve;
 use super::{ServerError, damage, last_map, removal};
 use crate::clock::Clock;
 use crate::config::Config;
@@ -26,6 +28,11 @@ use crate::tasks::{Tasks, off_workers};
 
 /// Wait before each try to start a node whose disk has failed.
 const RESTART_INTERVAL: Duration = Duration::from_secs(2);
+/// A node that has peers keeps its reserve until its disk has failed for this long: the others
+/// serve meanwhile, and a program that is still filling the disk would take the reserve too.
+const RESERVE_DELAY: Duration = Duration::from_secs(15);
+/// A node that has run this long has got over the last failure of its disk.
+const RECOVERED_AFTER: Duration = Duration::from_secs(60);
 /// So many memtables fit into the room that is kept free on the disk: flushes and compactions of small levels need most of it at once.
 const MEMTABLES_RESERVED: u64 = 16;
 /// Smaller memtables than this would be more files than bytes.
@@ -43,6 +50,7 @@ pub(super) struct Ground {
     pub(super) pool: Arc<Pool>,
     pub(super) session_ttl: Duration,
     pub(super) service: Arc<Service>,
+    pub(super) reserve: Reserve,
 }
 
 impl Ground {
@@ -84,6 +92,7 @@ impl Ground {
         };
         let node = Node::start(parts, place).await?;
         last_map::save(&self.config.data, &node.replicas.cluster);
+        self.reserve.refill();
         Ok(node)
     }
 
@@ -95,7 +104,10 @@ impl Ground {
             tokio::spawn(removal::watch(node.replicas.clone())).abort_handle(),
             tokio::spawn(damage::discard_set_aside(folders, node.replicas.clone())).abort_handle(),
         ]);
-        node.failed().await
+        tokio::select! {
+            failure = node.failed() => failure,
+            never = self.reserve.keep_filled() => match never {},
+        }
     }
 
     /// Has the node run until `stop`. If its disk fails it is started anew, as often as it takes.
@@ -106,7 +118,9 @@ impl Ground {
         stop: CancellationToken,
     ) -> Result<(), ServerError> {
         let place = Place { founding: false, joined: None, ..place };
+        let mut failing_since = None;
         loop {
+            let started = Instant::now();
             let failure = tokio::select! {
                 () = stop.cancelled() => return node.shutdown().await,
                 failure = self.until_failed(&node) => failure,
@@ -116,12 +130,18 @@ impl Ground {
                 "the disk of the metadata has failed; the server goes on as soon as it can be written again"
             );
             self.service.refuse(format!("the disk of the metadata server has failed: {failure}"));
+            let since = failing_since.filter(|_| started.elapsed() < RECOVERED_AFTER).unwrap_or_else(Instant::now);
+            failing_since = Some(since);
+            let is_alone = node.replicas.cluster.map().is_ok_and(|map| map.nodes.len() == 1);
             let mut failure = Some(failure);
             let mut stopped = node.shutdown().await;
             node = loop {
                 tokio::select! {
                     () = stop.cancelled() => return stopped,
                     () = tokio::time::sleep(RESTART_INTERVAL) => {}
+                }
+                if is_alone || since.elapsed() >= RESERVE_DELAY {
+                    self.reserve.release_if_needed();
                 }
                 match self.start(place.clone(), failure.take()).await {
                     Ok(node) => break node,

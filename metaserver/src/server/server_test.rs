@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use pando_rpc::Pool;
+use pando_segments::Store;
 use pando_segments::Writer;
 use pando_types::command::{Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode};
 use pando_types::delegation::Delivery;
@@ -149,7 +150,7 @@ impl Client {
     /// The store as a mount opens it.
     async fn store(&self) -> Store {
         let Ok(Response::Mount(mount)) = self.ask(Request::Mount).await else { panic!("no mount info") };
-        open_store(&mount, false).await.unwrap()
+        store::open(mount, false).await.unwrap().0
     }
 
     async fn put_segment(&self, store: &Store, sequence: u64) -> SegmentId {

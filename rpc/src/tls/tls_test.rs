@@ -163,7 +163,8 @@ async fn ends_that_must_not_meet_are_told_why() {
         (client(), node(), "its certificate is not that of a node"),
         (Some(ca.tls("x", Says { purposes: only_client, ..says(Role::Node) })), node(), "not made for this side"),
         (valid((-9, -2)), node(), "its certificate has expired; make it a new one"),
-        (node(), valid((-9, -2)), "the certificate of this side has expired; make a new one"),
+        (node(), valid((-9, -2)), "the certificate of this side has expired, or"),
+        (node(), valid((2, 9)), "or that machine's clock is wrong"),
         (valid((2, 9)), node(), "its certificate is not valid yet; set the clocks"),
     ] {
         let (_server, address) = serve(listens.map_or(Access::Loopback, Access::Tls)).await;

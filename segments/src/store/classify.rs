@@ -8,7 +8,7 @@ use std::error::Error as StdError;
 use std::io;
 
 use object_store::Error as StoreError;
-use object_store::client::HttpError;
+use object_store::client::{HttpError, HttpErrorKind};
 
 use super::objects::Failure;
 use crate::error::SegmentError;
@@ -42,7 +42,10 @@ pub(super) fn classify_io(error: &io::Error, store: &str) -> SegmentError {
         StorageFull | QuotaExceeded => SegmentError::Full { store },
         PermissionDenied | ReadOnlyFilesystem => SegmentError::Forbidden { store, why },
         NotFound | NotADirectory => SegmentError::NoDirectory { path: store },
-        Interrupted | WouldBlock | ResourceBusy => SegmentError::Failed { store, why, transient: true },
+        // ESTALE: the next try opens the name again, and finds out whether the file was deleted.
+        Interrupted | WouldBlock | ResourceBusy | StaleNetworkFileHandle => {
+            SegmentError::Failed { store, why, transient: true }
+        }
         _ => SegmentError::Failed { store, why, transient: false },
     }
 }
@@ -53,14 +56,18 @@ fn classify_remote(error: &StoreError, store: &str) -> Failure {
         return classify_status(status, code, store);
     }
     let owned = store.to_owned();
-    if text.contains("169.254.") {
-        // The last resort, an instance's metadata service, is not there.
-        let why = "neither variables, nor a profile, nor an instance role".to_owned();
-        return Failure::Other(SegmentError::NoCredentials { why });
-    }
     if causes(error).any(|cause| cause.is::<HttpError>()) {
-        let why = causes(error).last().map(|cause| cause.to_string()).unwrap_or_default();
+        let why = root_cause(error);
+        if why.contains("invalid peer certificate") {
+            let advice =
+                "name its CA in AWS_CA_BUNDLE or SSL_CERT_FILE, and check its host name and this machine's clock";
+            return unsuitable(store, format!("has a certificate that is not trusted ({why})"), advice);
+        }
         return Failure::Other(SegmentError::Unreachable { store: owned, why });
+    }
+    if text.contains("non-partial response") {
+        let advice = "use a store, and proxies, that answer range requests with status 206";
+        return unsuitable(store, "ignores byte ranges".into(), advice);
     }
     match text.contains("redirect") {
         true => Failure::Other(SegmentError::Region { store: owned, why: "it redirects".into() }),
@@ -70,7 +77,7 @@ fn classify_remote(error: &StoreError, store: &str) -> Failure {
 
 fn classify_status(status: u16, code: Option<&str>, store: &str) -> Failure {
     let owned = store.to_owned();
-    let why = code.map_or_else(|| format!("status {status}"), |code| format!("{code}, status {status}"));
+    let why = describe(status, code);
     let other = match (status, code.unwrap_or_default()) {
         (_, "NoSuchBucket") => SegmentError::NoBucket { store: owned },
         (_, "InvalidBucketName") => {
@@ -96,15 +103,58 @@ fn classify_status(status: u16, code: Option<&str>, store: &str) -> Failure {
             | "IllegalLocationConstraintException",
         )
         | (300..=399, _) => SegmentError::Region { store: owned, why },
-        (_, "RequestTimeTooSkewed") => return failed(store, "the clocks here and there differ too much", false),
+        // A request that was delayed on its way passes when it is signed again.
+        (_, "RequestTimeTooSkewed") => return failed(store, "the clocks here and there differ too much", true),
+        (507, _) | (_, "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded" | "QuotaExceeded") => {
+            SegmentError::Full { store: owned }
+        }
+        (_, "InvalidObjectState") => {
+            let advice = "restore it, and keep lifecycle rules that archive objects off this prefix";
+            return unsuitable(store, format!("has archived a segment ({why})"), advice);
+        }
+        (_, "SecondLevelDomainForbidden" | "VirtualHostDomainRequired" | "PathStyleDomainForbidden") => {
+            let advice = "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true";
+            return unsuitable(store, format!("wants the bucket in the host name ({why})"), advice);
+        }
+        (429 | 503, _) | (_, "SlowDown") => SegmentError::Busy { store: owned, why },
         (403, _) => SegmentError::Forbidden { store: owned, why },
-        (507, _) | (_, "XMinioStorageFull" | "QuotaExceeded") => SegmentError::Full { store: owned },
-        (408 | 429 | 500.., _) | (_, "SlowDown" | "RequestTimeout" | "OperationAborted") => {
+        (408 | 500.., _) | (_, "RequestTimeout" | "OperationAborted") => {
             return failed(store, &why, true);
         }
         _ => return failed(store, &why, false),
     };
     Failure::Other(other)
+}
+
+/// Whether a put was refused for lack of a checksum header, as buckets with Object Lock do.
+pub(super) fn demands_checksum(error: &StoreError) -> bool {
+    let text = error.to_string();
+    matches!(status_of(&text), Some((400, _))) && text.to_ascii_lowercase().contains("content-md5")
+}
+
+/// Why a credential service gave nothing, without quoting its answer.
+pub(super) fn summary(error: &StoreError) -> String {
+    let text = error.to_string();
+    let http = causes(error).find_map(|cause| cause.downcast_ref::<HttpError>());
+    match status_of(&text) {
+        Some((status, code)) => describe(status, code),
+        None if http.is_some_and(|http| http.kind() == HttpErrorKind::Request) => root_cause(error),
+        None if text.contains("token file") => "its token file cannot be read".into(),
+        None => "its answer was not understood".into(),
+    }
+}
+
+/// The text of the innermost error.
+pub(super) fn root_cause(error: &(dyn StdError + 'static)) -> String {
+    causes(error).last().map(|cause| cause.to_string()).unwrap_or_default()
+}
+
+fn describe(status: u16, code: Option<&str>) -> String {
+    code.map_or_else(|| format!("status {status}"), |code| format!("{code}, status {status}"))
+}
+
+fn unsuitable(store: &str, why: String, advice: &'static str) -> Failure {
+    Failure::Other(SegmentError::Unsuitable { store: store.to_owned(), why, advice })
 }
 
 /// The status and the S3 error code in an error's text.
@@ -131,6 +181,11 @@ fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stale_nfs_handle_is_tried_again() {
+        assert!(classify_io(&nix::errno::Errno::ESTALE.into(), "/store").is_transient());
+    }
 
     #[test]
     fn a_status_and_a_code_are_found() {
@@ -160,9 +215,14 @@ mod tests {
             (400, Some("ExpiredToken"), "Credentials"),
             (403, Some("AccessDenied"), "Forbidden"),
             (301, None, "Region"),
-            (503, Some("SlowDown"), "Failed+"),
+            (503, Some("SlowDown"), "Busy+"),
             (500, None, "Failed+"),
-            (429, None, "Failed+"),
+            (429, None, "Busy+"),
+            (403, Some("QuotaExceeded"), "Full"),
+            (400, Some("XMinioAdminBucketQuotaExceeded"), "Full"),
+            (403, Some("InvalidObjectState"), "Unsuitable"),
+            (403, Some("SecondLevelDomainForbidden"), "Unsuitable"),
+            (403, Some("RequestTimeTooSkewed"), "Failed+"),
             (507, Some("XMinioStorageFull"), "Full"),
             (400, Some("InvalidRequest"), "Failed"),
         ] {

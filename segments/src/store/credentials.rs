@@ -1,207 +1,205 @@
-//! Where S3 credentials and settings come from: `AWS_*` variables, then the profile files of the AWS tools.
+//! The credentials that sign requests: found, kept, and renewed.
 //!
-//! Not here: what is done with them ([`super::s3`]). Credentials that another service hands out (instance, container,
-//! web identity) are left to the object_store crate; single sign-on, assumed roles and credential processes are not
-//! read. The files are read once, when the store is opened.
-//! Invariant: nothing here prints a secret; the `Debug` of [`Environment`] and [`Profile`] hides them.
+//! They are fetched before a request and outside its deadline, so the answer of a credential
+//! service is never taken for the store's. Not here: the profile files ([`super::environment`]).
+//! Invariants: a failed refresh keeps the credentials in use; no error holds a secret.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::File;
-use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use pando_types::input;
-use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
+use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
+use object_store::{CredentialProvider, RetryConfig};
+use tokio::time::{Instant, timeout};
 
+use super::classify::summary;
+use super::environment::{Environment, Profile};
+use super::transport::{Route, Transport};
 use crate::error::SegmentError;
 
-/// The variables that settings come from: the process's, or a test's own.
-#[derive(Clone, Default)]
-pub struct Environment(BTreeMap<String, String>);
+/// How often files are read again. A service is only asked shortly before its credentials end.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a refresh may delay the one call that makes it.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long calls wait when there are no usable credentials.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two such fetches, so that rejected credentials do not flood their service.
+const FETCH_PAUSE: Duration = Duration::from_millis(500);
 
-/// One profile of the AWS files.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Profile {
-    pub key_id: Option<String>,
-    pub secret: Option<String>,
-    pub token: Option<String>,
-    pub region: Option<String>,
-    pub endpoint: Option<String>,
-    /// A key of the profile that says that its credentials come from elsewhere.
-    pub elsewhere: Option<String>,
+pub(super) type Keys = Arc<AwsCredential>;
+
+/// See the module.
+pub(super) struct Credentials {
+    /// The keys in use, and when their source was last asked.
+    current: Mutex<Option<(Keys, Instant)>>,
+    fetcher: tokio::sync::Mutex<Fetcher>,
 }
 
-impl fmt::Debug for Environment {
+struct Fetcher {
+    source: Source,
+    /// The end and the result of the last fetch, for the calls that waited for it.
+    last: Option<(Instant, Result<Keys, SegmentError>)>,
+}
+
+enum Source {
+    Variables(Keys),
+    Profile(Environment),
+    Service { name: &'static str, builder: Box<AmazonS3Builder>, cache: Option<AwsCredentialProvider> },
+}
+
+impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.keys()).finish()
+        f.write_str("Credentials")
     }
 }
 
-impl fmt::Debug for Profile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Profile {{ region: {:?}, endpoint: {:?}, .. }}", self.region, self.endpoint)
-    }
-}
-
-impl Environment {
-    /// The process's variables.
-    pub fn of_process() -> Environment {
-        let text = |(key, value): (std::ffi::OsString, std::ffi::OsString)| {
-            Some((key.into_string().ok()?, value.into_string().ok()?))
+impl Credentials {
+    /// Chooses the source: variables, else the profile, else a service. Nothing is sent yet.
+    pub(super) fn find(
+        environment: &Environment,
+        profile: &Profile,
+        builder: &AmazonS3Builder,
+    ) -> Result<Credentials, SegmentError> {
+        let value = |name| environment.value(name);
+        let token = value("AWS_SESSION_TOKEN").or(value("AWS_TOKEN"));
+        let source = match keys(value("AWS_ACCESS_KEY_ID"), value("AWS_SECRET_ACCESS_KEY"), token)? {
+            Some(keys) => Source::Variables(keys),
+            None if keys_of(profile)?.is_some() => Source::Profile(environment.clone()),
+            None => service(environment, profile, builder)?,
         };
-        Environment(std::env::vars_os().filter_map(text).collect())
+        Ok(Credentials { current: Mutex::default(), fetcher: Fetcher { source, last: None }.into() })
     }
 
-    /// These variables and no others.
-    pub fn of<'a>(variables: impl IntoIterator<Item = (&'a str, &'a str)>) -> Environment {
-        Environment(variables.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
-    }
-
-    /// A variable that is set and not empty.
-    pub(crate) fn value(&self, key: &str) -> Option<&str> {
-        self.0.get(key).map(String::as_str).filter(|value| !value.is_empty())
-    }
-
-    /// All `AWS_*` variables that are set and not empty.
-    pub(crate) fn aws(&self) -> impl Iterator<Item = (&str, &str)> {
-        let all = self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        all.filter(|(key, value)| key.starts_with("AWS_") && !value.is_empty())
-    }
-
-    /// The chosen profile. A profile that was named and is nowhere to be found is an error; no files are not.
-    pub(crate) fn profile(&self) -> Result<Profile, SegmentError> {
-        let named = self.value("AWS_PROFILE").or_else(|| self.value("AWS_DEFAULT_PROFILE"));
-        let name = named.unwrap_or("default");
-        let mut profile = Profile::default();
-        let mut found = false;
-        // The credentials file wins over the config file, as in the AWS tools.
-        for (variable, file, prefix) in
-            [("AWS_SHARED_CREDENTIALS_FILE", "credentials", ""), ("AWS_CONFIG_FILE", "config", "profile ")]
-        {
-            let Some(text) = self.read(variable, file)? else { continue };
-            found |= profile.fill(&text, name, prefix);
+    /// The keys for the next request.
+    pub(super) async fn prepare(&self) -> Result<Keys, SegmentError> {
+        let current = self.current().clone();
+        let Some((keys, checked)) = current else { return self.renew(Instant::now()).await };
+        if checked.elapsed() < REFRESH_INTERVAL {
+            return Ok(keys);
         }
-        match named {
-            Some(name) if !found => {
-                let why = format!("the profile {name:?} is neither in ~/.aws/credentials nor in ~/.aws/config");
-                Err(SegmentError::NoCredentials { why })
+        let Ok(mut fetcher) = self.fetcher.try_lock() else { return Ok(keys) };
+        let keys = fetcher.source.fetch(REFRESH_TIMEOUT).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "the S3 credentials cannot be refreshed; the previous ones stay in use");
+            keys
+        });
+        *self.current() = Some((keys.clone(), Instant::now()));
+        Ok(keys)
+    }
+
+    /// Keys that came from their source after `since`, past every cache.
+    pub(super) async fn renew(&self, since: Instant) -> Result<Keys, SegmentError> {
+        let mut fetcher = self.fetcher.lock().await;
+        let Fetcher { source, last } = &mut *fetcher;
+        if let Some((_, result)) = last.as_ref().filter(|(ended, _)| *ended > since) {
+            return result.clone();
+        }
+        if let (Source::Service { cache, .. }, Some((ended, _))) = (&mut *source, &*last) {
+            *cache = None;
+            tokio::time::sleep_until(*ended + FETCH_PAUSE).await;
+        }
+        let result = source.fetch(FETCH_TIMEOUT).await;
+        if let Ok(keys) = &result {
+            *self.current() = Some((keys.clone(), Instant::now()));
+        }
+        *last = Some((Instant::now(), result.clone()));
+        result
+    }
+
+    fn current(&self) -> MutexGuard<'_, Option<(Keys, Instant)>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[async_trait::async_trait]
+impl CredentialProvider for Credentials {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Keys> {
+        let keys = self.current().as_ref().map(|(keys, _)| keys.clone());
+        keys.ok_or_else(|| object_store::Error::Generic { store: "S3", source: "no credentials were prepared".into() })
+    }
+}
+
+impl Source {
+    async fn fetch(&mut self, time_max: Duration) -> Result<Keys, SegmentError> {
+        match self {
+            Source::Variables(keys) => Ok(keys.clone()),
+            Source::Profile(environment) => {
+                let environment = environment.clone();
+                let read = timeout(time_max, tokio::task::spawn_blocking(move || environment.profile())).await;
+                let Ok(Ok(profile)) = read else { return Err(none("the profile cannot be read in time")) };
+                keys_of(&profile?)?.ok_or_else(|| none("the profile has no keys"))
             }
-            _ => Ok(profile),
-        }
-    }
-
-    fn read(&self, variable: &str, file: &str) -> Result<Option<String>, SegmentError> {
-        let home = || self.value("HOME").map(|home| PathBuf::from(home).join(".aws").join(file));
-        let Some(path) = self.value(variable).map(PathBuf::from).or_else(home) else { return Ok(None) };
-        match File::open(&path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX)) {
-            Ok(text) => Ok(Some(text)),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(SegmentError::NoCredentials { why: format!("{} cannot be read: {e}", path.display()) }),
+            Source::Service { name, builder, cache } => {
+                let asked = async {
+                    let provider = match cache.clone() {
+                        Some(provider) => provider,
+                        None => builder.as_ref().clone().build()?.credentials().clone(),
+                    };
+                    cache.insert(provider).get_credential().await
+                };
+                let why = match timeout(time_max, asked).await {
+                    Ok(Ok(keys)) => return printable(keys),
+                    Ok(Err(error)) => summary(&error),
+                    Err(_) => "no answer".to_owned(),
+                };
+                Err(none(&format!("neither variables nor a profile, and none from {name}: {why}")))
+            }
         }
     }
 }
 
-impl Profile {
-    /// Takes what is not known yet from the section `name` of a file, and says whether the section is there.
-    fn fill(&mut self, text: &str, name: &str, prefix: &str) -> bool {
-        let mut inside = false;
-        let mut found = false;
-        for line in text.lines() {
-            if let Some(section) = line.trim().strip_prefix('[').and_then(|rest| rest.split(']').next()) {
-                let section = section.trim();
-                let bare = section.strip_prefix(prefix).map(str::trim);
-                inside = bare == Some(name) || (name == "default" && section == "default");
-                found |= inside;
-            } else if inside && !line.starts_with([' ', '\t', '#', ';']) {
-                // An indented line belongs to a nested setting of another service.
-                if let Some((key, value)) = line.split_once('=') {
-                    self.set(key.trim(), value.trim());
-                }
-            }
-        }
-        found
-    }
+/// The service that object_store chooses for these variables.
+fn service(environment: &Environment, profile: &Profile, builder: &AmazonS3Builder) -> Result<Source, SegmentError> {
+    const CONTAINER: &str = "the container's credential service";
+    let has = |name| environment.value(name).is_some();
+    let (name, route) = if has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN") {
+        ("the web identity", Route::Https)
+    } else if has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
+        (CONTAINER, Route::Direct)
+    } else if let Some(uri) = environment.value("AWS_CONTAINER_CREDENTIALS_FULL_URI")
+        && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+    {
+        (CONTAINER, if uri.starts_with("https:") { Route::Https } else { Route::Direct })
+    } else if let Some(key) = &profile.elsewhere {
+        return Err(none(&format!(
+            "the profile uses {key}, which is not supported; `aws configure export-credentials` prints its keys"
+        )));
+    } else if environment.flag("AWS_EC2_METADATA_DISABLED")? == Some(true) {
+        return Err(none("neither variables nor a profile"));
+    } else {
+        ("an instance role", Route::Direct)
+    };
+    let retry = RetryConfig { max_retries: 2, ..RetryConfig::default() };
+    let builder = builder.clone().with_retry(retry).with_http_connector(Transport::new(environment, profile, route)?);
+    Ok(Source::Service { name, builder: Box::new(builder), cache: None })
+}
 
-    fn set(&mut self, key: &str, value: &str) {
-        if value.is_empty() {
-            return;
+fn keys_of(profile: &Profile) -> Result<Option<Keys>, SegmentError> {
+    keys(profile.key_id.as_deref(), profile.secret.as_deref(), profile.token.as_deref())
+}
+
+fn keys(id: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<Option<Keys>, SegmentError> {
+    match (id, secret) {
+        (Some(id), Some(secret)) => {
+            let keys = AwsCredential { key_id: id.into(), secret_key: secret.into(), token: token.map(Into::into) };
+            printable(Arc::new(keys)).map(Some)
         }
-        let field = match key {
-            "aws_access_key_id" => &mut self.key_id,
-            "aws_secret_access_key" => &mut self.secret,
-            "aws_session_token" => &mut self.token,
-            "region" => &mut self.region,
-            "endpoint_url" => &mut self.endpoint,
-            "role_arn" | "sso_session" | "sso_start_url" | "credential_process" => {
-                self.elsewhere.get_or_insert_with(|| key.to_owned());
-                return;
-            }
-            _ => return,
-        };
-        field.get_or_insert_with(|| value.to_owned());
+        (Some(_), None) => Err(none("an access key id without its secret")),
+        (None, Some(_)) => Err(none("a secret access key without its id")),
+        (None, None) => Ok(None),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const CREDENTIALS: &str = "# mine\n[default]\naws_access_key_id = AKIDEFAULT\naws_secret_access_key=s3cr=et/+\n\n\
-                               [ ci ]\naws_access_key_id=AKICI\r\naws_secret_access_key=ci-secret\r\n\
-                               aws_session_token = tok\r\n";
-    const CONFIG: &str = "[default]\nregion = eu-north-1\ns3 =\n  region = nested\n\
-                          [profile ci]\nregion=us-west-2\naws_access_key_id = ignored\n\
-                          [profile sso]\nsso_session = x\n";
-
-    fn files() -> (tempfile::TempDir, Vec<(&'static str, String)>) {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(dir.path().join(".aws")).unwrap();
-        std::fs::write(dir.path().join(".aws/credentials"), CREDENTIALS).unwrap();
-        std::fs::write(dir.path().join(".aws/config"), CONFIG).unwrap();
-        let home = dir.path().to_str().unwrap().to_owned();
-        (dir, vec![("HOME", home)])
+/// object_store panics on keys that do not fit into a header.
+fn printable(keys: Keys) -> Result<Keys, SegmentError> {
+    let has_control = keys.token.iter().chain([&keys.key_id]).any(|text| text.contains(char::is_control));
+    match has_control {
+        true => Err(none("the key id or the token holds a line end or another control character")),
+        false => Ok(keys),
     }
+}
 
-    fn profile(variables: &[(&'static str, String)], more: &[(&'static str, &str)]) -> Result<Profile, SegmentError> {
-        let variables = variables.iter().map(|(key, value)| (*key, value.as_str()));
-        Environment::of(variables.chain(more.iter().copied())).profile()
-    }
-
-    #[test]
-    fn the_default_profile_is_read_from_both_files() {
-        let (_dir, home) = files();
-        let got = profile(&home, &[]).unwrap();
-        assert_eq!(got.key_id.as_deref(), Some("AKIDEFAULT"));
-        assert_eq!(got.secret.as_deref(), Some("s3cr=et/+"));
-        assert_eq!((got.token, got.region.as_deref()), (None, Some("eu-north-1")));
-    }
-
-    #[test]
-    fn a_named_profile_is_read_and_the_credentials_file_wins() {
-        let (_dir, home) = files();
-        let got = profile(&home, &[("AWS_PROFILE", "ci")]).unwrap();
-        assert_eq!(got.key_id.as_deref(), Some("AKICI"));
-        assert_eq!(got.secret.as_deref(), Some("ci-secret"));
-        assert_eq!((got.token.as_deref(), got.region.as_deref()), (Some("tok"), Some("us-west-2")));
-        let got = profile(&home, &[("AWS_PROFILE", "sso")]).unwrap();
-        assert_eq!((got.key_id, got.elsewhere.as_deref()), (None, Some("sso_session")));
-    }
-
-    #[test]
-    fn a_missing_profile_is_an_error_and_missing_files_are_not() {
-        let (_dir, home) = files();
-        let error = profile(&home, &[("AWS_PROFILE", "nope")]).unwrap_err();
-        assert!(error.to_string().contains("\"nope\""), "{error}");
-        assert_eq!(profile(&[], &[]).unwrap(), Profile::default());
-        assert_eq!(profile(&[], &[("HOME", "/nonexistent")]).unwrap(), Profile::default());
-    }
-
-    #[test]
-    fn secrets_are_not_printed() {
-        let (_dir, home) = files();
-        let printed = format!("{:?}", profile(&home, &[]).unwrap());
-        assert!(!printed.contains("s3cr") && !printed.contains("AKID"), "{printed}");
-        let printed = format!("{:?}", Environment::of([("AWS_SECRET_ACCESS_KEY", "hush")]));
-        assert!(!printed.contains("hush"), "{printed}");
-    }
+fn none(why: &str) -> SegmentError {
+    SegmentError::NoCredentials { why: why.to_owned() }
 }

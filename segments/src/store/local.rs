@@ -17,6 +17,9 @@ use crate::error::SegmentError;
 /// See [`Disk::reserved`].
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 
+/// The magic numbers of NFS, CIFS, SMB2, 9p and FUSE, from statfs(2).
+const SHARED_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x6573_5546];
+
 /// Opens the store in `root`, and makes the cluster's folders.
 pub(super) fn open(root: &Path, cluster: &str) -> Result<LocalFileSystem, SegmentError> {
     let store = root.display().to_string();
@@ -28,24 +31,41 @@ pub(super) fn open(root: &Path, cluster: &str) -> Result<LocalFileSystem, Segmen
         }
         Err(e) => return Err(classify_io(&e, &store)),
     }
-    make_folders(root, cluster).map_err(|e| classify_io(&e, &store))?;
+    make_folders(root, cluster, &store)?;
     let opened = LocalFileSystem::new_with_prefix(root).map_err(|_| SegmentError::NoDirectory { path: store })?;
     Ok(opened.with_fsync(true))
 }
 
-fn make_folders(root: &Path, cluster: &str) -> io::Result<()> {
+fn make_folders(root: &Path, cluster: &str, store: &str) -> Result<(), SegmentError> {
+    let make = |path: &Path| make(path).map_err(|e| classify_io(&e, store));
     let folder = root.join(cluster);
     if make(&folder)? {
-        File::open(root)?.sync_all()?;
+        sync_folder(root, store)?;
     }
     let mut made = false;
     for hash in 0..=u8::MAX {
         made |= make(&folder.join(format!("{hash:02x}")))?;
     }
     if made {
-        File::open(&folder)?.sync_all()?;
+        sync_folder(&folder, store)?;
     }
     Ok(())
+}
+
+fn sync_folder(folder: &Path, store: &str) -> Result<(), SegmentError> {
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => SegmentError::Unsuitable {
+            store: store.to_owned(),
+            why: "is on a file system without fsync for directories, where a crash could lose files".into(),
+            advice: "use a local disk, NFS or S3 instead, not a shared folder of a virtual machine",
+        },
+        _ => classify_io(&error, store),
+    })
+}
+
+/// Whether other machines may write to the directory behind this kernel's caches.
+pub(super) fn is_shared(root: &Path) -> bool {
+    nix::sys::statfs::statfs(root).is_ok_and(|found| SHARED_FILE_SYSTEMS.contains(&(found.filesystem_type().0 as u32)))
 }
 
 /// Makes a directory; false if it was there.
@@ -118,5 +138,16 @@ fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Ok(value) => Ok(Some(value)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_system_without_directory_fsync_is_refused_with_the_reason() {
+        let told = sync_folder(Path::new("/proc/self"), "/store").unwrap_err().to_string();
+        assert!(told.contains("without fsync for directories"), "{told}");
     }
 }

@@ -1,4 +1,4 @@
-//! Counts and times each try of a call to the store. Listings are streams, and are left out.
+//! Counts and times each try of a call to the store. A page of a listing is one call.
 
 use std::time::Instant;
 

@@ -1,10 +1,14 @@
 //! When to try again: a fixed schedule of pauses, bounded in number and in time.
 //!
-//! Without jitter: tests are exact, and the clients of one store are kept apart by their own timing.
+//! A store that says that it is busy has a longer schedule, with jitter: many clients hear that
+//! at the same moment. Such answers do not count as failed tries.
 //! Invariant: after [`RetryPolicy::give_up_after`] no try begins, so that a call ends within it and one try's deadline; but a remote store is
 //! always asked twice, since a first try may have had longer than that for the sake of others (`objects.rs`).
 
 use std::time::Duration;
+
+/// Longest pause after a busy answer.
+const BUSY_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The schedule of a call's tries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,10 +21,16 @@ pub struct RetryPolicy {
     pub factor: u32,
     /// From this long after the first try began, no other begins.
     pub give_up_after: Duration,
-    /// Deadline of a try, without the time for its bytes.
+    /// How long a try may show no progress, without the time for its bytes.
     pub try_timeout: Duration,
     /// What a try must move at least, in bytes per second: the time this takes is added to its deadline.
     pub bytes_per_second_min: u64,
+    /// How long a store that says that it is busy is asked again.
+    pub busy_patience: Duration,
+    /// Deadline of one page of a bucket's listing.
+    pub page_timeout: Duration,
+    /// How long a segment that another machine has stored may seem to be missing.
+    pub visibility_delay: Duration,
 }
 
 impl RetryPolicy {
@@ -32,15 +42,28 @@ impl RetryPolicy {
         give_up_after: Duration::from_secs(10),
         try_timeout: Duration::from_secs(5),
         bytes_per_second_min: 1_000_000,
+        busy_patience: Duration::from_secs(120),
+        page_timeout: Duration::from_secs(300),
+        visibility_delay: Duration::ZERO,
     };
 
     /// For a local directory: the same pauses, but a try may take a minute, since a disk whose caches are full of other
     /// programs' bytes makes an fsync wait for all of them.
     pub const LOCAL: RetryPolicy = RetryPolicy { try_timeout: Duration::from_secs(60), ..RetryPolicy::REMOTE };
 
+    /// For a directory on a network: by default NFS caches for up to 60 s that a name is absent.
+    pub const SHARED: RetryPolicy = RetryPolicy { visibility_delay: Duration::from_secs(65), ..RetryPolicy::LOCAL };
+
     /// For a question that a person waits for: two tries.
     pub(crate) fn impatient(self) -> RetryPolicy {
-        RetryPolicy { tries: self.tries.min(2), ..self }
+        let busy_patience = self.busy_patience.min(self.give_up_after);
+        RetryPolicy { tries: self.tries.min(2), busy_patience, page_timeout: self.try_timeout, ..self }
+    }
+
+    /// The pause after busy answer number `count` (from 1); none once the patience is used up.
+    pub(crate) fn busy_pause(&self, count: u32, elapsed: Duration) -> Option<Duration> {
+        let longest = self.first_pause.saturating_mul(2u32.saturating_pow(count)).min(BUSY_PAUSE_MAX);
+        (elapsed < self.busy_patience).then(|| longest.mul_f64(0.25 + 0.75 * fastrand::f64()))
     }
 
     /// The pause after failed try number `failed` (from 1), when the call began `elapsed` ago; none to give up.
@@ -61,6 +84,13 @@ impl RetryPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pauses_after_busy_answers_differ_and_are_bounded() {
+        let pause = |_| RetryPolicy::REMOTE.busy_pause(99, Duration::ZERO).unwrap();
+        let pauses: std::collections::BTreeSet<_> = (0..20).map(pause).collect();
+        assert!(pauses.len() > 10 && pauses.last() <= Some(&BUSY_PAUSE_MAX), "{pauses:?}");
+    }
 
     #[test]
     fn pauses_grow_and_end() {

@@ -1,172 +1,222 @@
-//! S3 and what speaks its language: the client's settings.
+//! A bucket of S3 or of a compatible store: its address and the client's settings.
 //!
 //! Objects are put whole: a segment has at most 16 MiB and a bit, its client uploads several at once, and parts would
 //! cost two more round trips and leave unfinished uploads behind. Every put is signed with the SHA-256 of its bytes,
 //! which the server checks. Retries are ours ([`super::retry`]), so object_store's are off.
 
-use std::sync::Once;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use object_store::RetryConfig;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::client::ClientConfigKey;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::path::Path;
+use object_store::{ObjectStore, PutOptions, PutPayload, PutResult, RetryConfig};
+use reqwest::Url;
 
-use super::credentials::{Environment, Profile};
+use super::classify::{demands_checksum, root_cause};
+use super::credentials::Credentials;
+use super::environment::{Environment, Profile, bad_setting};
+use super::transport::{Route, Transport};
 use crate::error::SegmentError;
 
-/// Variables that lead object_store to a service that hands out credentials.
-const CREDENTIAL_SERVICES: [&str; 4] = [
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-    "AWS_SKIP_SIGNATURE",
-];
+/// See the module.
+pub(super) struct Bucket {
+    pub(super) client: AmazonS3,
+    /// The endpoint in use; none for AWS's default.
+    pub(super) endpoint: Option<String>,
+    /// None if requests are not signed.
+    pub(super) credentials: Option<Arc<Credentials>>,
+    /// Adds a checksum header to puts. Object Lock demands it, but not every store knows it.
+    checksum_client: AmazonS3,
+    sends_checksums: AtomicBool,
+}
 
-/// Opens a bucket; nothing is sent yet. `endpoint` goes before the environment's.
-pub(super) fn open(bucket: &str, endpoint: Option<&str>, environment: &Environment) -> Result<AmazonS3, SegmentError> {
-    install_tls();
-    let profile = environment.profile()?;
-    let endpoint = endpoint
-        .or_else(|| environment.value("AWS_ENDPOINT_URL_S3"))
-        .or_else(|| environment.value("AWS_ENDPOINT_URL"))
-        .or_else(|| environment.value("AWS_ENDPOINT"))
-        .or(profile.endpoint.as_deref());
+impl fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.client)
+    }
+}
+
+impl Bucket {
+    /// Nothing is sent yet. `endpoint` goes before the environment's.
+    pub(super) fn open(name: &str, endpoint: Option<&str>, environment: &Environment) -> Result<Bucket, SegmentError> {
+        let profile = environment.profile()?;
+        let endpoint = endpoint.or_else(|| environment.endpoint(&profile));
+        let address = Address::of(name, endpoint, environment.flag("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")?)?;
+        let mut builder = configured(environment, &profile)?
+            .with_bucket_name(name)
+            .with_virtual_hosted_style_request(address.is_virtual_hosted)
+            .with_http_connector(Transport::new(environment, &profile, address.route)?)
+            .with_disable_bulk_delete(true)
+            .with_retry(RetryConfig { max_retries: 0, retry_timeout: Duration::ZERO, ..RetryConfig::default() });
+        if let Some(url) = &address.url {
+            builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, url);
+        }
+        let mut credentials = None;
+        if environment.flag("AWS_SKIP_SIGNATURE")? != Some(true) {
+            let found = Arc::new(Credentials::find(environment, &profile, &builder)?);
+            builder = builder.with_credentials(found.clone());
+            credentials = Some(found);
+        }
+        let bad = |error: object_store::Error| bad_setting("an AWS_* variable", &root_cause(&error));
+        Ok(Bucket {
+            client: builder.clone().build().map_err(bad)?,
+            endpoint: endpoint.map(Into::into),
+            credentials,
+            checksum_client: builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(bad)?,
+            sends_checksums: (address.is_aws && environment.value("AWS_CHECKSUM_ALGORITHM").is_none()).into(),
+        })
+    }
+
+    /// Stores an object; with a checksum header once the store has demanded one.
+    pub(super) async fn put(
+        &self,
+        key: &Path,
+        payload: PutPayload,
+        options: PutOptions,
+    ) -> object_store::Result<PutResult> {
+        if !self.sends_checksums.load(Ordering::Relaxed) {
+            match self.client.put_opts(key, payload.clone(), options.clone()).await {
+                Err(error) if demands_checksum(&error) => self.sends_checksums.store(true, Ordering::Relaxed),
+                done => return done,
+            }
+        }
+        self.checksum_client.put_opts(key, payload, options).await
+    }
+}
+
+/// A builder with the region and all variables but the keys.
+fn configured(environment: &Environment, profile: &Profile) -> Result<AmazonS3Builder, SegmentError> {
     let mut builder = AmazonS3Builder::new();
     for (key, value) in environment.aws().filter(|(key, _)| !is_secret(key)) {
         if let Ok(key) = key.to_ascii_lowercase().parse::<AmazonS3ConfigKey>() {
             builder = builder.with_config(key, value);
         }
     }
-    if environment.value("AWS_REGION").or_else(|| environment.value("AWS_DEFAULT_REGION")).is_none() {
-        builder = builder.with_region(profile.region.as_deref().unwrap_or("us-east-1"));
+    let region = environment.value("AWS_REGION").or(environment.value("AWS_DEFAULT_REGION"));
+    let region = region.or(profile.region.as_deref()).unwrap_or("us-east-1");
+    match region.bytes().all(|byte| byte.is_ascii_graphic()) {
+        true => Ok(builder.with_region(region)),
+        false => Err(bad_setting("AWS_REGION or region", &format!("{region:?} is no region"))),
     }
-    builder = with_credentials(builder, environment, &profile, endpoint.is_some())?;
-    builder = with_address(builder, bucket, endpoint)?;
-    builder
-        .with_disable_bulk_delete(true)
-        .with_retry(RetryConfig { max_retries: 0, retry_timeout: Duration::ZERO, ..RetryConfig::default() })
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::ConnectTimeout), "3 seconds")
-        // Ours ends a try earlier; this one only must not be shorter.
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "10 minutes")
-        .build()
-        .map_err(|_| SegmentError::Address {
-            url: format!("s3://{bucket}"),
-            why: "an AWS_* variable has a bad value".into(),
-        })
 }
 
 fn is_secret(variable: &str) -> bool {
     matches!(variable, "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" | "AWS_SESSION_TOKEN" | "AWS_TOKEN")
 }
 
-fn with_credentials(
-    builder: AmazonS3Builder,
-    environment: &Environment,
-    profile: &Profile,
-    custom_endpoint: bool,
-) -> Result<AmazonS3Builder, SegmentError> {
-    let none = |why: &str| Err(SegmentError::NoCredentials { why: why.to_owned() });
-    let of_environment = (environment.value("AWS_ACCESS_KEY_ID"), environment.value("AWS_SECRET_ACCESS_KEY"));
-    let of_profile = (profile.key_id.as_deref(), profile.secret.as_deref());
-    let (keys, token) = match of_environment {
-        (None, None) => (of_profile, profile.token.as_deref()),
-        _ => (of_environment, environment.value("AWS_SESSION_TOKEN").or_else(|| environment.value("AWS_TOKEN"))),
-    };
-    match keys {
-        (Some(id), Some(secret)) => {
-            let builder = builder.with_access_key_id(id).with_secret_access_key(secret);
-            Ok(match token {
-                Some(token) => builder.with_token(token),
-                None => builder,
-            })
+/// Where requests go.
+#[derive(Debug)]
+struct Address {
+    /// None for AWS's default. Holds the bucket if that is a part of the host name.
+    url: Option<String>,
+    is_virtual_hosted: bool,
+    is_aws: bool,
+    route: Route,
+}
+
+impl Address {
+    fn of(bucket: &str, endpoint: Option<&str>, virtual_hosted: Option<bool>) -> Result<Address, SegmentError> {
+        let Some(endpoint) = endpoint else {
+            // A dot in the bucket's name would not fit AWS's certificate.
+            let is_virtual_hosted = virtual_hosted != Some(false) && !bucket.contains('.');
+            return Ok(Address { url: None, is_virtual_hosted, is_aws: true, route: Route::Https });
+        };
+        if endpoint.contains('@') {
+            return Err(SegmentError::Endpoint { endpoint: "...".into(), why: "it must not hold credentials" });
         }
-        (Some(_), None) => none("an access key id without its secret"),
-        (None, Some(_)) => none("a secret access key without its id"),
-        (None, None) if CREDENTIAL_SERVICES.iter().any(|key| environment.value(key).is_some()) => Ok(builder),
-        (None, None) => match &profile.elsewhere {
-            Some(key) => none(&format!(
-                "the profile uses {key}, which is not read here; `aws configure export-credentials --format env` \
-                 prints what is"
-            )),
-            // Only on AWS can there be an instance role.
-            None if custom_endpoint => none("neither variables nor a profile"),
-            None => Ok(builder),
-        },
+        let bad = |why| SegmentError::Endpoint { endpoint: endpoint.to_owned(), why };
+        let route = match endpoint.split_once("://") {
+            Some(("http", _)) => Route::Http,
+            Some(("https", _)) => Route::Https,
+            _ => return Err(bad("it must begin with https:// or http://")),
+        };
+        let url = Url::parse(endpoint).ok().filter(|_| endpoint.parse::<http::Uri>().is_ok());
+        let url = url.ok_or_else(|| bad("it names no host, or is no URL"))?;
+        // An IP address has no names below it.
+        let domain = url.domain().unwrap_or_default();
+        let is_virtual_hosted = virtual_hosted == Some(true) && !domain.is_empty();
+        let mut url = endpoint.trim_end_matches('/').to_owned();
+        if is_virtual_hosted && !domain.starts_with(&format!("{bucket}.")) {
+            url = url.replacen("://", &format!("://{bucket}."), 1);
+        }
+        let is_aws = domain.trim_end_matches(".cn").ends_with(".amazonaws.com");
+        Ok(Address { url: Some(url), is_virtual_hosted, is_aws, route })
     }
-}
-
-fn with_address(
-    builder: AmazonS3Builder,
-    bucket: &str,
-    endpoint: Option<&str>,
-) -> Result<AmazonS3Builder, SegmentError> {
-    let builder = builder.with_bucket_name(bucket);
-    let Some(endpoint) = endpoint else {
-        // A dot in the bucket's name would not fit AWS's certificate.
-        return Ok(builder.with_allow_http(false).with_virtual_hosted_style_request(!bucket.contains('.')));
-    };
-    let (plain, host) = match (endpoint.strip_prefix("http://"), endpoint.strip_prefix("https://")) {
-        (Some(host), _) => (true, host),
-        (_, Some(host)) => (false, host),
-        _ => return Err(bad_endpoint(endpoint, "it must begin with https:// or http://")),
-    };
-    if host.contains('@') {
-        return Err(bad_endpoint("...", "it must not hold credentials"));
-    }
-    if host.trim_matches('/').is_empty() {
-        return Err(bad_endpoint(endpoint, "it names no host"));
-    }
-    let builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint.trim_end_matches('/'));
-    Ok(builder.with_allow_http(plain).with_virtual_hosted_style_request(false))
-}
-
-fn bad_endpoint(endpoint: &str, why: &'static str) -> SegmentError {
-    SegmentError::Endpoint { endpoint: endpoint.to_owned(), why }
-}
-
-/// Chooses the TLS library of the process, unless it has one.
-fn install_tls() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        // An error says that another part of the program has chosen already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-    });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mock;
 
     const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hush")];
 
-    fn error(endpoint: Option<&str>, variables: &[(&str, &str)]) -> String {
-        open("bucket", endpoint, &Environment::of(variables.iter().copied())).unwrap_err().to_string()
+    fn open(variables: &[(&str, &str)]) -> Result<Bucket, SegmentError> {
+        Bucket::open("bucket", None, &mock::variables(variables).into_iter().collect())
     }
 
     #[test]
     fn keys_of_the_environment_are_enough() {
-        let environment = Environment::of(KEYS.into_iter().chain([("AWS_REGION", "eu-west-1")]));
-        open("bucket", None, &environment).unwrap();
-        open("bucket", Some("http://127.0.0.1:9000"), &environment).unwrap();
+        assert!(!format!("{:?}", open(&KEYS).unwrap()).contains("hush"));
     }
 
     #[test]
     fn what_is_missing_is_said() {
-        let endpoint = Some("http://127.0.0.1:9000");
-        assert!(error(endpoint, &[]).contains("neither variables nor a profile"));
-        assert!(error(endpoint, &KEYS[..1]).contains("without its secret"));
-        assert!(error(endpoint, &KEYS[1..]).contains("without its id"));
-        assert!(error(Some("localhost:9000"), &KEYS).contains("the S3 endpoint `localhost:9000`"));
-        let told = error(Some("http://me:hush@localhost"), &KEYS);
-        assert!(told.contains("must not hold credentials") && !told.contains("hush"), "{told}");
+        for (variables, expected) in [
+            (&[("AWS_EC2_METADATA_DISABLED", "true")][..], "neither variables nor a profile"),
+            (&KEYS[..1], "without its secret"),
+            (&KEYS[1..], "without its id"),
+            (&[("AWS_ACCESS_KEY_ID", "id\r"), KEYS[1]], "a line end"),
+            (&[("AWS_REGION", "eu\r")], "is no region"),
+            (&[("AWS_UNSIGNED_PAYLOAD", "perhaps")], "perhaps"),
+            (&[("AWS_PROXY_URL", "http://me:hush@")], "AWS_PROXY_URL cannot be used"),
+        ] {
+            let told = open(variables).unwrap_err().to_string();
+            assert!(told.contains(expected) && !told.contains("hush"), "{told}");
+        }
     }
 
     #[test]
-    fn plain_http_is_for_an_http_endpoint_alone() {
-        let environment = Environment::of(KEYS.into_iter().chain([("AWS_ALLOW_HTTP", "true")]));
-        let debug = |endpoint| format!("{:?}", open("bucket", endpoint, &environment).unwrap());
-        assert!(debug(Some("http://localhost")).contains("allow_http: Parsed(true)"));
-        assert!(debug(Some("https://localhost")).contains("allow_http: Parsed(false)"));
-        assert!(debug(None).contains("allow_http: Parsed(false)"));
+    fn bad_endpoints_are_refused() {
+        for (endpoint, expected) in [
+            ("localhost:9000", "the S3 endpoint `localhost:9000`"),
+            ("http://me:hush@localhost", "must not hold credentials"),
+            ("me:hush@localhost", "must not hold credentials"),
+            ("http://", "names no host"),
+            ("http://localhost:port", "is no URL"),
+            ("http://localhost\r", "is no URL"),
+        ] {
+            let told = Address::of("b", Some(endpoint), None).unwrap_err().to_string();
+            assert!(told.contains(expected) && !told.contains("hush"), "{told}");
+        }
+    }
+
+    #[tokio::test]
+    async fn plain_http_is_for_an_http_endpoint_alone() {
+        use object_store::client::{HttpRequestBody, HttpService};
+        let server = mock::Mock::start(|_| mock::ok(""));
+        let environment = mock::variables(&[("AWS_ALLOW_HTTP", "true")]).into_iter().collect();
+        for (endpoint, is_allowed) in
+            [(Some("http://localhost"), true), (Some("https://localhost"), false), (None, false)]
+        {
+            let route = Address::of("b", endpoint, None).unwrap().route;
+            let transport = Transport::new(&environment, &Profile::default(), route).unwrap();
+            let request = http::Request::get(server.url()).body(HttpRequestBody::empty()).unwrap();
+            assert_eq!(transport.call(request).await.is_ok(), is_allowed, "{endpoint:?}");
+        }
+    }
+
+    #[test]
+    fn virtual_hosted_addresses_hold_the_bucket_once() {
+        for (endpoint, url, is_virtual_hosted) in [
+            ("https://store.test/", "https://b.store.test", true),
+            ("https://b.store.test", "https://b.store.test", true),
+            ("http://127.0.0.1:9000", "http://127.0.0.1:9000", false),
+        ] {
+            let address = Address::of("b", Some(endpoint), Some(true)).unwrap();
+            assert_eq!((address.url.as_deref(), address.is_virtual_hosted), (Some(url), is_virtual_hosted));
+        }
     }
 }

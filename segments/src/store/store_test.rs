@@ -7,6 +7,7 @@ use pando_types::{InodeId, SessionId};
 
 use super::*;
 use crate::faults::{Fault, Operation};
+use crate::mock;
 use crate::writer::Writer;
 
 const BLOCK: u64 = CHECKSUM_BLOCK_BYTES as u64;
@@ -192,6 +193,7 @@ async fn a_call_ends_in_bounded_time() {
         give_up_after: Duration::from_millis(200),
         try_timeout: Duration::from_millis(50),
         bytes_per_second_min: 1_000_000,
+        ..RetryPolicy::LOCAL
     });
     faults.inject(Operation::Get, Fault::Slow(Duration::from_secs(3600)), u32::MAX);
     let began = Instant::now();
@@ -204,9 +206,8 @@ async fn a_call_ends_in_bounded_time() {
 /// A first try may have had longer than the whole schedule, for the sake of others on the same way.
 #[tokio::test]
 async fn a_remote_store_is_always_asked_twice() {
-    let endpoint = Some("http://127.0.0.1:9".to_owned());
-    let config = StoreConfig { url: "s3://bucket".into(), s3_endpoint: endpoint, cluster: "c1".into() };
-    let keys = Environment::of([("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hush")]);
+    let config = StoreConfig { url: "s3://bucket".into(), s3_endpoint: None, cluster: "c1".into() };
+    let keys = mock::variables(&[("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hush")]).into_iter().collect();
     let (faults, short) = (Faults::new(), Duration::from_millis(20));
     let policy =
         RetryPolicy { first_pause: short / 20, give_up_after: short, try_timeout: 2 * short, ..RetryPolicy::REMOTE };
@@ -314,7 +315,8 @@ async fn a_store_says_what_is_wrong_with_its_address() {
         ("s3://key:hush@bucket".to_owned(), "credentials"),
     ] {
         let config = StoreConfig { url: url.clone(), ..config(dir.path()) };
-        let error = Store::open_in(&config, Environment::of([])).await.unwrap_err().to_string();
+        let error =
+            Store::open_in(&config, Environment::from_iter(mock::variables(&[]))).await.unwrap_err().to_string();
         assert!(error.contains(tells) && !error.contains("hush"), "{url}: {error}");
     }
     let error = Store::find(&config(dir.path())).await.unwrap_err().to_string();

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use pando_tests::bytes::{digest, seeded};
 use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, scratch, text, wait_for};
+use pando_tests::s3_mock::{self, Mock};
 use pando_tests::sys;
 use pando_tests::tree::{self, Detail};
 
@@ -248,13 +249,14 @@ fn an_unreachable_s3_store_is_told() {
     if plain_dir().is_some() {
         return;
     }
-    let args = ["--object-store", "s3://bucket", "--s3-endpoint", "http://127.0.0.1:9"].map(Into::into).to_vec();
+    let hangs_up = Mock::start(|_| String::new());
+    let args = ["--object-store", "s3://bucket", "--s3-endpoint", &hangs_up.url()].map(Into::into).to_vec();
     let envs = [("AWS_ACCESS_KEY_ID", "KEYIDKEYID"), ("AWS_SECRET_ACCESS_KEY", "SECRETSECRET")];
-    let envs = envs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
+    let envs = s3_mock::variables(&envs);
     let pando = Pando::prepare(Options { args, envs, ..Options::default() });
     let start = Instant::now();
     let said = up_refused(&pando);
-    mentions(&said, &["127.0.0.1:9"]);
+    mentions(&said, &[&hangs_up.url()]);
     assert!(!said.contains("SECRETSECRET"), "{said}");
     assert!(start.elapsed() < Duration::from_secs(30), "took {:?}", start.elapsed());
 }
@@ -264,8 +266,9 @@ fn an_s3_endpoint_alone_does_not_mean_the_local_disk() {
     if plain_dir().is_some() {
         return;
     }
-    let args = ["--s3-endpoint", "http://127.0.0.1:9"].map(Into::into).to_vec();
-    let pando = Pando::prepare(Options { args, ..Options::default() });
+    let hangs_up = Mock::start(|_| String::new());
+    let args = ["--s3-endpoint", &hangs_up.url()].map(Into::into).to_vec();
+    let pando = Pando::prepare(Options { args, envs: s3_mock::variables(&[]), ..Options::default() });
     mentions(&up_refused(&pando), &["--object-store s3://BUCKET"]);
 }
 

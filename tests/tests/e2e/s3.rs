@@ -12,7 +12,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, Options, Pando, plain_dir, run, scratch, wait_for};
 use pando_tests::port::Port;
 use pando_tests::tree::{self, Detail};
-use pando_tests::{spawn, sys, tools};
+use pando_tests::{s3_mock, spawn, sys, tools};
 
 use crate::{faults, programs, refused, same};
 
@@ -60,19 +60,27 @@ impl Server {
 
     /// The environment of a process that may store here.
     pub fn envs(secret: &str) -> Vec<(String, String)> {
-        let envs = [("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", secret), ("AWS_REGION", "us-east-1")];
-        envs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
+        s3_mock::variables(&[("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", secret)])
+    }
+
+    pub fn endpoint(&self) -> String {
+        format!("http://{}", self.port.address())
+    }
+
+    /// The folder of its bucket.
+    pub fn bucket(&self) -> PathBuf {
+        self.folder.path().join("bucket")
     }
 
     /// Options of a `pando up` that stores here.
     fn options(&self, secret: &str) -> Options {
-        let endpoint = format!("http://{}", self.port.address());
+        let endpoint = self.endpoint();
         let args = ["--object-store", "s3://bucket", "--s3-endpoint", &endpoint].map(Into::into).to_vec();
         Options { args, envs: Server::envs(secret), ..Options::default() }
     }
 
     fn objects(&self) -> usize {
-        faults::segments_below(&self.folder.path().join("bucket")).len()
+        faults::segments_below(&self.bucket()).len()
     }
 }
 

@@ -212,7 +212,7 @@ impl World {
         let (began, skew, disk) = (self.began, machine.skew * 1_000_000, machine.disk.clone());
         Parts {
             node,
-            mount: MountInfo { object_store: "file:///nowhere".into(), s3_endpoint: None, cluster: "sim".into() },
+            mount: MountInfo { object_store: "file:///nowhere".into(), cluster: "sim".into(), ..MountInfo::default() },
             token: token(),
             kv: machine.kv.clone(),
             host: Host::open_on(machine.disk.clone(), &images, self.options.clone()).unwrap(),

@@ -1,0 +1,105 @@
+//! The object `CLUSTER/IDENTITY`, which tells a cluster's bucket from another of the same name.
+//!
+//! A directory needs none: it is known by the cluster's folder ([`Store::find`]).
+//! Invariant: a client that expects the object reads and writes no segment before it has seen it.
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+use pando_types::request::MountInfo;
+
+use super::objects::{Failure, Objects};
+use super::{Environment, Store, StoreConfig};
+use crate::error::SegmentError;
+use crate::faults::Operation;
+
+impl Store {
+    /// Opens the store for a client, and checks the credentials and the bucket. If the store is
+    /// away, the check is made up for before its first use.
+    pub async fn connect(info: &MountInfo, environment: Environment) -> Result<Store, SegmentError> {
+        let environment = environment.with_default_endpoint(info.server_endpoint.clone());
+        let store = Store::find_in(&StoreConfig::from(info), environment).await?;
+        if !store.is_bucket() {
+            return Ok(store);
+        }
+        match store.has_identity().await {
+            Ok(false) if info.has_identity => Err(store.other_bucket()),
+            Ok(_) => Ok(store),
+            // S3 answers so for an absent object if the key may not list the bucket.
+            Err(SegmentError::Forbidden { .. }) if !info.has_identity => Ok(store),
+            Err(error) if error.is_transient() => {
+                tracing::warn!(%error, "the object store cannot be checked yet");
+                let key = info.has_identity.then(|| store.identity_key());
+                Ok(store.rebuilt(|objects| objects.expected_identity = key))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether it is a bucket, not a directory.
+    pub fn is_bucket(&self) -> bool {
+        self.objects().bucket.is_some()
+    }
+
+    /// The S3 endpoint in use, wherever it was set.
+    pub fn endpoint(&self) -> Option<&str> {
+        self.objects().bucket.as_ref()?.endpoint.as_deref()
+    }
+
+    /// For a server: writes the identity object unless it is there. If it `was_written` before,
+    /// a bucket with nothing of the cluster is refused.
+    pub async fn claim(&self, was_written: bool) -> Result<(), SegmentError> {
+        if self.has_identity().await? {
+            return Ok(());
+        }
+        let objects = self.objects().impatient();
+        let refuse = |failure| objects.refuse(failure);
+        if was_written && self.list().try_next().await?.is_none() {
+            return Err(self.other_bucket());
+        }
+        let content = format!("Pando cluster {}\n", self.cluster.filename().unwrap_or_default());
+        objects.put(&self.identity_key(), vec![Bytes::from(content)]).await.map_err(refuse)
+    }
+
+    async fn has_identity(&self) -> Result<bool, SegmentError> {
+        let objects = self.objects().impatient();
+        objects.exists(&self.identity_key()).await.map_err(|failure| objects.refuse(failure))
+    }
+
+    fn identity_key(&self) -> Path {
+        self.cluster.clone().join("IDENTITY")
+    }
+
+    fn other_bucket(&self) -> SegmentError {
+        self.objects().other_bucket(&self.identity_key())
+    }
+}
+
+impl Objects {
+    /// Makes up for a check that [`Store::connect`] could not make.
+    pub(super) async fn require_identity(&self) -> Result<(), Failure> {
+        let Some(key) = self.expected_identity.as_ref().filter(|_| self.identity_seen.get().is_none()) else {
+            return Ok(());
+        };
+        // Boxed, so that this rare call does not enlarge the future of every read.
+        if !Box::pin(self.exists(key)).await? {
+            return Err(Failure::Other(self.other_bucket(key)));
+        }
+        self.identity_seen.get_or_init(|| ());
+        Ok(())
+    }
+
+    /// By GET: the answer to a HEAD has no error code.
+    async fn exists(&self, key: &Path) -> Result<bool, Failure> {
+        let ask = |_, _| async { self.store.get(key).await.map(|_| true).map_err(|e| self.meaning(&e)) };
+        match self.call(Operation::Get, 0, ask).await {
+            Err(Failure::Missing) => Ok(false),
+            done => done,
+        }
+    }
+
+    fn other_bucket(&self, key: &Path) -> SegmentError {
+        SegmentError::OtherBucket { store: self.name.to_string(), key: key.to_string() }
+    }
+}
