@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::path::Path;
 
 use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, Options, Pando, plain_dir, run, scratch, wait_for};
@@ -25,6 +26,26 @@ fn fill(disk: &SmallDisk) {
     for length in [1 << 20, 4096] {
         while file.write_all(&vec![1; length]).is_ok() {}
     }
+}
+
+/// Runs `fill` after taking from a server the space that its databases have preallocated, which
+/// would hide the full disk for thousands of changes.
+pub fn fill_under_server<T>(pid: u32, data: &Path, fill: impl FnOnce() -> T) -> T {
+    sys::signal(pid, libc::SIGSTOP).unwrap();
+    let threads = format!("/proc/{pid}/task");
+    wait_for("a stopped server", DEADLINE, || {
+        let mut states =
+            fs::read_dir(&threads).ok()?.flatten().map(|task| fs::read_to_string(task.path().join("stat")));
+        states.all(|state| state.is_ok_and(|state| state.contains(") T "))).then_some(())
+    });
+    for entry in ["log/entries", "state"].iter().flat_map(|name| fs::read_dir(data.join(name)).unwrap()) {
+        if let Ok(file) = File::options().write(true).open(entry.unwrap().path()) {
+            file.set_len(file.metadata().unwrap().len()).unwrap();
+        }
+    }
+    let filled = fill();
+    sys::signal(pid, libc::SIGCONT).unwrap();
+    filled
 }
 
 #[test]
@@ -60,23 +81,7 @@ fn running_server_deletes_files_after_its_disk_was_filled() {
     on_small_disk(|pando, disk| {
         let files: Vec<_> = (0..200).map(|n| pando.path(format!("{n:0200}"))).collect();
         files.iter().for_each(|path| drop(File::create(path).unwrap()));
-        // Space that is preallocated beyond the ends of files would hide the full disk.
-        sys::signal(pando.pid().unwrap(), libc::SIGSTOP).unwrap();
-        let threads = format!("/proc/{}/task", pando.pid().unwrap());
-        wait_for("a stopped server", DEADLINE, || {
-            let mut states =
-                fs::read_dir(&threads).ok()?.flatten().map(|task| fs::read_to_string(task.path().join("stat")));
-            states.all(|state| state.is_ok_and(|state| state.contains(") T "))).then_some(())
-        });
-        for entry in
-            ["meta/log/entries", "meta/state"].iter().flat_map(|name| fs::read_dir(pando.data().join(name)).unwrap())
-        {
-            if let Ok(file) = File::options().write(true).open(entry.unwrap().path()) {
-                file.set_len(file.metadata().unwrap().len()).unwrap();
-            }
-        }
-        fill(disk);
-        sys::signal(pando.pid().unwrap(), libc::SIGCONT).unwrap();
+        fill_under_server(pando.pid().unwrap(), &pando.data().join("meta"), || fill(disk));
         files.iter().try_for_each(fs::remove_file).unwrap();
         File::open(pando.mount()).unwrap().sync_all().unwrap();
         assert!(pando.log().contains("uses its reserve"), "{}", pando.log());
