@@ -34,8 +34,10 @@ pub async fn run(args: &Fsck, as_json: bool) -> anyhow::Result<ExitCode> {
     let (mut report, comparisons) = checked?;
     report.problems.extend(comparisons.iter().filter_map(Comparison::problem));
     let clean = report.problems.is_empty();
+    let links_agree = report.names_of_others == report.links_from_others;
     let json = json!({
         "clean": clean,
+        "links_agree": links_agree,
         "inodes": report.inodes,
         "problems": report.problems,
         "orphans": report.orphans,
@@ -43,6 +45,9 @@ pub async fn run(args: &Fsck, as_json: bool) -> anyhow::Result<ExitCode> {
         "replicas": comparisons.iter().map(as_value).collect::<Vec<_>>(),
     });
     let mut text: output::Text = report.problems.iter().collect();
+    if clean && !links_agree {
+        text.push("links between shards were not checked, as they kept changing; run fsck again in a quiet moment");
+    }
     text.push(coverage(&comparisons));
     text.push(&format!(
         "{}: {} checked, {}; waiting to be collected: {}, {}",

@@ -30,6 +30,7 @@ pub mod clone;
 pub mod diff;
 mod earlier;
 mod fragments;
+mod link_rounds;
 pub(crate) mod listen;
 mod locks;
 pub(crate) mod past;

@@ -71,6 +71,7 @@ def check_fsck(report: dict[str, Any], members: dict[int, list[int]]) -> None:
         raise SoakError(f"fsck: {report}")
     if "replicas" not in report:
         raise SoakError("the fsck of this program does not compare replicas")
+    expect(report["links_agree"], "links between shards kept changing")
     compared = {}
     for shard in report["replicas"]:
         digests = {each["node"]: each["digest"] for each in shard["digests"] if each["digest"]}

@@ -95,12 +95,14 @@ class ComparisonTest(unittest.TestCase):
 
 def fsck_report(digests: str, *, clean: bool = True) -> dict[str, Any]:
     replicas = [{"node": node, "digest": digest} for node, digest in enumerate(digests, 1)]
-    return {"clean": clean, "replicas": [{"shard": 0, "digests": replicas}]}
+    return {"clean": clean, "links_agree": True, "replicas": [{"shard": 0, "digests": replicas}]}
 
 
 class FsckTest(unittest.TestCase):
     def test_only_a_clean_report_with_equal_digests_of_all_replicas_passes(self) -> None:
         members = {0: [1, 2, 3]}
         check_fsck(fsck_report("aaa"), members)
+        unchecked = fsck_report("aaa") | {"links_agree": False}
+        self.assertRaises(SoakError, check_fsck, unchecked, members)
         for bad in (fsck_report("aab"), fsck_report("aa"), fsck_report("aaa", clean=False)):
             self.assertRaises(SoakError, check_fsck, bad, members)

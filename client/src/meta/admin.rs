@@ -13,12 +13,11 @@ use pando_types::{
     Command, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId,
 };
 
+use super::link_rounds::{LinkRounds, ROUND_PAUSE, Verdict};
 use super::{Inner, Meta, ROOT_SLOT, done, unexpected};
 use crate::report::{self, ClusterReport, ReportError};
 use crate::retry::{self, RetryPolicy};
 
-/// A check is repeated while shards disagree, which changes that are made meanwhile explain.
-const FSCK_REPEATS: usize = 3;
 /// Shards that are compared at once: each keeps one core of its nodes busy.
 const COMPARISONS_IN_PARALLEL: usize = 4;
 
@@ -181,23 +180,25 @@ impl Meta {
     }
 
     /// Checks the whole state, and that what shards say of each other agrees; may take `time_max`, longer than other calls.
+    /// If links between shards keep changing, the two sums of links differ and no problem says so.
     pub async fn fsck(&self, time_max: Duration) -> Result<FsckReport, FsError> {
         let deadline = Instant::now() + time_max;
-        let mut report = self.fsck_shards(deadline).await?;
-        // What changes while one shard is looked at and another is not yet is no damage.
-        for _ in 0..FSCK_REPEATS {
-            if report.names_of_others == report.links_from_others {
-                return Ok(report);
+        let (began, mut rounds) = (Instant::now(), LinkRounds::default());
+        loop {
+            let mut report = self.fsck_shards(deadline).await?;
+            let (names, links) = (report.names_of_others, report.links_from_others);
+            match rounds.judge(names, links, began.elapsed()) {
+                Verdict::Repeat => tokio::time::sleep(ROUND_PAUSE).await,
+                Verdict::Equal | Verdict::Changing => return Ok(report),
+                Verdict::Damaged => {
+                    report.problems.push(format!(
+                        "{} names point to inodes of other shards, and do not match the {} links that those record",
+                        names.count, links.count
+                    ));
+                    return Ok(report);
+                }
             }
-            report = self.fsck_shards(deadline).await?;
         }
-        let (names, links) = (report.names_of_others.count, report.links_from_others.count);
-        if report.names_of_others != report.links_from_others {
-            report.problems.push(format!(
-                "{names} names mean inodes of other shards, which know of {links}, or of others; if changes were made meanwhile, check again"
-            ));
-        }
-        Ok(report)
     }
 
     /// Compares the replicas of every shard; may take `time_max`.
