@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, Options, Pando, run, text, wait_for};
+use pando_tests::pando::{DEADLINE, Options, Pando, binary, run, text, wait_for};
 use pando_tests::port::Port;
 use pando_tests::tools;
 
@@ -72,7 +72,7 @@ fn metrics_count_the_work_pass_promtool_and_are_documented() {
         assert!(page.contains(&format!("`{name}`")), "docs/monitoring.md lacks {name}");
     }
 
-    let mut top = pando.command();
+    let mut top = Command::new(binary());
     top.args(["top", "--json"]).arg(pando.mount());
     let top: serde_json::Value = serde_json::from_slice(&run(top, DEADLINE).stdout).unwrap();
     assert_eq!(top["operation_seconds_count{operation=\"create\"}"], 21);
