@@ -207,8 +207,13 @@ impl Front {
             answers(point.path()).await?;
             monitor.add(Arc::new(mounted.probe()));
             monitor.started();
+            mounted.warnings().iter().for_each(|warning| output::report(&format!("warning: {warning}")));
             on_mounted()?;
             log::started(format!("mount at {}", point.path().display()));
+            if self.daemon {
+                // Again for the log: at boot nobody reads the terminal.
+                mounted.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+            }
             tokio::select! {
                 () = stop.wait() => Ok(()),
                 ended = mounted.wait() => ended.map_err(|e| anyhow!("the mount failed ({e}); start it again")),

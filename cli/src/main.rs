@@ -12,6 +12,7 @@ mod checkpoint;
 mod clone;
 mod completions;
 mod data;
+mod descriptors;
 mod escape;
 mod flush;
 mod fsck;
@@ -185,6 +186,7 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
 
 /// Runs a verb that talks to others.
 fn wait<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.context("cannot start threads; is a limit of this user reached (`ulimit -u`)?")?.block_on(verb)
 }

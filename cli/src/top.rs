@@ -123,6 +123,7 @@ fn show(before: &Numbers, now: &Numbers, time: Duration) -> output::Text {
         ("on the staging disk", bytes("staging_bytes")),
         ("open files", format!("{}, {} with unsaved bytes", number("open_files"), number("uncommitted_files"))),
         ("buffers", format!("{} of {}", bytes("buffer_bytes"), bytes("buffer_limit_bytes"))),
+        ("read-ahead", bytes("read_ahead_bytes")),
         ("the host's memory", level[(number("memory_level") as usize).min(3)].into()),
         ("free for programs", bytes("host_available_bytes")),
         ("the control group", group),

@@ -6,11 +6,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use fuser::{BackingId, FileHandle, ReplyOpen};
-use pando_client::LocalCopy;
 use pando_types::InodeId;
 
 use crate::convert::open_flags;
-use crate::fs::{Caching, OpenReply};
+use crate::fs::OpenReply;
+use crate::passing::Passing;
 
 /// See the module.
 #[derive(Default)]
@@ -23,11 +23,16 @@ struct State {
 }
 
 impl Backings {
-    /// Answers an open; `copy`: the one with which the inode is open. Where the kernel refuses it, the client reads.
-    pub(crate) fn answer(&self, reply: ReplyOpen, inode: InodeId, opened: OpenReply, copy: Option<Arc<LocalCopy>>) {
+    /// Answers an open. If the kernel refuses the copy, the file is read through the page cache.
+    pub(crate) fn answer(&self, reply: ReplyOpen, inode: InodeId, opened: OpenReply, passing: Option<&Passing>) {
         let handle = FileHandle(opened.handle);
-        let Some(copy) = copy else { return reply.opened(handle, open_flags(opened.caching)) };
+        let Some(passing) = passing else { return reply.opened(handle, open_flags(opened.caching)) };
+        // Held until a refusal is recorded: all opens of an inode must get the same answer.
         let mut state = self.lock();
+        let Some(copy) = passing.copy(inode) else {
+            drop(state);
+            return reply.opened(handle, open_flags(opened.caching));
+        };
         let known = state.inodes.get(&inode).and_then(Weak::upgrade);
         match known.map_or_else(|| reply.open_backing(copy.file()).map(Arc::new), Ok) {
             Ok(backing) => {
@@ -37,8 +42,8 @@ impl Backings {
                 reply.opened_passthrough(handle, open_flags(opened.caching), &backing);
             }
             Err(error) => {
-                tracing::debug!(%error, "the kernel does not read a local copy by itself");
-                reply.opened(handle, open_flags(Caching::DirectReader));
+                passing.refused(inode, &error);
+                reply.opened(handle, open_flags(opened.caching));
             }
         }
     }

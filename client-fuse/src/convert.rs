@@ -78,15 +78,10 @@ fn system_time(time: Timestamp) -> SystemTime {
     time.unwrap_or(UNIX_EPOCH)
 }
 
-/// Undoes what fuser 0.18 does to times before 1970: it passes (-2 s, 0.8 s) as 2.8 s before the epoch, not 1.2 s.
 fn timestamp(time: SystemTime) -> Timestamp {
     let nanos = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => i64::try_from(after.as_nanos()).unwrap_or(i64::MAX),
-        Err(before) => {
-            let before = before.duration();
-            let seconds = i128::from(before.as_secs()) * -1_000_000_000;
-            i64::try_from(seconds + i128::from(before.subsec_nanos())).unwrap_or(i64::MIN)
-        }
+        Err(before) => i64::try_from(before.duration().as_nanos()).map_or(i64::MIN, |nanos| -nanos),
     };
     Timestamp(nanos)
 }
@@ -114,6 +109,7 @@ pub(crate) fn lock_kind(lock: &Lock) -> i32 {
 pub(crate) fn open_flags(caching: Caching) -> FopenFlags {
     match caching {
         Caching::DirectWriter => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES,
+        Caching::CachedWriter => FopenFlags::empty(),
         Caching::DirectReader | Caching::BesideCopy => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH,
         Caching::Fresh | Caching::Copy => FopenFlags::FOPEN_NOFLUSH,
         Caching::Keep => FopenFlags::FOPEN_NOFLUSH | FopenFlags::FOPEN_KEEP_CACHE,
@@ -128,20 +124,12 @@ mod tests {
     fn times_before_1970_survive_both_ways() {
         for nanos in [0, 1, -1, 1_700_000_000_123_456_789, i64::MAX, i64::MIN + 1] {
             let shown = system_time(Timestamp(nanos));
-            let seconds = nanos.div_euclid(1_000_000_000);
-            let subsec = nanos.rem_euclid(1_000_000_000) as u32;
             let truth = match shown.duration_since(UNIX_EPOCH) {
                 Ok(d) => d.as_nanos() as i128,
                 Err(e) => -(e.duration().as_nanos() as i128),
             };
             assert_eq!(truth, i128::from(nanos));
-            // As fuser builds it from what the kernel sends.
-            let received = if seconds >= 0 {
-                UNIX_EPOCH + Duration::new(seconds as u64, subsec)
-            } else {
-                UNIX_EPOCH - Duration::new(seconds.unsigned_abs(), subsec)
-            };
-            assert_eq!(timestamp(received), Timestamp(nanos));
+            assert_eq!(timestamp(shown), Timestamp(nanos));
         }
     }
 

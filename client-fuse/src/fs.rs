@@ -4,17 +4,22 @@
 //! Invariants: every inode that the kernel is told of by name is counted until it forgets it; the kernel keeps pages across
 //! an open only if the client says that they are right, and drops attributes at an open if they are not.
 
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
 use dashmap::DashSet;
 use pando_client::{HandleId, Space};
 use pando_types::command::{AttrChange, Create, NewNode, RenameMode, SetTime};
 use pando_types::{Attr, Errno, FileName, FsError, InodeId};
 
+use crate::directory_names::DirectoryNames;
+use crate::features::Features;
 use crate::handles::{Directories, Listed};
-use crate::host::Openers;
+use crate::host::{Openers, ReadAhead};
 use crate::inodes::Inodes;
+use crate::interrupts::Interrupts;
 use crate::kept::Kept;
+use crate::limits::STATFS_TIME_MAX;
 use crate::lock_ledger::LockLedger;
 use crate::page_cache::PageCache;
 use crate::passing::Passing;
@@ -27,15 +32,20 @@ mod locks;
 mod pages;
 mod probe;
 mod read;
+mod recent_attrs;
+mod serve;
 mod setgid;
 mod snapshot_access;
 mod squash;
+mod write_through;
 mod xattr;
 
 pub(crate) use keep::Entry;
 pub(crate) use locks::LockRequest;
 pub use probe::MountProbe;
 pub(crate) use read::ReadFrom;
+pub(crate) use recent_attrs::ReadStream;
+pub(crate) use serve::Outcome;
 pub(crate) use squash::Need;
 pub use squash::Squash;
 pub(crate) use xattr::Sized;
@@ -50,12 +60,14 @@ pub(crate) struct Caller {
     pub(crate) gid: u32,
     /// The kernel has not checked what this user may do.
     pub(crate) is_squashed: bool,
+    /// The kernel says that the caller has no CAP_FSETID. It does so for truncations only.
+    pub(crate) lacks_fsetid: bool,
 }
 
 impl Caller {
-    /// Whether a write or truncation clears suid and sgid: what CAP_FSETID prevents, which FUSE tells for writes only.
+    /// Whether a change of content clears suid and sgid.
     fn loses_privileges(self) -> bool {
-        self.uid != 0
+        self.uid != 0 || self.lacks_fsetid
     }
 }
 
@@ -71,6 +83,8 @@ pub(crate) struct OpenReply {
 pub(crate) enum Caching {
     /// Opened for writing: no pages, parallel writes, flush at close.
     DirectWriter,
+    /// Opened for reading and writing where direct I/O cannot be mapped: writes go through pages.
+    CachedWriter,
     /// Opened O_DIRECT for reading: no pages.
     DirectReader,
     /// Reads through pages that start anew.
@@ -136,6 +150,13 @@ pub(crate) struct Fs<V> {
     ledger: LockLedger,
     pages: PageCache,
     pub(crate) kept: Kept,
+    features: OnceLock<Features>,
+    pub(crate) interrupts: Interrupts,
+    abandoned: serve::Abandoned,
+    pub(crate) directory_names: Arc<DirectoryNames>,
+    pub(crate) read_ahead: ReadAhead,
+    /// When a question about the root last found the servers away.
+    root_timed_out: Mutex<Option<Instant>>,
     /// Whether the kernel may keep anything.
     caches: bool,
     /// Whether the kernel drops a name when it is told to that it knows as absent.
@@ -165,6 +186,12 @@ impl<V: Volume> Fs<V> {
             ledger,
             pages,
             kept,
+            features: OnceLock::new(),
+            interrupts: Interrupts::default(),
+            abandoned: serve::Abandoned::default(),
+            directory_names: Arc::default(),
+            read_ahead: ReadAhead::default(),
+            root_timed_out: Mutex::default(),
             caches,
             drops_absent: true,
             squash,
@@ -172,6 +199,21 @@ impl<V: Volume> Fs<V> {
             passing,
             staged: Vec::new(),
         }
+    }
+
+    /// Records the result of the negotiation, before the first request.
+    pub(crate) fn set_features(&self, features: Features) {
+        let _ = self.features.set(features);
+        if !features.passthrough {
+            self.passing.iter().for_each(Passing::stop);
+        }
+        if !features.prune {
+            self.inodes.keep_file_names();
+        }
+    }
+
+    pub(crate) fn features(&self) -> Features {
+        self.features.get().copied().unwrap_or(Features::ALL)
     }
 
     /// The inode that the kernel calls so.
@@ -183,11 +225,17 @@ impl<V: Volume> Fs<V> {
     pub(crate) async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Entry, FsError> {
         let since = self.volume.moment();
         // With FUSE_EXPORT_SUPPORT the kernel asks for `.` and `..` to turn file handles (NFS, name_to_handle_at) into paths.
-        let attr = match name {
+        let mut attr = match name {
             b"." => self.volume.getattr(parent).await?,
+            b".." if parent == self.inodes.root => self.volume.getattr(parent).await?,
             b".." => self.volume.parent(parent).await?,
             _ => {
                 let name = FileName::new(name)?;
+                if self.caches_directory_names()
+                    && let Some(entry) = Box::pin(self.cached_directory(parent, &name)).await?
+                {
+                    return Ok(entry);
+                }
                 return match self.volume.lookup(parent, &name).await {
                     Ok(attr) => {
                         self.forget_old_place(&attr, parent).await;
@@ -208,7 +256,11 @@ impl<V: Volume> Fs<V> {
         };
         self.prepare_size(&attr, since).await;
         self.looked_up(&attr, None, since);
-        let generation = self.generation(attr.inode);
+        let mut generation = self.generation(attr.inode);
+        if attr.inode == self.inodes.root {
+            // By any other number the kernel takes it for another directory.
+            (attr.inode, generation) = (InodeId(KERNEL_ROOT), 0);
+        }
         Ok(Entry { attr: Some(attr), name_ttl: Duration::ZERO, attr_ttl: Duration::ZERO, generation })
     }
 
@@ -220,6 +272,9 @@ impl<V: Volume> Fs<V> {
     pub(crate) fn forget(&self, inode: InodeId, lookups: u64) {
         if self.inodes.forget(inode, lookups) {
             self.volume.hold(inode, false);
+            if self.caches_directory_names() {
+                self.directory_names.remove(inode);
+            }
         }
     }
 
@@ -259,6 +314,9 @@ impl<V: Volume> Fs<V> {
         };
         let attr =
             self.truncating(inode, to.size, self.volume.setattr(inode, change, to.size, to.handle.map(HandleId))).await;
+        if self.caches_directory_names() {
+            self.directory_names.outdate(inode, self.volume.next_moment());
+        }
         let attr = attr.map_err(|error| self.gone(inode, error))?;
         if to.size.is_none() {
             self.prepare_size(&attr, since).await;
@@ -320,7 +378,10 @@ impl<V: Volume> Fs<V> {
     }
 
     pub(crate) async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), FsError> {
-        self.volume.rmdir(parent, &FileName::new(name)?).await?;
+        let name = FileName::new(name)?;
+        let removed = self.volume.rmdir(parent, &name).await;
+        self.outdate_directory(parent, &name);
+        removed?;
         self.snapshot_names_changed(parent);
         self.changed([parent]);
         Ok(())
@@ -335,7 +396,10 @@ impl<V: Volume> Fs<V> {
             _ => return Err(Errno::EINVAL.into()),
         };
         let (since, name, new_name) = (self.volume.moment(), FileName::new(from.1)?, FileName::new(to.1)?);
-        let renamed = self.volume.rename(from.0, &name, to.0, &new_name, mode).await?;
+        let renamed = self.volume.rename(from.0, &name, to.0, &new_name, mode).await;
+        self.outdate_directory(from.0, &name);
+        self.outdate_directory(to.0, &new_name);
+        let renamed = renamed?;
         self.changed([from.0, to.0, renamed.inode].into_iter().chain(renamed.replaced));
         self.moved(renamed.inode, to.0, &new_name, since);
         match renamed.replaced {
@@ -408,7 +472,8 @@ impl<V: Volume> Fs<V> {
     }
 
     pub(crate) async fn statfs(&self) -> Result<Space, FsError> {
-        self.volume.statfs().await
+        let space = tokio::time::timeout(STATFS_TIME_MAX, self.volume.statfs()).await;
+        space.map_err(|_| FsError::unavailable("the free space is unknown; see `pando status`"))?
     }
 }
 

@@ -2,15 +2,19 @@
 //!
 //! Not here: how much memory is short, and the buffers (pando-client's `memory`).
 
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Weak;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::{OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use pando_client::{Client, Jobs, Level};
+use pando_metrics::Page;
 use tokio::sync::watch;
 
 use crate::fs::Fs;
+use crate::limits::{DEFAULT_READ_AHEAD_KB, LIMITED_READ_AHEAD_KB};
 use crate::mountpoint;
 use crate::thread::Thread;
 
@@ -24,6 +28,9 @@ const ARENAS_MAX: libc::c_int = 2;
 const TRIM_INTERVAL: Duration = Duration::from_secs(2);
 /// Threads whose control groups are looked at.
 const OPENERS: usize = 16;
+/// The fixed inode numbers of the host's namespaces (linux/proc_ns.h).
+const HOST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+const HOST_USER_NAMESPACE: u64 = 0xEFFF_FFFD;
 
 /// To be called by a process that will mount, before it starts threads: the kernel does not wait for the mount when it looks for memory
 /// on behalf of this process, and spares it where nobody has set a limit. Needs root, and does nothing without.
@@ -45,6 +52,15 @@ pub fn share_memory() {
     unsafe { libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX) };
 }
 
+/// Whether this process is root of the host, and not only of a user namespace.
+pub(crate) fn is_host_root() -> bool {
+    nix::unistd::geteuid().is_root() && !has_left("user", HOST_USER_NAMESPACE)
+}
+
+fn has_left(kind: &str, namespace: u64) -> bool {
+    std::fs::metadata(format!("/proc/self/ns/{kind}")).is_ok_and(|own| own.ino() != namespace)
+}
+
 /// The size of a page of the kernel's cache.
 pub(crate) fn page_bytes() -> usize {
     // SAFETY: takes no pointers.
@@ -53,25 +69,59 @@ pub(crate) fn page_bytes() -> usize {
 
 /// The kernel's read-ahead in a mount. INIT cannot agree on more than 128 KiB; 16 MiB make buffered and mapped sequential reads 17 times
 /// faster over a store with latency.
-pub(crate) struct ReadAhead(Option<PathBuf>);
+#[derive(Default)]
+pub(crate) struct ReadAhead {
+    /// Its file in sysfs, if that can be written.
+    setting: OnceLock<PathBuf>,
+    kb: AtomicU32,
+}
 
 impl ReadAhead {
-    /// That of what is mounted there.
-    pub(crate) fn of(mountpoint: &Path) -> ReadAhead {
-        let device = mountpoint::find_fuse(mountpoint);
-        if device.is_none() {
-            tracing::warn!("the mount is not in the kernel's list; its read-ahead stays small");
-        }
-        ReadAhead(device.map(|device| format!("/sys/class/bdi/{device}/read_ahead_kb").into()))
+    /// Raises the read-ahead of what is mounted there. The error is a warning for the operator.
+    pub(crate) fn start(&self, mountpoint: &Path) -> Result<(), String> {
+        let raise = || {
+            let device = mountpoint::find_fuse(mountpoint).ok_or(io::ErrorKind::NotFound)?;
+            let setting = PathBuf::from(format!("/sys/class/bdi/{device}/read_ahead_kb"));
+            self.write(&setting, wanted_kb(Level::Free, is_contained()))?;
+            self.setting.get_or_init(|| setting);
+            io::Result::Ok(())
+        };
+        self.kb.store(DEFAULT_READ_AHEAD_KB, Ordering::Relaxed);
+        raise().map_err(|error| {
+            format!(
+                "read-ahead stays at {DEFAULT_READ_AHEAD_KB} KiB (/sys/class/bdi: {}), so large files are read more \
+                 slowly; mount as root, in a container with the host's /sys writable",
+                error.kind()
+            )
+        })
     }
 
-    /// Needs root; without, it stays small.
-    pub(crate) fn set(&self, level: Level) {
-        let Some(setting) = &self.0 else { return };
-        if let Err(error) = std::fs::write(setting, level.read_ahead_kb().to_string()) {
+    fn set(&self, kb: u32) {
+        if let Some(setting) = self.setting.get()
+            && self.kb.load(Ordering::Relaxed) != kb
+            && let Err(error) = self.write(setting, kb)
+        {
             tracing::debug!(setting = %setting.display(), %error, "the read-ahead of the mount stays as it is");
         }
     }
+
+    fn write(&self, setting: &Path, kb: u32) -> io::Result<()> {
+        std::fs::write(setting, kb.to_string()).map(|()| self.kb.store(kb, Ordering::Relaxed))
+    }
+
+    pub(crate) fn add_metric(&self, page: &mut Page) {
+        let bytes = u64::from(self.kb.load(Ordering::Relaxed)) << 10;
+        page.number("read_ahead_bytes", "The kernel's read-ahead for newly opened files", bytes);
+    }
+}
+
+/// Whether the mount has a memory limit, or cannot see those of all its callers.
+fn is_contained() -> bool {
+    pando_client::is_limited() || has_left("pid", HOST_PID_NAMESPACE)
+}
+
+fn wanted_kb(level: Level, is_limited: bool) -> u32 {
+    if is_limited { level.read_ahead_kb().min(LIMITED_READ_AHEAD_KB) } else { level.read_ahead_kb() }
 }
 
 /// Threads that have opened files lately.
@@ -97,16 +147,15 @@ impl Openers {
 
 /// Has the kernel read less ahead while memory is short, on the host or for those who use the mount, and gives back inodes that nobody
 /// uses and what the allocator keeps, until the mount ends.
-pub(crate) async fn give_way(fs: Weak<Fs<Client>>, mut pressure: watch::Receiver<Level>, read_ahead: ReadAhead) {
+pub(crate) async fn give_way(fs: Weak<Fs<Client>>, mut pressure: watch::Receiver<Level>) {
     let (mut jobs, begun) = (Jobs::default(), Instant::now());
-    // The mount has begun with this.
-    let mut level = Level::Free;
+    // It stays set: the next job opens its files before its group is seen.
+    let mut is_limited = is_contained();
     loop {
         let Some(fs) = fs.upgrade() else { return };
         let now = jobs.level(&fs.openers.distinct(), begun.elapsed()).max(*pressure.borrow_and_update());
-        if std::mem::replace(&mut level, now) != now {
-            read_ahead.set(now);
-        }
+        is_limited |= jobs.any_limited();
+        fs.read_ahead.set(wanted_kb(now, is_limited));
         // On a thread of its own: it waits for requests that are in progress.
         let _ = tokio::task::spawn_blocking(move || fs.give_back_idle()).await;
         // SAFETY: the C library locks its own state; memory in use is not touched.

@@ -3,6 +3,7 @@
 //! Invariants: an entry lives exactly as long as the kernel refers to its inode, so the table is bounded by the kernel's own
 //! inode cache; what is remembered here is a hint that is never older than the kernel's own.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dashmap::DashMap;
@@ -18,6 +19,8 @@ const ASKED_BY_KERNEL: [&[u8]; 3] = [b"security.capability", b"system.posix_acl_
 /// The table.
 pub(crate) struct Inodes {
     table: DashMap<InodeId, Known>,
+    /// The last name of each file, if the kernel can forget inodes only by name.
+    file_names: OnceLock<DashMap<InodeId, FileName>>,
     /// How far [`Inodes::beyond`] has come.
     hand: AtomicUsize,
     /// The directory that is mounted.
@@ -121,7 +124,7 @@ impl Inodes {
     pub(crate) fn new(root: InodeId) -> Inodes {
         let table = DashMap::new();
         table.insert(root, Known::new(1));
-        Inodes { table, hand: AtomicUsize::new(0), root }
+        Inodes { table, file_names: OnceLock::new(), hand: AtomicUsize::new(0), root }
     }
 
     /// The kernel is about to be told of an inode, by a name unless it asked for `.` or `..`: one more lookup. Tells whether it is the first.
@@ -130,9 +133,26 @@ impl Inodes {
         known.note(attr);
         known.lookups += 1;
         if let Some((parent, name)) = place {
+            self.note_name(attr.inode, &known, name);
             known.is_at(parent, name, since);
         }
         known.lookups == 1
+    }
+
+    pub(crate) fn keep_file_names(&self) {
+        self.file_names.get_or_init(DashMap::new);
+    }
+
+    fn note_name(&self, inode: InodeId, known: &Known, name: &FileName) {
+        if let Some(names) = self.file_names.get().filter(|_| known.directory.is_none()) {
+            names.insert(inode, name.clone());
+        }
+    }
+
+    /// Parent and name by which the kernel last saw a file. Needs [`Inodes::keep_file_names`].
+    pub(crate) fn file_name(&self, inode: InodeId) -> Option<(InodeId, FileName)> {
+        let parent = self.parent(inode)?;
+        Some((parent, self.file_names.get()?.get(&inode)?.clone()))
     }
 
     /// The kernel is about to be told attributes.
@@ -176,6 +196,7 @@ impl Inodes {
     /// This mount has given the inode a name there.
     pub(crate) fn moved(&self, inode: InodeId, parent: InodeId, name: &FileName, since: Moment) {
         if let Some(mut known) = self.table.get_mut(&inode) {
+            self.note_name(inode, &known, name);
             known.is_at(parent, name, since);
         }
     }
@@ -201,14 +222,21 @@ impl Inodes {
 
     /// What a directory that was removed, and that the kernel still refers to, looks like.
     pub(crate) fn removed(&self, inode: InodeId) -> Option<Attr> {
-        let last = self.table.get(&inode).and_then(|k| Some(k.directory.as_ref()?.last.clone()));
-        last.map(|attr| Attr { nlink: 0, size: 0, ..attr })
+        self.last_of_directory(inode).map(|attr| Attr { nlink: 0, size: 0, ..attr })
+    }
+
+    /// The attributes of a directory that the kernel was last told.
+    pub(crate) fn last_of_directory(&self, inode: InodeId) -> Option<Attr> {
+        self.table.get(&inode).and_then(|k| Some(k.directory.as_ref()?.last.clone()))
     }
 
     /// The kernel takes back so many lookups. Tells whether these were all.
     pub(crate) fn forget(&self, inode: InodeId, lookups: u64) -> bool {
         let take_back = |_: &InodeId, known: &mut Known| {
             known.lookups = known.lookups.saturating_sub(lookups);
+            if let Some(names) = self.file_names.get().filter(|_| known.lookups == 0) {
+                names.remove(&inode);
+            }
             known.lookups == 0
         };
         inode != self.root && self.table.remove_if_mut(&inode, take_back).is_some()

@@ -12,9 +12,12 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use pando_client::Keeper;
-use pando_types::InodeId;
 use pando_types::limits::LEASE_MS;
-use tokio::sync::{Semaphore, watch};
+use pando_types::{FileName, InodeId};
+use tokio::sync::{Semaphore, oneshot, watch};
+
+use crate::limits::PAGE_LOCK_POLL_INTERVAL;
+use crate::thread::Thread;
 
 /// How long the kernel keeps what a lease covers.
 pub(crate) const KEEP: Duration = Duration::from_millis(LEASE_MS);
@@ -37,6 +40,10 @@ pub(crate) trait Kernel: Send + Sync {
     fn drop_attributes(&self, inode: InodeId);
     /// Drops a file's attributes, and its pages from `offset` on. Waits for reads in progress.
     fn drop_pages(&self, inode: InodeId, offset: u64);
+    /// The same for at least `length` bytes. Dirty pages are written first.
+    fn drop_range(&self, inode: InodeId, offset: u64, _length: u64) {
+        self.drop_pages(inode, offset);
+    }
     /// Puts bytes into a file's pages and raises its size to their end. Waits for reads too.
     fn store(&self, inode: InodeId, offset: u64, bytes: &[u8]);
     /// The kernel shall ask again what a name means. Waits for requests in progress that change the directory.
@@ -130,6 +137,32 @@ impl Kept {
         self.blocking(move |kernel| kernel.drop_pages(inode, offset)).await;
     }
 
+    pub(crate) async fn drop_range(&self, inode: InodeId, offset: u64, length: u64) {
+        self.blocking(move |kernel| kernel.drop_range(inode, offset, length)).await;
+    }
+
+    /// Drops pages from `offset` on, but returns early if that blocks on a page's lock.
+    pub(crate) async fn drop_unlocked_pages(&self, inode: InodeId, offset: u64) {
+        let (tell, thread) = oneshot::channel();
+        let dropped = self.blocking(move |kernel| {
+            let _ = tell.send(Thread::current());
+            kernel.drop_pages(inode, offset);
+        });
+        let blocked = async {
+            let Ok(thread) = thread.await else { return };
+            // Twice, since a read that is being answered holds a page for a moment too.
+            let mut asleep = 0;
+            while asleep < 2 {
+                tokio::time::sleep(PAGE_LOCK_POLL_INTERVAL).await;
+                asleep = if thread.is_runnable() { 0 } else { asleep + 1 };
+            }
+        };
+        tokio::select! {
+            () = dropped => {}
+            () = blocked => {}
+        }
+    }
+
     /// Raises the kernel's size of a file to the end of this byte.
     pub(crate) async fn store_last_byte(&self, inode: InodeId, offset: u64, byte: u8) {
         let store = move |kernel: &dyn Kernel| {
@@ -155,6 +188,13 @@ impl Kept {
     pub(crate) fn give_back(&self, inodes: &[InodeId]) {
         if let Some(kernel) = self.0.kernel.get() {
             inodes.chunks(GIVEN_BACK_AT_ONCE).for_each(|some| kernel.give_back(some));
+        }
+    }
+
+    /// The same for a kernel without `FUSE_NOTIFY_PRUNE`: an inode goes with its last name.
+    pub(crate) fn give_back_by_name(&self, names: impl Iterator<Item = (InodeId, FileName)>) {
+        if let Some(kernel) = self.0.kernel.get() {
+            names.for_each(|(parent, name)| kernel.forget_name(parent, name.as_bytes()));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Mounting: options, what is agreed with the kernel, read-ahead, and the end of it.
+//! Mounting: options, the session, notices to the kernel, and the end of it.
 //!
 //! Not here: the directory (`mountpoint.rs`), requests (`adapter.rs`).
 //! Invariant: when [`mount`] has returned, the mount answers; when [`Mounted::unmount`] has, the path is free.
@@ -10,27 +10,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{Config, INodeNo, InitFlags, KernelConfig, MountOption, Notifier, Session, SessionACL};
-use pando_client::{Client, Level};
+use fuser::{Config, INodeNo, MountOption, Notifier, Session, SessionACL};
+use pando_client::Client;
+use pando_types::acl::ACCESS_XATTR;
 use pando_types::{FileKind, FileName, InodeId};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::adapter::Adapter;
+use crate::directory_names::DirectoryNames;
+use crate::features::{Features, Negotiation, stack_depth};
 use crate::fs::{Fs, KERNEL_ROOT, MountProbe, Squash};
-use crate::host::{self, ReadAhead};
 use crate::kept::Kernel;
 use crate::mountpoint::{self, MountError};
-use crate::mounts;
+use crate::{fusermount, host, mounts, warnings};
 
 /// Two loops double the rate of one caller; more of them lose on two cores, and each holds a buffer of 16 MiB.
 const LOOP_THREADS: usize = 2;
-/// As much as one request can be (fs.fuse.max_pages_limit is 256).
-const WRITE_BYTES_MAX: u32 = 1 << 20;
-/// Read-ahead and writes of dirty pages under way at once; fuser's 16 is too few for several streams.
-const BACKGROUND_REQUESTS_MAX: u16 = 64;
-/// Layers of file systems below the mount (FILESYSTEM_MAX_STACK_DEPTH): containers have one already.
-const STACK_DEPTH: u32 = 2;
 /// How long an unmount waits for the session to end.
 const END_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -96,6 +92,7 @@ pub struct Mounted {
     mountpoint: PathBuf,
     device_number: Option<String>,
     ended: watch::Receiver<Option<Result<(), String>>>,
+    warnings: Vec<String>,
 }
 
 /// Mounts a client's file system on an empty directory. Frees the directory first if a crashed daemon left a dead mount on it.
@@ -110,10 +107,13 @@ pub async fn mount(client: Client, mountpoint: &Path, options: MountOptions) -> 
     }
     let (keeping, caches) = (client.clone(), options.caches);
     let started = tokio::task::spawn_blocking(move || start(client, (root, staged), &path, &options, runtime)).await;
-    let (mounted, fs, read_ahead) = started.unwrap_or_else(|e| {
+    let (mounted, fs) = started.unwrap_or_else(|e| {
         Err(MountError::Refused { path: mountpoint.to_path_buf(), source: io::Error::other(e.to_string()) })
     })?;
-    tokio::spawn(host::give_way(Arc::downgrade(&fs), keeping.pressure(), read_ahead));
+    tokio::spawn(host::give_way(Arc::downgrade(&fs), keeping.pressure()));
+    // For `df` by other users than the owner, should the servers be away by then.
+    let asking = fs.clone();
+    tokio::spawn(async move { asking.getxattr(root, ACCESS_XATTR, 0).await });
     if caches && let Err(error) = keeping.keep(Arc::new(fs.kept.clone())).await {
         tracing::warn!(%error, "no session with the metadata server yet; nothing is cached until there is one");
     }
@@ -144,33 +144,61 @@ fn start(
     path: &Path,
     options: &MountOptions,
     runtime: Handle,
-) -> Result<(Mounted, Arc<Fs<Client>>, ReadAhead), MountError> {
+) -> Result<(Mounted, Arc<Fs<Client>>), MountError> {
     mountpoint::prepare(path)?;
     let path = mountpoint::resolved(path);
     let refused = |source| MountError::Refused { path: path.clone(), source };
     let is_read_only = options.restrictions.contains(&Restriction::ReadOnly);
-    let may_pass = options.passthrough && options.caches && nix::unistd::geteuid().is_root();
-    let passes = may_pass && is_read_only && client.has_local_cache();
+    let wants_passthrough = options.passthrough && options.caches && is_read_only && client.has_local_cache();
+    let passes = wants_passthrough && host::is_host_root();
+    let stack_depth = client.local_cache_folder().map_or(1, stack_depth);
     let mut fs = Fs::new(client, root, options.caches, options.squash, passes);
     fs.staged = staged;
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     fs.drops_absent = drops_absent(&release);
     let fs = Arc::new(fs);
-    let adapter = Adapter::new(fs.clone(), runtime);
-    let session = Session::new(adapter, &path, &config(options)).map_err(refused)?;
+    let mut wanted = Features::allowed(&release)?;
+    wanted.passthrough &= passes;
+    let adapter = Adapter::new(fs.clone(), Negotiation { wanted, acls: fs.kernel_checks(), stack_depth }, runtime);
+    let session = open_session(adapter, &path, config(options)).map_err(refused)?;
+    let directories = (!fs.features().expire_only).then(|| fs.directory_names.clone());
     let device = session.as_fd().try_clone_to_owned().map_err(refused)?;
-    fs.kept.set_kernel(Arc::new(KernelCaches { notifier: session.notifier(), device: device.into(), root }));
+    fs.kept.set_kernel(Arc::new(KernelCaches {
+        notifier: session.notifier(),
+        device: device.into(),
+        root,
+        directories,
+    }));
     let (tell, ended) = watch::channel(None);
+    let device_number = mountpoint::find_fuse(&path);
+    let (served, own_device) = (path.clone(), device_number.clone());
     let serve = move || {
         let result = session.run().map_err(|e| e.to_string());
+        // fuser unmounts only what it has mounted itself.
+        if result.is_err() && own_device.is_some() && mountpoint::find_fuse(&served) == own_device {
+            let _ = mountpoint::unmount(&served);
+        }
         let _ = tell.send(Some(result));
     };
-    let device_number = mountpoint::find_fuse(&path);
     let thread = mounts::session_thread(device_number.as_deref().unwrap_or_default());
     std::thread::Builder::new().name(thread).spawn(serve).map_err(refused)?;
-    let read_ahead = ReadAhead::of(&path);
-    read_ahead.set(Level::Free);
-    Ok((Mounted { probe: MountProbe(Arc::downgrade(&fs)), mountpoint: path, device_number, ended }, fs, read_ahead))
+    let mut warnings = warnings::of_features(fs.features(), options, wants_passthrough);
+    warnings.extend(fs.read_ahead.start(&path).err().into_iter().chain(warnings::of_limits()));
+    Ok((Mounted { probe: MountProbe(Arc::downgrade(&fs)), mountpoint: path, device_number, ended, warnings }, fs))
+}
+
+fn open_session(adapter: Adapter, path: &Path, config: Config) -> io::Result<Session<Adapter>> {
+    if config.acl == SessionACL::Owner {
+        match fusermount::mount(path, &config.mount_options) {
+            Ok(device) => {
+                return Session::from_fd(adapter, device, SessionACL::All, config)
+                    .inspect_err(|_| drop(mountpoint::unmount(path)));
+            }
+            // fuser knows further ways to mount, and reports why they fail.
+            Err(error) => tracing::debug!(%error, "fusermount3 did not mount"),
+        }
+    }
+    Session::new(adapter, path, &config)
 }
 
 /// Whether this release of Linux drops a name that it knows as absent when it is told to. From 6.19 on it did not, until 7.2:
@@ -190,6 +218,11 @@ impl Mounted {
     /// Where it is mounted.
     pub fn mountpoint(&self) -> &Path {
         &self.mountpoint
+    }
+
+    /// What the kernel, a container or a limit costs this mount; a sentence each.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Waits until somebody has unmounted it (umount, fusermount3, [`Mounted::unmount`]). The error is why the session failed.
@@ -225,7 +258,7 @@ impl Mounted {
 fn config(options: &MountOptions) -> Config {
     let mut config = Config::default();
     config.mount_options = vec![
-        MountOption::FSName(mounts::source_option(&options.source)),
+        MountOption::FSName(options.source.clone()),
         // As `Subtype` it would reach fusermount3 only, not the mount call of root.
         MountOption::CUSTOM("subtype=pando".into()),
     ];
@@ -247,54 +280,11 @@ fn config(options: &MountOptions) -> Config {
     config
 }
 
-/// Agrees with the kernel on what it may do; what it does not offer is done without. `checks`: it checks what callers may do. `passes`: it may
-/// read copies of files by itself.
-pub(crate) fn negotiate(config: &mut KernelConfig, checks: bool, passes: bool) {
-    let wanted = [
-        InitFlags::FUSE_ASYNC_READ,
-        InitFlags::FUSE_ASYNC_DIO,
-        InitFlags::FUSE_BIG_WRITES,
-        InitFlags::FUSE_MAX_PAGES,
-        InitFlags::FUSE_PARALLEL_DIROPS,
-        // O_TRUNC comes with the open, so that an overwritten file is committed as one change.
-        InitFlags::FUSE_ATOMIC_O_TRUNC,
-        // The kernel knows ACLs, and leaves the umask to us: a default ACL replaces it.
-        InitFlags::FUSE_POSIX_ACL,
-        InitFlags::FUSE_DONT_MASK,
-        // Instead of asking for security.capability at each write.
-        InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-        // Attributes with the first listing, and as long as the program looks at them.
-        InitFlags::FUSE_DO_READDIRPLUS,
-        InitFlags::FUSE_READDIRPLUS_AUTO,
-        // Pages go when the size or mtime turns out changed.
-        InitFlags::FUSE_AUTO_INVAL_DATA,
-        // Shared mappings of files that are open for writing (those are direct).
-        InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
-        // A target never changes.
-        InitFlags::FUSE_CACHE_SYMLINKS,
-        // Locks hold between mounts.
-        InitFlags::FUSE_POSIX_LOCKS,
-        InitFlags::FUSE_FLOCK_LOCKS,
-        // `.` and `..` can be looked up: file handles stay good when the kernel has dropped the inode.
-        InitFlags::FUSE_EXPORT_SUPPORT,
-    ];
-    // ACLs would make it check.
-    for flag in wanted.into_iter().filter(|flag| checks || *flag != InitFlags::FUSE_POSIX_ACL) {
-        if config.add_capabilities(flag).is_err() {
-            tracing::debug!(?flag, "this kernel does not offer it");
-        }
-    }
-    if passes && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok() {
-        // The copies lie on an ordinary file system or on one layer over it.
-        let _ = config.set_max_stack_depth(STACK_DEPTH);
-    }
-    let _ = config.set_max_write(WRITE_BYTES_MAX);
-    let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
-}
-
 struct KernelCaches {
     notifier: Notifier,
     device: File,
+    /// The names that must not be dropped, if the kernel has no `FUSE_EXPIRE_ONLY`.
+    directories: Option<Arc<DirectoryNames>>,
     root: InodeId,
 }
 
@@ -302,8 +292,7 @@ struct KernelCaches {
 const INVAL_ENTRY: i32 = 3;
 /// `FUSE_NOTIFY_PRUNE`, from Linux 6.18 on.
 const PRUNE: i32 = 9;
-/// `FUSE_EXPIRE_ONLY`, from Linux 6.2 on: the name is looked up anew, and what is mounted or at work below it stays. An older kernel
-/// ignores it, and forgets the name.
+/// `FUSE_EXPIRE_ONLY`: the name is looked up anew, and what is mounted or at work below it stays.
 const EXPIRE_ONLY: u32 = 1;
 
 impl KernelCaches {
@@ -311,7 +300,7 @@ impl KernelCaches {
         if inode == self.root { KERNEL_ROOT } else { inode.0 }
     }
 
-    /// fuser's own notification has no flags. Layout: fuse_notify_inval_entry_out, name, NUL.
+    /// Layout: fuse_notify_inval_entry_out, name, NUL.
     fn invalidate(&self, parent: InodeId, name: &[u8], flags: u32) {
         let number = self.number(parent).to_ne_bytes();
         self.notify(INVAL_ENTRY, &[&number, &(name.len() as u32).to_ne_bytes(), &flags.to_ne_bytes(), name, &[0]]);
@@ -341,7 +330,12 @@ impl Kernel for KernelCaches {
     }
 
     fn drop_pages(&self, inode: InodeId, offset: u64) {
-        if let Err(error) = self.notifier.inval_inode(INodeNo(self.number(inode)), offset as i64, 0) {
+        // A length of 0 means up to the end.
+        self.drop_range(inode, offset, 0);
+    }
+
+    fn drop_range(&self, inode: InodeId, offset: u64, length: u64) {
+        if let Err(error) = self.notifier.inval_inode(INodeNo(self.number(inode)), offset as i64, length as i64) {
             tracing::debug!(%error, "the kernel's pages of a file could not be dropped");
         }
     }
@@ -353,14 +347,18 @@ impl Kernel for KernelCaches {
     }
 
     fn drop_name(&self, parent: InodeId, name: &[u8]) {
-        self.invalidate(parent, name, EXPIRE_ONLY);
+        match (&self.directories, FileName::new(name)) {
+            (None, _) => self.invalidate(parent, name, EXPIRE_ONLY),
+            (Some(directories), Ok(name)) if directories.inode(&(parent, name.clone())).is_some() => {}
+            (Some(_), _) => self.forget_name(parent, name),
+        }
     }
 
     fn forget_name(&self, parent: InodeId, name: &[u8]) {
         self.invalidate(parent, name, 0);
     }
 
-    /// Layout: fuse_notify_prune_out, numbers. An older kernel refuses it, and drops inodes when it needs memory itself.
+    /// Layout: fuse_notify_prune_out, numbers.
     fn give_back(&self, inodes: &[InodeId]) {
         let numbers: Vec<u8> = inodes.iter().flat_map(|inode| self.number(*inode).to_ne_bytes()).collect();
         self.notify(PRUNE, &[&(inodes.len() as u32).to_ne_bytes(), &[0; 12], &numbers]);

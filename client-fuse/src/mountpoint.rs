@@ -58,12 +58,18 @@ pub enum MountError {
         source: io::Error,
     },
     /// The kernel or fusermount3 refused.
-    #[error("cannot mount on {path}: {source}; check that /dev/fuse exists and that you are root or have fusermount3")]
+    #[error("cannot mount on {path}: {source}; {}", advice(.source))]
     Refused {
         /// Where.
         path: PathBuf,
         /// Why.
         source: io::Error,
+    },
+    /// A mistake in `PANDO_FUSE_WITHOUT`.
+    #[error("PANDO_FUSE_WITHOUT names `{name}`; choose from passthrough, direct-io-mmap, expire-only and prune")]
+    UnknownFeature {
+        /// As given.
+        name: String,
     },
     /// The kernel or fusermount3 did not let go.
     #[error("cannot unmount {path}: {reason}; see with `fuser -m` who uses it")]
@@ -73,6 +79,13 @@ pub enum MountError {
         /// Why.
         reason: String,
     },
+}
+
+fn advice(refusal: &io::Error) -> &'static str {
+    match refusal.to_string().contains("mounting over filesystem type") {
+        true => "users may not mount on this file system, so name a directory on a local disk or mount as root",
+        false => "check that /dev/fuse exists and that you are root or have fusermount3",
+    }
 }
 
 /// Dead mounts may lie one over another, after several crashes.
@@ -177,6 +190,13 @@ mod tests {
         let error = prepare(dir.path()).unwrap_err();
         assert!(matches!(error, MountError::NotEmpty { .. }));
         assert!(!error.to_string().contains('\n'));
+    }
+
+    #[test]
+    fn refusal_of_the_file_system_below_advises_another_directory() {
+        let source = io::Error::other("fusermount3: mounting over filesystem type 0x0bd00bd0 is forbidden");
+        let text = MountError::Refused { path: "/lustre/mnt".into(), source }.to_string();
+        assert!(text.contains("local disk") && !text.contains("/dev/fuse"), "{text}");
     }
 
     #[test]

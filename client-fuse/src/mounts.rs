@@ -46,18 +46,6 @@ pub(crate) fn session_thread(device: &str) -> String {
     format!("pando@{device}")
 }
 
-/// A source as fuser must be given it. Without `CAP_SYS_ADMIN` fuser passes it to fusermount3
-/// unescaped, in a list with commas between.
-pub(crate) fn source_option(source: &str) -> String {
-    const CAP_SYS_ADMIN: u64 = 1 << 21;
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    match effective.unwrap_or(0) & CAP_SYS_ADMIN {
-        0 => source.replace('\\', r"\\").replace(',', r"\,"),
-        _ => source.into(),
-    }
-}
-
 /// The mount at exactly this absolute path, the topmost if there are several. Works for dead mounts too.
 pub fn at(path: &Path) -> io::Result<Option<Mount>> {
     Ok(table_of("self")?.into_iter().rev().find(|mount| mount.point == path))

@@ -12,7 +12,7 @@ use dashmap::DashMap;
 use pando_client::Moment;
 use pando_types::InodeId;
 
-use crate::fs::{Caching, OpenReply};
+use crate::fs::{Caching, OpenReply, ReadStream};
 use crate::thread::Thread;
 
 /// Reading threads remembered of one file; each is looked up in `/proc` when the file grows.
@@ -31,6 +31,9 @@ pub(crate) struct PageCache {
 #[derive(Default)]
 pub(crate) struct CachedFile {
     pub(crate) handles: BTreeSet<u64>,
+    /// Those of the handles that write through pages.
+    pub(crate) cached_writers: BTreeSet<u64>,
+    pub(crate) stream: Option<ReadStream>,
     /// False while the file is read with direct I/O only.
     pub(crate) has_pages: bool,
     /// From this offset on, cached pages may hold zeros that are not the file's.
@@ -129,11 +132,12 @@ impl PageCache {
         let new = || CachedFile { size, padded_from: size, ..CachedFile::default() };
         let mut file = self.files.entry(inode).or_insert_with(new);
         file.handles.insert(reply.handle);
-        file.has_pages |= matches!(reply.caching, Caching::Fresh | Caching::Keep);
+        file.has_pages |= matches!(reply.caching, Caching::Fresh | Caching::Keep | Caching::CachedWriter);
         file.is_padded |= reply.caching == Caching::Keep;
         file.note_reader(Some(size));
         match reply.caching {
             Caching::Fresh => file.dropping_open = Some(reply.handle),
+            Caching::CachedWriter => _ = file.cached_writers.insert(reply.handle),
             Caching::Keep if file.dropping_open.is_some() => reply.caching = Caching::Fresh,
             _ => {}
         }
@@ -145,6 +149,7 @@ impl PageCache {
         self.files.remove_if_mut(&inode, |_, file| {
             file.used(handle);
             file.handles.remove(&handle);
+            file.cached_writers.remove(&handle);
             file.handles.is_empty()
         });
     }

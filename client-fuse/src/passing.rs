@@ -22,7 +22,7 @@ pub(crate) struct Passing(Mutex<State>);
 struct State {
     inodes: HashMap<InodeId, Handles>,
     handles: HashMap<u64, InodeId>,
-    /// The mount has been made writable: no further copy is begun with.
+    /// The mount was made writable, or the kernel refuses copies: no further one is used.
     is_stopped: bool,
 }
 
@@ -41,7 +41,8 @@ impl Passing {
         copy: impl FnOnce() -> Option<Arc<LocalCopy>>,
     ) -> OpenReply {
         // Asked without the lock: it looks at a disk.
-        let copy = if usual.caching == Caching::DirectReader { None } else { copy() };
+        let is_unused = self.lock().is_stopped && self.copy(inode).is_none();
+        let copy = if is_unused || usual.caching == Caching::DirectReader { None } else { copy() };
         let mut state = self.lock();
         state.handles.insert(usual.handle, inode);
         let may_begin = !state.is_stopped;
@@ -59,7 +60,19 @@ impl Passing {
         OpenReply { caching, ..usual }
     }
 
-    /// A request shows that the mount was remounted writable.
+    /// The kernel has refused the first handle on an inode's copy.
+    pub(crate) fn refused(&self, inode: InodeId, error: &std::io::Error) {
+        let mut state = self.lock();
+        state.inodes.entry(inode).and_modify(|handles| handles.copy = None);
+        if error.kind() != std::io::ErrorKind::OutOfMemory && !std::mem::replace(&mut state.is_stopped, true) {
+            tracing::warn!(
+                "the kernel refuses FUSE passthrough ({error}), so the local cache is read more slowly; give the \
+                 mount CAP_SYS_ADMIN and a cache folder on a plain disk"
+            );
+        }
+    }
+
+    /// The mount was remounted writable, or the kernel has no passthrough.
     pub(crate) fn stop(&self) {
         self.lock().is_stopped = true;
     }

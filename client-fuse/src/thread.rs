@@ -1,20 +1,24 @@
 //! The thread that waits for an answer: which system call it is in, and whether a signal waits for it.
 //!
-//! FUSE tells neither (fuser drops what tells flock from fcntl, and refuses interrupts), so `/proc` is asked; it answers for other users'
-//! programs if this is root's. Invariant: an answer that cannot be had is `None` or "no", never a guess.
+//! FUSE names neither the call nor the signal, so `/proc` is asked.
+//! Invariant: an answer that cannot be had is `None`, "no" or "unknown", never a guess.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use pando_types::Errno;
 
-/// How often a thread that waits is looked at: what a signal is late at most, twice.
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 /// Looks at a thread that has not gone to sleep yet: the first ones at once, the others a
 /// millisecond apart. Enough for a control group that is throttled for seconds.
 const QUICK_LOOKS: u32 = 4;
 const LOOKS_MAX: u32 = 30_000;
 /// Processor time within which a thread gets from finding a cached page to reading the size.
 const PROGRESS_NS: u64 = 50_000;
+
+/// False if `/proc` belongs to another PID namespace, where the same numbers mean other threads.
+static IS_OWN_PROC: LazyLock<bool> = LazyLock::new(|| {
+    std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == std::process::id().to_string().as_str())
+});
 
 /// A thread's id, as the mount's process sees it; 0 if it is of a container that cannot be seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,24 +32,30 @@ tokio::task_local! {
 /// System calls that lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LockCall {
-    /// flock
-    Flock,
     /// fcntl with a lock of the process.
     Posix,
     /// fcntl with a lock of the open file.
     Ofd,
 }
 
-/// Signals that would be delivered if the thread went on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Pending {
-    /// To this thread.
-    own: u64,
-    /// To any of its process.
-    shared: u64,
+/// The most serious signal that an interrupted thread has pending.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Signal {
+    /// It ends the process.
+    Fatal,
+    /// SIGINT, SIGTERM or SIGQUIT with a handler.
+    HandledStop,
+    /// Any other, such as a timer's or a debugger's.
+    Harmless,
+    /// The thread cannot be seen.
+    Unknown,
 }
 
 impl Thread {
+    pub(crate) fn current() -> Thread {
+        Thread(nix::unistd::gettid().as_raw() as u32)
+    }
+
     /// The thread whose request is worked on, if it can be told from others.
     pub(crate) fn asking() -> Option<Thread> {
         ASKING.try_with(|thread| *thread).ok().filter(|thread| thread.0 != 0)
@@ -59,6 +69,9 @@ impl Thread {
     }
 
     fn read(self, file: &str) -> Option<String> {
+        if !*IS_OWN_PROC {
+            return None;
+        }
         // A thread's name, which is in `status`, need not be UTF-8.
         let bytes = std::fs::read(format!("/proc/{}/{file}", self.0)).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -87,9 +100,15 @@ impl Thread {
         )
     }
 
+    pub(crate) fn is_runnable(self) -> bool {
+        self.read("stat").is_some_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('R')))
+    }
+
     /// The processor time that it has had; `None` unless it is runnable.
     fn run_time_ns(self) -> Option<u64> {
-        self.read("stat")?.rsplit_once(") ").filter(|(_, fields)| fields.starts_with('R'))?;
+        if !self.is_runnable() {
+            return None;
+        }
         self.read("schedstat")?.split(' ').next()?.parse().ok()
     }
 
@@ -98,27 +117,13 @@ impl Thread {
         self.supplementary_groups().is_some_and(|groups| groups.contains(&group))
     }
 
-    /// Returns when the thread has a signal to handle, or is gone.
-    pub(crate) async fn interrupted(self) {
-        let mut before = Pending::default();
-        loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            if self.0 == 0 {
-                continue;
-            }
-            let Some(status) = self.read("status") else { return };
-            let now = parse_pending(&status);
-            // One for the process may be another thread's, which takes it at once.
-            if now.own != 0 || now.shared & before.shared != 0 {
-                return;
-            }
-            before = now;
-        }
+    pub(crate) fn signal(self) -> Signal {
+        self.read("status").map_or(Signal::Unknown, |status| parse_signal(&status))
     }
 }
 
 /// A request can arrive before its thread sleeps, and until then `/proc` says only "running".
-/// A flock that is taken for an fcntl lock would not exclude other flocks.
+/// An OFD lock that is taken for a POSIX lock could get a false EDEADLK.
 async fn call_once_asleep(mut read: impl FnMut() -> Option<String>) -> Result<Option<LockCall>, Errno> {
     for look in 0..LOOKS_MAX {
         match read() {
@@ -136,7 +141,6 @@ fn parse_call(line: &str) -> Option<LockCall> {
     let number: libc::c_long = words.next()?.parse().ok()?;
     let command = words.nth(1).and_then(|word| i32::from_str_radix(word.trim_start_matches("0x"), 16).ok());
     match (number, command) {
-        (libc::SYS_flock, _) => Some(LockCall::Flock),
         (libc::SYS_fcntl, Some(libc::F_OFD_GETLK | libc::F_OFD_SETLK | libc::F_OFD_SETLKW)) => Some(LockCall::Ofd),
         (libc::SYS_fcntl, _) => Some(LockCall::Posix),
         _ => None,
@@ -144,13 +148,22 @@ fn parse_call(line: &str) -> Option<LockCall> {
 }
 
 /// Of `/proc/TID/status`.
-fn parse_pending(status: &str) -> Pending {
+fn parse_signal(status: &str) -> Signal {
+    use libc::{SIGCHLD, SIGCONT, SIGINT, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH};
     let set = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         line.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).unwrap_or(0)
     };
-    let deaf = set("SigBlk:") | set("SigIgn:");
-    Pending { own: set("SigPnd:") & !deaf, shared: set("ShdPnd:") & !deaf }
+    let mask = |signals: &[i32]| signals.iter().map(|signal| 1u64 << (signal - 1)).sum::<u64>();
+    let pending = (set("SigPnd:") | set("ShdPnd:")) & !(set("SigBlk:") | set("SigIgn:"));
+    let survived = set("SigCgt:") | mask(&[SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH]);
+    if pending & !survived != 0 {
+        Signal::Fatal
+    } else if pending & mask(&[SIGINT, SIGTERM, SIGQUIT]) != 0 {
+        Signal::HandledStop
+    } else {
+        Signal::Harmless
+    }
 }
 
 #[cfg(test)]
@@ -160,7 +173,6 @@ mod tests {
     #[test]
     fn a_system_call_is_known_by_number_and_command() {
         let call = |number, command| parse_call(&format!("{number} 0x3 {command} 0x0 0x0 0x0 0x0 0x7ffd 0x7f12"));
-        assert_eq!(call(libc::SYS_flock, "0x2"), Some(LockCall::Flock));
         assert_eq!(call(libc::SYS_fcntl, "0x7"), Some(LockCall::Posix));
         assert_eq!(call(libc::SYS_fcntl, "0x26"), Some(LockCall::Ofd));
         assert_eq!(call(libc::SYS_read, "0x26"), None);
@@ -169,25 +181,22 @@ mod tests {
 
     #[test]
     fn blocked_and_ignored_signals_do_not_count() {
-        let status = "Name:\tx\nSigPnd:\t0000000000000101\nShdPnd:\t0000000000002200\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000000200\n";
-        assert_eq!(parse_pending(status), Pending { own: 0x100, shared: 0x2000 });
-        assert_eq!(parse_pending("State:\tZ\n"), Pending::default());
+        for (status, signal) in [
+            ("SigPnd:\t0100\n", Signal::Fatal),
+            ("ShdPnd:\t4000\n", Signal::Fatal),
+            ("ShdPnd:\t4000\nSigCgt:\t4002\n", Signal::HandledStop),
+            ("ShdPnd:\t4002\nSigBlk:\t4000\nSigIgn:\t0002\n", Signal::Harmless),
+            ("ShdPnd:\t52000\nSigCgt:\t2000\n", Signal::Harmless),
+        ] {
+            assert_eq!(parse_signal(status), signal, "{status}");
+        }
+        assert_eq!(Thread(0).signal(), Signal::Unknown);
     }
 
     #[tokio::test]
-    async fn a_thread_that_is_gone_is_not_waited_for() {
-        let mut child = std::process::Command::new("true").spawn().unwrap();
-        let thread = Thread(child.id());
-        child.wait().unwrap();
-        tokio::time::timeout(Duration::from_secs(10), thread.interrupted()).await.unwrap();
-        let own = Thread(std::process::id()).interrupted();
-        assert!(tokio::time::timeout(5 * LOOK_INTERVAL, own).await.is_err());
-    }
-
-    #[tokio::test]
-    async fn flock_is_recognised_when_its_request_arrives_before_the_thread_sleeps() {
-        let mut lines = std::iter::repeat_n("running\n".to_owned(), 8).chain([format!("{} 0x3 0x2", libc::SYS_flock)]);
-        assert_eq!(call_once_asleep(|| lines.next()).await, Ok(Some(LockCall::Flock)));
+    async fn ofd_lock_is_recognised_when_its_request_arrives_before_the_thread_sleeps() {
+        let mut lines = std::iter::repeat_n("running\n".to_owned(), 8).chain([format!("{} 0x3 0x26", libc::SYS_fcntl)]);
+        assert_eq!(call_once_asleep(|| lines.next()).await, Ok(Some(LockCall::Ofd)));
         assert_eq!(call_once_asleep(|| None).await, Ok(None));
     }
 }

@@ -19,6 +19,7 @@ use pando_types::{Attr, FileName, FsError, InodeId, Timestamp, XattrName};
 pub(crate) trait Volume: Send + Sync + 'static {
     fn lookup(&self, parent: InodeId, name: &FileName) -> impl Future<Output = Result<Attr, FsError>> + Send;
     fn getattr(&self, inode: InodeId) -> impl Future<Output = Result<Attr, FsError>> + Send;
+    fn is_open(&self, inode: InodeId) -> bool;
     fn is_ahead(&self, inode: InodeId) -> bool;
     fn moment(&self) -> Moment;
     fn next_moment(&self) -> Moment;
@@ -70,6 +71,7 @@ pub(crate) trait Volume: Send + Sync + 'static {
 impl Volume for Client {
     async fn lookup(&self, parent: InodeId, name: &FileName) -> Result<Attr, FsError> { self.lookup(parent, name).await }
     async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> { self.getattr(inode).await }
+    fn is_open(&self, inode: InodeId) -> bool { self.is_open(inode) }
     fn is_ahead(&self, inode: InodeId) -> bool { self.is_ahead(inode) }
     fn moment(&self) -> Moment { self.moment() }
     fn next_moment(&self) -> Moment { self.next_moment() }

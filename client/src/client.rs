@@ -88,7 +88,7 @@ const UNLIMITED_BYTES: u64 = 1 << 60;
 const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// How long the servers are asked for the room that is taken, before it is what it was: programs that ask all file systems do not wait for one
 /// that is away.
-const TOTALS_TIME_MAX: Duration = Duration::from_secs(5);
+const TOTALS_TIME_MAX: Duration = Duration::from_secs(3);
 /// Extended attributes that are ACLs.
 const ACL_PREFIX: &[u8] = b"system.posix_acl_";
 /// File capabilities.

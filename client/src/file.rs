@@ -285,6 +285,16 @@ impl Files {
         }))
     }
 
+    /// See [`crate::Client::is_open`].
+    pub(crate) fn has_handles(&self, inode: InodeId) -> bool {
+        self.table.find(inode).is_some()
+    }
+
+    /// See [`crate::Client::stored_bytes`].
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.segments.traffic.stored.load(Ordering::Relaxed)
+    }
+
     /// Whether attributes shown here are ahead of the committed ones.
     pub(crate) fn is_ahead(&self, inode: InodeId) -> bool {
         self.table.find(inode).is_some_and(|file| !file.is_clean())

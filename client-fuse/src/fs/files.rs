@@ -10,6 +10,7 @@ use pando_types::command::{AttrChange, NewNode};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
 use super::{Caching, Caller, Entry, Fs, Need, NewName, OpenReply, WriteTo};
+use crate::interrupts::Effect;
 use crate::thread::Thread;
 use crate::volume::Volume;
 
@@ -105,6 +106,12 @@ impl<V: Volume> Fs<V> {
             self.appending.insert(handle);
         }
         let caching = match mode {
+            // Not for appends: the kernel splits a cached write, and its parts could be separated.
+            OpenMode { read: true, write: true, append: false, direct: false, .. }
+                if self.caches && !self.features().direct_io_mmap =>
+            {
+                Caching::CachedWriter
+            }
             OpenMode { write: true, .. } => Caching::DirectWriter,
             OpenMode { direct: true, .. } => Caching::DirectReader,
             _ if !self.caches => Caching::DirectReader,
@@ -127,6 +134,9 @@ impl<V: Volume> Fs<V> {
         {
             return None;
         }
+        if self.write_bypasses_pages(to) || !to.from_page && self.abandoned.holds_up(Effect::Change(to.inode)) {
+            return None;
+        }
         let result = self.volume.try_write(HandleId(to.handle), to.offset, data, to.kills_privileges())?;
         if let Ok(written) = result {
             self.extended(to.inode, to.offset + written as u64);
@@ -135,17 +145,38 @@ impl<V: Volume> Fs<V> {
         Some(result.map(|n| n as u32))
     }
 
-    pub(crate) async fn write(&self, to: WriteTo, data: &[u8]) -> Result<u32, FsError> {
+    /// EINTR if `cancelled` returns before the bytes are taken.
+    pub(super) async fn write_until(
+        &self,
+        to: WriteTo,
+        data: &[u8],
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<u32, FsError> {
         let handle = HandleId(to.handle);
         if to.from_page && self.appending.contains(&handle) {
             return self.write_page(to, data).await;
         }
-        if to.kills_privileges() {
-            self.clear_setgid_for_change(to.caller, to.inode).await?;
-        }
-        let written = self.volume.write(handle, to.offset, data, to.kills_privileges()).await?;
-        if !to.from_page {
-            self.prepare_extension(to.inode, to.offset + written as u64).await;
+        let write = async {
+            if !to.from_page {
+                self.abandoned.wait_turn(Effect::Change(to.inode)).await;
+            }
+            if to.kills_privileges() {
+                self.clear_setgid_for_change(to.caller, to.inode).await?;
+            }
+            self.drop_bypassed_pages(to, data.len()).await;
+            self.volume.write(handle, to.offset, data, to.kills_privileges()).await
+        };
+        let written = tokio::select! {
+            biased;
+            written = write => written?,
+            () = cancelled => return Err(Errno::EINTR.into()),
+        };
+        self.drop_bypassed_pages(to, written).await;
+        let end = to.offset + written as u64;
+        match (to.from_page, self.writes_through_pages(to)) {
+            (true, _) => {}
+            (false, true) => self.prepare_cached_extension(to, end).await,
+            (false, false) => self.prepare_extension(to.inode, end).await,
         }
         self.changed([to.inode]);
         Ok(written as u32)

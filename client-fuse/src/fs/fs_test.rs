@@ -108,6 +108,7 @@ impl Volume for Double {
         self.state().names.get(name.as_bytes()).cloned().ok_or(Errno::ENOENT.into())
     }
     async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> { self.by_inode(inode) }
+    fn is_open(&self, _inode: InodeId) -> bool { false }
     fn is_ahead(&self, inode: InodeId) -> bool { self.state().ahead == Some(inode) }
     fn moment(&self) -> Moment { self.state().now }
     fn next_moment(&self) -> Moment {
@@ -261,8 +262,14 @@ fn setup() -> (Fs<Double>, Dropped) {
     (fs, dropped)
 }
 
-const ROOT: Caller = Caller { uid: 0, gid: 0, is_squashed: false };
-const USER: Caller = Caller { uid: 1000, gid: 1000, is_squashed: false };
+impl<V: Volume> Fs<V> {
+    pub(crate) async fn write(&self, to: WriteTo, data: &[u8]) -> Result<u32, FsError> {
+        self.write_until(to, data, std::future::pending()).await
+    }
+}
+
+const ROOT: Caller = Caller { uid: 0, gid: 0, is_squashed: false, lacks_fsetid: false };
+const USER: Caller = Caller { uid: 1000, gid: 1000, is_squashed: false, lacks_fsetid: false };
 
 fn new(name: &str, caller: Caller) -> NewName {
     NewName { caller, parent: InodeId::ROOT, name: name.into(), mode: 0o100_666, umask: 0o022 }

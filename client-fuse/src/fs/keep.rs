@@ -2,13 +2,15 @@
 //!
 //! Not here: what the kernel was told, and dropping it (`kept.rs`).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pando_client::Moment;
-use pando_types::{Attr, FileKind, FileName, InodeId};
+use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
 use super::Fs;
+use crate::directory_names::CachedLookup;
 use crate::kept::KEEP;
+use crate::limits::DIRECTORY_ATTR_AGE_MAX;
 use crate::volume::Volume;
 
 /// Attributes of a directory that is spread over shards are gathered from all of them, and may be this old.
@@ -40,10 +42,62 @@ impl<V: Volume> Fs<V> {
         self.looked_up(&attr, Some((parent, name)), since);
         let has_room =
             attr.kind == FileKind::Directory || self.kept.has_room_for_files() || self.volume.is_frozen(parent);
-        let name_ttl = if has_room { self.name_ttl(parent, name, since) } else { Duration::ZERO };
+        let name_ttl = if attr.kind == FileKind::Directory && self.caches_directory_names_in(parent) {
+            let lookup = CachedLookup { attr: attr.clone(), since, at: Instant::now() };
+            self.directory_names.insert((parent, name.clone()), attr.inode, Some(lookup));
+            Duration::ZERO
+        } else if has_room {
+            self.name_ttl(parent, name, since)
+        } else {
+            Duration::ZERO
+        };
         let attr_ttl = self.attr_ttl(attr.inode, since);
         let generation = self.volume.generation(attr.inode);
         Entry { attr: Some(attr), name_ttl, attr_ttl, generation }
+    }
+
+    /// Whether the mount caches the names of directories in the kernel's place.
+    pub(super) fn caches_directory_names(&self) -> bool {
+        !self.features().expire_only
+    }
+
+    /// Names in snapshots are never dropped, so the kernel may cache those.
+    fn caches_directory_names_in(&self, parent: InodeId) -> bool {
+        self.caches_directory_names() && !self.volume.is_frozen(parent) && !self.volume.are_snapshots(parent)
+    }
+
+    /// Answers a lookup from the mount's own cache, if a lease still covers the name.
+    pub(super) async fn cached_directory(&self, parent: InodeId, name: &FileName) -> Result<Option<Entry>, FsError> {
+        let now = self.volume.moment();
+        let cached = self.directory_names.lookup(&(parent, name.clone()));
+        let cached =
+            cached.filter(|cached| self.caches && self.volume.covers_name(parent, name, cached.since).is_some());
+        let Some(CachedLookup { attr, since, at }) = cached else { return Ok(None) };
+        let attr_ttl =
+            if self.kept.is_dropping(attr.inode) { Duration::ZERO } else { self.attr_ttl(attr.inode, since) };
+        if attr_ttl == KEEP || !attr_ttl.is_zero() && at.elapsed() < DIRECTORY_ATTR_AGE_MAX {
+            self.looked_up(&attr, Some((parent, name)), since);
+            let generation = self.volume.generation(attr.inode);
+            return Ok(Some(Entry { attr: Some(attr), name_ttl: Duration::ZERO, attr_ttl, generation }));
+        }
+        match self.volume.getattr(attr.inode).await {
+            Ok(attr) => {
+                self.kept.dropped(attr.inode).await;
+                Ok(self.volume.covers_name(parent, name, since).map(|_| self.entry(parent, name, attr, now)))
+            }
+            Err(error) if error.errno == Errno::EIO => Err(error),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// This mount may have removed or replaced the name. Returns the directory that had it.
+    pub(super) fn outdate_directory(&self, parent: InodeId, name: &FileName) -> Option<InodeId> {
+        if !self.caches_directory_names() {
+            return None;
+        }
+        let inode = self.directory_names.inode(&(parent, name.clone()))?;
+        self.directory_names.outdate(inode, self.volume.next_moment());
+        Some(inode)
     }
 
     /// See [`crate::inodes::Inodes::looked_up`].
@@ -55,6 +109,10 @@ impl<V: Volume> Fs<V> {
 
     /// For how long the kernel may keep what it is told of a name, or that it is absent.
     pub(super) fn name_ttl(&self, parent: InodeId, name: &FileName, since: Moment) -> Duration {
+        // It is not a directory's name any more, so a recall must drop it.
+        if let Some(directory) = self.outdate_directory(parent, name) {
+            self.directory_names.remove(directory);
+        }
         // These names are checked for each caller.
         if self.squash.is_some() || self.volume.are_snapshots(parent) {
             return Duration::ZERO;
@@ -119,7 +177,13 @@ impl<V: Volume> Fs<V> {
     /// Has the kernel forget inodes that nobody uses, if it knows too many: each takes memory here as well. Waits for requests.
     pub(crate) fn give_back_idle(&self) {
         self.kept.forget_old();
-        self.kept.give_back(&self.inodes.beyond(self.volume.inodes_max()));
+        let excess = self.inodes.beyond(self.volume.inodes_max());
+        if self.features().prune {
+            return self.kept.give_back(&excess);
+        }
+        // Not directories: they may be working directories, or have mounts below them.
+        let closed = excess.into_iter().filter(|inode| !self.volume.is_open(*inode));
+        self.kept.give_back_by_name(closed.filter_map(|inode| self.inodes.file_name(inode)));
     }
 
     /// Linux knows a directory by one name. Told of another it moves what it has, but not within a rename, which holds the lock for that:
@@ -138,7 +202,9 @@ impl<V: Volume> Fs<V> {
     /// A name was moved by this mount, and the kernel has moved what it keeps of it along.
     pub(super) fn moved(&self, inode: InodeId, parent: InodeId, name: &FileName, since: Moment) {
         self.inodes.moved(inode, parent, name, since);
-        if self.name_ttl(parent, name, since).is_zero() {
+        if self.caches_directory_names() && self.inodes.place(inode).is_some() {
+            self.directory_names.insert((parent, name.clone()), inode, None);
+        } else if self.name_ttl(parent, name, since).is_zero() {
             self.kept.drop_names([(parent, name.as_bytes().into())]);
         }
     }

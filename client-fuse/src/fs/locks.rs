@@ -3,15 +3,15 @@
 //! Not here: who holds what (the client). Invariants: a caller who waits is answered when it has a signal to handle; a process's
 //! byte ranges go when it closes any descriptor of the file, those of an open file with its last one.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use pando_client::{Client, HandleId, Locking};
-use pando_types::locks::{Flavour, LAST_BYTE, Lock, Owner};
+use pando_types::locks::{Flavour, Lock, Owner};
 use pando_types::{Errno, FsError, InodeId, SessionId};
 
 use super::Fs;
-use crate::thread::{LockCall, Thread};
+use crate::interrupts::Waiter;
+use crate::thread::LockCall;
 
 /// The kernel tells of a last close a moment after the program has gone on, who may have told another by then. So a lock in the way is
 /// looked at again, after this if it is of this mount, and after the second if of another.
@@ -32,19 +32,15 @@ pub(crate) struct LockRequest {
     /// F_RDLCK, F_WRLCK or F_UNLCK.
     pub(crate) kind: i32,
     pub(crate) pid: u32,
-    pub(crate) thread: Thread,
+    pub(crate) flavour: Flavour,
+    pub(crate) waiter: Waiter,
 }
 
 impl LockRequest {
-    /// The kernel asks for flock as for a range over the whole file.
-    fn is_ambiguous(&self) -> bool {
-        self.range == (0, LAST_BYTE)
-    }
-
-    fn lock(&self, flavour: Flavour) -> Lock {
+    fn lock(&self) -> Lock {
         let owner = Owner { session: SessionId::LEADER, id: self.owner };
         let ((start, end), exclusive) = (self.range, self.kind == libc::F_WRLCK);
-        Lock { owner, flavour, start, end, exclusive, pid: self.pid }
+        Lock { owner, flavour: self.flavour, start, end, exclusive, pid: self.pid }
     }
 }
 
@@ -54,7 +50,7 @@ impl Fs<Client> {
         if self.volume.is_frozen(request.inode) {
             return Ok(None);
         }
-        self.volume.locks().blocker(request.inode, request.lock(Flavour::Range)).await
+        self.volume.locks().blocker(request.inode, request.lock()).await
     }
 
     /// EAGAIN, or EINTR and EDEADLK if it may `wait`.
@@ -63,25 +59,22 @@ impl Fs<Client> {
         if self.volume.is_frozen(request.inode) {
             return Ok(());
         }
-        let call = if request.is_ambiguous() { request.thread.lock_call().await? } else { None };
-        let flavour = if call == Some(LockCall::Flock) { Flavour::Flock } else { Flavour::Range };
         if request.kind != libc::F_UNLCK {
-            return self.take_lock(request, request.lock(flavour), wait).await;
+            let taken = self.take_lock(request, request.lock(), wait).await;
+            // A caller that was interrupted may have closed the file before the lock came.
+            if self.volume.handle_attr(HandleId(request.handle)).is_err() {
+                self.handle_closed(request.inode, request.handle).await;
+            }
+            return taken;
         }
-        let unknown = request.is_ambiguous() && call.is_none();
-        let flavours = if unknown { vec![Flavour::Flock, Flavour::Range] } else { vec![flavour] };
         let mut account = self.ledger.account(request.inode, request.owner).await;
-        for flavour in flavours {
-            self.volume.locks().release(request.inode, request.lock(flavour)).await?;
-            account.unlocked(request.lock(flavour));
-        }
+        self.volume.locks().release(request.inode, request.lock()).await?;
+        account.unlocked(request.lock());
         Ok(())
     }
 
     async fn take_lock(&self, request: LockRequest, wanted: Lock, wait: bool) -> Result<(), FsError> {
         let (mut looked, mut deadlocked) = (false, false);
-        // One for all tries: on a busy lock each wait is shorter than the time between two looks.
-        let mut interrupted = pin!(request.thread.interrupted());
         loop {
             let Some(blocker) = self.try_lock(request, wanted).await? else { return Ok(()) };
             let remote = usize::from(blocker.owner.session != SessionId::LEADER);
@@ -93,7 +86,8 @@ impl Fs<Client> {
                 continue;
             }
             // As Linux: nobody looks for circles of flock and of locks of open files.
-            let detect = wanted.flavour == Flavour::Range && request.thread.lock_call().await? != Some(LockCall::Ofd);
+            let detect =
+                wanted.flavour == Flavour::Range && request.waiter.thread.lock_call().await? != Some(LockCall::Ofd);
             let waiting = async move {
                 match self.volume.locks().wait(request.inode, wanted, blocker, detect).await {
                     Err(error) if error.errno == Errno::EDEADLK && !deadlocked => {
@@ -104,8 +98,9 @@ impl Fs<Client> {
                 }
             };
             tokio::select! {
+                biased;
                 waited = waiting => deadlocked = waited?,
-                () = &mut interrupted => return Err(Errno::EINTR.into()),
+                () = self.interrupts.arrived(request.waiter.request) => return Err(Errno::EINTR.into()),
             }
         }
     }
@@ -130,11 +125,14 @@ impl Fs<Client> {
         Ok(None)
     }
 
-    /// A process has closed a descriptor. It waits for the reply, so `owner` is still its number.
-    pub(crate) async fn descriptor_closed(&self, inode: InodeId, owner: u64) {
+    /// A process closes a descriptor. It waits for the reply, so `owner` is still its number; if it
+    /// is interrupted, other lock requests wait instead.
+    pub(crate) async fn close_descriptor(&self, inode: InodeId, handle: u64, owner: u64) -> Result<(), FsError> {
+        let flushed = self.flush(handle).await;
         if self.ledger.has_account(inode, owner) {
             self.release_locks(inode, owner, None).await;
         }
+        flushed
     }
 
     /// The last descriptor of an open file was closed, some time ago.

@@ -67,16 +67,20 @@ impl<V: Volume> Fs<V> {
         let was_padded = self.pages.with(inode, |file| std::mem::take(&mut file.is_padded));
         self.kept.drop_pages(inode, offset).await;
         if was_padded == Some(true) {
-            let readers = self.pages.with(inode, |file| file.readers.clone()).unwrap_or_default();
-            let moved_on = async {
-                for reader in
-                    readers.into_iter().map(|(thread, _)| thread).filter(|reader| Some(*reader) != Thread::asking())
-                {
-                    reader.moved_on().await;
-                }
-            };
-            let _ = tokio::time::timeout(THREADS_TIME_MAX, moved_on).await;
+            self.await_readers(inode).await;
         }
+    }
+
+    pub(super) async fn await_readers(&self, inode: InodeId) {
+        let readers = self.pages.with(inode, |file| file.readers.clone()).unwrap_or_default();
+        let moved_on = async {
+            for reader in
+                readers.into_iter().map(|(thread, _)| thread).filter(|reader| Some(*reader) != Thread::asking())
+            {
+                reader.moved_on().await;
+            }
+        };
+        let _ = tokio::time::timeout(THREADS_TIME_MAX, moved_on).await;
     }
 
     /// Whether the reply to a write makes the kernel raise its size over a padded page.
@@ -102,6 +106,10 @@ impl<V: Volume> Fs<V> {
     /// the kernel ignores any reply that crosses a notice.
     pub(super) async fn refresh_size(&self, attr: &Attr, since: Moment) {
         self.kept.drop_attributes(attr.inode);
+        if self.pages.with(attr.inode, |file| !file.cached_writers.is_empty()) == Some(true) {
+            // A writer must not build on pages from before the lock.
+            self.kept.drop_pages(attr.inode, 0).await;
+        }
         self.prepare_size(attr, since).await;
         if self.inodes.has_grown(attr) {
             self.raise_size(attr.inode, attr.size, since).await;

@@ -19,6 +19,7 @@ impl MountProbe {
     pub fn add_metrics(&self, page: &mut Page) {
         if let Some(fs) = self.0.upgrade() {
             fs.volume.add_metrics(page, fs.inodes.len());
+            fs.read_ahead.add_metric(page);
         }
     }
 

@@ -17,7 +17,7 @@ impl Caller {
     /// Supplementary groups count only if the mount can see the calling thread.
     fn keeps_setgid(self, group: u32) -> bool {
         let is_member = || Thread::asking().is_some_and(|thread| thread.is_in_group(group));
-        self.uid == 0 || self.gid == group || !self.is_squashed && is_member()
+        !self.loses_privileges() || self.gid == group || !self.is_squashed && is_member()
     }
 }
 

@@ -68,8 +68,8 @@ impl<V: Volume> Fs<V> {
     /// As whom a request counts.
     pub(crate) fn caller(&self, uid: u32, gid: u32) -> Caller {
         match self.squash.filter(|squash| squash.everybody || uid == 0) {
-            Some(Squash { uid, gid, .. }) => Caller { uid, gid, is_squashed: uid != 0 },
-            None => Caller { uid, gid, is_squashed: false },
+            Some(Squash { uid, gid, .. }) => Caller { uid, gid, is_squashed: uid != 0, lacks_fsetid: false },
+            None => Caller { uid, gid, is_squashed: false, lacks_fsetid: false },
         }
     }
 

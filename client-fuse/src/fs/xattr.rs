@@ -39,7 +39,12 @@ impl<V: Volume> Fs<V> {
         // The kernel checks no permission for `system.*`, so it needs no attributes from a server.
         let name = name.strip_prefix(b"system.").filter(|rest| [METRICS, ORIGIN].contains(rest)).unwrap_or(name);
         if name == METRICS {
-            return sized(self.volume.metrics(self.inodes.len()).into_bytes(), size);
+            let mut page = pando_metrics::Page::default();
+            self.read_ahead.add_metric(&mut page);
+            return sized(
+                (page.text().replace("# EOF\n", "") + &self.volume.metrics(self.inodes.len())).into_bytes(),
+                size,
+            );
         }
         if name == ORIGIN {
             return sized(format!("{} {}", inode.0, self.volume.addresses()).into_bytes(), size);

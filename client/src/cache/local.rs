@@ -135,6 +135,10 @@ impl Cache {
         Ok(Arc::new(cache))
     }
 
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
     /// The copy of a file, if there is a whole one. What there is of an older version is dropped.
     pub(crate) fn find(&self, what: Identity) -> Option<Arc<LocalCopy>> {
         let mut state = self.lock();
@@ -145,12 +149,16 @@ impl Cache {
             if let Some(copy) = open.upgrade() {
                 return Some(copy);
             }
-            if let Ok(pages) = Pages::open(&self.path(what), what.size) {
-                let copy = Arc::new(LocalCopy(pages));
-                *open = Arc::downgrade(&copy);
-                return Some(copy);
+            match Pages::open(&self.path(what), what.size) {
+                Ok(pages) => {
+                    let copy = Arc::new(LocalCopy(pages));
+                    *open = Arc::downgrade(&copy);
+                    return Some(copy);
+                }
+                Err(error) if is_shortage(&error) => return None,
+                // Removed or damaged: the next read begins another copy.
+                Err(_) => {}
             }
-            // Somebody has tidied up: the next read begins another copy.
         }
         let gone = state.remove(what.owner);
         drop(state);
@@ -209,10 +217,14 @@ impl Cache {
                 if let Some(part) = open.upgrade() {
                     return Some(part);
                 }
-                if let Ok(pages) = Pages::edit(path, what.size) {
-                    let part = Arc::new(Part { what, pages, path: path.clone(), present: present.clone() });
-                    *open = Arc::downgrade(&part);
-                    return Some(part);
+                match Pages::edit(path, what.size) {
+                    Ok(pages) => {
+                        let part = Arc::new(Part { what, pages, path: path.clone(), present: present.clone() });
+                        *open = Arc::downgrade(&part);
+                        return Some(part);
+                    }
+                    Err(error) if is_shortage(&error) => return None,
+                    Err(_) => {}
                 }
             }
             None => {}
@@ -336,6 +348,11 @@ impl Cache {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Whether an open failed for lack of descriptors or memory, which says nothing about the file.
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE | nix::libc::ENOMEM))
 }
 
 impl Drop for Cache {

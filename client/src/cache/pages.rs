@@ -7,8 +7,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use nix::sys::resource::{Resource, getrlimit};
 
 /// What one checksum covers: the least that the kernel asks for.
 const PAGE_BYTES: u64 = 4 << 10;
@@ -20,24 +22,48 @@ pub(crate) struct Pages {
     bytes: File,
     sums: File,
     size: u64,
+    _descriptors: DescriptorPair,
+}
+
+/// Descriptors that the caches of this process hold.
+static DESCRIPTORS: AtomicU64 = AtomicU64::new(0);
+
+/// Two of them. Caches get half of the process's limit: the store and the servers need the rest.
+struct DescriptorPair;
+
+impl DescriptorPair {
+    fn reserve() -> io::Result<DescriptorPair> {
+        let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        let (held, pair) = (DESCRIPTORS.fetch_add(2, Ordering::Relaxed), DescriptorPair);
+        if held < limit / 2 { Ok(pair) } else { Err(nix::errno::Errno::EMFILE.into()) }
+    }
+}
+
+impl Drop for DescriptorPair {
+    fn drop(&mut self) {
+        DESCRIPTORS.fetch_sub(2, Ordering::Relaxed);
+    }
 }
 
 impl Pages {
     /// An empty file at a path where none is, for `size` bytes.
     pub(crate) fn create(path: &Path, size: u64) -> io::Result<Pages> {
         let create = |path: &Path| OpenOptions::new().read(true).write(true).create_new(true).open(path);
-        Ok(Pages { bytes: create(path)?, sums: create(&sums_of(path))?, size })
+        let _descriptors = DescriptorPair::reserve()?;
+        Ok(Pages { _descriptors, bytes: create(path)?, sums: create(&sums_of(path))?, size })
     }
 
     /// What lies at a path, to be written on.
     pub(crate) fn edit(path: &Path, size: u64) -> io::Result<Pages> {
         let edit = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
-        Ok(Pages { bytes: edit(path)?, sums: edit(&sums_of(path))?, size })
+        let _descriptors = DescriptorPair::reserve()?;
+        Ok(Pages { _descriptors, bytes: edit(path)?, sums: edit(&sums_of(path))?, size })
     }
 
     /// What lies at a path.
     pub(crate) fn open(path: &Path, size: u64) -> io::Result<Pages> {
-        Ok(Pages { bytes: File::open(path)?, sums: File::open(sums_of(path))?, size })
+        let _descriptors = DescriptorPair::reserve()?;
+        Ok(Pages { _descriptors, bytes: File::open(path)?, sums: File::open(sums_of(path))?, size })
     }
 
     /// Another name for it. Whoever finds the name finds the checksums too.

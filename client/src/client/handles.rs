@@ -2,6 +2,7 @@
 //!
 //! Not here: names and attributes (`client.rs`), and what becomes of the bytes (`file/`).
 
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -37,6 +38,21 @@ impl Client {
     /// Whether files that are read may have copies on a local disk.
     pub fn has_local_cache(&self) -> bool {
         self.0.files.has_local_cache()
+    }
+
+    /// The folder of these copies.
+    pub fn local_cache_folder(&self) -> Option<&Path> {
+        self.0.files.local_cache_folder()
+    }
+
+    /// Whether this client has the file open.
+    pub fn is_open(&self, inode: InodeId) -> bool {
+        self.0.files.has_handles(inode)
+    }
+
+    /// Bytes that the object store has taken from this client.
+    pub fn stored_bytes(&self) -> u64 {
+        self.0.files.stored_bytes()
     }
 
     /// The whole content of an open file on a local disk, if it is there and the file has no changes that are not committed.

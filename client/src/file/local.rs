@@ -3,6 +3,7 @@
 //! Not here: the cache itself (`cache/local.rs`). Invariant: only committed bytes of one version go in, and come out for that version alone.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -27,6 +28,11 @@ impl Files {
     /// See [`crate::Client::has_local_cache`].
     pub(crate) fn has_local_cache(&self) -> bool {
         self.local.is_some()
+    }
+
+    /// See [`crate::Client::local_cache_folder`].
+    pub(crate) fn local_cache_folder(&self) -> Option<&Path> {
+        self.local.as_ref().map(|cache| cache.folder())
     }
 
     /// See [`crate::Client::local_copy`].

@@ -33,6 +33,11 @@ struct Seen {
 }
 
 impl Jobs {
+    /// Whether a thread of the last call of [`Jobs::level`] has a memory limit.
+    pub fn any_limited(&self) -> bool {
+        !self.history.seen.is_empty()
+    }
+
     /// How short memory is for the worst off of these threads, at a time that only grows. Reads a few small files for each.
     pub fn level(&mut self, threads: &[u32], now: Duration) -> Level {
         let around = threads.iter().filter_map(|thread| Groups::of(&thread.to_string()).with_least_room());

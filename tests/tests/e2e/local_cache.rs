@@ -30,6 +30,16 @@ pub fn wait_for_copies(folder: &Path, count: usize) {
     wait_for("copies", Duration::from_secs(20), || (copies(folder).len() == count).then_some(()));
 }
 
+/// Whether the kernel is older than FUSE passthrough; if so, says that the test is skipped.
+pub fn skipped_without_passthrough() -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let is_older = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok()).lt([6, 9]);
+    if is_older {
+        println!("skipped: it takes Linux 6.9");
+    }
+    is_older
+}
+
 /// A file that can be read while the mount's process is stopped: the kernel does it.
 pub fn open_by_copy(wired: &Wired, path: &Path) -> File {
     wait_for("the kernel reads the copy", Duration::from_secs(20), || {
@@ -79,7 +89,7 @@ fn a_copy_that_rots_on_the_local_disk_is_never_returned_as_data() {
 
 #[test]
 fn what_was_read_once_is_read_from_the_local_disk_and_is_always_right() {
-    if plain_dir().is_some() {
+    if plain_dir().is_some() || skipped_without_passthrough() {
         return;
     }
     assert!(sys::is_root(), "only root may have the kernel read copies");

@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -190,15 +191,36 @@ fn a_checkpoint_is_saved_and_loaded_while_a_neighbour_takes_memory_in_waves() {
 
 /// Each inode that the kernel remembers takes memory of the mount as well: with 64 MiB for buffers, 65,536 of them are enough.
 #[test]
+fn read_ahead_starts_lower_in_a_group_with_a_limit() {
+    let Some(group) = Group::new(2048 * MIB).filter(|_| plain_dir().is_none()) else {
+        println!("skipped: it takes a mount and a control group");
+        return;
+    };
+    let mut wired = Wired::start(0);
+    wired.add_mount_by(group.command(binary()), &[]);
+    let device = fs::metadata(wired.mount(0)).unwrap().dev();
+    let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
+    let kb: u32 = fs::read_to_string(setting).unwrap().trim().parse().unwrap();
+    assert!(kb <= 4096, "{kb} KiB");
+}
+
+#[test]
 fn inodes_that_nobody_uses_are_given_back() {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
-    if plain_dir().is_some() || version < vec![6, 18] {
-        println!("skipped: it takes a mount and Linux 6.18");
+    idle_inodes_are_given_back(Command::new(binary()));
+}
+
+#[test]
+fn without_prune_idle_inodes_are_given_back_by_name() {
+    idle_inodes_are_given_back(crate::old_kernels::pando_without("prune"));
+}
+
+fn idle_inodes_are_given_back(pando: Command) {
+    if plain_dir().is_some() {
         return;
     }
     const FILES: usize = 70_000;
-    let wired = Wired::start_with(1, &["--memory-max", "64MiB"]);
+    let mut wired = Wired::start(0);
+    wired.add_mount_by(pando, &["--memory-max", "64MiB"]);
     let folder = wired.mount(0).join("folder");
     fs::create_dir(&folder).unwrap();
     let path = |n: usize| folder.join(n.to_string());

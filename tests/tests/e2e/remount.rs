@@ -9,7 +9,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{binary, plain_dir, run, scratch, text, wait_for};
 use pando_tests::sys;
 
-use crate::local_cache::{SIZE, open_by_copy, wait_for_copies};
+use crate::local_cache::{SIZE, open_by_copy, skipped_without_passthrough, wait_for_copies};
 use crate::wiring::Wired;
 use crate::{refused, same};
 
@@ -77,7 +77,7 @@ fn remount_switches_between_read_only_and_writable() {
 
 #[test]
 fn write_after_remount_goes_to_the_file_and_not_to_its_local_copy() {
-    if !sys::is_root() || plain_dir().is_some() {
+    if !sys::is_root() || plain_dir().is_some() || skipped_without_passthrough() {
         return;
     }
     let cache = scratch();

@@ -119,6 +119,15 @@ impl Wired {
         self.mounts[index].1.id()
     }
 
+    pub fn server_pid(&self) -> u32 {
+        self.server.as_ref().unwrap().id()
+    }
+
+    /// What the first process of a mount has written to stderr.
+    pub fn mount_log(&self, index: usize) -> String {
+        fs::read_to_string(self.scratch.path().join(format!("mount-{index}.err"))).unwrap()
+    }
+
     pub fn signal_mount(&self, index: usize, signal: i32) {
         sys::signal(self.mounts[index].1.id(), signal).unwrap();
     }
