@@ -207,7 +207,11 @@ fn a_node_whose_disk_was_full_takes_part_again_once_there_is_room() {
         cluster.verb(&["shard", "transfer", "0", "3"]);
         (cluster.leader() == small).then_some(())
     });
-    let full = crate::full_disk::fill_under_server(cluster.pid(small).unwrap(), &disk.0, || Ballast::new(&disk));
+    let full = crate::full_disk::fill_under_server(cluster.pid(small).unwrap(), &disk.0, || {
+        // With its reserve the node would recover by itself, perhaps before its failure is seen.
+        fs::remove_file(disk.0.join("RESERVE")).unwrap();
+        Ballast::new(&disk)
+    });
     // Whoever leads, programs see no error.
     let mut made = 0;
     let problems = wait_for("a node whose disk is full", DEADLINE, || {
