@@ -1,0 +1,1 @@
+"""Makes the Debian package and the tarball from a built program."""

@@ -1,0 +1,89 @@
+"""Packs PANDO_BIN and checks the contents. `./dev package-test` installs and uses them."""
+
+import gzip
+import re
+import sys
+import tarfile
+import tempfile
+import tomllib
+import unittest
+from pathlib import Path
+
+from . import licenses
+from .shell import output
+
+
+class Contents(unittest.TestCase):
+    deb: str
+    tarball: str
+    # The unpacked packages by their prefixes.
+    roots: dict[str, Path]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        scratch = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        # Neither the builder's umask nor its settings may show in the packages.
+        builder = ["sh", "-c", 'umask 077; PANDO_TLS=/of/the/builder exec "$@"', "sh"]
+        made = output(*builder, sys.executable, "-Bm", "package", "--fast", scratch)
+        cls.deb, cls.tarball = made.splitlines()
+        output("dpkg-deb", "--raw-extract", cls.deb, scratch / "deb")
+        output("tar", "-xf", cls.tarball, "-C", scratch)
+        cls.roots = {"usr": scratch / "deb", "usr/local": Path(cls.tarball.removesuffix(".tar.gz"))}
+
+    def test_units_and_mount_helpers_call_the_packed_program(self) -> None:
+        for prefix, root in self.roots.items():
+            program = root / prefix / "bin/pando"
+            for helper in ("mount.pando", "mount.fuse.pando"):
+                self.assertTrue((root / "usr/sbin" / helper).samefile(program))
+            for unit in ("pando-server.service", "pando-mount@.service"):
+                text = (root / prefix / "lib/systemd/system" / unit).read_text()
+                path, *arguments = re.findall("ExecStart=(.*)", text)[0].split()
+                self.assertEqual(path, f"/{prefix}/bin/pando")
+                # An unknown flag is refused before --help is read.
+                output(program, *arguments, "--help")
+
+    def test_example_mount_fits_the_program_and_the_example_server(self) -> None:
+        root = self.roots["usr"]
+        text = (root / "etc/pando/server.toml").read_text()
+        server = tomllib.loads(text.replace("#listen =", "listen ="))
+        # The installation makes these two folders.
+        self.assertEqual(Path(server["data"]).parent, Path("/var/lib/pando"))
+        self.assertEqual(server["object_store"], "file:///var/lib/pando/objects")
+        mount = (root / "etc/pando/mounts/local.conf").read_text()
+        self.assertIn(f"PANDO_META={server['listen']}\n", mount)
+        known = re.findall(r"PANDO_\w+", output(root / "usr/bin/pando", "help", "mount"))
+        self.assertLessEqual(set(re.findall(r"PANDO_\w+", mount)), set(known))
+
+    def test_man_pages_and_completions_describe_the_flags(self) -> None:
+        for prefix, root in self.roots.items():
+            share = root / prefix / "share"
+            page = gzip.decompress((share / "man/man1/pando-mount.1.gz").read_bytes()).decode()
+            self.assertIn("staging", page)
+            self.assertNotIn("/of/the/builder", page)
+            for shell in ("bash-completion", "fish", "zsh"):
+                (completion,) = (share / shell).glob("*/*")
+                self.assertIn("local-cache", completion.read_text())
+
+    def test_every_dependency_has_its_licence(self) -> None:
+        tree = output("cargo", "tree", "--locked", "-ppando", "-enormal", "--prefix=none")
+        crates = set(re.findall(r"^(?!pando)(\S+) v(\S+)", tree, re.MULTILINE))
+        self.assertIn("rocksdb", dict(crates))
+        wanted = [f"\n{name} {version} (" for name, version in crates]
+        wanted += ["The LevelDB Authors", "LZ4 Library", "For Zstandard", "xxHash", "BoringSSL"]
+        for prefix, root in self.roots.items():
+            text = (root / prefix / "share/doc/pando/LICENSES-dependencies.txt").read_text()
+            self.assertEqual([words for words in wanted if words not in text], [])
+
+    def test_dependency_without_a_licence_text_is_refused(self) -> None:
+        with tempfile.TemporaryDirectory() as folder, self.assertRaisesRegex(SystemExit, "bare"):
+            licenses.texts({"name": "bare", "license": "MIT", "manifest_path": f"{folder}/x"})
+
+    def test_deb_declares_its_libraries_and_configuration(self) -> None:
+        self.assertIn("libstdc++6 (>= ", output("dpkg-deb", "--field", self.deb, "Depends"))
+        conffiles = (self.roots["usr"] / "DEBIAN/conffiles").read_text().split()
+        self.assertLessEqual({"/etc/pando/server.toml", "/etc/logrotate.d/pando"}, set(conffiles))
+
+    def test_files_belong_to_root_and_everybody_can_read_them(self) -> None:
+        with tarfile.open(self.tarball) as archive:
+            found = {(entry.uid, entry.gid, entry.mode) for entry in archive if not entry.issym()}
+        self.assertEqual(found, {(0, 0, 0o644), (0, 0, 0o755)})

@@ -1,0 +1,1 @@
+"""Tests in emulated machines: older kernels, and the installation of the packages."""
