@@ -99,7 +99,10 @@ impl Which {
     async fn must_reach(&self) -> anyhow::Result<Reached> {
         match self.reach().await? {
             Some(reached) => Ok(reached),
-            None => bail!("nothing runs on {0}; start it with `pando up --data {0}`", self.data()?.folder().display()),
+            None => bail!(
+                "nothing runs on {0}; start it with `pando up --data {0}`",
+                crate::escape::shell(self.data()?.folder())
+            ),
         }
     }
 

@@ -21,7 +21,7 @@ use rcgen::{
 };
 use serde_json::json;
 
-use crate::output;
+use crate::{escape, output};
 
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca-key.pem";
@@ -93,7 +93,7 @@ fn make_ca(folder: &Path, as_json: bool) -> anyhow::Result<()> {
     let certificate = params.self_signed(&key)?.pem();
     let texts = [(folder.join(CA_KEY), 0o600, key.serialize_pem()), (folder.join(CA_CERT), 0o644, certificate)];
     write_new(folder, &texts)?;
-    let (shown, until) = (folder.display(), until(&params));
+    let (shown, until) = (escape::shell(folder), until(&params));
     let text = output::Text::from_iter([
         format!("a CA is in {shown}, valid until {until}; keep {CA_KEY} to yourself: who has it can be anybody"),
         format!("try next: `pando cert node {shown} OUT` for each server, `client` for mounts, `admin` for yourself"),
@@ -132,7 +132,7 @@ fn sign(args: &Signed, role: Role, as_json: bool) -> anyhow::Result<()> {
     let files = TlsFiles::in_folder(&args.folder);
     let texts = [(files.key, 0o600, key.serialize_pem()), (files.cert, 0o644, certificate), (files.ca, 0o644, ca)];
     write_new(&args.folder, &texts)?;
-    let (shown, until, name) = (args.folder.display(), until(&params), role.name());
+    let (shown, until, name) = (escape::shell(&args.folder), until(&params), role.name());
     let text = format!("a certificate for {name} is in {shown}, valid until {until}; use it with --tls {shown}");
     let json = output::with_name(json!({ "role": name, "valid_until": until }), "folder", &args.folder);
     output::print(as_json, &json, &text)
@@ -145,14 +145,14 @@ fn open_ca(folder: &Path) -> anyhow::Result<(String, KeyPair)> {
         let text = File::open(&path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX));
         text.map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
-                anyhow!("there is no CA in {0}; make one with `pando cert ca {0}`", folder.display())
+                anyhow!("there is no CA in {0}; make one with `pando cert ca {0}`", escape::shell(folder))
             }
             _ => anyhow!("cannot read {} ({error}); name a folder of yours that `pando cert ca` made", path.display()),
         })
     };
     let (certificate, key, path) = (read(CA_CERT)?, read(CA_KEY)?, folder.join(CA_KEY));
     if fs::metadata(&path)?.mode() & 0o077 != 0 {
-        bail!("{0} can be read by others than its owner; make that impossible: chmod 600 {0}", path.display());
+        bail!("{0} can be read by others than its owner; make that impossible: chmod 600 {0}", escape::shell(&path));
     }
     // The decoder's own error may quote the file.
     let key = KeyPair::from_pem(&key).map_err(|_| anyhow!("{} holds no private key in PEM", path.display()))?;

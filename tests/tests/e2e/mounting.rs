@@ -163,7 +163,7 @@ fn process_of_an_old_copy_does_not_unmount_its_successor() {
     script(
         r#"
         up
-        for ending in old; do
+        for ending in old copy; do
             pando mount "$META" mnt > $ending.said & old=$!
             eventually grep ready $ending.said
             container /; copy=$!
@@ -214,13 +214,15 @@ fn busy_mount_does_not_list_the_umount_itself() {
 }
 
 #[test]
-fn hints_of_up_can_be_pasted() {
+fn hints_can_be_pasted() {
     script(
         r#"
         pando up --data "it's data" 'my $mnt' --daemon > said
         eval "$(grep -o 'pando status[^`]*' said)"
         eval "$(grep -o 'pando umount[^`]*' said)"
         rmdir 'my $mnt'
+        pando cert ca 'my ca' > said
+        eval "$(grep -o 'pando cert node[^`]*' said)"
         "#,
     );
 }
