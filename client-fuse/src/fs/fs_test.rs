@@ -300,10 +300,8 @@ async fn of_more_inodes_than_there_is_memory_for_the_kernel_is_asked_to_forget_o
     for name in ["a", "b", "c", "d"] {
         fs.mknod(new(name, ROOT), 0).await.unwrap();
     }
-    assert_eq!(
-        fs.getxattr(InodeId::ROOT, b"pando.metrics", 99).await.unwrap(),
-        Sized::Data(b"pando_inodes 5\n".into())
-    );
+    let metrics = fs.getxattr(InodeId::ROOT, b"pando.metrics", 999).await.unwrap();
+    assert!(matches!(metrics, Sized::Data(text) if text.ends_with(b"pando_read_ahead_bytes 0\npando_inodes 5\n")));
     // It may need some of them.
     let asked = |rounds: usize| {
         (0..rounds).for_each(|_| fs.give_back_idle());
