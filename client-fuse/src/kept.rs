@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use dashmap::DashMap;
+use dashmap::{DashMap, DashSet};
 use pando_client::Keeper;
 use pando_types::limits::LEASE_MS;
 use pando_types::{FileName, InodeId};
@@ -64,6 +64,8 @@ struct Inner {
     noted: AtomicUsize,
     /// Directories of which names are being dropped.
     dropping: Mutex<HashMap<InodeId, Dropping>>,
+    /// Moved directories whose old names the kernel has yet to forget.
+    forgetting: DashSet<InodeId>,
     kernel: OnceLock<Arc<dyn Kernel>>,
 }
 
@@ -269,15 +271,22 @@ impl Kept {
 
     /// The kernel shall not know anything by this name any more. Returns when that is so, or when the request that is waited for seems to
     /// wait for the caller. Needs a runtime.
-    pub(crate) async fn forget_name(&self, parent: InodeId, name: &[u8]) {
+    pub(crate) async fn forget_name(&self, moved: InodeId, parent: InodeId, name: &[u8]) {
         let Some(kernel) = self.0.kernel.get().cloned() else { return };
         let (own, directories) = (self.clone(), Arc::new(ByDirectory::from([(parent, vec![name.into()])])));
         self.begin_dropping(&kernel, &directories);
+        self.0.forgetting.insert(moved);
         tokio::spawn(async move {
             own.for_all_of(&kernel, &directories, Kernel::forget_name).await;
+            own.0.forgetting.remove(&moved);
             own.end_dropping(&directories);
         });
         self.dropped(parent).await;
+    }
+
+    /// Whether [`Kept::forget_name`] still waits for the lock of this directory's old parent.
+    pub(crate) fn is_forgetting(&self, moved: InodeId) -> bool {
+        self.0.forgetting.contains(&moved)
     }
 
     fn begin_dropping(&self, kernel: &Arc<dyn Kernel>, directories: &ByDirectory) {

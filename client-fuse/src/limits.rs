@@ -37,3 +37,8 @@ pub(crate) const LIMITED_READ_AHEAD_KB: u32 = 4096;
 pub(crate) const DEFAULT_READ_AHEAD_KB: u32 = 128;
 /// Fewer descriptors get a warning: a loader with 1,000 cached shards open needs 2,000.
 pub(crate) const DESCRIPTORS_MIN: u64 = 4096;
+/// A lookup waits this long for another program to unlock a moved directory's old parent: longer
+/// than a change of leader.
+pub(crate) const OLD_PARENT_WAIT_MAX: Duration = Duration::from_secs(15);
+/// The same if the caller cannot be seen in `/proc`, and so may hold that lock itself.
+pub(crate) const OLD_PARENT_BLIND_WAIT_MAX: Duration = Duration::from_secs(1);

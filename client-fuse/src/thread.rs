@@ -100,6 +100,17 @@ impl Thread {
         )
     }
 
+    /// Whether it sleeps in `rename` or one of its variants; `None` if that cannot be seen.
+    pub(crate) fn is_in_rename(self) -> Option<bool> {
+        Some(match self.read("syscall")?.split(' ').next()?.parse().ok()? {
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_rename | libc::SYS_renameat => true,
+            #[cfg(target_arch = "aarch64")]
+            38 => true, // renameat, which the crate libc does not name here
+            number => number == libc::SYS_renameat2,
+        })
+    }
+
     pub(crate) fn is_runnable(self) -> bool {
         self.read("stat").is_some_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('R')))
     }

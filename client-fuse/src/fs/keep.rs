@@ -10,7 +10,8 @@ use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 use super::Fs;
 use crate::directory_names::CachedLookup;
 use crate::kept::KEEP;
-use crate::limits::DIRECTORY_ATTR_AGE_MAX;
+use crate::limits::{DIRECTORY_ATTR_AGE_MAX, OLD_PARENT_BLIND_WAIT_MAX, OLD_PARENT_WAIT_MAX, SIGNAL_POLL_INTERVAL};
+use crate::thread::Thread;
 use crate::volume::Volume;
 
 /// Attributes of a directory that is spread over shards are gathered from all of them, and may be this old.
@@ -193,10 +194,30 @@ impl<V: Volume> Fs<V> {
             return;
         }
         if let Some((old, name)) = self.inodes.place(attr.inode).filter(|(old, _)| *old != parent) {
-            self.kept.forget_name(old, name.as_bytes()).await;
+            self.kept.forget_name(attr.inode, old, name.as_bytes()).await;
+        } else if self.kept.is_forgetting(attr.inode) {
+            Box::pin(self.wait_for_old_parent(attr.inode)).await;
         }
         // What was begun in a rename that held the lock ends between its two tries, if the second one waits here.
         self.kept.dropped(attr.inode).await;
+    }
+
+    /// While the old parent is locked, Linux fails the lookup with ESTALE and tries once more. That
+    /// try waits here, unless its own rename may hold the lock. The first try does not wait: the
+    /// lock's holder may need the new parent, which the lookup holds.
+    async fn wait_for_old_parent(&self, moved: InodeId) {
+        let began = Instant::now();
+        while self.kept.is_forgetting(moved) {
+            let patience = match Thread::asking().and_then(Thread::is_in_rename) {
+                Some(true) => Duration::ZERO,
+                Some(false) => OLD_PARENT_WAIT_MAX,
+                None => OLD_PARENT_BLIND_WAIT_MAX,
+            };
+            if began.elapsed() >= patience {
+                return;
+            }
+            tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
+        }
     }
 
     /// A name was moved by this mount, and the kernel has moved what it keeps of it along.

@@ -335,3 +335,32 @@ fn a_mount_that_does_not_answer_holds_nobody_up_for_long() {
     let sees = || (fs::metadata(&there).unwrap().len() == 5).then_some(());
     wait_for("the mount that was stopped to see the change", Duration::from_secs(5), sees);
 }
+
+#[test]
+fn moved_directory_is_found_while_another_program_waits_in_its_old_parent() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let wired = Wired::start_with(3, &["--sync-names"]);
+    let [here, mover, frozen] = [0, 1, 2].map(|mount| wired.mount(mount));
+    ["old/moved", "new", "third/d"].iter().for_each(|path| fs::create_dir_all(mover.join(path)).unwrap());
+    fs::write(mover.join("old/moved/file"), "bytes").unwrap();
+    fs::read(here.join("old/moved/file")).unwrap();
+    fs::rename(mover.join("old/moved"), mover.join("new/moved")).unwrap();
+    wait_for("a mount caches a name", Duration::from_secs(60), || {
+        let lookups = || wired.number(2, "operation_seconds_count{operation=\"lookup\"}");
+        fs::metadata(frozen.join("third/d")).unwrap();
+        let before = lookups();
+        fs::metadata(frozen.join("third/d")).unwrap();
+        (lookups() == before).then_some(())
+    });
+    wired.signal_mount(2, libc::SIGSTOP);
+    let found = std::thread::scope(|scope| {
+        // It keeps `old` locked until the lease of the frozen mount has run out.
+        scope.spawn(|| fs::rename(here.join("third/d"), here.join("old/d")).unwrap());
+        std::thread::sleep(Duration::from_millis(300));
+        fs::metadata(here.join("new/moved"))
+    });
+    wired.signal_mount(2, libc::SIGCONT);
+    assert!(found.unwrap().is_dir());
+}
