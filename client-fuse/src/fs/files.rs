@@ -130,7 +130,8 @@ impl<V: Volume> Fs<V> {
         if to.from_page && self.appending.contains(&HandleId(to.handle)) {
             return None;
         }
-        if to.kills_privileges() && self.loses_setgid(to.caller, to.inode) || self.write_exposes_padding(to, data.len())
+        if self.may_clear_setgid(to) && self.loses_setgid(to.caller, to.inode)
+            || self.write_exposes_padding(to, data.len())
         {
             return None;
         }
@@ -160,7 +161,7 @@ impl<V: Volume> Fs<V> {
             if !to.from_page {
                 self.abandoned.wait_turn(Effect::Change(to.inode)).await;
             }
-            if to.kills_privileges() {
+            if self.may_clear_setgid(to) {
                 self.clear_setgid_for_change(to.caller, to.inode).await?;
             }
             self.drop_bypassed_pages(to, data.len()).await;
@@ -259,6 +260,11 @@ impl<V: Volume> Fs<V> {
         self.clear_setgid_for_change(caller, to.0).await?;
         let copied = self.volume.copy_range(HandleId(from.0), from.1, HandleId(to.1), to.2, length).await?;
         if copied > 0 {
+            if !self.features().direct_io_mmap {
+                // Linux 5.10 does not raise its size after a copy, and this writer may read pages.
+                let since = self.volume.moment();
+                self.prepare_size(&self.volume.getattr(to.0).await?, since).await;
+            }
             self.prepare_extension(to.0, to.2 + copied).await;
         }
         self.bytes_changed(caller, to.0).await?;

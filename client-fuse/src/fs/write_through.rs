@@ -12,6 +12,11 @@ impl<V: Volume> Fs<V> {
         self.pages.with(to.inode, |file| file.cached_writers.contains(&to.handle)) == Some(true)
     }
 
+    /// Linux 5.10 marks only direct writes as those of a caller without privileges.
+    pub(super) fn may_clear_setgid(&self, to: WriteTo) -> bool {
+        to.kills_privileges() || !self.features().direct_io_mmap && !to.from_page && self.writes_through_pages(to)
+    }
+
     /// Whether a direct write changes bytes that the kernel may have cached and will not drop.
     pub(super) fn write_bypasses_pages(&self, to: WriteTo) -> bool {
         !self.features().direct_io_mmap
