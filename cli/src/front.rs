@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use pando_client::{BUFFER_BYTES_MIN, Client, ClientConfig, Local, LocalCache, Staging, Tls};
+use pando_client::{
+    AttrChange, BUFFER_BYTES_MIN, Client, ClientConfig, FsError, InodeId, Local, LocalCache, Staging, Tls,
+};
 use pando_client_fuse::{MountOptions, Squash};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
@@ -170,6 +172,9 @@ impl Front {
             // A server in this process answers at once, and the signal then ends it in order.
             () = stop.wait(), if is_remote => bail!("stopped before {} was mounted", point.path().display()),
         };
+        if !is_remote && let Err(error) = own_empty_root(&client).await {
+            tracing::warn!(%error, "the top directory stays root's");
+        }
         let on_mounted = || {
             drop(reservation);
             self.announce(ready).map(|()| made.keep())
@@ -245,6 +250,20 @@ impl Front {
         }
         Ok(())
     }
+}
+
+/// A new file system belongs to root, so another user who runs `pando up` could not write to it.
+async fn own_empty_root(client: &Client) -> Result<(), FsError> {
+    let (user, group) = (nix::unistd::geteuid(), nix::unistd::getegid());
+    if user.is_root() {
+        return Ok(());
+    }
+    let root = client.getattr(InodeId::ROOT).await?;
+    if root.uid == 0 && root.size == 0 {
+        let change = AttrChange { uid: Some(user.as_raw()), gid: Some(group.as_raw()), ..AttrChange::default() };
+        client.setattr(InodeId::ROOT, change, None, None).await?;
+    }
+    Ok(())
 }
 
 /// Waits until the mount answers as any program would see it.

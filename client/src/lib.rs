@@ -38,6 +38,7 @@ pub use meta::snapshot_access::SnapshotAncestor;
 pub use meta::{Meta, Renamed, Unlinked};
 pub use pando_rpc::{CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
 pub use pando_types::ErrorKind;
+pub use pando_types::command::AttrChange;
 pub use pando_types::comparison::Comparison;
 pub use pando_types::input;
 pub use pando_types::limits;

@@ -98,9 +98,7 @@ fn root_can_close_a_file_of_a_users_mount_but_not_open_one() {
         cp "$(command -v dd)" root-dd; chmod u+s root-dd
         echo "user:x:1000:1000::$PWD:/bin/sh" > passwd; mount --bind passwd /etc/passwd
         as_user="setpriv --reuid 1000 --regid 1000 --clear-groups env HOME=$PWD"
-        $as_user ./pando up --data data mnt --daemon --json > ready
-        ./pando mount "$(grep -o '127[0-9.]*:[0-9]*' ready)" second --daemon --log log; chown 1000 second
-        ./pando umount second
+        $as_user ./pando up --data data mnt --daemon
         $as_user sh -ec 'echo written | ./root-dd > mnt/file; grep -q written mnt/file'
         if cat mnt/file; then exit 1; fi
         $as_user ./pando umount mnt"#;
