@@ -25,7 +25,7 @@ const READY_TIMEOUT: Duration = Duration::from_millis(800);
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct MonitorArgs {
     /// Serve /metrics, /healthz and /readyz at HOST:PORT, like 127.0.0.1:7480
-    #[arg(long, value_name = "ADDRESS", env = "PANDO_HTTP", help_heading = "Monitoring")]
+    #[arg(long, value_name = "ADDRESS", value_parser = with_port, env = "PANDO_HTTP", help_heading = "Monitoring")]
     pub http: Option<String>,
     /// Permit an --http address that other machines can reach; it has no TLS and no password
     #[arg(long, env = "PANDO_HTTP_ALLOW_REMOTE", help_heading = "Monitoring")]
@@ -33,6 +33,11 @@ pub struct MonitorArgs {
     /// Log each operation that takes this long, like 200ms, or `off` [default: 1s]
     #[arg(long, value_name = "TIME", value_parser = threshold, env = "PANDO_SLOW_OPERATION", help_heading = "Monitoring")]
     pub slow_operation: Option<Duration>,
+}
+
+fn with_port(address: &str) -> Result<String, &'static str> {
+    let has_port = address.trim().rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    has_port.then(|| address.to_owned()).ok_or("write HOST:PORT, like 127.0.0.1:7480")
 }
 
 /// Parses the value of `--slow-operation`.

@@ -27,6 +27,7 @@ use crate::shard::ShardError;
 use ground::Ground;
 use reserve::Reserve;
 
+mod availability;
 mod damage;
 mod ground;
 mod last_map;

@@ -3,6 +3,7 @@
 //! Decoding is done (rpc), the work is done below (`shard.rs`, engine). Nothing here changes anything by itself.
 //! Invariants: whatever a client sends is answered; a request routed by another shard map than ours is not carried out.
 
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use pando_rpc::{Handler, Role};
@@ -36,6 +37,8 @@ pub struct Service {
     /// One check of everything at a time.
     checking: Arc<tokio::sync::Mutex<()>>,
     detached: detached::Permits,
+    /// Replicas here whose shard had no leader with a majority at the last look.
+    pub(crate) leaderless: Arc<AtomicUsize>,
 }
 
 /// Who answers.

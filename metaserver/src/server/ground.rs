@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use super::reserve::Reserve;
-use super::{ServerError, damage, last_map, removal};
+use super::{ServerError, availability, damage, last_map, removal};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::node::{Node, Parts, Place};
@@ -101,6 +101,7 @@ impl Ground {
         let (data, folders) = (self.config.data.clone(), [self.log.clone(), self.state.clone()]);
         let _tasks = Tasks(vec![
             tokio::spawn(last_map::keep_current(data, node.replicas.cluster.clone())).abort_handle(),
+            tokio::spawn(availability::watch(node.replicas.clone(), self.service.leaderless.clone())).abort_handle(),
             tokio::spawn(removal::watch(node.replicas.clone())).abort_handle(),
             tokio::spawn(damage::discard_set_aside(folders, node.replicas.clone())).abort_handle(),
         ]);

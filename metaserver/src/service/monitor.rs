@@ -2,6 +2,8 @@
 //!
 //! Invariant: a scrape reads memory only, so it is answered also without a majority.
 
+use std::sync::atomic::Ordering;
+
 use futures::future::{BoxFuture, try_join_all};
 use pando_metrics::{Operation, Page, SERVER, note_op_id, request_kind};
 use pando_types::request::{Replica, RequestMessage, Response};
@@ -43,7 +45,8 @@ impl Service {
         page.number("server_replicas", "Replicas on this node", replicas.len() as u64);
         let leading = count(&|replica| replica.leader == Some(here.cluster.node));
         page.number("server_leading_replicas", "Replicas that lead their shard", leading);
-        page.number("server_leaderless_replicas", "Replicas that know no leader", count(&|r| r.leader.is_none()));
+        let leaderless = self.leaderless.load(Ordering::Relaxed) as u64;
+        page.number("server_leaderless_replicas", "Replicas that reach no leader with a majority", leaderless);
         page.number("server_failed_replicas", "Replicas stopped by an error", count(&|r| !r.working));
         let terms = replicas.iter().map(|replica| replica.term).sum();
         page.number("server_terms", "Sum of the replicas' Raft terms; grows with each election", terms);

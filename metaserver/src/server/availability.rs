@@ -1,0 +1,37 @@
+//! Watches whether this node's shards have a leader with a majority, for the log and the metrics.
+//!
+//! A replica's own view does not tell: without a majority it keeps naming its last leader.
+//! Invariant: an election alone writes no line; an outage writes one as it starts and one as it ends.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use tracing::warn;
+
+use crate::replicas::Replicas;
+
+/// Between two rounds, and the time that a leader has for its answer.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// Failed rounds in a row that are more than an election.
+const OUTAGE_ROUNDS: u32 = 3;
+
+/// Keeps `leaderless` current until it is dropped.
+pub(super) async fn watch(here: Arc<Replicas>, leaderless: Arc<AtomicUsize>) {
+    let mut failed_rounds = 0;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let ids: Vec<_> = here.shards().iter().map(|shard| shard.id).collect();
+        let reads = join_all(ids.into_iter().map(|id| tokio::time::timeout(INTERVAL, here.totals(id)))).await;
+        let shards = reads.iter().filter(|read| !matches!(read, Ok(Ok(_)))).count();
+        leaderless.store(shards, Ordering::Relaxed);
+        if shards == 0 && failed_rounds >= OUTAGE_ROUNDS {
+            warn!("every shard of this node has a leader again");
+        }
+        failed_rounds = if shards == 0 { 0 } else { failed_rounds + 1 };
+        if failed_rounds == OUTAGE_ROUNDS {
+            warn!(shards, "this node reaches no leader with a majority; `pando status` says what to do");
+        }
+    }
+}
