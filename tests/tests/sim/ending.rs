@@ -30,9 +30,11 @@ pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Op
         }
     }
     let (first, _) = &mut clients[0];
-    let in_tree = shared::walk(first, ledger).await;
+    shared::walk(first, ledger).await;
     let replicas = world.nodes().len().min(3);
     nothing_half_done(world, replicas).await;
+    // Counted only now: a listing does not show fragments before the first names move to them.
+    let in_tree = shared::walk(first, ledger).await;
     let inodes = sound(world, replicas).await;
     assert_eq!(in_tree, inodes, "inodes that a walk from the root finds, and that there are");
 }
