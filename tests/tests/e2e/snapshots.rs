@@ -288,9 +288,12 @@ fn a_repository_is_whole_in_snapshots_that_are_taken_while_git_and_cargo_work() 
         let mut taken = Vec::new();
         while !committing.is_finished() {
             let before = commits.load(Ordering::SeqCst);
+            let began = std::time::Instant::now();
             fs::create_dir(repo.join(format!(".snap/{}", taken.len()))).unwrap();
             taken.push(before);
-            sleep(Duration::from_millis(60));
+            // Paced by the machine's speed, or a slow one would get ever more snapshots to check.
+            let in_this_commit = taken.iter().filter(|commits| **commits == before).count() as u32;
+            sleep(Duration::from_millis(60) * in_this_commit + began.elapsed());
         }
         committing.join().unwrap();
         building.join().unwrap();
