@@ -5,6 +5,7 @@
 
 pub mod acl;
 pub mod attr;
+pub mod caller;
 pub mod codec;
 pub mod command;
 pub mod comparison;
