@@ -10,6 +10,7 @@ mod access_snapshots;
 mod appends;
 mod certificates;
 mod checkpoints;
+mod client_library;
 mod clocks;
 mod clones;
 mod coherence;
