@@ -1,7 +1,8 @@
-//! Which cluster a verb talks to: that of an address, a mount, or a data folder of this machine.
+//! Finds and connects to the cluster of a verb: by address, by mount or by data directory.
 //!
-//! Invariants: a server is started here only for a folder that no running server uses, and it is stopped before the verb
-//! ends; an address left by a server that was killed is never taken for that of another one that has its port now.
+//! Invariants: a temporary server is started only on a data directory that no server uses, and is
+//! stopped before the verb ends. The address that a killed server left behind is ignored if a
+//! server of another cluster has taken its port.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -19,16 +20,16 @@ use crate::data::{Address, Published};
 use crate::mount_attribute;
 use crate::tls::Certificates;
 
-/// A server on this machine accepts within this, or is not there.
+/// A server on this machine that does not accept a connection within this time counts as stopped.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
-/// How often a verb that waits checks a working cluster.
+/// Interval between health checks while a verb waits for a working cluster.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
-/// The same at first, and after a check that found an outage.
+/// Delay before the first health check, and after a check that found an outage.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(300);
-/// A verb gives up after so many checks in a row found an outage; one may be a slow moment.
+/// A verb fails after this many consecutive checks found an outage. A single one may be a delay.
 const OUTAGES_MAX: u32 = 3;
 
-/// A mistake on the command line that the parser cannot see. The exit code is that of usage.
+/// A command line error that clap cannot detect. It ends the program with exit code 2.
 #[derive(Debug)]
 pub struct Mistake(String);
 
@@ -38,20 +39,20 @@ impl fmt::Display for Mistake {
     }
 }
 
-/// How a verb is told which cluster it is for.
+/// The arguments that select a cluster.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Which {
-    /// HOST:PORT of metadata servers, or a mount point; without it, the server that runs on --data
+    /// HOST:PORT of metadata servers, or a mount point [default: the server that runs on --data]
     #[arg(value_name = "META", env = "PANDO_META")]
     meta: Option<String>,
-    /// Folder of the data [default: ~/.local/share/pando]
+    /// Data directory [default: ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
     certificates: Certificates,
 }
 
-/// A cluster of which a node is alive.
+/// A cluster in which at least one node answers.
 struct Reached {
     address: String,
     pool: Pool,
@@ -59,25 +60,25 @@ struct Reached {
 }
 
 impl Which {
-    /// The state of the cluster, and the address that was asked. Needs no majority.
+    /// Returns the address that was asked and the state of the cluster. Needs no majority.
     pub async fn report(&self) -> anyhow::Result<(String, ClusterReport)> {
         let reached = self.must_reach().await?;
         Ok((reached.address, reached.report?))
     }
 
-    /// The ids of a verb, and its cluster. META may stand after the ids or before them.
+    /// Separates the numeric ids of a verb from META, which may come before or after them.
     pub fn with_ids<const N: usize>(&self, words: [&str; N]) -> anyhow::Result<(Which, [u32; N])> {
         let is_id = |word: &str| word.parse::<u32>().is_ok();
         let (which, words) = self.reordered(words, |first, last| !is_id(first) && is_id(last));
         let mut ids = [0; N];
         for (id, word) in ids.iter_mut().zip(words) {
             let hint = "give the number that `pando node list` or `pando shard list` shows";
-            *id = word.parse().map_err(|_| anyhow::Error::msg(Mistake(format!("'{word}' is no id; {hint}"))))?;
+            *id = word.parse().map_err(|_| anyhow::Error::msg(Mistake(format!("'{word}' is not an id; {hint}"))))?;
         }
         Ok((which, ids))
     }
 
-    /// The same for a verb that takes a directory.
+    /// Separates the directory argument of a verb from META, which may come before or after it.
     pub fn with_directory<'a>(&'a self, word: &'a str) -> (Which, &'a str) {
         let (which, [word]) = self.reordered([word], |first, last| servers(first).is_some() && servers(last).is_none());
         (which, word)
@@ -106,7 +107,7 @@ impl Which {
         }
     }
 
-    /// `None`: there is no META, and no server runs on the data folder.
+    /// Returns `None` if META is not given and no server runs on the data directory.
     async fn reach(&self) -> anyhow::Result<Option<Reached>> {
         let (address, cluster) = match &self.meta {
             Some(meta) => (resolve(meta)?, None),
@@ -146,7 +147,8 @@ fn resolve(meta: &str) -> anyhow::Result<String> {
     }
     let path = Path::new(meta);
     let mount = mount_attribute::enclosing(path);
-    // In a working directory inside a mount, a host name without its port is no path.
+    // A host name without a port is not a relative path, even if the working directory is in a
+    // mount.
     let is_path = meta.contains('/') || meta == "." || mount.as_ref().is_none_or(|(point, _)| point.ends_with(path));
     match (mount_attribute::read(path, "origin"), mount) {
         (Ok(origin), _) if is_path => Ok(origin.split_once(' ').map_or("", |(_, addresses)| addresses).to_owned()),
@@ -157,27 +159,26 @@ fn resolve(meta: &str) -> anyhow::Result<String> {
         ),
         _ => bail!(
             "'{meta}' is neither HOST:PORT nor a mount of Pando; give an address like meta-1:7420, a mount point, \
-             or a data folder with --data"
+             or a data directory with --data"
         ),
     }
 }
 
-/// A connection, and what must be stopped after it.
+/// A connection to a cluster, with the temporary server if one was started.
 pub struct Connection {
-    /// To the cluster.
     pub meta: Meta,
     #[cfg(feature = "server")]
     server: Option<pando_metaserver::Server>,
 }
 
 impl Connection {
-    /// To the running server.
+    /// Connects to a running cluster.
     pub async fn open(which: &Which) -> anyhow::Result<Connection> {
         let reached = which.must_reach().await?;
         Connection::to(reached.address, reached.pool).await
     }
 
-    /// To the running server; if none runs on the folder, to one that is started for this verb alone.
+    /// Connects to a running cluster, or starts a temporary server on the data directory.
     pub async fn open_or_start(which: &Which) -> anyhow::Result<Connection> {
         match which.reach().await? {
             Some(reached) => Connection::to(reached.address, reached.pool).await,
@@ -185,7 +186,7 @@ impl Connection {
         }
     }
 
-    /// Waits for a call, but fails with the cause soon after the cluster is without a majority.
+    /// Waits for `call`. Fails early, with the cause, if the cluster loses its majority.
     pub async fn watch<T>(&self, call: impl Future<Output = Result<T, FsError>>) -> anyhow::Result<T> {
         tokio::select! {
             done = call => done.map_err(|e| anyhow!(e.detail)),
@@ -237,7 +238,7 @@ impl Connection {
         )
     }
 
-    /// Says goodbye, and stops what was started.
+    /// Ends the session and stops the temporary server, if any.
     pub async fn close(self) -> anyhow::Result<()> {
         self.meta.close().await;
         #[cfg(feature = "server")]

@@ -1,8 +1,4 @@
-//! `pando cert ca|node|admin|client|show`: a small CA for a first cluster, and certificates of it.
-//!
-//! Not here: what a certificate lets its holder do (rpc, metaserver). Any other CA will do as well, if its certificates have
-//! the role as DNS name: docs/design/2026-12-01-tls.md.
-//! Invariants: no file is written over; only their owner can read keys; no key is printed.
+//! `pando cert ca|node|admin|client|show`: creates and shows certificates.
 
 mod show;
 
@@ -26,12 +22,12 @@ use crate::{escape, output};
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca-key.pem";
 const DAY_SECONDS: u64 = 24 * 3600;
-/// Longest life of a certificate, in days; a CA has it.
+/// The longest lifetime of a certificate, and the lifetime of every CA.
 const DAYS_MAX: u64 = 3650;
-/// Certificates are valid from a little before now on: clocks differ.
+/// Certificates are backdated by this much, because clocks differ.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(3600);
 
-/// Make certificates, so that only members of a cluster talk to each other
+/// Create and show the TLS certificates of a cluster
 #[derive(Debug, clap::Args)]
 pub struct Cert {
     #[command(subcommand)]
@@ -40,17 +36,17 @@ pub struct Cert {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Make a CA, which signs the certificates of a cluster
+    /// Create a certificate authority (CA) for a cluster
     Ca(Ca),
-    /// Make a certificate for a metadata server
+    /// Create a certificate for a metadata server
     Node(Signed),
-    /// Make a certificate for who changes the cluster: its nodes, its shards
+    /// Create a certificate for an administrator, who may change nodes and shards
     Admin(Signed),
-    /// Make a certificate for mounts
+    /// Create a certificate for mounts
     Client(Signed),
-    /// Show the role of a certificate, and until when it is valid
+    /// Show the role and the validity period of a certificate
     Show {
-        /// Folder of a certificate or of a CA
+        /// Directory of a certificate or a CA
         #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
@@ -58,25 +54,24 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct Ca {
-    /// Folder to make it in
+    /// Directory to create the CA in
     #[arg(value_name = "DIR")]
     folder: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 struct Signed {
-    /// Folder of the CA
+    /// Directory of the CA
     #[arg(value_name = "DIR")]
     ca: PathBuf,
-    /// Folder to make the certificate in, for --tls
+    /// Directory to create the certificate in; pass it to --tls
     #[arg(value_name = "OUT")]
     folder: PathBuf,
-    /// How long it is valid, like 90d or 8h; it ends with its CA at the latest
+    /// Lifetime, like 90d or 8h; a certificate never outlives its CA
     #[arg(long, value_name = "TIME", value_parser = lifetime, default_value = "365d", env = "PANDO_CERT_VALID")]
     valid: Duration,
 }
 
-/// Runs the verb.
 pub fn run(args: &Cert, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
         Verb::Ca(ca) => make_ca(&ca.folder, as_json),
@@ -95,13 +90,13 @@ fn make_ca(folder: &Path, as_json: bool) -> anyhow::Result<()> {
     write_new(folder, &texts)?;
     let (shown, until) = (escape::shell(folder), until(&params));
     let text = output::Text::from_iter([
-        format!("a CA is in {shown}, valid until {until}; keep {CA_KEY} to yourself: who has it can be anybody"),
+        format!("created a CA in {shown}, valid until {until}; keep {CA_KEY} secret: it can sign for any role"),
         format!("try next: `pando cert node {shown} OUT` for each server, `client` for mounts, `admin` for yourself"),
     ]);
     output::print(as_json, &output::with_name(json!({ "valid_until": until }), "folder", folder), text)
 }
 
-/// All CAs have one name, so that nothing of a CA's certificate has to be read to sign with its key.
+/// All CAs have the same name, so signing does not have to parse the CA's certificate.
 fn authority() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "Pando CA");
@@ -121,7 +116,7 @@ fn sign(args: &Signed, role: Role, as_json: bool) -> anyhow::Result<()> {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     last(&mut params, args.valid);
-    // Handshakes ignore the dates of a CA, so its end is enforced here.
+    // Handshakes ignore the dates of a CA, so its expiry is enforced here.
     let ca_end = CertificateInfo::of_ca(&args.ca.join(CA_CERT))?.valid_until;
     if ca_end <= SystemTime::now() {
         bail!("the CA in {} has expired; make a new one with `pando cert ca`", args.ca.display());
@@ -133,12 +128,12 @@ fn sign(args: &Signed, role: Role, as_json: bool) -> anyhow::Result<()> {
     let texts = [(files.key, 0o600, key.serialize_pem()), (files.cert, 0o644, certificate), (files.ca, 0o644, ca)];
     write_new(&args.folder, &texts)?;
     let (shown, until, name) = (escape::shell(&args.folder), until(&params), role.name());
-    let text = format!("a certificate for {name} is in {shown}, valid until {until}; use it with --tls {shown}");
+    let text = format!("created a certificate for {name} in {shown}, valid until {until}; use it with --tls {shown}");
     let json = output::with_name(json!({ "role": name, "valid_until": until }), "folder", &args.folder);
     output::print(as_json, &json, &text)
 }
 
-/// A CA's certificate, and its key.
+/// Reads the certificate and the key of a CA.
 fn open_ca(folder: &Path) -> anyhow::Result<(String, KeyPair)> {
     let read = |name: &str| {
         let path = folder.join(name);
@@ -147,12 +142,12 @@ fn open_ca(folder: &Path) -> anyhow::Result<(String, KeyPair)> {
             ErrorKind::NotFound => {
                 anyhow!("there is no CA in {0}; make one with `pando cert ca {0}`", escape::shell(folder))
             }
-            _ => anyhow!("cannot read {} ({error}); name a folder of yours that `pando cert ca` made", path.display()),
+            _ => anyhow!("cannot read {} ({error}); give a readable directory from `pando cert ca`", path.display()),
         })
     };
     let (certificate, key, path) = (read(CA_CERT)?, read(CA_KEY)?, folder.join(CA_KEY));
     if fs::metadata(&path)?.mode() & 0o077 != 0 {
-        bail!("{0} can be read by others than its owner; make that impossible: chmod 600 {0}", escape::shell(&path));
+        bail!("{0} is accessible to other users; run: chmod 600 {0}", escape::shell(&path));
     }
     // The decoder's own error may quote the file.
     let key = KeyPair::from_pem(&key).map_err(|_| anyhow!("{} holds no private key in PEM", path.display()))?;
@@ -164,27 +159,27 @@ fn last(params: &mut CertificateParams, valid: Duration) {
     (params.not_before, params.not_after) = ((now - CLOCKS_DIFFER).into(), (now + valid).into());
 }
 
-/// The end of a certificate's life, as RFC 3339 has it.
+/// The expiry time in RFC 3339 format.
 fn until(params: &CertificateParams) -> String {
     let end = params.not_after;
     format!("{}T{:02}:{:02}:{:02}Z", end.date(), end.hour(), end.minute(), end.second())
 }
 
-/// Writes files that are not there yet, each with its mode.
+/// Writes new files, given as (path, mode, content). Fails if any of them exists.
 fn write_new(folder: &Path, files: &[(PathBuf, u32, String)]) -> anyhow::Result<()> {
     if let Some((taken, ..)) = files.iter().find(|(path, ..)| path.exists()) {
-        bail!("{} is there already and is not written over; name a new folder", taken.display());
+        bail!("{} exists already and is not overwritten; give a new directory", taken.display());
     }
-    fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     for (path, mode, text) in files {
         let file = OpenOptions::new().write(true).create_new(true).mode(*mode).open(path);
         let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
-        written.with_context(|| format!("cannot write {}; check its folder's owner and disk", path.display()))?;
+        written.with_context(|| format!("cannot write {}; check permissions and free space", path.display()))?;
     }
     Ok(())
 }
 
-/// `365d`, `8h`, `30m`, `10s`.
+/// Parses a lifetime like `365d`, `8h`, `30m` or `10s`.
 fn lifetime(text: &str) -> Result<Duration, String> {
     let wrong = || format!("write it like 365d or 8h, {DAYS_MAX}d at most");
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -208,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificates_say_what_they_are_for_and_are_never_written_over() {
+    fn certificates_have_their_role_and_are_never_overwritten() {
         let dir = tempfile::tempdir().expect("a directory");
         let ca = dir.path().join("ca");
         let signed =
@@ -225,7 +220,7 @@ mod tests {
         let files =
             || [ca.join(CA_KEY), dir.path().join("node.pando/key.pem")].map(|path| fs::read(path).expect("a key"));
         let before = files();
-        assert!(make_ca(&ca, true).expect_err("there").to_string().contains("is not written over"));
+        assert!(make_ca(&ca, true).expect_err("the CA exists").to_string().contains("is not overwritten"));
         assert!(sign(&signed("node.pando"), Role::Admin, true).is_err());
         assert_eq!(files(), before);
         fs::set_permissions(ca.join(CA_KEY), std::os::unix::fs::PermissionsExt::from_mode(0o644)).expect("own file");
@@ -252,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn lifetimes_are_read() {
+    fn lifetime_parser_accepts_units_and_refuses_bad_values() {
         for (text, seconds) in [("10s", 10), ("30m", 1800), ("8h", 28_800), ("365d", 31_536_000)] {
             assert_eq!(lifetime(text), Ok(Duration::from_secs(seconds)), "{text}");
         }

@@ -1,4 +1,4 @@
-//! `pando checkpoint ...`: checkpoints that many ranks write and that appear at once.
+//! `pando checkpoint ...`: checkpoints that many ranks write and that appear atomically.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use crate::{escape, human, size};
 /// Files that are checked at once.
 const THREADS: usize = 16;
 
-/// Write, list, check and delete checkpoints that appear at once when all ranks have written theirs
+/// Publish, list, verify and delete checkpoints that many ranks write
 #[derive(Debug, clap::Args)]
 pub struct Checkpoint {
     #[command(subcommand)]
@@ -27,47 +27,47 @@ pub struct Checkpoint {
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Print the directory to write a checkpoint into; every rank may ask
+    /// Print the directory to write a checkpoint into; every rank may call this
     Begin {
         /// The checkpoint, as DIRECTORY/NAME
         path: PathBuf,
     },
-    /// Say that a rank has written all its files; the last one makes the checkpoint appear
+    /// Mark a rank as finished; the last rank publishes the checkpoint atomically
     Done {
         /// The checkpoint, as DIRECTORY/NAME
         path: PathBuf,
-        /// Which rank, from 0 on; as Slurm, Open MPI or PMI say, or the only one, if nothing is said
+        /// Number of this rank, from 0 [default: from Slurm, Open MPI or PMI, else 0]
         #[arg(long, env = "RANK")]
         rank: Option<u32>,
-        /// How many there are
+        /// Number of ranks [default: from Slurm, Open MPI or PMI, else 1]
         #[arg(long, env = "WORLD_SIZE")]
         ranks: Option<u32>,
     },
-    /// Show the checkpoints of a directory, the latest first
+    /// List the checkpoints of a directory, newest first
     List {
-        /// The directory
+        /// Directory that holds the checkpoints
         directory: PathBuf,
         #[command(flatten)]
         listing: Listing,
     },
-    /// Read every byte of a checkpoint from where it is stored, and compare it with its checksum
+    /// Read a whole checkpoint, bypassing caches, and verify its checksums
     Verify {
-        /// The checkpoint
+        /// The checkpoint, as DIRECTORY/NAME
         path: PathBuf,
     },
-    /// Delete what was begun in a directory and is not whole; not while ranks write
+    /// Delete the unfinished checkpoints of a directory; do not run this while ranks write
     Discard {
-        /// The directory
+        /// Directory that holds the checkpoints
         directory: PathBuf,
         /// Show what would be deleted, and delete nothing
         #[arg(long)]
         dry_run: bool,
     },
-    /// Delete all but the latest checkpoints of a directory
+    /// Delete all but the newest checkpoints of a directory
     Prune {
-        /// The directory
+        /// Directory that holds the checkpoints
         directory: PathBuf,
-        /// How many to keep
+        /// Number of checkpoints to keep
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), env = "PANDO_CHECKPOINT_KEEP")]
         keep: u32,
         /// Show what would be deleted, and delete nothing
@@ -76,7 +76,6 @@ enum What {
     },
 }
 
-/// Runs the verb.
 pub fn run(args: &Checkpoint, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.what {
         What::Begin { path } => {
@@ -89,7 +88,7 @@ pub fn run(args: &Checkpoint, as_json: bool) -> anyhow::Result<ExitCode> {
             let (rank, ranks) = place_in_job(*rank, *ranks)?;
             let progress = checkpoint::done(path, rank, ranks, rank_started());
             let (published, text) = match progress.with_context(|| path.display().to_string())? {
-                Progress::Published => (true, format!("{} is there", path.display())),
+                Progress::Published => (true, format!("{} is published", path.display())),
                 Progress::Waiting(done) => {
                     (false, format!("{done} of {ranks} ranks {} done", if done == 1 { "is" } else { "are" }))
                 }
@@ -110,14 +109,14 @@ pub fn run(args: &Checkpoint, as_json: bool) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What is not said is known from the launcher. Without either there is one rank.
+/// Returns (rank, number of ranks) from the flags, else from the launcher, else (0, 1).
 fn place_in_job(rank: Option<u32>, ranks: Option<u32>) -> anyhow::Result<(u32, u32)> {
     let known = rank_of_launcher();
     match (rank.or(known.map(|known| known.0)), ranks.or(known.map(|known| known.1))) {
         (Some(rank), Some(ranks)) => Ok((rank, ranks)),
         (None, None | Some(1)) => Ok((0, 1)),
-        (None, _) => anyhow::bail!("there are several ranks; say with --rank which one this is"),
-        (_, None) => anyhow::bail!("say with --ranks how many ranks there are"),
+        (None, _) => anyhow::bail!("there are several ranks; give this one's number with --rank"),
+        (_, None) => anyhow::bail!("give the number of ranks with --ranks"),
     }
 }
 
@@ -174,10 +173,10 @@ fn verify(path: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
     let total = total.with_context(|| format!("cannot read {}", path.display()))?;
     complain(&total);
     let text = match total.failed {
-        0 if total.files == 1 => format!("1 file is right, {}", size::show(total.bytes)),
-        0 => format!("all {} files are right, {}", total.files, size::show(total.bytes)),
+        0 if total.files == 1 => format!("1 file is intact, {}", size::show(total.bytes)),
+        0 => format!("all {} files are intact, {}", total.files, size::show(total.bytes)),
         failed => format!(
-            "{} damaged or cannot be read; {} right",
+            "{} damaged or cannot be read; {} intact",
             human::count_as(failed, "file is", "files are"),
             human::count_as(total.files, "is", "are")
         ),

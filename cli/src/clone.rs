@@ -1,6 +1,4 @@
-//! `pando clone SOURCE TARGET`: a copy that shares the stored bytes, and appears at once when it is whole.
-//!
-//! Not here: how trees are cloned (client), and where until they are whole (`scratch.rs`).
+//! `pando clone SOURCE TARGET`: a copy that shares the stored bytes and appears atomically.
 
 use std::fs;
 use std::future::Future;
@@ -20,18 +18,17 @@ use crate::scratch::Scratch;
 use crate::tls::Certificates;
 use crate::{human, output};
 
-/// Copy a file or a tree without copying a byte: both share what is stored, and either can be changed
+/// Copy a file or a tree without copying its data; both can be changed independently
 #[derive(Debug, clap::Args)]
 pub struct Clone {
-    /// What to copy, in a mount or in a snapshot
+    /// File or directory to copy, in a mount or in a snapshot
     source: PathBuf,
-    /// The copy's path, which does not exist yet
+    /// Path of the copy; it must not exist
     target: PathBuf,
     #[command(flatten)]
     certificates: Certificates,
 }
 
-/// Runs the verb.
 pub async fn run(args: &Clone, as_json: bool) -> anyhow::Result<ExitCode> {
     to(&args.source, &args.target, &args.certificates, as_json).await
 }
@@ -72,7 +69,8 @@ pub async fn to(source: &Path, target: &Path, certificates: &Certificates, as_js
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lets a person see how far a clone is, and ends it when the process is told to end. `left`: what there is of it then.
+/// Lets a person see how far a clone is, and ends it when the process is told to end. `left`: what
+/// there is of it then.
 pub async fn watched<T>(
     progress: &CloneProgress,
     left: &str,

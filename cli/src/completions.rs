@@ -7,14 +7,13 @@ use clap_complete::Shell;
 
 use crate::{help, output};
 
-/// Print a script with which a shell completes verbs and flags
+/// Print a shell completion script
 #[derive(Debug, clap::Args)]
 pub struct Completions {
-    /// The shell that will read it
+    /// Shell to print the script for
     shell: Shell,
 }
 
-/// Runs the verb.
 pub fn run(args: &Completions) -> anyhow::Result<ExitCode> {
     let all = help::command();
     // The generator would offer hidden verbs too.
@@ -22,7 +21,7 @@ pub fn run(args: &Completions) -> anyhow::Result<ExitCode> {
         .version(env!("CARGO_PKG_VERSION"))
         .args(all.get_arguments())
         .subcommands(all.get_subcommands().filter(|verb| !verb.is_hide_set()));
-    // It panics when a write fails, so it does not get stdout.
+    // The generator panics when a write fails, so it writes to a buffer and not to stdout.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut public, "pando", &mut script);
     output::print_own(&script)?;

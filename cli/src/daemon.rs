@@ -1,9 +1,8 @@
-//! A verb in the background: the same command again, in a session of its own, until it says that it is ready.
+//! `--daemon`: runs the same command again as a background process, in a new session.
 //!
-//! The child's stdout is a pipe to the parent until it is ready, its stderr the parent's: so errors and warnings of the
-//! start are seen by whoever started it. Then both become the log.
-//! Invariants: the parent returns when the child is ready, waits under `--bg`, or has ended;
-//! a child whose parent has gone does not stay.
+//! Until the child is ready, its stdout is a pipe to the parent and its stderr is the parent's, so
+//! the user sees startup errors. After that, both go to the log.
+//! Invariants: the parent returns when the child is ready, waits under `--bg`, or has ended.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -11,7 +10,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::Context;
 
-/// Set for the child.
+/// The environment variable that marks the child.
 const CHILD: &str = "PANDO_IN_BACKGROUND";
 
 /// Whether this process is the child.
@@ -33,7 +32,7 @@ pub fn start() -> anyhow::Result<ExitCode> {
         .context("cannot start a process in the background; run it in the foreground")?;
     let mut said = String::new();
     if let Some(mut pipe) = child.stdout.take() {
-        pipe.read_to_string(&mut said).context("cannot hear from the process in the background")?;
+        pipe.read_to_string(&mut said).context("cannot read the output of the background process")?;
     }
     if said.contains("ready") || said.contains("waiting") {
         // A mount helper is silent when it succeeds.
@@ -42,22 +41,22 @@ pub fn start() -> anyhow::Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let status = child.wait().context("cannot wait for the process in the background")?;
+    let status = child.wait().context("cannot wait for the background process")?;
     match status.code() {
         Some(code) if code != 0 => Ok(ExitCode::from(u8::try_from(code).unwrap_or(1))),
         _ => anyhow::bail!(
-            "the process in the background ended before it was ready ({status}); run it without --daemon to see why"
+            "the background process ended before it was ready ({status}); run it without --daemon to see why"
         ),
     }
 }
 
-/// In the child, first of all: no terminal's signals reach it.
+/// Starts a new session, so that terminal signals do not reach the child. Call this first.
 pub fn leave_terminal() -> anyhow::Result<()> {
     nix::unistd::setsid().context("cannot leave the terminal; run it in the foreground")?;
     Ok(())
 }
 
-/// In the child, once it is ready: the parent is let go, and what is said from now on goes to the log.
+/// Redirects the child's output to the log. This closes the pipe and lets the parent return.
 pub fn detach(log: &Path) -> anyhow::Result<()> {
     crate::log::file::redirect(log)?;
     std::env::set_current_dir("/").context("cannot leave the working directory")

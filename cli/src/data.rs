@@ -1,13 +1,14 @@
-//! The data folder of this machine: where it is, what of it is whose, where its server listens.
+//! The data directory: its location, its layout, and the address of its server.
 //!
-//! ```text
-//! DATA/meta      a metadata server's directory (metaserver)      DATA/objects   the local object store (segments)
-//! DATA/ADDRESS   while a server runs: its address, its cluster   DATA/pando.log of a process in the background
-//! DATA/ADDRESS.last   the same of the last one
-//! DATA/SESSION   of the mount in the same process as the server, for the process after it
-//! ```
-//! The directory of `pando server` is taken for a data folder too: there FORMAT lies in DATA itself.
-//! Invariant: a folder that holds something else is left alone; a first start that fails leaves no trace.
+//! - `meta/`: the metadata server's directory
+//! - `objects/`: the local object store
+//! - `ADDRESS`: address and cluster id of the running server
+//! - `ADDRESS.last`: address and cluster id of the previous server
+//! - `SESSION`: the session of the mount of `pando up`, for the next start
+//! - `pando.log`: the log of a background process
+//!
+//! The directory of `pando server` is accepted too. It has no `meta/` level.
+//! Invariants: a directory with foreign files is not changed. A failed first start leaves nothing.
 
 use std::fs;
 use std::io;
@@ -16,29 +17,29 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 
 const ADDRESS: &str = "ADDRESS";
-/// What ADDRESS was when the last server ended.
+/// `ADDRESS` is renamed to this when the server stops.
 const LAST: &str = "ADDRESS.last";
 const FORMAT: &str = "FORMAT";
 const LOG: &str = "pando.log";
 const META: &str = "meta";
 const OBJECTS: &str = "objects";
 const SESSION: &str = "SESSION";
-/// What a first start that was killed may have left.
+/// The names that an interrupted first start may leave behind.
 const OURS: &[&str] = &[ADDRESS, "ADDRESS.part", LAST, META, OBJECTS, SESSION, "SESSION.new", LOG, "pando.log.old"];
 
-/// A data folder, which may not exist yet.
+/// A data directory, which may not exist yet.
 #[derive(Debug, Clone)]
 pub struct Data(PathBuf);
 
 impl Data {
-    /// The given folder, or `~/.local/share/pando`.
+    /// The given directory, or the default one.
     pub fn at(folder: Option<&Path>) -> anyhow::Result<Data> {
         let folder = folder.map_or_else(default_folder, |f| Ok(f.to_owned()))?;
-        let absolute = std::path::absolute(&folder).with_context(|| format!("{} is no path", folder.display()))?;
+        let absolute =
+            std::path::absolute(&folder).with_context(|| format!("{} is not a valid path", folder.display()))?;
         Ok(Data(absolute.canonicalize().unwrap_or(absolute)))
     }
 
-    /// Its path.
     pub fn folder(&self) -> &Path {
         &self.0
     }
@@ -48,7 +49,7 @@ impl Data {
         if self.0.join(FORMAT).exists() { self.0.clone() } else { self.0.join(META) }
     }
 
-    /// What lets further nodes into the cluster.
+    /// Reads the token that new nodes need to join the cluster.
     pub fn token(&self) -> anyhow::Result<Option<String>> {
         let name = self.meta().join("TOKEN");
         match fs::read_to_string(&name) {
@@ -68,35 +69,35 @@ impl Data {
         self.0.join(LOG)
     }
 
-    /// Where a mount in the server's process keeps the number of its session.
+    /// The file in which the mount of `pando up` records its session id.
     pub fn session(&self) -> PathBuf {
         self.0.join(SESSION)
     }
 
-    /// Whether a server has been started on it.
+    /// Whether a server has initialized the directory.
     pub fn exists(&self) -> bool {
         self.meta().join(FORMAT).exists()
     }
 
-    /// Refuses a folder with no data in it, so that no verb but `up` makes some.
+    /// Fails for an uninitialized directory, so that an admin verb never creates a new cluster.
     pub fn must_exist(&self) -> anyhow::Result<()> {
         match self.exists() {
             true => Ok(()),
             false => {
-                bail!("there is no data in {}; give its folder with --data, or a server's address", self.0.display())
+                bail!("there is no data in {}; give another directory with --data, or an address", self.0.display())
             }
         }
     }
 
-    /// What a server on it published, and has not withdrawn.
+    /// The address of the running server, or of a server that crashed.
     pub fn address(&self) -> anyhow::Result<Option<Address>> {
         self.read(ADDRESS)
     }
 
-    /// Where the last server on it listened, for other mounts to find the next one.
+    /// The address of the previous server. Reusing it lets other mounts reconnect.
     #[cfg(all(feature = "mount", feature = "server"))]
     pub fn last_address(&self) -> anyhow::Result<Option<Address>> {
-        // It is still there after a crash.
+        // `ADDRESS` still exists after a crash.
         Ok(self.read(ADDRESS)?.or(self.read(LAST)?))
     }
 
@@ -110,18 +111,18 @@ impl Data {
         Ok(words.next().zip(words.next()).map(|(server, cluster)| Address { server, cluster }))
     }
 
-    /// Tells other processes where the server listens, until the value is dropped.
+    /// Publishes the server's address for other processes, until the result is dropped.
     pub fn publish(&self, address: &Address) -> anyhow::Result<Published> {
         let part = self.0.join("ADDRESS.part");
         let path = self.0.join(ADDRESS);
         fs::write(&part, format!("{} {}\n", address.server, address.cluster))
             .and_then(|()| fs::rename(&part, &path))
-            .with_context(|| format!("cannot write into {}; check its owner and its disk", self.0.display()))?;
+            .with_context(|| format!("cannot write into {}; check permissions and free space", self.0.display()))?;
         Ok(Published(path))
     }
 
-    /// Makes what a first start needs: the folder, and the local object store if that is used. Refuses a folder that holds
-    /// something else. Changes nothing once there is data.
+    /// Creates the directory for a first start, and the local object store if `local_store` is set.
+    /// Refuses a directory with foreign files. Does nothing if the directory is initialized.
     pub fn prepare(&self, local_store: bool) -> anyhow::Result<FirstStart> {
         let mut made = FirstStart { data: self.clone(), folders: Vec::new() };
         if self.exists() {
@@ -141,14 +142,14 @@ impl Data {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => {
                 return Err(e)
-                    .with_context(|| format!("cannot look into {}; name a folder of yours", self.0.display()));
+                    .with_context(|| format!("cannot list {}; give a directory that you own", self.0.display()));
             }
         };
         for entry in entries {
-            let name = entry.with_context(|| format!("cannot look into {}", self.0.display()))?.file_name();
+            let name = entry.with_context(|| format!("cannot list {}", self.0.display()))?.file_name();
             if !OURS.iter().any(|ours| name == *ours) {
                 bail!(
-                    "{} is not empty and holds no data of Pando; name an empty or a new folder with --data",
+                    "{} is not empty and holds no Pando data; give an empty or new directory with --data",
                     self.0.display()
                 );
             }
@@ -157,7 +158,7 @@ impl Data {
     }
 }
 
-/// Folders made for a first start; removed again if it does not come to data in them.
+/// Directories created for a first start. Dropping this removes them if the start failed.
 #[derive(Debug)]
 pub struct FirstStart {
     data: Data,
@@ -168,7 +169,7 @@ impl FirstStart {
     fn make(&mut self, folder: &Path) -> anyhow::Result<()> {
         if !folder.is_dir() {
             fs::create_dir_all(folder).with_context(|| {
-                format!("cannot make {}; check the owner and the disk of the folder above", folder.display())
+                format!("cannot create {}; check the parent's permissions and free space", folder.display())
             })?;
             self.folders.push(folder.to_owned());
         }
@@ -180,7 +181,7 @@ impl Drop for FirstStart {
     fn drop(&mut self) {
         if !self.data.exists() {
             for folder in self.folders.iter().rev() {
-                // Nothing but what this start put there can be in a folder that it made.
+                // This start created the directory, so it holds no older files.
                 fs::remove_dir_all(folder).ok();
             }
         }
@@ -192,29 +193,29 @@ impl Drop for FirstStart {
 pub struct Address {
     /// `HOST:PORT`.
     pub server: String,
-    /// The cluster's id: another server may have the port one day.
+    /// The cluster id. It tells this server from another one that later gets the same port.
     pub cluster: String,
 }
 
-/// An address that others can find.
+/// Withdraws the published address when it is dropped.
 #[derive(Debug)]
 pub struct Published(PathBuf);
 
 impl Drop for Published {
     fn drop(&mut self) {
         if let Err(error) = fs::rename(&self.0, self.0.with_file_name(LAST)) {
-            tracing::warn!(%error, "could not take {} away", self.0.display());
+            tracing::warn!(%error, "cannot remove {}", self.0.display());
         }
     }
 }
 
-/// Where data is kept if nothing else is said.
+/// `$XDG_DATA_HOME/pando`, or `~/.local/share/pando`.
 pub fn default_folder() -> anyhow::Result<PathBuf> {
     if let Some(base) = std::env::var_os("XDG_DATA_HOME").map(PathBuf::from).filter(|p| p.is_absolute()) {
         return Ok(base.join("pando"));
     }
     let home = std::env::var_os("HOME").map(PathBuf::from).filter(|p| p.is_absolute());
-    Ok(home.context("HOME is not set; say where the data is with --data")?.join(".local/share/pando"))
+    Ok(home.context("HOME is not set; give the data directory with --data")?.join(".local/share/pando"))
 }
 
 #[cfg(test)]
@@ -222,11 +223,11 @@ mod tests {
     use super::*;
 
     fn data(dir: &Path) -> Data {
-        Data::at(Some(dir)).expect("a folder")
+        Data::at(Some(dir)).expect("a valid path")
     }
 
     #[test]
-    fn an_address_is_there_while_it_is_published() {
+    fn address_is_readable_only_while_published() {
         let dir = tempfile::tempdir().expect("a directory");
         let data = data(dir.path());
         assert_eq!(data.address().expect("readable"), None);
@@ -240,27 +241,27 @@ mod tests {
     }
 
     #[test]
-    fn a_first_start_that_fails_leaves_no_trace() {
+    fn failed_first_start_removes_its_directories() {
         let dir = tempfile::tempdir().expect("a directory");
         let fresh = data(&dir.path().join("new"));
-        drop(fresh.prepare(true).expect("a new folder"));
+        drop(fresh.prepare(true).expect("a new directory"));
         assert!(!fresh.folder().exists());
-        let started = fresh.prepare(true).expect("a new folder");
+        let started = fresh.prepare(true).expect("a new directory");
         fs::create_dir(fresh.meta()).and_then(|()| fs::write(fresh.meta().join(FORMAT), "x")).expect("written");
         drop(started);
-        assert!(fresh.objects().is_dir(), "there is data now");
+        assert!(fresh.objects().is_dir(), "an initialized directory is kept");
         fs::remove_dir(fresh.objects()).expect("empty");
         drop(fresh.prepare(true).expect("data"));
-        assert!(!fresh.objects().exists(), "a lost store is not made anew");
+        assert!(!fresh.objects().exists(), "a lost store is not recreated");
     }
 
     #[test]
-    fn a_folder_of_somebody_else_is_refused() {
+    fn directory_with_foreign_files_is_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join("thesis.txt"), "x").expect("written");
         let refused = data(dir.path()).prepare(true).expect_err("foreign").to_string();
         assert!(refused.contains("not empty"), "{refused}");
-        assert_eq!(fs::read_dir(dir.path()).expect("there").count(), 1);
+        assert_eq!(fs::read_dir(dir.path()).expect("it exists").count(), 1);
         assert!(data(dir.path()).must_exist().is_err());
     }
 }

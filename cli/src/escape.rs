@@ -1,7 +1,7 @@
-//! Makes text that users chose safe to show: it cannot start a line or control a terminal.
+//! Escapes user-chosen text, so that it cannot start a line or control a terminal.
 //!
-//! Not here: writing it (`output.rs`). Invariants: [`line`] leaves its own result and that of
-//! [`name`] unchanged; [`name`] gives different names different texts, which bash reads in `$'..'`.
+//! Invariants: [`line`] does not change text that [`line`] or [`name`] has escaped. [`name`] maps
+//! different names to different texts, which bash accepts inside `$'..'`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -44,7 +44,7 @@ pub fn name(name: impl AsRef<OsStr>) -> String {
     safe
 }
 
-/// A path as one word of a shell, for commands that are shown to be pasted.
+/// Quotes a path as one shell word, for commands that the user may paste.
 pub fn shell(word: impl AsRef<OsStr>) -> String {
     let is_plain = |character: char| character.is_alphanumeric() || "/._-+:,@%".contains(character);
     match word.as_ref().to_str() {
@@ -59,7 +59,7 @@ pub fn json(value: &serde_json::Value) -> String {
     replace_unsafe(&value.to_string(), |character| format!("\\u{:04x}", u32::from(character)))
 }
 
-/// An error or log line. A long one loses its middle, since its end says what to do.
+/// Escapes an error or log line. A long line is cut in the middle, because its end has the advice.
 pub fn message(text: &str) -> String {
     let text = line(text);
     if text.len() <= MESSAGE_BYTES_MAX {

@@ -1,7 +1,7 @@
-//! A mount that this process serves until it is told to stop or somebody unmounts it.
+//! Serves a mount until the process is stopped or the mount is unmounted.
 //!
-//! Order of the end: no new calls (unmount), then everything written is committed, then the caller stops its server.
-//! Invariant: whatever fails, the mount point is free when this returns.
+//! Shutdown order: unmount, commit all written data, and then the caller stops its server, if any.
+//! Invariant: the mount point is free on return, also after a failure.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,53 +25,59 @@ use crate::retry::Retry;
 use crate::stop::Stop;
 use crate::{daemon, escape, log, output, size, systemd};
 
-/// A mount answers its first call within this, or something is wrong.
+/// Time limit for the first answer of a new mount.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
-/// Users that keep files open may go on with them for so long; whoever stops a service waits 10 s or so before it kills.
+/// Grace period for processes with open files. Service managers may kill after about 10 s.
 const UNMOUNT_TIME_MAX: Duration = Duration::from_secs(4);
 
-/// Settings of a mount.
+/// The flags that `pando mount` and `pando up` share.
 #[derive(Debug, clap::Args)]
 pub struct Front {
-    /// Most memory for file data on its way, like 2G; by default a small part of what there is. It takes less while others need it
+    /// Memory limit for file data buffers, like 2G; the mount uses less under memory pressure
+    /// [default: a small share of the host's memory]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
     memory_max: Option<u64>,
-    /// Keep copies of the files that are read in this folder, on a disk of this machine; with `-o ro`, as root, the kernel reads them by itself
+    /// Cache files in this directory on a local disk; with `-o ro`, as root, the kernel reads the
+    /// cached files directly
     #[arg(long, value_name = "DIR", env = "PANDO_LOCAL_CACHE")]
     local_cache: Option<PathBuf>,
-    /// Most room for these copies
+    /// Size limit of the local cache
     #[arg(long, value_name = "SIZE", value_parser = size::parse, default_value = "16G", env = "PANDO_LOCAL_CACHE_SIZE")]
     local_cache_size: u64,
-    /// Have the kernel read none of these copies by itself: slower, but each page is checked each time, as the disk may have damaged it
+    /// Do not let the kernel read cached files directly: slower, but every read verifies checksums
     #[arg(long, requires = "local_cache", env = "PANDO_NO_PASSTHROUGH")]
     no_passthrough: bool,
-    /// Keep written bytes in this folder, on a disk of this machine, until the store has them, where memory is too short to wait
+    /// When memory is short, buffer written data in this directory on a local disk until the object
+    /// store has it
     #[arg(long, value_name = "DIR", env = "PANDO_STAGING")]
     staging: Option<PathBuf>,
-    /// Most room for them
+    /// Size limit of the staging directory
     #[arg(long, value_name = "SIZE", value_parser = size::parse, default_value = "64G", env = "PANDO_STAGING_SIZE")]
     staging_size: u64,
-    /// Have `close` and `fsync` return once the bytes are in the staging folder, for files below this directory of the mount. The store gets
-    /// them later: until then a lost machine takes them along. May be given several times
+    /// For files below this directory of the mount, `close` and `fsync` return once the data is in
+    /// the staging directory. If the machine is lost before the upload, the data is lost. May be
+    /// repeated
     #[arg(long, value_name = "PATH", requires = "staging", value_delimiter = ',', env = "PANDO_STAGED")]
     staged: Vec<String>,
-    /// Record twice a second what the host's memory looked like and what followed from it, as numbers for a plot
+    /// Record the host's memory state and the mount's reaction in this file, twice a second
     #[arg(long, value_name = "FILE", env = "PANDO_MEMORY_LOG")]
     memory_log: Option<PathBuf>,
-    /// Have every name with the servers before the call that makes it returns, in new directories too
+    /// Commit every new name to the servers before the call returns, also in new directories
     #[arg(long, env = "PANDO_SYNC_NAMES")]
     sync_names: bool,
-    /// Store files of up to 1 MiB a moment after their close in new directories: unpacks archives faster, but a crash may take the last
+    /// In new directories, store files of up to 1 MiB shortly after `close`: archives unpack
+    /// faster, but a crash may lose the newest files
     #[arg(long, env = "PANDO_ASYNC_CLOSE", conflicts_with = "sync_names")]
     async_close: bool,
-    /// Keep nothing in the kernel between two uses, no names, attributes or content: for trees too large and too random to cache
+    /// Disable the kernel's caching of names, attributes and content: for large trees with random
+    /// access
     #[arg(long, env = "PANDO_NO_CACHE")]
     no_cache: bool,
-    /// Have root act as this user and group, like 1000:100; nobody's if none is said
+    /// Map root to this user and group, like 1000:100; without a value, to nobody
     #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
         default_missing_value = NOBODY, env = "PANDO_ROOT_SQUASH", conflicts_with = "all_squash")]
     root_squash: Option<(u32, u32)>,
-    /// Have everybody act as this user and group
+    /// Map all users to this user and group; without a value, to nobody
     #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
         default_missing_value = NOBODY, env = "PANDO_ALL_SQUASH")]
     all_squash: Option<(u32, u32)>,
@@ -79,18 +85,18 @@ pub struct Front {
     /// and noatime, are accepted and change nothing
     #[arg(short = 'o', value_name = "OPTION,...", value_delimiter = ',', value_parser = fstab::generic_option, env = "PANDO_OPTIONS")]
     options: Vec<GenericOption>,
-    /// Go to the background once the mount answers
+    /// Go to the background once the mount is ready
     #[arg(long, env = "PANDO_DAEMON")]
     pub daemon: bool,
 }
 
-/// What Linux shows for users that it does not know (`/proc/sys/kernel/overflowuid`).
+/// The ids that Linux shows for unmapped users (`/proc/sys/kernel/overflowuid`).
 const NOBODY: &str = "65534:65534";
 
 fn memory(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text)?;
     match bytes < BUFFER_BYTES_MIN {
-        true => Err(format!("a mount needs {} at least", size::show(BUFFER_BYTES_MIN))),
+        true => Err(format!("a mount needs at least {}", size::show(BUFFER_BYTES_MIN))),
         false => Ok(bytes),
     }
 }
@@ -99,41 +105,39 @@ fn user(text: &str) -> Result<(u32, u32), String> {
     let ids = text.split_once(':').and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
     // -1 stands for "none" in system calls.
     ids.filter(|(uid, gid)| *uid != u32::MAX && *gid != u32::MAX)
-        .ok_or_else(|| "give the numbers of a user and a group, like 1000:100; `id` tells them".into())
+        .ok_or_else(|| "give numeric user and group ids, like 1000:100; `id` shows them".into())
 }
 
 /// How a mount reaches its cluster.
 pub struct Way {
     /// The cluster as the user wrote it, for the mount table.
     pub source: String,
-    /// How long to wait for it.
+    /// How long to wait for the cluster.
     pub retry: Retry,
-    /// Addresses of servers, with commas between.
+    /// Server addresses, separated by commas.
     pub address: String,
-    /// The directory that is mounted, from the root; empty for all.
+    /// The directory to mount, relative to the root. Empty for the whole file system.
     pub directory: String,
     /// The server, if it is in this process.
     pub local: Option<Local>,
-    /// Certificates, where the servers ask for them.
+    /// Certificates, if the cluster uses TLS.
     pub tls: Option<Tls>,
-    /// Where the session is kept for a process that takes the place of this one.
+    /// The file that records the session id for the next start.
     pub session_file: Option<PathBuf>,
 }
 
-/// What is said when the mount answers.
+/// The message that announces a working mount.
 pub struct Ready {
-    /// For people: the first line has the word `ready`.
+    /// Must contain the word `ready`, which the parent of a daemon looks for.
     pub text: output::Text,
-    /// For programs.
     pub json: Value,
-    /// Print which.
     pub as_json: bool,
-    /// Where a process in the background logs.
+    /// The log file of a background process.
     pub log: PathBuf,
 }
 
 impl Front {
-    /// Connects, mounts, says so, waits for the end, unmounts, stores what is left.
+    /// Connects, mounts, announces the mount, serves it, unmounts, and stores the remaining data.
     pub async fn serve(
         &self,
         way: Way,
@@ -145,7 +149,7 @@ impl Front {
         let Way { source, retry, address, directory, local, tls, session_file } = way;
         let is_remote = local.is_none();
         let bytes_max = self.local_cache_size;
-        // Of now: a process in the background leaves the directory that it was started in.
+        // Resolve paths here: a daemon changes its working directory later.
         let place = |folder: &PathBuf| std::path::absolute(folder).with_context(|| folder.display().to_string());
         let folder = self.local_cache.as_ref().map(place).transpose()?;
         let local_cache = folder.map(|folder| LocalCache { folder, bytes_max });
@@ -169,11 +173,11 @@ impl Front {
         let reservation = (!retry.limit().is_zero()).then(|| Reservation::new(point.path())).transpose()?;
         let client = tokio::select! {
             connected = retry.connect(&address, config, ready) => connected?,
-            // A server in this process answers at once, and the signal then ends it in order.
+            // A server in this process answers immediately. The signal is handled after mounting.
             () = stop.wait(), if is_remote => bail!("stopped before {} was mounted", point.path().display()),
         };
         if !is_remote && let Err(error) = own_empty_root(&client).await {
-            tracing::warn!(%error, "the top directory stays root's");
+            tracing::warn!(%error, "cannot change the owner of the root directory");
         }
         let on_mounted = || {
             drop(reservation);
@@ -204,7 +208,7 @@ impl Front {
         stop: &mut Stop,
         monitor: &mut Monitor,
     ) -> anyhow::Result<()> {
-        // So that the room is known should the servers be away when somebody asks. Nobody waits for it: one shard may be away now.
+        // Fill the statfs cache, which answers during an outage. Do not wait: a shard may be down.
         let asks = client.clone();
         tokio::spawn(async move { asks.statfs().await });
         let mounted = pando_client_fuse::mount(client, point.path(), options).await?;
@@ -216,7 +220,7 @@ impl Front {
             on_mounted()?;
             log::started(format!("mount at {}", point.path().display()));
             if self.daemon {
-                // Again for the log: at boot nobody reads the terminal.
+                // Repeat the warnings in the log, because nobody reads the terminal during boot.
                 mounted.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
             }
             tokio::select! {
@@ -228,9 +232,9 @@ impl Front {
         let users = mounts::users(point.path());
         if !users.is_empty() {
             let users = mounts::list(&users);
-            tracing::warn!("{} is taken away from {users}; what they have written is stored", point.path().display());
+            tracing::warn!("unmounting {}, which is in use by {users}; written data is stored", point.path().display());
         }
-        // Longer than this only users that keep files open can make it; the path is free by then.
+        // Only open files can cause the timeout. The mount point is already free in that case.
         let unmounted = timeout(UNMOUNT_TIME_MAX, mounted.unmount()).await.unwrap_or(Ok(()));
         served?;
         Ok(unmounted?)
@@ -266,7 +270,7 @@ async fn own_empty_root(client: &Client) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Waits until the mount answers as any program would see it.
+/// Waits until the mount answers a `stat` through the kernel.
 async fn answers(path: &Path) -> anyhow::Result<()> {
     let path = path.to_owned();
     let asked = spawn_blocking(move || std::fs::metadata(&path).map(drop));
@@ -278,7 +282,7 @@ async fn answers(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// How a person starts this program: `pando`, or the whole path if that is not found by its name.
+/// The command that starts this program: `pando` if `PATH` leads to it, else its full path.
 pub fn program() -> String {
     let Ok(me) = std::env::current_exe() else { return "pando".into() };
     let found = std::env::var_os("PATH").and_then(|path| {

@@ -1,5 +1,4 @@
-//! `pando fsck [META]`: every invariant of the metadata, on a running server or on a folder at rest.
-//! Also compares the replicas of each shard.
+//! `pando fsck [META]`: checks the metadata invariants and compares the replicas of each shard.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -11,17 +10,17 @@ use crate::address::{Connection, Which};
 use crate::human::count;
 use crate::output;
 
-/// Check the metadata and compare its replicas; of a stopped server too
+/// Check the metadata and compare its replicas; also works on a stopped server's data
 #[derive(Debug, clap::Args)]
 pub struct Fsck {
     #[command(flatten)]
     which: Which,
-    /// Seconds that it may take
+    /// Time limit in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_FSCK_TIMEOUT")]
     timeout: u64,
 }
 
-/// Runs the verb. The exit code is 1 when something is broken.
+/// The exit code is 1 if the check finds damage.
 pub async fn run(args: &Fsck, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = Connection::open_or_start(&args.which).await?;
     let (begun, time_max) = (Instant::now(), Duration::from_secs(args.timeout));
@@ -46,7 +45,7 @@ pub async fn run(args: &Fsck, as_json: bool) -> anyhow::Result<ExitCode> {
     });
     let mut text: output::Text = report.problems.iter().collect();
     if clean && !links_agree {
-        text.push("links between shards were not checked, as they kept changing; run fsck again in a quiet moment");
+        text.push("links between shards were not checked, as they kept changing; run fsck again under less load");
     }
     text.push(coverage(&comparisons));
     text.push(&format!(

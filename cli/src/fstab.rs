@@ -1,8 +1,8 @@
-//! `mount -t fuse.pando META DIR -o OPTION,...`, and such lines of /etc/fstab: mount(8) calls `pando META DIR -o OPTION,...`, which is
-//! read here as `pando mount`, or as a remount (`remount.rs`).
+//! The mount helper: translates a call from mount(8) into `pando mount` or `pando remount`.
 //!
-//! Also here: the options that `pando mount -o` shares with them.
-//! Invariant: an option that would change something and is not known is refused, never left out.
+//! For `mount -t fuse.pando` and for /etc/fstab, mount(8) runs `pando META DIR -o OPTION,...`. This
+//! file also parses the options of `pando mount -o`.
+//! Invariant: an unknown option is refused, never ignored.
 
 use std::ffi::{OsStr, OsString};
 
@@ -17,7 +17,7 @@ const RESTRICTIONS: [(&str, &str, Restriction); 4] = [
 ];
 /// Options that mount(8) turns into restrictions before it calls `pando`.
 const USER_OPTIONS: [&str; 4] = ["user", "users", "owner", "group"];
-/// Options for mount(8) or systemd alone, or those that hold here anyway.
+/// Options that only mount(8) or systemd use, or that have no effect on Pando.
 const LEFT_OUT: [&str; 29] = [
     "fg",
     "comment",
@@ -72,11 +72,10 @@ const FLAGS: &[&str] = &[
     "tls",
     "log",
 ];
-/// mount(8) may run before anybody has a home.
+/// The default log. mount(8) may run before home directories are available.
 const LOG: &str = "/var/log/pando.log";
 
-/// Whether a first argument is what mount(8) passes, which no verb is: an address, or a running
-/// mount's name in the kernel's table.
+/// Whether an argument is an address, or the source name of a 0.1.0 mount. No verb looks like that.
 fn is_source(arg: &OsStr) -> bool {
     arg.to_str().is_some_and(|arg| arg.starts_with("pando@") || arg.contains(':') && !arg.starts_with('-'))
 }
@@ -86,7 +85,7 @@ pub fn is_mount_helper() -> bool {
     std::env::args_os().nth(1).is_some_and(|arg| is_source(&arg))
 }
 
-/// The command line as it was meant: as it is, unless mount(8) has written it.
+/// Translates the arguments of a call from mount(8). Returns any other command line unchanged.
 pub fn as_verb(args: Vec<OsString>) -> Result<Vec<OsString>, String> {
     if !args.get(1).is_some_and(|arg| is_source(arg)) {
         return Ok(args);
@@ -98,9 +97,9 @@ pub fn as_verb(args: Vec<OsString>) -> Result<Vec<OsString>, String> {
         match arg.to_str() {
             Some("-o") => {
                 let list = args.next().unwrap_or_default();
-                options.extend(list.to_str().ok_or("the mount options are no text")?.split(',').map(String::from));
+                options.extend(list.to_str().ok_or("the mount options are not UTF-8")?.split(',').map(String::from));
             }
-            // What mount(8) was told for itself; the type comes with a value.
+            // Flags that mount(8) passes on and that have no effect here. `-t` takes a value.
             Some("-t") => drop(args.next()),
             Some("-n" | "-s" | "-v") => {}
             _ => places.push(arg),
@@ -112,7 +111,7 @@ pub fn as_verb(args: Vec<OsString>) -> Result<Vec<OsString>, String> {
         return Ok(verb);
     }
     verb.extend(["mount", "--daemon"].map(OsString::from));
-    // Of `bg` and `fg` the last one holds.
+    // The last of `bg` and `fg` wins.
     let last_mode = options.iter().rfind(|option| ["bg", "fg"].contains(&option.as_str()));
     for option in options.iter().filter(|option| *option != "bg").chain(last_mode) {
         verb.extend(flag(option)?);
@@ -141,7 +140,10 @@ pub fn flag(option: &str) -> Result<Option<OsString>, String> {
     if FLAGS.contains(&name) {
         return Ok(Some(format!("--{}{}", name.replace('_', "-"), &option[name.len()..]).into()));
     }
-    Err(format!("the mount option `{option}` is not known; there are ro, nosuid, nodev, noexec, {}", FLAGS.join(", ")))
+    Err(format!(
+        "the mount option `{option}` is not known; valid options are ro, nosuid, nodev, noexec, {}",
+        FLAGS.join(", ")
+    ))
 }
 
 /// An option of `pando mount -o`.
@@ -152,7 +154,7 @@ pub enum GenericOption {
     NoEffect,
 }
 
-/// Parses one.
+/// Parses one option of `pando mount -o`.
 pub fn generic_option(option: &str) -> Result<GenericOption, String> {
     if let Some((on, _, restriction)) = RESTRICTIONS.into_iter().find(|(on, off, _)| [*on, *off].contains(&option)) {
         return Ok(if option == on { GenericOption::Set(restriction) } else { GenericOption::Lift(restriction) });
@@ -161,16 +163,16 @@ pub fn generic_option(option: &str) -> Result<GenericOption, String> {
         return Err("it is for /etc/fstab; here write nosuid, nodev or noexec".into());
     }
     if option == "allow_other" && !nix::unistd::geteuid().is_root() {
-        return Err("only a mount of root is open to other users".into());
+        return Err("only root can mount for other users".into());
     }
     match flag(option) {
         Ok(None) => Ok(GenericOption::NoEffect),
         Ok(Some(flag)) => Err(format!("outside /etc/fstab write it as {}", flag.display())),
-        Err(_) => Err("there are ro, nosuid, nodev, noexec and their opposites".into()),
+        Err(_) => Err("valid options are ro, nosuid, nodev, noexec and their opposites".into()),
     }
 }
 
-/// The restrictions that hold; of two opposite options the later one counts.
+/// The resulting restrictions. The later of two opposite options wins.
 pub fn restrictions(options: &[GenericOption]) -> Vec<Restriction> {
     let mut holding = Vec::new();
     for option in options {
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_mount_calls_is_a_mount() {
+    fn helper_arguments_become_the_mount_verb() {
         assert_eq!(
             read("pando h:1,i:1 /mnt/a -o rw,dev,suid,_netdev,x-systemd.automount,ro,memory_max=1G,tls=/etc/p")
                 .unwrap(),
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_and_bg_mean_what_they_do_for_nfs() {
+    fn retry_and_bg_behave_as_in_nfs() {
         for (options, flags) in [
             ("retry=5", "--retry=5m"),
             ("bg,retry=90s,bg", "--retry=90s --bg"),
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn verbs_stay_as_they_are() {
+    fn ordinary_command_lines_are_unchanged() {
         for line in ["pando", "pando status h:1", "pando --json status", "pando mount h:1 /a -o ro"] {
             assert_eq!(read(line).unwrap(), line);
         }

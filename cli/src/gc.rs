@@ -1,4 +1,4 @@
-//! `pando gc [META]`: collects what nothing refers to, now instead of in the background.
+//! `pando gc [META]`: collects unreferenced data without waiting for the background collector.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -12,20 +12,20 @@ use crate::{escape, output};
 /// A mount tells the servers within 2 s if they do not know what it has.
 const OBJECTION_TIME: Duration = Duration::from_secs(5);
 
-/// Delete stored data that nothing refers to, now instead of in the background
+/// Delete unreferenced data immediately instead of in the background
 #[derive(Debug, clap::Args)]
 pub struct Gc {
     #[command(flatten)]
     which: Which,
-    /// Seconds that it may take
+    /// Time limit in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_GC_TIMEOUT")]
     timeout: u64,
-    /// Give up what is only on this lost machine's disk, as `pando status` names it: files that need it cannot be read any more
+    /// Give up the staged data of a lost machine, named as in `pando status`; files that need this
+    /// data become unreadable
     #[arg(long, value_name = "HOST:FOLDER", env = "PANDO_GC_GIVE_UP")]
     give_up: Option<String>,
 }
 
-/// Runs the verb.
 pub async fn run(args: &Gc, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = Connection::open_or_start(&args.which).await?;
     if let Some(place) = &args.give_up {
@@ -45,7 +45,7 @@ pub async fn run(args: &Gc, as_json: bool) -> anyhow::Result<ExitCode> {
         "objects": collected.objects,
     });
     let text = format!(
-        "{} looked at; deleted {}, {}, {}",
+        "{} checked; deleted {}, {}, {}",
         count(collected.objects, "object"),
         count(collected.orphans, "orphaned inode"),
         count(collected.dead_segments, "dead segment"),
@@ -58,7 +58,7 @@ pub async fn run(args: &Gc, as_json: bool) -> anyhow::Result<ExitCode> {
 async fn give_up(connection: &Connection, place: &str) -> anyhow::Result<()> {
     let staged = connection.watch(connection.meta.staged()).await?;
     let lost: Vec<_> = staged.into_iter().filter(|(_, at)| escape::line(at) == escape::line(place)).collect();
-    anyhow::ensure!(!lost.is_empty(), "nothing is only on {place}; `pando status` tells the places");
+    anyhow::ensure!(!lost.is_empty(), "no data is staged on {place}; `pando status` lists the locations");
     for (session, _) in lost {
         connection.watch(connection.meta.stage(session, None)).await?;
     }
@@ -67,7 +67,7 @@ async fn give_up(connection: &Connection, place: &str) -> anyhow::Result<()> {
         tokio::time::sleep(OBJECTION_TIME / 10).await;
         let staged = connection.watch(connection.meta.staged()).await?;
         let is_back = staged.iter().any(|(_, at)| escape::line(at) == escape::line(place));
-        anyhow::ensure!(!is_back, "the mount that has {place} is alive and stores what is there; nothing was given up");
+        anyhow::ensure!(!is_back, "the mount that uses {place} is alive and uploading; nothing was given up");
     }
     Ok(())
 }

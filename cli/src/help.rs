@@ -1,6 +1,6 @@
-//! How help is laid out: its width, groups of flags, and examples.
+//! The layout of help: its width, groups of flags, and examples.
 //!
-//! Not here: the text of each flag (the file of its verb), mistakes (`usage.rs`).
+//! Not here: the text of each flag (the file of its verb), usage errors (`usage.rs`).
 
 use clap::{Arg, Command, CommandFactory};
 
@@ -9,7 +9,7 @@ use crate::limits::HELP_COLUMNS_MAX;
 
 /// Verbs with so many flags that they are shown in groups.
 const GROUPED_VERBS: [&str; 3] = ["up", "mount", "server"];
-/// Headings and their flags. Other flags stand under "Options".
+/// Headings and their flags. Other flags appear under "Options".
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Starting", &["daemon", "retry", "bg"]),
     (

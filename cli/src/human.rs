@@ -1,4 +1,4 @@
-//! Counts and times as people write them. Pure but for [`ago`]. Not here: sizes (`size.rs`).
+//! Formats counts and times for people. Not here: sizes (`size.rs`).
 
 use std::fmt::Display;
 use std::time::SystemTime;
@@ -8,13 +8,13 @@ pub fn count(number: impl Display, noun: &str) -> String {
     count_as(number, noun, &format!("{noun}s"))
 }
 
-/// The same for words with another plural: `1 file is`, `2 files are`.
+/// Like [`count`], with an explicit plural: `1 file is`, `2 files are`.
 pub fn count_as(number: impl Display, one: &str, several: &str) -> String {
     let number = number.to_string();
     format!("{number} {}", if number == "1" { one } else { several })
 }
 
-/// A length of time in the largest unit of which it has two: `90 s`, `3 min`, `5 h`, `12 days`.
+/// A duration in the largest unit that fits at least twice: `90 s`, `3 min`, `5 h`, `12 days`.
 pub fn span(seconds: u64) -> String {
     let units = [(86_400, "days"), (3600, "h"), (60, "min")];
     let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "s"));
@@ -26,7 +26,7 @@ pub fn ago(time: SystemTime) -> String {
     format!("{} ago", span(time.elapsed().unwrap_or_default().as_secs()))
 }
 
-/// `2026-01-31T12:00:00Z`; `?` outside the years 1970 to 9999, where `touch` can date a file.
+/// `2026-01-31T12:00:00Z`, or `?` outside the years 1970 to 9999. `touch` can set such times.
 pub fn date(time: SystemTime) -> String {
     const YEAR_10000_SECONDS: u64 = 253_402_300_800;
     match time.duration_since(SystemTime::UNIX_EPOCH) {

@@ -1,6 +1,7 @@
-//! Log lines on stderr; `PANDO_LOG` chooses which, in the syntax of `RUST_LOG`.
+//! Logging to stderr. `PANDO_LOG` sets the filter, in the syntax of `RUST_LOG`.
 //!
-//! Without it: until a verb serves, next to nothing, for what goes wrong then is told by its one error.
+//! By default, few warnings are logged before a verb serves, because a failed start is reported by
+//! one error message.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -19,14 +20,14 @@ pub const PROCESS: &str = "pando::process";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const STARTING: &str =
     "error,pando::mountpoint=warn,pando_metaserver::token_file=warn,pando_metaserver::server::reserve=warn";
-/// Of all our crates (a name stands for all that begin with it) warnings, of the libraries what a person must look at.
+/// Warnings of Pando's crates (a target is a prefix), and errors of libraries.
 const SERVING: &str = "error,pando=warn,pando::process=info";
 
-/// Changes what is logged, once the process serves.
+/// Switches to the filter for a serving process.
 static RAISE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 /// The role of this process, like `server at HOST:PORT`, once it serves.
 static ROLE: OnceLock<String> = OnceLock::new();
-/// Set once lines go where they will go for the rest of the process.
+/// Set once the log has its final destination.
 pub static STARTED: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
 static REPEATS: Mutex<Repeats> = Mutex::new(Repeats::new());
 
@@ -51,7 +52,7 @@ fn repeats() -> MutexGuard<'static, Repeats> {
     REPEATS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A full disk or a closed pipe loses the line. Told of the error, the subscriber would panic.
+/// Ignores a full disk or a closed pipe, because the subscriber panics on a write error.
 fn write_line(line: String) {
     io::stderr().write_all((line + "\n").as_bytes()).ok();
 }
@@ -65,11 +66,10 @@ fn own_crates(filter: &str) -> String {
     filter.split(',').map(scoped).collect::<Vec<_>>().join(",")
 }
 
-/// Starts logging.
 pub fn start() -> anyhow::Result<()> {
     let chosen = match std::env::var("PANDO_LOG") {
         Ok(text) => Some(EnvFilter::try_new(own_crates(&text)).map_err(|e| {
-            anyhow::anyhow!("PANDO_LOG is not understood ({e}); write it like `info` or `warn,pando_client=debug`")
+            anyhow::anyhow!("PANDO_LOG is invalid ({e}); write it like `info` or `warn,pando_client=debug`")
         })?),
         Err(_) => None,
     };
@@ -81,7 +81,7 @@ pub fn start() -> anyhow::Result<()> {
     builder.init();
     if !fixed {
         let raise = move || {
-            // It fails only when the subscriber is gone, and with it everything to log.
+            // This fails only if the subscriber has been dropped.
             handle.reload(EnvFilter::new(SERVING)).ok();
         };
         RAISE.set(Box::new(raise)).ok();
@@ -89,7 +89,7 @@ pub fn start() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// From now on the process serves: warnings have nobody else to tell them.
+/// Enables warnings. A serving process can report problems only through its log.
 pub fn serving() {
     if let Some(raise) = RAISE.get() {
         raise();
@@ -109,7 +109,7 @@ pub fn maintain() {
     file::limit_size();
 }
 
-/// Writes the last lines of this process.
+/// Writes the last log lines. `signal` is the signal that stopped the process, if any.
 pub fn stopped(is_clean: bool) {
     write_summaries(Duration::ZERO);
     if let Some(role) = ROLE.get() {

@@ -1,9 +1,11 @@
-//! `pando`: the one binary. Parses the command line, runs one verb, turns its outcome into an exit code.
+//! The `pando` program: parses the command line, runs one verb, and returns an exit code.
 //!
-//! Not here: what a verb does (a file each). Invariants: exit codes are 0 done, 1 failed, 2 usage; an error is one
-//! sentence on stderr that begins with `pando: ` and says what to do next; with `--json` stdout holds one JSON value.
+//! `verbs/` has one file for each verb. The other modules support them.
+//! Invariants: the exit code is 0 for success, 1 for failure and 2 for a usage error. An error is
+//! one line on stderr that begins with `pando: ` and says what to do next. With `--json`, stdout
+//! holds one JSON value.
 
-// A build with fewer verbs uses less of the files they share.
+// A build with fewer verbs uses only a part of the supporting modules.
 #![cfg_attr(not(all(feature = "server", feature = "mount")), allow(dead_code))]
 
 mod address;
@@ -184,14 +186,14 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Runs a verb that talks to others.
+/// Runs `verb` on a new runtime.
 fn wait<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.context("cannot start threads; is a limit of this user reached (`ulimit -u`)?")?.block_on(verb)
 }
 
-/// An error and its causes as one line; a cause that is in it already is not told again.
+/// Joins an error and its causes into one line, and skips causes that the line already contains.
 fn sentence(error: &anyhow::Error) -> String {
     let mut said: Vec<String> = Vec::new();
     for cause in error.chain().map(|cause| cause.to_string().split_whitespace().collect::<Vec<_>>().join(" ")) {
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_told_once() {
+    fn error_line_skips_repeated_causes() {
         let error = anyhow::anyhow!("no\nroom").context("cannot write x: no room; free some").context("it failed");
         assert_eq!(sentence(&error), "it failed: cannot write x: no room; free some");
     }

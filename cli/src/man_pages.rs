@@ -1,4 +1,4 @@
-//! `pando man-pages DIR`: `pando.1` and a page for each verb, generated from the help, for packages.
+//! `pando man-pages DIR`: generates the manual pages of the packages from the help texts.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,7 +17,6 @@ pub struct ManPages {
     directory: PathBuf,
 }
 
-/// Runs the verb.
 pub fn run(args: &ManPages) -> anyhow::Result<ExitCode> {
     fs::create_dir_all(&args.directory)
         .and_then(|()| clap_mangen::generate_to(for_manual(help::command()), &args.directory))

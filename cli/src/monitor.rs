@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 mod http;
 
 const SLOW_OPERATION_DEFAULT: Duration = Duration::from_secs(1);
-/// Kubernetes gives a probe one second unless it is told otherwise.
+/// The default timeout of a Kubernetes probe is one second.
 const READY_TIMEOUT: Duration = Duration::from_millis(800);
 
 // The flags of `server`, `mount` and `up`.
@@ -30,7 +30,7 @@ pub struct MonitorArgs {
     /// Permit an --http address that other machines can reach; it has no TLS and no password
     #[arg(long, env = "PANDO_HTTP_ALLOW_REMOTE", help_heading = "Monitoring")]
     pub http_allow_remote: bool,
-    /// Log each operation that takes this long, like 200ms, or `off` [default: 1s]
+    /// Log operations that take at least this long, like 200ms, or `off` [default: 1s]
     #[arg(long, value_name = "TIME", value_parser = threshold, env = "PANDO_SLOW_OPERATION", help_heading = "Monitoring")]
     pub slow_operation: Option<Duration>,
 }
@@ -78,14 +78,14 @@ impl Monitored for pando_client_fuse::MountProbe {
     }
 }
 
-/// Serves HTTP, if that is asked for, until it is dropped.
+/// Serves HTTP until it is dropped, if `--http` is given.
 pub struct Monitor {
     process: Arc<Process>,
     parts: Vec<Arc<dyn Monitored>>,
     _serving: JoinSet<()>,
 }
 
-/// What the HTTP requests are about.
+/// The source of the answers to HTTP requests.
 struct Process {
     started: SystemTime,
     /// Set once all parts run.
@@ -107,12 +107,12 @@ impl Monitor {
         Ok(Monitor { process, parts: Vec::new(), _serving: serving })
     }
 
-    /// Adds a part that runs.
+    /// Adds a running server or mount.
     pub fn add(&mut self, part: Arc<dyn Monitored>) {
         self.parts.push(part);
     }
 
-    /// All parts are added.
+    /// Ends the startup phase. Call this after all parts are added.
     pub fn started(&mut self) {
         self.process.parts.get_or_init(|| std::mem::take(&mut self.parts));
     }
@@ -121,7 +121,7 @@ impl Monitor {
 fn resolve(address: &str, allow_remote: bool) -> anyhow::Result<Vec<SocketAddr>> {
     let found = address.trim().to_socket_addrs().into_iter().flatten();
     let found: Vec<_> = found.filter(|address| address.port() != 0).collect();
-    ensure!(!found.is_empty(), "\"{address}\" is no address for --http; write HOST:PORT, like 127.0.0.1:7480");
+    ensure!(!found.is_empty(), "\"{address}\" is not an address for --http; write HOST:PORT, like 127.0.0.1:7480");
     ensure!(
         allow_remote || found.iter().all(|address| address.ip().is_loopback()),
         "other machines can reach --http {address}, which has no TLS; use 127.0.0.1, or add --http-allow-remote"

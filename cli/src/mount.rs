@@ -1,4 +1,4 @@
-//! `pando mount META DIR`: a mount alone.
+//! `pando mount META DIR`: mounts a running cluster.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,10 +18,11 @@ use crate::{daemon, data, escape, fstab, mounts, output, remount, reservation, w
 /// Mount a running cluster
 #[derive(Debug, clap::Args)]
 pub struct Mount {
-    /// Addresses of metadata servers, HOST:PORT with commas between; a directory after it, /DATA, is mounted alone
+    /// Metadata servers as HOST:PORT, separated by commas; append /DIRECTORY to mount only that
+    /// directory
     #[arg(value_name = "META", env = "PANDO_META", value_parser = with_ports)]
     meta: String,
-    /// Where to mount: an empty directory, or a new name
+    /// Mount point: an empty directory, or a path to create
     #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT")]
     mountpoint: PathBuf,
     #[command(flatten)]
@@ -30,7 +31,7 @@ pub struct Mount {
     front: Front,
     #[command(flatten)]
     certificates: Certificates,
-    /// Log of a mount in the background
+    /// Log file for --daemon [default: ~/.local/share/pando/mount.log]
     #[arg(long, value_name = "FILE", env = "PANDO_LOG_FILE")]
     log: Option<PathBuf>,
     #[command(flatten)]
@@ -49,8 +50,8 @@ fn with_ports(meta: &str) -> Result<String, String> {
     }
 }
 
-/// Whether mount(8) asks again for a mount that it cannot find in the kernel's table: one that
-/// still waits under `bg`, or one that version 0.1.0 made under another name.
+/// Whether mount(8) repeats a mount that it cannot find in the mount table. This happens while the
+/// mount waits under `bg`, and for mounts of version 0.1.0, which have another source name.
 fn is_repeated(args: &Mount) -> anyhow::Result<bool> {
     if !fstab::is_mount_helper() {
         return Ok(false);
@@ -67,7 +68,6 @@ fn is_repeated(args: &Mount) -> anyhow::Result<bool> {
     Ok(waiting.is_some())
 }
 
-/// Runs the verb.
 pub fn run(args: &Mount, as_json: bool) -> anyhow::Result<ExitCode> {
     if args.front.daemon && !daemon::is_child() {
         return if is_repeated(args)? { Ok(ExitCode::SUCCESS) } else { daemon::start() };

@@ -1,6 +1,6 @@
-//! Reads the attributes in which a mount tells about itself, also while its servers are away.
+//! Reads the `pando.*` attributes that describe a mount, also while its servers are down.
 //!
-//! Invariant: no name inside a mount is looked up, since that needs a server.
+//! Invariant: no name inside a mount is looked up, because that needs a server.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ pub fn read(path: &Path, name: &str) -> io::Result<String> {
     Ok(answer.recv_timeout(ANSWER_TIME_MAX).map_err(|_| io::Error::other("its process does not answer"))??)
 }
 
-/// Mount point and source of the Pando mount that `path` is in, by the kernel's table alone.
+/// Mount point and source of the Pando mount that contains `path`. Reads only the mount table.
 #[cfg(feature = "mount")]
 pub fn enclosing(path: &Path) -> Option<(PathBuf, String)> {
     let path = std::path::absolute(path).ok().filter(|path| path.iter().all(|name| name != ".."))?;

@@ -1,7 +1,7 @@
 //! Other mounts of one file system: bind mounts, and the copies that mount namespaces inherit.
 //!
-//! The kernel ends a FUSE session only with the last of them. Not here: what to do about that
-//! (`umount.rs`). Invariant: only `/proc` is read, never the mount.
+//! The kernel ends a FUSE session only when the last of them is unmounted; see `unmount.rs`.
+//! Invariant: only `/proc` is read, never the mount.
 
 use std::collections::HashMap;
 use std::fs;
@@ -12,7 +12,7 @@ use pando_client_fuse::mounts::{Mount, table_of};
 use crate::mounts;
 use crate::process::Process;
 
-/// Where a process (an id, or `self`) sees the file system of a mount.
+/// The paths at which `process` (a pid, or `self`) sees the file system of `mount`.
 pub fn points(process: &str, mount: &Mount) -> Vec<PathBuf> {
     let table = table_of(process).unwrap_or_default().into_iter();
     table
@@ -21,7 +21,7 @@ pub fn points(process: &str, mount: &Mount) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Whether a process is in the mount namespace of this one.
+/// Whether `process` is in the same mount namespace as this process.
 pub fn shares_namespace(process: &Process) -> bool {
     namespace(&process.pid.to_string()) == namespace("self")
 }
@@ -31,7 +31,7 @@ pub fn holders(mount: &Mount) -> Vec<Process> {
     copies(mount).into_iter().map(|(process, _)| process).collect()
 }
 
-/// Those of them that have a file or their working directory in it.
+/// The processes of other mount namespaces that have a file or their working directory in a copy.
 pub fn users(mount: &Mount) -> Vec<Process> {
     let mut copies = copies(mount);
     copies.retain(|(process, points)| points.iter().any(|point| mounts::uses(process.pid, point)));

@@ -1,7 +1,7 @@
-//! The directory to mount at: checked before anything is started, made when all else is ready.
+//! The mount point: checked before anything starts, and created just before it is needed.
 //!
-//! Invariants: a directory that holds something, or something else's mount, is left alone; a mount that lost its Pando is
-//! freed.
+//! Invariants: a non-empty directory or a foreign mount is never changed. A dead Pando mount is
+//! unmounted.
 
 use std::fs;
 use std::io;
@@ -14,12 +14,12 @@ use crate::{escape, mounts, reservation};
 /// Mounts on top of each other that are taken away at most; more is no accident of ours.
 const DEAD_MOUNTS_MAX: usize = 16;
 
-/// A directory that may be mounted at.
+/// A path that has been checked as a mount point.
 #[derive(Debug)]
 pub struct Mountpoint(PathBuf);
 
 impl Mountpoint {
-    /// Checks `dir`, which is an empty directory or not there. Frees it if a crash left a mount on it.
+    /// Checks that `dir` is an empty directory or does not exist. First unmounts dead Pando mounts.
     pub fn check(dir: &Path) -> anyhow::Result<Mountpoint> {
         let path = mounts::absolute(dir)?;
         free_dead(&path)?;
@@ -27,7 +27,7 @@ impl Mountpoint {
             bail!(
                 "{} is in use: {} is mounted there; unmount it with `{} {}`, or mount at another directory",
                 path.display(),
-                if mount.is_pando() { "a Pando" } else { &mount.kind },
+                if mount.is_pando() { "Pando" } else { &mount.kind },
                 if mount.is_pando() { "pando umount" } else { "umount" },
                 escape::shell(&path)
             );
@@ -39,14 +39,14 @@ impl Mountpoint {
         match fs::read_dir(&path) {
             Ok(mut entries) => match entries.next() {
                 None => Ok(Mountpoint(path)),
-                Some(_) => bail!("{} is not empty; mount at an empty directory or at a new name", path.display()),
+                Some(_) => bail!("{} is not empty; mount at an empty directory or a new path", path.display()),
             },
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Mountpoint(path)),
             Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
-                bail!("{} is not a directory; mount at an empty directory or at a new name", path.display())
+                bail!("{} is not a directory; mount at an empty directory or a new path", path.display())
             }
             Err(e) => {
-                Err(e).with_context(|| format!("cannot look into {}; mount at a directory of yours", path.display()))
+                Err(e).with_context(|| format!("cannot list {}; mount at a directory that you own", path.display()))
             }
         }
     }
@@ -55,7 +55,7 @@ impl Mountpoint {
     pub fn must_not_hide(&self, data: &Path) -> anyhow::Result<()> {
         match data.starts_with(&self.0) {
             true => bail!(
-                "the data {} must not lie below the mount point {}; move one of them",
+                "the data {} must not be below the mount point {}; move one of them",
                 data.display(),
                 self.0.display()
             ),
@@ -63,15 +63,15 @@ impl Mountpoint {
         }
     }
 
-    /// Makes the directory and its parents if they are not there.
+    /// Creates the directory and its missing parents.
     pub fn create(&self) -> anyhow::Result<NewDirectories> {
         let is_missing = |path: &&Path| !path.try_exists().unwrap_or(true);
         let made = NewDirectories(self.0.ancestors().take_while(is_missing).map(Path::to_owned).collect());
-        fs::create_dir_all(&self.0).with_context(|| format!("cannot make the mount point {}", self.0.display()))?;
+        fs::create_dir_all(&self.0).with_context(|| format!("cannot create the mount point {}", self.0.display()))?;
         Ok(made)
     }
 
-    /// Its absolute path.
+    /// The absolute path.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -82,7 +82,7 @@ impl Mountpoint {
 pub struct NewDirectories(Vec<PathBuf>);
 
 impl NewDirectories {
-    /// Leaves them in place, once the mount has succeeded.
+    /// Keeps the directories. Call this once the mount has succeeded.
     pub fn keep(&mut self) {
         self.0.clear();
     }
@@ -91,7 +91,7 @@ impl NewDirectories {
 impl Drop for NewDirectories {
     fn drop(&mut self) {
         for directory in &self.0 {
-            // A directory that somebody has put something into stays.
+            // This fails, as intended, if the directory is not empty.
             fs::remove_dir(directory).ok();
         }
     }
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_empty_or_new_directory_will_do() {
+    fn mount_point_must_be_empty_or_new() {
         let dir = tempfile::tempdir().expect("a directory");
         let base = dir.path().canonicalize().expect("it exists");
         let new = Mountpoint::check(&base.join("a/b")).expect("a new name");

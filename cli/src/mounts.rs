@@ -1,6 +1,6 @@
-//! What is mounted where, who uses it, and how to take it away.
+//! The processes that serve or use a mount.
 //!
-//! Not here: mounting (client-fuse). Invariant: only mounts of Pando are ever taken away.
+//! Not here: the mount table and unmounting (`pando_client_fuse`).
 
 use std::fs;
 use std::io;
@@ -21,26 +21,28 @@ pub fn at(path: &Path) -> anyhow::Result<Option<Mount>> {
     pando_client_fuse::mounts::at(path).context("cannot read the list of mounts")
 }
 
-/// The process that serves a mount, if it lives and can be seen from this PID namespace.
+/// The process that serves a mount, if it is running and visible in this PID namespace.
 pub fn server(mount: &Mount) -> Option<Process> {
     let thread = mount.session_thread();
     let mut serving = Process::with_thread(mount.owner?, &thread);
     serving.find(|process| mount.named_process().is_none_or(|pid| pid == process.pid))
 }
 
-/// An absolute path without symbolic links; of the last component nothing is asked, since it may be a dead mount.
+/// An absolute path without symbolic links; of the last component nothing is asked, since it may be
+/// a dead mount.
 pub fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
     if let Ok(whole) = path.canonicalize() {
         return Ok(whole);
     }
-    let path = std::path::absolute(path).with_context(|| format!("{} is no path", path.display()))?;
+    let path = std::path::absolute(path).with_context(|| format!("{} is not a valid path", path.display()))?;
     match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => Ok(parent.canonicalize().unwrap_or_else(|_| parent.to_owned()).join(name)),
         _ => Ok(path),
     }
 }
 
-/// Whether the process behind a mount is gone. Asks for the file system, since attributes may be the kernel's own memory.
+/// Whether the process behind a mount is gone. Asks for the file system, since attributes may be
+/// the kernel's own memory.
 pub fn is_dead(path: &Path) -> bool {
     statvfs(path).is_err_and(|e| e == Errno::ENOTCONN)
 }
@@ -84,13 +86,13 @@ fn fusermount(point: &Path, detach: bool) -> anyhow::Result<Unmounted> {
     }
 }
 
-/// The other processes that have something below `point` open, mapped, or as their working
-/// directory; those this user may see.
+/// The other visible processes that use a path below `point`.
 pub fn users(point: &Path) -> Vec<Process> {
     Process::all().filter(|process| uses(process.pid, point)).collect()
 }
 
-/// Whether a process is one of these; `point` is a path of its mount namespace.
+/// Whether a process has a path below `point` open, mapped, or as its working directory. `point` is
+/// a path in the mount namespace of that process.
 pub fn uses(pid: u32, point: &Path) -> bool {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let below = |link: io::Result<PathBuf>| link.is_ok_and(|target| target.starts_with(point));
@@ -101,7 +103,7 @@ pub fn uses(pid: u32, point: &Path) -> bool {
     ["cwd", "root", "exe"].iter().any(|link| below(fs::read_link(base.join(link)))) || open("fd") || open("map_files")
 }
 
-/// `bash (812), python3 (90)` for a sentence.
+/// Formats processes for a message: `bash (process 812), python3 (process 90)`.
 pub fn list(processes: &[Process]) -> String {
     const SHOWN_MAX: usize = 5;
     let mut shown: Vec<String> =
@@ -112,10 +114,10 @@ pub fn list(processes: &[Process]) -> String {
     shown.join(", ")
 }
 
-/// Who makes a mount busy, as the end of a sentence.
+/// The end of an error message, which names the processes that keep a mount busy.
 pub fn busy(point: &Path) -> String {
     match users(point) {
-        found if found.is_empty() => format!("see who with `fuser -vm {}`", escape::shell(point)),
+        found if found.is_empty() => format!("list its users with `fuser -vm {}`", escape::shell(point)),
         found => format!("used by {}; end them or leave the directory", list(&found)),
     }
 }

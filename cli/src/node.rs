@@ -14,7 +14,7 @@ use crate::data::Data;
 use crate::human::count;
 use crate::output;
 
-/// How often `drain --wait` asks how far the node is.
+/// Interval between checks of a draining node.
 const DRAIN_POLL: Duration = Duration::from_millis(500);
 
 /// Show and change the nodes of a cluster
@@ -26,23 +26,23 @@ pub struct Node {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Show the nodes and what they hold
+    /// List the nodes with their state and replica counts
     List(Which),
-    /// Print the token with which nodes join, from a data folder of this machine
+    /// Print the token that new nodes need to join, from a local data directory
     Token(Folder),
-    /// Say how a further node is started
+    /// Print the steps to add a node
     Add(Which),
     /// Move a node's replicas elsewhere, so that it can be switched off
     Drain(Drain),
     /// Let a drained node hold replicas again
     Undrain(One),
-    /// Forget a node that will not come back; its replicas are rebuilt elsewhere
+    /// Remove a node permanently; its replicas are rebuilt on other nodes
     Remove(One),
 }
 
 #[derive(Debug, clap::Args)]
 struct One {
-    /// The node's id, as `pando node list` shows it; META may also stand before it
+    /// Node id, as in `pando node list`; META may also come before it
     #[arg(value_name = "NODE")]
     node: String,
     #[command(flatten)]
@@ -56,19 +56,18 @@ struct Drain {
     /// Return only when the node can be switched off
     #[arg(long, env = "PANDO_DRAIN_WAIT")]
     wait: bool,
-    /// Seconds that --wait may take; the drain goes on afterwards
+    /// Time limit for --wait in seconds; the drain continues after it
     #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_DRAIN_TIMEOUT")]
     timeout: u64,
 }
 
 #[derive(Debug, clap::Args)]
 struct Folder {
-    /// Folder of the data of a node of the cluster [default: ~/.local/share/pando]
+    /// Data directory of any node of the cluster [default: ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
 }
 
-/// Runs the verb.
 pub async fn run(args: &Node, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
         Verb::List(which) => list(which, as_json).await,
@@ -154,9 +153,9 @@ async fn add(which: &Which, as_json: bool) -> anyhow::Result<ExitCode> {
     let join = status.shard_map.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(",");
     let command = format!("  pando server --config FILE --join {join} --token-file TOKENFILE");
     let text = output::Text::from_iter([
-        "on the new machine, put the token (`pando node token` tells it where a node runs) into a file that only its owner can read, then",
+        "run `pando node token` on a node, save the token on the new machine in a file with mode 600, then run",
         command.as_str(),
-        "where FILE says at least: data = \"/its/own/directory\", listen = \"ITS-ADDRESS:PORT\";",
+        "where FILE contains at least: data = \"/its/own/directory\", listen = \"ITS-ADDRESS:PORT\";",
         "add --tls DIR with a certificate that `pando cert node` made, or --allow-remote if the cluster has none",
     ]);
     output::print(as_json, &json!({ "join": join }), &text)?;
@@ -169,7 +168,7 @@ async fn change(one: &One, change: NodeChange, as_json: bool) -> anyhow::Result<
     let (word, next) = match change {
         NodeChange::Drain => ("draining", "; `pando status` says when it can be switched off"),
         NodeChange::Undrain => ("taken back", ""),
-        NodeChange::Remove => ("removed", "; its replicas are rebuilt where there is room"),
+        NodeChange::Remove => ("removed", "; its replicas are rebuilt on other nodes"),
     };
     output::print(as_json, &json!({ "node": node.0, "state": word }), &format!("node {node} is {word}{next}"))?;
     Ok(ExitCode::SUCCESS)
@@ -194,7 +193,7 @@ async fn drain_and_wait(args: &Drain, as_json: bool) -> anyhow::Result<ExitCode>
 async fn until_drained(connection: &Connection, node: NodeId, timeout_s: u64) -> anyhow::Result<()> {
     let (begun, mut told) = (Instant::now(), 0);
     loop {
-        // Only with the leader of shard 0 is the map certain to be the newest.
+        // The shard map is known to be current only if the leader of shard 0 answered.
         if let Some(report) = connection.meta.report().await.ok().filter(|report| report.root.is_some()) {
             let (map, left) = (&report.shard_map, report.shards_needing(node));
             ensure!(

@@ -1,7 +1,7 @@
-//! What verbs print: text for people, one JSON value, or raw names for scripts; and error lines.
+//! The output of verbs: text, one JSON value, or raw names for scripts; and error lines.
 //!
-//! Invariants: all text passes through `escape.rs`, and only [`Text`] makes line breaks, so a verb
-//! cannot forget to escape a name. A reader that has gone (`pando status | head -1`) is no error.
+//! Invariants: all text passes through `output/escape.rs`, and only [`Text`] makes line breaks, so
+//! a verb cannot forget to escape a name. A closed pipe (`pando status | head -1`) is not an error.
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write};
@@ -79,7 +79,7 @@ impl Listing {
     }
 }
 
-/// Prints `json` as one line if asked for, else `text`.
+/// Prints `json` on one line if `as_json` is set, else `text`.
 pub fn print(as_json: bool, json: &Value, text: impl Into<Text>) -> anyhow::Result<()> {
     let lines = if as_json { escape::json(json) + "\n" } else { text.into().0 };
     write(lines.as_bytes())
@@ -103,7 +103,7 @@ pub fn null_terminated(fields: impl IntoIterator<Item = impl AsRef<OsStr>>) -> V
     fields.into_iter().flat_map(|field| [field.as_ref().as_bytes(), b"\0"].concat()).collect()
 }
 
-/// Replaces what the terminal shows.
+/// Clears the terminal and prints `text`.
 pub fn print_screen(text: &Text) -> anyhow::Result<()> {
     write(&[CLEAR_SCREEN, text.as_str().as_bytes()].concat())
 }
@@ -117,7 +117,7 @@ pub fn print_own(text: &[u8]) -> anyhow::Result<()> {
 pub fn report(message: &str) {
     // The line may still show progress.
     let clear = if io::stderr().is_terminal() { CLEAR_LINE } else { "" };
-    // If stderr fails, there is no place left to say so.
+    // A failure of stderr cannot be reported anywhere.
     io::stderr().write_all(format!("{clear}pando: {}\n", escape::message(message)).as_bytes()).ok();
 }
 
@@ -129,8 +129,8 @@ fn write(bytes: &[u8]) -> anyhow::Result<()> {
     }
 }
 
-/// Adds a name or path to a JSON object. JSON strings cannot hold one that is not UTF-8: then
-/// `KEY` has replacement characters and `KEY_bytes` has the exact bytes.
+/// Adds a name or path to a JSON object. If it is not UTF-8, `KEY` has replacement characters and
+/// `KEY_bytes` has the exact bytes.
 pub fn with_name(mut object: Value, key: &str, name: impl AsRef<OsStr>) -> Value {
     let name = name.as_ref();
     object[key] = name.to_string_lossy().into();
@@ -140,13 +140,13 @@ pub fn with_name(mut object: Value, key: &str, name: impl AsRef<OsStr>) -> Value
     object
 }
 
-/// Two columns: names, and what they are.
+/// Two aligned columns: labels and values.
 pub fn table(rows: &[(&str, String)]) -> Text {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     rows.iter().map(|(name, value)| format!("{name:width$}  {value}")).collect()
 }
 
-/// Rows of cells, the first of which are headings.
+/// Aligned columns. The first row holds the headings.
 pub fn columns<const N: usize>(rows: &[[String; N]]) -> Text {
     let rows: Vec<[String; N]> = rows.iter().map(|row| row.each_ref().map(|cell| escape::line(cell))).collect();
     let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cells_stand_under_their_headings() {
+    fn cells_align_with_their_headings() {
         let rows = [["id", "name"], ["1", "a"], ["100", "b"], ["é\n", "c"]].map(|row| row.map(str::to_owned));
         assert_eq!(columns(&rows).as_str(), "id   name\n1    a\n100  b\né\\n  c\n");
     }

@@ -1,7 +1,9 @@
 //! Which cluster a path in a mount belongs to, and which file it is there.
 //!
-//! Not here: clusters that are named by an address (`address.rs`). Invariants: who goes past the mount, and so past its permissions, is root; a file is
-//! found by its path from the mount's root on, since the mount may be the only one that knows what is in a new directory, and is asked for that then.
+//! Not here: clusters that are named by an address (`address.rs`). Invariants: who goes past the
+//! mount, and so past its permissions, is root; a file is found by its path from the mount's root
+//! on, since the mount may be the only one that knows what is in a new directory, and is asked for
+//! that then.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -78,7 +80,8 @@ impl Place {
     }
 }
 
-/// Refuses a path that is not below a mount, where nobody would look for what is written; it need not exist yet.
+/// Refuses a path that is not below a mount, where nobody would look for what is written; it need
+/// not exist yet.
 pub fn must_be_mounted(path: &Path) -> anyhow::Result<()> {
     let path = std::path::absolute(path)?;
     let there = path.ancestors().find(|above| above.exists()).unwrap_or(&path);

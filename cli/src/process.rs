@@ -5,47 +5,48 @@ use std::fs;
 use std::iter::successors;
 use std::time::{Duration, SystemTime};
 
-/// What launchers tell each process of a job, to say which one it is: torchrun, others of PyTorch, Slurm, Open MPI, and others that follow PMI.
-/// torchrun's own comes first: operators of Kubernetes set RANK for a whole pod, in which torchrun starts the ranks again and again.
+/// Variables that mark a process as a rank: of torchrun, PyTorch, Open MPI, PMI and Slurm. torchrun
+/// comes first, because Kubernetes operators set RANK for a whole pod, inside which torchrun
+/// restarts the ranks.
 const RANK_VARIABLES: [&str; 5] = ["TORCHELASTIC_RUN_ID", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"];
-/// What launchers that are not of PyTorch tell each process: which rank it is, and how many there are. Slurm comes last, since others are
-/// started within its jobs; a batch script, which runs once, has the first of the two alone.
+/// The variables for (rank, number of ranks) of launchers other than PyTorch. Slurm comes last,
+/// because other launchers run inside its jobs. A Slurm batch script, which runs once, has only the
+/// first variable of its pair.
 const PLACES: [(&str, &str); 3] = [
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
     ("PMI_RANK", "PMI_SIZE"),
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
 ];
-/// Programs that run others, perhaps a single one.
+/// Names of shells. A shell may have been started for a single command.
 const SHELLS: [&str; 5] = ["sh", "dash", "bash", "zsh", "ksh"];
-/// In which `/proc` counts time: USER_HZ, which is the same on every machine that this runs on.
+/// The unit of times in `/proc`: USER_HZ, which is 100 on all supported architectures.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// A process, told from a later one with the same id by when it started.
+/// A process. Its start time distinguishes it from a later process with the same pid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Process {
-    /// Its id.
     pub pid: u32,
-    /// Its short name.
+    /// The short command name.
     pub name: String,
     parent: u32,
-    /// In ticks since the machine was started.
+    /// Start time in ticks since boot.
     started: u64,
 }
 
 impl Process {
-    /// The living process with this id.
+    /// The running process with this pid.
     pub fn find(pid: u32) -> Option<Process> {
         parse(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    /// All that this one may see, except itself.
+    /// All visible processes except this one.
     pub fn all() -> impl Iterator<Item = Process> {
         let (entries, own) = (fs::read_dir("/proc").into_iter().flatten().flatten(), own_pid());
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         pids.filter(move |pid| Some(*pid) != own).filter_map(Process::find)
     }
 
-    /// Those of a user that have a thread of this name.
+    /// The processes of user `uid` that have a thread named `thread`.
     pub fn with_thread(uid: u32, thread: &str) -> impl Iterator<Item = Process> {
         Process::all().filter(move |process| process.uid() == Some(uid) && process.has_thread(thread))
     }
@@ -56,18 +57,18 @@ impl Process {
         threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|found| found.trim_end() == name))
     }
 
-    /// Its real user.
+    /// The real user id.
     fn uid(&self) -> Option<u32> {
         let status = fs::read(format!("/proc/{}/status", self.pid)).ok()?;
         String::from_utf8_lossy(&status).split_once("\nUid:")?.1.split_whitespace().next()?.parse().ok()
     }
 
-    /// Sends it SIGTERM, if it still runs.
+    /// Sends SIGTERM if the process is still running.
     #[cfg(feature = "mount")]
     pub fn terminate(&self) -> anyhow::Result<()> {
         use nix::sys::signal::{Signal, kill};
         let pid = self.pid;
-        // With the `/proc` of another PID namespace the number would mean another process.
+        // If `/proc` belongs to another PID namespace, `kill` would hit a different process.
         anyhow::ensure!(
             own_pid() == Some(std::process::id()),
             "process {pid} is outside this PID namespace; run `kill {pid}` there"
@@ -80,7 +81,6 @@ impl Process {
         }
     }
 
-    /// Whether it still runs.
     #[cfg(feature = "mount")]
     pub fn lives(&self) -> bool {
         Process::find(self.pid).is_some_and(|now| now.started == self.started)
@@ -104,13 +104,14 @@ fn own_pid() -> Option<u32> {
     fs::read_link("/proc/self").ok()?.to_str()?.parse().ok()
 }
 
-/// Which rank this process is and how many there are, if its launcher has said so.
+/// (rank, number of ranks) from the launcher's environment variables.
 pub fn rank_of_launcher() -> Option<(u32, u32)> {
     let number = |name: &str| env::var(name).ok()?.parse().ok();
     PLACES.into_iter().find_map(|(rank, ranks)| number(rank).zip(number(ranks)))
 }
 
-/// When the program was started that is a rank of a job and has started this process: the first above it that was told which rank it is.
+/// The start time of the rank that runs this command. The rank is the topmost of the consecutive
+/// ancestors that were started with a rank variable.
 pub fn rank_started() -> Option<SystemTime> {
     let parent = Process::find(std::os::unix::process::parent_id())?;
     let told = |variable| {
@@ -119,13 +120,14 @@ pub fn rank_started() -> Option<SystemTime> {
     };
     let mut variables = RANK_VARIABLES.into_iter().filter(|name| env::var_os(name).is_some()).peekable();
     variables.peek()?;
-    // A program may have given itself its number. A shell that has was perhaps started for this call alone.
+    // The parent may have set the variable itself. A shell does not count, because it may have been
+    // started only for this command.
     let itself = || Some(&parent).filter(|parent| !SHELLS.contains(&parent.name.as_str())).cloned();
     let rank = variables.find_map(told).or_else(itself)?;
     SystemTime::now().checked_sub(rank.age()?)
 }
 
-/// What `/proc/PID/stat` says; none for a zombie. The name may hold blanks and parentheses.
+/// Parses `/proc/PID/stat`; `None` for a zombie. The name may contain spaces and parentheses.
 fn parse(pid: u32, stat: &[u8]) -> Option<Process> {
     let text = String::from_utf8_lossy(stat);
     let (head, tail) = text.rsplit_once(") ")?;
@@ -143,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_told_from_its_successor() {
+    fn start_time_distinguishes_processes_with_the_same_pid() {
         let me = Process::find(std::process::id()).expect("this process lives");
         assert_eq!(me.parent, std::os::unix::process::parent_id());
         assert!(me.age().is_some_and(|age| age < Duration::from_secs(3600)));

@@ -1,7 +1,6 @@
-//! Progress of a long verb on stderr: one line that is rewritten on a terminal, else a line now
-//! and then.
+//! Progress of a long verb on stderr: one updated line on a terminal, else periodic lines.
 //!
-//! Invariants: a verb that ends quickly shows none; a closed stderr is no error.
+//! Invariants: a verb that ends quickly shows no progress. A closed stderr is not an error.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Instant;
@@ -20,7 +19,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Shows nothing yet.
+    /// Starts the clock, without output.
     pub fn start() -> Progress {
         Progress { is_terminal: io::stderr().is_terminal(), begun: Instant::now(), shown: None }
     }

@@ -1,7 +1,7 @@
 //! Does something with each of many files, a few at once: reads it, or waits for the store.
 //!
-//! Invariants: paths are taken in the order in which they come, a few of them at a time; memory does not grow with their number; one that
-//! cannot be read does not stop the others.
+//! Invariants: paths are taken in the order in which they come, a few of them at a time; memory
+//! does not grow with their number; one that cannot be read does not stop the others.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -215,9 +215,11 @@ fn await_stored(path: &Path, until: Instant, bytes: &AtomicU64) -> io::Result<()
     Ok(())
 }
 
-/// Sends the regular files below a path in the order of their directories; symbolic links are not followed, but the path itself is.
+/// Sends the regular files below a path in the order of their directories; symbolic links are not
+/// followed, but the path itself is.
 ///
-/// A directory that cannot be listed is sent too, since it fails like a file that cannot be read; what is gone meanwhile is left out.
+/// A directory that cannot be listed is sent too, since it fails like a file that cannot be read;
+/// what is gone meanwhile is left out.
 fn walk(path: &Path, found: Visit) -> io::Result<()> {
     let kind = fs::metadata(path)?.file_type();
     if kind.is_file() {

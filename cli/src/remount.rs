@@ -1,8 +1,8 @@
-//! `mount -o remount,ro DIR`: changes ro, nosuid, nodev and noexec of a running mount.
+//! Changes ro, nosuid, nodev and noexec of a running mount.
 //!
-//! mount(8) passes all options that shall hold, with those of /etc/fstab or of the kernel's table.
-//! Not here: reading the command line (`fstab.rs`). Invariant: an option that only a new mount can
-//! change is refused, unless the mount was started with it.
+//! mount(8) passes all options, including those from /etc/fstab or the mount table.
+//! Invariant: an option that only a new mount can change is refused, unless the mount was started
+//! with it.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -33,7 +33,7 @@ const SWITCHES: [(&str, &str, MsFlags); 4] = [
 /// Change the options of a mount; mount(8) calls this
 #[derive(Debug, clap::Args)]
 pub struct Remount {
-    /// All options that shall hold
+    /// The complete list of mount options
     #[arg(short = 'o', value_name = "OPTION,...", value_delimiter = ',')]
     options: Vec<String>,
     /// The mount point
@@ -41,12 +41,11 @@ pub struct Remount {
     mountpoint: PathBuf,
 }
 
-/// Runs the verb.
 pub fn run(args: &Remount) -> anyhow::Result<ExitCode> {
     let point = mounts::absolute(&args.mountpoint)?;
     let shown = point.display();
     let Some(mounted) = mounts::at(&point)?.filter(Mount::is_pando) else {
-        bail!("Pando is not mounted at {shown}; `findmnt -t fuse.pando` lists where it is");
+        bail!("Pando is not mounted at {shown}; `findmnt -t fuse.pando` lists the mounts");
     };
     let arguments = mounts::server(&mounted).as_ref().map(started_with).unwrap_or_default();
     let flags = flags(&args.options, &arguments)?;
@@ -60,7 +59,8 @@ pub fn run(args: &Remount) -> anyhow::Result<ExitCode> {
     if flags.contains(MsFlags::MS_RDONLY)
         && let Ok(root) = File::open(&point)
     {
-        root.sync_all().with_context(|| format!("{shown} is read-only, but not all is stored yet; see its log"))?;
+        root.sync_all()
+            .with_context(|| format!("{shown} is read-only, but some data is not stored yet; see its log"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,7 +1,7 @@
-//! A mount point whose mount still waits for its servers: closed to writers, and marked as taken.
+//! Reserves a mount point, and makes it immutable, while its mount waits for the servers.
 //!
 //! A job that wrote there would fill the local disk, and the mount would then refuse the directory.
-//! Invariant: a directory that was immutable before stays so; any other gets its flags back.
+//! Invariant: the directory gets its original flags back.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +25,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Makes the directory immutable, if this is root and its file system has that flag.
+    /// Makes the directory immutable, if the user is root and the file system supports it.
     pub fn new(point: &Path) -> anyhow::Result<Reservation> {
         let directory = File::open(point).with_context(|| format!("cannot open {}", point.display()))?;
         let (ends_thread, ended) = mpsc::sync_channel(0);
@@ -40,7 +40,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if let Some(Err(error)) = self.flags_before.map(|flags| ioctl_setflags(&self.directory, flags)) {
-            tracing::error!(%error, "the mount point stays immutable; `chattr -i` changes that");
+            tracing::error!(%error, "the mount point stays immutable; run `chattr -i` on it");
         }
     }
 }

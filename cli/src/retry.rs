@@ -36,7 +36,7 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl Retry {
-    /// For how long further attempts are started.
+    /// The time after which no further attempt is started.
     pub fn limit(&self) -> Duration {
         match self.retry {
             Some(limit) => limit,
@@ -56,8 +56,8 @@ impl Retry {
                 Ok(client) => return Ok(client),
                 Err(error) => error,
             };
-            // A refused certificate or a missing folder may be right later in a boot, once the
-            // clock is set or a disk is mounted. That is waited for only on request.
+            // A refused certificate or a missing directory may work later in the boot, once the
+            // clock is set or a disk is mounted. Such errors are retried only with --retry or --bg.
             let may_wait = self.retry.is_some() || self.bg || attempt.elapsed() > MOUNT_REFUSAL_TIME_MAX;
             if error.kind != ErrorKind::Unavailable || !may_wait || begun.elapsed() >= self.limit() {
                 bail!(error.detail);

@@ -1,7 +1,8 @@
 //! Directories in which copies are made before they get their names.
 //!
-//! What a killed process has left is removed by the next one that works in the same directory. Invariants: a scratch directory is root's, nobody else can
-//! look into it, and it bears a mark that only root can set: nothing else is ever removed; one that is in use is left alone.
+//! What a killed process has left is removed by the next one that works in the same directory.
+//! Invariants: a scratch directory is root's, nobody else can look into it, and it bears a mark
+//! that only root can set: nothing else is ever removed; one that is in use is left alone.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -54,7 +55,7 @@ impl Scratch {
 
     fn make(directory: &Path, snapshots: Vec<PathBuf>) -> anyhow::Result<Scratch> {
         let path = directory.join(new_name());
-        let failed = || format!("cannot make {}", path.display());
+        let failed = || format!("cannot create {}", path.display());
         DirBuilder::new().mode(0o700).create(&path).with_context(failed)?;
         let directory = open_directory(&path).with_context(failed)?;
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
@@ -81,7 +82,8 @@ impl Scratch {
         // It is written down first, so that it is found if this process is killed.
         self.snapshots.push(snapshot.clone());
         self.mark()?;
-        crate::snapshot::make(&snapshot).with_context(|| format!("cannot make the snapshot {}", snapshot.display()))?;
+        crate::snapshot::make(&snapshot)
+            .with_context(|| format!("cannot create the snapshot {}", snapshot.display()))?;
         Ok(name.map_or(snapshot.clone(), |name| snapshot.join(name)))
     }
 
@@ -133,7 +135,8 @@ pub fn remove_snapshot(snapshot: &Path) {
     }
 }
 
-/// Removes the scratch directories of processes that have ended; the snapshots that they may still have asked for.
+/// Removes the scratch directories of processes that have ended; the snapshots that they may still
+/// have asked for.
 fn remove_left(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let left = entries.filter(|entry| entry.file_name().as_bytes().starts_with(NAME.as_bytes()));
@@ -151,7 +154,8 @@ fn remove_if_left(path: &Path) -> Option<Vec<PathBuf>> {
     }
     let mut mark = vec![0; MARK_BYTES_MAX];
     let Ok(length) = fgetxattr(&directory, MARK, &mut mark) else {
-        // It was killed before it had done anything: then there is no more than the lock. Whatever else it is, it stays.
+        // It was killed before it had done anything: then there is no more than the lock. Whatever
+        // else it is, it stays.
         let is_lock =
             |entry: fs::DirEntry| entry.file_name() == LOCK && entry.metadata().is_ok_and(|lock| lock.len() == 0);
         if fs::read_dir(path).ok()?.flatten().all(is_lock) {

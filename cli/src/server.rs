@@ -1,4 +1,4 @@
-//! `pando server --config FILE`: a metadata server alone; and the settings it shares with `pando up`.
+//! `pando server --config FILE`: runs a metadata server.
 
 #[cfg(feature = "mount")]
 use std::net::{SocketAddr, TcpListener};
@@ -20,16 +20,17 @@ use crate::{log, output, size};
 
 pub mod config_file;
 
-/// Any free port at the first start: who needs a certain one says so.
+/// The first start takes any free port, unless --listen is given.
 const UP_LISTEN: &str = "127.0.0.1:0";
 
 /// Run a metadata server
 #[derive(Debug, clap::Args)]
 pub struct Server {
-    /// Settings, as TOML; flags and environment variables go before them. `pando help config` shows all keys
+    /// Configuration file (TOML); flags and environment variables override it. `pando help config`
+    /// shows all keys
     #[arg(long, value_name = "FILE", env = "PANDO_CONFIG")]
     config: PathBuf,
-    /// Directory of the metadata
+    /// Directory for the metadata
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
     /// Log to this file instead of stderr once the server is ready; SIGHUP reopens it
@@ -41,17 +42,18 @@ pub struct Server {
     monitor: MonitorArgs,
 }
 
-/// A server's settings as flags; what is not given is left as it is.
+/// The flags that `pando server` and `pando up` share. An absent flag keeps the configured value.
 #[derive(Debug, Default, clap::Args)]
 pub struct Settings {
-    /// HOST:PORT to listen on; port 0 is any free one [default: 127.0.0.1:7420; for `pando up` a
-    /// free port of 127.0.0.1, the same at the next start]
+    /// HOST:PORT to listen on; port 0 picks a free port [default: 127.0.0.1:7420; for `pando up`, a
+    /// free port of 127.0.0.1 that later starts reuse]
     #[arg(long, value_name = "ADDRESS", env = "PANDO_LISTEN")]
     listen: Option<String>,
-    /// HOST:PORT that clients are told, if it is another one
+    /// HOST:PORT at which clients and other nodes reach this node [default: the --listen address]
     #[arg(long, value_name = "ADDRESS", env = "PANDO_ADVERTISE")]
     advertise: Option<String>,
-    /// Without certificates, permit a --listen address that other machines can reach, and trust every user who connects
+    /// Without certificates, permit a --listen address that other machines can reach, and trust
+    /// every user who connects
     #[arg(long, env = "PANDO_ALLOW_REMOTE")]
     allow_remote: bool,
     #[command(flatten)]
@@ -59,16 +61,18 @@ pub struct Settings {
     /// Where file bytes are stored: s3://BUCKET[/PREFIX] or file:///DIRECTORY
     #[arg(long, value_name = "URL", env = "PANDO_OBJECT_STORE")]
     object_store: Option<String>,
-    /// Endpoint of an S3-compatible store; credentials come from AWS_* variables or ~/.aws/credentials
+    /// Endpoint of an S3-compatible store; credentials come from AWS_* variables or
+    /// ~/.aws/credentials
     #[arg(long, value_name = "URL", env = "PANDO_S3_ENDPOINT")]
     s3_endpoint: Option<String>,
     /// Memory for the state database, like 2G [default: 256M]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_CACHE_MEMORY")]
     cache_memory: Option<u64>,
-    /// Records a second that each shard frees at most of what only deleted snapshots had [default: 10000]
+    /// Limit on the records per second that each shard frees after snapshots are deleted [default:
+    /// 10000]
     #[arg(long, value_name = "RECORDS", value_parser = records, env = "PANDO_TRIM_RATE")]
     trim_rate: Option<u32>,
-    /// HOST:PORT of members of a cluster to join, with commas between
+    /// Nodes of the cluster to join, as HOST:PORT, separated by commas
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "PANDO_JOIN")]
     join: Vec<String>,
     /// File with the token of the cluster to join
@@ -80,13 +84,13 @@ pub struct Settings {
     /// Rack of this node
     #[arg(long, value_name = "NAME", env = "PANDO_RACK")]
     rack: Option<String>,
-    /// Machine of this node, where several run on one
+    /// Machine of this node, if several nodes share a machine
     #[arg(long, value_name = "NAME", env = "PANDO_MACHINE")]
     machine: Option<String>,
-    /// Replicas of each shard of a new cluster, once it has so many nodes: 1, 3, 5 or 7 [default: 3]
+    /// Replicas per shard of a new cluster, once it has enough nodes: 1, 3, 5 or 7 [default: 3]
     #[arg(long, value_name = "COUNT", value_parser = replicas, env = "PANDO_REPLICAS")]
     replicas: Option<u8>,
-    /// Ask a majority for every read: for virtual machines that are paused or moved
+    /// Confirm every read with a majority: for virtual machines that may be paused or migrated
     #[arg(long, env = "PANDO_CONFIRM_READS")]
     confirm_reads: bool,
 }
@@ -100,11 +104,12 @@ fn replicas(text: &str) -> Result<u8, &'static str> {
 }
 
 impl Settings {
-    /// For `up` and for verbs on data at rest: what the first start recorded, else a local store in the folder.
+    /// The configuration for a data directory. The object store defaults to the one recorded at the
+    /// first start, else to a local store in the directory.
     pub fn for_data(&self, data: &Data) -> anyhow::Result<Config> {
         let (url, endpoint) = match recorded(&data.meta())? {
             Some(identity) => (identity.object_store, identity.s3_endpoint),
-            // A node that joins learns where the cluster's files are.
+            // A joining node learns the object store from the cluster.
             None if !self.join.is_empty() => (String::new(), None),
             None => (Settings::local_store(data)?, None),
         };
@@ -115,11 +120,11 @@ impl Settings {
         Ok(config)
     }
 
-    /// The same for `up`: other mounts find it again where it was.
+    /// Like [`Self::for_data`], but reuses the previous port, so that other mounts can reconnect.
     #[cfg(feature = "mount")]
     pub fn for_up(&self, data: &Data) -> anyhow::Result<Config> {
         let mut config = self.for_data(data)?;
-        // Nothing else than this machine is listened to without being asked for.
+        // Reuse only a loopback address. Any other address needs --listen.
         let is_local = |address: &SocketAddr| address.ip().is_loopback() && TcpListener::bind(address).is_ok();
         if self.listen.is_none()
             && let Some(last) = data.last_address()?
@@ -130,12 +135,12 @@ impl Settings {
         Ok(config)
     }
 
-    /// The address of the local store in a data folder.
+    /// The URL of the local object store in a data directory.
     pub fn local_store(data: &Data) -> anyhow::Result<String> {
         let path = data.objects();
         let text = path
             .to_str()
-            .with_context(|| format!("{} is not UTF-8; name another folder with --data", path.display()))?;
+            .with_context(|| format!("{} is not UTF-8; give another directory with --data", path.display()))?;
         Ok(format!("file://{text}"))
     }
 
@@ -156,7 +161,7 @@ impl Settings {
         if self.s3_endpoint.is_some() {
             ensure!(
                 !config.object_store.starts_with("file:"),
-                "--s3-endpoint is for files kept in S3; add --object-store s3://BUCKET, or leave it away"
+                "--s3-endpoint is for files kept in S3; add --object-store s3://BUCKET, or omit the endpoint"
             );
             config.s3_endpoint.clone_from(&self.s3_endpoint);
         }
@@ -184,7 +189,7 @@ impl Settings {
     }
 }
 
-/// Runs the verb until it is told to stop.
+/// Serves until a signal arrives. `command` is the definition of the whole command line.
 pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
     let flags: Vec<_> = std::env::args_os().skip(1).collect();
     let (args, config) = config_file::load(&args.config, &flags)?;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::address::{Connection, Which};
 use crate::output;
 
-/// Show the shards of a cluster, split them, move their replicas, choose who leads them
+/// List and split shards, move their replicas, and change their leaders
 #[derive(Debug, clap::Args)]
 pub struct Shard {
     #[command(subcommand)]
@@ -19,15 +19,15 @@ pub struct Shard {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Show each shard with its replicas
+    /// List the shards and their replicas
     List(Which),
-    /// Hand about half of what a shard has to a new shard on the same nodes
+    /// Move about half of a shard to a new shard on the same nodes
     Split(Split),
-    /// Spread the names of a directory over the shards, ahead of very many clients that write into it
+    /// Spread a directory's entries over the shards, before many clients write into it
     Fragment(Fragment),
     /// Move a replica of a shard from one node to another
     Move(Move),
-    /// Let another node lead a shard
+    /// Make another node the leader of a shard
     Transfer(Transfer),
 }
 
@@ -57,7 +57,7 @@ struct Move {
     /// The node that has the replica
     #[arg(value_name = "FROM")]
     from: String,
-    /// The node that shall have it
+    /// The node to move the replica to
     #[arg(value_name = "TO")]
     to: String,
     #[command(flatten)]
@@ -69,14 +69,13 @@ struct Transfer {
     /// The shard's id
     #[arg(value_name = "SHARD")]
     shard: String,
-    /// The node that shall lead it
+    /// The new leader
     #[arg(value_name = "NODE")]
     to: String,
     #[command(flatten)]
     which: Which,
 }
 
-/// Runs the verb.
 pub async fn run(args: &Shard, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
         Verb::List(which) => list(which, as_json).await,
@@ -123,7 +122,7 @@ fn values(status: &ClusterReport) -> Vec<Value> {
     status.shard_map.shards.iter().map(value).collect()
 }
 
-/// What is asked of a shard per second, if its leader knows yet.
+/// The operations per second of a shard, once its leader has measured them.
 fn load(status: &ClusterReport, shard: &pando_client::Shard) -> Option<u32> {
     replicas(status, shard.id).into_iter().find(|(node, _)| shard.leader == Some(*node))?.1.load
 }
@@ -153,7 +152,7 @@ async fn split(args: &Split, as_json: bool) -> anyhow::Result<ExitCode> {
     connection.close().await?;
     let new = split?.shards.last().map_or(0, |shard| shard.id.0);
     let json = json!({ "shard": shard, "new": new });
-    output::print(as_json, &json, &format!("shard {shard} hands half of what it has to shard {new}"))?;
+    output::print(as_json, &json, &format!("shard {shard} is being split; the new shard is {new}"))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -192,7 +191,7 @@ async fn hand_over(transfer: &Transfer, as_json: bool) -> anyhow::Result<ExitCod
     connection.close().await?;
     let text = match asked? == Some(to) {
         true => format!("node {to} leads shard {shard} already"),
-        false => format!("shard {shard} is being handed to node {to}"),
+        false => format!("leadership of shard {shard} is being transferred to node {to}"),
     };
     output::print(as_json, &json!({ "shard": shard.0, "to": to.0 }), &text)?;
     Ok(ExitCode::SUCCESS)

@@ -1,6 +1,6 @@
-//! Sizes on the command line and on the screen.
+//! Parses and formats sizes in bytes.
 
-/// Bytes of `4096`, `256M`, `256MiB`, `2GB`, `2g`: units are powers of 1024.
+/// Parses `4096`, `256M`, `256MiB`, `2GB` or `2g`. All units are powers of 1024.
 pub fn parse(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -11,13 +11,13 @@ pub fn parse(text: &str) -> Result<u64, String> {
         "m" | "mb" | "mi" | "mib" => 20,
         "g" | "gb" | "gi" | "gib" => 30,
         "t" | "tb" | "ti" | "tib" => 40,
-        _ => return Err(format!("'{text}' is no size; write it like 256M or 2G")),
+        _ => return Err(format!("'{text}' is not a size; write it like 256M or 2G")),
     };
     let bytes = number.parse::<u64>().ok().and_then(|n| n.checked_mul(1 << shift));
-    bytes.ok_or_else(|| format!("'{text}' is no size; write it like 256M or 2G"))
+    bytes.ok_or_else(|| format!("'{text}' is not a size; write it like 256M or 2G"))
 }
 
-/// For people: `1.5 GiB`.
+/// Formats a size like `1.5 GiB`.
 pub fn show(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if bytes < 1024 {
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_and_shown() {
+    fn sizes_are_parsed_and_formatted() {
         for (text, bytes) in [
             ("0", 0),
             ("4096", 4096),

@@ -1,5 +1,4 @@
-//! `pando snapshot ...`: directories as they were. To make, show and delete one is the same as `mkdir`, `ls` and `rmdir` in their `.snap`, with times
-//! and better sentences.
+//! `pando snapshot ...`: creates, lists, compares, restores and deletes snapshots of a directory.
 
 mod delete;
 pub mod diff;
@@ -30,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Make, compare, restore and delete snapshots of a directory; each is there to read as DIR/.snap/NAME
+/// Create, compare, restore and delete snapshots; each can be read at DIR/.snap/NAME
 #[derive(Debug, clap::Args)]
 pub struct Snapshot {
     #[command(subcommand)]
@@ -39,59 +38,61 @@ pub struct Snapshot {
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Make a snapshot, which takes as long for a file as for a million
+    /// Create a snapshot; the time does not depend on the number of files
     Create {
         /// A directory in a mount
         directory: PathBuf,
-        /// What it shall be called
+        /// Name of the new snapshot
         name: OsString,
     },
-    /// Show the snapshots of a directory, and those of the directories above that show it
+    /// List the snapshots of a directory, including those of its ancestors that contain it
     List {
         /// A directory in a mount
         directory: PathBuf,
         #[command(flatten)]
         listing: Listing,
     },
-    /// Show when a snapshot was made, and where it is
+    /// Show the path and the creation time of a snapshot
     Show {
         /// A directory in a mount
         directory: PathBuf,
-        /// Which
+        /// Name of the snapshot
         name: OsString,
     },
     /// Show what has changed since a snapshot: + added, - removed, M changed, R renamed
     Diff {
         /// A directory in a mount
         directory: PathBuf,
-        /// The snapshot
+        /// Name of the older snapshot
         before: OsString,
-        /// A later one; without it, what there is now
+        /// Name of the newer snapshot [default: the current state]
         after: Option<OsString>,
         #[command(flatten)]
         listing: Listing,
         #[command(flatten)]
         certificates: Certificates,
     },
-    /// Make a directory what it was in a snapshot; no byte is copied, and what it is now stays as a snapshot too
+    /// Restore a directory from a snapshot without copying data; the current state is saved as a
+    /// new snapshot
     Restore {
         /// A directory in a mount
         directory: PathBuf,
-        /// The snapshot
+        /// Name of the snapshot
         name: OsString,
-        /// Leave the directory as it is, and make a copy of what it was here
+        /// Clone the snapshot to this path, and leave the directory unchanged
         #[arg(long, value_name = "PATH", env = "PANDO_SNAPSHOT_TO")]
         to: Option<PathBuf>,
         #[command(flatten)]
         certificates: Certificates,
     },
-    /// Have the cluster make snapshots of a directory by itself; without --every, show when it does
+    /// Create snapshots of a directory periodically; without --every, list its schedules
     Schedule(schedule::Schedule),
-    /// Delete snapshots; what only they had is freed in the background
+    /// Delete snapshots; their space is freed in the background
     Delete(delete::Delete),
 }
 
-/// Makes a snapshot by its path, a new name in a `.snap`. It is refused while a shard has no leader, which is waited for.
+/// Makes a snapshot by its path, a new name in a `.snap`. It is refused while a shard has no
+/// leader, which is waited for.
 pub fn make(path: &Path) -> io::Result<()> {
     let begun = Instant::now();
     loop {
@@ -129,7 +130,6 @@ fn is_directory(path: &Path) -> anyhow::Result<bool> {
     }
 }
 
-/// Runs the verb.
 pub fn run(args: &Snapshot, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.what {
         What::Create { directory, name } => {
@@ -138,7 +138,7 @@ pub fn run(args: &Snapshot, as_json: bool) -> anyhow::Result<ExitCode> {
                 ErrorKind::AlreadyExists => {
                     anyhow!("{} has a snapshot {} already", directory.display(), escape::name(name))
                 }
-                _ => anyhow!(error).context(format!("cannot make {}", path.display())),
+                _ => anyhow!(error).context(format!("cannot create {}", path.display())),
             })?;
             output::print_path(as_json, &path)?;
         }

@@ -25,7 +25,6 @@ pub struct Status {
     check: bool,
 }
 
-/// Runs the verb.
 pub async fn run(args: &Status, as_json: bool) -> anyhow::Result<ExitCode> {
     let (address, report) = args.which.report().await?;
     output::print(as_json, &as_value(&address, &report), as_text(&address, &report))?;
@@ -36,7 +35,7 @@ pub async fn run(args: &Status, as_json: bool) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Ends a verb that has printed a part of the report: with the cause, if a majority is missing.
+/// Fails with the cause of the outage, if a shard has no majority.
 pub fn conclude(report: ClusterReport) -> anyhow::Result<ExitCode> {
     match report.outage {
         Some(cause) => bail!(cause),

@@ -1,7 +1,7 @@
-//! Signals to a serving process: SIGINT and SIGTERM end it, SIGHUP reopens its log.
+//! Signals to a serving process: SIGINT and SIGTERM stop it, SIGHUP reopens its log.
 //!
-//! SIGHUP ends only a process that logs to a terminal which has been closed.
-//! Invariant: a signal that arrives before `wait` is kept for it.
+//! SIGHUP stops the process only if it logs to a terminal that has been closed.
+//! Invariant: a signal that arrives before `wait` is not lost.
 
 use std::io::{self, IsTerminal};
 use std::sync::OnceLock;
@@ -19,11 +19,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 static RECEIVED: OnceLock<&str> = OnceLock::new();
 
-/// Listens for the signals from when it is made.
+/// Receives the signals that stop the process.
 pub struct Stop(watch::Receiver<bool>);
 
 impl Stop {
-    /// From now on the signals do not kill the process, and its log is maintained.
+    /// Installs the signal handlers and starts the periodic log maintenance.
     pub fn listen() -> anyhow::Result<Stop> {
         let listen = |kind| signal(kind).context("cannot listen for signals");
         let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
@@ -51,14 +51,14 @@ impl Stop {
         Ok(Stop(receiver))
     }
 
-    /// Waits until the process is told to end.
+    /// Waits for a signal that stops the process.
     pub async fn wait(&mut self) {
-        // It fails only when the runtime ends.
+        // This fails only when the runtime shuts down.
         self.0.wait_for(|is_told| *is_told).await.ok();
     }
 }
 
-/// The signal that has told this process to end, if any.
+/// The signal that stopped this process, if any.
 pub fn received() -> Option<&'static str> {
     RECEIVED.get().copied()
 }
@@ -68,7 +68,7 @@ fn reopen(path: &std::path::Path) {
     match log::file::reopen(path) {
         Ok(()) => info!(target: PROCESS, pid, "SIGHUP: reopened the log {}", path.display()),
         Err(error) => {
-            error!(target: PROCESS, pid, %error, "SIGHUP: cannot reopen {}; the log goes on here", path.display())
+            error!(target: PROCESS, pid, %error, "SIGHUP: cannot reopen {}; logging continues here", path.display())
         }
     }
 }

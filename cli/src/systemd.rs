@@ -1,6 +1,6 @@
-//! Tells systemd the state of a service of `Type=notify`, as sd_notify(3) describes.
+//! Reports the state of a `Type=notify` service to systemd, as sd_notify(3) describes.
 //!
-//! Invariant: nothing is sent without `NOTIFY_SOCKET`, and a failure to send stops nothing.
+//! Invariants: nothing is sent without `NOTIFY_SOCKET`. A failure to send is only logged.
 
 use std::ffi::OsStr;
 use std::io;
@@ -14,7 +14,7 @@ use crate::limits::{MOUNT_ATTEMPT_TIME_MAX, NOTIFY_TIME_MAX};
 /// Names systemd's socket: a path, or `@` and an abstract name.
 pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
-/// The process serves, so units that are ordered after it may start.
+/// Reports readiness, so that units ordered after this one may start.
 pub fn ready() {
     notify("READY=1\nSTATUS=serving\n");
 }

@@ -1,7 +1,6 @@
-//! `pando top DIR`: what a mount does, and how short its host's memory is.
+//! `pando top DIR`: the activity of a mount and the memory pressure on its host.
 //!
-//! The mount tells it as an extended attribute of any of its files, in the text format that Prometheus reads; a file for its textfile
-//! collector is made by `getfattr --only-values -n pando.metrics DIR`.
+//! The numbers come from the attribute `pando.metrics`, in the Prometheus text format.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -15,21 +14,20 @@ use serde_json::{Number, json};
 
 use crate::{output, size};
 
-/// Show what a mount does, again and again on a terminal
+/// Show the activity of a mount; refreshes continuously on a terminal
 #[derive(Debug, clap::Args)]
 pub struct Top {
-    /// A mount, or anything in it
+    /// A mount point, or any path in a mount
     #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT")]
     path: PathBuf,
-    /// Seconds between two looks
+    /// Seconds between samples
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..), env = "PANDO_TOP_INTERVAL")]
     interval: u32,
 }
 
-/// By name, without the `pando_` before each. Of histograms only the counts and sums.
+/// Metric values by name, without the `pando_` prefix and without histogram buckets.
 type Numbers = BTreeMap<String, Number>;
 
-/// Runs the verb.
 pub fn run(args: &Top, as_json: bool) -> anyhow::Result<ExitCode> {
     let (mut before, mut looked) = (look(&args.path)?, Instant::now());
     if as_json {
@@ -61,7 +59,7 @@ fn look(path: &Path) -> anyhow::Result<Numbers> {
     Ok(lines.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
 }
 
-/// Two looks at a mount, and the time between them.
+/// Two samples and the time between them.
 struct Interval<'a> {
     before: &'a Numbers,
     now: &'a Numbers,
@@ -69,7 +67,7 @@ struct Interval<'a> {
 }
 
 impl Interval<'_> {
-    /// The growth a second of all series whose names begin with `prefix`.
+    /// The increase per second of all series whose names begin with `prefix`.
     fn rate(&self, prefix: &str) -> f64 {
         let sum = |numbers: &Numbers| {
             let series = numbers.iter().filter(|(name, _)| name.starts_with(prefix));
@@ -100,9 +98,9 @@ fn show(before: &Numbers, now: &Numbers, time: Duration) -> output::Text {
     let bytes = |name: &str| size::show(number(name));
     let interval = Interval { before, now, seconds: time.as_secs_f64() };
     let rate = |name: &str| format!("{}/s", size::show(interval.rate(name) as u64));
-    let errors = |name: &str| format!("{:.0}/s, {} in all", interval.rate(name), number(name));
+    let errors = |name: &str| format!("{:.0}/s, {} in total", interval.rate(name), number(name));
     let (hits, misses) = (interval.rate("local_cache_hits_total"), interval.rate("local_cache_misses_total"));
-    let level = ["there is enough", "it gets short", "others wait for it", "somebody is about to be killed"];
+    let level = ["enough", "low", "processes are stalled", "almost exhausted"];
     let group = match number("group_limit_bytes") {
         0 => "no limit".into(),
         limit => format!("{} of {}", bytes("group_used_bytes"), size::show(limit)),
@@ -118,15 +116,15 @@ fn show(before: &Numbers, now: &Numbers, time: Duration) -> output::Text {
         ("local cache", format!("{hits:.0} hits/s, {misses:.0} misses/s")),
         ("programs read", rate("read_bytes_total")),
         ("programs write", rate("written_bytes_total")),
-        ("the store sends", rate("fetched_bytes_total")),
-        ("the store takes", rate("stored_bytes_total")),
+        ("read from store", rate("fetched_bytes_total")),
+        ("written to store", rate("stored_bytes_total")),
         ("on the staging disk", bytes("staging_bytes")),
         ("open files", format!("{}, {} with unsaved bytes", number("open_files"), number("uncommitted_files"))),
         ("buffers", format!("{} of {}", bytes("buffer_bytes"), bytes("buffer_limit_bytes"))),
         ("read-ahead", bytes("read_ahead_bytes")),
-        ("the host's memory", level[(number("memory_level") as usize).min(3)].into()),
+        ("host memory", level[(number("memory_level") as usize).min(3)].into()),
         ("free for programs", bytes("host_available_bytes")),
-        ("the control group", group),
+        ("control group", group),
     ])
 }
 
@@ -135,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_only_grows_is_shown_by_the_second() {
+    fn counters_are_shown_as_rates() {
         let numbers = |read: u64| {
             let series = [
                 ("read_bytes_total", read),
@@ -148,7 +146,7 @@ mod tests {
         };
         let text = show(&numbers(1 << 20), &numbers(5 << 20), Duration::from_secs(2));
         let text = text.as_str();
-        assert!(text.contains("programs read        2.0 MiB/s") && text.contains("others wait"), "{text}");
+        assert!(text.contains("programs read        2.0 MiB/s") && text.contains("stalled"), "{text}");
         assert!(text.contains("2000/s, 1.00 ms each") && text.contains("read 1500/s, open 500/s"), "{text}");
         assert!(look(Path::new("/proc")).unwrap_err().to_string().contains("not in a mount"));
     }

@@ -1,6 +1,4 @@
-//! `pando trash ...`: deleted files are found and come back, as long as they are kept.
-//!
-//! What is kept are snapshots that the cluster makes by itself, which cost what was changed. Invariant: nothing that is there now is ever replaced.
+//! `pando trash ...`: keeps, lists and restores deleted files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -28,7 +26,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// More snapshots of one trash would leave few for others.
 const KEPT_MAX: u32 = 1024;
 
-/// Keep what is deleted in a directory for some time, find it, and bring it back
+/// Keep deleted files for some time, list them, and restore them
 #[derive(Debug, clap::Args)]
 pub struct Trash {
     #[command(subcommand)]
@@ -39,40 +37,40 @@ pub struct Trash {
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Keep deleted files of a directory, and of all below it, for some time
+    /// Keep the deleted files of a directory tree for some time
     Keep {
         /// A directory in a mount
         directory: PathBuf,
-        /// How long, like 7days
+        /// Retention time, like 7days
         #[arg(value_parser = humantime::parse_duration)]
         time: Duration,
-        /// What was there for a shorter time than this may be missing
+        /// Interval between snapshots; a file that existed for a shorter time may not be kept
         #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration, env = "PANDO_TRASH_EVERY")]
         every: Duration,
     },
-    /// Show what was deleted, and when
+    /// List the deleted files with their deletion times
     List {
-        /// The directory whose trash it is
+        /// A directory that has a trash
         directory: PathBuf,
         #[command(flatten)]
         listing: Listing,
     },
-    /// Bring a deleted file or tree back, as it was last
+    /// Restore the last kept version of a deleted file or tree
     Restore {
-        /// Where it was
+        /// Original path of the deleted file or tree
         path: PathBuf,
-        /// Put it here instead
+        /// Restore to this path instead
         #[arg(long, value_name = "PATH", env = "PANDO_TRASH_TO")]
         to: Option<PathBuf>,
     },
-    /// Delete for good what was deleted until now
+    /// Permanently delete the contents of the trash
     Empty {
-        /// The directory whose trash it is
+        /// A directory that has a trash
         directory: PathBuf,
     },
-    /// Keep nothing any more, and delete what is kept
+    /// Turn the trash off, and permanently delete its contents
     End {
-        /// The directory whose trash it is
+        /// A directory that has a trash
         directory: PathBuf,
     },
 }
@@ -85,7 +83,6 @@ struct Deleted {
     after: SystemTime,
 }
 
-/// Runs the verb.
 pub async fn run(args: &Trash, as_json: bool) -> anyhow::Result<ExitCode> {
     let certificates = &args.certificates;
     match &args.what {

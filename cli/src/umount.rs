@@ -1,7 +1,7 @@
-//! `pando umount DIR`: stores what was written, unmounts, and sees the serving process end.
+//! Stores the written data of a mount, unmounts it, and waits for the serving process to end.
 //!
-//! Invariant: that process is stopped only when it has no mount left in its own mount namespace or
-//! in this one, and no visible process uses a copy in another.
+//! Invariant: the serving process is stopped only if it has no mount left in its own mount
+//! namespace or in this one, and no visible process uses a copy in another namespace.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirEntry, File};
@@ -24,31 +24,31 @@ use crate::process::Process;
 use crate::progress::Progress;
 use crate::{escape, mount_copies, output, reservation, size};
 
-/// Between two looks whether the process has ended.
+/// Interval between checks while waiting.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
-/// A mount that tells of its room only after this has not heard of its servers meanwhile.
+/// If `statvfs` takes longer than this, the mount cannot reach its servers.
 const SILENCE_MIN: Duration = Duration::from_secs(4);
-/// One that has not told by then hangs: it gives up asking its servers after 30 s.
+/// If `statvfs` takes longer than this, the mount hangs: its calls to servers time out after 30 s.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);
 
-/// Unmount, and wait until everything written is stored
+/// Unmount, and wait until all written data is stored
 #[derive(Debug, clap::Args)]
 pub struct Umount {
-    /// Where it is mounted
+    /// The mount point
     #[arg(value_name = "DIR")]
     mountpoint: PathBuf,
-    /// Take the mount point away even while processes use it, which keep what they have open until they close it, or while closed files
-    /// cannot be stored, which may be lost
+    /// Unmount even if the mount is busy or closed files cannot be stored. Open files keep working
+    /// until they are closed; unstored data may be lost
     #[arg(long)]
     force: bool,
-    /// Seconds to wait for the process that served it
+    /// Seconds to wait for the serving process
     #[arg(long, value_name = "SECONDS", default_value_t = 300, env = "PANDO_UMOUNT_TIMEOUT")]
     timeout: u64,
 }
 
-/// Runs the verb.
+/// Unmounts `mountpoint`. With `force`, detaches it even if it is busy or has unstored data.
 pub fn run(args: &Umount) -> anyhow::Result<ExitCode> {
-    // A mount that hangs answers no question about itself, so with `force` none is asked.
+    // Resolving the path would block on a hanging mount, so `force` skips it.
     let point = if args.force { std::path::absolute(&args.mountpoint)? } else { mounts::absolute(&args.mountpoint)? };
     let time_max = Duration::from_secs(args.timeout);
     let mount = match mounts::at(&point)? {
@@ -62,10 +62,11 @@ pub fn run(args: &Umount) -> anyhow::Result<ExitCode> {
         Answer::Stored => staging(&point),
         Answer::Dead | Answer::Away => None,
         Answer::NotStored(error) => bail!(
-            "{} stays mounted, since files that were closed in it cannot be stored ({error}; its log says more); mend that, or give them up with --force",
+            "{} stays mounted, because closed files cannot be stored ({error}; see its log); \
+             fix the cause, or discard them with --force",
             point.display()
         ),
-        Answer::Begun => bail!("{} does not answer; take it away with --force", point.display()),
+        Answer::Begun => bail!("{} does not answer; unmount it with --force", point.display()),
     };
     let (is_away, detach) = (matches!(answer, Answer::Away), matches!(answer, Answer::Dead));
     let users = users(&mount, server.as_ref(), args.force)?;
@@ -84,11 +85,12 @@ pub fn run(args: &Umount) -> anyhow::Result<ExitCode> {
         wait_for_end(&server, &mount, users, time_max)?;
     }
     if is_away {
-        output::report("its metadata servers do not answer; its log says whether something could not be stored");
+        output::report("the metadata servers do not answer; check the mount's log for data that was not stored");
     }
     match staging.map(|folder| (bytes_below(&folder), folder)) {
         Some((left @ 1.., folder)) => bail!(
-            "{} is unmounted, but {} are in {} alone, since the object store does not take them; mount again with this staging folder to store them",
+            "{} is unmounted, but {} are only in {}, because the upload to the object store failed; \
+             mount again with this staging directory to store them",
             point.display(),
             size::show(left),
             folder.display()
@@ -97,24 +99,24 @@ pub fn run(args: &Umount) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// What a mount says when it is asked to store everything.
+/// The result of asking a mount to store all data.
 enum Answer {
-    /// It has begun, or not even that.
+    /// There is no result yet.
     Begun,
-    /// It has, or this user may not ask.
+    /// All data is stored, or this user may not open the mount.
     Stored,
-    /// It cannot, or not in time.
+    /// Storing failed or timed out.
     NotStored(io::Error),
-    /// It does not reach its metadata servers.
+    /// The mount cannot reach its metadata servers.
     Away,
-    /// Its process is gone.
+    /// The serving process is gone.
     Dead,
 }
 
-/// Has a mount store what was closed in it.
+/// Asks a mount to store its closed files.
 fn store(point: &Path, time_max: Duration) -> Answer {
     let ((tell, told), path) = (mpsc::sync_channel(2), point.to_owned());
-    // A question that is not answered cannot be taken back: first the one that is always answered soon.
+    // A blocked system call cannot be cancelled, so begin with `statvfs`, which has a time limit.
     std::thread::spawn(move || {
         let asked = Instant::now();
         let room = statvfs(&path);
@@ -131,8 +133,9 @@ fn store(point: &Path, time_max: Duration) -> Answer {
         drop(tell.send(stored.map_or_else(Answer::NotStored, |()| Answer::Stored)));
     });
     match receive(&told, ANSWER_TIME_MAX, "waiting for the mount to answer") {
-        Some(Answer::Begun) => receive(&told, time_max, "storing what was written")
-            .unwrap_or(Answer::NotStored(ErrorKind::TimedOut.into())),
+        Some(Answer::Begun) => {
+            receive(&told, time_max, "storing written data").unwrap_or(Answer::NotStored(ErrorKind::TimedOut.into()))
+        }
         answer => answer.unwrap_or(Answer::Begun),
     }
 }
@@ -152,7 +155,7 @@ fn show(progress: &mut Progress, activity: &str, time_max: Duration) {
     progress.tick(|seconds| format!("{activity}: {seconds:.0} s of at most {} s", time_max.as_secs()));
 }
 
-/// Where a mount keeps bytes that are not in the object store yet.
+/// The staging directory of a mount, if it has one.
 fn staging(point: &Path) -> Option<PathBuf> {
     let mut folder = vec![0; nix::libc::PATH_MAX as usize];
     let length = rustix::fs::getxattr(point, "pando.staging", &mut folder).ok()?;
@@ -170,7 +173,7 @@ fn bytes_below(folder: &Path) -> u64 {
 /// Stops a mount that still waits for its servers.
 fn stop_waiting_mount(point: &Path, time_max: Duration) -> anyhow::Result<ExitCode> {
     let Some(waiting) = reservation::holder(point) else {
-        bail!("nothing is mounted at {}; `findmnt -t fuse.pando` lists what is", point.display());
+        bail!("nothing is mounted at {}; `findmnt -t fuse.pando` lists the mounts", point.display());
     };
     waiting.terminate()?;
     let start = Instant::now();
@@ -184,8 +187,8 @@ fn stop_waiting_mount(point: &Path, time_max: Duration) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// The processes that will still use the file system after the unmount. The kernel does not count
-/// users of a copy as making the mount busy, so they are refused here.
+/// The processes that will still use the file system after the unmount. Without `force`, fails if
+/// the last mount has a copy in use, because the kernel does not report that as busy.
 fn users(mount: &Mount, server: Option<&Process>, force: bool) -> anyhow::Result<Vec<Process>> {
     let mut users = mount_copies::users(mount);
     let is_last = server.is_some_and(mount_copies::shares_namespace) && mount_copies::points("self", mount).len() == 1;
@@ -201,7 +204,7 @@ fn users(mount: &Mount, server: Option<&Process>, force: bool) -> anyhow::Result
     Ok(users)
 }
 
-/// Where the file system is still wanted, after a bind mount or a container's copy was unmounted.
+/// Where the file system is still mounted, after a bind mount or a container's copy was unmounted.
 fn still_mounted(mount: &Mount, server: &Process) -> Option<String> {
     let first = |process: &str| Some(mount_copies::points(process, mount).first()?.display().to_string());
     let place = first("self").or_else(|| Some(first(&server.pid.to_string())? + " in its own mount namespace"));
@@ -235,14 +238,14 @@ fn wait_for_end(server: &Process, mount: &Mount, mut users: Vec<Process>, time_m
     Ok(())
 }
 
-/// Stops a process whose session only idle copies keep alive. It stores everything before it ends.
+/// Stops a serving process that only idle copies keep alive. It stores all data before it exits.
 fn stop_despite_copies(server: &Process, mount: &Mount) -> anyhow::Result<()> {
     let place = match mount_copies::holders(mount).as_slice() {
         [] => "a mount namespace that cannot be seen from here".into(),
         holders => format!("the mount namespace of {}", mounts::list(holders)),
     };
     output::report(&format!(
-        "a copy of {} is left in {place}; stopping process {} once all is stored, which disconnects the copy",
+        "a copy of {} is left in {place}; stopping process {} once all data is stored, which disconnects the copy",
         mount.point.display(),
         server.pid
     ));

@@ -1,7 +1,7 @@
 //! `pando up [MOUNTPOINT]`: a metadata server, a local object store and a mount in one process.
 //!
-//! The same parts as `pando server` and `pando mount`, wired together. Order: check all, start the server, mount; and back:
-//! unmount, store what is left, stop the server.
+//! Startup order: check the arguments, start the server, mount.
+//! Shutdown order: unmount, store the remaining data, stop the server.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -21,13 +21,14 @@ use crate::server::Settings;
 use crate::stop::Stop;
 use crate::{daemon, escape, wait};
 
-/// Start everything on this machine and mount it
+/// Run a metadata server and a mount on this machine, in one process
 #[derive(Debug, clap::Args)]
 pub struct Up {
-    /// Where to mount: an empty directory, or a new name
+    /// Mount point: an empty directory, or a path to create
     #[arg(value_name = "MOUNTPOINT", default_value = "./mnt", env = "PANDO_MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// Folder of the data: metadata, and file bytes unless --object-store says otherwise [default: ~/.local/share/pando]
+    /// Directory for the metadata and, without --object-store, for file data [default:
+    /// ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
@@ -38,7 +39,6 @@ pub struct Up {
     monitor: MonitorArgs,
 }
 
-/// Runs the verb.
 pub fn run(args: &Up, as_json: bool) -> anyhow::Result<ExitCode> {
     if args.front.daemon && !daemon::is_child() {
         return daemon::start();

@@ -1,7 +1,7 @@
-//! Parses the command line, and answers requests for help and mistakes in it.
+//! Parses the command line, and prints help and usage errors.
 //!
-//! Not here: the layout of help (`help.rs`). Invariant: a mistake is one line, which ends with a
-//! help command that works.
+//! Not here: the layout of help (`help.rs`).
+//! Invariant: a usage error is one line, which ends with a valid help command.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -12,7 +12,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::{Cli, FAILED, USAGE, help, output};
 
-/// The parsed command line, or the exit code after help or a mistake has been printed.
+/// Returns the parsed command line, or the exit code after printing help or a usage error.
 pub fn parse(args: &[OsString]) -> Result<Cli, ExitCode> {
     let parsed = help::command().try_get_matches_from(args).and_then(|matches| Cli::from_arg_matches(&matches));
     parsed.map_err(|error| answer(&error, args))
@@ -31,14 +31,14 @@ fn answer(error: &clap::Error, args: &[OsString]) -> ExitCode {
     ExitCode::from(USAGE)
 }
 
-/// The first paragraph of clap's message, the nearest valid word, and where to read on.
+/// The first paragraph of clap's message, the most similar valid word, and the help command.
 fn mistake(error: &clap::Error, args: &[OsString]) -> String {
     let message = error.to_string();
     let first = message.split("\n\n").next().unwrap_or_default();
     let words: Vec<&str> = first.trim_start_matches("error: ").split_whitespace().collect();
     let guess = suggestion(error).cloned().or_else(|| suggestion_after_help(args));
     let guess = guess.map(|word| format!(" did you mean '{word}'?")).unwrap_or_default();
-    format!("{};{guess} `{}` shows how it is written", words.join(" "), help_command(args))
+    format!("{};{guess} `{}` shows the usage", words.join(" "), help_command(args))
 }
 
 fn suggestion(error: &clap::Error) -> Option<&String> {
@@ -74,11 +74,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistake_is_one_sentence() {
+    fn usage_error_is_one_line() {
         let args = ["pando", "clone"].map(OsString::from);
         let error = help::command().try_get_matches_from(&args).unwrap_err();
         let expected = "the following required arguments were not provided: <SOURCE> <TARGET>; \
-                        `pando help clone` shows how it is written";
+                        `pando help clone` shows the usage";
         assert_eq!(mistake(&error, &args), expected);
     }
 }

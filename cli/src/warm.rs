@@ -1,6 +1,4 @@
-//! `pando warm PATH`: reads a tree ahead, so that it is near when a job needs it.
-//!
-//! What is read stays in the mount's local cache (`pando mount --local-cache`), and in the kernel's as long as there is memory.
+//! `pando warm PATH`: reads files into the caches of a mount.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -17,21 +15,21 @@ use crate::place::must_be_mounted;
 use crate::reading::{Act, Visit, complain, for_all, for_tree};
 use crate::{human, output, size};
 
-/// Read files ahead, so that they are in the mount's caches when a job needs them
+/// Read files into the mount's caches before a job needs them
 #[derive(Debug, clap::Args)]
 pub struct Warm {
     /// A file or a tree in a mount
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Read the files that this one names, one a line and relative to PATH, in their order; `-` reads standard input
+    /// Read only the files listed in FILE, in order: one path per line, relative to PATH; `-` is
+    /// standard input
     #[arg(long, value_name = "FILE", env = "PANDO_WARM_LIST")]
     list: Option<PathBuf>,
-    /// Files that are read at once
+    /// Number of files to read in parallel
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1024), env = "PANDO_WARM_THREADS")]
     threads: u16,
 }
 
-/// Runs the verb.
 pub fn run(args: &Warm, as_json: bool) -> anyhow::Result<ExitCode> {
     must_be_mounted(&args.path)?;
     let threads = args.threads.into();

@@ -1,11 +1,11 @@
-//! The binary as a user meets it: exit codes, one-sentence errors, and a server without a mount.
+//! Tests the exit codes and the one-line errors of the program.
 //!
-//! Not here: anything that mounts (tests/tests/e2e).
+//! Not here: tests that mount (tests/tests/e2e).
 
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs `pando` with nothing of the environment that could change what it does.
+/// Runs `pando` without any `PANDO_*` environment variable.
 fn pando(data: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pando"));
     for (name, _) in std::env::vars_os() {
@@ -16,7 +16,7 @@ fn pando(data: &Path, args: &[&str]) -> Output {
     command.args(args).env("XDG_DATA_HOME", data).output().expect("the binary runs")
 }
 
-/// Asserts the exit code, and that the error is one sentence for a person.
+/// Asserts the exit code, and that the error is one line that contains `word`.
 #[track_caller]
 fn fails(output: &Output, code: i32, word: &str) {
     let error = String::from_utf8_lossy(&output.stderr);
@@ -27,7 +27,7 @@ fn fails(output: &Output, code: i32, word: &str) {
 }
 
 #[test]
-fn mistakes_on_the_command_line_are_code_2() {
+fn usage_errors_exit_with_2() {
     let dir = tempfile::tempdir().expect("a directory");
     fails(&pando(dir.path(), &["status", "--nonsense"]), 2, "--nonsense");
     fails(&pando(dir.path(), &["umount"]), 2, "DIR");
@@ -36,11 +36,11 @@ fn mistakes_on_the_command_line_are_code_2() {
     assert_eq!(pando(dir.path(), &[]).status.code(), Some(2));
     assert_eq!(pando(dir.path(), &["--help"]).status.code(), Some(0));
     assert_eq!(pando(dir.path(), &["fsck", "--help"]).status.code(), Some(0));
-    assert!(std::fs::read_dir(dir.path()).expect("still there").next().is_none(), "nothing was made");
+    assert!(std::fs::read_dir(dir.path()).expect("the directory exists").next().is_none(), "nothing was made");
 }
 
 #[test]
-fn failures_are_code_1_and_change_nothing() {
+fn failures_exit_with_1_and_change_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).to_str().expect("a plain path").to_owned();
     fails(&pando(dir.path(), &["status"]), 1, "nothing runs on");
@@ -55,5 +55,5 @@ fn failures_are_code_1_and_change_nothing() {
     std::fs::write(path("bad.toml"), "nonsense = 1\n").expect("written");
     fails(&pando(dir.path(), &["server", "--config", &path("bad.toml")]), 1, "nonsense");
     std::fs::remove_file(path("bad.toml")).expect("removed");
-    assert!(std::fs::read_dir(dir.path()).expect("still there").next().is_none(), "nothing was made");
+    assert!(std::fs::read_dir(dir.path()).expect("the directory exists").next().is_none(), "nothing was made");
 }

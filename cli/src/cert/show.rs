@@ -17,7 +17,7 @@ pub(super) fn run(folder: &Path, as_json: bool) -> anyhow::Result<()> {
     } else if !is_absent(&files.ca) {
         ("ca", CertificateInfo::of_ca(&files.ca)?)
     } else {
-        bail!("there is neither cert.pem nor ca.pem in {}; name a folder that `pando cert` made", folder.display());
+        bail!("there is neither cert.pem nor ca.pem in {}; give a directory from `pando cert`", folder.display());
     };
     let now = SystemTime::now();
     let problem = match now < info.valid_from {

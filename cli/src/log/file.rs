@@ -21,7 +21,7 @@ static OWN: OnceLock<PathBuf> = OnceLock::new();
 /// The file that the shell or the service manager has redirected stderr to.
 static INHERITED: OnceLock<PathBuf> = OnceLock::new();
 
-/// Remembers the name of the file that stderr is, if it is one, before anybody renames it.
+/// Records the path of stderr, if it is a file, before logrotate can rename it.
 pub fn note_inherited() {
     if let Some(path) = fs::read_link("/proc/self/fd/2").ok().filter(|path| path.is_absolute() && path.is_file()) {
         INHERITED.set(path).ok();
@@ -33,7 +33,7 @@ pub fn path() -> Option<&'static Path> {
     OWN.get().or(INHERITED.get()).map(PathBuf::as_path)
 }
 
-/// Opens a log, or says why it cannot be written.
+/// Opens a log for appending.
 pub fn open(log: &Path) -> anyhow::Result<fs::File> {
     open_log(log).with_context(|| format!("cannot write the log {}", log.display()))
 }
@@ -46,7 +46,7 @@ pub fn redirect(log: &Path) -> anyhow::Result<()> {
     nix::unistd::dup2_stdout(&file).context("cannot redirect the output to the log")
 }
 
-/// Continues the log in the file that has its name by now.
+/// Reopens the log by its path, after a rotation.
 pub fn reopen(log: &Path) -> io::Result<()> {
     let (old, out) = (metadata(io::stderr())?, metadata(io::stdout())?);
     let file = match OWN.get() {
@@ -59,13 +59,13 @@ pub fn reopen(log: &Path) -> io::Result<()> {
     Ok(nix::unistd::dup2_stderr(&file)?)
 }
 
-/// Sets the process's own log aside if it is too large.
+/// Rotates the log if this process opened it and it is too large.
 pub fn limit_size() {
     if let Some(log) = OWN.get()
         && metadata(io::stderr()).is_ok_and(|open| open.len() > LOG_BYTES_MAX)
         && let Err(error) = reopen(log)
     {
-        tracing::warn!(%error, "the log {} cannot be set aside and keeps growing", log.display());
+        tracing::warn!(%error, "the log {} cannot be rotated and keeps growing", log.display());
     }
 }
 
@@ -87,8 +87,8 @@ fn open_log(log: &Path) -> io::Result<fs::File> {
     OpenOptions::new().create(true).append(true).mode(LOG_MODE).open(log)
 }
 
-/// Closes an existing log that is open to everybody. Devices, links, and a log that an
-/// administrator has opened to a group alone keep their modes.
+/// Restricts a log that all users can access to its owner. Devices, symbolic links and logs that
+/// are shared only with a group keep their modes.
 fn make_private(log: &Path) {
     let is_public = |found: fs::Metadata| found.is_file() && found.permissions().mode() & 0o007 != 0;
     if fs::symlink_metadata(log).is_ok_and(is_public)
@@ -103,12 +103,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_log_is_put_aside() {
+    fn oversized_log_is_rotated() {
         let dir = tempfile::tempdir().expect("a directory");
         let log = dir.path().join("x/pando.log");
         open_log(&log).and_then(|f| f.set_len(LOG_BYTES_MAX + 1)).expect("made");
         open_log(&log).expect("made again");
-        assert_eq!(fs::metadata(&log).expect("there").len(), 0);
-        assert_eq!(fs::metadata(dir.path().join("x/pando.log.old")).expect("there").len(), LOG_BYTES_MAX + 1);
+        assert_eq!(fs::metadata(&log).expect("it exists").len(), 0);
+        assert_eq!(fs::metadata(dir.path().join("x/pando.log.old")).expect("it exists").len(), LOG_BYTES_MAX + 1);
     }
 }

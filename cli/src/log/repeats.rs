@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use crate::limits::LOG_LINES_COUNTED_MAX;
 
-/// Between two summaries of a line.
+/// Interval between summaries of a repeated line.
 pub const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The lines that were written lately.
+/// Recently written lines and their repetition counts.
 pub struct Repeats(BTreeMap<String, Repeated>);
 
 struct Repeated {
     since: Instant,
     count: u64,
-    /// With its own time stamp.
+    /// The latest repetition, including its timestamp.
     last_line: String,
 }
 
@@ -39,7 +39,8 @@ impl Repeats {
         true
     }
 
-    /// The summaries of lines counted for `age_min`, by time. Lines that have ceased are forgotten.
+    /// Returns, in time order, summaries of the lines that were counted for at least `age_min`.
+    /// Forgets lines that were not repeated.
     pub fn summaries(&mut self, now: Instant, age_min: Duration) -> Vec<String> {
         let mut lines = Vec::new();
         self.0.retain(|_, Repeated { since, count, last_line }| {
@@ -82,7 +83,7 @@ mod tests {
         assert!(repeats.summaries(start + INTERVAL / 2, INTERVAL).is_empty());
         assert_eq!(repeats.summaries(start + INTERVAL, INTERVAL), [line(8) + " (repeated 8 times in 60 s)"]);
         assert!(repeats.summaries(start + 2 * INTERVAL, INTERVAL).is_empty());
-        assert!(repeats.admit(&line(9), start + 2 * INTERVAL), "a fault that comes back is news");
+        assert!(repeats.admit(&line(9), start + 2 * INTERVAL), "a returning fault is logged again");
     }
 
     #[test]

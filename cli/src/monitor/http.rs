@@ -1,7 +1,7 @@
-//! The HTTP server behind `--http`: three paths, read-only, one request a connection.
+//! The HTTP server behind `--http`: three read-only paths, one request per connection.
 //!
-//! Invariant: connections are bounded in number, size and time, and idle ones cannot keep a probe
-//! out: the oldest gives way.
+//! Invariant: connections are bounded in number, size and time. At the limit the oldest connection
+//! is closed, so idle connections cannot block a probe.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use tokio::task::AbortHandle;
 use super::Process;
 use crate::limits::{HTTP_CONNECTIONS_MAX, HTTP_HEAD_BYTES_MAX};
 
-/// Prometheus gives up after this, too.
+/// The default scrape timeout of Prometheus.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// After a failed accept, mostly for lack of descriptors.
+/// Pause after a failed accept. The usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const PLAIN: &str = "text/plain; charset=utf-8";
 
@@ -46,7 +46,7 @@ async fn serve_connection(stream: TcpStream, process: Arc<Process>) {
     let service = service_fn(|request: Request<_>| answer(request.map(drop), process.clone()));
     let mut builder = http1::Builder::new();
     builder.keep_alive(false).half_close(true).max_buf_size(HTTP_HEAD_BYTES_MAX);
-    // A broken request concerns its sender alone.
+    // A failed request affects only its sender, so it is not logged.
     let _ = tokio::time::timeout(CONNECTION_TIMEOUT, builder.serve_connection(TokioIo::new(stream), service)).await;
 }
 
@@ -61,7 +61,7 @@ async fn answer(request: Request<()>, process: Arc<Process>) -> hyper::http::Res
             Ok(()) => (StatusCode::OK, PLAIN, "ready\n".into()),
             Err(why) => (StatusCode::SERVICE_UNAVAILABLE, PLAIN, format!("not ready: {why}\n")),
         },
-        _ => (StatusCode::NOT_FOUND, PLAIN, "there are /metrics, /healthz and /readyz\n".into()),
+        _ => (StatusCode::NOT_FOUND, PLAIN, "valid paths are /metrics, /healthz and /readyz\n".into()),
     };
     Response::builder().status(status).header(CONTENT_TYPE, kind).header(ALLOW, "GET, HEAD").body(body)
 }

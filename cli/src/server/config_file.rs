@@ -1,7 +1,7 @@
-//! `server.toml`: each key is a flag of `pando server`, and its value goes to that flag's parser.
+//! `server.toml`: each key is a flag of `pando server`, and that flag's parser reads its value.
 //!
-//! There is no list of keys, so a new flag is a key at once. Only the forms of 0.1.0 that differ
-//! from their flags are named here. Not here: checks of several values together (metaserver).
+//! There is no list of keys, so every new flag is also a key. Only the keys of 0.1.0 that differ
+//! from their flags are listed. Not here: checks that involve several values (`pando_metaserver`).
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -31,10 +31,10 @@ const OLD_KEYS: [(&str, &str); 4] =
 /// Keys that name the files of `tls` one by one.
 const TLS_KEYS: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 
-/// The content of a file.
+/// The parsed configuration file.
 #[derive(Default)]
 struct FileSettings {
-    /// By the flag's name: its id, and the word for a command line, unless it is a switch left off.
+    /// Maps a flag's name to its id and its command line argument (`None` for a false switch).
     flags: BTreeMap<String, (clap::Id, Option<String>)>,
     /// In the order of [`TLS_KEYS`].
     tls: [Option<PathBuf>; 3],
@@ -47,7 +47,7 @@ pub fn print_example() -> ExitCode {
     ExitCode::from(u8::from(printed.is_err()))
 }
 
-/// The settings of a command line (without the program), the environment and a file, in that order.
+/// Merges the arguments `words`, the environment and the file, in that order of precedence.
 pub(super) fn load(path: &Path, words: &[OsString]) -> anyhow::Result<(Server, Config)> {
     let unusable = || format!("the configuration {} cannot be used", path.display());
     let file = read(path).and_then(|text| parse(&text)).with_context(unusable)?;
@@ -58,7 +58,8 @@ pub(super) fn load(path: &Path, words: &[OsString]) -> anyhow::Result<(Server, C
     let mut server = Server::from_arg_matches(&all)?;
 
     let mut config = Config::new(server.data.clone().unwrap_or_default(), "");
-    // The file's endpoint belongs to the file's store: `apply` drops it for a store given as a flag.
+    // The file's endpoint belongs to the file's store: `apply` drops it for a store given as a
+    // flag.
     let settings = &mut server.settings;
     config.object_store = settings.object_store.take_if(|_| !is_given("object_store")).unwrap_or_default();
     config.s3_endpoint = settings.s3_endpoint.take_if(|_| !is_given("s3_endpoint"));
@@ -80,9 +81,9 @@ fn read(path: &Path) -> anyhow::Result<String> {
     let bytes = File::open(path).and_then(|file| input::read_bytes(file, SETTINGS_FILE_BYTES_MAX));
     let bytes = bytes.map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => anyhow!("{error}; name a file like the one that `pando help config` prints"),
-        _ => anyhow!("{error}; name a file that is there and that you may read"),
+        _ => anyhow!("{error}; give an existing, readable file"),
     })?;
-    ensure!(!bytes.contains(&0), "it is UTF-16, or no text at all; save it as UTF-8 (`iconv -f UTF-16 -t UTF-8`)");
+    ensure!(!bytes.contains(&0), "it is UTF-16, or not text; save it as UTF-8 (`iconv -f UTF-16 -t UTF-8`)");
     String::from_utf8(bytes).map_err(|error| {
         let line = line_of(error.as_bytes(), error.utf8_error().valid_up_to());
         anyhow!("line {line} is not UTF-8, perhaps Latin-1; save the file as UTF-8 (`iconv -f LATIN1 -t UTF-8`)")
@@ -109,7 +110,7 @@ fn parse(text: &str) -> anyhow::Result<FileSettings> {
                         .with_context(|| at(key.span().start))?;
                 }
                 let is_whole = name != "tls" || file.tls.iter().all(Option::is_some);
-                ensure!(is_whole, "{}: [tls] needs ca, cert and key; or name their folder, tls = \"DIR\"", line());
+                ensure!(is_whole, "{}: [tls] needs ca, cert and key; or give their directory, tls = \"DIR\"", line());
             }
             DeValue::Table(_) => bail!("{}: there is no section [{name}]; {HINT}", line()),
             _ if name.contains('.') => bail!("{}: there is no key \"{name}\"; {HINT}", line()),
@@ -171,7 +172,7 @@ fn as_text(value: &DeValue<'_>, delimiter: Option<char>) -> Option<String> {
     }
 }
 
-/// The parser's objection to one word of a command line.
+/// The parser's error for one argument, if any.
 fn refusal(word: &str) -> Option<clap::Error> {
     Command::new("server").disable_help_flag(true).args(flags()).try_get_matches_from(["server", word]).err()
 }
@@ -183,7 +184,7 @@ fn reason(error: &clap::Error) -> String {
 
 fn unknown(key: &str) -> anyhow::Error {
     if let Some((section, key)) = key.split_once('.') {
-        return anyhow!("[{section}] has no key `{key}`; other keys stand above the first section, and {HINT}");
+        return anyhow!("[{section}] has no key `{key}`; other keys belong above the first section, and {HINT}");
     }
     let refusal = refusal(&format!("--{}", key.to_lowercase().replace('_', "-")));
     match refusal.as_ref().and_then(|error| error.get(ContextKind::SuggestedArg)) {

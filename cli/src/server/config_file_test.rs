@@ -1,4 +1,4 @@
-//! Flags, keys and the example agree; files of 0.1.0 are read; mistakes are named.
+//! Tests that flags, keys and the example agree, that files of 0.1.0 work, and the error messages.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ fn every_key_has_the_effect_of_its_flag() {
         words.push(format!("--{}={}", key.replace('_', "-"), value.trim_matches('"')).replace("=true", ""));
     }
     let mut of_flags = load_with("", &words.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
-    // A file's values of these two are in the `Config` only.
+    // When these two values come from the file, `load` moves them into the `Config`.
     (of_flags.0.settings.object_store, of_flags.0.settings.s3_endpoint) = (None, None);
     assert_eq!(format!("{:?}", load_with(text, &[]).unwrap()), format!("{of_flags:?}"));
 }
@@ -53,7 +53,7 @@ fn example_and_help_name_the_true_defaults() {
 }
 
 #[test]
-fn keys_of_the_first_release_mean_the_same() {
+fn keys_of_0_1_0_keep_their_meaning() {
     let old = "cache_bytes = 8_388_608\njoin = ['a:1', 'b:1']\nlabels = { zone = 'z', rack = 'r', node = 'm' }\n\
                [tls]\nca = '/t/ca.pem'\ncert = '/t/cert.pem'\nkey = '/t/key.pem'";
     let new = "cache-memory = '8MB'\njoin = 'a:1, b:1'\nzone = 'z'\nrack = 'r'\nmachine = 'm'\ntls = '/t'";
@@ -63,14 +63,14 @@ fn keys_of_the_first_release_mean_the_same() {
 }
 
 #[test]
-fn flags_go_before_the_file() {
+fn flags_override_the_file() {
     let flags = ["--join=b:1", "--tls=/b", "--object-store=file:///o", "--confirm-reads", "--data=/e"];
     let lines = "join = 'a:1'\ntls = '/a'\ns3_endpoint = 'http://127.0.0.1:1'\nconfirm_reads = true";
     assert_eq!(config(lines, &flags), load_with("", &flags).unwrap().1);
 }
 
 #[test]
-fn mistakes_are_named_in_the_words_of_the_file() {
+fn errors_name_the_key_and_line_of_the_file() {
     let with = |line: &str| format!("{BASE}{line}").into_bytes();
     for (text, expected) in [
         (with("lisen = 'x'"), "line 3: there is no key `lisen`; did you mean `listen`?"),
@@ -84,7 +84,7 @@ fn mistakes_are_named_in_the_words_of_the_file() {
         (with("zone = 'a'\nlabels.zone = 'b'"), "also set under another name"),
         (with("allow_remote = 'yes'"), "write true or false"),
         (with("cache_memory = 256M"), "with the quotes"),
-        (with("cache_bytes = 'x'"), "line 3: cache_bytes: 'x' is no size"),
+        (with("cache_bytes = 'x'"), "line 3: cache_bytes: 'x' is not a size"),
         (with("cache_bytes = 5"), "cache_memory is below"),
         (with("join = ['h:1']"), "token_file is missing"),
         (with("replicas = 2"), "replicas is not"),
@@ -96,7 +96,7 @@ fn mistakes_are_named_in_the_words_of_the_file() {
         ("data = ''".into(), "data is empty"),
         ("data = '/d'".into(), "object_store is missing"),
         ("data = '/d'\nobject_store = 's3://key:hunter2@bucket'".into(), "object_store holds credentials"),
-        (b"\xff\xfed\0a\0".into(), "UTF-16, or no text at all; save it as UTF-8"),
+        (b"\xff\xfed\0a\0".into(), "UTF-16, or not text; save it as UTF-8"),
         (b"\n# gr\xfc\xdf".into(), "line 2 is not UTF-8, perhaps Latin-1; save"),
     ] {
         let checked = load_with(text, &[]).and_then(|(_, config)| config.validate_first().map_err(|e| e.to_string()));

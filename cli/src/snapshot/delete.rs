@@ -1,7 +1,4 @@
-//! `pando snapshot delete`: named snapshots of a directory, or all of its own.
-//!
-//! Invariants: a snapshot that cannot be deleted does not stop the others; snapshots of the
-//! directories above stay; schedules end only on request.
+//! `pando snapshot delete`: deletes the named snapshots of a directory, or all of them.
 
 use std::ffi::OsString;
 use std::fs;
@@ -19,7 +16,7 @@ use crate::tls::Certificates;
 
 #[derive(Debug, clap::Args)]
 pub struct Delete {
-    /// The directory that they were made of
+    /// The directory that the snapshots belong to
     directory: PathBuf,
     /// The snapshots to delete
     #[arg(value_name = "NAME", required_unless_present = "all", conflicts_with_all = ["all", "end_schedules"])]
@@ -34,7 +31,6 @@ pub struct Delete {
     certificates: Certificates,
 }
 
-/// Runs the verb.
 pub fn run(args: &Delete, as_json: bool) -> anyhow::Result<ExitCode> {
     let folder = snapshots(&args.directory)?;
     if args.end_schedules {

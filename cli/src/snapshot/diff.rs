@@ -1,4 +1,4 @@
-//! `pando snapshot diff`: what has changed, told as it is found.
+//! `pando snapshot diff`: prints each difference as soon as it is found.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -15,7 +15,7 @@ use crate::output::{Format, null_terminated, with_name};
 use crate::place::{Place, SNAPSHOTS};
 use crate::tls::Certificates;
 
-/// A line each, or one JSON array. `after`: another snapshot, or now.
+/// Prints one line per difference, or one JSON array. Without `after`, compares with the live tree.
 pub async fn run(
     directory: &Path,
     before: &OsStr,
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_a_line_or_a_value() {
+    fn difference_is_formatted_as_text_and_json() {
         let found = |kind, change| Difference { path: b"a/b".to_vec(), kind, change };
         let renamed = found(FileKind::Directory, Change::RenamedFrom(b"c".to_vec()));
         assert_eq!(as_line(&renamed), b"R c -> a/b/\n");

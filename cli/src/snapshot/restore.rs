@@ -1,7 +1,9 @@
-//! `pando snapshot restore`: a directory becomes again what it was; only what differs is touched, and no byte is copied.
+//! `pando snapshot restore`: a directory becomes again what it was; only what differs is touched,
+//! and no byte is copied.
 //!
-//! What it was before is a snapshot too. Invariants: a file is replaced at once or not at all; done again after an interruption, it goes on; everything is
-//! done by numbers, so that nobody who moves names meanwhile leads it elsewhere.
+//! What it was before is a snapshot too. Invariants: a file is replaced at once or not at all; done
+//! again after an interruption, it goes on; everything is done by numbers, so that nobody who moves
+//! names meanwhile leads it elsewhere.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsStr;
@@ -61,7 +63,7 @@ fn keep(directory: &Path) -> anyhow::Result<String> {
         let before = format!("before-restore-{time}{more}");
         match super::make(&place(directory, &before)?) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            made => return made.map(|()| before).context("cannot make a snapshot of what there is"),
+            made => return made.map(|()| before).context("cannot create a snapshot of what there is"),
         }
     }
     unreachable!("numbers do not end")

@@ -1,4 +1,4 @@
-//! `pando snapshot schedule`: snapshots that the cluster makes by itself, as long as it runs.
+//! `pando snapshot schedule`: sets, ends and lists the snapshot schedules of a directory.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -22,23 +22,22 @@ const KEEP: u32 = 24;
 pub struct Schedule {
     /// A directory in a mount
     directory: PathBuf,
-    /// Time from one snapshot to the next, like 15m, 1h or 1day
+    /// Interval between snapshots, like 15m, 1h or 1day
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, env = "PANDO_SNAPSHOT_EVERY")]
     every: Option<Duration>,
-    /// So many are kept; then the oldest goes with each new one [default: 24, or as before]
+    /// Number of snapshots to keep; older ones are deleted [default: 24, or the current value]
     #[arg(long, value_name = "N", requires = "every", value_parser = clap::value_parser!(u32).range(1..=4096), env = "PANDO_SNAPSHOT_KEEP")]
     keep: Option<u32>,
-    /// What their names begin with: a directory may have several schedules
+    /// Name of the schedule and prefix of its snapshots; a directory may have several schedules
     #[arg(long, value_name = "NAME", default_value = "scheduled", env = "PANDO_SNAPSHOT_NAME")]
     name: String,
-    /// Make no more of them; those that there are stay
+    /// End the schedule, and keep its snapshots
     #[arg(long, conflicts_with = "every", env = "PANDO_SNAPSHOT_END")]
     end: bool,
     #[command(flatten)]
     certificates: Certificates,
 }
 
-/// Sets, ends or shows schedules.
 pub async fn run(args: &Schedule, as_json: bool) -> anyhow::Result<()> {
     let directory = args.directory.canonicalize().with_context(|| args.directory.display().to_string())?;
     let top = Place::find(&directory, &args.certificates).await?;
@@ -69,7 +68,8 @@ pub async fn of(meta: &Meta, top: &Place) -> anyhow::Result<Vec<Stored>> {
     Ok(schedules)
 }
 
-/// Begins a schedule, or changes it. The first snapshot is made at once: as long as a directory has a schedule it has one, and is not removed.
+/// Begins a schedule, or changes it. The first snapshot is made at once: as long as a directory has
+/// a schedule it has one, and is not removed.
 pub async fn set(top: &Place, directory: &Path, name: &[u8], every: Duration, keep: Option<u32>) -> anyhow::Result<()> {
     must_be_writable(directory)?;
     let every = u32::try_from(every.as_secs()).ok().filter(|seconds| *seconds > 0);
@@ -82,7 +82,7 @@ pub async fn set(top: &Place, directory: &Path, name: &[u8], every: Duration, ke
     let first = schedule.name_at(Timestamp(now.as_nanos() as i64)).context("that name is too long")?;
     let path = snapshots(directory)?.join(OsStr::from_bytes(first.as_bytes()));
     if known.is_none() {
-        super::make(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        super::make(&path).with_context(|| format!("cannot create {}", path.display()))?;
     }
     let set = top.meta.schedule(schedule).await;
     if set.is_err() && known.is_none() {

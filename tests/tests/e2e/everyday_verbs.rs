@@ -88,7 +88,7 @@ fn one_file_is_singular() {
     for (line, words) in [
         ("warm a", "1 file read"),
         ("flush a", "1 file is in"),
-        ("checkpoint verify a", "1 file is right"),
+        ("checkpoint verify a", "1 file is intact"),
         ("clone a b", "1 file, 1 directory"),
         ("snapshot restore a old", "1 file came back, 1 name went"),
     ] {
