@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::PathBuf;
 
-use pando_client_fuse::mounts::{Mount, table_of};
+use pando_client_fuse::mount_table::{Mount, table_of};
 
 use crate::mounts;
 use crate::process::Process;

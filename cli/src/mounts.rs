@@ -11,14 +11,14 @@ use anyhow::{Context, bail};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::statvfs;
-use pando_client_fuse::mounts::Mount;
+use pando_client_fuse::mount_table::Mount;
 
 use crate::escape;
 use crate::process::Process;
 
 /// The mount at exactly this path, the topmost if there are several. Works for dead mounts too.
 pub fn at(path: &Path) -> anyhow::Result<Option<Mount>> {
-    pando_client_fuse::mounts::at(path).context("cannot read the list of mounts")
+    Ok(pando_client_fuse::mount_table::at(path)?)
 }
 
 /// The process that serves a mount, if it is running and visible in this PID namespace.

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
-use pando_client_fuse::mounts::Mount;
+use pando_client_fuse::mount_table::Mount;
 
 use crate::process::Process;
 use crate::{fstab, mounts};

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
-use pando_client_fuse::mounts::Mount;
+use pando_client_fuse::mount_table::Mount;
 
 use crate::limits::SESSION_END_TIME_MAX;
 use crate::mounts::{self, Unmounted};

@@ -8,7 +8,7 @@ use std::path::Path;
 use fuser::{InitFlags, KernelConfig, Version};
 use nix::sys::statfs::{ECRYPTFS_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, statfs};
 
-use crate::mountpoint::MountError;
+use crate::error::MountError;
 
 /// As much as one request can be (fs.fuse.max_pages_limit is 256).
 const WRITE_BYTES_MAX: u32 = 1 << 20;

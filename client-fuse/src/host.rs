@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use crate::fs::Fs;
 use crate::limits::{DEFAULT_READ_AHEAD_KB, LIMITED_READ_AHEAD_KB};
-use crate::mountpoint;
+use crate::mount_table;
 use crate::thread::Thread;
 
 /// `PR_SET_IO_FLUSHER` (linux/prctl.h).
@@ -80,7 +80,7 @@ impl ReadAhead {
     /// Raises the read-ahead of what is mounted there. The error is a warning for the operator.
     pub(crate) fn start(&self, mountpoint: &Path) -> Result<(), String> {
         let raise = || {
-            let device = mountpoint::find_fuse(mountpoint).ok_or(io::ErrorKind::NotFound)?;
+            let device = mount_table::fuse_device(mountpoint).ok_or(io::ErrorKind::NotFound)?;
             let setting = PathBuf::from(format!("/sys/class/bdi/{device}/read_ahead_kb"));
             self.write(&setting, wanted_kb(Level::Free, is_contained()))?;
             self.setting.get_or_init(|| setting);

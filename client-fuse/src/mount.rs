@@ -19,11 +19,11 @@ use tokio::sync::watch;
 
 use crate::adapter::Adapter;
 use crate::directory_names::DirectoryNames;
+use crate::error::MountError;
 use crate::features::{Features, Negotiation, stack_depth};
 use crate::fs::{Fs, KERNEL_ROOT, MountProbe, Squash};
 use crate::kept::Kernel;
-use crate::mountpoint::{self, MountError};
-use crate::{fusermount, host, mounts, warnings};
+use crate::{fusermount, host, mount_point, mount_table, warnings};
 
 /// Two loops double the rate of one caller; more of them lose on two cores, and each holds a buffer of 16 MiB.
 const LOOP_THREADS: usize = 2;
@@ -145,8 +145,8 @@ fn start(
     options: &MountOptions,
     runtime: Handle,
 ) -> Result<(Mounted, Arc<Fs<Client>>), MountError> {
-    mountpoint::prepare(path)?;
-    let path = mountpoint::resolved(path);
+    let path = mount_point::absolute(path)?;
+    mount_point::prepare(&path)?;
     let refused = |source| MountError::Refused { path: path.clone(), source };
     let is_read_only = options.restrictions.contains(&Restriction::ReadOnly);
     let wants_passthrough = options.passthrough && options.caches && is_read_only && client.has_local_cache();
@@ -170,17 +170,17 @@ fn start(
         directories,
     }));
     let (tell, ended) = watch::channel(None);
-    let device_number = mountpoint::find_fuse(&path);
+    let device_number = mount_table::fuse_device(&path);
     let (served, own_device) = (path.clone(), device_number.clone());
     let serve = move || {
         let result = session.run().map_err(|e| e.to_string());
         // fuser unmounts only what it has mounted itself.
-        if result.is_err() && own_device.is_some() && mountpoint::find_fuse(&served) == own_device {
-            let _ = mountpoint::unmount(&served);
+        if result.is_err() && own_device.is_some() && mount_table::fuse_device(&served) == own_device {
+            let _ = mount_point::unmount_or_detach(&served);
         }
         let _ = tell.send(Some(result));
     };
-    let thread = mounts::session_thread(device_number.as_deref().unwrap_or_default());
+    let thread = mount_table::session_thread(device_number.as_deref().unwrap_or_default());
     std::thread::Builder::new().name(thread).spawn(serve).map_err(refused)?;
     let mut warnings = warnings::of_features(fs.features(), options, wants_passthrough);
     warnings.extend(fs.read_ahead.start(&path).err().into_iter().chain(warnings::of_limits()));
@@ -192,7 +192,7 @@ fn open_session(adapter: Adapter, path: &Path, config: Config) -> io::Result<Ses
         match fusermount::mount(path, &config.mount_options) {
             Ok(device) => {
                 return Session::from_fd(adapter, device, SessionACL::All, config)
-                    .inspect_err(|_| drop(mountpoint::unmount(path)));
+                    .inspect_err(|_| drop(mount_point::unmount_or_detach(path)));
             }
             // fuser knows further ways to mount, and reports why they fail.
             Err(error) => tracing::debug!(%error, "fusermount3 did not mount"),
@@ -239,11 +239,11 @@ impl Mounted {
     pub async fn unmount(&self) -> Result<(), MountError> {
         let path = self.mountpoint.clone();
         // Only copies in other mount namespaces are left; the path may have a new mount by now.
-        if mountpoint::find_fuse(&path) != self.device_number {
+        if mount_table::fuse_device(&path) != self.device_number {
             return Ok(());
         }
         if self.ended.borrow().is_none() {
-            let unmounted = tokio::task::spawn_blocking(move || mountpoint::unmount(&path)).await;
+            let unmounted = tokio::task::spawn_blocking(move || mount_point::unmount_or_detach(&path)).await;
             unmounted.unwrap_or_else(|e| {
                 Err(MountError::Unmount { path: self.mountpoint.clone(), reason: e.to_string() })
             })?;

@@ -42,6 +42,7 @@ pub use pando_types::command::AttrChange;
 pub use pando_types::comparison::Comparison;
 pub use pando_types::input;
 pub use pando_types::limits;
+pub use pando_types::pando_attributes;
 pub use pando_types::request::{NodeChange, NodeStatus, Replica, Status};
 pub use pando_types::shard_map::Shard;
 pub use pando_types::{FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Schedule, ShardId, Timestamp};

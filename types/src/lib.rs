@@ -21,6 +21,7 @@ pub mod intent;
 pub mod limits;
 pub mod locks;
 pub mod name;
+pub mod pando_attributes;
 pub mod report;
 pub mod request;
 pub mod shard_map;

@@ -1,35 +1,38 @@
-//! The kernel's list of mounts.
+//! The kernel's table of mounts.
 //!
-//! Not here: mounting and unmounting. Invariant: no mount is asked for anything, since a dead one may not answer.
+//! Not here: mounting and unmounting.
+//! Invariant: no request is sent to a mount, because a dead or stopped mount may not answer.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use crate::error::MountError;
+
 /// One line of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
-    /// Its device, `major:minor`.
+    /// The device number, as `major:minor`.
     pub device: String,
-    /// Where.
+    /// The mount point.
     pub point: PathBuf,
-    /// File system type: `fuse.pando`.
+    /// The file system type, such as `fuse.pando`.
     pub kind: String,
-    /// What is mounted, as the user wrote it: `meta-1:7420/data`.
+    /// The source as the user wrote it, such as `meta-1:7420/data`.
     pub source: String,
     /// The user who made a FUSE mount.
     pub owner: Option<u32>,
 }
 
 impl Mount {
-    /// A mount of Pando.
+    /// Whether this is a Pando mount.
     pub fn is_pando(&self) -> bool {
         self.kind == "fuse.pando" || self.named_process().is_some()
     }
 
-    /// The number in `pando@PID`, the source of mounts of version 0.1.0. It may be of another PID
-    /// namespace.
+    /// The process id in the source `pando@PID`, which version 0.1.0 uses. The id may belong to
+    /// another PID namespace.
     pub fn named_process(&self) -> Option<u32> {
         self.source.strip_prefix("pando@")?.parse().ok()
     }
@@ -40,15 +43,29 @@ impl Mount {
     }
 }
 
-/// Ties a process to its mount in a way that needs no answer from it and holds across PID
-/// namespaces. The longest, `pando@0:1048575`, just fits the 15 bytes of a thread's name.
+/// The name of the thread that serves the mount with this device number. It identifies the process
+/// without a request to it, also across PID namespaces. The longest name, `pando@0:1048575`, just
+/// fits the 15 bytes that Linux allows.
 pub(crate) fn session_thread(device: &str) -> String {
     format!("pando@{device}")
 }
 
-/// The mount at exactly this absolute path, the topmost if there are several. Works for dead mounts too.
-pub fn at(path: &Path) -> io::Result<Option<Mount>> {
-    Ok(table_of("self")?.into_iter().rev().find(|mount| mount.point == path))
+/// The topmost mount at exactly this absolute path. Dead mounts are found too.
+pub fn at(path: &Path) -> Result<Option<Mount>, MountError> {
+    Ok(table_of("self").map_err(MountError::MountTable)?.into_iter().rev().find(|mount| mount.point == path))
+}
+
+/// The Pando mount that contains `path`. Symbolic links are not followed, and a path with `..`
+/// gives `None`.
+pub fn enclosing(path: &Path) -> Option<Mount> {
+    let path = std::path::absolute(path).ok().filter(|path| path.iter().all(|name| name != ".."))?;
+    path.ancestors().find_map(|ancestor| at(ancestor).ok().flatten()).filter(Mount::is_pando)
+}
+
+/// The device number of the topmost mount at this absolute path, if that is a FUSE mount.
+pub(crate) fn fuse_device(path: &Path) -> Option<String> {
+    let mount = at(path).ok().flatten()?;
+    mount.kind.starts_with("fuse").then_some(mount.device)
 }
 
 /// The mounts that a process (an id, or `self`) sees.
@@ -60,7 +77,7 @@ fn parse(table: &[u8]) -> Vec<Mount> {
     table.split(|b| *b == b'\n').filter_map(parse_line).collect()
 }
 
-/// `id parent major:minor root point options [optional...] - kind source options`
+/// Format: `id parent major:minor root point options [optional...] - kind source options`.
 fn parse_line(line: &[u8]) -> Option<Mount> {
     let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
     let dash = fields.iter().skip(6).position(|field| *field == b"-")? + 6;
@@ -95,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mountinfo_is_read() {
+    fn mountinfo_is_parsed_with_escapes_and_optional_fields() {
         let table = b"36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw,errors=continue\n\
             40 35 0:52 / /tmp/a\\040b\\134c rw,nosuid shared:7 master:2 - fuse.pando pando@812 rw,user_id=0\n\nbroken line\n";
         let mounts = parse(table);
