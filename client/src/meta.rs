@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_rpc::Pool;
 use pando_types::command::{CloneRange, Commit, Create, Rename, XattrMode};
-use pando_types::delegation::{Delivery, LocalChange};
+use pando_types::delegation::Delivery;
 use pando_types::limits::SESSION_TTL_MS;
 use pando_types::request::{Content, DirectoryEntry, DirectoryPage, Request, RequestMessage, Response};
 use pando_types::{
@@ -433,8 +433,11 @@ impl Meta {
             let (Request::Change(envelope) | Request::ChangeAgain(envelope)) = &mut message.request else {
                 return Err(FsError::bug("a change lost its command"));
             };
-            check_segments(&envelope.command, session.id)?;
-            let repeatable = is_repeatable(&envelope.command);
+            let facts = envelope.command.facts();
+            if facts.has_foreign_segment(session.id) {
+                return Err(FsError::unavailable("the session that stored these bytes has ended"));
+            }
+            let repeatable = facts.repeatable;
             envelope.op = op.id();
             envelope.acked = op.acked();
             match retry::call((&inner.router, &inner.leases), slot, &mut message, &inner.policy, deadline).await {
@@ -563,30 +566,6 @@ async fn keep_alive(inner: Weak<Inner>, session: Arc<Session>) {
 
 fn change_request(op: OpId, acked: u64, command: Command) -> Request {
     Request::Change(Envelope { op, acked, command })
-}
-
-/// A segment may be collected once its session has ended, so only that session may commit it.
-fn check_segments(command: &Command, session: SessionId) -> Result<(), FsError> {
-    let foreign = |commit: &Commit| commit.segments.iter().any(|s| s.id.session != session);
-    let lost = match command {
-        Command::Commit(commit) => foreign(commit),
-        Command::Deliver(delivery) => {
-            let commits = delivery.changes.iter();
-            commits.into_iter().any(|d| matches!(&d.change, LocalChange::Commit(commit) if foreign(commit)))
-        }
-        _ => false,
-    };
-    if lost { Err(FsError::unavailable("the session that stored these bytes has ended")) } else { Ok(()) }
-}
-
-/// Done twice, these leave what they leave when done once.
-fn is_repeatable(command: &Command) -> bool {
-    match command {
-        Command::SetAttr { .. } | Command::ReleaseOrphans { .. } | Command::Lock { .. } => true,
-        Command::SetXattr { mode, .. } => *mode == XattrMode::Any,
-        Command::Commit(commit) => commit.segments.is_empty() && !commit.files.iter().any(|f| f.content.appends()),
-        _ => false,
-    }
 }
 
 fn attr(response: Response) -> Result<Attr, FsError> {

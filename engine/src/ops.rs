@@ -93,12 +93,13 @@ pub(crate) fn root<V: View>(txn: &mut Txn<'_, V>) -> Result<(), EngineError> {
 /// Carries out one command.
 pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Result<Reply, EngineError> {
     let op = envelope.op;
-    if let Some(errno) = forbidden(op.session, &envelope.command) {
-        return Ok(Reply::Refused(errno));
+    let facts = envelope.command.facts();
+    if !facts.sender.allows(op.session) {
+        return Ok(Reply::Refused(Errno::EPERM));
     }
     // Ending a session forgets its replies, its own included: it is repeatable by nature.
     if op.session == SessionId::LEADER || matches!(envelope.command, Command::CloseSession { .. }) {
-        if txn.is_behind && waits(&envelope.command) {
+        if txn.is_behind && facts.waits_for_generation {
             return Ok(Reply::Busy);
         }
         return carry_out(txn, op, &envelope.command);
@@ -107,10 +108,10 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
         Admission::Known(reply) => Ok(reply),
         Admission::Stale => Ok(Reply::Stale),
         Admission::New => {
-            if txn.is_behind && waits(&envelope.command) {
+            if txn.is_behind && facts.waits_for_generation {
                 return Ok(Reply::Busy);
             }
-            if envelope.command.home().iter().any(|inode| !txn.owns(inode.slot())) {
+            if facts.home.iter().any(|inode| !txn.owns(inode.slot())) {
                 return Ok(Reply::Elsewhere);
             }
             let reply = carry_out(txn, op, &envelope.command)?;
@@ -120,62 +121,6 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
             Ok(reply)
         }
     }
-}
-
-/// What is done in the next generation only: all that a snapshot can show. The rest may be what this one waits for.
-fn waits(command: &Command) -> bool {
-    !matches!(
-        command,
-        Command::OpenSession
-            | Command::ReopenSession { .. }
-            | Command::CloseSession { .. }
-            | Command::JoinSession { .. }
-            | Command::ReleaseOrphans { .. }
-            | Command::Reclaim { .. }
-            | Command::ForgetSegments { .. }
-            | Command::SetShardMap(_)
-            | Command::Finish { .. }
-            | Command::Abort { .. }
-            | Command::Forget { .. }
-            | Command::PrepareDigest
-            | Command::SetDivergence(_)
-            | Command::RewindTime(_)
-            | Command::Revoke { .. }
-            | Command::Split { .. }
-            | Command::Lock { .. }
-            | Command::Stage { .. }
-            | Command::ReportStaged { .. }
-            | Command::DropHistory { .. }
-    )
-}
-
-/// What a client may not ask for.
-fn forbidden(session: SessionId, command: &Command) -> Option<Errno> {
-    let allowed = match command {
-        Command::OpenSession
-        | Command::ReopenSession { .. }
-        | Command::JoinSession { .. }
-        | Command::Reclaim { .. }
-        | Command::ForgetSegments { .. }
-        | Command::SetShardMap(_)
-        | Command::Prepare { .. }
-        | Command::Finish { .. }
-        | Command::Abort { .. }
-        | Command::Forget { .. }
-        | Command::PrepareDigest
-        | Command::SetDivergence(_)
-        | Command::RewindTime(_)
-        | Command::Revoke { .. }
-        | Command::Fragment { .. }
-        | Command::TakeNames { .. }
-        | Command::ReleaseNames { .. }
-        | Command::SetSnapshots(_)
-        | Command::DropHistory { .. }
-        | Command::Split { .. } => session == SessionId::LEADER,
-        Command::CloseSession { session: closed } => session == SessionId::LEADER || session == *closed,
-        _ => true,
-    };
-    (!allowed).then_some(Errno::EPERM)
 }
 
 fn carry_out<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {

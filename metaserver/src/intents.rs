@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use pando_engine::{Kv, read, rehearse};
-use pando_types::intent::{Decide, Decided, Fact, IntentId, Step, Want};
+use pando_types::command::Decide;
+use pando_types::intent::{Decided, Fact, IntentId, Step, Want};
 use pando_types::request::{Request, Response};
 use pando_types::{Command, Envelope, Errno, FsError, OpId, Reply, ShardId};
 use tokio::time::Instant;
@@ -49,7 +50,7 @@ pub(crate) async fn carry_out(here: &Replicas, shard: &Shard, envelope: Envelope
 async fn change(here: &Replicas, shard: &Shard, envelope: Envelope) -> Result<Reply, FsError> {
     let op = envelope.op;
     // What only one shard can touch is not copied for a second attempt.
-    if !envelope.command.may_cross() {
+    if !envelope.command.facts().may_cross {
         return answer(shard.proposer.propose(envelope).await?);
     }
     let deadline = Instant::now() + PATIENCE;

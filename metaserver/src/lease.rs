@@ -15,6 +15,7 @@ use std::time::Duration;
 use pando_engine::kv::any::AnyView;
 use pando_engine::{Kv, read};
 use pando_metrics::Wait;
+use pando_types::command::Touches;
 use pando_types::delegation::{Delivered, LocalChange};
 use pando_types::intent::Want;
 use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX, SESSION_TTL_MS};
@@ -327,12 +328,7 @@ pub(crate) fn asked(request: &Request) -> Option<InodeId> {
     match request {
         Request::Lookup { parent, .. } => Some(*parent),
         Request::ReadDir { inode, .. } | Request::GetAttr { inode } => Some(*inode),
-        Request::Change(envelope) | Request::ChangeAgain(envelope) => match &envelope.command {
-            Command::Create(create) | Command::CreateDelegated(create) => Some(create.parent),
-            Command::Rename(rename) => Some(rename.new_parent),
-            Command::Link { parent, .. } => Some(*parent),
-            _ => None,
-        },
+        Request::Change(envelope) | Request::ChangeAgain(envelope) => envelope.command.facts().leased_with_reply,
         _ => None,
     }
 }
@@ -369,27 +365,18 @@ fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> Touched {
     let named = |parent, name| read::directory_named(view, parent, name).ok().flatten();
     let directories = |directories: Vec<InodeId>| Touched { directories, ..Touched::default() };
     let files = |files: Vec<InodeId>| Touched { files, ..Touched::default() };
-    match command {
-        Command::Create(create) | Command::CreateDelegated(create) | Command::CreateNear(create) => {
-            directories(vec![create.parent])
+    match command.facts().touches {
+        Touches::Nothing => Touched::default(),
+        Touches::Directory(directory) => directories(vec![directory]),
+        Touches::Inode(inode) => files(vec![inode]),
+        Touches::DirectoryAndInode(directory, inode) => Touched { directories: vec![directory], files: vec![inode] },
+        Touches::Subdirectory { parent, name, source } => {
+            directories([parent].into_iter().chain(source).chain(named(parent, name)).collect())
         }
-        Command::CloneFiles(clone) => directories(vec![clone.parent]),
-        Command::Unlink { parent, .. } => directories(vec![*parent]),
-        Command::Rmdir { parent, name } => directories([*parent].into_iter().chain(named(*parent, name)).collect()),
-        Command::Rename(rename) => {
-            let replaced = named(rename.new_parent, &rename.new_name);
-            directories([rename.parent, rename.new_parent].into_iter().chain(replaced).collect())
-        }
-        Command::Link { inode, parent, .. } => Touched { directories: vec![*parent], files: vec![*inode] },
-        Command::SetAttr { inode, .. } | Command::SetXattr { inode, .. } | Command::RemoveXattr { inode, .. } => {
-            files(vec![*inode])
-        }
-        Command::CloneRange(range) | Command::ClonePast { range, .. } => files(vec![range.to]),
-        Command::Commit(commit) => files(commit.files.iter().map(|file| file.inode).collect()),
-        // Nobody else is let in, unless the delegation was taken back.
-        Command::Deliver(delivery) if !read::is_held_by(view, delivery.directory, by) => delivered(&delivery.changes),
-        Command::Fragment { directory, .. } => directories(vec![*directory]),
-        Command::Prepare { wants, .. } => {
+        Touches::Committed(commits) => files(commits.iter().map(|file| file.inode).collect()),
+        Touches::Delivered(delivery) if read::is_held_by(view, delivery.directory, by) => Touched::default(),
+        Touches::Delivered(delivery) => delivered(&delivery.changes),
+        Touches::Wanted(wants) => {
             let mut touched = Touched::default();
             for want in wants {
                 match want {
@@ -402,7 +389,6 @@ fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> Touched {
             }
             touched
         }
-        _ => Touched::default(),
     }
 }
 

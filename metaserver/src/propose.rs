@@ -18,11 +18,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use pando_metrics::{SERVER, Wait};
 use pando_raft::{Group, ProposeError};
 use pando_rpc::Deadline;
-use pando_types::command::{Commit, CommitContent, Create, FileCommit, NewNode};
-use pando_types::delegation::LocalChange;
-use pando_types::intent::Step;
 use pando_types::limits::{COMMANDS_PER_ENTRY_MAX, ENTRY_BYTES_MAX, PROPOSAL_BYTES_QUEUED_MAX, PROPOSALS_QUEUED_MAX};
-use pando_types::locks::LockChange;
 use pando_types::{
     Command, Envelope, Errno, ErrorKind, FsError, Generation, LogEntry, OpId, Reply, SessionId, Timestamp, codec,
 };
@@ -40,8 +36,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const THROTTLE_MS: u64 = 10;
 /// One unit of the byte budget.
 const BUDGET_UNIT_BYTES: usize = 1 << 10;
-/// More than any command without variable parts takes, in bytes.
-const COMMAND_BYTES: usize = 1 << 10;
 
 /// Where entries go: a Raft group, or a test's double.
 pub trait Log: Clone + Send + Sync + 'static {
@@ -97,7 +91,7 @@ impl Proposer {
     /// Carries a command out through the log. Fails as `Throttled` when too much waits, and as `Unavailable` when it is
     /// not known whether it will take effect.
     pub async fn propose(&self, envelope: Envelope) -> Result<Reply, FsError> {
-        let bytes = size_bound(&envelope.command);
+        let bytes = envelope.command.facts().encoded_bytes_max;
         let units = (bytes / BUDGET_UNIT_BYTES) as u32;
         let budget = self.budget.clone().try_acquire_many_owned(units).map_err(|_| throttled())?;
         let (reply_to, reply) = oneshot::channel();
@@ -225,67 +219,6 @@ fn not_proposed(failure: ProposeError) -> FsError {
         }
         ProposeError::TooLarge { .. } => FsError::bug(detail),
     }
-}
-
-/// At least what the command takes in the log, in bytes, without encoding it.
-pub(crate) fn size_bound(command: &Command) -> usize {
-    let variable = match command {
-        Command::Create(create) | Command::CreateDelegated(create) | Command::CreateNear(create) => {
-            target_length(create)
-        }
-        Command::CloneFiles(clone) => clone.files.iter().map(|(name, _)| name.as_bytes().len() + 12).sum(),
-        Command::Deliver(delivery) => delivery.changes.iter().map(|delivered| delivered_bound(&delivered.change)).sum(),
-        Command::SetXattr { value, .. } => value.len(),
-        Command::ReleaseOrphans { inodes } | Command::Reclaim { inodes } => inodes.len() * 10,
-        Command::ForgetSegments { segments } => segments.len() * 20,
-        Command::Commit(commit) => commit_bound(commit),
-        Command::Prepare { wants, .. } => wants.len() * 300,
-        Command::TakeNames { parts, .. } => parts.iter().map(|(_, names)| 20 + names.len() * 280).sum(),
-        Command::Finish { steps, .. } => steps.iter().map(step_bound).sum(),
-        Command::Decide(decide) => {
-            let facts: usize = decide.facts.iter().map(|(_, facts)| facts.len() * 800).sum();
-            facts + size_bound(&decide.command)
-        }
-        Command::Lock { change: LockChange::HandBack(locks), .. } => locks.len() * 50,
-        Command::SetDivergence(comparison) => codec::encode(comparison).len(),
-        Command::Forget { intents } => intents.len() * 30,
-        Command::SetShardMap(map) => map.nodes.len() * 1000 + map.shards.len() * 100 + map.ranges.len() * 20,
-        Command::Split { slots, mark, .. } => slots.len() * 12 + mark.len(),
-        Command::Stage { place, .. } => place.as_ref().map_or(0, String::len),
-        Command::ReportStaged { place, .. } => place.len(),
-        Command::SetSnapshots(snapshots) => snapshots.live.len() * 20,
-        Command::DropHistory { records } => records.iter().map(|key| key.len() + 2).sum(),
-        _ => 0,
-    };
-    COMMAND_BYTES + variable
-}
-
-fn target_length(create: &Create) -> usize {
-    if let NewNode::Symlink { target } = &create.node { target.len() } else { 0 }
-}
-
-fn commit_bound(commit: &Commit) -> usize {
-    let content = |c: &CommitContent| c.extents().len() * 50 + c.inline().len();
-    let file = |f: &FileCommit| 120 + f.punch.len() * 20 + content(&f.content);
-    commit.files.iter().map(file).sum::<usize>() + commit.segments.len() * 30
-}
-
-/// A name has at most 255 bytes; the numbers beside it take less than 100.
-fn delivered_bound(change: &LocalChange) -> usize {
-    match change {
-        LocalChange::Create { create, .. } => 100 + create.name.as_bytes().len() + target_length(create),
-        LocalChange::SetAttr { .. } => 100,
-        LocalChange::Commit(commit) => 20 + commit_bound(commit),
-    }
-}
-
-fn step_bound(step: &Step) -> usize {
-    let xattrs = match step {
-        Step::InsertDirectory { xattrs, .. } => xattrs.iter().map(|(name, value)| name.len() + value.len() + 10).sum(),
-        Step::Repeat { default_acl, .. } => default_acl.as_ref().map_or(0, Vec::len),
-        _ => 0,
-    };
-    700 + xattrs
 }
 
 #[cfg(test)]

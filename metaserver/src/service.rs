@@ -19,7 +19,6 @@ use crate::shard::Shard;
 use namespace::{Page, Try};
 
 mod admin;
-mod check;
 mod detached;
 mod monitor;
 mod namespace;

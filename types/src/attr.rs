@@ -98,3 +98,27 @@ pub struct Attr {
     /// Raised with each change of content: page caches of an unchanged version may be kept.
     pub version: u64,
 }
+
+/// A time to set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SetTime {
+    /// The entry's time.
+    Now,
+    At(Timestamp),
+}
+
+/// New attributes; `None` keeps the old value. If anything is set, ctime becomes the entry's time.
+/// As on Linux, a change of owner or group clears setuid and setgid of a file, and a change of mode
+/// updates the access ACL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct AttrChange {
+    /// The 12 bits of [`MODE_BITS`].
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub atime: Option<SetTime>,
+    pub mtime: Option<SetTime>,
+    /// Clear setuid, and setgid if the group may execute. Set for a write or truncation by a user
+    /// other than root.
+    pub kill_privileges: bool,
+}

@@ -1,7 +1,7 @@
-//! The one encoding of messages and log entries: a version byte, then postcard.
+//! The encoding of messages and log entries: a version byte, then postcard.
 //!
-//! Invariant: decoding never panics, never allocates more than the input justifies and never goes deeper than the stack allows;
-//! trailing bytes are an error.
+//! Invariant: decoding never panics, allocates in proportion to its input, and has a bounded depth.
+//! Trailing bytes are an error.
 
 use std::cell::Cell;
 
@@ -11,11 +11,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// First byte of everything encoded here.
 pub const VERSION: u8 = 1;
 
-/// Levels of values within values of their own type; messages have one.
+/// How deep a value may be nested in values of its own type. Real messages have one level.
 const NESTED_MAX: u32 = 4;
 
 thread_local! {
-    /// Levels that are being read. Here, since serde hands nothing down.
+    /// The current nesting depth. It is thread-local because serde passes no context to fields.
     static NESTED: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -24,10 +24,7 @@ thread_local! {
 pub enum DecodeError {
     /// Written by another version of Pando.
     #[error("message has format version {found}, this program reads {VERSION}; run the same version on both sides")]
-    Version {
-        /// The version byte found.
-        found: u8,
-    },
+    Version { found: u8 },
     /// Not a value of the expected type.
     #[error("message is damaged or of another type: {0}")]
     Damaged(String),
@@ -51,8 +48,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     }
 }
 
-/// Reads a field that can hold the type it is part of: for `deserialize_with`, since otherwise the bytes would decide how much of the
-/// stack is used.
+/// Decodes a field of a recursive type with a depth limit, so that the input cannot overflow the
+/// stack. For `deserialize_with`.
 pub(crate) fn nested<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     let level = NESTED.get();
     if level >= NESTED_MAX {
@@ -70,7 +67,7 @@ mod tests {
     use crate::request::Response;
     use crate::{Command, Fragments, Reply};
 
-    /// A value as it would be if it contained itself so often, and once.
+    /// The encodings of `inner` wrapped in `outer` a million times, and once.
     fn repeated(inner: &[u8], outer: &[u8]) -> (Vec<u8>, Vec<u8>) {
         let around = outer.strip_suffix(&inner[1..]).expect("the inner value comes last")[1..].to_vec();
         let nested = |levels: usize| [&[VERSION][..], &around.repeat(levels), &inner[1..]].concat();
@@ -81,7 +78,7 @@ mod tests {
     fn what_contains_itself_a_million_times_is_refused() {
         let command = |command| {
             let intent = crate::intent::IntentId { shard: crate::ShardId(1), term: 2, number: 3 };
-            Command::Decide(Box::new(crate::intent::Decide { intent, facts: Vec::new(), command }))
+            Command::Decide(Box::new(crate::command::Decide { intent, facts: Vec::new(), command }))
         };
         let (deep, once) = repeated(&encode(&Command::OpenSession), &encode(&command(Command::OpenSession)));
         assert!(decode::<Command>(&deep).is_err());

@@ -1,23 +1,24 @@
-//! Changes that touch several shards: what is asked of the others, what they tell, and what they are to do.
+//! The values of the two-phase commit for cross-shard changes.
 //!
-//! The shard of the change's own directory coordinates it. It asks the others to lock what the change needs and to tell it
-//! ([`Want`], [`Fact`]); its log decides; the others carry out their [`Step`]s and unlock. Not here: who sends what when (the
-//! metaserver), and what a step does (the engine).
+//! The home shard of the command is the coordinator. It asks the participants to lock and report
+//! records ([`Want`], [`Fact`]) and decides in its own log. Then the participants apply their
+//! [`Step`]s and unlock.
+//! Not here: sending these values (metaserver) and applying them (engine).
 
 use serde::{Deserialize, Serialize};
 
-use crate::attr::FileKind;
-use crate::command::{AttrChange, Command};
+use crate::attr::{AttrChange, FileKind};
 use crate::epoch::Generation;
 use crate::ids::{InodeId, NodeId, OpId, SessionId, ShardId, SlotId};
 use crate::name::FileName;
 
-/// Names one attempt to carry out such a change.
+/// Identifies one attempt at a cross-shard change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IntentId {
-    /// Who coordinates it.
+    /// The coordinator.
     pub shard: ShardId,
-    /// The term that its node was in when it began; the node may have lost the lead by then.
+    /// The Raft term of the coordinating node at the start of the attempt. The node may already
+    /// have lost leadership.
     pub term: u64,
     /// Unique within the term, over all nodes.
     pub number: u64,
@@ -34,26 +35,21 @@ impl IntentId {
     }
 }
 
-/// Something of another shard that a change needs to know, and that shall not change until it is over.
+/// A record of another shard that a change must read and lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Want {
-    /// What a name means, its directory, and the inode if it is of the same shard.
-    Name {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: FileName,
-    },
+    /// A dentry, its directory, and its inode if that is in the same shard.
+    Name { parent: InodeId, name: FileName },
     /// An inode whose links are about to change.
     Inode(InodeId),
-    /// A directory and those above it, as far as they are of the same shard: they shall not be moved or removed.
+    /// A directory and its ancestors in the same shard. They must not be moved or removed.
     Path(InodeId),
     /// The id of a new directory in a slot.
     NewDirectory(SlotId),
 }
 
 impl Want {
-    /// Whose shard is asked.
+    /// The slot of the wanted record.
     pub fn slot(&self) -> SlotId {
         match self {
             Want::Name { parent: inode, .. } | Want::Inode(inode) | Want::Path(inode) => inode.slot(),
@@ -62,128 +58,89 @@ impl Want {
     }
 }
 
-/// Something that is so, and stays so while it is locked.
+/// A participant's report of a record. It stays true while the record is locked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fact {
-    /// What a name means.
+    /// A dentry.
     Name {
-        /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: FileName,
-        /// Nothing, or an inode of this kind.
+        /// `None` if the name does not exist.
         entry: Option<(InodeId, FileKind)>,
     },
-    /// An inode's record, as engines store it; `None`: it does not exist.
+    /// An inode in the engine's encoding.
     Inode {
-        /// Which.
         inode: InodeId,
-        /// Its fixed part, and the map if it is a fragmented directory.
+        /// The head, followed by the fragment map if there is one. `None` if the inode does not
+        /// exist.
         record: Option<Vec<u8>>,
     },
-    /// This id will be given to nobody else.
+    /// An inode id that is reserved for the new directory.
     NewDirectory(InodeId),
-    /// The shard's generation, which stays until it is told how the change ended.
+    /// The participant's generation, which does not advance until the change is finished.
     Generation(Generation),
 }
 
-/// What a change under way has locked.
+/// A lock that a prepared cross-shard change holds in a participant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Lock {
-    /// What a name means.
+    /// Locks a dentry, present or absent.
     Name(InodeId, FileName),
-    /// An inode's links, and a directory's names.
+    /// Locks an inode's links, and all names in it if it is a directory.
     Inode(InodeId),
-    /// That a directory is where it is; may be locked by several.
+    /// Prevents moving or removing a directory. Several changes may share this lock.
     Place(InodeId),
 }
 
-/// What a shard does for a change that was decided.
+/// One action of a participant for a decided change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// The name means this inode from now on.
-    Point {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: FileName,
-        /// What it means.
-        inode: InodeId,
-        /// What that is.
-        kind: FileKind,
-    },
-    /// The name goes.
-    Unpoint {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: FileName,
-    },
-    /// The directory has so many more entries and subdirectories, and has changed.
-    Touch {
-        /// Which.
-        directory: InodeId,
-        /// More entries.
-        entries: i64,
-        /// More subdirectories.
-        subdirectories: i32,
-    },
-    /// The inode has a further name.
-    AddLink {
-        /// Which.
-        inode: InodeId,
-        /// Directory of the name.
-        parent: InodeId,
-        /// The name.
-        name: FileName,
-    },
-    /// A name of the inode has moved.
+    /// Creates or replaces a dentry.
+    Point { parent: InodeId, name: FileName, inode: InodeId, kind: FileKind },
+    /// Removes a dentry.
+    Unpoint { parent: InodeId, name: FileName },
+    /// Adds to a directory's counts of entries and subdirectories, and updates its times.
+    Touch { directory: InodeId, entries: i64, subdirectories: i32 },
+    /// Adds a link to an inode.
+    AddLink { inode: InodeId, parent: InodeId, name: FileName },
+    /// Records that a name of an inode has moved.
     MoveLink {
-        /// Which.
         inode: InodeId,
-        /// From this directory and name ...
+        /// The old directory and name.
         from: (InodeId, FileName),
-        /// ... to these.
+        /// The new directory and name.
         to: (InodeId, FileName),
     },
-    /// A name of the inode, no directory, is gone. If it was the last, the inode is kept for the holder.
+    /// Removes a link of a non-directory. After its last link the inode is an orphan of `holder`.
     DropLink {
-        /// Which.
         inode: InodeId,
-        /// Directory of the name.
         parent: InodeId,
-        /// The name.
         name: FileName,
-        /// [`SessionId::LEADER`]: nobody has it open.
+        /// [`SessionId::LEADER`] if no session has it open.
         holder: SessionId,
     },
-    /// The directory, empty and nameless, goes.
-    RemoveDirectory {
-        /// Which.
-        inode: InodeId,
-    },
-    /// The directory begins to exist.
+    /// Removes the inode of an empty directory whose dentry is removed.
+    RemoveDirectory { inode: InodeId },
+    /// Creates the inode of a directory.
     InsertDirectory {
-        /// Its id, as told by [`Fact::NewDirectory`].
+        /// The id from [`Fact::NewDirectory`].
         inode: InodeId,
-        /// Its record, as engines store it.
+        /// The inode in the engine's encoding.
         record: Vec<u8>,
         /// Names and values of its extended attributes.
         xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     },
-    /// The attributes of a directory have changed, and this fragment of it repeats some.
+    /// Copies a change of a directory's attributes to one of its fragments.
     Repeat {
-        /// Which fragment.
         fragment: InodeId,
-        /// The change.
         change: AttrChange,
-        /// The new default ACL as an attribute, empty if there is none any more; `None`: it is as before.
+        /// The new default ACL in xattr form. Empty removes it; `None` keeps it.
         default_acl: Option<Vec<u8>>,
     },
 }
 
 impl Step {
-    /// Whose shard carries it out.
+    /// The slot that the step changes.
     pub fn slot(&self) -> SlotId {
         match self {
             Step::Point { parent: inode, .. }
@@ -199,28 +156,16 @@ impl Step {
     }
 }
 
-/// See [`Command::Decide`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decide {
-    /// Which attempt.
-    pub intent: IntentId,
-    /// What each shard that was asked has told.
-    pub facts: Vec<(ShardId, Vec<Fact>)>,
-    /// The change.
-    #[serde(deserialize_with = "crate::codec::nested")]
-    pub command: Command,
-}
-
-/// A change that its coordinator has decided and that others have not yet carried out.
+/// The coordinator's record of a decided change that participants may not have finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
-    /// Whose change it is.
+    /// The operation that caused the change.
     pub op: OpId,
-    /// What is left to do, by shard; a shard without steps only unlocks.
+    /// The steps of each participant. A participant without steps only unlocks.
     pub steps: Vec<(ShardId, Vec<Step>)>,
 }
 
 impl Decided {
-    /// Whose an attempt is that was given up: it will never be decided.
+    /// The `op` in the record of an aborted attempt.
     pub const GIVEN_UP: OpId = OpId { session: SessionId::LEADER, sequence: 0 };
 }

@@ -1,7 +1,8 @@
 //! The vocabulary of Pando: ids, names, attributes, commands, requests, errors and limits.
 //!
-//! Pure values and their codec. Not here: clocks, randomness, files, sockets, locks.
-//! Invariant: a value of a checked type ([`FileName`], [`XattrName`]) is valid by construction, also after decoding.
+//! Pure values and their codec. Not here: clocks, randomness, files, sockets, mutexes.
+//! Invariant: a value of a checked type ([`FileName`], [`XattrName`]) is always valid, also after
+//! decoding.
 
 pub mod acl;
 pub mod attr;
@@ -9,7 +10,6 @@ pub mod caller;
 pub mod codec;
 pub mod command;
 pub mod comparison;
-pub mod delegation;
 pub mod epoch;
 pub mod error;
 pub mod extent;
@@ -28,7 +28,7 @@ pub mod shard_map;
 pub mod snapshot;
 
 pub use attr::{Attr, FileKind, Timestamp};
-pub use command::{Command, Envelope, LogEntry, Reply};
+pub use command::{Command, Envelope, LogEntry, Reply, delegation};
 pub use epoch::{Generation, MapEpoch};
 pub use error::{Errno, ErrorKind, FsError};
 pub use extent::{Extent, FileRange};

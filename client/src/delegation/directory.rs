@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pando_metrics::Wait;
-use pando_types::command::{AttrChange, Commit, CommitContent, Create, NewNode};
+use pando_types::command::{AttrChange, Commit, Create, NewNode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, DELEGATION_TTL_MS, ENTRY_BYTES_MAX, INODES_PER_RESERVE_MAX};
 use pando_types::request::DirectoryPage;
@@ -444,7 +444,7 @@ impl State {
     fn take(&mut self) -> Vec<Outgoing> {
         let mut bytes = 0;
         let fits = |out: &Outgoing| {
-            bytes += size(&out.delivered.change);
+            bytes += out.delivered.encoded_bytes_max();
             bytes <= ENTRY_BYTES_MAX / 2
         };
         let fitting = self.outbox.iter().take(CHANGES_PER_DELIVERY_MAX).map(fits).take_while(|fits| *fits).count();
@@ -493,21 +493,5 @@ pub(crate) struct Hurry(Arc<Delegation>);
 impl Drop for Hurry {
     fn drop(&mut self) {
         self.0.hurried.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
-/// At least what a change takes in a log entry, in bytes.
-fn size(change: &LocalChange) -> usize {
-    let content = |content: &CommitContent| content.extents().len() * 64 + content.inline().len();
-    match change {
-        LocalChange::Create { create, .. } => match &create.node {
-            NewNode::Symlink { target } => 400 + target.len(),
-            _ => 400,
-        },
-        LocalChange::SetAttr { .. } => 100,
-        LocalChange::Commit(commit) => {
-            let file = |file: &pando_types::command::FileCommit| 128 + file.punch.len() * 20 + content(&file.content);
-            commit.files.iter().map(file).sum::<usize>() + commit.segments.len() * 32
-        }
     }
 }

@@ -24,12 +24,8 @@ use crate::file::state::TakeOff;
 
 /// Batches of one lane on their way: one is stored while the other is committed.
 const FLIGHTS_MAX: usize = 2;
-/// Bytes of a command that its items may fill; what one item needs beside its inline bytes and extents is in [`ITEM_BYTES`].
+/// The most bytes that the items of one command may take.
 const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX / 2;
-/// Encoded size of an item without inline bytes and extents, at most; punched ranges are counted as extents.
-const ITEM_BYTES: usize = 128;
-/// Encoded size of an extent, at most.
-const EXTENT_BYTES: usize = 64;
 
 /// Items wait apart if they wait for different things.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -286,7 +282,7 @@ impl Item {
     }
 
     fn command_bytes(&self) -> usize {
-        ITEM_BYTES + self.take_off.commit.content.inline().len() + self.extents() * EXTENT_BYTES
+        self.take_off.commit.encoded_bytes_max(self.take_off.pieces.len())
     }
 }
 

@@ -63,8 +63,8 @@ impl Maps {
 
     /// Has a change of names name their homes; the slot that it is sent to.
     fn direct(&self, command: &mut Command) -> SlotId {
-        command.send_names_home(|directory, name| self.home(directory, name));
-        command.home().first().map_or(SlotId(0), |inode| inode.slot())
+        command.route_to_fragments(|directory, name| self.home(directory, name));
+        command.facts().home.first().map_or(SlotId(0), |inode| inode.slot())
     }
 }
 

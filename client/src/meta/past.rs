@@ -186,13 +186,8 @@ impl Meta {
 
 /// Whether a change would change a snapshot.
 pub(super) fn is_refused(command: &Command) -> bool {
-    let others = match command {
-        Command::Rename(rename) => vec![rename.new_parent],
-        Command::Link { inode, .. } => vec![*inode],
-        Command::CloneRange(range) => vec![range.from],
-        _ => Vec::new(),
-    };
-    command.home().into_iter().chain(others).any(is_past)
+    let facts = command.facts();
+    facts.home.iter().chain(facts.other_inode).any(is_past)
 }
 
 impl Meta {

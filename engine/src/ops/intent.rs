@@ -4,7 +4,8 @@
 //! needs of others (the verbs), who asks whom (the metaserver). Invariants: what is told stays so until the change is finished
 //! here; a decided change is finished once; of two that need the same, one is refused before it has changed anything.
 
-use pando_types::intent::{Decide, Decided, Fact, IntentId, Lock, Step, Want};
+use pando_types::command::Decide;
+use pando_types::intent::{Decided, Fact, IntentId, Lock, Step, Want};
 use pando_types::limits::{LOCKS_PER_INTENT_MAX, PATH_PER_WANT_MAX};
 use pando_types::{Errno, InodeId, OpId, Reply, SessionId};
 
@@ -98,7 +99,7 @@ fn inode_fact<V: View>(txn: &mut Txn<'_, V>, inode: InodeId) -> Result<Fact, Eng
 /// The change's own reply; without facts it is carried out as if it came alone.
 pub(super) fn decide<V: View>(txn: &mut Txn<'_, V>, op: OpId, decide: &Decide) -> Result<Reply, EngineError> {
     let Decide { intent: id, facts, command } = decide;
-    if id.shard != txn.shard() || !command.may_cross() {
+    if id.shard != txn.shard() || !command.facts().may_cross {
         return Ok(Reply::Refused(Errno::EINVAL));
     }
     // It was given up, or it is an old copy of one that was carried out.

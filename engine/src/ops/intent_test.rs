@@ -1,7 +1,8 @@
 //! Two shards over one store: what one locks, the other cannot change, and everything else can be.
 
+use pando_types::command::Decide;
 use pando_types::command::{NewNode, RenameMode};
-use pando_types::intent::{Decide, Fact, IntentId, Want};
+use pando_types::intent::{Fact, IntentId, Want};
 use pando_types::{Command, Envelope, Errno, InodeId, Reply, SessionId, ShardId, SlotId};
 
 use crate::engine::Engine;

@@ -108,7 +108,7 @@ impl Several {
             false => self.direct(&envelope.command),
         });
         loop {
-            let at = command.home().first().map_or(0, |inode| self.owner(inode.slot()));
+            let at = command.facts().home.first().map_or(0, |inode| self.owner(inode.slot()));
             self.moves.sent.insert(op, command.clone());
             let reply = self.change(at, time, &Envelope { command, ..envelope.clone() });
             match (reply, &envelope.command) {
@@ -133,7 +133,7 @@ impl Several {
     fn direct(&self, command: &Command) -> Command {
         let view = self.kv.view();
         let mut command = command.clone();
-        command.send_names_home(|directory, name| home(&view, directory, name));
+        command.route_to_fragments(|directory, name| home(&view, directory, name));
         command
     }
 

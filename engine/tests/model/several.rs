@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use pando_engine::kv::mem::MemKv;
 use pando_engine::{Effect, Engine, Kv, View, fsck, keys, rehearse};
-use pando_types::intent::{Decide, Fact, IntentId};
+use pando_types::command::Decide;
+use pando_types::intent::{Fact, IntentId};
 use pando_types::request::Links;
 use pando_types::{Command, Envelope, Generation, LogEntry, OpId, Reply, SessionId, ShardId, SlotId, Timestamp};
 

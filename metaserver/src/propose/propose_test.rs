@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use pando_types::command::{Commit, FileCommit};
+use pando_types::command::{Commit, CommitContent, FileCommit};
 use pando_types::{FileName, InodeId};
 
 use super::*;
@@ -217,6 +217,6 @@ fn the_size_bound_is_one() {
     for command in [rename, commit, Command::ReleaseOrphans { inodes: vec![InodeId(u64::MAX); 4096] }] {
         let envelope =
             Envelope { op: OpId { session: SessionId(u64::MAX), sequence: u64::MAX }, acked: u64::MAX, command };
-        assert!(codec::encode(&envelope).len() <= size_bound(&envelope.command));
+        assert!(codec::encode(&envelope).len() <= envelope.command.facts().encoded_bytes_max);
     }
 }

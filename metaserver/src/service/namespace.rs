@@ -6,7 +6,7 @@ use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
 use pando_engine::read::Found;
 use pando_engine::{Kv, Locks, ReadError, read};
-use pando_types::command::{Create, NewNode};
+use pando_types::command::{CommandFacts, Create, NewNode};
 use pando_types::fragments::Cut;
 use pando_types::request::Response;
 use pando_types::{
@@ -14,7 +14,6 @@ use pando_types::{
     ShardId, SlotId, XattrName,
 };
 
-use super::check;
 use crate::intents;
 use crate::locks;
 use crate::placement;
@@ -38,10 +37,11 @@ pub(super) async fn change(
     envelope: Envelope,
     tried: Try,
 ) -> Result<Response, FsError> {
-    check::envelope(&envelope)?;
+    envelope.validate()?;
+    let CommandFacts { home, needs_space, .. } = envelope.command.facts();
     let session = envelope.op.session;
     let mut found: Option<Arc<Shard>> = None;
-    for inode in envelope.command.home() {
+    for inode in home.iter() {
         let shard = here.shard_of(epoch, inode)?;
         if found.as_ref().is_some_and(|other| other.id != shard.id) {
             return Err(FsError::user(Errno::EXDEV));
@@ -53,7 +53,7 @@ pub(super) async fn change(
         None => here.led(ShardId(0))?,
     };
     shard.sessions.touch(session);
-    if tried == Try::First && check::needs_room(&envelope.command) && here.is_short_of_room(shard.id)? {
+    if tried == Try::First && needs_space && here.is_short_of_room(shard.id)? {
         return Err(FsError::user(Errno::ENOSPC));
     }
     if let Command::Create(create) | Command::CreateDelegated(create) = &envelope.command {

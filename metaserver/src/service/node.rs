@@ -4,6 +4,7 @@
 
 use pando_engine::keys::slots::Slots;
 use pando_raft::PeerError;
+use pando_types::command::SentBy;
 use pando_types::intent::IntentId;
 use pando_types::request::Response;
 use pando_types::{Command, Errno, ErrorKind, FsError, MapEpoch, RaftId, ShardId, SlotId};
@@ -26,11 +27,7 @@ pub(super) async fn take_part(
     command: Command,
 ) -> Result<Response, FsError> {
     check(here, cluster)?;
-    let may = matches!(
-        command,
-        Command::Prepare { .. } | Command::Finish { .. } | Command::TakeNames { .. } | Command::SetSnapshots(_)
-    );
-    if !may {
+    if command.facts().sender != SentBy::AnyLeader {
         return Err(FsError::user(Errno::EPERM));
     }
     here.led(shard)?.take_part(command).await.map(Response::Reply)

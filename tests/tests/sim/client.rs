@@ -118,7 +118,11 @@ impl Client {
         self.answered.clear();
         let op = OpId { session: self.session, sequence: self.sequence };
         let envelope = Envelope { op, acked: self.sequence, command };
-        let shard = self.map.shard_of(envelope.command.home()[0].slot()).expect("a map has no gaps").id;
+        let shard = self
+            .map
+            .shard_of(envelope.command.facts().home.first().expect("the command names an inode").slot())
+            .expect("a map has no gaps")
+            .id;
         self.join(shard).await;
         self.wait_attached().await;
         let leader = self.world.leader(shard).await;
@@ -175,7 +179,7 @@ impl Client {
     }
 
     async fn carry_out(&mut self, envelope: Envelope, mut request: Request) -> Reply {
-        let home = envelope.command.home().first().copied().unwrap_or(InodeId::ROOT);
+        let home = envelope.command.facts().home.first().unwrap_or(InodeId::ROOT);
         loop {
             let shard = self.map.shard_of(home.slot()).expect("a map has no gaps").id;
             self.join(shard).await;

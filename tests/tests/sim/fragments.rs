@@ -40,7 +40,7 @@ impl Client {
 
     fn direct(&self, command: &Command) -> Command {
         let mut command = command.clone();
-        command.send_names_home(|directory, name| self.home(directory, name));
+        command.route_to_fragments(|directory, name| self.home(directory, name));
         command
     }
 

@@ -1,16 +1,18 @@
 //! Each rule, and one command that breaks it.
 
-use pando_types::command::{Create, NewSegment};
-use pando_types::{FileName, FileRange, InodeId, OpId, SlotId, XattrName};
-
 use super::*;
+use crate::command::{Command, NewSegment, XattrMode};
+use crate::extent::FileRange;
+use crate::ids::{InodeId, OpId, SlotId};
+use crate::limits::{INODES_PER_RELEASE_MAX, XATTR_VALUE_BYTES_MAX};
+use crate::name::{FileName, XattrName};
 
 const SESSION: SessionId = SessionId(4);
 const SEGMENT: SegmentId = SegmentId { session: SESSION, sequence: 1 };
 
 fn verdict(command: Command) -> Result<(), Errno> {
     let op = OpId { session: SESSION, sequence: 1 };
-    envelope(&Envelope { op, acked: 0, command }).map_err(|e| e.errno)
+    Envelope { op, acked: 0, command }.validate()
 }
 
 fn file(content: CommitContent) -> FileCommit {
@@ -55,7 +57,7 @@ fn good_commands_pass() {
             inode: InodeId(1),
             name: XattrName::new(b"user.x").unwrap(),
             value: vec![0; XATTR_VALUE_BYTES_MAX],
-            mode: pando_types::command::XattrMode::Any,
+            mode: XattrMode::Any,
         },
     ] {
         assert_eq!(verdict(command.clone()), Ok(()), "{command:?}");
@@ -74,7 +76,7 @@ fn commands_of_the_leader_and_of_other_sessions_are_refused() {
     }
     let op = OpId { session: SessionId::LEADER, sequence: 1 };
     let command = create(NewNode::File, 0);
-    assert!(envelope(&Envelope { op, acked: 0, command }).is_err());
+    assert!(Envelope { op, acked: 0, command }.validate().is_err());
 }
 
 #[test]
@@ -98,7 +100,7 @@ fn sizes_and_counts_are_bounded() {
                 inode: InodeId(1),
                 name: XattrName::new(b"user.x").unwrap(),
                 value: vec![0; XATTR_VALUE_BYTES_MAX + 1],
-                mode: pando_types::command::XattrMode::Any,
+                mode: XattrMode::Any,
             },
             Errno::E2BIG,
         ),
@@ -107,7 +109,7 @@ fn sizes_and_counts_are_bounded() {
     }
 }
 
-/// A file that is written over is shown when it is whole, and has a segment for each 16 MiB.
+/// An overwritten file is committed at once, with a segment for each 16 MiB.
 #[test]
 fn a_commit_may_have_as_many_segments_as_extents() {
     let id = |n: usize| SegmentId { sequence: n as u64 + 1, ..SEGMENT };
@@ -119,7 +121,7 @@ fn a_commit_may_have_as_many_segments_as_extents() {
 }
 
 #[test]
-fn a_commit_must_make_sense_by_itself() {
+fn inconsistent_commit_is_refused() {
     let punch = |offset, length| {
         let mut f = file(CommitContent::Extents(vec![]));
         f.punch = vec![FileRange { offset, length }];

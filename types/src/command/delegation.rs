@@ -1,7 +1,8 @@
-//! What a client does by itself in a directory that is delegated to it, and how it tells its shard.
+//! The changes that a client makes locally in a delegated directory and delivers to its shard.
 //!
-//! Not here: who is given a delegation and who takes it back (the metaserver), what a client may do itself (the client).
-//! Invariant: everything that is delivered together lies in one slot, and takes effect in its order, at once.
+//! Not here: granting and recalling delegations (metaserver), and which changes can be local
+//! (client).
+//! Invariant: the changes of one delivery are in one slot and are applied in order, in one batch.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,12 +21,12 @@ pub struct Delivery {
     pub last: bool,
 }
 
-/// A change that its client has shown to programs already.
+/// A change that the client has already acknowledged to programs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivered {
-    /// When it was made, by the shard's clock as the client knows it. Never later than the entry's time.
+    /// The time of the change by the client's estimate of the shard's clock. The engine limits it
+    /// to the entry's time.
     pub time: Timestamp,
-    /// What was done.
     pub change: LocalChange,
 }
 
@@ -34,18 +35,13 @@ pub struct Delivered {
 pub enum LocalChange {
     /// A name and an inode were made.
     Create {
-        /// As it would have been asked for. A directory lies in its parent's slot.
+        /// A new directory is in its parent's slot.
         create: Create,
-        /// The id that it was given, of those reserved for this directory; they are given in ascending order.
+        /// One of the ids reserved for the delegation. They are used in ascending order.
         inode: InodeId,
     },
     /// Attributes were changed.
-    SetAttr {
-        /// Which inode.
-        inode: InodeId,
-        /// How.
-        change: AttrChange,
-    },
-    /// Bytes were stored and are part of files now.
+    SetAttr { inode: InodeId, change: AttrChange },
+    /// Stored bytes became part of files.
     Commit(Commit),
 }

@@ -1,0 +1,387 @@
+//! One row of facts for each command: how client, server and engine must treat it.
+//!
+//! Not here: what a command does to the state (engine).
+//! Invariants: no match on commands has a catch-all arm, so a new command does not compile without
+//! its row. Computing a row does not allocate. The engine reads `sender`, `home`, `may_cross` and
+//! `waits_for_generation` when it replays a log, so these never change for an existing command.
+
+use super::delegation::{Delivery, LocalChange};
+use super::size::{self, COMMAND_BYTES, NUMBER_BYTES};
+use super::{CloneFiles, Command, Commit, Create, Decide, FileCommit, Rename, XattrMode, validate};
+use crate::attr::{AttrChange, FileKind};
+use crate::error::Errno;
+use crate::ids::{InodeId, SessionId};
+use crate::intent::Want;
+use crate::limits::{
+    FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
+    STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
+};
+use crate::locks::LockChange;
+use crate::name::FileName;
+
+/// The row of one command; see [`Command::facts`].
+#[derive(Debug, Clone, Copy)]
+pub struct CommandFacts<'a> {
+    pub sender: SentBy,
+    pub home: HomeInodes<'a>,
+    /// An inode outside `home` that must also be live, not in a snapshot.
+    pub other_inode: Option<InodeId>,
+    pub touches: Touches<'a>,
+    /// The directory on which the reply may grant a client lease.
+    pub leased_with_reply: Option<InodeId>,
+    /// The command may need other shards, or a directory that is delegated to another client.
+    pub may_cross: bool,
+    /// The command is `Busy` while its shard waits to enter a newer generation. True for every
+    /// change that a snapshot can show; false for the commands that the shard may be waiting for.
+    pub waits_for_generation: bool,
+    /// Applying the command twice equals applying it once, so a new session may send it again.
+    pub repeatable: bool,
+    /// The command is refused when the disks are nearly full.
+    pub needs_space: bool,
+    /// An upper bound of the encoded size of the command with its envelope.
+    pub encoded_bytes_max: usize,
+    /// The result of checking the command's fields, except for `bulk`.
+    pub(super) validity: Result<(), Errno>,
+    /// The part that is too expensive to check each time the row is computed.
+    pub(super) bulk: Option<Bulk<'a>>,
+}
+
+/// The origin of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SentBy {
+    /// A client. The shard's leader may propose the command too.
+    Client,
+    /// The shard's leader.
+    Leader,
+    /// The shard's leader, on behalf of this session.
+    LeaderFor(SessionId),
+    /// The leader of any shard, through the leader of this shard.
+    AnyLeader,
+    /// The shard's leader as the coordinator of a cross-shard change, with that change's op id.
+    Coordinator,
+}
+
+/// The inodes whose shard applies a command. They must all be in one shard.
+#[derive(Debug, Clone, Copy)]
+pub enum HomeInodes<'a> {
+    /// A leader chooses the shard; a client's command goes to shard 0.
+    None,
+    One(InodeId),
+    Many(&'a [InodeId]),
+    Committed(&'a [FileCommit]),
+}
+
+/// The cached data that a command makes outdated. Client leases on it are recalled first.
+#[derive(Debug, Clone, Copy)]
+pub enum Touches<'a> {
+    Nothing,
+    /// The names in a directory.
+    Directory(InodeId),
+    /// The attributes of an inode.
+    Inode(InodeId),
+    /// The names in a directory, and the attributes of an inode.
+    DirectoryAndInode(InodeId, InodeId),
+    /// The names in `parent` and `source`, and the subdirectory `name` of `parent` if it exists.
+    Subdirectory {
+        parent: InodeId,
+        name: &'a FileName,
+        source: Option<InodeId>,
+    },
+    /// The attributes of these files.
+    Committed(&'a [FileCommit]),
+    /// All inodes of a delivery, if its delegation was revoked. Before that they are not leased.
+    Delivered(&'a Delivery),
+    /// The records that a cross-shard change locks.
+    Wanted(&'a [Want]),
+}
+
+/// A list of changes inside one command.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Bulk<'a> {
+    Commit(&'a Commit),
+    Delivery(&'a Delivery),
+}
+
+impl Command {
+    /// The table. A row starts from `bookkeeping`, `change`, `names_in` or `attributes_of`.
+    pub fn facts(&self) -> CommandFacts<'_> {
+        use Command::*;
+        use SentBy::{AnyLeader, Client, Leader, LeaderFor};
+        use Touches::{Directory, DirectoryAndInode, Nothing, Wanted};
+        match self {
+            Create(new) => create(new).leasing(new.parent),
+            CreateDelegated(new) => create_directory(new).leasing(new.parent),
+            CreateNear(new) => create_directory(new),
+            Unlink { parent, .. } => names_in(*parent),
+            Rmdir { parent, name } => rmdir(*parent, name),
+            Rename(names) => rename(names),
+            Link { inode, parent, .. } => {
+                names_in(*parent).touching(DirectoryAndInode(*parent, *inode)).using(*inode).leasing(*parent).growing()
+            }
+            SetAttr { inode, change, size } => set_attr(*inode, change, *size),
+            SetXattr { inode, value, mode, .. } => set_xattr(*inode, value, *mode),
+            RemoveXattr { inode, .. } => attributes_of(*inode).crossing(),
+            Commit(files) => commit(files),
+            CloneRange(range) => attributes_of(range.to).using(range.from).growing(),
+            ClonePast { range, .. } => attributes_of(range.to).growing(),
+            CloneFiles(clone) => clone_files(clone),
+            Lock { inode, change } => file_lock(*inode, change),
+            ReserveInodes { directory, count } => reserve_inodes(*directory, *count),
+            Deliver(delivery) => deliver(delivery),
+            ReleaseOrphans { inodes } => release_orphans(inodes),
+            Stage { place, .. } => staging(place.as_deref().unwrap_or_default()),
+            ReportStaged { place, .. } => staging(place),
+            CreateSnapshot { .. } | CreateUserSnapshot { .. } => change(Client, Nothing).growing(),
+            DeleteSnapshot { .. } | SetSchedule(_) => change(Client, Nothing),
+
+            Prepare { wants, .. } => change(AnyLeader, Wanted(wants)).plus_bytes(size::wants(wants)),
+            Decide(decision) => decide(decision),
+            Finish { steps, .. } => bookkeeping(AnyLeader).plus_bytes(steps.iter().map(size::step).sum()),
+            Abort { .. } => bookkeeping(Leader),
+            Forget { intents } => bookkeeping(Leader).plus_numbers(3 * intents.len()),
+            Fragment { directory, slots } => {
+                change(Leader, Directory(*directory)).at(*directory).crossing().plus_numbers(slots.len())
+            }
+            TakeNames { parts, .. } => change(AnyLeader, Nothing).plus_bytes(size::moved_names(parts)),
+            ReleaseNames { directory, .. } => change(Leader, Nothing).at(*directory),
+            SetSnapshots(snapshots) => change(AnyLeader, Nothing).plus_numbers(2 * snapshots.live.len()),
+
+            OpenSession | ReopenSession { .. } | JoinSession { .. } => bookkeeping(Leader),
+            CloseSession { session } => bookkeeping(LeaderFor(*session)),
+            Reclaim { inodes } => orphans(Leader, inodes),
+            ForgetSegments { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()),
+            DropHistory { records } => bookkeeping(Leader).plus_bytes(records.iter().map(size::bytes).sum()),
+            SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
+            Split { slots, mark, .. } => bookkeeping(Leader).plus_numbers(2 * slots.len()).plus_bytes(mark.len()),
+            SetDivergence(result) => bookkeeping(Leader).plus_bytes(result.as_deref().map_or(0, size::comparison)),
+            Revoke { .. } | PrepareDigest | RewindTime(_) => bookkeeping(Leader),
+        }
+    }
+
+    /// Replaces the parent of each name by `home(parent, name)`, the fragment that holds the name.
+    /// This is not part of the row because it needs mutable access.
+    #[rustfmt::skip]
+    pub fn route_to_fragments(&mut self, home: impl Fn(InodeId, &FileName) -> InodeId) {
+        use Command::*;
+        let route = |parent: &mut InodeId, name: &FileName| *parent = home(*parent, name);
+        match self {
+            Create(new) | CreateDelegated(new) | CreateNear(new) => route(&mut new.parent, &new.name),
+            Unlink { parent, name, .. } | Rmdir { parent, name } | Link { parent, name, .. } => route(parent, name),
+            Rename(rename) => {
+                route(&mut rename.parent, &rename.name);
+                route(&mut rename.new_parent, &rename.new_name);
+            }
+            SetAttr { .. } | SetXattr { .. } | RemoveXattr { .. } | Commit(_) | CloneRange(_) | ClonePast { .. }
+            | CloneFiles(_) | Lock { .. } | ReserveInodes { .. } | Deliver(_) | ReleaseOrphans { .. } | Stage { .. }
+            | ReportStaged { .. } | CreateSnapshot { .. } | CreateUserSnapshot { .. } | DeleteSnapshot { .. }
+            | SetSchedule(_) | Prepare { .. } | Decide(_) | Finish { .. } | Abort { .. } | Forget { .. }
+            | Fragment { .. } | TakeNames { .. } | ReleaseNames { .. } | SetSnapshots(_) | OpenSession
+            | ReopenSession { .. } | JoinSession { .. } | CloseSession { .. } | Reclaim { .. } | ForgetSegments { .. }
+            | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
+            | RewindTime(_) => {}
+        }
+    }
+}
+
+/// A command that recalls no lease and may be applied in any generation.
+fn bookkeeping<'a>(sender: SentBy) -> CommandFacts<'a> {
+    CommandFacts { waits_for_generation: false, ..change(sender, Touches::Nothing) }
+}
+
+/// A command that must be ordered with snapshots.
+fn change(sender: SentBy, touches: Touches<'_>) -> CommandFacts<'_> {
+    CommandFacts {
+        sender,
+        home: HomeInodes::None,
+        other_inode: None,
+        touches,
+        leased_with_reply: None,
+        may_cross: false,
+        waits_for_generation: true,
+        repeatable: false,
+        needs_space: false,
+        encoded_bytes_max: COMMAND_BYTES,
+        validity: Ok(()),
+        bulk: None,
+    }
+}
+
+/// A client's change of the names in a directory.
+fn names_in<'a>(directory: InodeId) -> CommandFacts<'a> {
+    change(SentBy::Client, Touches::Directory(directory)).at(directory).crossing()
+}
+
+/// A client's change of one inode.
+fn attributes_of<'a>(inode: InodeId) -> CommandFacts<'a> {
+    change(SentBy::Client, Touches::Inode(inode)).at(inode)
+}
+
+fn create(create: &Create) -> CommandFacts<'_> {
+    let row = names_in(create.parent).growing().plus_bytes(size::symlink_target(create));
+    CommandFacts { validity: validate::create(create), ..row }
+}
+
+fn create_directory(new: &Create) -> CommandFacts<'_> {
+    match new.node.kind() == FileKind::Directory {
+        true => create(new),
+        false => CommandFacts { validity: Err(Errno::EINVAL), ..create(new) },
+    }
+}
+
+fn rmdir(parent: InodeId, name: &FileName) -> CommandFacts<'_> {
+    names_in(parent).touching(Touches::Subdirectory { parent, name, source: None })
+}
+
+fn rename(rename: &Rename) -> CommandFacts<'_> {
+    let (parent, name, source) = (rename.new_parent, &rename.new_name, Some(rename.parent));
+    names_in(rename.parent).touching(Touches::Subdirectory { parent, name, source }).using(parent).leasing(parent)
+}
+
+/// Changes of attributes may cross shards because fragments copy those of their directory.
+fn set_attr(inode: InodeId, change: &AttrChange, size: Option<u64>) -> CommandFacts<'_> {
+    CommandFacts { repeatable: true, validity: validate::attr_change(change), ..attributes_of(inode).crossing() }
+        .invalid_if(size.is_some_and(|size| size > FILE_BYTES_MAX), Errno::EFBIG)
+}
+
+fn set_xattr(inode: InodeId, value: &[u8], mode: XattrMode) -> CommandFacts<'_> {
+    CommandFacts { repeatable: mode == XattrMode::Any, ..attributes_of(inode).crossing().growing() }
+        .plus_bytes(value.len())
+        .invalid_if(value.len() > XATTR_VALUE_BYTES_MAX, Errno::E2BIG)
+}
+
+fn commit(commit: &Commit) -> CommandFacts<'_> {
+    CommandFacts {
+        home: HomeInodes::Committed(&commit.files),
+        repeatable: commit.segments.is_empty() && !commit.files.iter().any(|file| file.content.appends()),
+        needs_space: commit.files.iter().any(FileCommit::needs_space),
+        bulk: Some(Bulk::Commit(commit)),
+        ..change(SentBy::Client, Touches::Committed(&commit.files)).plus_bytes(size::commit(commit))
+    }
+}
+
+fn clone_files(clone: &CloneFiles) -> CommandFacts<'_> {
+    names_in(clone.parent)
+        .growing()
+        .plus_bytes(clone.files.iter().map(|(name, _)| size::bytes(name.as_bytes()) + NUMBER_BYTES).sum())
+        .invalid_if(clone.files.len() > FILES_PER_CLONE_MAX, Errno::E2BIG)
+}
+
+fn file_lock(inode: InodeId, change: &LockChange) -> CommandFacts<'_> {
+    let locks = match change {
+        LockChange::Take(_) | LockChange::Release(_) => 1,
+        LockChange::HandBack(locks) => locks.len(),
+    };
+    CommandFacts { repeatable: true, ..bookkeeping(SentBy::Client).at(inode) }
+        .plus_numbers(5 * locks)
+        .invalid_if(locks > LOCKS_PER_FILE_MAX, Errno::ENOLCK)
+}
+
+fn reserve_inodes<'a>(directory: InodeId, count: u32) -> CommandFacts<'a> {
+    let row = change(SentBy::Client, Touches::Nothing).at(directory).growing();
+    row.invalid_if(count == 0 || count > INODES_PER_RESERVE_MAX, Errno::EINVAL)
+}
+
+/// A delivery is accepted on a nearly full disk, because programs already have their answers.
+/// The client's next `ReserveInodes` is refused instead.
+fn deliver(delivery: &Delivery) -> CommandFacts<'_> {
+    CommandFacts { bulk: Some(Bulk::Delivery(delivery)), ..change(SentBy::Client, Touches::Delivered(delivery)) }
+        .at(delivery.directory)
+        .plus_bytes(delivery.changes.iter().map(|delivered| delivered.encoded_bytes_max()).sum())
+}
+
+fn orphans(sender: SentBy, inodes: &[InodeId]) -> CommandFacts<'_> {
+    CommandFacts { home: HomeInodes::Many(inodes), ..bookkeeping(sender).plus_numbers(inodes.len()) }
+}
+
+fn release_orphans(inodes: &[InodeId]) -> CommandFacts<'_> {
+    CommandFacts { repeatable: true, ..orphans(SentBy::Client, inodes) }
+        .invalid_if(inodes.len() > INODES_PER_RELEASE_MAX, Errno::E2BIG)
+}
+
+fn staging(folder: &str) -> CommandFacts<'_> {
+    let row = bookkeeping(SentBy::Client).plus_bytes(folder.len());
+    row.invalid_if(folder.len() > STAGED_PLACE_BYTES_MAX, Errno::EINVAL)
+}
+
+/// The coordinator has already recalled the leases for the inner command.
+fn decide(decide: &Decide) -> CommandFacts<'_> {
+    let inner = decide.command.facts();
+    CommandFacts { home: inner.home, ..change(SentBy::Coordinator, Touches::Nothing) }
+        .plus_bytes(inner.encoded_bytes_max + size::reported_facts(&decide.facts))
+}
+
+impl<'a> CommandFacts<'a> {
+    /// Whether the command commits a segment that a session other than `session` has written.
+    pub fn has_foreign_segment(&self, session: SessionId) -> bool {
+        match self.bulk {
+            Some(Bulk::Commit(commit)) => commit.has_foreign_segment(session),
+            Some(Bulk::Delivery(delivery)) => delivery.changes.iter().any(|delivered| match &delivered.change {
+                LocalChange::Commit(commit) => commit.has_foreign_segment(session),
+                LocalChange::Create { .. } | LocalChange::SetAttr { .. } => false,
+            }),
+            None => false,
+        }
+    }
+
+    fn at(self, inode: InodeId) -> Self {
+        Self { home: HomeInodes::One(inode), ..self }
+    }
+
+    fn using(self, inode: InodeId) -> Self {
+        Self { other_inode: Some(inode), ..self }
+    }
+
+    fn touching(self, touches: Touches<'a>) -> Self {
+        Self { touches, ..self }
+    }
+
+    fn leasing(self, directory: InodeId) -> Self {
+        Self { leased_with_reply: Some(directory), ..self }
+    }
+
+    fn crossing(self) -> Self {
+        Self { may_cross: true, ..self }
+    }
+
+    fn growing(self) -> Self {
+        Self { needs_space: true, ..self }
+    }
+
+    fn plus_bytes(self, bytes: usize) -> Self {
+        Self { encoded_bytes_max: self.encoded_bytes_max + bytes, ..self }
+    }
+
+    fn plus_numbers(self, count: usize) -> Self {
+        self.plus_bytes(count * NUMBER_BYTES)
+    }
+
+    fn invalid_if(self, is_invalid: bool, errno: Errno) -> Self {
+        Self { validity: self.validity.and(validate::refuse(is_invalid, errno)), ..self }
+    }
+}
+
+impl SentBy {
+    /// Whether the command may be in the log with an op id of this session.
+    pub fn allows(self, session: SessionId) -> bool {
+        match self {
+            SentBy::Client | SentBy::Coordinator => true,
+            SentBy::Leader | SentBy::AnyLeader => session == SessionId::LEADER,
+            SentBy::LeaderFor(client) => session == SessionId::LEADER || session == client,
+        }
+    }
+}
+
+impl HomeInodes<'_> {
+    pub fn iter(self) -> impl Iterator<Item = InodeId> {
+        (0..).map_while(move |index: usize| match self {
+            HomeInodes::None => None,
+            HomeInodes::One(inode) => (index == 0).then_some(inode),
+            HomeInodes::Many(inodes) => inodes.get(index).copied(),
+            HomeInodes::Committed(files) => files.get(index).map(|file| file.inode),
+        })
+    }
+
+    pub fn first(self) -> Option<InodeId> {
+        self.iter().next()
+    }
+}
