@@ -1,4 +1,4 @@
-//! What the client remembers: hints about metadata, and the content of files on a local disk.
+//! The client's caches: hints about metadata, and file content on a local disk.
 //!
 //! Invariant: a stale entry costs time, never correctness.
 

@@ -1,9 +1,16 @@
-//! Checkpoints that many ranks write and that appear at once, as directories of any mounted file system.
+//! Checkpoints that many ranks write and that appear atomically, on any mounted file system.
 //!
-//! A checkpoint `DIR/NAME` is written into `DIR/.NAME.N/files`. Each rank says when it is done, by a file in `DIR/.NAME.N/ranks`; who finds all
-//! of them there renames the directory of files. N counts the attempts: a job that was restarted begins anew, and nothing of before gets into
-//! its checkpoint. Not here: who writes what. Invariants: `DIR/NAME` is whole, and of one attempt, or absent; what was not made here is never
-//! deleted; every call can be repeated after a crash.
+//! A checkpoint `DIR/NAME` is written into `DIR/.NAME.N/files`. Each rank reports that it is done
+//! by creating a file in `DIR/.NAME.N/ranks`. The rank that finds all reports renames `files` to
+//! `DIR/NAME`. N is the attempt number: a restarted job begins a new attempt, so files of its
+//! earlier run do not get into the checkpoint.
+//!
+//! Not here: which rank writes which files.
+//!
+//! Invariants:
+//! - `DIR/NAME` is either absent, or complete and from a single attempt.
+//! - Only directories that this module created are deleted.
+//! - Every call can be repeated after a crash.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,59 +26,64 @@ use clock::FileClock;
 
 mod clock;
 
-/// In a checkpoint: says that it is one, since when, and of how many ranks.
-const MARK: &str = ".pando-checkpoint";
-/// In the directory of an attempt: says that it is one, and since when.
+/// The file that marks a checkpoint. It holds the number of ranks, and its mtime is the time of
+/// publication.
+pub const MARKER_FILE: &str = ".pando-checkpoint";
+/// The file that marks the directory of an attempt. Its mtime is the start of the attempt.
 const BEGUN: &str = "begun";
 const FILES: &str = "files";
 const RANKS: &str = "ranks";
-/// The end of the name of a checkpoint that is being deleted.
+/// The suffix of a checkpoint that is being deleted.
 const DELETED: &str = "deleted";
 
-/// A checkpoint that others can see.
+/// A published checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Where it is.
+    /// The directory of the checkpoint.
     pub path: PathBuf,
-    /// When it appeared.
+    /// The time of publication.
     pub time: SystemTime,
     /// How many ranks wrote it.
     pub ranks: u32,
 }
 
-/// A checkpoint that was begun, and is not whole.
+/// A checkpoint that was begun but not published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Staged {
-    /// Where it will be.
+    /// The path that it gets when it is published.
     pub path: PathBuf,
-    /// Ranks that are done.
+    /// The number of ranks that are done.
     pub done: u32,
-    /// What belongs to it.
+    /// The hidden directory of the attempt.
     directory: PathBuf,
 }
 
-/// What [`done`] has brought about.
+/// The result of [`done`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// So many ranks are done; others are not.
+    /// This many ranks are done, but not all.
     Waiting(u32),
-    /// The checkpoint is there.
+    /// The checkpoint is visible at its path.
     Published,
 }
 
-/// The directory to write the checkpoint `path` into; every rank may ask for it. `since`: when this rank's program was started, if that is known. No
-/// rank begins a checkpoint before all have been started, so what was begun earlier is of an attempt that has ended, and is left alone.
-/// `AlreadyExists` if there is such a checkpoint.
+/// Returns the directory to write the checkpoint `path` into. Every rank may call this.
+///
+/// `since` is the start time of this rank's program, if it is known. No rank begins a checkpoint
+/// before all ranks have started, so an older attempt belongs to an earlier run and is ignored.
+///
+/// # Errors
+/// `AlreadyExists` if `path` exists.
 pub fn begin(path: &Path, since: Option<SystemTime>) -> io::Result<PathBuf> {
     if path.symlink_metadata().is_ok() {
-        return Err(refused(ErrorKind::AlreadyExists, "there is something with this name already; choose another one"));
+        return Err(refused(ErrorKind::AlreadyExists, "this name exists already; choose another one"));
     }
-    fs::create_dir_all(above(path))?;
+    fs::create_dir_all(parent_of(path))?;
     let begun = attempts(path)?;
     let next = begun.last_key_value().map_or(1, |(last, _)| last + 1);
     let attempt = attempt(
         path,
-        of_rank(&begun, since.map(|since| FileClock::read(above(path)).span_since(since))).unwrap_or(next),
+        attempt_of_rank(&begun, since.map(|since| FileClock::read(parent_of(path)).span_since(since))).unwrap_or(next),
     )?;
     fs::create_dir_all(&attempt)?;
     match File::create_new(attempt.join(BEGUN)) {
@@ -83,69 +95,70 @@ pub fn begin(path: &Path, since: Option<SystemTime>) -> io::Result<PathBuf> {
     Ok(files)
 }
 
-/// Rank `rank` of `ranks` has closed all its files. The last one publishes the checkpoint. `since`: as for [`begin`].
+/// Reports that rank `rank` of `ranks` has closed all its files. The last report publishes the
+/// checkpoint. For `since`, see [`begin`].
 pub fn done(path: &Path, rank: u32, ranks: u32, since: Option<SystemTime>) -> io::Result<Progress> {
     if rank >= ranks {
-        let why = format!("there is no rank {rank} of {ranks}; they are counted from 0");
-        return Err(refused(ErrorKind::InvalidInput, &why));
+        let reason = format!("there is no rank {rank} of {ranks}; they are counted from 0");
+        return Err(refused(ErrorKind::InvalidInput, &reason));
     }
-    let running = since.map(|since| FileClock::read(above(path)).span_since(since));
-    if let Ok(mark) = path.join(MARK).metadata() {
+    let running = since.map(|since| FileClock::read(parent_of(path)).span_since(since));
+    if let Ok(mark) = path.join(MARKER_FILE).metadata() {
         let is_older = running.is_some_and(|running| mark.modified().is_ok_and(|time| !running.contains(&time)));
-        let why = "an earlier attempt of this job has made it; nothing of this one is in it";
-        return if is_older { Err(refused(ErrorKind::AlreadyExists, why)) } else { Ok(Progress::Published) };
+        let reason = "an earlier run of this job published this checkpoint; it has no files of this run";
+        return if is_older { Err(refused(ErrorKind::AlreadyExists, reason)) } else { Ok(Progress::Published) };
     }
-    let Some(number) = of_rank(&attempts(path)?, running) else {
-        let why = match since {
-            Some(_) => "it was not begun since this job was started; begin it in the same process or script as this",
-            None => "it was not begun",
+    let Some(number) = attempt_of_rank(&attempts(path)?, running) else {
+        let reason = match since {
+            Some(_) => "the checkpoint was not begun since this job started; begin it in the same process or script",
+            None => "the checkpoint was not begun",
         };
-        return Err(refused(ErrorKind::NotFound, why));
+        return Err(refused(ErrorKind::NotFound, reason));
     };
     let attempt = attempt(path, number)?;
-    match say_done(&attempt, rank, ranks) {
-        // Another rank has seen that all are done, and taken all of this away.
-        _ if path.join(MARK).exists() => Ok(Progress::Published),
+    match mark_done(&attempt, rank, ranks) {
+        // Another rank has published the checkpoint and removed the attempt's directory.
+        _ if path.join(MARKER_FILE).exists() => Ok(Progress::Published),
         Ok(done) if done == ranks => publish(path, &attempt, ranks).map(|()| Progress::Published),
-        said => said.map(Progress::Waiting),
+        marked => marked.map(Progress::Waiting),
     }
 }
 
-/// Tells how many ranks are done.
-fn say_done(attempt: &Path, rank: u32, ranks: u32) -> io::Result<u32> {
+/// Marks a rank as done. Returns the number of ranks that are done.
+fn mark_done(attempt: &Path, rank: u32, ranks: u32) -> io::Result<u32> {
     sync(&attempt.join(FILES))?;
     let marks = attempt.join(RANKS);
     fs::create_dir_all(&marks)?;
-    count(&marks, ranks)?;
+    count_done(&marks, ranks)?;
     File::create(marks.join(format!("{rank}-of-{ranks}")))?;
     sync(&marks)?;
-    count(&marks, ranks)
+    count_done(&marks, ranks)
 }
 
-fn refused(kind: ErrorKind, why: &str) -> io::Error {
-    io::Error::new(kind, why)
+fn refused(kind: ErrorKind, reason: &str) -> io::Error {
+    io::Error::new(kind, reason)
 }
 
-/// How many ranks are done. All must have said the same number of them.
-fn count(marks: &Path, ranks: u32) -> io::Result<u32> {
+/// Counts the ranks that are done. Fails unless all have reported the same total.
+fn count_done(marks: &Path, ranks: u32) -> io::Result<u32> {
     let mut done = 0;
     for mark in fs::read_dir(marks)? {
         let name = mark?.file_name().to_string_lossy().into_owned();
         if name.rsplit('-').next() != Some(&ranks.to_string()) {
-            let why = format!("a rank has said that it is {name}, and another that there are {ranks}");
-            return Err(refused(ErrorKind::InvalidInput, &why));
+            let reason = format!("the ranks disagree on their number: one reported {name}, another a total of {ranks}");
+            return Err(refused(ErrorKind::InvalidInput, &reason));
         }
         done += 1;
     }
     Ok(done)
 }
 
-/// The attempts to write a checkpoint, and when each was begun.
+/// The start time of each attempt at a checkpoint, by attempt number.
 fn attempts(path: &Path) -> io::Result<BTreeMap<u32, SystemTime>> {
     let mut all = BTreeMap::new();
-    for entry in fs::read_dir(above(path))? {
+    for entry in fs::read_dir(parent_of(path))? {
         let entry = entry?.path();
-        if let Some((name, number)) = hidden(&entry)
+        if let Some((name, number)) = parse_attempt(&entry)
             && path.file_name().is_some_and(|own| own == name)
             && let Ok(begun) = entry.join(BEGUN).metadata()
         {
@@ -155,15 +168,17 @@ fn attempts(path: &Path) -> io::Result<BTreeMap<u32, SystemTime>> {
     Ok(all)
 }
 
-/// The one that a rank writes: the first since it was started, whatever others have begun after that.
-fn of_rank(attempts: &BTreeMap<u32, SystemTime>, running: Option<Range<SystemTime>>) -> Option<u32> {
+/// The attempt that a rank writes to: the first one that began while the rank was running, or the
+/// latest one if the rank's start time is unknown.
+fn attempt_of_rank(attempts: &BTreeMap<u32, SystemTime>, running: Option<Range<SystemTime>>) -> Option<u32> {
     match running {
         Some(running) => attempts.iter().find(|(_, begun)| running.contains(*begun)).map(|(number, _)| *number),
         None => attempts.last_key_value().map(|(number, _)| *number),
     }
 }
 
-/// What was named and closed in a tree is stored when this returns: a crash of this machine takes none of it.
+/// Makes the names and closed files of a tree durable, so that they survive a crash of this
+/// machine.
 fn sync(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -177,67 +192,70 @@ fn sync(directory: &Path) -> io::Result<()> {
 fn publish(path: &Path, attempt: &Path, ranks: u32) -> io::Result<()> {
     let files = attempt.join(FILES);
     let write_mark = || {
-        let mut mark = File::create(files.join(MARK))?;
+        let mut mark = File::create(files.join(MARKER_FILE))?;
         writeln!(mark, "{ranks}")?;
         drop(mark);
         File::open(&files)?.sync_all()
     };
-    // Two ranks may both see that all are done: the second one finds it published.
+    // Two ranks may both see that all are done. The slower one finds the checkpoint published.
     let renamed = write_mark().and_then(|()| fs::rename(&files, path));
-    if !path.join(MARK).exists() {
-        return renamed.and(Err(io::Error::other("it was taken away while it appeared")));
+    if !path.join(MARKER_FILE).exists() {
+        return renamed.and(Err(io::Error::other("the checkpoint was removed while it was being published")));
     }
     let _ = fs::remove_dir_all(attempt);
-    // The new name itself.
-    File::open(above(path))?.sync_all()
+    // Make the rename durable.
+    File::open(parent_of(path))?.sync_all()
 }
 
-/// What is in a directory: checkpoints, the latest first, and those that were begun and are not there.
+/// Lists the published checkpoints of a directory, latest first, and the unpublished attempts.
 pub fn list(directory: &Path) -> io::Result<(Vec<Checkpoint>, Vec<Staged>)> {
-    let (mut whole, mut staged) = (Vec::new(), Vec::new());
+    let (mut published, mut staged) = (Vec::new(), Vec::new());
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        if let Some((name, _)) = hidden(&path) {
+        if let Some((name, _)) = parse_attempt(&path) {
             let done = fs::read_dir(path.join(RANKS)).map_or(0, Iterator::count) as u32;
             staged.push(Staged { path: directory.join(name), done, directory: path });
-        } else if deleted(&path).is_none()
-            && let Ok(mark) = File::open(path.join(MARK))
+        } else if parse_deleted(&path).is_none()
+            && let Ok(mark) = File::open(path.join(MARKER_FILE))
             && let Ok(text) = input::read_text(mark, SETTINGS_FILE_BYTES_MAX)
         {
             // Another process may be deleting it.
-            let Ok(time) = path.join(MARK).metadata().and_then(|mark| mark.modified()) else { continue };
-            whole.push(Checkpoint { path, time, ranks: text.trim().parse().unwrap_or(0) });
+            let Ok(time) = path.join(MARKER_FILE).metadata().and_then(|mark| mark.modified()) else { continue };
+            published.push(Checkpoint { path, time, ranks: text.trim().parse().unwrap_or(0) });
         }
     }
-    whole.sort_by(|a, b| (b.time, &b.path).cmp(&(a.time, &a.path)));
+    published.sort_by(|a, b| (b.time, &b.path).cmp(&(a.time, &a.path)));
     staged.sort_by(|a, b| a.directory.cmp(&b.directory));
-    Ok((whole, staged))
+    Ok((published, staged))
 }
 
-/// Deletes what was begun in a directory and is not whole, of all attempts. Not while ranks write: they would get errors. Tells what.
+/// Deletes all unpublished attempts in a directory, and returns their checkpoint paths. Ranks that
+/// are still writing get errors.
 pub fn discard(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let (_, staged) = list(directory)?;
     staged.iter().try_for_each(|staged| fs::remove_dir_all(&staged.directory))?;
     Ok(staged.into_iter().map(|staged| staged.path).collect())
 }
 
-/// Deletes all but the latest `keep` checkpoints of a directory, each at once for everybody who looks, what an earlier call has left, and other
-/// attempts at what is there. Tells which. Many ranks may do it at the same time: each tells what it has deleted.
+/// Deletes all but the latest `keep` checkpoints of a directory. Each disappears atomically. Also
+/// deletes the remains of an interrupted call, and unused attempts at published checkpoints.
+///
+/// Many ranks may call this concurrently. Each call returns the checkpoints that it deleted.
 pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
-    let (whole, staged) = list(directory)?;
-    for other in staged.iter().filter(|other| other.path.join(MARK).exists()) {
-        unless_gone(fs::remove_dir_all(&other.directory))?;
+    let (published, staged) = list(directory)?;
+    for other in staged.iter().filter(|other| other.path.join(MARKER_FILE).exists()) {
+        ignore_missing(fs::remove_dir_all(&other.directory))?;
     }
     let mut old = Vec::new();
-    for path in beyond(directory, whole, keep) {
-        if unless_gone(fs::rename(&path, beside(&path, DELETED)?))? {
+    for path in all_but_latest(directory, published, keep) {
+        if ignore_missing(fs::rename(&path, hidden_sibling(&path, DELETED)?))? {
             old.push(path);
         }
     }
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        if deleted(&path).is_some() && path.join(MARK).exists() {
-            unless_gone(remove(&path))?;
+        if parse_deleted(&path).is_some() && path.join(MARKER_FILE).exists() {
+            ignore_missing(remove(&path))?;
         }
     }
     Ok(old)
@@ -245,61 +263,61 @@ pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
 
 /// The checkpoints that [`prune`] would delete.
 pub fn prunable(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
-    Ok(beyond(directory, list(directory)?.0, keep))
+    Ok(all_but_latest(directory, list(directory)?.0, keep))
 }
 
-fn beyond(directory: &Path, mut whole: Vec<Checkpoint>, keep: usize) -> Vec<PathBuf> {
+fn all_but_latest(directory: &Path, mut published: Vec<Checkpoint>, keep: usize) -> Vec<PathBuf> {
     // The age of a checkpoint dated in the future is unknown: it is neither counted nor deleted.
     let horizon = FileClock::read(directory).horizon();
-    whole.retain(|checkpoint| checkpoint.time < horizon);
-    whole.into_iter().skip(keep).map(|checkpoint| checkpoint.path).collect()
+    published.retain(|checkpoint| checkpoint.time < horizon);
+    published.into_iter().skip(keep).map(|checkpoint| checkpoint.path).collect()
 }
 
-/// The mark goes last: without it nobody would know that the rest may go.
+/// Removes the mark last, because a later call only deletes directories that have it.
 fn remove(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         match entry.file_type()?.is_dir() {
-            true => _ = unless_gone(fs::remove_dir_all(entry.path()))?,
-            false if entry.file_name() != MARK => _ = unless_gone(fs::remove_file(entry.path()))?,
+            true => _ = ignore_missing(fs::remove_dir_all(entry.path()))?,
+            false if entry.file_name() != MARKER_FILE => _ = ignore_missing(fs::remove_file(entry.path()))?,
             false => {}
         }
     }
-    fs::remove_file(path.join(MARK))?;
+    fs::remove_file(path.join(MARKER_FILE))?;
     fs::remove_dir(path)
 }
 
-/// Whether it was done here; another process may have been faster.
-fn unless_gone(done: io::Result<()>) -> io::Result<bool> {
+/// Turns `NotFound` into `Ok(false)`: another process was faster.
+fn ignore_missing(done: io::Result<()>) -> io::Result<bool> {
     match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         done => done.map(|()| true),
     }
 }
 
-/// The directory that a path is in; one of a single name is in the present one.
-fn above(path: &Path) -> &Path {
+/// The parent directory, or `.` for a path of one name.
+fn parent_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 fn attempt(path: &Path, number: u32) -> io::Result<PathBuf> {
-    beside(path, &number.to_string())
+    hidden_sibling(path, &number.to_string())
 }
 
-fn beside(path: &Path, what: &str) -> io::Result<PathBuf> {
+fn hidden_sibling(path: &Path, suffix: &str) -> io::Result<PathBuf> {
     let name = path.file_name().and_then(|name| name.to_str()).filter(|name| !name.starts_with('.'));
     let name =
-        name.ok_or_else(|| refused(ErrorKind::InvalidInput, "give it a name in UTF-8 that does not begin with a dot"))?;
-    Ok(path.with_file_name(format!(".{name}.{what}")))
+        name.ok_or_else(|| refused(ErrorKind::InvalidInput, "the name must be UTF-8 and must not begin with a dot"))?;
+    Ok(path.with_file_name(format!(".{name}.{suffix}")))
 }
 
-/// Which checkpoint a directory is an attempt at, and the how manieth.
-fn hidden(path: &Path) -> Option<(&str, u32)> {
+/// The checkpoint's name and the attempt number, if `path` is an attempt's directory `.NAME.N`.
+fn parse_attempt(path: &Path) -> Option<(&str, u32)> {
     let (name, number) = path.file_name()?.to_str()?.strip_prefix('.')?.rsplit_once('.')?;
     number.parse().ok().filter(|_| path.join(BEGUN).exists()).map(|number| (name, number))
 }
 
-fn deleted(path: &Path) -> Option<&str> {
+fn parse_deleted(path: &Path) -> Option<&str> {
     path.file_name()?.to_str()?.strip_prefix('.')?.strip_suffix(DELETED)?.strip_suffix('.')
 }
 
@@ -315,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn it_appears_when_the_last_rank_is_done() {
+    fn checkpoint_appears_when_the_last_rank_is_done() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("step-1");
         assert_eq!(done(&path, 0, 4, None).unwrap_err().kind(), ErrorKind::NotFound);
@@ -338,8 +356,8 @@ mod tests {
         });
         assert!(progress.contains(&Progress::Published));
         assert_eq!(names(directory.path()), ["step-1"]);
-        assert_eq!(names(&path), [MARK, "0.pt", "1.pt", "2.pt", "3.pt"]);
-        assert_eq!(done(&path, 2, 4, None).unwrap(), Progress::Published, "said again");
+        assert_eq!(names(&path), [MARKER_FILE, "0.pt", "1.pt", "2.pt", "3.pt"]);
+        assert_eq!(done(&path, 2, 4, None).unwrap(), Progress::Published, "a repeated report");
         assert_eq!(begin(&path, None).unwrap_err().kind(), ErrorKind::AlreadyExists);
     }
 
@@ -362,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_are_kept_and_nothing_else_is_touched() {
+    fn prune_keeps_latest_checkpoints_and_unrelated_files() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         fs::create_dir(directory.join("data")).unwrap();
@@ -374,15 +392,15 @@ mod tests {
         }
         begin(&directory.join("step-6"), None).unwrap();
         assert_eq!(done(&directory.join("step-6"), 1, 2, None).unwrap(), Progress::Waiting(1));
-        // Another attempt at what is there.
+        // An unused attempt at a published checkpoint.
         let left = directory.join(".step-5.1");
         fs::create_dir_all(left.join(FILES)).unwrap();
         fs::write(left.join(BEGUN), "").unwrap();
         fs::create_dir(directory.join(".mine.7")).unwrap();
         fs::write(directory.join(".mine.7/file"), "").unwrap();
-        let (whole, staged) = list(directory).unwrap();
-        assert_eq!((whole.len(), whole[0].ranks, staged.len(), staged[1].done), (5, 1, 2, 1));
-        // Cut off in the middle of a deletion.
+        let (published, staged) = list(directory).unwrap();
+        assert_eq!((published.len(), published[0].ranks, staged.len(), staged[1].done), (5, 1, 2, 1));
+        // An interrupted deletion.
         fs::rename(directory.join("step-1"), directory.join(".step-1.deleted")).unwrap();
         assert_eq!(prune(directory, 2).unwrap(), [directory.join("step-3"), directory.join("step-2")]);
         assert_eq!(names(directory), [".mine.7", ".step-6.1", "data", "step-4", "step-5"]);
@@ -390,7 +408,7 @@ mod tests {
         assert_eq!(names(directory), [".mine.7", "data", "step-4", "step-5"]);
     }
 
-    /// When a rank was started: the times of files are some milliseconds old.
+    /// A start time for a rank. It pauses because file times lag by some milliseconds.
     fn start() -> Option<SystemTime> {
         std::thread::sleep(std::time::Duration::from_millis(20));
         let now = SystemTime::now();
@@ -399,22 +417,22 @@ mod tests {
     }
 
     #[test]
-    fn what_an_attempt_that_has_ended_wrote_is_in_no_checkpoint() {
+    fn files_of_an_earlier_attempt_are_not_published() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("step.1");
         let first = start();
         fs::write(begin(&path, first).unwrap().join("0.pt"), "old").unwrap();
         assert_eq!(done(&path, 0, 2, first).unwrap(), Progress::Waiting(1));
-        // All are started again, now three; another one is the first.
+        // The job restarts with three ranks, and rank 1 comes first.
         let second = start();
         assert_eq!(done(&path, 1, 3, second).unwrap_err().kind(), ErrorKind::NotFound);
         for rank in [1, 0, 2] {
             assert!(!path.exists());
             fs::write(begin(&path, second).unwrap().join(format!("{rank}.pt")), "new").unwrap();
             done(&path, rank, 3, second).unwrap();
-            assert_eq!(done(&path, 0, 4, second).is_err(), rank != 2, "it is whole, or has other numbers");
+            assert_eq!(done(&path, 0, 4, second).is_err(), rank != 2, "a wrong total fails until publication");
         }
-        assert_eq!(names(&path), [MARK, "0.pt", "1.pt", "2.pt"]);
+        assert_eq!(names(&path), [MARKER_FILE, "0.pt", "1.pt", "2.pt"]);
         assert_eq!(fs::read_to_string(path.join("0.pt")).unwrap(), "new");
         assert_eq!(done(&path, 0, 3, start()).unwrap_err().kind(), ErrorKind::AlreadyExists);
         assert_eq!(prune(directory.path(), 1).unwrap().len(), 0);

@@ -19,15 +19,15 @@ use pando_types::request::{DirectoryPage, Totals};
 use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, InodeId, Timestamp, XattrName};
 use tokio::sync::watch;
 
-use crate::cache::local::{Cache, LocalCache};
+use crate::cache::local::{DiskCache, LocalCache};
 use crate::client::names::Names;
 use crate::file::handle::{HandleId, OpenMode, Opened};
 use crate::file::segments::Unstored;
-use crate::file::staging::{Staging, StagingDisk};
+use crate::file::segments::staging::{Staging, StagingDisk};
 use crate::file::{BUFFER_BYTES_MIN, Buffers, Files, Metadata};
 use crate::lease::{Keeper, Moment};
 use crate::locks::Locks;
-use crate::memory::host::{Host, Record};
+use crate::memory::host::{HostSampler, SampleLog};
 use crate::memory::pressure::{self, Level};
 use crate::meta::{Meta, Renamed, past};
 use crate::namespace::Namespace;
@@ -316,10 +316,10 @@ impl Client {
 
     /// Removes a name that is not a directory's, and tells whose it was. An inode that is open here lives until its last close.
     pub async fn unlink(&self, parent: InodeId, name: &FileName) -> Result<InodeId, FsError> {
-        let giving_up = self.0.files.give_up(self.0.names.hint(parent, name));
+        let unlink_guard = self.0.files.block_opens(self.0.names.hint(parent, name));
         self.0.names.forget(parent, name);
-        let unlinked = self.0.namespace.unlink(parent, name, giving_up.inode()).await?;
-        drop(giving_up);
+        let unlinked = self.0.namespace.unlink(parent, name, unlink_guard.inode()).await?;
+        drop(unlink_guard);
         self.0.files.lost_name(unlinked.inode, unlinked.held);
         Ok(unlinked.inode)
     }
@@ -341,7 +341,7 @@ impl Client {
         if create.node.kind() != FileKind::Directory {
             return Err(FsError::user(Errno::EPERM));
         }
-        self.0.files.settle_closed().await?;
+        self.0.files.commit_closed().await?;
         self.0.namespace.flush().await?;
         let name = create.name.clone();
         self.0.meta.create_snapshot(directory, name.clone(), create.uid).await?;
@@ -388,7 +388,7 @@ impl Client {
         if name.as_bytes() == past::SNAPSHOTS {
             return Err(FsError::user(Errno::EEXIST));
         }
-        self.0.files.settle(inode).await?;
+        self.0.files.commit_inode(inode).await?;
         let attr = self.0.namespace.link(inode, parent, name).await?;
         self.0.names.saw(parent, name, &attr);
         Ok(self.shown(attr))
@@ -464,7 +464,7 @@ impl Client {
     /// closed in it is committed.
     pub async fn sync_directory(&self, inode: InodeId) -> Result<(), FsError> {
         let _hurry = self.0.namespace.hurry(inode);
-        self.0.files.settle_closed().await?;
+        self.0.files.commit_closed().await?;
         self.0.namespace.sync(inode).await
     }
 
@@ -504,40 +504,40 @@ impl Client {
     /// content and are dropped when it changes, so content that was written before them is committed before them.
     async fn settle_for_xattr(&self, inode: InodeId, name: &XattrName) -> Result<(), FsError> {
         match name.as_bytes() {
-            CAPABILITY => self.0.files.settle(inode).await,
-            name if name.starts_with(ACL_PREFIX) => self.0.files.settle_attributes(inode).await,
+            CAPABILITY => self.0.files.commit_inode(inode).await,
+            name if name.starts_with(ACL_PREFIX) => self.0.files.commit_attributes(inode).await,
             _ => Ok(()),
         }
     }
 
     /// Commits what a name leads to: the file, or for a directory every file that may lie below it.
     async fn settle_name(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
-        if !self.0.files.any_unsettled() {
+        if !self.0.files.any_uncommitted() {
             return Ok(());
         }
         let attr = self.0.namespace.lookup(parent, name).await?;
         match attr.kind {
-            FileKind::Directory => self.0.files.settle_all(self.0.names.may_be_below(attr.inode)).await,
-            _ => self.0.files.settle(attr.inode).await,
+            FileKind::Directory => self.0.files.commit_all(self.0.names.may_be_below(attr.inode)).await,
+            _ => self.0.files.commit_inode(attr.inode).await,
         }
     }
 }
 
-fn open_cache(config: &LocalCache, cluster: &str) -> Result<Arc<Cache>, FsError> {
-    Cache::open(config, cluster).map_err(|error| {
+fn open_cache(config: &LocalCache, cluster: &str) -> Result<Arc<DiskCache>, FsError> {
+    DiskCache::open(config, cluster).map_err(|error| {
         let folder = config.folder.display();
         FsError::unavailable(format!("the local cache {folder} cannot be used: {error}"))
     })
 }
 
 fn buffers(config: &ClientConfig) -> Buffers {
-    let by_host = || pressure::buffer_bytes(&Host::limits(), BUFFER_BYTES_MIN);
+    let by_host = || pressure::buffer_bytes(&HostSampler::limits(), BUFFER_BYTES_MIN);
     let bytes = config.memory_max.unwrap_or_else(by_host).max(BUFFER_BYTES_MIN);
-    let record = config.memory_log.as_ref().and_then(|path| {
+    let sample_log = config.memory_log.as_ref().and_then(|path| {
         let failed = |error: &std::io::Error| tracing::warn!(path = %path.display(), %error, "memory is not recorded");
-        Record::create(path).inspect_err(failed).ok()
+        SampleLog::create(path).inspect_err(failed).ok()
     });
-    Buffers { bytes, record, ..Buffers::default() }
+    Buffers { bytes, sample_log, ..Buffers::default() }
 }
 
 #[cfg(test)]

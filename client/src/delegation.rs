@@ -155,7 +155,7 @@ impl Delegations {
         let _hurry = delegation.hurry();
         if let Some(files) = self.files.get().and_then(Weak::upgrade) {
             // What cannot be stored now follows by way of the shard. The failure is in the log.
-            let _ = files.settle_closed().await;
+            let _ = files.commit_closed().await;
         }
         self.meta.leases().drop_kept(&[delegation.root]);
         let left = delegation.end(&self.meta).await;

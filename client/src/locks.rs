@@ -269,7 +269,7 @@ impl Locks {
 
     /// The next who gets a lock here sees what was written. A failure is told to who closes or syncs the file.
     async fn settle(&self, inode: InodeId) {
-        if let Err(error) = self.open.settle(inode).await {
+        if let Err(error) = self.open.commit_inode(inode).await {
             tracing::debug!(%inode, %error, "bytes that were written under a lock are not committed");
         }
     }

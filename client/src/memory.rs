@@ -1,6 +1,12 @@
-//! Memory that the client keeps: one budget for every buffer, and how much of it the host can spare.
+//! The client's memory: one budget for all buffers, and how much memory the host can spare.
 //!
-//! Not here: which buffers are given back (`file/reclaim.rs`).
+//! - `host.rs` samples the host. This is where a mount learns that the host is short of memory.
+//! - `pressure.rs` turns samples into a pressure level.
+//! - `cgroup.rs` and `psi.rs` read the kernel's files.
+//! - `jobs.rs` samples the control groups of the programs that use a mount.
+//! - `budget.rs` grants memory to buffers.
+//!
+//! Not here: which buffers are freed (`file/reclaim.rs`).
 
 pub(crate) mod budget;
 mod cgroup;
@@ -9,7 +15,7 @@ pub(crate) mod jobs;
 pub(crate) mod pressure;
 mod psi;
 
-/// Whether this process is in a control group with a limit.
+/// Whether this process is in a control group with a memory limit.
 pub fn is_limited() -> bool {
-    cgroup::Groups::of("self").with_smallest_limit().is_some()
+    cgroup::ProcessGroups::of("self").with_smallest_limit().is_some()
 }

@@ -1,12 +1,13 @@
-//! A map that remembers about its last N keys: two generations, the older one dropped as a whole.
+//! A bounded map for hints that keeps the most recently inserted keys.
 //!
-//! Used for hints (which version the kernel's pages have). Bounded: at most two generations.
+//! It has a young and an old half. When the young half is full, it replaces the old half.
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Mutex, PoisonError};
 
-/// See the module.
+use parking_lot::{Mutex, MutexGuard};
+
+/// A map that forgets old keys.
 pub(crate) struct Recent<K, V> {
     generations: Mutex<Generations<K, V>>,
     generation_max: usize,
@@ -24,7 +25,6 @@ impl<K: Hash + Eq, V: Copy> Recent<K, V> {
         Recent { generations, generation_max: entries }
     }
 
-    /// Remembers a value.
     pub(crate) fn insert(&self, key: K, value: V) {
         let mut generations = self.lock();
         if generations.young.len() >= self.generation_max && !generations.young.contains_key(&key) {
@@ -33,21 +33,20 @@ impl<K: Hash + Eq, V: Copy> Recent<K, V> {
         generations.young.insert(key, value);
     }
 
-    /// The value last remembered.
     pub(crate) fn find(&self, key: &K) -> Option<V> {
         let generations = self.lock();
         generations.young.get(key).or_else(|| generations.old.get(key)).copied()
     }
 
-    /// Forgets a key. Tells the value last remembered.
+    /// Removes a key and returns its latest value.
     pub(crate) fn remove(&self, key: &K) -> Option<V> {
         let mut generations = self.lock();
         let old = generations.old.remove(key);
         generations.young.remove(key).or(old)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Generations<K, V>> {
-        self.generations.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Generations<K, V>> {
+        self.generations.lock()
     }
 }
 
@@ -56,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_the_last_ones_and_is_bounded() {
+    fn map_keeps_recent_keys_and_is_bounded() {
         let recent = Recent::new(4);
         for key in 0..100 {
             recent.insert(key, key * 2);

@@ -1,4 +1,4 @@
-//! The clock that dates the files of a directory, which need not be this machine's.
+//! The clock that sets the times of files in a directory. It may differ from this machine's clock.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -8,14 +8,15 @@ use std::time::{Duration, SystemTime};
 
 use pando_types::limits::{CLOCK_SKEW_MAX_MS, CLOCK_STANDSTILL_MAX_MS};
 
-/// One moment by both clocks.
+/// The same moment on both clocks.
 pub(super) struct FileClock {
     machine: SystemTime,
     files: SystemTime,
 }
 
 impl FileClock {
-    /// Reads it from a new file. It is the machine's if the two agree, or no file can be made.
+    /// Reads the clock from the mtime of a new file. Uses the machine's time if the two clocks
+    /// agree, or if no file can be created.
     pub(super) fn read(directory: &Path) -> FileClock {
         let before = SystemTime::now();
         let probe = directory.join(format!(".pando-clock-{:016x}", RandomState::new().hash_one(before)));
@@ -26,12 +27,13 @@ impl FileClock {
         FileClock { machine, files: files.unwrap_or(machine) }
     }
 
-    /// Only a wrong clock has dated a file later than this.
+    /// A file time later than this comes from a wrong clock.
     pub(super) fn horizon(&self) -> SystemTime {
         self.files + 2 * Duration::from_millis(CLOCK_STANDSTILL_MAX_MS)
     }
 
-    /// The times that files can have which were made since `start`, a time of this machine.
+    /// The possible times of files that were created since `start`, which is on this machine's
+    /// clock.
     pub(super) fn span_since(&self, start: SystemTime) -> Range<SystemTime> {
         self.files - self.machine.duration_since(start).unwrap_or_default()..self.horizon()
     }
@@ -39,7 +41,7 @@ impl FileClock {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{BEGUN, MARK, begin, done, prune};
+    use super::super::{BEGUN, MARKER_FILE, begin, done, prune};
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);
@@ -55,7 +57,7 @@ mod tests {
             let path = directory.path().join(name);
             begin(&path, None).unwrap();
             done(&path, 0, 1, None).unwrap();
-            date(&path.join(MARK), time);
+            date(&path.join(MARKER_FILE), time);
         }
         assert_eq!(prune(directory.path(), 1).unwrap(), [directory.path().join("old")]);
     }

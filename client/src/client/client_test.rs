@@ -30,7 +30,7 @@ const WRITE: OpenMode = OpenMode {
 /// A server with one flat directory; it keeps files as the double of the file half does.
 #[derive(Default)]
 struct Fake {
-    files: testing::Server,
+    files: testing::FakeServer,
     names: Mutex<HashMap<FileName, InodeId>>,
     map: Mutex<Option<ShardMap>>,
     log: Mutex<Vec<String>>,

@@ -152,7 +152,7 @@ impl Client {
         length: u64,
     ) -> Result<Option<u64>, FsError> {
         let Some((from, to)) = self.0.files.clonable(from, to) else { return Ok(None) };
-        self.0.files.settle(from).await?;
+        self.0.files.commit_inode(from).await?;
         let length = length.min(self.getattr(from).await?.size.saturating_sub(from_offset));
         if length < CLONE_BYTES_MIN {
             return Ok(None);

@@ -1,18 +1,24 @@
-//! Open files over a real store in a directory and a metadata server in memory: what a program sees, with and without faults.
+//! Tests of open files as a program sees them, with and without faults. They use a real store in a
+//! directory and a fake metadata server.
 
-use super::*;
-use pando_types::limits::CHECKSUM_BLOCK_BYTES;
 use std::collections::HashSet;
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use pando_segments::{Fault, Faults, Operation};
+use pando_segments::{Fault, Faults, Operation, Store};
+use pando_types::command::AttrChange;
+use pando_types::limits::{CHECKSUM_BLOCK_BYTES, FILE_BYTES_MAX};
+use pando_types::{Errno, FsError, InodeId, SegmentId};
 use tempfile::TempDir;
 
-use crate::file::handle::SeekTo;
-use crate::file::testing::{Random, Server, server, store};
+use crate::cache::local::DiskCache;
+use crate::file::handle::{HandleId, OpenMode, SeekTo};
+use crate::file::testing::{FakeServer, Random, server, store};
+use crate::file::{Buffers, Files};
 
-#[path = "append_test.rs"]
+#[path = "write/append_test.rs"]
 mod append;
 
 const MIB: usize = 1 << 20;
@@ -28,7 +34,7 @@ const READ_WRITE: OpenMode = OpenMode {
 const READ: OpenMode = OpenMode { write: false, ..READ_WRITE };
 
 struct Setup {
-    server: Arc<Server>,
+    server: Arc<FakeServer>,
     files: Arc<Files>,
     store: Store,
     faults: Faults,
@@ -72,8 +78,8 @@ impl Setup {
         read_all(&self.files, handle).await
     }
 
-    /// What another client sees.
-    async fn elsewhere(&self, inode: u64) -> Vec<u8> {
+    /// The content that another client reads.
+    async fn read_elsewhere(&self, inode: u64) -> Vec<u8> {
         let other = Files::start(
             self.server.clone(),
             self.store.clone(),
@@ -112,16 +118,16 @@ async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     panic!("{what}");
 }
 
-/// No memory is in use but for caches.
-async fn nothing_is_kept(setup: &Setup) {
-    eventually("all memory is given back", async || {
+/// Waits until only caches use memory.
+async fn wait_until_memory_is_free(setup: &Setup) {
+    eventually("all memory is freed", async || {
         setup.files.chunks.clear();
         setup.files.budget.usage().0 == 0
     })
     .await;
 }
 
-/// One random change of a file and of the vector that says what it must be.
+/// Applies one random change to a file and to its expected content.
 async fn change(setup: &Setup, handle: HandleId, random: &mut Random, reference: &mut Vec<u8>, size_max: usize) {
     let offset = random.below(size_max as u64) as usize;
     let longest = 1 << (4 + random.below(18));
@@ -159,7 +165,8 @@ fn inode_of(setup: &Setup, handle: HandleId) -> InodeId {
     setup.files.handle(handle).unwrap().file.inode
 }
 
-/// Random work on one file; every read, and after each commit another client, sees exactly what was written.
+/// Runs random operations on one file. Every read must return the written bytes, and so must a read
+/// by another client after each commit.
 async fn random_work(seed: u64, buffer_bytes: usize, size_max: usize, page: u64) {
     let setup = setup(buffer_bytes).await;
     let mut random = Random::new(seed);
@@ -170,11 +177,11 @@ async fn random_work(seed: u64, buffer_bytes: usize, size_max: usize, page: u64)
         match random.below(12) {
             0 => {
                 setup.files.fsync(handle).await.unwrap();
-                assert!(setup.elsewhere(1).await == reference, "seed {seed}, after fsync in step {step}");
+                assert!(setup.read_elsewhere(1).await == reference, "seed {seed}, after fsync in step {step}");
             }
             1 => {
                 setup.close(handle).await.unwrap();
-                assert!(setup.elsewhere(1).await == reference, "seed {seed}, after close in step {step}");
+                assert!(setup.read_elsewhere(1).await == reference, "seed {seed}, after close in step {step}");
                 handle = setup.open(1, READ_WRITE).await;
             }
             2..5 => {
@@ -191,14 +198,14 @@ async fn random_work(seed: u64, buffer_bytes: usize, size_max: usize, page: u64)
     let shown = setup.files.overlay(&setup.server.attr(InodeId(1))).unwrap();
     assert_eq!(shown.size, reference.len() as u64);
     setup.close(handle).await.unwrap();
-    assert!(setup.elsewhere(1).await == reference, "seed {seed}, at the end");
+    assert!(setup.read_elsewhere(1).await == reference, "seed {seed}, at the end");
     assert_eq!(setup.files.table.len(), 0);
-    assert!(!setup.files.any_unsettled());
-    nothing_is_kept(&setup).await;
+    assert!(!setup.files.any_uncommitted());
+    wait_until_memory_is_free(&setup).await;
     assert!(setup.files.budget.usage().1 <= buffer_bytes as u64);
 }
 
-/// Where the file says there is a hole there are zeros.
+/// Checks that every hole that `seek` reports holds only zeros.
 async fn check_holes(setup: &Setup, handle: HandleId, reference: &[u8]) {
     let mut at = 0;
     while let Ok(hole) = setup.files.seek(handle, at, SeekTo::Hole).await {
@@ -211,28 +218,28 @@ async fn check_holes(setup: &Setup, handle: HandleId, reference: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_small_file_is_what_was_written_to_it() {
+async fn small_file_matches_the_model() {
     for seed in 0..12 {
         random_work(seed, 4 * MIB, 6000, 0).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_is_what_was_written_to_it_with_too_little_memory_and_pages_of_its_map() {
+async fn file_matches_the_model_with_little_memory_and_a_paged_map() {
     for seed in 100..108 {
         random_work(seed, 2 * MIB, MIB + 300_000, 3).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_of_several_blocks_is_what_was_written_to_it() {
+async fn file_of_several_blocks_matches_the_model() {
     for seed in 200..204 {
         random_work(seed, 32 * MIB, 13 * MIB, 0).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_larger_than_the_budget_goes_through_it() {
+async fn stream_larger_than_the_budget_stays_within_it() {
     let setup = setup(16 * MIB).await;
     setup.faults.inject(Operation::Put, Fault::Slow(Duration::from_millis(20)), u32::MAX);
     let handle = setup.create(1).await;
@@ -243,7 +250,7 @@ async fn a_stream_larger_than_the_budget_goes_through_it() {
     setup.close(handle).await.unwrap();
     assert!(setup.files.budget.usage().1 <= 16 * MIB as u64);
     assert_eq!(setup.server.commits.load(Ordering::Relaxed), 1, "one commit for all of it");
-    assert!(setup.elsewhere(1).await == data);
+    assert!(setup.read_elsewhere(1).await == data);
     assert_eq!(setup.objects().await, setup.server.segments_of(InodeId(1)), "nothing is left over");
 }
 
@@ -268,7 +275,7 @@ async fn many_writers_share_a_small_budget_and_all_finish() {
         .collect();
     for task in tasks {
         let (inode, data) = task.await.unwrap();
-        assert!(setup.elsewhere(inode).await == data);
+        assert!(setup.read_elsewhere(inode).await == data);
     }
     assert!(setup.files.budget.usage().1 <= 3 * MIB as u64);
 }
@@ -294,7 +301,7 @@ async fn small_files_closed_together_share_a_segment_and_a_commit() {
     assert!(puts <= 12, "{puts} segments for 300 files");
     assert_eq!(setup.server.commits.load(Ordering::Relaxed), puts);
     for inode in [1, 150, 300] {
-        assert_eq!(setup.elsewhere(inode).await, vec![inode as u8; 20_000]);
+        assert_eq!(setup.read_elsewhere(inode).await, vec![inode as u8; 20_000]);
     }
 }
 
@@ -310,7 +317,7 @@ async fn tiny_files_need_no_segment() {
     setup.write(handle, 0, b" but growing").await;
     assert_eq!(setup.read_all(handle).await, b"tiny but growing");
     setup.close(handle).await.unwrap();
-    assert_eq!(setup.elsewhere(1).await, b"tiny but growing");
+    assert_eq!(setup.read_elsewhere(1).await, b"tiny but growing");
     let commits = setup.server.commits.load(Ordering::Relaxed);
     let handle = setup.open(1, READ_WRITE).await;
     setup.files.fsync(handle).await.unwrap();
@@ -319,7 +326,7 @@ async fn tiny_files_need_no_segment() {
 }
 
 #[tokio::test]
-async fn files_of_a_few_kib_are_safe_without_a_segment_and_share_one_a_moment_later() {
+async fn small_files_commit_inline_and_move_to_a_shared_segment() {
     let setup = setup(64 * MIB).await;
     setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
     for inode in 1..30 {
@@ -331,17 +338,17 @@ async fn files_of_a_few_kib_are_safe_without_a_segment_and_share_one_a_moment_la
     let handle = setup.open(1, READ_WRITE).await;
     setup.write(handle, 0, &[99; 10_000]).await;
     let before = setup.server.attr(InodeId(2));
-    eventually("they leave their inodes", async || setup.server.inline_of(InodeId(2)).is_empty()).await;
-    assert!(setup.objects().await.len() <= 2, "the first may have gone alone");
+    eventually("the files move to a segment", async || setup.server.inline_of(InodeId(2)).is_empty()).await;
+    assert!(setup.objects().await.len() <= 2, "the first file may have its own segment");
     assert_eq!(setup.server.attr(InodeId(2)), before);
-    assert_eq!(setup.elsewhere(2).await, [2; 10_000]);
+    assert_eq!(setup.read_elsewhere(2).await, [2; 10_000]);
     setup.close(handle).await.unwrap();
-    assert_eq!(setup.elsewhere(1).await, [99; 10_000]);
-    nothing_is_kept(&setup).await;
+    assert_eq!(setup.read_elsewhere(1).await, [99; 10_000]);
+    wait_until_memory_is_free(&setup).await;
 }
 
 #[tokio::test]
-async fn a_tiny_file_keeps_what_another_client_has_written_beside() {
+async fn inline_commit_keeps_concurrent_writes_of_another_client() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[0; 30]).await;
@@ -358,25 +365,25 @@ async fn a_tiny_file_keeps_what_another_client_has_written_beside() {
     setup.files.fsync(handle).await.unwrap();
     other.fsync(theirs).await.unwrap();
     let both = [&b"ours"[..], &[0; 6], b"theirs", &[0; 14]].concat();
-    assert_eq!(setup.elsewhere(1).await, both);
+    assert_eq!(setup.read_elsewhere(1).await, both);
     setup.write(handle, 0, &[7; 30]).await;
     setup.files.fsync(handle).await.unwrap();
-    assert_eq!(setup.elsewhere(1).await, [7; 30], "also where nothing of theirs is left");
+    assert_eq!(setup.read_elsewhere(1).await, [7; 30], "a full overwrite replaces the other client's bytes");
 }
 
 #[tokio::test]
-async fn an_emptied_file_shows_elsewhere_its_old_content_until_the_new_is_committed() {
+async fn other_clients_see_old_content_until_a_rewrite_is_committed() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 5000]).await;
     setup.close(handle).await.unwrap();
     let handle = setup.open(1, OpenMode { truncate: true, ..READ_WRITE }).await;
-    assert_eq!(setup.elsewhere(1).await, [1; 5000]);
+    assert_eq!(setup.read_elsewhere(1).await, [1; 5000]);
     assert_eq!(setup.read_all(handle).await, b"");
     setup.write(handle, 0, b"new").await;
-    assert_eq!(setup.elsewhere(1).await, [1; 5000]);
+    assert_eq!(setup.read_elsewhere(1).await, [1; 5000]);
     setup.close(handle).await.unwrap();
-    assert_eq!(setup.elsewhere(1).await, b"new");
+    assert_eq!(setup.read_elsewhere(1).await, b"new");
 }
 
 #[tokio::test]
@@ -384,24 +391,24 @@ async fn attributes_of_a_dirty_file_are_shown_at_once_and_committed_with_its_byt
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     let none = AttrChange::default();
-    assert_eq!(setup.files.set_pending(InodeId(1), &none, None, None).await, Ok(None), "a clean file's are not kept");
+    assert_eq!(setup.files.set_pending(InodeId(1), &none, None, None).await, Ok(None), "not deferred if clean");
     setup.write(handle, 0, &[1; 5000]).await;
     let mtime = pando_types::Timestamp(123_456_789);
     let change = AttrChange { mode: Some(0o600), mtime: Some(pando_types::command::SetTime::At(mtime)), ..none };
     let shown = setup.files.set_pending(InodeId(1), &change, None, None).await.unwrap().unwrap();
     assert_eq!((shown.mode, shown.mtime, shown.size), (0o600, mtime, 5000));
     assert_eq!(setup.server.attr(InodeId(1)).mode, 0o644);
-    assert!(setup.files.any_unsettled());
-    setup.files.settle(InodeId(1)).await.unwrap();
+    assert!(setup.files.any_uncommitted());
+    setup.files.commit_inode(InodeId(1)).await.unwrap();
     let committed = setup.server.attr(InodeId(1));
     assert_eq!((committed.mode, committed.mtime, committed.size), (0o600, mtime, 5000));
     assert_eq!(setup.server.commits.load(Ordering::Relaxed), 1);
-    assert!(!setup.files.any_unsettled());
+    assert!(!setup.files.any_uncommitted());
     setup.close(handle).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_failed_store_is_told_to_each_handle_once_and_made_good_when_it_is_back() {
+async fn failed_upload_is_reported_once_per_handle_and_retried() {
     for size in [20_000, 6 * MIB] {
         let setup = setup(64 * MIB).await;
         let first = setup.create(1).await;
@@ -412,17 +419,17 @@ async fn a_failed_store_is_told_to_each_handle_once_and_made_good_when_it_is_bac
         setup.write(second, size / 2, &data[size / 2..]).await;
         assert!(setup.files.fsync(first).await.is_err());
         setup.faults.clear();
-        assert!(setup.files.write(second, 0, b"x", false).await.is_err(), "told to the other handle's write");
-        assert_eq!(setup.files.fsync(second).await, Ok(()), "and once; nothing was lost, so this is true");
-        assert!(setup.elsewhere(1).await == data);
+        assert!(setup.files.write(second, 0, b"x", false).await.is_err(), "reported to the other handle");
+        assert_eq!(setup.files.fsync(second).await, Ok(()), "reported only once, and no bytes were lost");
+        assert!(setup.read_elsewhere(1).await == data);
         setup.close(first).await.unwrap();
         setup.close(second).await.unwrap();
     }
 }
 
-/// Batches on their way have the third file wait, while the background looks for memory to give back.
+/// Two running batches make the third file wait, while memory reclaim tries to upload its blocks.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_to_be_packed_keeps_its_bytes() {
+async fn block_waiting_for_the_packer_survives_reclaim() {
     let (setup, data) = (setup(64 * MIB).await, Random::new(3).bytes(30_000));
     let mut handles = Vec::new();
     for inode in 1..=3 {
@@ -436,12 +443,12 @@ async fn what_waits_to_be_packed_keeps_its_bytes() {
         let (files, handle) = (setup.files.clone(), handles[n]);
         async move { files.fsync(handle).await.unwrap() }
     };
-    let give_back = async {
+    let free_memory = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         setup.files.store_blocks(&file, sealed);
     };
-    tokio::join!(commit(0), commit(1), commit(2), give_back);
-    assert!(setup.elsewhere(3).await == data);
+    tokio::join!(commit(0), commit(1), commit(2), free_memory);
+    assert!(setup.read_elsewhere(3).await == data);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -457,11 +464,14 @@ async fn small_files_are_read_from_the_local_disk_the_second_time() {
         }
     });
     futures::future::join_all(writing).await;
-    eventually("they have left their inodes", async || (0..8).all(|n| setup.server.inline_of(InodeId(n)).is_empty()))
+    eventually("the files move to a segment", async || (0..8).all(|n| setup.server.inline_of(InodeId(n)).is_empty()))
         .await;
     let config = crate::cache::local::LocalCache { folder: folder.path().into(), bytes_max: 64 * MIB as u64 };
-    let buffers =
-        Buffers { bytes: 64 * MIB as u64, local: Some(Cache::open(&config, "test").unwrap()), ..Buffers::default() };
+    let buffers = Buffers {
+        bytes: 64 * MIB as u64,
+        local: Some(DiskCache::open(&config, "test").unwrap()),
+        ..Buffers::default()
+    };
     let reader = Files::start(setup.server.clone(), setup.store.clone(), buffers, false);
     let read = async || {
         for (n, data) in data.iter().enumerate() {
@@ -473,7 +483,7 @@ async fn small_files_are_read_from_the_local_disk_the_second_time() {
     };
     read().await;
     let before = setup.faults.calls(Operation::Get);
-    // Bytes are on the disk soon after they were read.
+    // The cache writes to the disk in the background.
     eventually("nothing is fetched any more", async || {
         let before = setup.faults.calls(Operation::Get);
         read().await;
@@ -483,14 +493,15 @@ async fn small_files_are_read_from_the_local_disk_the_second_time() {
     assert!(before > 0);
 }
 
-/// Seconds after which the background would commit file 1, among these.
+/// The first of these delays after which write-back would commit a file.
 fn committed_after(setup: &Setup, seconds: &[u64]) -> Option<u64> {
-    let is_due = |after: &&u64| !setup.files.overdue(Instant::now() + Duration::from_secs(**after)).is_empty();
+    let is_due =
+        |after: &&u64| !setup.files.due_for_writeback(Instant::now() + Duration::from_secs(**after)).is_empty();
     seconds.iter().find(is_due).copied()
 }
 
 #[tokio::test]
-async fn a_file_that_is_written_anew_is_not_shown_half_made() {
+async fn writeback_waits_longer_for_a_rewritten_file() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 9000]).await;
@@ -505,14 +516,14 @@ async fn a_file_that_is_written_anew_is_not_shown_half_made() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writers_go_on_when_the_store_is_back() {
+async fn writers_continue_after_the_store_recovers() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
     let data = Random::new(1).bytes(100 * MIB);
     let write_all = async {
         for (at, part) in data.chunks(MIB).enumerate() {
-            // A program that goes on whatever it is told.
+            // This program ignores all errors.
             while setup.files.write(handle, (at * MIB) as u64, part, false).await.is_err() {}
         }
     };
@@ -523,9 +534,9 @@ async fn writers_go_on_when_the_store_is_back() {
     };
     let both = async { tokio::join!(write_all, come_back) };
     tokio::time::timeout(Duration::from_secs(30), both).await.expect("failed blocks are stored when they can be");
-    assert!(committed_after(&setup, &[60]).is_some(), "it is committed though nobody asks for it");
+    assert!(committed_after(&setup, &[60]).is_some(), "write-back commits the file");
     while setup.files.fsync(handle).await.is_err() {}
-    assert!(setup.elsewhere(1).await == data);
+    assert!(setup.read_elsewhere(1).await == data);
 }
 
 #[tokio::test]
@@ -542,43 +553,43 @@ async fn a_file_that_cannot_be_stored_keeps_its_last_committed_content() {
     assert_eq!(error.errno, Errno::ENOSPC);
     setup.close(other).await.unwrap();
     setup.faults.clear();
-    nothing_is_kept(&setup).await;
+    wait_until_memory_is_free(&setup).await;
     let handle = setup.open(1, READ).await;
     assert_eq!(setup.read_all(handle).await, [1; 9000]);
     setup.close(handle).await.unwrap();
-    assert_eq!(setup.elsewhere(1).await, [1; 9000]);
-    assert!(!setup.files.any_unsettled());
+    assert_eq!(setup.read_elsewhere(1).await, [1; 9000]);
+    assert!(!setup.files.any_uncommitted());
 }
 
 #[tokio::test]
-async fn a_failure_is_told_to_a_rename() {
+async fn failed_commit_is_reported_to_a_rename() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 20_000]).await;
     setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
-    assert!(setup.files.settle(InodeId(1)).await.is_err());
+    assert!(setup.files.commit_inode(InodeId(1)).await.is_err());
     setup.faults.clear();
-    assert_eq!(setup.files.settle(InodeId(1)).await, Ok(()), "once");
-    assert!(setup.files.flush(handle).await.is_err(), "and to the handle, once");
+    assert_eq!(setup.files.commit_inode(InodeId(1)).await, Ok(()), "once");
+    assert!(setup.files.flush(handle).await.is_err(), "reported to the handle once");
     assert_eq!(setup.files.flush(handle).await, Ok(()));
-    assert_eq!(setup.elsewhere(1).await, [1; 20_000]);
+    assert_eq!(setup.read_elsewhere(1).await, [1; 20_000]);
 }
 
 #[tokio::test]
-async fn a_commit_without_an_answer_is_never_taken_for_done() {
-    for carried_out in [false, true] {
+async fn unanswered_commit_is_not_reported_as_success() {
+    for applied in [false, true] {
         let setup = setup(64 * MIB).await;
         let handle = setup.create(1).await;
-        // In memory until committed: it is stored and committed anew.
+        // These bytes stay in memory until they are committed, so the commit can be repeated.
         setup.write(handle, 0, &[1; 9000]).await;
-        setup.server.broken.lock().unwrap().push(carried_out);
+        setup.server.unanswered.lock().unwrap().push(applied);
         assert!(setup.files.fsync(handle).await.is_err());
         assert_eq!(setup.read_all(handle).await, [1; 9000]);
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
-        assert_eq!(setup.elsewhere(1).await, [1; 9000]);
-        // Not in memory any more: lost, and said so until the file is emptied.
+        assert_eq!(setup.read_elsewhere(1).await, [1; 9000]);
+        // These bytes have left memory. They are lost, and calls fail until the file is emptied.
         setup.write(handle, 0, &[2; 5 * MIB]).await;
-        setup.server.broken.lock().unwrap().push(carried_out);
+        setup.server.unanswered.lock().unwrap().push(applied);
         assert!(setup.files.fsync(handle).await.is_err());
         assert!(setup.files.fsync(handle).await.is_err());
         assert!(setup.files.write(handle, 0, b"x", false).await.is_err());
@@ -586,13 +597,14 @@ async fn a_commit_without_an_answer_is_never_taken_for_done() {
         assert_eq!(set.unwrap().unwrap().size, 0);
         setup.write(handle, 0, b"again").await;
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
-        assert_eq!(setup.elsewhere(1).await, b"again");
+        assert_eq!(setup.read_elsewhere(1).await, b"again");
     }
 }
 
-/// One that changes nothing leaves the version to others.
+/// A commit that changes nothing does not raise the version, so a higher version is another
+/// client's.
 #[tokio::test]
-async fn a_change_of_another_client_is_not_taken_for_the_own_commit() {
+async fn remote_change_is_not_mistaken_for_a_local_commit() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     let mut data = Random::new(1).bytes(2 * MIB);
@@ -612,7 +624,7 @@ async fn a_change_of_another_client_is_not_taken_for_the_own_commit() {
     assert!(setup.read_all(again).await == data);
 }
 
-/// Written in so many pieces, or so large, that each of them has a segment.
+/// Each of the 1100 pieces has a segment of its own, as in a very large file.
 #[tokio::test]
 async fn a_file_of_very_many_segments_is_committed_at_once() {
     let setup = setup(64 * MIB).await;
@@ -626,13 +638,13 @@ async fn a_file_of_very_many_segments_is_committed_at_once() {
     assert_eq!((setup.server.commits.load(Ordering::Relaxed), setup.objects().await.len()), (1, 1100));
 }
 
-/// Its attributes are the server's to change, and no size brings back what is lost.
+/// A change of attributes goes to the server. A new size other than zero is refused.
 #[tokio::test]
-async fn a_file_that_lost_bytes_takes_no_change_that_would_be_dropped() {
+async fn file_with_lost_bytes_defers_no_attribute_change() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[2; 5 * MIB]).await;
-    setup.server.broken.lock().unwrap().push(false);
+    setup.server.unanswered.lock().unwrap().push(false);
     assert!(setup.files.fsync(handle).await.is_err());
     let mode = AttrChange { mode: Some(0o600), ..AttrChange::default() };
     assert_eq!(setup.files.set_pending(InodeId(1), &mode, None, None).await, Ok(None));
@@ -642,7 +654,7 @@ async fn a_file_that_lost_bytes_takes_no_change_that_would_be_dropped() {
 }
 
 #[tokio::test]
-async fn damaged_bytes_are_an_error_of_the_file_that_has_them() {
+async fn damaged_segment_fails_only_its_own_file() {
     let setup = setup(64 * MIB).await;
     for inode in [1, 2] {
         let handle = setup.create(inode).await;
@@ -659,7 +671,7 @@ async fn damaged_bytes_are_an_error_of_the_file_that_has_them() {
 }
 
 #[tokio::test]
-async fn a_file_rewritten_by_another_client_is_read_anew_when_its_old_segment_is_gone() {
+async fn read_refetches_the_map_after_a_remote_rewrite() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 2 * MIB]).await;
@@ -682,13 +694,13 @@ async fn a_file_rewritten_by_another_client_is_read_anew_when_its_old_segment_is
     for segment in setup.server.segments_of(InodeId(1)) {
         setup.store.delete(segment).await.unwrap();
     }
-    nothing_is_kept(&setup).await;
+    wait_until_memory_is_free(&setup).await;
     assert_eq!(setup.files.read(reading, MIB as u64, 10).await.unwrap_err().errno, Errno::EIO);
 }
 
-/// The bytes that are fetched ahead may be those that are cut off, and be deleted meanwhile.
+/// The truncation may delete segments that are being prefetched.
 #[tokio::test]
-async fn a_file_that_another_client_cuts_while_it_is_read_ahead_ends_early_and_is_right_before() {
+async fn remote_truncation_during_prefetch_gives_a_correct_prefix() {
     let setup = setup(256 * MIB).await;
     let handle = setup.create(1).await;
     let data = Random::new(9).bytes(64 * MIB);
@@ -718,16 +730,16 @@ async fn a_file_that_another_client_cuts_while_it_is_read_ahead_ends_early_and_i
 }
 
 #[tokio::test]
-async fn bytes_that_were_stored_and_then_cut_off_leave_no_segment() {
+async fn truncation_before_the_commit_deletes_uploaded_segments() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 9 * MIB]).await;
     eventually("full blocks are stored while the writer goes on", async || setup.objects().await.len() == 2).await;
     setup.files.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(handle)).await.unwrap();
-    eventually("and deleted when nobody can need them", async || setup.objects().await.is_empty()).await;
+    eventually("unused segments are deleted", async || setup.objects().await.is_empty()).await;
     setup.write(handle, 0, b"x").await;
     setup.close(handle).await.unwrap();
-    assert_eq!(setup.elsewhere(1).await, b"x");
+    assert_eq!(setup.read_elsewhere(1).await, b"x");
 }
 
 #[tokio::test]
@@ -739,7 +751,7 @@ async fn an_inode_without_a_name_is_released_after_its_last_close() {
     assert_eq!(setup.read_all(handle).await, [1; 9000]);
     assert!(setup.server.released.lock().unwrap().is_empty());
     setup.close(handle).await.unwrap();
-    assert_eq!(setup.server.commits.load(Ordering::Relaxed), 0, "nobody could see it");
+    assert_eq!(setup.server.commits.load(Ordering::Relaxed), 0, "an orphan is not committed");
     setup.files.lost_name(InodeId(2), true);
     eventually("both are released", async || setup.server.released.lock().unwrap().len() == 2).await;
 }
@@ -771,7 +783,7 @@ async fn a_stream_is_fetched_ahead_and_random_reads_fetch_what_they_need() {
     assert!(setup.faults.calls(Operation::Get) - before <= 100);
     assert!(
         setup.files.chunks.clear() <= 50 * CHECKSUM_BLOCK_BYTES as u64,
-        "the blocks around them, which are fetched anyway"
+        "only the checksum blocks of the reads are cached"
     );
     let before = setup.faults.calls(Operation::Get);
     for at in (5 * MIB..5 * MIB + CHECKSUM_BLOCK_BYTES).step_by(4096) {
@@ -806,7 +818,7 @@ async fn concurrent_writers_of_one_file_each_keep_their_ranges() {
         task.await.unwrap();
     }
     setup.close(first).await.unwrap();
-    let data = setup.elsewhere(1).await;
+    let data = setup.read_elsewhere(1).await;
     for (n, part) in data.chunks(30_000).enumerate() {
         assert!(part.iter().all(|b| *b == (n % 8 * 31 + n / 8) as u8), "{n}");
     }
@@ -829,7 +841,7 @@ async fn pages_of_the_kernel_are_kept_while_the_version_is_unchanged() {
 }
 
 #[tokio::test]
-async fn wrong_uses_are_refused() {
+async fn invalid_handles_and_arguments_are_refused() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     let reading = setup.open(1, READ).await;

@@ -1,6 +1,7 @@
-//! Open handles: what the front end holds, and which failures each has been told.
+//! Handles of open files: the types that front ends use, and which failures each handle has
+//! reported.
 //!
-//! Not here: the state of the file behind it (`state.rs`), shared by all handles of the inode.
+//! Not here: the state that all handles of an inode share (`open_file.rs`, `state.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,24 +11,24 @@ use pando_types::{Attr, FsError};
 
 use crate::file::open_file::OpenFile;
 
-/// Names an open handle of a client; never given twice.
+/// Identifies an open handle of a client. An id is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HandleId(pub u64);
 
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OpenMode {
-    /// It may be read.
+    /// Allows reading.
     pub read: bool,
-    /// It may be written.
+    /// Allows writing.
     pub write: bool,
-    /// It is emptied; committed together with what is written next.
+    /// Empties the file. The truncation is committed together with the next writes.
     pub truncate: bool,
     /// Every write goes to the end.
     pub append: bool,
     /// The kernel keeps no pages for this handle.
     pub direct: bool,
-    /// Emptying it clears suid and sgid.
+    /// The truncation clears the setuid and setgid bits.
     pub kill_privileges: bool,
     /// `close` and `fsync` need not wait for the store, if there is a staging disk.
     pub staged: bool,
@@ -36,11 +37,11 @@ pub struct OpenMode {
 /// An opened file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opened {
-    /// For reads, writes and the close.
+    /// The handle for reads, writes and the close.
     pub handle: HandleId,
-    /// Pages that the kernel has of this file are still right.
+    /// The kernel's cached pages of this file are still valid.
     pub keep_cache: bool,
-    /// Attributes at the open.
+    /// The attributes at the time of the open.
     pub attr: Attr,
 }
 
@@ -53,33 +54,31 @@ pub enum SeekTo {
     Hole,
 }
 
-/// An open handle.
-pub(crate) struct Handle {
+pub(crate) struct FileHandle {
     pub(crate) id: HandleId,
     pub(crate) file: Arc<OpenFile>,
     pub(crate) mode: OpenMode,
-    /// When it was opened.
     pub(crate) opened: Instant,
-    /// Number of the last failure that this handle was told of.
-    told: AtomicU64,
+    /// The number of the last failure that was reported through this handle.
+    reported: AtomicU64,
 }
 
-impl Handle {
-    /// A handle that knows of the failures so far: they were not its own.
-    pub(crate) fn new(id: HandleId, file: Arc<OpenFile>, mode: OpenMode) -> Handle {
-        let told = AtomicU64::new(file.failures());
-        Handle { id, file, mode, opened: Instant::now(), told }
+impl FileHandle {
+    /// Failures from before the open are not reported through the new handle.
+    pub(crate) fn new(id: HandleId, file: Arc<OpenFile>, mode: OpenMode) -> FileHandle {
+        let reported = AtomicU64::new(file.failures());
+        FileHandle { id, file, mode, opened: Instant::now(), reported }
     }
 
-    /// Tells a failure of the file that this handle has not been told of.
-    pub(crate) fn tell(&self) -> Result<(), FsError> {
-        self.file.tell(&self.told)
+    /// Returns the file's last failure, unless this handle has reported it already.
+    pub(crate) fn report_failure(&self) -> Result<(), FsError> {
+        self.file.report_failure(&self.reported)
     }
 
-    /// The failure being returned by the caller counts as told.
-    pub(crate) fn telling<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+    /// Passes `result` on. If it is an error, the file's failures so far count as reported.
+    pub(crate) fn mark_reported<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
         if result.is_err() {
-            self.told.fetch_max(self.file.failures(), Ordering::Relaxed);
+            self.reported.fetch_max(self.file.failures(), Ordering::Relaxed);
         }
         result
     }

@@ -1,16 +1,21 @@
-//! Waits for buffer memory for as long as slow transfers, which hold it, make progress.
+//! Waits for buffer memory as long as the slow transfers that hold it make progress.
 //!
-//! Not here: who gets memory first (`memory/budget.rs`).
+//! Not here: the order in which waiting tasks get memory (`memory/budget.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::file::Files;
-use crate::memory::budget::{Budget, Grant, OutOfTime, Purpose};
+use crate::memory::budget::{Budget, MemoryGrant, MemoryTimeout, Purpose};
 
 impl Files {
-    /// Takes memory; fails after `wait` in which no slow transfer has moved.
-    pub(super) async fn take_memory(&self, purpose: Purpose, bytes: u64, wait: Duration) -> Result<Grant, OutOfTime> {
+    /// Takes memory from the budget. Fails if no slow transfer made progress during `wait`.
+    pub(super) async fn take_memory(
+        &self,
+        purpose: Purpose,
+        bytes: u64,
+        wait: Duration,
+    ) -> Result<MemoryGrant, MemoryTimeout> {
         take(&self.budget, purpose, bytes, wait, || self.segments.store.slow_progress()).await
     }
 }
@@ -21,11 +26,11 @@ async fn take(
     bytes: u64,
     wait: Duration,
     progress: impl Fn() -> u64,
-) -> Result<Grant, OutOfTime> {
+) -> Result<MemoryGrant, MemoryTimeout> {
     loop {
         let before = progress();
         match budget.take(purpose, bytes, wait).await {
-            Err(OutOfTime) if progress() != before => {}
+            Err(MemoryTimeout) if progress() != before => {}
             done => return done,
         }
     }
@@ -38,9 +43,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn wait_for_memory_ends_only_after_transfers_stall() {
         let (budget, began) = (Budget::new(10, 0), tokio::time::Instant::now());
-        let _held = budget.try_take(Purpose::Keep, 10).unwrap();
+        let _held = budget.try_take(Purpose::Buffer, 10).unwrap();
         let progress = || began.elapsed().as_secs().min(500);
-        assert!(take(&budget, Purpose::Keep, 1, Duration::from_secs(100), progress).await.is_err());
+        assert!(take(&budget, Purpose::Buffer, 1, Duration::from_secs(100), progress).await.is_err());
         assert_eq!(began.elapsed().as_secs(), 600);
     }
 }

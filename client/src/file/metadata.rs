@@ -1,6 +1,6 @@
-//! What open files ask of the metadata servers; a double of it stands in for them in tests.
+//! The calls from open files to the metadata servers. Tests replace the servers with a fake.
 //!
-//! Not here: names and directories, which files know nothing of.
+//! Not here: names and directories.
 
 use futures::future::BoxFuture;
 use pando_types::command::Commit;
@@ -10,35 +10,37 @@ use pando_types::{Attr, Errno, FsError, InodeId, SegmentId, SessionId, ShardId};
 /// The answers of a commit, one per file.
 pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
 
-/// See the module. Each call ends by itself within a deadline.
+/// The metadata servers as open files use them. Every call has a deadline.
 pub(crate) trait Metadata: Send + Sync + 'static {
     /// A page of a file's content map, with the attributes of the same moment.
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>>;
-    /// Makes stored bytes part of files, all of one shard. An error means that nobody knows whether it was done.
+    /// Adds stored bytes to files of one shard. After an error, the commit may or may not be
+    /// applied.
     fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed>;
-    /// These nameless inodes, all of one shard, are not open any more.
+    /// Reports that these orphans, all of one shard, are closed.
     fn release_orphans(&self, inodes: Vec<InodeId>) -> BoxFuture<'_, Result<(), FsError>>;
-    /// A new name for an object that is committed to this inode's shard.
+    /// A new id for a segment that will be committed to this inode's shard.
     fn segment_id(&self, inode: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>>;
     /// Reports that a session has segments in this staging folder, or that all are stored.
-    fn stage(&self, _session: SessionId, _place: String, _is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(async { Err(FsError::bug("there is no staging here")) })
+    fn stage(&self, _session: SessionId, _location: String, _is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(async { Err(FsError::bug("staging is not supported")) })
     }
-    /// The sessions that have such segments, and where.
+    /// The sessions that have staged segments, each with the location of its staging folder.
     fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
-    /// The shard that holds an inode, as far as it is known: what one commit can change.
+    /// The last known shard of an inode. One commit can only change files of one shard.
     fn shard(&self, inode: InodeId) -> ShardId;
-    /// The attributes of an inode that was made in a delegated directory: nobody else can see it before this client is asked for it.
+    /// The attributes of an inode that was created in a delegated directory. Other clients cannot
+    /// see it before the delegation is recalled.
     fn own(&self, _inode: InodeId) -> Option<Attr> {
         None
     }
-    /// Where the inode was last seen, for people.
+    /// The last known path of the inode, for messages.
     fn path(&self, inode: InodeId) -> String {
         format!("inode {inode}")
     }
-    /// While this is kept, a commit of the inode does not wait for company.
+    /// While the returned guard lives, commits of the inode are sent without a delay for batching.
     fn hurry(&self, _inode: InodeId) -> Option<Box<dyn Send>> {
         None
     }

@@ -1,7 +1,7 @@
-//! What a client does, as numbers in the text format that Prometheus reads
+//! The client's metrics in the text format of Prometheus
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 //!
-//! Invariant: a name keeps its meaning and its unit; what only grows ends in `_total`.
+//! Invariant: a name keeps its meaning and its unit. The name of a counter ends in `_total`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,20 +12,19 @@ use crate::file::Files;
 
 const STALLED_HELP: &str = "Time in the last 2 s in which a task of the host waited for memory";
 
-/// Bytes that have passed since the client began.
+/// Bytes transferred since the client started.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    /// To programs.
+    /// Read by programs.
     pub(crate) read: AtomicU64,
-    /// From programs.
+    /// Written by programs.
     pub(crate) written: AtomicU64,
-    /// From the store.
+    /// Downloaded from the store.
     pub(crate) fetched: AtomicU64,
-    /// To the store.
+    /// Uploaded to the store.
     pub(crate) stored: AtomicU64,
 }
 
-/// Adds to a number.
 pub(crate) fn count(counter: &AtomicU64, bytes: usize) {
     counter.fetch_add(bytes as u64, Ordering::Relaxed);
 }
@@ -36,7 +35,8 @@ impl Files {
         let mut page = Page::default();
         self.add_metrics(&mut page, inodes);
         STORE.add_to(&mut page);
-        // A released name. Prometheus wants seconds, so `/metrics` leaves it out.
+        // This name must stay for compatibility. Prometheus expects seconds, so `/metrics` omits
+        // it.
         page.number("host_stalled_milliseconds", STALLED_HELP, self.lock_signals().stalls.some_ms);
         page.text()
     }
@@ -50,23 +50,23 @@ impl Files {
         let all = [
             (
                 "memory_level",
-                "How short memory is: 0 free, 1 caution, 2 pressure, 3 critical",
+                "Memory pressure: 0 free, 1 caution, 2 pressure, 3 critical",
                 *self.pressure.borrow() as u64,
             ),
-            ("buffer_limit_bytes", "What buffers may take now", limit),
-            ("buffer_bytes", "What they take", used),
-            ("buffer_peak_bytes", "The most they have taken", peak),
-            ("host_available_bytes", "Memory that programs of this host could take", host.available_bytes),
-            ("group_limit_bytes", "Limit of the control group that has least room; 0 is none", group.limit_bytes),
-            ("group_used_bytes", "What that group uses and cannot simply drop", group.used_bytes),
+            ("buffer_limit_bytes", "Current limit of buffer memory", limit),
+            ("buffer_bytes", "Buffer memory in use", used),
+            ("buffer_peak_bytes", "Peak of buffer memory in use", peak),
+            ("host_available_bytes", "Memory available to programs on this host", host.available_bytes),
+            ("group_limit_bytes", "Limit of the control group with least free memory, or 0", group.limit_bytes),
+            ("group_used_bytes", "Unreclaimable memory of that control group", group.used_bytes),
             ("inodes", "Inodes that the kernel remembers", inodes as u64),
             ("open_files", "Files that are open", self.table.len() as u64),
-            ("uncommitted_files", "Open files with something to commit", self.unsettled.load(Ordering::Relaxed) as u64),
-            ("staging_bytes", "Bytes on the staging disk that the store has not", self.segments.staging_bytes()),
-            ("read_bytes_total", "Bytes that programs have read, but for what the kernel had", traffic(read)),
+            ("uncommitted_files", "Files with uncommitted changes", self.uncommitted.load(Ordering::Relaxed) as u64),
+            ("staging_bytes", "Bytes on the staging disk that wait for upload", self.segments.staging_bytes()),
+            ("read_bytes_total", "Bytes that programs have read, without page cache hits", traffic(read)),
             ("written_bytes_total", "Bytes that programs have written", traffic(written)),
-            ("fetched_bytes_total", "Bytes that the store has sent", traffic(fetched)),
-            ("stored_bytes_total", "Bytes that the store has taken", traffic(stored)),
+            ("fetched_bytes_total", "Bytes downloaded from the store", traffic(fetched)),
+            ("stored_bytes_total", "Bytes uploaded to the store", traffic(stored)),
         ];
         for (name, help, value) in all {
             page.number(name, help, value);

@@ -1,40 +1,41 @@
-//! An open file: the state that all handles of an inode share, and the failures to tell them.
+//! One open file: the state that all handles of an inode share, and the failures to report to them.
 //!
-//! Invariants: the state is never locked across a wait; commits of one inode are made one after the other.
+//! Invariants: the state is never locked across an await, and at most one commit is in progress.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use pando_types::{FsError, InodeId};
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::file::local::Local;
-use crate::file::prefetch::Streams;
-use crate::file::state::State;
+use crate::file::read::local_cache::CachedCopy;
+use crate::file::read::prefetch::ReadStreams;
+use crate::file::state::FileState;
 
-/// See the module.
+/// The shared part of all handles of an inode.
 pub(crate) struct OpenFile {
     pub(crate) inode: InodeId,
-    state: Mutex<State>,
-    /// Held while a commit is prepared and made.
+    state: Mutex<FileState>,
+    /// Held while a commit is prepared and submitted.
     pub(crate) committing: Arc<tokio::sync::Mutex<()>>,
-    pub(crate) streams: Mutex<Streams>,
-    pub(crate) local: Mutex<Option<Local>>,
-    /// Its bytes may be committed while they are on the staging disk.
+    pub(crate) streams: Mutex<ReadStreams>,
+    pub(crate) local: Mutex<Option<CachedCopy>>,
+    /// The file's bytes may be committed while they are only on the staging disk.
     pub(crate) is_staged: AtomicBool,
     failure: Mutex<Option<FsError>>,
     failures: AtomicU64,
-    /// The last failure that a caller by name (rename, link) was told of.
-    pub(crate) told_by_name: AtomicU64,
-    /// There was a failure after the last good commit, and nothing was written since: nothing is tried behind the user's back.
+    /// The number of the last failure that was reported to an operation by name (rename, link).
+    pub(crate) reported_by_name: AtomicU64,
+    /// There was a failure, and no write or successful commit since. Write-back skips such a file.
     failing: AtomicBool,
-    /// Whether this file is counted in `unsettled`.
+    /// Whether this file is counted in `uncommitted`.
     counted: AtomicBool,
-    /// Files with something to commit, of the whole client.
-    unsettled: Arc<AtomicUsize>,
+    /// The number of the client's files that have uncommitted changes.
+    uncommitted: Arc<AtomicUsize>,
 }
 
 impl OpenFile {
-    pub(crate) fn new(inode: InodeId, state: State, unsettled: Arc<AtomicUsize>) -> OpenFile {
+    pub(crate) fn new(inode: InodeId, state: FileState, uncommitted: Arc<AtomicUsize>) -> OpenFile {
         OpenFile {
             inode,
             state: Mutex::new(state),
@@ -44,22 +45,22 @@ impl OpenFile {
             is_staged: AtomicBool::new(false),
             failure: Mutex::default(),
             failures: AtomicU64::new(0),
-            told_by_name: AtomicU64::new(0),
+            reported_by_name: AtomicU64::new(0),
             failing: AtomicBool::new(false),
             counted: AtomicBool::new(false),
-            unsettled,
+            uncommitted,
         }
     }
 
-    /// Looks at or changes the state.
-    pub(crate) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    /// Runs `act` on the locked state, and updates the count of uncommitted files.
+    pub(crate) fn with<T>(&self, act: impl FnOnce(&mut FileState) -> T) -> T {
         let mut state = self.lock();
         let result = act(&mut state);
-        let unsettled = !state.is_clean() || state.lost;
-        if self.counted.swap(unsettled, Ordering::Relaxed) != unsettled {
-            match unsettled {
-                true => self.unsettled.fetch_add(1, Ordering::Relaxed),
-                false => self.unsettled.fetch_sub(1, Ordering::Relaxed),
+        let uncommitted = !state.is_clean() || state.lost;
+        if self.counted.swap(uncommitted, Ordering::Relaxed) != uncommitted {
+            match uncommitted {
+                true => self.uncommitted.fetch_add(1, Ordering::Relaxed),
+                false => self.uncommitted.fetch_sub(1, Ordering::Relaxed),
             };
         }
         result
@@ -70,63 +71,61 @@ impl OpenFile {
         !self.counted.load(Ordering::Relaxed)
     }
 
-    /// Failures so far.
+    /// The number of failures so far.
     pub(crate) fn failures(&self) -> u64 {
         self.failures.load(Ordering::Acquire)
     }
 
-    /// Something went wrong in the background or in a commit: every handle will be told.
+    /// Records a failed upload or commit. Every handle reports it once.
     pub(crate) fn fail(&self, error: &FsError) {
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.clone());
+        *self.failure.lock() = Some(error.clone());
         self.failing.store(true, Ordering::Release);
         self.failures.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// A commit was made: whoever asks by name need not be told of what went wrong before.
+    /// A commit succeeded, so operations by name need not report earlier failures.
     pub(crate) fn recovered(&self) {
-        self.told_by_name.fetch_max(self.failures(), Ordering::AcqRel);
-        self.try_on();
+        self.reported_by_name.fetch_max(self.failures(), Ordering::AcqRel);
+        self.clear_failing();
     }
 
-    /// The program goes on although it was told.
-    pub(crate) fn try_on(&self) {
+    /// Allows write-back again after a failure.
+    pub(crate) fn clear_failing(&self) {
         self.failing.store(false, Ordering::Release);
     }
 
-    /// Whether the last thing tried went wrong.
+    /// Whether there was a failure, and no write or successful commit since.
     pub(crate) fn is_failing(&self) -> bool {
         self.failing.load(Ordering::Acquire)
     }
 
-    /// Whether a commit is being prepared or made.
     pub(crate) fn is_committing(&self) -> bool {
         self.committing.try_lock().is_err()
     }
 
-    /// Returns the last failure if it is newer than what `told` says, and notes that it was told.
-    pub(crate) fn tell(&self, told: &AtomicU64) -> Result<(), FsError> {
+    /// Returns the last failure if its number is higher than `reported`, and updates `reported`.
+    pub(crate) fn report_failure(&self, reported: &AtomicU64) -> Result<(), FsError> {
         let failures = self.failures();
-        if told.fetch_max(failures, Ordering::AcqRel) < failures {
+        if reported.fetch_max(failures, Ordering::AcqRel) < failures {
             return Err(self.last_failure());
         }
         Ok(())
     }
 
-    /// The last failure.
     pub(crate) fn last_failure(&self) -> FsError {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure = self.failure.lock();
         failure.clone().unwrap_or_else(|| FsError::unavailable("bytes written to this file were lost"))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, FileState> {
+        self.state.lock()
     }
 }
 
 impl Drop for OpenFile {
     fn drop(&mut self) {
         if self.counted.load(Ordering::Relaxed) {
-            self.unsettled.fetch_sub(1, Ordering::Relaxed);
+            self.uncommitted.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }

@@ -1,51 +1,54 @@
-//! Where segments are: on the staging disk of this machine, or in the store.
+//! Reads and writes segments wherever they are: on this machine's staging disk or in the store.
 //!
-//! Not here: the staging disk itself (`staging.rs`).
+//! Not here: the staging disk itself (`segments/staging.rs`).
+
+pub(crate) mod staging;
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store};
 use pando_types::{FsError, InodeId, SegmentId, SessionId};
+use tokio::sync::mpsc;
 
 use crate::cache::recent::Recent;
 use crate::file::Files;
 use crate::file::metrics::{Traffic, count};
-use crate::file::staging::StagingArea;
+use crate::file::segments::staging::StagingArea;
 
-/// Segments of a file that are looked for at the same time.
+/// The limit of concurrent checks whether the segments of a file are stored.
 const CHECKS_PARALLEL_MAX: usize = 8;
-/// Segments that are not looked for again: files of one tree share them.
-const STORED_KNOWN: usize = 4096;
-/// How often a segment is looked for that a network file system may not show yet.
+/// How many segments are remembered as stored. The files of one tree often share segments.
+const STORED_REMEMBERED: usize = 4096;
+/// How often to check for a segment that a network file system may not show yet.
 const APPEAR_INTERVAL: Duration = Duration::from_millis(200);
-/// After a wait in vain, segments of the same session are not waited for during this time: a lost
-/// staging disk takes many with it.
+/// After one segment failed to appear, reads do not wait for other segments of its session for this
+/// long. A lost staging disk loses many segments at once.
 const LOST_TIME: Duration = Duration::from_secs(600);
-/// Sessions for which that is remembered.
-const LOST_KNOWN: usize = 256;
+/// How many sessions with lost segments are remembered.
+const LOST_REMEMBERED: usize = 256;
 
 /// Committed bytes that are not in the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unstored {
-    /// They are on a disk of the machine that wrote them.
+    /// Bytes on the staging disk of the machine that wrote them.
     pub staged: u64,
-    /// They are nowhere, and nobody has them on the way.
+    /// Bytes that are not on any known staging disk either.
     pub lost: u64,
 }
 
-enum Place {
+enum StoredAt {
     Store,
-    Disk,
+    StagingDisk,
     Nowhere,
 }
 
-/// See the module.
+/// The object store together with the optional staging disk.
 #[derive(Clone)]
 pub(crate) struct Segments {
     pub(crate) store: Store,
@@ -61,12 +64,13 @@ impl Segments {
             store,
             staging,
             traffic,
-            stored: Arc::new(Recent::new(STORED_KNOWN)),
-            lost: Arc::new(Recent::new(LOST_KNOWN)),
+            stored: Arc::new(Recent::new(STORED_REMEMBERED)),
+            lost: Arc::new(Recent::new(LOST_REMEMBERED)),
         }
     }
 
-    /// Makes a segment durable: if it may be `staged`, on the staging disk if there is room.
+    /// Makes a segment durable: on the staging disk if `staged` is set and the disk has space,
+    /// otherwise in the store.
     pub(crate) async fn put(&self, id: SegmentId, object: Vec<Bytes>, staged: bool) -> Result<(), SegmentError> {
         if staged
             && let Some(staging) = &self.staging
@@ -93,7 +97,7 @@ impl Segments {
     pub(crate) async fn read_around(&self, id: SegmentId, range: Range<u64>) -> Result<(u64, Bytes), SegmentError> {
         if let Some(disk) = self.disk(id) {
             match disk.read_around(id, range.clone()).await {
-                // It was stored meanwhile.
+                // The segment has moved to the store meanwhile.
                 Err(SegmentError::Missing { .. }) => {}
                 done => return done,
             }
@@ -111,12 +115,12 @@ impl Segments {
     /// As [`Store::delete`].
     pub(crate) async fn delete(&self, id: SegmentId) -> Result<(), SegmentError> {
         if let Some(staging) = &self.staging {
-            staging.forget(id).await;
+            staging.delete(id).await;
         }
         self.store.delete(id).await
     }
 
-    /// Puts a segment on the staging disk for its memory; false if that cannot be.
+    /// Writes a segment to the staging disk to free its memory. Returns whether that succeeded.
     pub(crate) async fn spill(&self, id: SegmentId, object: &[Bytes]) -> bool {
         match &self.staging {
             Some(staging) => staging.spill(id, object.to_vec()).await,
@@ -129,7 +133,7 @@ impl Segments {
         self.staging.as_ref().map_or(0, |staging| staging.bytes())
     }
 
-    /// Whether there is room for that.
+    /// Whether the staging disk has space for another segment.
     pub(crate) fn can_spill(&self) -> bool {
         self.staging.as_ref().is_some_and(|staging| staging.has_room())
     }
@@ -182,13 +186,13 @@ impl Files {
             let mut segments = HashMap::<SegmentId, u64>::new();
             page.extents.iter().for_each(|extent| *segments.entry(extent.segment).or_default() += extent.length);
             let found = stream::iter(segments)
-                .map(|(id, bytes)| async move { self.place(id).await.map(|place| (place, bytes)) });
+                .map(|(id, bytes)| async move { self.stored_at(id).await.map(|stored_at| (stored_at, bytes)) });
             let found: Vec<_> = found.buffer_unordered(CHECKS_PARALLEL_MAX).try_collect().await?;
-            for (place, bytes) in found {
-                match place {
-                    Place::Store => {}
-                    Place::Disk => sum.staged += bytes,
-                    Place::Nowhere => sum.lost += bytes,
+            for (stored_at, bytes) in found {
+                match stored_at {
+                    StoredAt::Store => {}
+                    StoredAt::StagingDisk => sum.staged += bytes,
+                    StoredAt::Nowhere => sum.lost += bytes,
                 }
             }
             match page.extents.last().filter(|_| page.more) {
@@ -199,18 +203,31 @@ impl Files {
     }
 
     /// Where a committed segment is.
-    async fn place(&self, id: SegmentId) -> Result<Place, FsError> {
+    async fn stored_at(&self, id: SegmentId) -> Result<StoredAt, FsError> {
         if self.segments.disk(id).is_some() {
-            return Ok(Place::Disk);
+            return Ok(StoredAt::StagingDisk);
         }
         if self.segments.is_stored(id).await? {
-            return Ok(Place::Store);
+            return Ok(StoredAt::Store);
         }
         if self.metadata.staged().await?.iter().any(|(session, _)| *session == id.session) {
-            return Ok(Place::Disk);
+            return Ok(StoredAt::StagingDisk);
         }
-        // It was stored between the two questions, or never will be.
+        // The upload either finished between the two checks, or will never happen.
         let is_stored = self.segments.is_stored(id).await? || self.segments.appears(id).await?;
-        Ok(if is_stored { Place::Store } else { Place::Nowhere })
+        Ok(if is_stored { StoredAt::Store } else { StoredAt::Nowhere })
     }
 }
+
+/// Deletes segments whose bytes were overwritten or truncated before they were committed.
+pub(super) async fn delete_unused(files: Weak<Files>, mut unused: mpsc::Receiver<SegmentId>) {
+    while let Some(segment) = unused.recv().await {
+        let Some(segments) = files.upgrade().map(|f| f.segments.clone()) else { return };
+        if let Err(error) = segments.delete(segment).await {
+            tracing::debug!(%segment, %error, "an unused segment is left to the collector");
+        }
+    }
+}
+
+#[cfg(test)]
+mod staging_test;

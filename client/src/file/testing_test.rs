@@ -1,7 +1,7 @@
-//! Doubles for the tests of open files: a metadata server that keeps files in memory, and pseudo-random numbers.
+//! Support for tests of open files: a fake metadata server, and pseudo-random numbers.
 //!
-//! The server carries commits out as the words of [`FileCommit`] say, by simpler means than the client's own content map,
-//! and refuses what no client may send.
+//! The server applies commits as [`FileCommit`] specifies, with simpler code than the client's
+//! content map. It panics on a commit that no client may send.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -61,35 +61,35 @@ pub(crate) fn attr(inode: InodeId) -> Attr {
     }
 }
 
-/// A file of the server: where each range is, later ones over earlier ones.
+/// A file on the fake server.
 #[derive(Clone)]
-struct Record {
+struct FakeFile {
     attr: Attr,
     inline: Vec<u8>,
     extents: Vec<Extent>,
 }
 
-/// See the module.
+/// A metadata server that keeps files in memory.
 #[derive(Default)]
-pub(crate) struct Server {
-    files: Mutex<HashMap<InodeId, Record>>,
+pub(crate) struct FakeServer {
+    files: Mutex<HashMap<InodeId, FakeFile>>,
     sequence: AtomicU64,
     segments: Mutex<HashSet<SegmentId>>,
     pub(crate) commits: AtomicU64,
     pub(crate) pages: AtomicU64,
     pub(crate) released: Mutex<Vec<InodeId>>,
-    /// The next commits are answered so: `false` without being carried out, `true` although they were.
-    pub(crate) broken: Mutex<Vec<bool>>,
+    /// One value for each coming commit that gets no answer: whether the commit is applied anyway.
+    pub(crate) unanswered: Mutex<Vec<bool>>,
     /// Extents in one page; 0 is no limit.
     pub(crate) page: AtomicU64,
-    /// What it was told of staging disks.
+    /// The registered staging disks.
     pub(crate) staged: Mutex<BTreeMap<SessionId, String>>,
 }
 
-impl Server {
+impl FakeServer {
     pub(crate) fn create(&self, inode: InodeId) -> Attr {
         let attr = attr(inode);
-        let record = Record { attr: attr.clone(), inline: Vec::new(), extents: Vec::new() };
+        let record = FakeFile { attr: attr.clone(), inline: Vec::new(), extents: Vec::new() };
         self.files.lock().unwrap().insert(inode, record);
         attr
     }
@@ -98,7 +98,7 @@ impl Server {
         self.files.lock().unwrap()[&inode].attr.clone()
     }
 
-    /// Segments that files refer to.
+    /// The segments that a file refers to.
     pub(crate) fn segments_of(&self, inode: InodeId) -> HashSet<SegmentId> {
         self.files.lock().unwrap()[&inode].extents.iter().map(|e| e.segment).collect()
     }
@@ -107,7 +107,7 @@ impl Server {
         self.files.lock().unwrap()[&inode].inline.clone()
     }
 
-    fn carry_out(&self, commit: &Commit) -> Vec<Result<Attr, Errno>> {
+    fn apply_all(&self, commit: &Commit) -> Vec<Result<Attr, Errno>> {
         assert!(commit.files.len() <= FILES_PER_COMMIT_MAX && commit.segments.len() <= EXTENTS_PER_COMMIT_MAX);
         let mut known = self.segments.lock().unwrap();
         for segment in &commit.segments {
@@ -147,7 +147,7 @@ impl Server {
     }
 }
 
-fn apply(record: &mut Record, file: &FileCommit) {
+fn apply(record: &mut FakeFile, file: &FileCommit) {
     let before = (record.attr.size, record.inline.clone(), record.extents.clone());
     if let Some(cut) = file.cut {
         clear(record, cut, u64::MAX);
@@ -189,7 +189,7 @@ fn apply(record: &mut Record, file: &FileCommit) {
     }
 }
 
-fn put(record: &mut Record, extents: impl Iterator<Item = Extent>) {
+fn put(record: &mut FakeFile, extents: impl Iterator<Item = Extent>) {
     for extent in extents {
         clear(record, extent.offset, extent.end());
         record.extents.push(extent);
@@ -197,7 +197,7 @@ fn put(record: &mut Record, extents: impl Iterator<Item = Extent>) {
     }
 }
 
-fn clear(record: &mut Record, from: u64, to: u64) {
+fn clear(record: &mut FakeFile, from: u64, to: u64) {
     let rest = |e: &Extent| [e.clip(0, from), e.clip(to, u64::MAX)].into_iter().flatten().collect::<Vec<_>>();
     record.extents = record.extents.iter().flat_map(rest).collect();
     let end = to.min(record.inline.len() as u64) as usize;
@@ -209,7 +209,7 @@ fn clear(record: &mut Record, from: u64, to: u64) {
     }
 }
 
-impl Metadata for Server {
+impl Metadata for FakeServer {
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>> {
         self.pages.fetch_add(1, Ordering::Relaxed);
         let record = self.files.lock().unwrap().get(&inode).cloned();
@@ -229,9 +229,9 @@ impl Metadata for Server {
         Box::pin(async move {
             tokio::task::yield_now().await;
             self.commits.fetch_add(1, Ordering::Relaxed);
-            let broken = self.broken.lock().unwrap().pop();
-            let results = if broken == Some(false) { Vec::new() } else { self.carry_out(&commit) };
-            match broken {
+            let unanswered = self.unanswered.lock().unwrap().pop();
+            let results = if unanswered == Some(false) { Vec::new() } else { self.apply_all(&commit) };
+            match unanswered {
                 Some(_) => Err(FsError::unavailable("no answer")),
                 None => Ok(results),
             }
@@ -248,10 +248,10 @@ impl Metadata for Server {
         Box::pin(async move { Ok(SegmentId { session: SessionId(1), sequence }) })
     }
 
-    fn stage(&self, session: SessionId, place: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
+    fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
         let mut staged = self.staged.lock().unwrap();
         match is_stored {
-            false => drop(staged.insert(session, place)),
+            false => drop(staged.insert(session, location)),
             true => drop(staged.remove(&session)),
         }
         Box::pin(async { Ok(()) })
@@ -267,17 +267,17 @@ impl Metadata for Server {
     }
 }
 
-/// Carries out a commit, for a double of a whole server.
-pub(crate) async fn commit(server: &Server, commit: Commit) -> Committed {
+/// Applies a commit, for fakes that wrap this server.
+pub(crate) async fn commit(server: &FakeServer, commit: Commit) -> Committed {
     Metadata::commit(server, commit).await
 }
 
-/// A page of a content map, for a double of a whole server.
-pub(crate) async fn content(server: &Server, inode: InodeId, offset: u64) -> Result<Content, FsError> {
+/// A page of a content map, for fakes that wrap this server.
+pub(crate) async fn content(server: &FakeServer, inode: InodeId, offset: u64) -> Result<Content, FsError> {
     Metadata::content(server, inode, offset).await
 }
 
-/// A store in a directory, with faults to come and retries that do not wait long.
+/// A store in a directory, with fault injection and short retry pauses.
 pub(crate) async fn store(directory: &std::path::Path) -> (Store, Faults) {
     let url = format!("file://{}", directory.display());
     let config = StoreConfig { url, s3_endpoint: None, cluster: "test".into() };
@@ -288,7 +288,7 @@ pub(crate) async fn store(directory: &std::path::Path) -> (Store, Faults) {
     (store, faults)
 }
 
-/// Shares a server between clients.
-pub(crate) fn server() -> Arc<Server> {
+/// A server that several clients can share.
+pub(crate) fn server() -> Arc<FakeServer> {
     Arc::default()
 }

@@ -1,22 +1,28 @@
-//! The budget: every byte of file data that the client keeps is granted here first.
+//! The memory budget. Every byte of file data that the client holds is granted here first.
 //!
-//! Not here: which buffers are given back under pressure (`file/reclaim.rs`). Invariants: nothing is granted beyond the limit, which may be
-//! lowered below what is in use, but for reads in progress: they always have the reserve among themselves, so that neither a full write
-//! buffer nor a lower limit can stop them; grants of one kind are first come, first served; every wait ends, at the latest at its deadline.
+//! Not here: which buffers are freed under pressure (`file/reclaim.rs`).
+//!
+//! Invariants:
+//! - Nothing is granted beyond the limit, which may be lowered below the bytes in use. The
+//!   exception is the read reserve: reads in progress can always use it, so that neither full write
+//!   buffers nor a lower limit can stop them.
+//! - Requests of one purpose are served in order.
+//! - Every wait has a deadline.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use pando_metrics::Wait;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
-/// What memory is for.
+/// The use of requested memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Written bytes and look-ahead: all but the reserve.
-    Keep,
-    /// A block of which a read wants a part: may use the reserve too.
+    /// Written or prefetched bytes. They may not use the read reserve.
+    Buffer,
+    /// A block of which a read needs only a part. It may use the read reserve.
     Spare,
     /// The answer of a read in progress.
     Read,
@@ -25,49 +31,49 @@ pub(crate) enum Purpose {
 /// A wait for memory was longer than its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no buffer memory became free in time; the object store may be slow or out of order")]
-pub(crate) struct OutOfTime;
+pub(crate) struct MemoryTimeout;
 
-/// See the module.
+/// The memory budget of one client.
 pub(crate) struct Budget {
-    state: Mutex<State>,
-    /// Somebody waits: memory should be given back.
+    state: Mutex<BudgetState>,
+    /// Notified when memory should be freed.
     pub(crate) pressure: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct BudgetState {
     limit: u64,
-    /// Of the limit: for reads alone.
+    /// The part of `limit` that only reads may use.
     reserve: u64,
     used: u64,
-    /// Of it: by reads in progress.
+    /// The part of `used` that reads in progress hold.
     reading: u64,
     peak: u64,
-    keep: VecDeque<Waiter>,
-    read: VecDeque<Waiter>,
+    waiting_buffers: VecDeque<Waiter>,
+    waiting_reads: VecDeque<Waiter>,
 }
 
 struct Waiter {
     bytes: u64,
-    granted: oneshot::Sender<Grant>,
+    granted: oneshot::Sender<MemoryGrant>,
 }
 
-/// Bytes that may be used; given back when dropped.
-pub(crate) struct Grant {
+/// Granted memory. It returns to the budget when this is dropped.
+pub(crate) struct MemoryGrant {
     budget: Arc<Budget>,
     bytes: u64,
     is_read: bool,
 }
 
 impl Budget {
-    /// A budget of `limit` bytes, of which `reserve` are for reads alone.
+    /// A budget of `limit` bytes, of which only reads may use `reserve`.
     pub(crate) fn new(limit: u64, reserve: u64) -> Arc<Budget> {
         assert!(reserve < limit, "writes need memory too");
-        let state = State { limit, reserve, ..State::default() };
+        let state = BudgetState { limit, reserve, ..BudgetState::default() };
         Arc::new(Budget { state: Mutex::new(state), pressure: Notify::new() })
     }
 
-    /// Another limit from now on. What is in use beyond it is asked back, never taken.
+    /// Changes the limit. Existing grants stay valid, and reclaim is asked to free any excess.
     pub(crate) fn set_limit(self: &Arc<Self>, limit: u64, reserve: u64) {
         assert!(reserve < limit, "writes need memory too");
         {
@@ -78,27 +84,27 @@ impl Budget {
         self.pressure.notify_one();
     }
 
-    /// Takes memory if it is free and nobody waits for it.
-    pub(crate) fn try_take(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Option<Grant> {
+    /// Takes memory if it is free and no earlier request waits for it.
+    pub(crate) fn try_take(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Option<MemoryGrant> {
         let mut state = self.lock();
         let first = match purpose {
-            Purpose::Keep => state.keep.is_empty() && state.read.is_empty(),
-            Purpose::Spare | Purpose::Read => state.read.is_empty(),
+            Purpose::Buffer => state.waiting_buffers.is_empty() && state.waiting_reads.is_empty(),
+            Purpose::Spare | Purpose::Read => state.waiting_reads.is_empty(),
         };
         (first && state.fits(purpose, bytes)).then(|| self.grant(&mut state, purpose, bytes))
     }
 
-    /// Takes memory, after those who came before. More than could ever be granted is refused at once.
+    /// Waits for memory behind earlier requests. A request that can never fit fails at once.
     pub(crate) async fn take(
         self: &Arc<Self>,
         purpose: Purpose,
         bytes: u64,
         wait: Duration,
-    ) -> Result<Grant, OutOfTime> {
+    ) -> Result<MemoryGrant, MemoryTimeout> {
         let granted = {
             let mut state = self.lock();
-            if bytes > state.most(purpose) {
-                return Err(OutOfTime);
+            if bytes > state.limit_for(purpose) {
+                return Err(MemoryTimeout);
             }
             let queue = state.queue(purpose);
             let (sender, granted) = oneshot::channel();
@@ -107,52 +113,53 @@ impl Budget {
         };
         self.serve();
         self.pressure.notify_one();
-        // A grant that arrives in the same moment lies in the channel and is given back with it.
+        // A grant that arrives just after the timeout is dropped with the channel, and so is
+        // returned.
         match Wait::Memory.during(tokio::time::timeout(wait, granted)).await {
             Ok(Ok(grant)) => Ok(grant),
             _ => {
                 self.serve();
-                Err(OutOfTime)
+                Err(MemoryTimeout)
             }
         }
     }
 
-    /// Whether somebody waits, or more is in use than shall be.
+    /// Whether a request is waiting, or usage is above the limit.
     pub(crate) fn is_short(&self) -> bool {
         let state = self.lock();
-        !state.keep.is_empty() || !state.read.is_empty() || state.used > state.limit
+        !state.waiting_buffers.is_empty() || !state.waiting_reads.is_empty() || state.used > state.limit
     }
 
-    /// The most that can be in use for this purpose.
-    pub(crate) fn most(&self, purpose: Purpose) -> u64 {
-        self.lock().most(purpose)
+    /// The limit for this purpose.
+    pub(crate) fn limit_for(&self, purpose: Purpose) -> u64 {
+        self.lock().limit_for(purpose)
     }
 
-    /// The most that may be granted now.
     pub(crate) fn limit(&self) -> u64 {
         self.lock().limit
     }
 
-    /// Bytes granted now, and the most that ever were.
+    /// The bytes that are granted now, and their peak.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let state = self.lock();
         (state.used, state.peak)
     }
 
-    fn grant(self: &Arc<Self>, state: &mut State, purpose: Purpose, bytes: u64) -> Grant {
+    fn grant(self: &Arc<Self>, state: &mut BudgetState, purpose: Purpose, bytes: u64) -> MemoryGrant {
         let is_read = purpose == Purpose::Read;
         state.used += bytes;
         state.reading += if is_read { bytes } else { 0 };
         state.peak = state.peak.max(state.used);
-        Grant { budget: self.clone(), bytes, is_read }
+        MemoryGrant { budget: self.clone(), bytes, is_read }
     }
 
-    /// Grants to those who wait what has become free. Grants that nobody takes any more are dropped outside the lock.
+    /// Grants free memory to waiting requests. Grants for cancelled requests are dropped outside
+    /// the lock.
     fn serve(self: &Arc<Self>) {
         let mut refused = Vec::new();
         loop {
             let mut state = self.lock();
-            for purpose in [Purpose::Read, Purpose::Keep] {
+            for purpose in [Purpose::Read, Purpose::Buffer] {
                 loop {
                     let queue = state.queue(purpose);
                     while queue.front().is_some_and(|w| w.granted.is_closed()) {
@@ -168,7 +175,7 @@ impl Budget {
                     }
                 }
             }
-            refused.iter_mut().for_each(|grant| state.take_back(grant));
+            refused.iter_mut().for_each(|grant| state.release(grant));
             if refused.is_empty() {
                 return;
             }
@@ -177,25 +184,25 @@ impl Budget {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BudgetState> {
+        self.state.lock()
     }
 }
 
-impl State {
-    fn most(&self, purpose: Purpose) -> u64 {
+impl BudgetState {
+    fn limit_for(&self, purpose: Purpose) -> u64 {
         match purpose {
-            Purpose::Keep => self.limit - self.reserve,
+            Purpose::Buffer => self.limit - self.reserve,
             Purpose::Spare | Purpose::Read => self.limit,
         }
     }
 
     fn fits(&self, purpose: Purpose, bytes: u64) -> bool {
         let is_reserved = purpose == Purpose::Read && self.reading + bytes <= self.reserve;
-        is_reserved || self.used + bytes <= self.most(purpose)
+        is_reserved || self.used + bytes <= self.limit_for(purpose)
     }
 
-    fn take_back(&mut self, grant: &mut Grant) {
+    fn release(&mut self, grant: &mut MemoryGrant) {
         let bytes = std::mem::take(&mut grant.bytes);
         self.used -= bytes;
         self.reading -= if grant.is_read { bytes } else { 0 };
@@ -203,37 +210,36 @@ impl State {
 
     fn queue(&mut self, purpose: Purpose) -> &mut VecDeque<Waiter> {
         match purpose {
-            Purpose::Keep => &mut self.keep,
-            Purpose::Spare | Purpose::Read => &mut self.read,
+            Purpose::Buffer => &mut self.waiting_buffers,
+            Purpose::Spare | Purpose::Read => &mut self.waiting_reads,
         }
     }
 }
 
-impl Grant {
-    /// A grant of nothing, to which others are added.
-    pub(crate) fn none(budget: &Arc<Budget>) -> Grant {
-        Grant { budget: budget.clone(), bytes: 0, is_read: false }
+impl MemoryGrant {
+    /// An empty grant.
+    pub(crate) fn none(budget: &Arc<Budget>) -> MemoryGrant {
+        MemoryGrant { budget: budget.clone(), bytes: 0, is_read: false }
     }
 
-    /// Bytes of it.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Adds another grant of the same budget and kind.
-    pub(crate) fn merge(&mut self, mut other: Grant) {
+    pub(crate) fn merge(&mut self, mut other: MemoryGrant) {
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
-    /// Takes `bytes` (at most all) out of it.
-    pub(crate) fn split(&mut self, bytes: u64) -> Grant {
+    /// Moves up to `bytes` into a new grant.
+    pub(crate) fn split(&mut self, bytes: u64) -> MemoryGrant {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        Grant { budget: self.budget.clone(), bytes, is_read: self.is_read }
+        MemoryGrant { budget: self.budget.clone(), bytes, is_read: self.is_read }
     }
 }
 
-impl Drop for Grant {
+impl Drop for MemoryGrant {
     fn drop(&mut self) {
         if self.bytes == 0 {
             return;
@@ -241,8 +247,8 @@ impl Drop for Grant {
         let waiting = {
             let budget = self.budget.clone();
             let mut state = budget.lock();
-            state.take_back(self);
-            !state.keep.is_empty() || !state.read.is_empty()
+            state.release(self);
+            !state.waiting_buffers.is_empty() || !state.waiting_reads.is_empty()
         };
         if waiting {
             self.budget.serve();
@@ -260,46 +266,46 @@ mod tests {
     #[tokio::test]
     async fn first_come_first_served_and_never_over_the_limit() {
         let budget = Budget::new(100, 20);
-        let first = budget.try_take(Purpose::Keep, 80).unwrap();
-        assert!(budget.try_take(Purpose::Keep, 1).is_none());
+        let first = budget.try_take(Purpose::Buffer, 80).unwrap();
+        assert!(budget.try_take(Purpose::Buffer, 1).is_none());
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
         for bytes in [70, 1, 5] {
             let (budget, order) = (budget.clone(), order.clone());
             tasks.push(tokio::spawn(async move {
-                let grant = budget.take(Purpose::Keep, bytes, LONG).await.unwrap();
-                order.lock().unwrap().push(bytes);
+                let grant = budget.take(Purpose::Buffer, bytes, LONG).await.unwrap();
+                order.lock().push(bytes);
                 drop(grant);
             }));
             tokio::task::yield_now().await;
         }
         assert!(budget.is_short());
-        assert!(budget.try_take(Purpose::Keep, 0).is_none(), "others wait");
+        assert!(budget.try_take(Purpose::Buffer, 0).is_none(), "others wait");
         assert!(budget.try_take(Purpose::Read, 20).is_some(), "the reserve is there for reads");
         drop(first);
         for task in tasks {
             task.await.unwrap();
         }
-        assert_eq!(*order.lock().unwrap(), [70, 1, 5]);
+        assert_eq!(*order.lock(), [70, 1, 5]);
         let (used, peak) = budget.usage();
         assert_eq!(used, 0);
         assert!(peak <= 100);
     }
 
     #[tokio::test]
-    async fn a_wait_ends_and_leaves_nothing_behind() {
+    async fn timed_out_request_leaks_no_memory() {
         let budget = Budget::new(100, 20);
-        let grant = budget.try_take(Purpose::Keep, 80).unwrap();
-        assert_eq!(budget.take(Purpose::Keep, 10, SOON).await.err(), Some(OutOfTime));
-        assert_eq!(budget.take(Purpose::Keep, 81, LONG).await.err(), Some(OutOfTime), "can never be granted");
+        let grant = budget.try_take(Purpose::Buffer, 80).unwrap();
+        assert_eq!(budget.take(Purpose::Buffer, 10, SOON).await.err(), Some(MemoryTimeout));
+        assert_eq!(budget.take(Purpose::Buffer, 81, LONG).await.err(), Some(MemoryTimeout), "can never be granted");
         assert!(!budget.is_short());
         drop(grant);
         assert_eq!(budget.usage().0, 0);
-        let mut all = budget.take(Purpose::Keep, 80, SOON).await.unwrap();
+        let mut all = budget.take(Purpose::Buffer, 80, SOON).await.unwrap();
         let part = all.split(30);
         drop(all);
         assert_eq!(budget.usage().0, 30);
-        let mut sum = Grant::none(&budget);
+        let mut sum = MemoryGrant::none(&budget);
         sum.merge(part);
         assert_eq!(sum.bytes(), 30);
         drop(sum);
@@ -307,19 +313,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lower_limit_asks_for_memory_back_and_a_higher_one_serves() {
+    async fn lower_limit_causes_shortage_and_higher_limit_serves_waiters() {
         let budget = Budget::new(100, 10);
-        let mut held = budget.try_take(Purpose::Keep, 90).unwrap();
+        let mut held = budget.try_take(Purpose::Buffer, 90).unwrap();
         budget.set_limit(50, 5);
         assert!(budget.is_short() && budget.try_take(Purpose::Spare, 1).is_none());
-        let reading = budget.try_take(Purpose::Read, 5).expect("reads have the reserve all the same");
+        let reading = budget.try_take(Purpose::Read, 5).expect("reads can still use the reserve");
         assert!(budget.try_take(Purpose::Read, 1).is_none());
         drop(reading);
         drop(held.split(60));
-        assert!(!budget.is_short() && budget.try_take(Purpose::Keep, 20).is_none());
+        assert!(!budget.is_short() && budget.try_take(Purpose::Buffer, 20).is_none());
         let waiting = tokio::spawn({
             let budget = budget.clone();
-            async move { budget.take(Purpose::Keep, 45, LONG).await.map(|grant| grant.bytes()) }
+            async move { budget.take(Purpose::Buffer, 45, LONG).await.map(|grant| grant.bytes()) }
         });
         tokio::task::yield_now().await;
         budget.set_limit(100, 10);
@@ -327,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_takers_share_and_all_finish() {
+    async fn concurrent_requests_all_finish_within_the_limit() {
         let budget = Budget::new(1000, 100);
         let tasks: Vec<_> = (0..200u64)
             .map(|n| {
@@ -335,7 +341,7 @@ mod tests {
                 tokio::spawn(async move {
                     for round in 0..20 {
                         let bytes = 1 + (n * 7 + round * 13) % 400;
-                        let grant = budget.take(Purpose::Keep, bytes, LONG).await.unwrap();
+                        let grant = budget.take(Purpose::Buffer, bytes, LONG).await.unwrap();
                         tokio::task::yield_now().await;
                         drop(grant);
                     }

@@ -1,80 +1,85 @@
-//! The control groups around a process: which has the least room (cgroup-v2.rst; cgroup-v1/memory.rst).
+//! Finds and reads the memory control groups of a process (see the kernel's cgroup-v2.rst and
+//! cgroup-v1/memory.rst).
 //!
-//! Invariants: both versions are read; without a limit there is no group; memory that the kernel
-//! can drop (clean file pages, reclaimable slab) does not count as used.
+//! Invariants:
+//! - Both cgroup versions are supported.
+//! - A group without a limit is ignored.
+//! - Memory that the kernel can drop (clean file pages, reclaimable slab) does not count as used.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-use crate::memory::pressure::Group;
+use crate::memory::pressure::GroupSample;
 
-/// "No limit" of version 1 is the largest multiple of a page.
+/// Version 1 shows "no limit" as a number above this.
 const UNLIMITED_BYTES: u64 = 1 << 60;
 
-/// A group's folder, and how its files are called.
+/// A group's folder, with the file names of its cgroup version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Folder {
+pub(crate) struct GroupFolder {
     path: PathBuf,
-    names: &'static Names,
+    names: &'static FileNames,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Names {
-    /// The smallest counts: above `memory.high` a group is throttled.
+struct FileNames {
+    /// The smallest of these limits counts, because a group is throttled above `memory.high`.
     limits: &'static [&'static str],
     used: &'static str,
-    /// Of lines in `memory.stat`: file pages, and those of them that must be written first.
-    clean: [&'static str; 2],
+    /// Keys in `memory.stat`. `file_pages` counts all file pages, `dirty` those that must be
+    /// written.
+    file_pages: [&'static str; 2],
     dirty: [&'static str; 2],
     /// The line for dentries and inodes; version 1 has none.
     slab: Option<&'static str>,
     killed: &'static str,
 }
 
-const V1: Names = Names {
+const V1: FileNames = FileNames {
     limits: &["memory.limit_in_bytes"],
     used: "memory.usage_in_bytes",
-    clean: ["total_inactive_file", "total_active_file"],
+    file_pages: ["total_inactive_file", "total_active_file"],
     dirty: ["total_dirty", "total_writeback"],
     slab: None,
     killed: "memory.oom_control",
 };
 
-const V2: Names = Names {
+const V2: FileNames = FileNames {
     limits: &["memory.max", "memory.high"],
     used: "memory.current",
-    clean: ["inactive_file", "active_file"],
+    file_pages: ["inactive_file", "active_file"],
     dirty: ["file_dirty", "file_writeback"],
     slab: Some("slab_reclaimable"),
     killed: "memory.events",
 };
 
-/// Where a process is, as long as it stays there: the list of mounts can be long.
+/// The control groups of a process. Their folder is cached until the process moves to another
+/// group, because the mount table can be long.
 #[derive(Debug)]
-pub(crate) struct Groups {
-    /// Its file of `/proc`.
+pub(crate) struct ProcessGroups {
+    /// The path `/proc/PID/cgroup`.
     process: PathBuf,
     groups: String,
-    found: Option<(Folder, PathBuf)>,
+    found: Option<(GroupFolder, PathBuf)>,
 }
 
-impl Groups {
-    /// Those around a process or thread, by its number, or `self`.
-    pub(crate) fn of(process: &str) -> Groups {
-        Groups { process: Path::new("/proc").join(process).join("cgroup"), groups: String::new(), found: None }
+impl ProcessGroups {
+    /// `process` is the id of a process or thread, or `self`.
+    pub(crate) fn of(process: &str) -> ProcessGroups {
+        ProcessGroups { process: Path::new("/proc").join(process).join("cgroup"), groups: String::new(), found: None }
     }
 
-    /// The group that has the least room; none if no group has a limit.
-    pub(crate) fn with_least_room(&mut self) -> Option<Folder> {
+    /// The group with the least free memory, or `None` if no group has a limit.
+    pub(crate) fn with_least_room(&mut self) -> Option<GroupFolder> {
         least_room(self.locate()?)
     }
 
     /// The group with the smallest limit, however full it is.
-    pub(crate) fn with_smallest_limit(&mut self) -> Option<Folder> {
-        limited(self.locate()?).min_by_key(Folder::limit_bytes)
+    pub(crate) fn with_smallest_limit(&mut self) -> Option<GroupFolder> {
+        limited(self.locate()?).min_by_key(GroupFolder::limit_bytes)
     }
 
-    fn locate(&mut self) -> Option<&(Folder, PathBuf)> {
+    fn locate(&mut self) -> Option<&(GroupFolder, PathBuf)> {
         let groups = read_to_string(&self.process).unwrap_or_default();
         if groups != self.groups {
             self.found = find(&groups, &read_to_string("/proc/self/mountinfo").unwrap_or_default());
@@ -84,8 +89,9 @@ impl Groups {
     }
 }
 
-/// The folder that `/proc/self/cgroup` names, by the mounts of `/proc/self/mountinfo`, with the folder at which its hierarchy is mounted.
-fn find(groups: &str, mounts: &str) -> Option<(Folder, PathBuf)> {
+/// The folder of a process's group and the mount point of its hierarchy, from the texts of
+/// `/proc/PID/cgroup` and `/proc/self/mountinfo`.
+fn find(groups: &str, mounts: &str) -> Option<(GroupFolder, PathBuf)> {
     let path_of = |controller: &str| {
         groups.lines().find_map(|line| {
             let mut fields = line.splitn(3, ':').skip(1);
@@ -98,19 +104,19 @@ fn find(groups: &str, mounts: &str) -> Option<(Folder, PathBuf)> {
         None => (path_of("")?, "cgroup2", &V2),
     };
     mounts.lines().find_map(|line| {
-        let (place, device) = line.split_once(" - ")?;
-        let mut place = place.split(' ').skip(3);
-        let (root, point) = (place.next()?, place.next()?);
+        let (mount, device) = line.split_once(" - ")?;
+        let mut mount = mount.split(' ').skip(3);
+        let (root, point) = (mount.next()?, mount.next()?);
         let mut device = device.split(' ');
-        let is_it = device.next() == Some(kind)
+        let is_hierarchy = device.next() == Some(kind)
             && (names == &V2 || device.nth(1).is_some_and(|options| options.split(',').any(|name| name == "memory")));
-        // In a container the mount may begin at its own group.
+        // In a container, the root of the mount may be the container's own group.
         let below = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
-        is_it.then(|| (Folder { path: Path::new(point).join(below), names }, point.into()))
+        is_hierarchy.then(|| (GroupFolder { path: Path::new(point).join(below), names }, point.into()))
     })
 }
 
-fn least_room(located: &(Folder, PathBuf)) -> Option<Folder> {
+fn least_room(located: &(GroupFolder, PathBuf)) -> Option<GroupFolder> {
     limited(located).min_by_key(|folder| {
         let group = folder.read();
         group.limit_bytes.saturating_sub(group.used_bytes)
@@ -118,20 +124,20 @@ fn least_room(located: &(Folder, PathBuf)) -> Option<Folder> {
 }
 
 /// The groups that have a limit, from the innermost outwards.
-fn limited((innermost, top): &(Folder, PathBuf)) -> impl Iterator<Item = Folder> {
-    let around = innermost.path.ancestors().take_while(move |path| path.starts_with(top));
-    let around = around.map(|path| Folder { path: path.into(), names: innermost.names });
-    around.filter(|folder| folder.limit_bytes() < UNLIMITED_BYTES)
+fn limited((innermost, top): &(GroupFolder, PathBuf)) -> impl Iterator<Item = GroupFolder> {
+    let enclosing = innermost.path.ancestors().take_while(move |path| path.starts_with(top));
+    let enclosing = enclosing.map(|path| GroupFolder { path: path.into(), names: innermost.names });
+    enclosing.filter(|folder| folder.limit_bytes() < UNLIMITED_BYTES)
 }
 
-impl Folder {
-    /// What is seen of it; its stalls are for the caller to add.
-    pub(crate) fn read(&self) -> Group {
+impl GroupFolder {
+    /// Samples the group. The caller fills in the stalls.
+    pub(crate) fn read(&self) -> GroupSample {
         let stat = self.text("memory.stat");
         let sum = |lines: [&str; 2]| lines.iter().map(|line| number_of(&stat, line)).sum::<u64>();
         let slab = self.names.slab.map_or(0, |line| number_of(&stat, line));
-        let droppable = sum(self.names.clean).saturating_sub(sum(self.names.dirty)) + slab;
-        Group {
+        let droppable = sum(self.names.file_pages).saturating_sub(sum(self.names.dirty)) + slab;
+        GroupSample {
             limit_bytes: self.limit_bytes(),
             used_bytes: self.number(self.names.used).unwrap_or(0).saturating_sub(droppable),
             stalls: Default::default(),
@@ -139,7 +145,7 @@ impl Folder {
         }
     }
 
-    /// The file that tells its stalls; version 1 has none.
+    /// The file that reports the group's stalls. It does not exist in version 1.
     pub(crate) fn pressure(&self) -> PathBuf {
         self.path.join("memory.pressure")
     }
@@ -168,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_versions_are_found() {
+    fn cgroup_v1_and_v2_folders_are_found() {
         let mounts = "31 23 0:29 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
                       36 32 0:33 / /sys/fs/cgroup/memory rw,relatime shared:9 - cgroup cgroup rw,memory\n\
                       42 32 0:39 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n";
@@ -189,7 +195,7 @@ mod tests {
         std::fs::create_dir_all(&inner).unwrap();
         let write = |path: &str, text: &str| std::fs::write(top.path().join(path), text).unwrap();
         write("memory.max", "max\n");
-        let folder = Folder { path: inner, names: &V2 };
+        let folder = GroupFolder { path: inner, names: &V2 };
         write("pod/task/memory.max", "max\n");
         assert_eq!(least_room(&(folder.clone(), top.path().into())), None);
         write("pod/memory.max", "1000\n");

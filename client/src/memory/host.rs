@@ -1,43 +1,76 @@
-//! What this host tells of its memory now, and the record of it.
+//! Detects that the host is short of memory: samples the host and this process's control groups
+//! twice a second, and optionally logs the samples.
 //!
-//! Not here: what follows from it (`pressure.rs`). Invariant: what cannot be read is taken for plenty, never for none.
+//! Not here: the thresholds of the levels (`pressure.rs`), freeing buffers (`file/reclaim.rs`).
+//!
+//! Invariant: a value that cannot be read counts as plenty of memory.
 
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::memory::cgroup;
 use crate::memory::jobs::GroupHistory;
-use crate::memory::pressure::{Level, Signals};
-use crate::memory::psi::Recent;
+use crate::memory::pressure::{Governor, Level, MemorySignals};
+use crate::memory::psi::StallWindow;
 
-/// Reads signals, again and again.
+/// How often memory is sampled: four times in the two seconds over which stalls are counted.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Samples the host periodically, and passes each sample and its pressure level to `on_sample`.
+/// The callback returns the limit and the usage of the budget for the log, or `None` to stop.
+pub(crate) async fn watch_pressure(
+    mut sample_log: Option<SampleLog>,
+    on_sample: impl Fn(MemorySignals, Level) -> Option<(u64, u64)>,
+) {
+    let (mut host, mut governor, started) = (HostSampler::default(), Governor::default(), Instant::now());
+    loop {
+        let now = started.elapsed();
+        let signals = host.read(now);
+        let level = governor.decide(&signals, now);
+        let Some(buffers) = on_sample(signals, level) else { return };
+        if let Some(sample_log) = &mut sample_log {
+            sample_log.add(now, &signals, level, buffers);
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+/// Takes samples of the host's memory.
 #[derive(Debug)]
-pub(crate) struct Host {
-    stalls: Recent,
+pub(crate) struct HostSampler {
+    stalls: StallWindow,
     history: GroupHistory,
-    groups: cgroup::Groups,
+    groups: cgroup::ProcessGroups,
 }
 
-impl Default for Host {
-    fn default() -> Host {
-        Host { stalls: Recent::default(), history: GroupHistory::default(), groups: cgroup::Groups::of("self") }
+impl Default for HostSampler {
+    fn default() -> HostSampler {
+        HostSampler {
+            stalls: StallWindow::default(),
+            history: GroupHistory::default(),
+            groups: cgroup::ProcessGroups::of("self"),
+        }
     }
 }
 
-impl Host {
-    /// The signals with the group that has the smallest limit: buffers must fit into every group.
-    pub(crate) fn limits() -> Signals {
-        let mut host = Host::default();
-        Signals { group: host.groups.with_smallest_limit().map(|group| group.read()), ..host.read(Duration::ZERO) }
+impl HostSampler {
+    /// A sample with the group that has the smallest limit, because buffers must fit into every
+    /// group.
+    pub(crate) fn limits() -> MemorySignals {
+        let mut host = HostSampler::default();
+        MemorySignals {
+            group: host.groups.with_smallest_limit().map(|group| group.read()),
+            ..host.read(Duration::ZERO)
+        }
     }
 
-    /// The signals at `now`. Reads a few small files of the kernel.
-    pub(crate) fn read(&mut self, now: Duration) -> Signals {
+    /// Takes a sample at `now`. Reads a few small files of the kernel.
+    pub(crate) fn read(&mut self, now: Duration) -> MemorySignals {
         let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let bytes = |line| cgroup::number_of(&memory, line) << 10;
-        Signals {
+        MemorySignals {
             total_bytes: bytes("MemTotal"),
             available_bytes: bytes("MemAvailable"),
             stalls: self.stalls.read(Path::new("/proc/pressure/memory"), now),
@@ -46,29 +79,29 @@ impl Host {
     }
 }
 
-/// A line for each sample: what was seen, what was decided, and what was in use. Numbers, in the order of [`HEADING`].
+/// A file with one line for each sample: the signals, the level and the buffer usage, as numbers in
+/// the order of [`HEADING`].
 #[derive(Debug)]
-pub(crate) struct Record(File);
+pub(crate) struct SampleLog(File);
 
 const HEADING: &str = "ms level buffer_bytes_max buffer_bytes total_bytes available_bytes some_ms full_ms \
                        group_limit_bytes group_used_bytes group_some_ms group_full_ms group_killed";
 
-impl Record {
-    /// Begins a new record in a file.
-    pub(crate) fn create(path: &PathBuf) -> std::io::Result<Record> {
+impl SampleLog {
+    pub(crate) fn create(path: &PathBuf) -> std::io::Result<SampleLog> {
         let mut file = File::create(path)?;
         writeln!(file, "{HEADING}")?;
-        Ok(Record(file))
+        Ok(SampleLog(file))
     }
 
-    /// Adds a sample; the buffers may take so many bytes, and take so many.
-    pub(crate) fn add(&mut self, now: Duration, signals: &Signals, level: Level, buffers: (u64, u64)) {
-        // A record that cannot be written is no reason to do anything else differently.
+    /// Appends a sample. `buffers` is the limit and the usage of the budget.
+    pub(crate) fn add(&mut self, now: Duration, signals: &MemorySignals, level: Level, buffers: (u64, u64)) {
+        // A failure to write the log must not affect the mount.
         let _ = writeln!(self.0, "{}", line(now, signals, level, buffers));
     }
 }
 
-fn line(now: Duration, signals: &Signals, level: Level, buffers: (u64, u64)) -> String {
+fn line(now: Duration, signals: &MemorySignals, level: Level, buffers: (u64, u64)) -> String {
     let (host, group) = (signals.stalls, signals.group.unwrap_or_default());
     let numbers = [
         now.as_millis() as u64,
@@ -91,10 +124,10 @@ fn line(now: Duration, signals: &Signals, level: Level, buffers: (u64, u64)) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::pressure::{Governor, Group, Stalls};
+    use crate::memory::pressure::{GroupSample, Stalls};
 
     /// The time, the signals and the level of a line.
-    fn parse(line: &str) -> Option<(Duration, Signals, u64)> {
+    fn parse(line: &str) -> Option<(Duration, MemorySignals, u64)> {
         let numbers: Vec<u64> = line.split(' ').map(|number| number.parse().ok()).collect::<Option<_>>()?;
         let &[
             ms,
@@ -115,24 +148,24 @@ mod tests {
             return None;
         };
         let stalls = Stalls { some_ms: some, full_ms: full };
-        let group = Group { limit_bytes, used_bytes, stalls, killed };
+        let group = GroupSample { limit_bytes, used_bytes, stalls, killed };
         let group = (limit_bytes > 0).then_some(group);
-        let signals = Signals { total_bytes, available_bytes, stalls: Stalls { some_ms, full_ms }, group };
+        let signals = MemorySignals { total_bytes, available_bytes, stalls: Stalls { some_ms, full_ms }, group };
         Some((Duration::from_millis(ms), signals, level))
     }
 
     /// `PANDO_MEMORY_LOG=FILE` replays what a mount has recorded there.
     #[test]
-    fn what_was_recorded_can_be_replayed() {
+    fn replaying_the_sample_log_gives_the_same_levels() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut record = Record::create(&file.path().into()).unwrap();
-        let (mut host, mut governor) = (Host::default(), Governor::default());
+        let mut sample_log = SampleLog::create(&file.path().into()).unwrap();
+        let (mut host, mut governor) = (HostSampler::default(), Governor::default());
         for second in 0..100 {
             let mut signals = host.read(Duration::from_secs(second));
             assert!(signals.total_bytes > signals.available_bytes && signals.available_bytes > 0);
             signals.available_bytes = signals.total_bytes / 100 * [50, 8, 1][second as usize / 5 % 3];
             let level = governor.decide(&signals, Duration::from_secs(second));
-            record.add(Duration::from_secs(second), &signals, level, (2, 1));
+            sample_log.add(Duration::from_secs(second), &signals, level, (2, 1));
         }
         let recorded = std::env::var_os("PANDO_MEMORY_LOG").map_or(file.path().into(), PathBuf::from);
         let text = std::fs::read_to_string(recorded).unwrap();

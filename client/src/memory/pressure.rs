@@ -1,74 +1,85 @@
-//! How much the client gives way to others on the host: a pure policy from signals to a level.
+//! The pure policy that turns samples of memory into a pressure level.
 //!
-//! | level | from | leaves after | buffers | look-ahead of a stream | kernel's read-ahead |
-//! | --- | --- | --- | --- | --- | --- |
-//! | Free | | | all | 64 MiB | 16 MiB |
-//! | Caution | 10 % available, 15 % of the group's limit, or 20 ms of stalls in 2 s | 10 s | 75 % | 16 MiB | 4 MiB |
-//! | Pressure | 5 %, 8 %, 200 ms, or 20 ms in which nobody could go on | 20 s | 50 % | 1 MiB | 128 KiB |
-//! | Critical | 2 %, 2 %, 200 ms in which nobody could go on, or a process killed in the group | 30 s | the floor | none | 128 KiB |
+//! Any one signal raises the level. Stalls are counted over 2 s.
 //!
-//! Up at once, down one level at a time. Not here: where signals come from (`psi.rs`, `cgroup.rs`), what is done (`file/reclaim.rs`).
+//! | level | host available | group free | some tasks stalled | all tasks stalled |
+//! | --- | --- | --- | --- | --- |
+//! | Caution | < 10 % | < 15 % | 20 ms | |
+//! | Pressure | < 5 % | < 8 % | 200 ms | 20 ms |
+//! | Critical | < 2 % | < 2 %, or an OOM kill | | 200 ms |
+//!
+//! The level rises at once, and falls one step at a time.
+//!
+//! | level | falls after | buffers | prefetch for a stream | kernel read-ahead |
+//! | --- | --- | --- | --- | --- |
+//! | Free | | 100 % | 64 MiB | 16 MiB |
+//! | Caution | 10 s | 75 % | 16 MiB | 4 MiB |
+//! | Pressure | 20 s | 50 % | 1 MiB | 128 KiB |
+//! | Critical | 30 s | the minimum | none | 128 KiB |
+//!
+//! Not here: taking samples (`host.rs`), freeing buffers (`file/reclaim.rs`).
+//!
 //! Invariant: the same signals at the same times give the same levels.
 
 use std::time::Duration;
 
-/// Tasks that could not go on for want of memory, in milliseconds of the last [`WINDOW`].
+/// How long tasks waited for memory during the last [`WINDOW`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Stalls {
-    /// At least one.
+pub(crate) struct Stalls {
+    /// The time in which at least one task waited.
     pub some_ms: u64,
-    /// All that were not idle.
+    /// The time in which all non-idle tasks waited.
     pub full_ms: u64,
 }
 
-/// What is seen of a host's memory.
+/// One sample of a host's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Signals {
-    /// Bytes of the host.
+pub(crate) struct MemorySignals {
+    /// `MemTotal`.
     pub total_bytes: u64,
-    /// What programs could take without others losing any: not what is locked or pinned (MemAvailable).
+    /// `MemAvailable`: the memory that programs can take without swapping.
     pub available_bytes: u64,
-    /// Of all tasks of the host.
+    /// The stalls of all tasks on the host.
     pub stalls: Stalls,
-    /// The control group with the least room around this process, if there is a limit.
-    pub group: Option<Group>,
+    /// This process's control group with the least free memory, if any group has a limit.
+    pub group: Option<GroupSample>,
 }
 
-/// What is seen of a control group that has a limit.
+/// One sample of a control group that has a memory limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Group {
-    /// Bytes it may use.
+pub(crate) struct GroupSample {
     pub limit_bytes: u64,
-    /// Bytes that it uses and that the kernel could not simply drop.
+    /// The memory in use that the kernel cannot simply drop.
     pub used_bytes: u64,
-    /// Of its tasks.
     pub stalls: Stalls,
-    /// Processes killed in it for want of memory, since it exists.
+    /// The number of OOM kills in the group so far.
     pub killed: u64,
 }
 
-/// See the module.
+/// How short of memory a host or control group is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Level {
-    /// There is memory.
+    /// There is enough memory.
     #[default]
     Free,
-    /// It gets short.
+    /// Memory is getting short.
     Caution,
-    /// Others wait for it.
+    /// Tasks are waiting for memory.
     Pressure,
-    /// Somebody is about to be killed.
+    /// The kernel is about to kill a process.
     Critical,
 }
 
-/// Over which stalls are counted: what the kernel grants an observer without privileges (psi.rst).
-pub const WINDOW: Duration = Duration::from_secs(2);
+/// The period over which stalls are counted. It is the shortest window that the kernel allows an
+/// unprivileged monitor (psi.rst).
+pub(crate) const WINDOW: Duration = Duration::from_secs(2);
 
-/// The host's own stalls count when less than this is available: else they are those of a group at a limit of its own.
+/// The host's stalls only count when less than this is available. Otherwise they come from some
+/// other group that has reached its own limit.
 const HOST_SHORT_PERCENT: u64 = 25;
 
 impl Level {
-    /// Of buffers that may take `most_bytes`, what they may take now; not less than `floor_bytes`.
+    /// The budget at this level, given the full budget `most_bytes` and the minimum `floor_bytes`.
     pub fn buffer_bytes(self, most_bytes: u64, floor_bytes: u64) -> u64 {
         let share = match self {
             Level::Free => most_bytes,
@@ -79,17 +90,17 @@ impl Level {
         share.max(floor_bytes)
     }
 
-    /// Most bytes that are fetched ahead of one stream.
+    /// The prefetch limit for one stream.
     pub fn look_ahead_bytes(self) -> u64 {
         [64 << 20, 16 << 20, 1 << 20, 0][self as usize]
     }
 
-    /// What the kernel shall read ahead of a program, in KiB.
+    /// The read-ahead size for the kernel, in KiB.
     pub fn read_ahead_kb(self) -> u32 {
         [16384, 4096, 128, 128][self as usize]
     }
 
-    fn leaves_after(self) -> Duration {
+    fn falls_after(self) -> Duration {
         Duration::from_secs([0, 10, 20, 30][self as usize])
     }
 
@@ -98,29 +109,29 @@ impl Level {
     }
 }
 
-/// Decides, sample by sample.
+/// Computes the level from a series of samples.
 #[derive(Debug, Default)]
-pub struct Governor {
+pub(crate) struct Governor {
     level: Level,
-    /// The last time at which signals asked for the level.
+    /// The last time at which the signals justified the current level.
     needed: Duration,
-    /// What was last seen of [`Group::killed`].
+    /// [`GroupSample::killed`] in the previous sample.
     killed: Option<u64>,
 }
 
 impl Governor {
-    /// The level at `now`, a time that only grows.
-    pub fn decide(&mut self, signals: &Signals, now: Duration) -> Level {
+    /// The level after this sample. `now` is a monotonic time.
+    pub fn decide(&mut self, signals: &MemorySignals, now: Duration) -> Level {
         let wanted = self.wanted(signals);
         if wanted >= self.level {
             (self.level, self.needed) = (wanted, now);
-        } else if now.saturating_sub(self.needed) >= self.level.leaves_after() {
+        } else if now.saturating_sub(self.needed) >= self.level.falls_after() {
             (self.level, self.needed) = (self.level.below(), now);
         }
         self.level
     }
 
-    fn wanted(&mut self, signals: &Signals) -> Level {
+    fn wanted(&mut self, signals: &MemorySignals) -> Level {
         let available = percent(signals.available_bytes, signals.total_bytes);
         let mut level = by_room(available, [10, 5, 2]);
         if available < HOST_SHORT_PERCENT {
@@ -138,7 +149,7 @@ fn percent(part: u64, whole: u64) -> u64 {
     (u128::from(part) * 100).checked_div(u128::from(whole)).map_or(100, |percent| percent as u64)
 }
 
-/// Less than so many percent left: caution, pressure, critical.
+/// `below` holds the thresholds of free memory for caution, pressure and critical, in percent.
 fn by_room(percent: u64, below: [u64; 3]) -> Level {
     match below.map(|least| percent < least) {
         [_, _, true] => Level::Critical,
@@ -157,8 +168,9 @@ fn by_stalls(stalls: Stalls) -> Level {
     }
 }
 
-/// Most bytes for buffers where nobody has said: 2 % of the memory there is, and no more than a quarter of a small group.
-pub fn buffer_bytes(signals: &Signals, floor_bytes: u64) -> u64 {
+/// The default budget: 2 % of the memory of the host or group, within 512 MiB to 16 GiB, but at
+/// most a quarter of that memory.
+pub(crate) fn buffer_bytes(signals: &MemorySignals, floor_bytes: u64) -> u64 {
     let limit = signals.group.map_or(u64::MAX, |group| group.limit_bytes).min(signals.total_bytes);
     (limit / 50).clamp(512 << 20, 16 << 30).min(limit / 4).max(floor_bytes)
 }
@@ -169,14 +181,14 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn host(available_percent: u64, some_ms: u64, full_ms: u64) -> Signals {
+    fn host(available_percent: u64, some_ms: u64, full_ms: u64) -> MemorySignals {
         let stalls = Stalls { some_ms, full_ms };
-        Signals { total_bytes: 100 * GIB, available_bytes: available_percent * GIB, stalls, group: None }
+        MemorySignals { total_bytes: 100 * GIB, available_bytes: available_percent * GIB, stalls, group: None }
     }
 
-    fn group(used_percent: u64) -> Signals {
-        let group = Group { limit_bytes: 100 * GIB, used_bytes: used_percent * GIB, ..Group::default() };
-        Signals { group: Some(group), ..host(90, 0, 0) }
+    fn group(used_percent: u64) -> MemorySignals {
+        let group = GroupSample { limit_bytes: 100 * GIB, used_bytes: used_percent * GIB, ..GroupSample::default() };
+        MemorySignals { group: Some(group), ..host(90, 0, 0) }
     }
 
     #[test]
@@ -188,17 +200,17 @@ mod tests {
         let all = [Level::Free, Level::Caution, Level::Pressure, Level::Critical];
         assert_eq!([by_host, by_group, by_stalls], [all; 3]);
         assert_eq!(level(host(60, 2000, 2000)), Level::Free, "a neighbour at a limit of its own");
-        assert_eq!(level(Signals::default()), Level::Free, "nothing is known");
+        assert_eq!(level(MemorySignals::default()), Level::Free, "nothing is known");
         let mut killed = group(50);
         killed.group.as_mut().unwrap().killed = 3;
         let mut governor = Governor::default();
-        assert_eq!(governor.decide(&killed, Duration::ZERO), Level::Free, "that was before");
+        assert_eq!(governor.decide(&killed, Duration::ZERO), Level::Free, "earlier kills do not count");
         killed.group.as_mut().unwrap().killed = 4;
         assert_eq!(governor.decide(&killed, Duration::ZERO), Level::Critical);
     }
 
     #[test]
-    fn it_goes_down_slowly_and_one_by_one() {
+    fn level_falls_slowly_one_step_at_a_time() {
         let mut governor = Governor::default();
         assert_eq!(governor.decide(&host(1, 0, 0), Duration::ZERO), Level::Critical);
         let levels = (1..=70).map(|second| governor.decide(&host(50, 0, 0), Duration::from_secs(second)));
@@ -210,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn buffers_are_a_small_part_of_what_there_is_and_have_a_floor() {
+    fn default_budget_is_a_share_of_memory_with_a_minimum() {
         const MIB: u64 = 1 << 20;
         let most = |signals| buffer_bytes(&signals, 64 * MIB) / MIB;
         assert_eq!(most(host(50, 0, 0)), 2048);
         let small = |limit_mib: u64| {
-            let group = Group { limit_bytes: limit_mib * MIB, ..Group::default() };
-            most(Signals { group: Some(group), ..host(50, 0, 0) })
+            let group = GroupSample { limit_bytes: limit_mib * MIB, ..GroupSample::default() };
+            most(MemorySignals { group: Some(group), ..host(50, 0, 0) })
         };
         assert_eq!([small(10_000), small(512), small(256), small(100)], [512, 128, 64, 64]);
         assert_eq!(Level::Critical.buffer_bytes(512 * MIB, 64 * MIB), 64 * MIB);

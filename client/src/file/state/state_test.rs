@@ -1,34 +1,35 @@
-//! A file's state by itself: what a commit holds, and what is left when it did not work.
+//! Tests of a file's state alone: the content of a commit, and the state after a commit fails.
 
 use super::*;
-use crate::file::sealed::Place;
+use crate::file::state::sealed::SegmentLocation;
 use crate::file::testing::attr;
 use crate::memory::budget::Purpose;
 use pando_types::SessionId;
+use pando_types::command::CommitContent;
 
 const NOW: Timestamp = Timestamp(77);
 const MIB: u64 = 1 << 20;
 
-fn new(budget: &Arc<Budget>) -> State {
-    State::new(attr(InodeId(9)), true, budget, None)
+fn new(budget: &Arc<Budget>) -> FileState {
+    FileState::new(attr(InodeId(9)), true, budget, None)
 }
 
-fn write(state: &mut State, budget: &Arc<Budget>, offset: u64, data: &[u8]) {
-    let grant = budget.try_take(Purpose::Keep, state.need(offset, data.len() as u64)).unwrap();
+fn write(state: &mut FileState, budget: &Arc<Budget>, offset: u64, data: &[u8]) {
+    let grant = budget.try_take(Purpose::Buffer, state.need(offset, data.len() as u64)).unwrap();
     state.write(offset, data, grant, NOW, false);
 }
 
-fn store(block: &Arc<Block>, sequence: u64) {
+fn store(block: &Arc<SealedBlock>, sequence: u64) {
     let segment = SegmentId { session: SessionId(1), sequence };
-    block.stored(Place { segment, base: 0, length: block.length });
+    block.stored(SegmentLocation { segment, base: 0, length: block.length });
 }
 
-fn land(state: &mut State, take_off: &TakeOff) {
-    let extents = take_off.pieces.iter().map(|p| p.extent(p.block.place().unwrap())).collect();
+fn apply_commit(state: &mut FileState, prepared: &PreparedCommit) {
+    let extents = prepared.pieces.iter().map(|p| p.extent(p.block.location().unwrap())).collect();
     let mut attr = state.attr.clone();
     attr.version += 1;
-    attr.size = attr.size.max(take_off.commit.size);
-    state.land(attr, &CommitContent::Extents(extents));
+    attr.size = attr.size.max(prepared.commit.size);
+    state.apply_commit(attr, &CommitContent::Extents(extents));
 }
 
 #[test]
@@ -42,55 +43,55 @@ fn a_commit_that_is_too_large_is_split_at_blocks_and_ends_with_the_size() {
     let sealed = state.seal_full(0, 12 * MIB);
     assert_eq!(sealed.len(), 3);
     sealed.iter().for_each(|b| store(b, b.sequence));
-    let wanted = Wanted { sequence: u64::MAX, pieces_max: 2, size: 0 };
-    let first = state.take_off(&wanted, None).unwrap();
+    let scope = CommitScope { sequence: u64::MAX, pieces_max: 2, size: 0 };
+    let first = state.prepare_commit(&scope, None).unwrap();
     assert_eq!((first.pieces.len(), first.commit.size, first.commit.change.mode), (2, 8 * MIB, Some(0o600)));
-    assert_eq!(state.size(), 12 * MIB, "what is in flight is seen");
-    land(&mut state, &first);
+    assert_eq!(state.size(), 12 * MIB, "the size includes the active commit");
+    apply_commit(&mut state, &first);
     assert!(!state.is_clean());
-    let second = state.take_off(&wanted, None).unwrap();
+    let second = state.prepare_commit(&scope, None).unwrap();
     assert_eq!((second.pieces.len(), second.commit.size, second.commit.change.mode), (1, 12 * MIB, None));
-    land(&mut state, &second);
-    assert!(state.is_clean() && state.take_off(&wanted, None).is_none());
-    assert!(matches!(state.source(9 * MIB, 10 * MIB), Ok((Source::Stored(_), _))));
+    apply_commit(&mut state, &second);
+    assert!(state.is_clean() && state.prepare_commit(&scope, None).is_none());
+    assert!(matches!(state.source(9 * MIB, 10 * MIB), Ok((ByteSource::Stored(_), _))));
 }
 
 #[test]
-fn what_is_written_while_a_commit_is_in_flight_is_in_the_next() {
+fn write_during_a_commit_goes_into_the_next_commit() {
     let budget = Budget::new(64 * MIB, MIB);
     let mut state = new(&budget);
     write(&mut state, &budget, 0, b"hello world");
     state.seal_all();
-    let first = state.take_off(&Wanted::ALL, None).unwrap();
+    let first = state.prepare_commit(&CommitScope::ALL, None).unwrap();
     write(&mut state, &budget, 6, b"there");
     state.truncate(8, NOW, false);
     store(&first.blocks[0], 1);
-    land(&mut state, &first);
+    apply_commit(&mut state, &first);
     assert_eq!(state.size(), 8);
-    assert!(matches!(state.source(0, 8), Ok((Source::Stored(e), 6)) if e.length == 6));
-    assert!(matches!(state.source(6, 8), Ok((Source::Dirty, 8))));
+    assert!(matches!(state.source(0, 8), Ok((ByteSource::Stored(e), 6)) if e.length == 6));
+    assert!(matches!(state.source(6, 8), Ok((ByteSource::Dirty, 8))));
     state.grow(20, NOW);
-    assert!(matches!(state.source(8, 20), Ok((Source::Hole, 20))), "the cut hides what was committed beyond it");
+    assert!(matches!(state.source(8, 20), Ok((ByteSource::Hole, 20))), "the cut hides what was committed beyond it");
     state.seal_all();
-    let second = state.take_off(&Wanted::ALL, None).unwrap();
+    let second = state.prepare_commit(&CommitScope::ALL, None).unwrap();
     assert_eq!((second.commit.cut, second.commit.size), (Some(8), 20));
 }
 
 #[test]
-fn a_commit_that_is_turned_back_keeps_bytes_in_memory_and_loses_others_for_good() {
+fn requeued_commit_keeps_buffered_blocks_and_loses_uploaded_ones() {
     let budget = Budget::new(64 * MIB, MIB);
     let mut state = new(&budget);
     write(&mut state, &budget, 0, b"hello");
     state.seal_all();
-    state.take_off(&Wanted::ALL, None).unwrap();
+    state.prepare_commit(&CommitScope::ALL, None).unwrap();
     write(&mut state, &budget, 3, b"p me");
-    state.turn_back();
+    state.requeue_commit();
     assert_eq!(state.inline(4096), Some(b"help me".to_vec()));
     state.seal_all();
-    let again = state.take_off(&Wanted::ALL, None).unwrap();
+    let again = state.prepare_commit(&CommitScope::ALL, None).unwrap();
     assert_eq!((again.pieces.len(), again.commit.size), (2, 7));
     store(&again.blocks[0], 1);
-    state.turn_back();
+    state.requeue_commit();
     assert!(state.lost && state.size() == 0);
     assert_eq!(budget.usage().0, again.blocks.iter().filter(|b| b.runs().is_some()).count() as u64 * 768);
     state.truncate(0, NOW, false);
@@ -98,19 +99,19 @@ fn a_commit_that_is_turned_back_keeps_bytes_in_memory_and_loses_others_for_good(
 }
 
 #[test]
-fn a_page_of_another_version_never_mixes_with_a_commit_of_ours() {
+fn commit_after_a_remote_commit_drops_the_content_map() {
     let budget = Budget::new(64 * MIB, MIB);
     let mut state = new(&budget);
     write(&mut state, &budget, 0, &[1; 5000]);
     state.seal_all();
-    let take_off = state.take_off(&Wanted::ALL, None).unwrap();
-    store(&take_off.blocks[0], 1);
+    let prepared = state.prepare_commit(&CommitScope::ALL, None).unwrap();
+    store(&prepared.blocks[0], 1);
     let mut attr = state.attr.clone();
-    attr.version += 2; // somebody else has committed too
+    attr.version += 2; // Another client has committed too.
     attr.size = 5000;
-    let extents = take_off.pieces.iter().map(|p| p.extent(p.block.place().unwrap())).collect();
-    state.land(attr, &CommitContent::Extents(extents));
-    assert_eq!(state.source(0, 5000).err(), Some(Missing(0)), "the map has to be asked for");
+    let extents = prepared.pieces.iter().map(|p| p.extent(p.block.location().unwrap())).collect();
+    state.apply_commit(attr, &CommitContent::Extents(extents));
+    assert_eq!(state.source(0, 5000).err(), Some(MissingPage(0)), "the map must be fetched");
 }
 
 #[test]
@@ -119,11 +120,11 @@ fn version_seen_during_a_commit_holds_reads_and_applies_after_it() {
     let mut state = new(&budget);
     write(&mut state, &budget, 0, &[1; 100]);
     state.seal_all().iter().for_each(|block| store(block, 1));
-    let commit = state.take_off(&Wanted::ALL, None).unwrap();
+    let commit = state.prepare_commit(&CommitScope::ALL, None).unwrap();
     assert!(!state.is_behind());
     state.observe(&Attr { version: state.version() + 2, size: 300, ..attr(InodeId(9)) });
     assert!(state.is_behind());
-    land(&mut state, &commit);
+    apply_commit(&mut state, &commit);
     assert_eq!((state.is_behind(), state.size()), (false, 300));
-    assert_eq!(state.source(100, 300).err(), Some(Missing(100)), "the other client's bytes are no hole");
+    assert_eq!(state.source(100, 300).err(), Some(MissingPage(100)), "the other client's bytes are not a hole");
 }

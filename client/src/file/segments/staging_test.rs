@@ -1,15 +1,17 @@
-//! Open files with a staging disk: what is promised while the store does not take anything, and after it does.
+//! Tests of open files with a staging disk, while the store refuses uploads and after it recovers.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use pando_segments::{Fault, Operation};
+use pando_types::Errno;
 use tempfile::TempDir;
 
-use super::testing::{Random, Server, server, store};
 use super::*;
-use crate::file::segments::Unstored;
-use crate::file::staging::Staging;
+use crate::file::handle::OpenMode;
+use crate::file::open_files::{Buffers, READ_RESERVE};
+use crate::file::segments::staging::{Staging, StagingDisk};
+use crate::file::testing::{FakeServer, Random, server, store};
 
 const MIB: usize = 1 << 20;
 const FILE: InodeId = InodeId(1);
@@ -24,7 +26,7 @@ const STAGED: OpenMode = OpenMode {
 };
 
 struct Setup {
-    server: Arc<Server>,
+    server: Arc<FakeServer>,
     store: Store,
     faults: pando_segments::Faults,
     objects: TempDir,
@@ -44,7 +46,7 @@ impl Setup {
         let staging = match disk {
             Some(folder) => {
                 let config = Staging { folder: folder.into(), bytes_max: bytes_max as u64 };
-                // The client before it may still be on its way out.
+                // The previous client may still hold the lock.
                 let mut opened = StagingDisk::open(&config, "test").await;
                 while opened.is_err() {
                     tokio::time::sleep(Duration::from_millis(5)).await;
@@ -58,14 +60,14 @@ impl Setup {
         Files::start(self.server.clone(), self.store.clone(), buffers, false)
     }
 
-    async fn here(&self) -> Arc<Files> {
+    async fn staging_client(&self) -> Arc<Files> {
         self.client(Some(self.disk.path()), 1 << 30).await
     }
 
     async fn eventually_stored(&self) {
         let begun = Instant::now();
         while !self.server.staged.lock().unwrap().is_empty() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "the servers are not told that all is stored");
+            assert!(begun.elapsed() < Duration::from_secs(20), "the session is still registered");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -94,33 +96,33 @@ async fn read(files: &Arc<Files>) -> Result<Vec<u8>, FsError> {
     read
 }
 
-/// The disk's own buffers are sized for a host that has memory.
+/// The staging disk's own buffers do not shrink under memory pressure.
 #[tokio::test(flavor = "multi_thread")]
 async fn when_memory_is_critical_a_staging_disk_leaves_some_for_reads_and_writes() {
     let setup = Setup { memory: 4096 * MIB, ..setup().await };
-    let (here, data) = (setup.here().await, Random::new(1).bytes(60 * MIB));
-    let floor = here.floor_bytes(4096 * MIB as u64);
-    here.budget.set_limit(floor, floor / READ_RESERVE);
+    let (staging_client, data) = (setup.staging_client().await, Random::new(1).bytes(60 * MIB));
+    let floor = staging_client.floor_bytes(4096 * MIB as u64);
+    staging_client.budget.set_limit(floor, floor / READ_RESERVE);
     let round = async {
-        write(&here, &data).await.unwrap();
-        read(&here).await.unwrap()
+        write(&staging_client, &data).await.unwrap();
+        read(&staging_client).await.unwrap()
     };
-    assert!(tokio::time::timeout(Duration::from_secs(30), round).await.expect("it goes on") == data);
+    assert!(tokio::time::timeout(Duration::from_secs(30), round).await.expect("I/O makes progress") == data);
 }
 
 /// Large files have segments of their own, small ones share them.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_staged_is_closed_before_the_store_has_it_and_others_wait_for_it() {
+async fn staged_file_closes_before_upload_and_remote_readers_wait() {
     for length in [40 * MIB, 100_000] {
         let setup = setup().await;
         let data = Random::new(1).bytes(length);
         setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
-        let here = setup.here().await;
-        write(&here, &data).await.unwrap();
+        let staging_client = setup.staging_client().await;
+        write(&staging_client, &data).await.unwrap();
         assert_eq!(setup.server.attr(FILE).size, length as u64);
         assert_eq!(setup.server.staged.lock().unwrap().len(), 1, "the servers know where the bytes are");
-        assert_eq!(here.unstored(FILE).await, Ok(Unstored { staged: length as u64, lost: 0 }));
-        assert!(read(&here).await.unwrap() == data);
+        assert_eq!(staging_client.unstored(FILE).await, Ok(Unstored { staged: length as u64, lost: 0 }));
+        assert!(read(&staging_client).await.unwrap() == data);
         let elsewhere = setup.client(None, 0).await;
         assert_eq!(elsewhere.unstored(FILE).await, Ok(Unstored { staged: length as u64, lost: 0 }));
         let waiting = tokio::spawn(async move { read(&elsewhere).await });
@@ -129,37 +131,37 @@ async fn what_is_staged_is_closed_before_the_store_has_it_and_others_wait_for_it
         setup.faults.clear();
         assert!(waiting.await.unwrap().unwrap() == data);
         setup.eventually_stored().await;
-        assert_eq!(here.unstored(FILE).await, Ok(Unstored::default()));
+        assert_eq!(staging_client.unstored(FILE).await, Ok(Unstored::default()));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_staged_before_the_end_of_a_client_is_stored_by_the_next() {
+async fn next_client_uploads_segments_left_on_the_staging_disk() {
     let setup = setup().await;
     let data = Random::new(2).bytes(20 * MIB);
     setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
-    let first = setup.here().await;
+    let first = setup.staging_client().await;
     write(&first, &data).await.unwrap();
     drop(first);
-    let second = setup.here().await;
+    let second = setup.staging_client().await;
     assert!(read(&second).await.unwrap() == data);
     drop(second);
     setup.faults.clear();
-    let _third = setup.here().await;
+    let _third = setup.staging_client().await;
     setup.eventually_stored().await;
     assert!(read(&setup.client(None, 0).await).await.unwrap() == data);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_is_there_cannot_be_given_up() {
+async fn live_staging_disk_registers_again_after_being_given_up() {
     let setup = setup().await;
     setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
-    let here = setup.here().await;
-    write(&here, &[1; 100_000]).await.unwrap();
+    let staging_client = setup.staging_client().await;
+    write(&staging_client, &[1; 100_000]).await.unwrap();
     setup.server.staged.lock().unwrap().clear();
     let begun = Instant::now();
     while setup.server.staged.lock().unwrap().is_empty() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the servers are not told again");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the session was not registered again");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     setup.faults.clear();
@@ -167,61 +169,61 @@ async fn a_disk_that_is_there_cannot_be_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_disk_leaves_files_that_say_so() {
+async fn lost_staging_disk_gives_eio_and_counts_lost_bytes() {
     let setup = setup().await;
     setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
-    let first = setup.here().await;
+    let first = setup.staging_client().await;
     write(&first, &Random::new(3).bytes(20 * MIB)).await.unwrap();
     drop(first);
     tokio::time::sleep(Duration::from_millis(50)).await;
     setup.faults.clear();
     let cluster = setup.disk.path().join("test");
     while std::fs::remove_dir_all(&cluster).is_err() {}
-    let second = setup.here().await;
+    let second = setup.staging_client().await;
     setup.eventually_stored().await;
     let begun = Instant::now();
     assert_eq!(read(&second).await.unwrap_err().errno, Errno::EIO);
-    assert!(begun.elapsed() < Duration::from_secs(5), "nobody can wait for them");
+    assert!(begun.elapsed() < Duration::from_secs(5), "a read does not wait for lost bytes");
     assert_eq!(second.unstored(FILE).await, Ok(Unstored { staged: 0, lost: 20 * MIB as u64 }));
     assert_eq!(setup.server.attr(FILE).size, 20 * MIB as u64);
 }
 
-/// The writer has twice the memory to write that there is, and the store takes a second for each segment.
+/// The file is twice as large as the budget, and each upload takes a second.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_are_spilled_where_memory_is_short_and_stored_before_the_close() {
     let setup = setup().await;
-    let (here, data) = (setup.here().await, Random::new(4).bytes(128 * MIB));
+    let (staging_client, data) = (setup.staging_client().await, Random::new(4).bytes(128 * MIB));
     setup.faults.inject(Operation::Put, Fault::Slow(Duration::from_secs(1)), u32::MAX);
-    let handle = here.open(FILE, OpenMode { staged: false, ..STAGED }).await.unwrap().handle;
+    let handle = staging_client.open(FILE, OpenMode { staged: false, ..STAGED }).await.unwrap().handle;
     for (at, part) in data.chunks(MIB).enumerate() {
-        here.write(handle, (at * MIB) as u64, part, false).await.unwrap();
+        staging_client.write(handle, (at * MIB) as u64, part, false).await.unwrap();
     }
     let spilled = std::fs::read_dir(setup.disk.path().join("spilled-test")).unwrap();
     let is_there =
         |hash: std::io::Result<std::fs::DirEntry>| std::fs::read_dir(hash.unwrap().path()).unwrap().count() > 0;
     assert!(spilled.into_iter().any(is_there), "nothing was spilled");
-    assert!(here.usage().buffer_bytes_peak <= 64 * MIB as u64);
-    assert!(here.read(handle, 0, MIB).await.unwrap() == data[..MIB]);
+    assert!(staging_client.usage().buffer_bytes_peak <= 64 * MIB as u64);
+    assert!(staging_client.read(handle, 0, MIB).await.unwrap() == data[..MIB]);
     setup.faults.clear();
-    here.flush(handle).await.unwrap();
+    staging_client.flush(handle).await.unwrap();
     assert!(setup.server.staged.lock().unwrap().is_empty(), "all of it is in the store");
-    here.release(handle).await;
+    staging_client.release(handle).await;
     assert!(read(&setup.client(None, 0).await).await.unwrap() == data);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_room_on_the_disk_bytes_go_to_the_store_at_once() {
+async fn full_staging_disk_falls_back_to_direct_upload() {
     let setup = setup().await;
     let data = Random::new(5).bytes(20 * MIB);
-    let here = setup.client(Some(setup.disk.path()), MIB).await;
-    write(&here, &data).await.unwrap();
-    assert_eq!(here.unstored(FILE).await, Ok(Unstored::default()));
+    let staging_client = setup.client(Some(setup.disk.path()), MIB).await;
+    write(&staging_client, &data).await.unwrap();
+    assert_eq!(staging_client.unstored(FILE).await, Ok(Unstored::default()));
     assert!(setup.objects.path().exists());
     assert!(read(&setup.client(None, 0).await).await.unwrap() == data);
 }
 
 #[tokio::test]
-async fn a_folder_is_for_one_mount() {
+async fn second_mount_cannot_open_a_staging_folder() {
     let setup = setup().await;
     let config = Staging { folder: setup.disk.path().into(), bytes_max: 1 };
     let _first = StagingDisk::open(&config, "test").await.ok().unwrap();

@@ -1,41 +1,46 @@
-//! What changes with the next commit of a file, beside its bytes: cut, punched ranges, size, attributes.
+//! The changes in a file's next commit other than its bytes: truncation, holes, size and
+//! attributes.
 //!
-//! Pure. Invariants: two of them in a row do the same as their merger; where bytes are appended, nothing else is changed behind them.
+//! This module is pure.
+//!
+//! Invariants:
+//! - Two changes in sequence have the same effect as their merge.
+//! - Nothing is changed at offsets after appended bytes.
 
 use pando_types::attr::{MODE_SETGID, MODE_SETUID};
 use pando_types::command::{AttrChange, SetTime};
 use pando_types::{Attr, Timestamp};
 
-use crate::file::ranges::RangeSet;
+use crate::range_set::RangeSet;
 
-/// Group execution: sgid without it is a lock mode, not a privilege.
+/// Without this bit, setgid marks mandatory locking and is not a privilege.
 const MODE_GROUP_EXECUTE: u32 = 0o010;
 
-/// See the module. Carried out in the order of the fields, the new bytes between `punched` and `grown`.
+/// The changes apply in the order of the fields. New bytes apply between `punched` and `grown`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Pending {
+pub(crate) struct PendingChange {
     /// Everything from this byte on is dropped.
     pub(crate) cut: Option<u64>,
     /// These ranges read as zeros.
     pub(crate) punched: RangeSet,
     /// The size is at least this.
     pub(crate) grown: u64,
-    /// So many bytes come at the end, wherever that is.
+    /// The number of bytes that go to the end of the file, wherever the end is at the commit.
     pub(crate) appended: u64,
     /// New attributes.
     pub(crate) change: AttrChange,
-    /// The content changes (also if only the size does).
+    /// The content or the size changes.
     pub(crate) content: bool,
-    /// When the last of it was done.
+    /// The time of the latest change.
     pub(crate) changed: Timestamp,
 }
 
-impl Pending {
+impl PendingChange {
     pub(crate) fn is_empty(&self) -> bool {
         !self.content && self.change == AttrChange::default()
     }
 
-    /// The size of a file that had `size` bytes.
+    /// The new size of a file that had `size` bytes.
     pub(crate) fn size_after(&self, size: u64) -> u64 {
         self.size_before_append(size) + self.appended
     }
@@ -45,23 +50,22 @@ impl Pending {
         size.min(self.cut.unwrap_or(u64::MAX)).max(self.grown)
     }
 
-    /// Content that was there goes.
+    /// Whether existing content is removed.
     pub(crate) fn rewrites(&self) -> bool {
         self.cut.is_some() || !self.punched.is_empty()
     }
 
-    /// Nothing of the content changes but that bytes are appended.
+    /// Whether appending is the only change of the content.
     pub(crate) fn only_appends(&self) -> bool {
         self.appended > 0 && self.cut.is_none() && self.grown == 0 && self.punched.is_empty()
     }
 
-    /// Bytes were appended.
     pub(crate) fn append(&mut self, bytes: u64, now: Timestamp, kill_privileges: bool) {
         self.write(0, now, kill_privileges);
         self.appended += bytes;
     }
 
-    /// Bytes were written up to `end`.
+    /// Records a write that ends at `end`.
     pub(crate) fn write(&mut self, end: u64, now: Timestamp, kill_privileges: bool) {
         self.content = true;
         self.changed = self.changed.max(now);
@@ -70,7 +74,7 @@ impl Pending {
         self.kill_privileges(kill_privileges);
     }
 
-    /// The size became `size`; it was `old`.
+    /// Records a change of the size from `old` to `size`.
     pub(crate) fn truncate(&mut self, size: u64, old: u64, now: Timestamp, kill_privileges: bool) {
         if size < old {
             self.cut = Some(self.cut.map_or(size, |cut| cut.min(size)));
@@ -81,13 +85,13 @@ impl Pending {
         self.write(size, now, kill_privileges);
     }
 
-    /// `[from, to)` became zeros.
+    /// Records a hole in `[from, to)`.
     pub(crate) fn punch(&mut self, from: u64, to: u64, now: Timestamp, kill_privileges: bool) {
         self.punched.insert(from, to);
         self.write(0, now, kill_privileges);
     }
 
-    /// Attributes were set after what is pending.
+    /// Records a change of attributes.
     pub(crate) fn set(&mut self, later: &AttrChange, now: Timestamp) {
         self.changed = self.changed.max(now);
         let own = &mut self.change;
@@ -113,8 +117,8 @@ impl Pending {
         }
     }
 
-    /// Adds what came afterwards.
-    pub(crate) fn merge(&mut self, later: Pending) {
+    /// Adds changes that were made after these.
+    pub(crate) fn merge(&mut self, later: PendingChange) {
         if let Some(cut) = later.cut {
             self.cut = Some(self.cut.map_or(cut, |own| own.min(cut)));
             self.punched.remove(cut, u64::MAX);
@@ -130,13 +134,13 @@ impl Pending {
         self.set(&later.change, later.changed);
     }
 
-    /// Takes away what a commit up to this byte leaves for the next one: bytes that are not in it, and the size that they need. The file
-    /// has `size` bytes.
-    pub(crate) fn split(&mut self, size: u64, end: u64) -> Pending {
+    /// Limits this change to a commit that ends at offset `end`, and returns the rest for the next
+    /// commit. `size` is the committed size.
+    pub(crate) fn split(&mut self, size: u64, end: u64) -> PendingChange {
         let change = AttrChange { mtime: self.change.mtime, ..AttrChange::default() };
-        let mut rest = Pending { change, changed: self.changed, content: true, ..Pending::default() };
+        let mut rest = PendingChange { change, changed: self.changed, content: true, ..PendingChange::default() };
         if self.appended > 0 {
-            // They come after the growth, which is committed with the first of them.
+            // Appended bytes follow the growth, so all of the growth stays in the first commit.
             let appended = self.appended.min(end.saturating_sub(self.size_before_append(size)));
             rest.appended = self.appended - appended;
             self.appended = appended;
@@ -147,8 +151,8 @@ impl Pending {
         rest
     }
 
-    /// Attributes as they will be; their size is that of the content before.
-    pub(crate) fn show(&self, attr: &mut Attr) {
+    /// Applies the changes to attributes from before the commit.
+    pub(crate) fn overlay(&self, attr: &mut Attr) {
         if self.is_empty() {
             return;
         }
@@ -169,7 +173,7 @@ impl Pending {
     }
 }
 
-/// The mode of a file after a write by another than root.
+/// The mode of a file after a write by an unprivileged user.
 pub(crate) fn without_privileges(mode: u32) -> u32 {
     let sgid = if mode & MODE_GROUP_EXECUTE != 0 { MODE_SETGID } else { 0 };
     mode & !(MODE_SETUID | sgid)
@@ -196,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_time_set_after_the_last_write_wins_and_a_later_write_wins_again() {
-        let mut pending = Pending::default();
+        let mut pending = PendingChange::default();
         pending.write(10, NOW, false);
         pending.set(&AttrChange { mtime: Some(SetTime::At(Timestamp(5))), ..AttrChange::default() }, NOW);
         assert_eq!(pending.change.mtime, Some(SetTime::At(Timestamp(5))));
@@ -206,11 +210,11 @@ mod tests {
 
     #[test]
     fn a_write_kills_privileges_that_were_set_before_it_only() {
-        let mut pending = Pending::default();
+        let mut pending = PendingChange::default();
         pending.set(&AttrChange { mode: Some(0o6755), ..AttrChange::default() }, NOW);
         pending.write(1, NOW, true);
         let mut shown = attr(InodeId(1));
-        pending.show(&mut shown);
+        pending.overlay(&mut shown);
         assert_eq!(shown.mode, 0o755);
         pending.set(&AttrChange { mode: Some(0o4755), ..AttrChange::default() }, NOW);
         assert_eq!((pending.change.mode, pending.change.kill_privileges), (Some(0o4755), false));
@@ -218,7 +222,7 @@ mod tests {
 
     #[test]
     fn shrinking_and_growing_again_leaves_the_smallest_cut() {
-        let mut pending = Pending::default();
+        let mut pending = PendingChange::default();
         let mut size = 100;
         for new in [50, 80, 60, 90] {
             pending.truncate(new, size, NOW, false);
@@ -226,7 +230,7 @@ mod tests {
             assert_eq!(size, new);
         }
         assert_eq!(pending.cut, Some(50));
-        let mut earlier = Pending::default();
+        let mut earlier = PendingChange::default();
         earlier.write(500, NOW, false);
         earlier.merge(pending);
         assert_eq!((earlier.cut, earlier.size_after(10)), (Some(50), 90));

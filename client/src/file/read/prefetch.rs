@@ -1,28 +1,33 @@
-//! Reading ahead: how far, decided by a pure policy over the reads of an inode.
+//! The prefetch policy: detects sequential reads (streams) and decides how far to fetch ahead.
 //!
-//! Not here: fetching (`reader.rs`) and keeping (`chunks.rs`). Invariants: at most [`STREAMS_MAX`] streams are followed; a window
-//! grows only while a stream is followed, from [`WINDOW_MIN`] bytes to what the caller allows; random reads fetch nothing ahead.
+//! This module is pure. Not here: fetching (`read.rs`) and caching (`chunks.rs`).
+//!
+//! Invariants:
+//! - At most [`STREAMS_MAX`] streams of a file are tracked.
+//! - A window grows only while its stream continues, from [`WINDOW_MIN`] to the caller's limit.
+//! - Random reads prefetch nothing.
 
 use std::ops::Range;
 
-/// Fetches ahead that run at the same time, of the whole client.
+/// The limit of concurrent prefetch requests of a client.
 pub(crate) const FETCHES_MAX: usize = 16;
-/// Bytes of one fetch ahead: a small block.
+/// The size of one prefetch request: a small block.
 pub(crate) const FETCH_BYTES: u64 = 4 << 20;
-/// Streams followed in one inode: several readers of one file.
+/// The limit of tracked streams in one file, which may have several readers.
 const STREAMS_MAX: usize = 8;
 /// First window, in bytes.
 const WINDOW_MIN: u64 = 1 << 20;
-/// Reads of one stream may come this much out of order: the kernel's read-ahead asks in parallel.
+/// Reads of one stream may be out of order by this many bytes, because the kernel's read-ahead
+/// sends them in parallel.
 const SLACK: u64 = 2 << 20;
-/// Unrelated reads in a row after which reads are taken to be random.
+/// After this many unrelated reads in a row, access counts as random.
 const RANDOM_READS: u32 = 3;
-/// A first read elsewhere than at the start is taken for a stream if it has this many bytes.
+/// A read of this size starts a stream even if it is not at the start of the file.
 const STREAM_READ_BYTES: u64 = 128 << 10;
 
-/// See the module.
+/// The streams of one file.
 #[derive(Debug, Default)]
-pub(crate) struct Streams {
+pub(crate) struct ReadStreams {
     streams: Vec<Stream>,
     clock: u64,
     random: u32,
@@ -38,9 +43,9 @@ struct Stream {
     used: u64,
 }
 
-impl Streams {
-    /// A read of `length` bytes at `offset` of a file of `size` bytes: what to fetch ahead now, at most `window_max` bytes of a stream and
-    /// perhaps nothing.
+impl ReadStreams {
+    /// Records a read in a file of `size` bytes. Returns the range to prefetch, which may be empty.
+    /// It ends at most `window_max` bytes after the stream's position.
     pub(crate) fn read(&mut self, offset: u64, length: u64, size: u64, window_max: u64) -> Range<u64> {
         self.clock += 1;
         let clock = self.clock;
@@ -80,7 +85,8 @@ impl Streams {
 }
 
 impl Stream {
-    /// The next part of the window, once half of what was fetched has been read.
+    /// The next range of the window. It is empty while more than half a window is prefetched and
+    /// unread.
     fn ahead(&mut self, size: u64, window_max: u64) -> Range<u64> {
         let window = self.window.min(window_max);
         let from = self.fetched.max(self.end);
@@ -102,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_stream_gets_a_growing_window_and_every_byte_once() {
-        let mut streams = Streams::default();
+        let mut streams = ReadStreams::default();
         let mut fetched_to = 128 << 10;
         let mut largest = 0;
         for n in 0..4000u64 {
@@ -126,7 +132,7 @@ mod tests {
 
     #[test]
     fn random_reads_fetch_nothing_ahead() {
-        let mut streams = Streams::default();
+        let mut streams = ReadStreams::default();
         let mut at = 12345;
         for n in 0..1000 {
             at = (at * 6364136223846793005u64.wrapping_rem(1 << 30) + 1442695) % SIZE;
@@ -139,7 +145,7 @@ mod tests {
 
     #[test]
     fn eight_readers_of_one_file_are_followed_and_nothing_lies_beyond_the_end() {
-        let mut streams = Streams::default();
+        let mut streams = ReadStreams::default();
         let mut bytes = [0; 8];
         for n in 0..200u64 {
             for reader in 0..8u64 {
@@ -154,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_parallel_reads_of_the_kernel_are_one_stream() {
-        let mut streams = Streams::default();
+        let mut streams = ReadStreams::default();
         let mut fetched = 0;
         for n in 0..100u64 {
             for part in [1, 0, 3, 2] {

@@ -1,10 +1,11 @@
-//! A set of bytes of a file, as ranges.
+//! A set of byte offsets, stored as ranges.
 //!
-//! Invariant: ranges are not empty, do not overlap and do not touch, so two equal sets look the same.
+//! Invariant: ranges are not empty, do not overlap and do not touch, so equal sets have equal
+//! ranges.
 
 use std::collections::BTreeMap;
 
-/// Start -> end (excluded).
+/// Maps the start of each range to its end (exclusive).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RangeSet {
     ranges: BTreeMap<u64, u64>,
@@ -56,7 +57,7 @@ impl RangeSet {
         self.ranges.range(..=at).next_back().map(|(_, &e)| e).filter(|&e| e > at)
     }
 
-    /// The first range that starts after `at`.
+    /// The start of the first range that starts after `at`.
     pub(crate) fn next_start(&self, at: u64) -> Option<u64> {
         self.ranges.range(at + 1..).next().map(|(&s, _)| s)
     }
@@ -94,18 +95,21 @@ impl RangeSet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::file::testing::Random;
 
     #[test]
-    fn is_a_set_of_bytes() {
-        let mut random = Random::new(7);
+    fn range_set_matches_a_bitmap() {
+        let mut seed = 7u64;
+        let mut random_below = |limit: u64| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (seed >> 33) % limit
+        };
         for _ in 0..200 {
             let mut set = RangeSet::default();
             let mut reference = [false; 64];
             for _ in 0..60 {
-                let from = random.below(64) as usize;
-                let to = from + random.below(65 - from as u64) as usize;
-                let add = random.below(2) == 0;
+                let from = random_below(64) as usize;
+                let to = from + random_below(65 - from as u64) as usize;
+                let add = random_below(2) == 0;
                 reference[from..to].fill(add);
                 match add {
                     true => set.insert(from as u64, to as u64),
@@ -114,8 +118,8 @@ mod tests {
                 let ranges: Vec<_> = set.iter().collect();
                 assert!(ranges.windows(2).all(|w| w[0].1 < w[1].0), "{ranges:?}");
                 assert_eq!(set.bytes(), reference.iter().filter(|b| **b).count() as u64);
-                for (at, there) in reference.iter().enumerate() {
-                    assert_eq!(set.end_of(at as u64).is_some(), *there, "{at} in {ranges:?}");
+                for (at, is_member) in reference.iter().enumerate() {
+                    assert_eq!(set.end_of(at as u64).is_some(), *is_member, "{at} in {ranges:?}");
                 }
                 let next = (from + 1..64).find(|&i| reference[i] && !reference[i - 1]);
                 assert_eq!(set.next_start(from as u64), next.map(|n| n as u64));

@@ -1,8 +1,11 @@
-//! Written bytes that can still change: pages that grow with use, and which of their bytes were written.
+//! Dirty pages: written bytes that can still be overwritten in memory.
 //!
-//! Not here: bytes on their way to the store (`sealed.rs`), memory (the caller brings the grant that [`DirtyMap::need`] asks for).
-//! Invariants: every dirty byte lies in a page; a page holds at most [`PAGE_BYTES`]; the memory of all pages is covered by
-//! the map's grant.
+//! Not here: bytes that are ready for upload (`sealed.rs`), and taking memory (the caller passes a
+//! grant of the size that [`DirtyMap::need`] returns).
+//!
+//! Invariants:
+//! - Every dirty byte lies in a page. A page grows as needed, up to [`PAGE_BYTES`].
+//! - The map's grant covers the memory of all pages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,55 +13,54 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pando_types::limits::{BLOCK_BYTES_LARGE, BLOCK_BYTES_SMALL, CHECKSUM_BLOCK_BYTES, SMALL_BLOCKS_UNTIL};
 
-use crate::file::ranges::RangeSet;
-use crate::memory::budget::{Budget, Grant};
+use crate::memory::budget::{Budget, MemoryGrant};
+use crate::range_set::RangeSet;
 
-/// Unit of allocation: what one checksum of a segment covers, so that whole pages are checksummed without a copy.
+/// The size of a full page. It equals a checksum block of a segment, so that whole pages are
+/// checksummed without a copy.
 pub(crate) const PAGE_BYTES: u64 = CHECKSUM_BLOCK_BYTES as u64;
 /// Smallest allocation.
 const PAGE_BYTES_MIN: u64 = 512;
-/// What a page costs beside its bytes: its places in the maps.
+/// The memory for a page's entries in the maps.
 const PAGE_OVERHEAD_BYTES: u64 = 256;
 
-/// A run of written bytes at a file offset.
+/// Contiguous written bytes at a file offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct ByteRun {
     /// File offset of the first byte.
     pub(crate) offset: u64,
-    /// The bytes.
     pub(crate) data: Bytes,
 }
 
-/// The block of a file that contains `offset`: `(first byte, bytes)`.
+/// The start and size of the file's block that contains `offset`.
 pub(crate) fn block_of(offset: u64) -> (u64, u64) {
     let size = if offset < SMALL_BLOCKS_UNTIL { BLOCK_BYTES_SMALL } else { BLOCK_BYTES_LARGE } as u64;
     (offset / size * size, size)
 }
 
-/// Bytes `[start, start + data.len())` of the page; what lies between written ranges is filler.
+/// The range `[start, start + data.len())` of a page. Bytes between written ranges are filler.
 struct Page {
     start: u64,
     data: Vec<u8>,
 }
 
-/// See the module.
+/// The dirty pages of one file.
 pub(crate) struct DirtyMap {
     pages: BTreeMap<u64, Page>,
     written: RangeSet,
-    grant: Grant,
+    grant: MemoryGrant,
 }
 
 impl DirtyMap {
     pub(crate) fn new(budget: &Arc<Budget>) -> DirtyMap {
-        DirtyMap { pages: BTreeMap::new(), written: RangeSet::default(), grant: Grant::none(budget) }
+        DirtyMap { pages: BTreeMap::new(), written: RangeSet::default(), grant: MemoryGrant::none(budget) }
     }
 
-    /// The written ranges.
     pub(crate) fn written(&self) -> &RangeSet {
         &self.written
     }
 
-    /// Memory, in bytes, that writing `[offset, offset + length)` takes in addition.
+    /// The additional memory, in bytes, that a write of this range needs.
     pub(crate) fn need(&self, offset: u64, length: u64) -> u64 {
         parts(offset, length).map(|part| self.need_of(&part)).sum()
     }
@@ -74,8 +76,8 @@ impl DirtyMap {
         }
     }
 
-    /// Takes bytes. `grant` covers what [`DirtyMap::need`] said.
-    pub(crate) fn write(&mut self, offset: u64, data: &[u8], grant: Grant) {
+    /// Copies `data` into pages. `grant` must have the size that [`DirtyMap::need`] returned.
+    pub(crate) fn write(&mut self, offset: u64, data: &[u8], grant: MemoryGrant) {
         self.grant.merge(grant);
         for part in parts(offset, data.len() as u64) {
             let at = (part.page * PAGE_BYTES + part.from - offset) as usize;
@@ -97,7 +99,7 @@ impl DirtyMap {
         }
     }
 
-    /// Forgets what was written in `[from, to)`, and the memory of pages that are not needed any more.
+    /// Drops the written bytes in `[from, to)`, and frees pages that become empty.
     pub(crate) fn remove(&mut self, from: u64, to: u64) {
         if self.written.is_empty() || from >= to {
             return;
@@ -120,15 +122,22 @@ impl DirtyMap {
         self.written.end_of(from).is_some() || self.written.next_start(from).is_some_and(|start| start < to)
     }
 
-    fn drop_page(&mut self, page: u64) -> Option<(Page, Grant)> {
+    fn drop_page(&mut self, page: u64) -> Option<(Page, MemoryGrant)> {
         let page = self.pages.remove(&page)?;
         let grant = self.grant.split(page.capacity() + PAGE_OVERHEAD_BYTES);
         Some((page, grant))
     }
 
-    /// Moves the written bytes of pages that begin in `[from, to)` out, at most `bytes_max` (at least a page's) and
-    /// `ranges_max` ranges (more if one page has more): the runs in order, and their memory. Both bounds are page bounds.
-    pub(crate) fn take(&mut self, from: u64, to: u64, bytes_max: u64, ranges_max: usize) -> (Vec<Run>, Grant) {
+    /// Removes pages that begin in `[from, to)`, and returns their runs in order, with their
+    /// memory. Stops before the page that would exceed `bytes_max` or `ranges_max`, but always
+    /// takes the first page.
+    pub(crate) fn take(
+        &mut self,
+        from: u64,
+        to: u64,
+        bytes_max: u64,
+        ranges_max: usize,
+    ) -> (Vec<ByteRun>, MemoryGrant) {
         let mut grant = self.grant.split(0);
         let (mut runs, mut bytes, mut ranges) = (Vec::new(), 0, 0);
         let first = from.div_ceil(PAGE_BYTES);
@@ -147,7 +156,7 @@ impl DirtyMap {
             let data = Bytes::from(content.data);
             for (from, to) in written {
                 self.written.remove(from, to);
-                runs.push(Run { offset: from, data: data.slice((from - base) as usize..(to - base) as usize) });
+                runs.push(ByteRun { offset: from, data: data.slice((from - base) as usize..(to - base) as usize) });
             }
         }
         (runs, grant)
@@ -169,7 +178,6 @@ impl DirtyMap {
         written
     }
 
-    /// Forgets everything.
     pub(crate) fn clear(&mut self) {
         self.pages.clear();
         self.written = RangeSet::default();
@@ -220,7 +228,7 @@ struct Part {
     to: u64,
 }
 
-/// The parts of `[offset, offset + length)` by page.
+/// Splits a range at page boundaries.
 fn parts(offset: u64, length: u64) -> impl Iterator<Item = Part> {
     let end = offset + length;
     let pages = offset / PAGE_BYTES..end.div_ceil(PAGE_BYTES);
@@ -230,7 +238,8 @@ fn parts(offset: u64, length: u64) -> impl Iterator<Item = Part> {
     })
 }
 
-/// Bytes to allocate so that `[from, to)` of a page fits: a power of two, so that growing is cheap, within the page.
+/// The allocation size for `[from, to)` of a page. It is a power of two, so that growing is cheap,
+/// but does not exceed the end of the page.
 fn capacity(from: u64, to: u64) -> u64 {
     (to - from).next_power_of_two().max(PAGE_BYTES_MIN).min(PAGE_BYTES - from).max(to - from)
 }
@@ -242,14 +251,14 @@ mod tests {
     use crate::memory::budget::Purpose;
 
     fn write(map: &mut DirtyMap, budget: &Arc<Budget>, offset: u64, data: &[u8]) {
-        let grant = budget.try_take(Purpose::Keep, map.need(offset, data.len() as u64)).unwrap();
+        let grant = budget.try_take(Purpose::Buffer, map.need(offset, data.len() as u64)).unwrap();
         map.write(offset, data, grant);
         let memory: u64 = map.pages.values().map(|p| p.capacity() + PAGE_OVERHEAD_BYTES).sum();
         assert_eq!(map.grant.bytes(), memory, "every allocated byte is granted, and no other");
     }
 
     #[test]
-    fn holds_what_was_written_and_accounts_for_it() {
+    fn random_writes_are_kept_and_their_memory_is_counted() {
         let budget = Budget::new(1 << 30, 1);
         let mut random = Random::new(3);
         for _ in 0..50 {
@@ -308,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_no_more_than_asked() {
+    fn take_respects_byte_and_range_limits() {
         let budget = Budget::new(1 << 30, 1);
         let mut map = DirtyMap::new(&budget);
         for n in 0..10 {

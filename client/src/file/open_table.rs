@@ -1,59 +1,61 @@
-//! Which inodes are open, and which are being given up.
+//! The table of open inodes, and of inodes that must stay closed during an unlink.
 //!
-//! Invariant: an inode is never open and given up at once: an open waits for the unlink, an unlink of an open inode keeps it.
+//! Invariant: no inode is in both sets. An open waits for the unlink, and an unlink of an open
+//! inode makes it an orphan.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use pando_types::InodeId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::file::open_file::OpenFile;
 
-/// See the module.
+/// Counts the opens of each inode.
 #[derive(Default)]
-pub(crate) struct Table {
-    entries: Mutex<Entries>,
+pub(crate) struct OpenTable {
+    entries: Mutex<TableState>,
 }
 
 #[derive(Default)]
-struct Entries {
-    open: HashMap<InodeId, Entry>,
+struct TableState {
+    open: HashMap<InodeId, OpenInode>,
     /// The open inodes whose `closing` is not 0.
     closing: BTreeSet<InodeId>,
-    /// Dropping the sender wakes those who wait.
-    given_up: HashMap<InodeId, watch::Sender<()>>,
+    /// The inodes that are being unlinked. Dropping a sender wakes the waiting opens.
+    blocked: HashMap<InodeId, watch::Sender<()>>,
 }
 
 #[derive(Default)]
-struct Entry {
+struct OpenInode {
     /// Handles, and opens in progress.
     opens: usize,
     file: Option<Arc<OpenFile>>,
-    /// Of these: closed files that are still to be committed.
+    /// How many of `opens` are closes that wait for a background commit.
     closing: usize,
     /// The last name is gone; the metadata server keeps the inode for this client.
     orphan: bool,
 }
 
-/// What was left when a handle was closed.
+/// The status of an inode after one of its handles was closed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Left {
-    /// Other handles.
+pub(crate) enum AfterClose {
+    /// Other handles remain.
     Open,
-    /// Nothing.
+    /// No handle remains.
     Closed,
-    /// Nothing, and the inode has no name: it can be released.
+    /// No handle and no name remains, so the inode can be released.
     Orphan,
 }
 
-impl Table {
-    /// Counts an open, after the end of an unlink that gives the inode up.
+impl OpenTable {
+    /// Counts an open. Waits first if the inode is being unlinked.
     pub(crate) async fn enter(&self, inode: InodeId) {
         loop {
             let mut end = {
                 let mut entries = self.lock();
-                match entries.given_up.get(&inode) {
+                match entries.blocked.get(&inode) {
                     None => {
                         entries.open.entry(inode).or_default().opens += 1;
                         return;
@@ -61,12 +63,12 @@ impl Table {
                     Some(sender) => sender.subscribe(),
                 }
             };
-            // Ends with an error when the unlink, which has a deadline, is over.
+            // The channel closes when the unlink ends, and an unlink has a deadline.
             while end.changed().await.is_ok() {}
         }
     }
 
-    /// The open file of a counted open; made by `make` if there is none yet. Tells whether it was made.
+    /// The file of a counted open, and whether `make` was called to create it.
     pub(crate) fn file(&self, inode: InodeId, make: impl FnOnce() -> OpenFile) -> (Arc<OpenFile>, bool) {
         let mut entries = self.lock();
         let entry = entries.open.entry(inode).or_default();
@@ -76,8 +78,9 @@ impl Table {
         }
     }
 
-    /// A file that is open is being closed, and stays open until [`Table::closed`]; false if it is not open.
-    pub(crate) fn close(&self, inode: InodeId) -> bool {
+    /// Keeps a file open for a background commit, until [`OpenTable::finish_close`]. Returns false
+    /// if it is not open.
+    pub(crate) fn begin_close(&self, inode: InodeId) -> bool {
         let mut entries = self.lock();
         let Some(entry) = entries.open.get_mut(&inode) else { return false };
         entry.opens += 1;
@@ -86,37 +89,38 @@ impl Table {
         true
     }
 
-    /// Whether somebody is about to commit the file.
+    /// Whether the file waits for a background commit after a close.
     pub(crate) fn is_closing(&self, inode: InodeId) -> bool {
         self.lock().open.get(&inode).is_some_and(|entry| entry.closing > 0)
     }
 
-    /// Ends a [`Table::close`], unless something was changed meanwhile that must be committed first.
-    pub(crate) fn closed(&self, inode: InodeId, whatever: bool) -> Option<Left> {
+    /// Ends a [`OpenTable::begin_close`]. Returns `None` if there are still changes to commit,
+    /// unless `force` is set.
+    pub(crate) fn finish_close(&self, inode: InodeId, force: bool) -> Option<AfterClose> {
         let mut entries = self.lock();
         let entry = entries.open.get_mut(&inode)?;
-        if !whatever && !entry.orphan && entry.file.as_ref().is_some_and(|file| !file.is_clean()) {
+        if !force && !entry.orphan && entry.file.as_ref().is_some_and(|file| !file.is_clean()) {
             return None;
         }
         entry.closing -= 1;
         if entry.closing == 0 {
             entries.closing.remove(&inode);
         }
-        Some(take_back(&mut entries, inode))
+        Some(release_open(&mut entries, inode))
     }
 
-    /// Takes an open back.
-    pub(crate) fn leave(&self, inode: InodeId) -> Left {
-        take_back(&mut self.lock(), inode)
+    /// Undoes the count of one open.
+    pub(crate) fn leave(&self, inode: InodeId) -> AfterClose {
+        release_open(&mut self.lock(), inode)
     }
 
-    /// Looks at or changes an open file that stays open meanwhile; `None` if it is not open.
+    /// Runs `act` on an open file, which cannot be closed meanwhile. Returns `None` if it is not
+    /// open.
     pub(crate) fn with<T>(&self, inode: InodeId, act: impl FnOnce(&OpenFile) -> T) -> Option<T> {
         let entries = self.lock();
         entries.open.get(&inode)?.file.as_deref().map(act)
     }
 
-    /// The open file of an inode.
     pub(crate) fn find(&self, inode: InodeId) -> Option<Arc<OpenFile>> {
         self.lock().open.get(&inode).and_then(|e| e.file.clone())
     }
@@ -126,28 +130,26 @@ impl Table {
         self.lock().open.get(&inode).is_some_and(|e| e.orphan)
     }
 
-    /// All open files.
     pub(crate) fn all(&self) -> Vec<Arc<OpenFile>> {
         self.lock().open.values().filter_map(|e| e.file.clone()).collect()
     }
 
-    /// Whether it is open.
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {
         self.lock().open.contains_key(&inode)
     }
 
-    /// The closed files among them that are still to be committed.
+    /// The closed files that wait for a background commit.
     pub(crate) fn closing(&self) -> Vec<Arc<OpenFile>> {
         let entries = self.lock();
         entries.closing.iter().filter_map(|inode| entries.open.get(inode)?.file.clone()).collect()
     }
 
-    /// Inodes that are open.
+    /// The number of open inodes.
     pub(crate) fn len(&self) -> usize {
         self.lock().open.len()
     }
 
-    /// The inode has lost its last name and is kept; false if it is not open here, so nobody needs it.
+    /// Marks an open inode as an orphan. Returns false if it is not open.
     pub(crate) fn orphan(&self, inode: InodeId) -> bool {
         match self.lock().open.get_mut(&inode) {
             Some(entry) => {
@@ -158,54 +160,55 @@ impl Table {
         }
     }
 
-    /// Promises that an inode will not be opened until the promise is dropped; none if it is open or not known.
-    pub(crate) fn give_up(self: &Arc<Self>, inode: Option<InodeId>) -> GivingUp {
+    /// Blocks opens of an inode until the guard is dropped. The guard is empty if the inode is
+    /// unknown, open, or blocked already.
+    pub(crate) fn block_opens(self: &Arc<Self>, inode: Option<InodeId>) -> UnlinkGuard {
         let inode = inode.filter(|inode| {
             let mut entries = self.lock();
-            let free = !entries.open.contains_key(inode) && !entries.given_up.contains_key(inode);
+            let free = !entries.open.contains_key(inode) && !entries.blocked.contains_key(inode);
             if free {
-                entries.given_up.insert(*inode, watch::Sender::new(()));
+                entries.blocked.insert(*inode, watch::Sender::new(()));
             }
             free
         });
-        GivingUp { table: self.clone(), inode }
+        UnlinkGuard { table: self.clone(), inode }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, TableState> {
+        self.entries.lock()
     }
 }
 
-fn take_back(entries: &mut Entries, inode: InodeId) -> Left {
-    let Some(entry) = entries.open.get_mut(&inode) else { return Left::Closed };
+fn release_open(entries: &mut TableState, inode: InodeId) -> AfterClose {
+    let Some(entry) = entries.open.get_mut(&inode) else { return AfterClose::Closed };
     entry.opens -= 1;
     if entry.opens > 0 {
-        return Left::Open;
+        return AfterClose::Open;
     }
-    let gone = entries.open.remove(&inode);
-    match gone.is_some_and(|e| e.orphan) {
-        true => Left::Orphan,
-        false => Left::Closed,
+    let removed = entries.open.remove(&inode);
+    match removed.is_some_and(|e| e.orphan) {
+        true => AfterClose::Orphan,
+        false => AfterClose::Closed,
     }
 }
 
-/// See [`Table::give_up`].
-pub(crate) struct GivingUp {
-    table: Arc<Table>,
+/// See [`OpenTable::block_opens`].
+pub(crate) struct UnlinkGuard {
+    table: Arc<OpenTable>,
     inode: Option<InodeId>,
 }
 
-impl GivingUp {
-    /// The inode, if it is promised.
+impl UnlinkGuard {
+    /// The inode, if its opens are blocked.
     pub(crate) fn inode(&self) -> Option<InodeId> {
         self.inode
     }
 }
 
-impl Drop for GivingUp {
+impl Drop for UnlinkGuard {
     fn drop(&mut self) {
         if let Some(inode) = self.inode {
-            self.table.lock().given_up.remove(&inode);
+            self.table.lock().blocked.remove(&inode);
         }
     }
 }
@@ -216,22 +219,22 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn an_open_waits_for_an_unlink_and_an_unlink_keeps_what_is_open() {
-        let table = Arc::new(Table::default());
+    async fn open_waits_for_unlink_and_unlink_keeps_an_open_inode() {
+        let table = Arc::new(OpenTable::default());
         let inode = InodeId(5);
-        let promise = table.give_up(Some(inode));
-        assert_eq!(promise.inode(), Some(inode));
+        let guard = table.block_opens(Some(inode));
+        assert_eq!(guard.inode(), Some(inode));
         let opening = tokio::spawn({
             let table = table.clone();
             async move { table.enter(inode).await }
         });
         tokio::task::yield_now().await;
         assert!(!opening.is_finished());
-        drop(promise);
+        drop(guard);
         tokio::time::timeout(Duration::from_secs(20), opening).await.unwrap().unwrap();
-        assert_eq!(table.give_up(Some(inode)).inode(), None, "it is open");
+        assert_eq!(table.block_opens(Some(inode)).inode(), None, "it is open");
         assert!(table.orphan(inode));
-        assert_eq!(table.leave(inode), Left::Orphan);
+        assert_eq!(table.leave(inode), AfterClose::Orphan);
         assert!(!table.orphan(inode));
         assert_eq!(table.len(), 0);
     }

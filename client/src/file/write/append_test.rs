@@ -24,14 +24,14 @@ async fn append(files: &Arc<Files>, handle: HandleId, data: &[u8]) {
     assert_eq!(files.write(handle, 7, data, false).await, Ok(data.len()));
 }
 
-/// `writer number length:` and as many bytes as that says.
+/// The header `writer number length:`, followed by `length` bytes.
 fn record(writer: usize, number: usize, length: usize) -> Vec<u8> {
     let mut record = format!("{writer} {number} {length}:").into_bytes();
     record.resize(record.len() + length, b'a' + writer as u8);
     record
 }
 
-/// The records of a file, if it is made of whole ones: the writer and number of each.
+/// The writer and number of each record. Panics if a record is torn.
 fn records(mut data: &[u8]) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     while !data.is_empty() {
@@ -46,7 +46,7 @@ fn records(mut data: &[u8]) -> Vec<(usize, usize)> {
     found
 }
 
-/// Each writer of each client appends so many records and now and then does something else.
+/// Four writers on two clients append `count` records each, with random syncs and closes.
 async fn race(seed: u64, lengths: &[u64], count: usize) {
     let setup = setup(64 * MIB).await;
     setup.server.create(InodeId(1));
@@ -66,7 +66,7 @@ async fn race(seed: u64, lengths: &[u64], count: usize) {
                         files.release(handle).await;
                         handle = open(&files, APPEND).await;
                     }
-                    2 => files.settle(InodeId(1)).await.unwrap(),
+                    2 => files.commit_inode(InodeId(1)).await.unwrap(),
                     3 => tokio::task::yield_now().await,
                     _ => {}
                 }
@@ -78,7 +78,7 @@ async fn race(seed: u64, lengths: &[u64], count: usize) {
     for writer in writers.collect::<Vec<_>>() {
         writer.await.unwrap();
     }
-    let found = records(&setup.elsewhere(1).await);
+    let found = records(&setup.read_elsewhere(1).await);
     for writer in 0..4 {
         let own: Vec<_> = found.iter().filter(|(by, _)| *by == writer).map(|(_, number)| *number).collect();
         assert_eq!(own, (0..count).collect::<Vec<_>>(), "seed {seed}, writer {writer}");
@@ -91,12 +91,12 @@ async fn records_of_several_clients_are_all_kept_whole_and_in_order() {
         race(seed, &[60], 40).await;
         race(seed, &[60, 3000, 200_000], 25).await;
     }
-    // Beyond a block, and beyond what one call hands over.
+    // Records that are larger than a block, and than one step of a write.
     race(99, &[60, 200_000, 6 << 20], 8).await;
 }
 
 #[tokio::test]
-async fn a_client_sees_its_own_bytes_behind_those_of_others() {
+async fn uncommitted_append_follows_appends_of_other_clients() {
     let setup = setup(64 * MIB).await;
     setup.server.create(InodeId(1));
     let (a, b) = (setup.client(), setup.client());
@@ -122,45 +122,46 @@ async fn a_client_sees_its_own_bytes_behind_those_of_others() {
     append(&a, first, b".").await;
     a.fsync(first).await.unwrap();
     let expected = [b"one two three four end", &large[..], b".."].concat();
-    assert!(read_all(&a, first).await == expected && setup.elsewhere(1).await == expected);
+    assert!(read_all(&a, first).await == expected && setup.read_elsewhere(1).await == expected);
 }
 
 #[tokio::test]
-async fn what_is_written_at_a_position_stays_there() {
+async fn positional_write_keeps_its_offset_among_appends() {
     for length in [10, 30_000] {
         let setup = setup(64 * MIB).await;
         setup.server.create(InodeId(1));
         let (a, b) = (setup.client(), setup.client());
-        let (appending, placing, other) = (open(&a, APPEND).await, open(&a, READ_WRITE).await, open(&b, APPEND).await);
+        let (appending, positional, other) =
+            (open(&a, APPEND).await, open(&a, READ_WRITE).await, open(&b, APPEND).await);
         let mut expected = vec![b'1'; length];
         append(&a, appending, &expected).await;
         a.fsync(appending).await.unwrap();
         append(&b, other, b"other").await;
         b.fsync(other).await.unwrap();
-        // Before it, among it, and behind it.
+        // Write before, inside and after the appended bytes.
         append(&a, appending, b"own").await;
-        a.write(placing, 2, b"xx", false).await.unwrap();
+        a.write(positional, 2, b"xx", false).await.unwrap();
         expected[2..4].fill(b'x');
         expected.extend(b"otherown");
-        a.write(placing, length as u64 + 6, b"yy", false).await.unwrap();
+        a.write(positional, length as u64 + 6, b"yy", false).await.unwrap();
         expected[length + 6..length + 8].fill(b'y');
         append(&a, appending, b"more").await;
-        a.write(placing, length as u64 + 20, b"zz", false).await.unwrap();
+        a.write(positional, length as u64 + 20, b"zz", false).await.unwrap();
         expected.extend(b"more\0\0\0\0\0\0\0\0zz");
         append(&a, appending, b"gone").await;
         let size = Some(expected.len() as u64 + 1);
-        a.set_pending(InodeId(1), &AttrChange::default(), size, Some(placing)).await.unwrap();
+        a.set_pending(InodeId(1), &AttrChange::default(), size, Some(positional)).await.unwrap();
         expected.push(b'g');
         append(&a, appending, b"!").await;
         expected.push(b'!');
         a.fsync(appending).await.unwrap();
-        assert!(setup.elsewhere(1).await == expected, "{length}");
-        assert!(read_all(&a, placing).await == expected, "{length}");
+        assert!(setup.read_elsewhere(1).await == expected, "{length}");
+        assert!(read_all(&a, positional).await == expected, "{length}");
     }
 }
 
 #[tokio::test]
-async fn an_append_goes_to_the_end_that_a_truncation_elsewhere_has_left() {
+async fn append_after_remote_truncation_goes_to_the_new_end() {
     for length in [100, 40_000] {
         let setup = setup(64 * MIB).await;
         setup.server.create(InodeId(1));
@@ -173,7 +174,7 @@ async fn an_append_goes_to_the_end_that_a_truncation_elsewhere_has_left() {
         b.set_pending(InodeId(1), &AttrChange::default(), Some(3), Some(second)).await.unwrap();
         b.fsync(second).await.unwrap();
         a.fsync(first).await.unwrap();
-        assert_eq!(setup.elsewhere(1).await, b"111after");
+        assert_eq!(setup.read_elsewhere(1).await, b"111after");
         append(&a, first, b"!").await;
         assert_eq!(read_all(&a, first).await, b"111after!");
     }
@@ -181,7 +182,7 @@ async fn an_append_goes_to_the_end_that_a_truncation_elsewhere_has_left() {
 
 #[tokio::test]
 async fn a_commit_without_an_answer_appends_once() {
-    for (carried_out, length) in [(false, 100), (true, 100), (false, 20_000), (true, 20_000)] {
+    for (applied, length) in [(false, 100), (true, 100), (false, 20_000), (true, 20_000)] {
         let setup = setup(64 * MIB).await;
         setup.server.create(InodeId(1));
         let (a, b) = (setup.client(), setup.client());
@@ -189,26 +190,26 @@ async fn a_commit_without_an_answer_appends_once() {
         append(&b, second, b"other").await;
         b.fsync(second).await.unwrap();
         append(&a, first, &vec![b'1'; length]).await;
-        setup.server.broken.lock().unwrap().push(carried_out);
+        setup.server.unanswered.lock().unwrap().push(applied);
         assert!(a.fsync(first).await.is_err());
         append(&a, first, b"later").await;
         append(&b, second, b"other").await;
         b.fsync(second).await.unwrap();
         assert_eq!(a.fsync(first).await, Ok(()));
         let own = vec![b'1'; length];
-        let expected = match carried_out {
+        let expected = match applied {
             true => [b"other", &own[..], b"otherlater"].concat(),
             false => [b"otherother", &own[..], b"later"].concat(),
         };
-        assert!(setup.elsewhere(1).await == expected, "{carried_out} {length}");
-        assert!(read_all(&a, first).await == expected, "{carried_out} {length}");
+        assert!(setup.read_elsewhere(1).await == expected, "{applied} {length}");
+        assert!(read_all(&a, first).await == expected, "{applied} {length}");
     }
 }
 
-/// What another client has written before, after, or moved to a segment meanwhile, is not taken for what this one has appended.
+/// Bytes that another client wrote, or moved to a segment, are not mistaken for this append.
 #[tokio::test]
 async fn an_append_without_an_answer_is_found_among_others() {
-    for (carried_out, expected) in [(false, "tick tock tick "), (true, "tick tick tock ")] {
+    for (applied, expected) in [(false, "tick tock tick "), (true, "tick tick tock ")] {
         for moved in [false, true] {
             let setup = setup(64 * MIB).await;
             setup.server.create(InodeId(1));
@@ -218,33 +219,34 @@ async fn an_append_without_an_answer_is_found_among_others() {
             append(&a, first, &line("tick ")).await;
             a.fsync(first).await.unwrap();
             append(&a, first, &line("tick ")).await;
-            setup.server.broken.lock().unwrap().push(carried_out);
+            setup.server.unanswered.lock().unwrap().push(applied);
             assert!(a.fsync(first).await.is_err());
             let second = open(&b, APPEND).await;
             append(&b, second, &line("tock ")).await;
             b.fsync(second).await.unwrap();
             if moved {
                 let is_moved = async || setup.server.inline_of(InodeId(1)).is_empty();
-                eventually("it has left its inode", is_moved).await;
+                eventually("the content moves to a segment", is_moved).await;
             }
             assert_eq!(a.fsync(first).await, Ok(()));
-            let found = String::from_utf8(setup.elsewhere(1).await).unwrap().replace('.', "");
-            assert_eq!(found, expected, "{carried_out} {moved}");
+            let found = String::from_utf8(setup.read_elsewhere(1).await).unwrap().replace('.', "");
+            assert_eq!(found, expected, "{applied} {moved}");
         }
     }
 }
 
-/// Made twice, it would take away what others have appended since. Where nobody can tell, whoever has written it anew is told.
+/// A repeated truncation would remove the later appends of other clients. If the result of the
+/// commit cannot be determined, the writer gets an error.
 #[tokio::test]
-async fn a_file_that_was_written_anew_without_an_answer_is_not_emptied_again() {
-    for (length, carried_out) in [(0, true), (100, true), (100, false), (30_000, true)] {
+async fn unanswered_rewrite_does_not_truncate_twice() {
+    for (length, applied) in [(0, true), (100, true), (100, false), (30_000, true)] {
         for emptied_at_once in [false, true] {
-            write_anew(length, carried_out, emptied_at_once).await;
+            rewrite(length, applied, emptied_at_once).await;
         }
     }
 }
 
-async fn write_anew(length: usize, carried_out: bool, emptied_at_once: bool) {
+async fn rewrite(length: usize, applied: bool, emptied_at_once: bool) {
     let setup = setup(64 * MIB).await;
     setup.server.create(InodeId(1));
     let (a, b) = (setup.client(), setup.client());
@@ -254,25 +256,25 @@ async fn write_anew(length: usize, carried_out: bool, emptied_at_once: bool) {
     let (first, second) = (open(&a, OpenMode { truncate: true, ..READ_WRITE }).await, open(&b, APPEND).await);
     let head = vec![b'1'; length];
     a.write(first, 0, &head, false).await.unwrap();
-    setup.server.broken.lock().unwrap().push(carried_out);
+    setup.server.unanswered.lock().unwrap().push(applied);
     assert!(a.fsync(first).await.is_err());
     append(&b, second, b"other").await;
     b.fsync(second).await.unwrap();
     if !emptied_at_once {
-        // A segment says by itself whose it is.
-        assert_eq!(a.fsync(first).await.is_ok(), length > 16 << 10, "{length} {carried_out}");
-        let before = if carried_out { head } else { vec![b'0'; 40_000] };
-        assert!(setup.elsewhere(1).await == [&before[..], b"other"].concat(), "{length} {carried_out}");
+        // A segment id shows which commit wrote it. Inline bytes do not.
+        assert_eq!(a.fsync(first).await.is_ok(), length > 16 << 10, "{length} {applied}");
+        let before = if applied { head } else { vec![b'0'; 40_000] };
+        assert!(setup.read_elsewhere(1).await == [&before[..], b"other"].concat(), "{length} {applied}");
     }
     a.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(first)).await.unwrap();
     a.write(first, 0, b"anew", false).await.unwrap();
-    assert_eq!(a.fsync(first).await, Ok(()), "{length} {carried_out}");
-    assert_eq!(setup.elsewhere(1).await, b"anew");
+    assert_eq!(a.fsync(first).await, Ok(()), "{length} {applied}");
+    assert_eq!(setup.read_elsewhere(1).await, b"anew");
 }
 
 #[tokio::test]
-async fn a_cut_without_an_answer_is_found_where_nobody_else_has_written() {
-    for (carried_out, committed) in [(false, true), (true, true), (false, false), (true, false)] {
+async fn unanswered_truncation_is_resolved_without_other_writers() {
+    for (applied, committed) in [(false, true), (true, true), (false, false), (true, false)] {
         let setup = setup(64 * MIB).await;
         let handle = setup.create(1).await;
         setup.write(handle, 0, &[b'0'; 100]).await;
@@ -282,16 +284,16 @@ async fn a_cut_without_an_answer_is_found_where_nobody_else_has_written() {
         let none = AttrChange::default();
         setup.files.set_pending(InodeId(1), &none, Some(50), Some(handle)).await.unwrap();
         setup.write(handle, 70, b"end").await;
-        setup.server.broken.lock().unwrap().push(carried_out);
+        setup.server.unanswered.lock().unwrap().push(applied);
         assert!(setup.files.fsync(handle).await.is_err());
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
-        assert_eq!(setup.elsewhere(1).await, [&[b'0'; 50][..], &[0; 20], b"end"].concat());
+        assert_eq!(setup.read_elsewhere(1).await, [&[b'0'; 50][..], &[0; 20], b"end"].concat());
     }
 }
 
-/// Of what was committed nothing lies behind the cut, or it is written again, as a program may that was told of an error.
+/// All written bytes lie before the new end. The program may write them again after the error.
 #[tokio::test]
-async fn a_cut_without_an_answer_is_found_by_its_segments() {
+async fn unanswered_truncation_is_resolved_by_its_segments() {
     for again in [false, true] {
         let setup = setup(64 * MIB).await;
         let handle = setup.create(1).await;
@@ -300,20 +302,21 @@ async fn a_cut_without_an_answer_is_found_by_its_segments() {
         setup.write(handle, 0, &[b'1'; 40_000]).await;
         let none = AttrChange::default();
         setup.files.set_pending(InodeId(1), &none, Some(50_000), Some(handle)).await.unwrap();
-        setup.server.broken.lock().unwrap().push(true);
+        setup.server.unanswered.lock().unwrap().push(true);
         assert!(setup.files.fsync(handle).await.is_err());
         if again {
             setup.write(handle, 0, &[b'1'; 40_000]).await;
         }
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
-        assert!(setup.elsewhere(1).await == [&[b'1'; 40_000][..], &[b'0'; 10_000]].concat());
+        assert!(setup.read_elsewhere(1).await == [&[b'1'; 40_000][..], &[b'0'; 10_000]].concat());
     }
 }
 
-/// Nobody syncs these files again, and their blocks fill the budget until it is known what became of their commits.
+/// These files are not synced again, and their blocks fill the budget until the commits are
+/// resolved.
 #[tokio::test(flavor = "multi_thread")]
-async fn appends_without_an_answer_give_their_memory_to_who_waits_for_it() {
-    for carried_out in [false, true] {
+async fn unanswered_appends_free_their_memory_for_waiting_writers() {
+    for applied in [false, true] {
         let setup = setup(4 * MIB).await;
         let own = Random::new(1).bytes(600_000);
         let mut handles = Vec::new();
@@ -321,16 +324,16 @@ async fn appends_without_an_answer_give_their_memory_to_who_waits_for_it() {
             setup.server.create(InodeId(inode));
             let handle = setup.open(inode, APPEND).await;
             append(&setup.files, handle, &own).await;
-            setup.server.broken.lock().unwrap().push(carried_out);
+            setup.server.unanswered.lock().unwrap().push(applied);
             assert!(setup.files.fsync(handle).await.is_err());
             handles.push(handle);
         }
         let other = setup.create(9).await;
         let write = setup.write(other, 0, &[9; 3 * MIB]);
-        tokio::time::timeout(Duration::from_secs(30), write).await.expect("memory is given back");
+        tokio::time::timeout(Duration::from_secs(30), write).await.expect("memory is freed");
         for (inode, handle) in (1..).zip(handles) {
             assert_eq!(setup.close(handle).await, Ok(()));
-            assert!(setup.elsewhere(inode).await == own, "{carried_out}: once");
+            assert!(setup.read_elsewhere(inode).await == own, "{applied}: once");
         }
     }
 }
@@ -353,5 +356,5 @@ async fn a_write_that_comes_in_pieces_is_not_torn_by_a_commit() {
     b.fsync(second).await.unwrap();
     assert_eq!(a.try_write(first, MIB as u64, b"end", false), Some(Ok(3)));
     commit.await.unwrap().unwrap();
-    assert!(setup.elsewhere(1).await == [b"other", &piece[..], b"end"].concat());
+    assert!(setup.read_elsewhere(1).await == [b"other", &piece[..], b"end"].concat());
 }

@@ -1,7 +1,11 @@
-//! The committed content of an open file, as far as it is known: extents and inline bytes at one version.
+//! The content map: the known part of an open file's committed extents and inline bytes.
 //!
-//! Not here: what was written since (`state.rs`). Invariants: everything in the map is of one version; what is not known is
-//! asked for, never taken for a hole; at most [`EXTENTS_KEPT_MAX`] extents and one page more are kept.
+//! Not here: uncommitted changes (`dirty.rs`, `sealed.rs`, `pending.rs`).
+//!
+//! Invariants:
+//! - The whole map belongs to one version of the file.
+//! - An unknown range is never treated as a hole.
+//! - The map holds at most [`EXTENTS_KEPT_MAX`] extents plus one page.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +13,25 @@ use pando_types::Extent;
 use pando_types::command::CommitContent;
 use pando_types::request::Content;
 
-use crate::file::ranges::RangeSet;
+use crate::range_set::RangeSet;
 
-/// Extents kept of one file: 1 TiB in large blocks, about 5 MB of memory.
+/// Enough for 1 TiB in large blocks. It takes about 5 MB of memory.
 const EXTENTS_KEPT_MAX: usize = 64 << 10;
 
-/// What is committed at an offset.
+/// The committed content at an offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// Not known: ask for the page at this offset.
+pub(crate) enum CommittedRange {
+    /// The page of the map at this offset must be fetched.
     Unknown,
     /// This extent, from the offset on.
     Stored(Extent),
-    /// Inline bytes up to here (excluded).
+    /// Inline bytes up to this offset (exclusive).
     Inline(u64),
-    /// Zeros up to here (excluded).
+    /// Zeros up to this offset (exclusive).
     Hole(u64),
 }
 
-/// See the module.
+/// The known committed content of one version of a file.
 #[derive(Debug, Default)]
 pub(crate) struct ContentMap {
     version: u64,
@@ -37,30 +41,29 @@ pub(crate) struct ContentMap {
 }
 
 impl ContentMap {
-    /// The content of a file that was just made.
+    /// The map of a file that is known to be empty.
     pub(crate) fn empty(version: u64) -> ContentMap {
         let mut map = ContentMap { version, ..ContentMap::default() };
         map.known.insert(0, u64::MAX);
         map
     }
 
-    /// The version that the map is of.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// Inline bytes.
     pub(crate) fn inline(&self) -> &[u8] {
         &self.inline
     }
 
-    /// Forgets everything: the content is of `version` now.
+    /// Makes all ranges unknown, and sets the version.
     pub(crate) fn forget(&mut self, version: u64) {
         *self = ContentMap { version, ..ContentMap::default() };
     }
 
-    /// Takes a page that was asked for at `from`. A newer version replaces the map; an older one is ignored.
-    pub(crate) fn take(&mut self, from: u64, page: &Content) {
+    /// Adds the page that was fetched for offset `from`. A page of a newer version replaces the
+    /// map, and a page of an older version is ignored.
+    pub(crate) fn insert_page(&mut self, from: u64, page: &Content) {
         if page.attr.version < self.version {
             return;
         }
@@ -78,20 +81,20 @@ impl ContentMap {
         self.known.insert(from, to);
     }
 
-    /// What is committed at `at`.
-    pub(crate) fn find(&self, at: u64) -> Found {
-        let Some(known_end) = self.known.end_of(at) else { return Found::Unknown };
+    pub(crate) fn find(&self, at: u64) -> CommittedRange {
+        let Some(known_end) = self.known.end_of(at) else { return CommittedRange::Unknown };
         if let Some(extent) = self.extents.range(..=at).next_back().and_then(|(_, e)| e.clip(at, u64::MAX)) {
-            return Found::Stored(extent);
+            return CommittedRange::Stored(extent);
         }
         let next = self.extents.range(at + 1..).next().map_or(u64::MAX, |(&start, _)| start).min(known_end);
         match self.inline.len() as u64 {
-            inline if at < inline => Found::Inline(next.min(inline)),
-            _ => Found::Hole(next),
+            inline if at < inline => CommittedRange::Inline(next.min(inline)),
+            _ => CommittedRange::Hole(next),
         }
     }
 
-    /// Carries out a commit of this client, as the metadata server did, which made these the file's version and size.
+    /// Applies a commit of this client in the same way as the server did. `version` and `size` are
+    /// those after the commit.
     pub(crate) fn apply(
         &mut self,
         (version, size): (u64, u64),
@@ -110,7 +113,7 @@ impl ContentMap {
             self.known.insert(from, to);
         }
         match content {
-            // Of one version after another: nobody else has moved the end.
+            // The versions are consecutive, so no other client has moved the end of the file.
             CommitContent::Extents(extents) | CommitContent::Appended { extents, .. } => extents.iter().for_each(|e| {
                 self.put(*e);
                 self.known.insert(e.offset, e.end());
@@ -168,31 +171,31 @@ mod tests {
         let mut page =
             Content { attr: attr(InodeId(9)), inline: Vec::new(), extents: vec![extent(0, 10, 1)], more: true };
         page.attr.version = 3;
-        map.take(0, &page);
-        assert_eq!(map.find(4), Found::Stored(extent(0, 10, 1).clip(4, 10).unwrap()));
-        assert_eq!(map.find(10), Found::Unknown);
-        map.take(10, &Content { extents: vec![extent(20, 5, 2)], more: false, ..page.clone() });
-        assert_eq!(map.find(10), Found::Hole(20));
-        assert_eq!(map.find(25), Found::Hole(u64::MAX));
+        map.insert_page(0, &page);
+        assert_eq!(map.find(4), CommittedRange::Stored(extent(0, 10, 1).clip(4, 10).unwrap()));
+        assert_eq!(map.find(10), CommittedRange::Unknown);
+        map.insert_page(10, &Content { extents: vec![extent(20, 5, 2)], more: false, ..page.clone() });
+        assert_eq!(map.find(10), CommittedRange::Hole(20));
+        assert_eq!(map.find(25), CommittedRange::Hole(u64::MAX));
         let old = Content { attr: attr(InodeId(9)), extents: vec![], ..page.clone() };
-        map.take(0, &old);
-        assert!(matches!(map.find(0), Found::Stored(_)), "an older page is ignored");
+        map.insert_page(0, &old);
+        assert!(matches!(map.find(0), CommittedRange::Stored(_)), "an older page is ignored");
         page.attr.version = 4;
         page.extents = vec![extent(5, 5, 7)];
-        map.take(0, &page);
-        assert_eq!(map.find(0), Found::Hole(5));
-        assert_eq!(map.find(20), Found::Unknown, "a newer version replaces all");
+        map.insert_page(0, &page);
+        assert_eq!(map.find(0), CommittedRange::Hole(5));
+        assert_eq!(map.find(20), CommittedRange::Unknown, "a newer version replaces all");
     }
 
     #[test]
     fn a_punched_hole_does_not_reveal_inline_bytes() {
         let mut map = ContentMap::empty(1);
         map.apply((2, 100), None, &RangeSet::default(), &CommitContent::Inline(vec![7; 100]));
-        assert_eq!(map.find(0), Found::Inline(100));
+        assert_eq!(map.find(0), CommittedRange::Inline(100));
         let mut punched = RangeSet::default();
         punched.insert(10, 20);
         map.apply((3, 5010), Some(50), &punched, &CommitContent::Extents(vec![extent(5000, 10, 1)]));
         assert_eq!(&map.inline()[..50], [&[7u8; 10][..], &[0; 10], &[7; 30]].concat());
-        assert_eq!(map.find(50), Found::Hole(5000));
+        assert_eq!(map.find(50), CommittedRange::Hole(5000));
     }
 }

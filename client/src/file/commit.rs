@@ -1,0 +1,383 @@
+//! Commits files: at close, at fsync, and before a rename or link.
+//!
+//! Not here: combining files into one command (`commit/packer.rs`), commits that no program asked
+//! for (`commit/writeback.rs`).
+//!
+//! Invariants:
+//! - Bytes are stored before they are committed.
+//! - One inode has at most one commit in progress.
+//! - Every failure is reported.
+//! - Committing a clean file costs nothing.
+
+pub(super) mod inline_mover;
+pub(super) mod packer;
+pub(super) mod writeback;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures::stream::{self, StreamExt};
+use pando_metrics::Wait;
+use pando_types::command::CommitContent;
+use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
+use pando_types::request::Content;
+use pando_types::{Errno, FsError, InodeId};
+
+use crate::detached::detached;
+use crate::file::Files;
+use crate::file::commit::packer::{AppliedCommit, CommitOutcome, CommitQueue};
+use crate::file::handle::HandleId;
+use crate::file::open_file::OpenFile;
+use crate::file::open_table::AfterClose;
+use crate::file::state::sealed::{BlockStatus, SealedBlock};
+use crate::file::state::{CommitScope, FileState, PreparedCommit};
+
+/// The limit of files that one call commits concurrently.
+const COMMITS_PARALLEL_MAX: usize = 64;
+
+/// The first pause after the commit of a closed file has failed. It doubles with each failure.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest pause between attempts to commit a closed file.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// How many bytes are searched for the content of a commit in doubt. Other clients may have
+/// appended before it.
+const DOUBTFUL_BYTES_MAX: u64 = 1 << 20;
+
+/// The limit of attempts to commit a small file that other clients change concurrently.
+const ATTEMPTS_MAX: u32 = 64;
+
+/// How long a commit waits for an append in progress. The largest write (2 GiB) takes this long.
+const APPEND_TIME_MAX: Duration = Duration::from_secs(2);
+/// How often a commit checks whether the append has ended.
+const APPEND_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The next step of a commit.
+#[expect(clippy::large_enum_variant, reason = "the value is short-lived and never stored")]
+enum Step {
+    Nothing,
+    /// An append is in progress, and a commit would tear it.
+    WaitForAppend,
+    /// The content goes into a shared segment, or into the inode.
+    Small(PreparedCommit, CommitQueue),
+    /// Each of these blocks is first uploaded as a segment of its own.
+    Large(Vec<Arc<SealedBlock>>, CommitScope),
+}
+
+impl Files {
+    /// See [`crate::Client::flush`].
+    pub(crate) async fn flush(self: &Arc<Self>, id: HandleId) -> Result<(), FsError> {
+        let handle = self.handle(id)?;
+        if !handle.mode.write {
+            return Ok(());
+        }
+        handle.report_failure()?;
+        handle.file.with(|state| state.writes_are_complete(Some(id)));
+        if handle.file.is_clean() || self.table.is_orphan(handle.file.inode) || self.close_later(&handle.file) {
+            return Ok(());
+        }
+        handle.mark_reported(self.commit(&handle.file).await)
+    }
+
+    /// Schedules a background commit of a small file, if the file was created in a delegated
+    /// directory, where no other client can see it yet. Returns false if the caller must commit the
+    /// file.
+    fn close_later(self: &Arc<Self>, file: &Arc<OpenFile>) -> bool {
+        let inode = file.inode;
+        let is_private = self.async_close && !file.is_failing() && self.metadata.own(inode).is_some();
+        if !is_private || !file.with(|state| !state.lost && is_small(state)) {
+            return false;
+        }
+        let Ok(permit) = self.closed.clone().try_acquire_owned() else { return false };
+        if !self.table.begin_close(inode) {
+            return false;
+        }
+        let (files, file) = (Arc::downgrade(self), file.clone());
+        tokio::spawn(async move {
+            let _permit = permit;
+            let mut pause = RETRY_PAUSE_MIN;
+            while let Some(files) = files.upgrade() {
+                let is_done = files.table.is_orphan(inode) || files.commit_batched(&file).await.is_ok();
+                match files.table.finish_close(inode, file.with(|state| state.lost)) {
+                    Some(AfterClose::Orphan) => return files.orphans.release(inode),
+                    Some(_) => return,
+                    None if is_done => {}
+                    None => {
+                        drop(files);
+                        tokio::time::sleep(pause).await;
+                        pause = RETRY_PAUSE_MAX.min(2 * pause);
+                    }
+                }
+            }
+        });
+        true
+    }
+
+    /// Commits every closed file that waits for its background commit. Tries all files, and returns
+    /// the first failure. Failed commits are retried later.
+    pub(crate) async fn commit_closed(self: &Arc<Self>) -> Result<(), FsError> {
+        self.commit_files(self.table.closing()).await
+    }
+
+    /// See [`crate::Client::fsync`].
+    pub(crate) async fn fsync(self: &Arc<Self>, id: HandleId) -> Result<(), FsError> {
+        let handle = self.handle(id)?;
+        handle.report_failure()?;
+        if handle.file.is_clean() {
+            return Ok(());
+        }
+        // The kernel sends an fsync only after the running writes of the file have ended.
+        handle.file.with(|state| state.writes_are_complete(None));
+        handle.mark_reported(self.commit(&handle.file).await)
+    }
+
+    /// Commits an inode if it has uncommitted changes. Called before an operation on its name.
+    pub(crate) async fn commit_inode(self: &Arc<Self>, inode: InodeId) -> Result<(), FsError> {
+        let Some(file) = self.table.find(inode) else { return Ok(()) };
+        self.commit_and_report(&file).await
+    }
+
+    async fn commit_and_report(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+        // An earlier failure of a background commit is not reported, because this attempt may
+        // succeed.
+        if !self.table.is_closing(file.inode) {
+            file.report_failure(&file.reported_by_name)?;
+        }
+        if file.is_clean() {
+            return Ok(());
+        }
+        let result = self.commit(file).await;
+        if result.is_err() {
+            file.reported_by_name.fetch_max(file.failures(), Ordering::AcqRel);
+        }
+        result
+    }
+
+    /// Commits every open file that `which` selects. Tries all files, and returns the first
+    /// failure.
+    pub(crate) async fn commit_all(self: &Arc<Self>, which: impl Fn(InodeId) -> bool) -> Result<(), FsError> {
+        self.commit_files(self.table.all().into_iter().filter(|file| which(file.inode)).collect()).await
+    }
+
+    async fn commit_files(self: &Arc<Self>, files: Vec<Arc<OpenFile>>) -> Result<(), FsError> {
+        let uncommitted = files.into_iter().filter(|f| !f.is_clean() && !self.table.is_orphan(f.inode));
+        let commits = stream::iter(uncommitted.map(|file| async move { self.commit_and_report(&file).await }));
+        let results: Vec<_> = commits.buffer_unordered(COMMITS_PARALLEL_MAX).collect().await;
+        results.into_iter().collect()
+    }
+
+    /// Commits an inode if it has uncommitted attributes.
+    pub(crate) async fn commit_attributes(self: &Arc<Self>, inode: InodeId) -> Result<(), FsError> {
+        match self.table.find(inode) {
+            Some(file) if file.with(|state| state.has_pending_attributes()) => self.commit(&file).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Commits all files, uploads staged segments, and releases closed orphans.
+    pub(crate) async fn shutdown(self: &Arc<Self>) -> Result<(), FsError> {
+        let result = self.commit_all(|_| true).await;
+        self.inline_mover.flush().await;
+        if let Some(staging) = &self.segments.staging {
+            let left = staging.flush().await;
+            if left > 0 {
+                tracing::warn!(
+                    "{} MiB are on the staging disk and not in the store; mount again with it",
+                    left.div_ceil(1 << 20)
+                );
+            }
+        }
+        self.orphans.flush(&*self.metadata).await;
+        result
+    }
+
+    /// Commits all changes that were made to the file before this call.
+    pub(crate) async fn commit(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+        let _hurry = self.metadata.hurry(file.inode);
+        self.commit_batched(file).await
+    }
+
+    async fn commit_batched(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+        let commit_lock = Wait::SharedCommit.during(file.committing.clone().lock_owned()).await;
+        let (files, file) = (self.clone(), file.clone());
+        // If the caller is cancelled, the commit must still finish, and hold the lock until then.
+        detached(async move {
+            let _commit_lock = commit_lock;
+            let (mut attempt, append_deadline) = (0, Instant::now() + APPEND_TIME_MAX);
+            while attempt < ATTEMPTS_MAX {
+                let inline_max = files.inline_mover.inline_max();
+                files.resolve_unknown_commit(&file).await?;
+                if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
+                    files.fetch_base(&file).await?;
+                }
+                let done = match file.with(|state| next_step(state, inline_max, append_deadline))? {
+                    Step::Nothing => Ok(()),
+                    Step::WaitForAppend => {
+                        tokio::time::sleep(APPEND_INTERVAL).await;
+                        continue;
+                    }
+                    Step::Small(prepared, CommitQueue::Packed) if file.is_staged.load(Ordering::Relaxed) => {
+                        files.submit(&file, prepared, CommitQueue::Staged).await
+                    }
+                    Step::Small(prepared, queue) => files.submit(&file, prepared, queue).await,
+                    Step::Large(blocks, scope) => files.commit_large(&file, blocks, scope).await,
+                };
+                if !done.as_ref().is_err_and(|error| error.errno == Errno::EAGAIN) {
+                    return done;
+                }
+                attempt += 1;
+            }
+            let error = FsError::unavailable("other clients kept changing the file during its commit");
+            files.failed(&file, &error);
+            Err(error)
+        })
+        .await
+    }
+
+    /// Fetches the committed content and its version. An inline commit needs both, because it
+    /// replaces the whole content.
+    async fn fetch_base(&self, file: &OpenFile) -> Result<(), FsError> {
+        let page = self.metadata.content(file.inode, 0).await.inspect_err(|error| self.failed(file, error))?;
+        file.with(|state| state.insert_page(0, &page));
+        Ok(())
+    }
+
+    /// Finds out whether an earlier commit that got no answer was applied.
+    pub(super) async fn resolve_unknown_commit(&self, file: &OpenFile) -> Result<(), FsError> {
+        let evidence = file.with(|state| state.in_doubt().map(|evidence| (evidence.from, evidence.is_in_bytes())));
+        let Some((from, is_in_bytes)) = evidence else { return Ok(()) };
+        let found = async {
+            let page = self.metadata.content(file.inode, from).await?;
+            let bytes = if is_in_bytes { self.committed_bytes(&page, from).await? } else { Vec::new() };
+            Ok((page, bytes))
+        };
+        let (page, bytes) = found.await.inspect_err(|error: &FsError| {
+            if matches!(error.errno, Errno::ENOENT | Errno::ESTALE) {
+                file.with(|state| state.mark_lost());
+            }
+            self.failed(file, error);
+        })?;
+        if file.with(|state| state.resolve(&page, &bytes)) {
+            file.recovered();
+        }
+        Ok(())
+    }
+
+    /// The committed bytes of a small file from offset `from`. Another client may have moved them
+    /// from the inode to a segment.
+    async fn committed_bytes(&self, page: &Content, from: u64) -> Result<Vec<u8>, FsError> {
+        let mut bytes = page.inline.get(from as usize..).unwrap_or_default().to_vec();
+        for extent in page.extents.iter().filter_map(|extent| extent.clip(from, from + DOUBTFUL_BYTES_MAX)) {
+            bytes.resize((extent.offset - from) as usize, 0);
+            let range = extent.segment_offset..extent.segment_offset + extent.length;
+            bytes.extend_from_slice(&self.segments.read(extent.segment, range).await?);
+        }
+        Ok(bytes)
+    }
+
+    async fn commit_large(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        blocks: Vec<Arc<SealedBlock>>,
+        scope: CommitScope,
+    ) -> Result<(), FsError> {
+        self.store_blocks(file, blocks.clone());
+        let mut all_stored = true;
+        for block in &blocks {
+            all_stored &= Wait::Store.during(block.wait_for_upload()).await == BlockStatus::Stored;
+        }
+        if !all_stored {
+            return Err(file.last_failure()); // The upload has recorded the error.
+        }
+        loop {
+            let Some(prepared) = file.with(|state| state.prepare_commit(&scope, None)) else { return Ok(()) };
+            let last = prepared.blocks.last().map_or(u64::MAX, |b| b.sequence);
+            self.submit(file, prepared, CommitQueue::Plain).await?;
+            let left = file.with(|state| state.sealed_blocks().iter().any(|b| b.sequence <= scope.sequence));
+            if !left || last >= scope.sequence {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Submits a prepared commit and applies its result to the file's state.
+    async fn submit(&self, file: &OpenFile, prepared: PreparedCommit, queue: CommitQueue) -> Result<(), FsError> {
+        let outcome = Wait::SharedCommit.during(self.packer.submit(file.inode, prepared, queue)).await;
+        self.apply_outcome(file, outcome)
+    }
+
+    fn apply_outcome(&self, file: &OpenFile, outcome: CommitOutcome) -> Result<(), FsError> {
+        let is_answered = !matches!(outcome, CommitOutcome::Failed(_));
+        let error = match outcome {
+            CommitOutcome::Applied(AppliedCommit { attr, content, packed }) => {
+                self.chunks.keep_packed(packed);
+                let version = attr.version;
+                file.with(|state| state.apply_commit(attr, &content));
+                let inline = match content {
+                    CommitContent::Inline(bytes) => Some(bytes),
+                    CommitContent::AppendedInline(_) => file.with(|state| state.committed_inline()),
+                    _ => None,
+                };
+                if let Some(bytes) = inline {
+                    self.inline_mover.enqueue(file.inode, version, bytes);
+                }
+                file.recovered();
+                return Ok(());
+            }
+            // Another client committed first. The caller retries on top of the new content.
+            CommitOutcome::Refused(Errno::EAGAIN) => {
+                file.with(|state| {
+                    state.requeue_commit();
+                    state.forget_content();
+                });
+                return Err(FsError::user(Errno::EAGAIN));
+            }
+            CommitOutcome::Refused(errno) => FsError::user(errno),
+            CommitOutcome::Unstored(error) | CommitOutcome::Failed(error) => error,
+        };
+        file.with(|state| match error.errno {
+            // Another client has removed the file.
+            Errno::ENOENT | Errno::ESTALE => state.mark_lost(),
+            _ if is_answered => state.requeue_commit(),
+            _ => state.mark_in_doubt(),
+        });
+        self.failed(file, &error);
+        Err(error)
+    }
+}
+
+/// Whether the uncommitted bytes fit into a shared segment, and no upload of them has started.
+fn is_small(state: &FileState) -> bool {
+    let sealed = state.sealed_blocks();
+    let sealed_bytes: u64 = sealed.iter().map(|b| b.length).sum();
+    sealed.iter().all(|b| b.status() == BlockStatus::Idle)
+        && sealed_bytes + state.dirty_bytes() <= PACKED_FILE_BYTES_MAX as u64
+}
+
+fn next_step(state: &mut FileState, inline_max: usize, append_deadline: Instant) -> Result<Step, FsError> {
+    if state.lost {
+        return Err(FsError::unavailable("bytes written to this file were lost; truncate it and write them again"));
+    }
+    if state.is_clean() {
+        return Ok(Step::Nothing);
+    }
+    let now = Instant::now();
+    if now < append_deadline && state.is_being_appended(now) {
+        return Ok(Step::WaitForAppend);
+    }
+    let is_small = is_small(state);
+    let inline = if is_small && state.has_pending_content() { state.inline(inline_max) } else { None };
+    let is_inline = inline.is_some();
+    state.seal_all();
+    // Memory reclaim may have started to upload some of the blocks.
+    if !is_small || !state.claim_blocks() {
+        let scope = CommitScope { sequence: state.sequence(), pieces_max: EXTENTS_PER_COMMIT_MAX, size: state.size() };
+        return Ok(Step::Large(state.sealed_blocks(), scope));
+    }
+    Ok(match state.prepare_commit(&CommitScope::ALL, inline) {
+        None => Step::Nothing,
+        Some(prepared) if is_inline || prepared.pieces.is_empty() => Step::Small(prepared, CommitQueue::Plain),
+        Some(prepared) => Step::Small(prepared, CommitQueue::Packed),
+    })
+}

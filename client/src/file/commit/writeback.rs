@@ -1,0 +1,78 @@
+//! Write-back: commits files that stay open without an fsync, such as logs, and retries failed
+//! uploads when their memory is needed.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use crate::file::open_file::OpenFile;
+use crate::file::open_files::Files;
+use crate::file::state::FileState;
+use crate::file::state::sealed::BlockStatus;
+
+/// How often files are checked for old uncommitted changes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A file is committed this long after its last write.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
+/// A file that is written continuously is committed this long after its oldest uncommitted write.
+const DIRTY_TIME_MAX: Duration = Duration::from_secs(30);
+/// After a truncation to zero, other clients see the old content until the close, but at most for
+/// this long. The limit is for log files, which are truncated and then stay open.
+const REPLACING_TIME_MAX: Duration = Duration::from_secs(600);
+
+impl Files {
+    /// The files that are due for write-back: their changes are too old or too many, and no commit
+    /// is running.
+    pub(crate) fn due_for_writeback(&self, now: Instant) -> Vec<Arc<OpenFile>> {
+        let is_due = |state: &mut FileState| match state.changed {
+            _ if state.lost => false,
+            _ if state.needs_commit() => true,
+            Some((first, _)) if state.is_replacing() => now.duration_since(first) > REPLACING_TIME_MAX,
+            Some((first, last)) => {
+                now.duration_since(last) > IDLE_TIME_MAX || now.duration_since(first) > DIRTY_TIME_MAX
+            }
+            None => false,
+        };
+        let files = self.table.all().into_iter().filter(|f| !f.is_clean() && !f.is_failing() && !f.is_committing());
+        files.filter(|f| f.with(is_due) && !self.table.is_orphan(f.inode)).collect()
+    }
+
+    /// While memory is short, retries the blocks whose upload or commit has failed.
+    fn retry_failed_blocks(self: &Arc<Self>) {
+        if self.budget.is_short() {
+            for file in self.table.all() {
+                if !file.is_committing() && file.with(|state| state.in_doubt().is_some()) {
+                    // After the commit is resolved, its blocks are either committed or free to be
+                    // uploaded.
+                    let (files, file) = (self.clone(), file.clone());
+                    tokio::spawn(async move {
+                        let _commit_lock = file.committing.lock().await;
+                        files.resolve_unknown_commit(&file).await
+                    });
+                    continue;
+                }
+                let mut blocks = file.with(|state| state.sealed_blocks());
+                let is_failing = file.is_failing() && !file.is_committing();
+                blocks.retain(|block| match block.status() {
+                    BlockStatus::Failed => true,
+                    BlockStatus::Idle => is_failing,
+                    _ => false,
+                });
+                self.store_blocks(&file, blocks);
+            }
+        }
+    }
+}
+
+/// Runs write-back until [`Files`] is dropped.
+pub(crate) async fn run(files: Weak<Files>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(files) = files.upgrade() else { return };
+        files.retry_failed_blocks();
+        for file in files.due_for_writeback(Instant::now()) {
+            let files = files.clone();
+            // The handles report any failure.
+            tokio::spawn(async move { files.commit(&file).await });
+        }
+    }
+}

@@ -1,0 +1,376 @@
+//! The open files of a client: opening, closing, and the resources that all files share.
+//!
+//! Not here: reading (`read.rs`), writing (`write.rs`), committing (`commit.rs`).
+//!
+//! Invariant: the state of a file is dropped after its last close.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use dashmap::DashMap;
+use pando_segments::Store;
+use pando_types::{Attr, Errno, FileKind, FsError, InodeId, SegmentId, SessionId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Semaphore, mpsc, watch};
+
+use crate::cache::local::DiskCache;
+use crate::cache::recent::Recent;
+use crate::client::Usage;
+use crate::clock::now;
+use crate::file::commit::inline_mover::InlineMover;
+use crate::file::commit::packer::Packer;
+use crate::file::commit::writeback;
+use crate::file::handle::{FileHandle, HandleId, OpenMode, Opened};
+use crate::file::metadata::Metadata;
+use crate::file::open_file::OpenFile;
+use crate::file::open_table::{AfterClose, OpenTable, UnlinkGuard};
+use crate::file::orphans::ClosedOrphans;
+use crate::file::read::chunks::ChunkCache;
+use crate::file::read::prefetch;
+use crate::file::segments::Segments;
+use crate::file::segments::staging::{StagingArea, StagingDisk};
+use crate::file::state::FileState;
+use crate::file::{metrics, orphans, reclaim, segments};
+use crate::memory::budget::Budget;
+use crate::memory::host::SampleLog;
+use crate::memory::pressure::{Level, MemorySignals};
+use crate::meta::Opener;
+
+/// The smallest memory budget: a full block each for a writer and a reader, and enough beside them
+/// to make progress.
+pub const BUFFER_BYTES_MIN: u64 = 64 << 20;
+/// How long a file is kept after a rename has replaced it. A lookup and the use of its result are
+/// two steps, and the rename may come between them.
+const REPLACED_TIME_MIN: Duration = Duration::from_secs(1);
+/// The budget divided by this is reserved for reads in progress.
+pub(super) const READ_RESERVE: u64 = 8;
+/// The budget divided by this may hold prefetched data and recently written small files.
+pub(super) const CHUNK_SHARE: u64 = 3;
+/// The limit of concurrent uploads of blocks of large files.
+const UPLOADS_MAX: usize = 8;
+/// The limit of closed files that wait for a background commit. Beyond it, a close commits at once.
+const CLOSED_MAX: u32 = 1024;
+/// For this many files, the client remembers which version the kernel has cached.
+const KERNEL_VERSIONS_MAX: usize = 64 << 10;
+/// The limit of unused segments that wait for deletion. The server's collector deletes any others.
+const UNUSED_MAX: usize = 1024;
+
+/// The memory and local disk space that open files may use.
+#[derive(Default)]
+pub(crate) struct Buffers {
+    /// The memory budget while the host is not short of memory.
+    pub(crate) bytes: u64,
+    /// The log for samples of the host's memory.
+    pub(crate) sample_log: Option<SampleLog>,
+    /// The local cache.
+    pub(crate) local: Option<Arc<DiskCache>>,
+    /// The disk that holds segments until they are uploaded.
+    pub(crate) staging: Option<StagingDisk>,
+}
+
+/// All open files of a client.
+pub(crate) struct Files {
+    pub(super) metadata: Arc<dyn Metadata>,
+    pub(super) segments: Segments,
+    pub(super) budget: Arc<Budget>,
+    pub(super) local: Option<Arc<DiskCache>>,
+    /// The current memory pressure on the host.
+    pub(crate) pressure: watch::Sender<Level>,
+    /// The latest sample of the host's memory.
+    signals: Mutex<MemorySignals>,
+    pub(super) table: Arc<OpenTable>,
+    handles: DashMap<HandleId, Arc<FileHandle>>,
+    last_handle: AtomicU64,
+    pub(super) uploads: Arc<Semaphore>,
+    /// Files may be committed after their close.
+    pub(super) async_close: bool,
+    /// One permit for each closed file that is not committed yet.
+    pub(super) closed: Arc<Semaphore>,
+    pub(super) fetches: Arc<Semaphore>,
+    pub(super) packer: Arc<Packer>,
+    pub(super) inline_mover: Arc<InlineMover>,
+    pub(super) chunks: Arc<ChunkCache>,
+    /// The version of each file's pages that the kernel may still have.
+    kernel_versions: Recent<InodeId, u64>,
+    unused: mpsc::Sender<SegmentId>,
+    pub(super) orphans: ClosedOrphans,
+    pub(super) uncommitted: Arc<AtomicUsize>,
+    /// When reads stopped waiting for the staged segments of each session.
+    pub(super) overdue: DashMap<SessionId, Instant>,
+}
+
+impl Files {
+    /// Needs a tokio runtime for the background tasks. They end when the result is dropped.
+    pub(crate) fn start(
+        metadata: Arc<dyn Metadata>,
+        store: Store,
+        mut buffers: Buffers,
+        async_close: bool,
+    ) -> Arc<Files> {
+        let buffer_bytes = buffers.bytes;
+        let budget = Budget::new(buffer_bytes, buffer_bytes / READ_RESERVE);
+        let (unused, unused_queue) = mpsc::channel(UNUSED_MAX);
+        let staging = buffers.staging.take();
+        let traffic = Arc::<metrics::Traffic>::default();
+        let area = |disk| StagingArea::start(disk, store.clone(), traffic.clone(), metadata.clone(), &budget);
+        let staging = staging.map(area);
+        let segments = Segments::new(store, staging, traffic);
+        let packer = Packer::new(metadata.clone(), segments.clone());
+        let chunks = ChunkCache::new(budget.clone(), buffer_bytes / CHUNK_SHARE);
+        let files = Arc::new(Files {
+            inline_mover: InlineMover::start(packer.clone(), chunks.clone(), budget.clone()),
+            packer,
+            metadata,
+            segments,
+            budget,
+            local: buffers.local.clone(),
+            pressure: watch::Sender::new(Level::Free),
+            signals: Mutex::default(),
+            table: Arc::default(),
+            handles: DashMap::new(),
+            last_handle: AtomicU64::new(0),
+            uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            async_close,
+            closed: Arc::new(Semaphore::new(CLOSED_MAX as usize)),
+            fetches: Arc::new(Semaphore::new(prefetch::FETCHES_MAX)),
+            chunks,
+            kernel_versions: Recent::new(KERNEL_VERSIONS_MAX),
+            unused,
+            orphans: ClosedOrphans::default(),
+            uncommitted: Arc::default(),
+            overdue: DashMap::new(),
+        });
+        tokio::spawn(reclaim::follow_pressure(Arc::downgrade(&files), buffer_bytes, buffers.sample_log));
+        tokio::spawn(reclaim::run(Arc::downgrade(&files)));
+        tokio::spawn(writeback::run(Arc::downgrade(&files)));
+        tokio::spawn(segments::delete_unused(Arc::downgrade(&files), unused_queue));
+        tokio::spawn(orphans::run(Arc::downgrade(&files)));
+        files
+    }
+
+    pub(crate) async fn open(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
+        self.table.enter(inode).await;
+        // The guard undoes the count if the open fails or is cancelled.
+        let guard = OpenGuard { files: self, inode: Some(inode) };
+        let file = match self.metadata.own(inode) {
+            // No other client has changed the file, and the servers may not know it yet. The first
+            // read fetches its content map.
+            Some(attr) => {
+                check_kind(attr.kind)?;
+                self.table.file(inode, || self.new_file(attr, false)).0
+            }
+            None => {
+                let page = self.metadata.content(inode, 0).await?;
+                check_kind(page.attr.kind)?;
+                let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
+                file.with(|state| state.insert_page(0, &page));
+                file
+            }
+        };
+        if mode.truncate {
+            self.empty(&file, mode.kill_privileges);
+        }
+        Ok(self.opened(guard, file, mode))
+    }
+
+    /// Makes the latest commits of other clients visible in an open file.
+    pub(crate) async fn refresh(&self, inode: InodeId) -> Result<(), FsError> {
+        if let Some(file) = self.table.find(inode).filter(|_| self.metadata.own(inode).is_none()) {
+            let page = self.metadata.content(inode, 0).await?;
+            file.with(|state| state.insert_page(0, &page));
+        }
+        Ok(())
+    }
+
+    /// Opens a file that was just created, and is therefore empty.
+    pub(crate) async fn open_new(&self, attr: Attr, mode: OpenMode) -> Result<Opened, FsError> {
+        check_kind(attr.kind)?;
+        let inode = attr.inode;
+        self.table.enter(inode).await;
+        let guard = OpenGuard { files: self, inode: Some(inode) };
+        let (file, _) = self.table.file(inode, || self.new_file(attr, true));
+        Ok(self.opened(guard, file, mode))
+    }
+
+    fn new_file(&self, attr: Attr, new: bool) -> OpenFile {
+        let inode = attr.inode;
+        let state = FileState::new(attr, new, &self.budget, Some(self.unused.clone()));
+        OpenFile::new(inode, state, self.uncommitted.clone())
+    }
+
+    fn empty(&self, file: &OpenFile, kill_privileges: bool) {
+        file.with(|state| {
+            state.truncate(0, now(), kill_privileges);
+            state.touch(Instant::now());
+        });
+    }
+
+    fn opened(&self, mut guard: OpenGuard<'_>, file: Arc<OpenFile>, mode: OpenMode) -> Opened {
+        guard.inode = None;
+        file.is_staged.fetch_or(mode.staged, Ordering::Relaxed);
+        let inode = file.inode;
+        let (attr, version) = file.with(|state| (state.attr(), state.version()));
+        // The kernel updates its cached pages after writes on this mount. Writes of other clients
+        // only show as a new version.
+        let keep_cache = self.kernel_versions.find(&inode) == Some(version) && file.is_clean();
+        match file.is_clean() {
+            true if !mode.direct => self.kernel_versions.insert(inode, version),
+            // The kernel may now cache bytes that are never committed.
+            false => drop(self.kernel_versions.remove(&inode)),
+            true => {}
+        }
+        let handle = HandleId(self.last_handle.fetch_add(1, Ordering::Relaxed) + 1);
+        self.handles.insert(handle, Arc::new(FileHandle::new(handle, file, mode)));
+        Opened { handle, keep_cache, attr }
+    }
+
+    /// Drops a handle. Commits remaining changes, unless the file has no name or its last commit
+    /// failed.
+    pub(crate) async fn release(self: &Arc<Self>, id: HandleId) {
+        let Some((_, handle)) = self.handles.remove(&id) else { return };
+        let file = handle.file.clone();
+        let inode = file.inode;
+        let has_changes = handle.mode.write && !file.is_clean() && !file.is_failing();
+        if has_changes && !self.table.is_orphan(inode) && !self.table.is_closing(inode) {
+            // The failure is logged. There is no handle left to report it to.
+            let _ = self.commit(&file).await;
+        }
+        if !file.is_clean() {
+            self.kernel_versions.remove(&inode);
+        }
+        self.leave(inode);
+    }
+
+    /// Logs that an upload or a commit failed, and records the error for every handle.
+    pub(super) fn failed(&self, file: &OpenFile, error: &FsError) {
+        tracing::error!(file = self.metadata.path(file.inode), %error, "written bytes could not be committed");
+        self.kernel_versions.remove(&file.inode);
+        file.fail(error);
+    }
+
+    fn leave(&self, inode: InodeId) {
+        if self.table.leave(inode) == AfterClose::Orphan {
+            self.orphans.release(inode);
+        }
+    }
+
+    /// Applies this client's uncommitted changes to `attr`. Returns `None` if the inode is not
+    /// open.
+    pub(crate) fn overlay(&self, attr: &Attr) -> Option<Attr> {
+        let file = self.table.find(attr.inode)?;
+        Some(file.with(|state| {
+            state.observe(attr);
+            state.overlay(state.newest(attr))
+        }))
+    }
+
+    /// See [`crate::Client::is_open`].
+    pub(crate) fn has_handles(&self, inode: InodeId) -> bool {
+        self.table.find(inode).is_some()
+    }
+
+    /// See [`crate::Client::stored_bytes`].
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.segments.traffic.stored.load(Ordering::Relaxed)
+    }
+
+    /// Whether the file has uncommitted changes.
+    pub(crate) fn is_ahead(&self, inode: InodeId) -> bool {
+        self.table.find(inode).is_some_and(|file| !file.is_clean())
+    }
+
+    /// The inodes of two handles, if a range can be cloned from the first to the second. Both must
+    /// be in the same slot. The target must have no uncommitted changes, because other clients
+    /// would see them too early.
+    pub(crate) fn clonable(&self, from: HandleId, to: HandleId) -> Option<(InodeId, InodeId)> {
+        let (from, to) = (self.handle(from).ok()?, self.handle(to).ok()?);
+        let (source, target) = (from.file.inode, to.file.inode);
+        let is_allowed = from.mode.read && to.mode.write && !to.mode.append && to.file.is_clean();
+        (is_allowed && source != target && source.slot() == target.slot()).then_some((source, target))
+    }
+
+    /// Keeps a closed inode closed while one of its names is removed.
+    pub(crate) fn block_opens(&self, inode: Option<InodeId>) -> UnlinkGuard {
+        self.table.block_opens(inode)
+    }
+
+    /// A name of the inode was removed. `held` means that it was the last name, and that the server
+    /// keeps the inode for this client.
+    pub(crate) fn lost_name(&self, inode: InodeId, held: bool) {
+        if held && !self.table.orphan(inode) {
+            self.orphans.release(inode);
+        }
+    }
+
+    /// Like [`Self::lost_name`], after a rename has replaced the inode. The release is delayed, or
+    /// a program that has just looked the name up would get ENOENT.
+    pub(crate) fn replaced(self: &Arc<Self>, inode: InodeId, held: bool) {
+        let files = Arc::downgrade(self);
+        tokio::spawn(async move {
+            tokio::time::sleep(REPLACED_TIME_MIN).await;
+            files.upgrade().iter().for_each(|files| files.lost_name(inode, held));
+        });
+    }
+
+    /// Whether any file has something to commit.
+    pub(crate) fn any_uncommitted(&self) -> bool {
+        self.uncommitted.load(Ordering::Relaxed) > 0
+    }
+
+    /// See [`crate::Client::usage`].
+    pub(crate) fn usage(&self) -> Usage {
+        let (buffer_bytes, buffer_bytes_peak) = self.budget.usage();
+        Usage { buffer_bytes, buffer_bytes_peak, open_files: self.table.len() }
+    }
+
+    /// See [`crate::Client::inodes_max`].
+    pub(crate) fn inodes_max(&self) -> usize {
+        (self.budget.limit() >> 10) as usize
+    }
+
+    pub(crate) fn lock_signals(&self) -> MutexGuard<'_, MemorySignals> {
+        self.signals.lock()
+    }
+
+    /// See [`crate::Client::handle_attr`].
+    pub(crate) fn attr(&self, id: HandleId) -> Result<Attr, FsError> {
+        self.handle(id).map(|handle| handle.file.with(|state| state.attr()))
+    }
+
+    pub(crate) fn inode(&self, id: HandleId) -> Result<InodeId, FsError> {
+        self.handle(id).map(|handle| handle.file.inode)
+    }
+
+    pub(super) fn handle(&self, id: HandleId) -> Result<Arc<FileHandle>, FsError> {
+        self.handles.get(&id).map(|h| h.clone()).ok_or_else(|| FsError::user(Errno::EBADF))
+    }
+}
+
+impl Opener for Files {
+    fn is_open(&self, inode: InodeId) -> bool {
+        self.table.is_open(inode)
+    }
+}
+
+/// Undoes the count of an open when it is dropped, unless `inode` was cleared.
+struct OpenGuard<'a> {
+    files: &'a Files,
+    inode: Option<InodeId>,
+}
+
+impl Drop for OpenGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(inode) = self.inode {
+            self.files.leave(inode);
+        }
+    }
+}
+
+fn check_kind(kind: FileKind) -> Result<(), FsError> {
+    match kind {
+        FileKind::File => Ok(()),
+        FileKind::Directory => Err(FsError::user(Errno::EISDIR)),
+        _ => Err(FsError::user(Errno::EINVAL)),
+    }
+}

@@ -1,0 +1,146 @@
+//! Reads through the local cache, if the client has one.
+//!
+//! Not here: the cache itself (`cache/local.rs`).
+//!
+//! Invariant: only committed bytes are cached, and they are only returned for the same version.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pando_types::SegmentId;
+use parking_lot::MutexGuard;
+
+use crate::cache::local::{COPY_BYTES_MIN, ContentId, LocalCopy, PartialCopy};
+use crate::cache::pages::ChecksummedFile;
+use crate::file::Files;
+use crate::file::handle::HandleId;
+use crate::file::open_file::OpenFile;
+use crate::memory::budget::Purpose;
+use crate::memory::pressure::Level;
+use crate::meta::past::is_past;
+
+/// The copy of an open file in the local cache.
+pub(crate) enum CachedCopy {
+    Partial(Arc<PartialCopy>),
+    Complete(ContentId, Arc<LocalCopy>),
+}
+
+impl Files {
+    /// See [`crate::Client::has_local_cache`].
+    pub(crate) fn has_local_cache(&self) -> bool {
+        self.local.is_some()
+    }
+
+    /// See [`crate::Client::local_cache_folder`].
+    pub(crate) fn local_cache_folder(&self) -> Option<&Path> {
+        self.local.as_ref().map(|cache| cache.folder())
+    }
+
+    /// See [`crate::Client::local_copy`].
+    pub(crate) fn local_copy(&self, id: HandleId) -> Option<Arc<LocalCopy>> {
+        let file = self.handle(id).ok()?.file.clone();
+        self.local.as_ref()?.find_checked(committed(&file)?)
+    }
+
+    /// The key of the file's content in the local cache. Returns `None` if there is no cache, or if
+    /// the file has uncommitted changes.
+    pub(super) fn cache_key(&self, file: &OpenFile) -> Option<ContentId> {
+        // Inode numbers in snapshots are only valid in this process, but the cache outlives it.
+        self.local.as_ref().filter(|_| !is_past(file.inode)).and_then(|_| committed(file))
+    }
+
+    /// Reads whole pages, if they are cached and intact.
+    pub(super) async fn read_local(&self, file: &OpenFile, content: ContentId, from: u64, to: u64) -> Option<Bytes> {
+        let cache = self.local.as_ref()?;
+        let found = {
+            let mut local = lock(file);
+            let is_current = match &*local {
+                Some(CachedCopy::Complete(cached, _)) => *cached == content,
+                Some(CachedCopy::Partial(part)) => part.content() == content,
+                None => false,
+            };
+            if !is_current {
+                let begin = || cache.begin(content).map(CachedCopy::Partial);
+                *local = cache.find(content).map(|copy| CachedCopy::Complete(content, copy)).or_else(begin);
+            }
+            match &*local {
+                Some(CachedCopy::Complete(_, copy)) => Ok(copy.clone()),
+                Some(CachedCopy::Partial(part)) => Err(part.clone()),
+                None => return None,
+            }
+        };
+        let read = match found {
+            Ok(copy) => copy.read(from, to).await,
+            Err(part) => part.read(from, to).await?,
+        };
+        read.inspect_err(|error| {
+            cache.forget(content, error);
+            *lock(file) = None;
+        })
+        .ok()
+    }
+
+    /// The cached copy of a segment that this file shares with other small files. Returns `None` if
+    /// the file is not cached by segment.
+    pub(super) fn shared_copy(&self, file: &OpenFile, segment: SegmentId) -> Option<Arc<PartialCopy>> {
+        let is_cached = self.is_cached_by_segment(file.with(|state| state.size()));
+        self.local.as_ref().filter(|_| is_cached)?.begin(ContentId::of_segment(segment))
+    }
+
+    /// Whether a file of this size is cached by its shared segments. Such a file is fetched in
+    /// whole checksum blocks, and needs no prefetching.
+    pub(super) fn is_cached_by_segment(&self, size: u64) -> bool {
+        self.local.is_some() && size < COPY_BYTES_MIN
+    }
+
+    /// Reads a range of a shared segment, if it is cached and intact.
+    pub(super) async fn read_shared(&self, part: &Arc<PartialCopy>, range: &Range<u64>) -> Option<Bytes> {
+        let from = ChecksummedFile::around(range.start, 0).0;
+        let read = part.clone().read(from, range.end).await?;
+        let bytes =
+            read.inspect_err(|error| self.local.iter().for_each(|cache| cache.forget(part.content(), error))).ok()?;
+        Some(bytes.slice((range.start - from) as usize..(range.end - from) as usize))
+    }
+
+    /// Caches whole pages of a shared segment.
+    pub(super) async fn cache_shared(&self, part: Arc<PartialCopy>, offset: u64, bytes: &Bytes) {
+        if *self.pressure.borrow() < Level::Pressure {
+            self.write_to_cache(part, offset, bytes).await;
+        }
+    }
+
+    /// Writes bytes to the cache, if the budget has memory to hold them meanwhile.
+    async fn write_to_cache(&self, part: Arc<PartialCopy>, offset: u64, bytes: &Bytes) {
+        if let Some(cache) = &self.local
+            && let Some(memory) = self.budget.try_take(Purpose::Buffer, bytes.len() as u64)
+        {
+            cache.add(part, offset, bytes.clone(), memory).await;
+        }
+    }
+
+    /// Caches whole pages that were read, unless the file has changed since.
+    pub(super) async fn cache_pages(&self, file: &OpenFile, content: ContentId, offset: u64, bytes: &Bytes) {
+        if committed(file) != Some(content) || *self.pressure.borrow() >= Level::Pressure {
+            return;
+        }
+        let part = match &*lock(file) {
+            Some(CachedCopy::Partial(part)) if part.content() == content => part.clone(),
+            _ => return,
+        };
+        self.write_to_cache(part, offset, bytes).await;
+    }
+}
+
+fn lock(file: &OpenFile) -> MutexGuard<'_, Option<CachedCopy>> {
+    file.local.lock()
+}
+
+fn committed(file: &OpenFile) -> Option<ContentId> {
+    // One lock covers both reads. A commit between them would give new bytes the old version.
+    file.with(|state| {
+        let is_committed = state.is_clean() && !state.lost;
+        is_committed.then(|| ContentId::of_file(file.inode, state.version(), state.size()))
+    })
+}

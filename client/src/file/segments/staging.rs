@@ -1,0 +1,411 @@
+//! The staging disk: segments that wait on a local disk for their upload.
+//!
+//! A *staged* segment is committed before its upload, so that `close` and `fsync` need not wait for
+//! the store. A *spilled* segment is only here to free memory, and is committed after its upload.
+//!
+//! Layout: `DIR/CLUSTER` and `DIR/spilled-CLUSTER` are local object stores. Beside them are
+//! `DIR/lock` and `DIR/id`.
+//!
+//! Not here: which blocks are staged or spilled (`write/upload.rs`).
+//!
+//! Invariants:
+//! - A session is registered with the servers from before its first staged segment is committed
+//!   until its last one is uploaded.
+//! - Segments that an earlier process has staged are uploaded by this one.
+//! - The size limit holds. If the disk is full or fails, segments go directly to the store.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_segments::{SegmentError, Store, StoreConfig};
+use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX};
+use pando_types::{FsError, SegmentId, SessionId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, Semaphore};
+
+use crate::file::metadata::Metadata;
+use crate::file::metrics::{Traffic, count};
+use crate::memory::budget::{Budget, MemoryGrant, Purpose};
+
+/// The budget divided by this holds segments while they are copied from the disk to the store.
+const COPY_SHARE: u64 = 8;
+/// The limit of concurrent copies.
+const COPIES_MAX: u64 = 8;
+/// The pause after a failed upload.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// A session is unregistered only after this long without new segments, because each change costs a
+/// log entry. While segments are staged, the registration is also verified at this interval.
+const QUIET_TIME: Duration = Duration::from_secs(2);
+/// When a mount ends, it waits for uploads until none has finished for this long.
+const FLUSH_STALL_MAX: Duration = Duration::from_secs(20);
+/// How often an ending mount checks the progress of uploads.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The location and size of the staging disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Staging {
+    /// A folder on a local disk that no other mount uses.
+    pub folder: PathBuf,
+    /// The limit for the size of all segments in the folder.
+    pub bytes_max: u64,
+}
+
+/// An opened and locked staging folder.
+pub(crate) struct StagingDisk {
+    staged: Store,
+    spilled: Store,
+    /// The segments that an earlier process has staged, with their sizes.
+    left: Vec<(SegmentId, u64)>,
+    /// The folder of this cluster's staged segments.
+    folder: PathBuf,
+    /// `HOST:FOLDER#ID`: identifies this disk to the servers and in messages.
+    location: String,
+    bytes_max: u64,
+    /// Holds the lock on the folder.
+    _lock: File,
+}
+
+/// A staging disk in use, with its background uploads.
+pub(crate) struct StagingArea {
+    disk: StagingDisk,
+    store: Store,
+    traffic: Arc<Traffic>,
+    metadata: Arc<dyn Metadata>,
+    index: Mutex<DiskIndex>,
+    /// The sessions that the servers know to have segments on this disk.
+    registered: tokio::sync::Mutex<HashSet<SessionId>>,
+    added: Notify,
+    copies: Semaphore,
+    /// Memory for copies, reserved at the start. Copies free memory, so they must not wait for it.
+    memory: Option<MemoryGrant>,
+}
+
+#[derive(Default)]
+struct DiskIndex {
+    segments: BTreeMap<SegmentId, DiskSegment>,
+    bytes: u64,
+}
+
+#[derive(Clone, Copy)]
+struct DiskSegment {
+    bytes: u64,
+    is_staged: bool,
+    /// The segment is completely written to the disk.
+    is_complete: bool,
+}
+
+impl StagingDisk {
+    /// Opens the folder for a cluster. Deletes old spilled segments, which no file refers to.
+    pub(crate) async fn open(config: &Staging, cluster: &str) -> Result<StagingDisk, FsError> {
+        let folder = config.folder.display().to_string();
+        let unusable = |error: &dyn std::fmt::Display| {
+            FsError::unavailable(format!("the staging folder {folder} cannot be used: {error}"))
+        };
+        let spilled = format!("spilled-{cluster}");
+        let lock = lock(config, &spilled).map_err(|error| unusable(&error))?;
+        let store = async |cluster: &str| {
+            let url = format!("file://{folder}");
+            Store::open(&StoreConfig { url, s3_endpoint: None, cluster: cluster.into() }).await
+        };
+        let open = async {
+            let staged = store(cluster).await?;
+            let left = staged.list().map_ok(|(id, bytes, _)| (id, bytes)).try_collect().await?;
+            staged.sweep_unfinished(Duration::ZERO).await?;
+            Ok((staged, store(&spilled).await?, left))
+        };
+        let (staged, spilled, left) = open.await.map_err(|error: SegmentError| unusable(&error))?;
+        let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let id = id(&config.folder.join("id")).map_err(|error| unusable(&error))?;
+        let mut location = format!("{}:{folder}", host.trim());
+        location.truncate(location.floor_char_boundary(STAGED_PLACE_BYTES_MAX - id.len() - 1));
+        location = format!("{location}#{id}");
+        let folder_of_cluster = config.folder.join(cluster);
+        Ok(StagingDisk {
+            staged,
+            spilled,
+            left,
+            folder: folder_of_cluster,
+            location,
+            bytes_max: config.bytes_max,
+            _lock: lock,
+        })
+    }
+
+    fn store(&self, is_staged: bool) -> &Store {
+        if is_staged { &self.staged } else { &self.spilled }
+    }
+}
+
+/// Reads or creates the folder's random id. It distinguishes folders that have the same path and
+/// host name.
+fn id(path: &Path) -> io::Result<String> {
+    match fs::read_to_string(path) {
+        Ok(id) if !id.is_empty() => return Ok(id),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let id = format!("{:08x}", RandomState::new().hash_one(path) as u32);
+    let new = path.with_extension("new");
+    File::create(&new)?.write_all(id.as_bytes())?;
+    File::open(&new)?.sync_all()?;
+    fs::rename(new, path)?;
+    Ok(id)
+}
+
+fn lock(config: &Staging, spilled: &str) -> io::Result<File> {
+    fs::create_dir_all(&config.folder)?;
+    let lock = crate::folder_lock::acquire(&config.folder)?;
+    match fs::remove_dir_all(config.folder.join(spilled)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(lock),
+    }
+}
+
+impl StagingArea {
+    /// Needs a tokio runtime for the background tasks. They end when the result is dropped.
+    pub(crate) fn start(
+        disk: StagingDisk,
+        store: Store,
+        traffic: Arc<Traffic>,
+        metadata: Arc<dyn Metadata>,
+        budget: &Arc<Budget>,
+    ) -> Arc<StagingArea> {
+        let segment = SEGMENT_BYTES_MAX as u64;
+        let copies = (budget.limit_for(Purpose::Buffer) / COPY_SHARE / segment).clamp(1, COPIES_MAX);
+        let mut index = DiskIndex::default();
+        disk.left.iter().for_each(|(id, bytes)| {
+            index.insert(*id, DiskSegment { bytes: *bytes, is_staged: true, is_complete: true })
+        });
+        let area = Arc::new(StagingArea {
+            disk,
+            store,
+            traffic,
+            metadata,
+            index: Mutex::new(index),
+            registered: tokio::sync::Mutex::default(),
+            added: Notify::new(),
+            copies: Semaphore::new(copies as usize),
+            memory: budget.try_take(Purpose::Buffer, copies * segment),
+        });
+        tokio::spawn(store_staged(Arc::downgrade(&area)));
+        tokio::spawn(keep_registered(Arc::downgrade(&area)));
+        area
+    }
+
+    /// Stages a segment and uploads it in the background. Returns false if it cannot be staged.
+    pub(crate) async fn stage(&self, id: SegmentId, object: Vec<Bytes>) -> bool {
+        // Both steps run concurrently: the registration only has to come before the commit.
+        let written = self.write(id, object, true);
+        let (written, registered) = futures::join!(written, self.register(id.session));
+        if let (true, Err(error)) = (written, &registered) {
+            tracing::warn!(%error, "cannot register the staging disk with the servers; uploading directly");
+            self.delete(id).await;
+        }
+        let is_staged = written && registered.is_ok();
+        if is_staged {
+            self.lock().segments.entry(id).and_modify(|segment| segment.is_complete = true);
+            self.added.notify_one();
+        }
+        is_staged
+    }
+
+    /// Spills a segment. It must not be committed before [`StagingArea::finish`]. Returns false if
+    /// it cannot be spilled.
+    pub(crate) async fn spill(&self, id: SegmentId, object: Vec<Bytes>) -> bool {
+        self.write(id, object, false).await
+    }
+
+    async fn write(&self, id: SegmentId, object: Vec<Bytes>, is_staged: bool) -> bool {
+        let bytes = object.iter().map(|part| part.len() as u64).sum();
+        {
+            let mut index = self.lock();
+            if index.bytes + bytes > self.disk.bytes_max {
+                return false;
+            }
+            index.insert(id, DiskSegment { bytes, is_staged, is_complete: false });
+        }
+        let written = self.disk.store(is_staged).put(id, object).await;
+        if let Err(error) = &written {
+            tracing::warn!(%error, "cannot write to the staging disk; uploading directly");
+            self.delete(id).await;
+        }
+        written.is_ok()
+    }
+
+    /// The memory that is reserved for copies.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.memory.as_ref().map_or(0, MemoryGrant::bytes)
+    }
+
+    /// The size of all segments on the disk.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.lock().bytes
+    }
+
+    /// The folder of staged segments.
+    pub(crate) fn folder(&self) -> &Path {
+        &self.disk.folder
+    }
+
+    /// Whether there is room for another segment.
+    pub(crate) fn has_room(&self) -> bool {
+        self.lock().bytes + SEGMENT_BYTES_MAX as u64 <= self.disk.bytes_max
+    }
+
+    /// The local store that holds the segment, if it is on this disk.
+    pub(crate) fn find(&self, id: SegmentId) -> Option<&Store> {
+        self.lock().segments.get(&id).map(|segment| self.disk.store(segment.is_staged))
+    }
+
+    /// Uploads a segment and deletes it from the disk.
+    pub(crate) async fn finish(&self, id: SegmentId) -> Result<(), SegmentError> {
+        let _permit = self.copies.acquire().await;
+        let segment = self.lock().segments.get(&id).copied();
+        if let Some(segment) = segment {
+            self.disk.store(segment.is_staged).copy_to(id, &self.store).await?;
+            count(&self.traffic.stored, segment.bytes as usize);
+            self.delete(id).await;
+        }
+        Ok(())
+    }
+
+    /// Deletes a segment from the disk.
+    pub(crate) async fn delete(&self, id: SegmentId) {
+        let segment = self.lock().remove(id);
+        if let Some(segment) = segment
+            && let Err(error) = self.disk.store(segment.is_staged).delete(id).await
+        {
+            tracing::debug!(%error, "a segment is left on the staging disk until the next start");
+        }
+    }
+
+    /// Waits for the uploads of staged segments while they make progress. Returns the bytes that
+    /// are left.
+    pub(crate) async fn flush(&self) -> u64 {
+        let (mut left, mut since) = (u64::MAX, Instant::now());
+        loop {
+            let now = self.lock().staged().map(|(_, segment)| segment.bytes).sum();
+            if now < left {
+                (left, since) = (now, Instant::now());
+            }
+            if left == 0 || since.elapsed() > FLUSH_STALL_MAX {
+                self.unregister_stored().await;
+                return left;
+            }
+            tokio::time::sleep(FLUSH_INTERVAL).await;
+        }
+    }
+
+    async fn register(&self, session: SessionId) -> Result<(), FsError> {
+        let mut registered = self.registered.lock().await;
+        if !registered.contains(&session) {
+            self.metadata.stage(session, self.disk.location.clone(), false).await?;
+            registered.insert(session);
+        }
+        Ok(())
+    }
+
+    /// Unregisters the sessions that have no more segments on this disk.
+    async fn unregister_stored(&self) {
+        let mut registered = self.registered.lock().await;
+        for session in registered.clone() {
+            let has_segments = self.lock().staged().any(|(id, _)| id.session == session);
+            if !has_segments && self.metadata.stage(session, self.disk.location.clone(), true).await.is_ok() {
+                registered.remove(&session);
+            }
+        }
+    }
+
+    /// Fetches this disk's registrations, including those of an earlier process. Registers a
+    /// session again if an operator has given up its segments although they are still here.
+    async fn sync_registrations(&self) -> Result<(), FsError> {
+        {
+            let mut registered = self.registered.lock().await;
+            let all = self.metadata.staged().await?;
+            *registered =
+                all.into_iter().filter(|(_, at)| *at == self.disk.location).map(|(session, _)| session).collect();
+        }
+        let sessions: BTreeSet<_> = self.lock().staged().map(|(id, _)| id.session).collect();
+        for session in sessions {
+            self.register(session).await?;
+        }
+        Ok(())
+    }
+
+    /// Uploads all staged segments. Returns false if an upload must be retried.
+    async fn store_all(&self) -> bool {
+        let whole: Vec<_> = self.lock().staged().filter(|(_, segment)| segment.is_complete).map(|(id, _)| id).collect();
+        let results = stream::iter(whole).map(|id| async move { (id, self.finish(id).await) });
+        let results: Vec<_> = results.buffer_unordered(COPIES_MAX as usize).collect().await;
+        let mut all = true;
+        for (id, result) in results {
+            match result {
+                Ok(()) => {}
+                Err(error @ (SegmentError::Corrupt { .. } | SegmentError::Missing { .. })) => {
+                    // The file stays on the disk, so that an operator can try to recover data from
+                    // it.
+                    tracing::error!(%error, "staged bytes are lost; the file ranges that need them cannot be read");
+                    self.lock().remove(id);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "staged bytes cannot be stored yet");
+                    all = false;
+                }
+            }
+        }
+        all
+    }
+
+    fn lock(&self) -> MutexGuard<'_, DiskIndex> {
+        self.index.lock()
+    }
+}
+
+impl DiskIndex {
+    fn insert(&mut self, id: SegmentId, segment: DiskSegment) {
+        self.bytes += segment.bytes;
+        self.segments.insert(id, segment);
+    }
+
+    fn remove(&mut self, id: SegmentId) -> Option<DiskSegment> {
+        let segment = self.segments.remove(&id)?;
+        self.bytes -= segment.bytes;
+        Some(segment)
+    }
+
+    fn staged(&self) -> impl Iterator<Item = (SegmentId, DiskSegment)> {
+        self.segments.iter().filter(|(_, segment)| segment.is_staged).map(|(id, segment)| (*id, *segment))
+    }
+}
+
+async fn keep_registered(area: Weak<StagingArea>) {
+    let mut is_known = false;
+    while let Some(staging) = area.upgrade() {
+        if !is_known || staging.lock().staged().next().is_some() {
+            is_known = staging.sync_registrations().await.is_ok();
+        }
+        drop(staging);
+        tokio::time::sleep(QUIET_TIME).await;
+    }
+}
+
+async fn store_staged(area: Weak<StagingArea>) {
+    loop {
+        let Some(staging) = area.upgrade() else { return };
+        if !staging.store_all().await {
+            drop(staging);
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        }
+        if tokio::time::timeout(QUIET_TIME, staging.added.notified()).await.is_err() {
+            staging.unregister_stored().await;
+        }
+    }
+}

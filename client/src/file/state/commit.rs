@@ -1,0 +1,208 @@
+//! Prepares a commit from a file's state, and applies its result.
+//!
+//! Not here: sending the commit (`file/commit.rs`), commits without an answer (`in_doubt.rs`).
+//!
+//! Invariant: a prepared commit ends as applied, requeued or lost before the next one is prepared.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use pando_types::command::{CommitContent, FileCommit};
+use pando_types::{Attr, FileRange};
+
+use crate::file::state::content::CommittedRange;
+use crate::file::state::pending::PendingChange;
+use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock};
+use crate::file::state::{ActiveCommit, ByteSource, FileState};
+
+/// How much of a file's changes a commit should hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CommitScope {
+    /// The sequence number of the last block to include.
+    pub(crate) sequence: u64,
+    /// The limit of pieces. Blocks are not split, and the first block is always included.
+    pub(crate) pieces_max: usize,
+    /// The file's growth is included at least up to this size.
+    pub(crate) size: u64,
+}
+
+impl CommitScope {
+    pub(crate) const ALL: CommitScope = CommitScope { sequence: u64::MAX, pieces_max: usize::MAX, size: u64::MAX };
+}
+
+/// A commit ready to be sent.
+pub(crate) struct PreparedCommit {
+    /// Unless the content is inline, its extents are filled in from `pieces` after the upload.
+    pub(crate) commit: FileCommit,
+    /// In file order.
+    pub(crate) pieces: Vec<BlockPiece>,
+    /// The blocks of the pieces.
+    pub(crate) blocks: Vec<Arc<SealedBlock>>,
+}
+
+impl FileState {
+    /// The whole content, if it can be committed inline: it is in memory and at most `bytes_max`
+    /// long.
+    pub(crate) fn inline(&self, bytes_max: usize) -> Option<Vec<u8>> {
+        let size = self.size();
+        let (appended, cut) = (self.pending.appended > 0, self.pending.cut == Some(0));
+        let is_placed = !appended || cut || self.pending.only_appends();
+        if size > bytes_max as u64 || self.active.is_some() || !is_placed {
+            return None;
+        }
+        let mut bytes = Vec::with_capacity(size as usize);
+        while (bytes.len() as u64) < size {
+            let at = bytes.len() as u64;
+            match self.source(at, size).ok()? {
+                (ByteSource::Dirty, to) => self.dirty.copy(at, to, &mut bytes),
+                (ByteSource::Inline, to) => self.copy_inline(at, to, &mut bytes),
+                (ByteSource::Hole, to) => bytes.resize(to as usize, 0),
+                (ByteSource::Sealed(piece), _) => {
+                    piece.block.bytes(piece.at, piece.length)?.iter().for_each(|b| bytes.extend_from_slice(b));
+                }
+                (ByteSource::Stored(_), _) => return None,
+            }
+        }
+        Some(bytes)
+    }
+
+    /// Whether an inline commit needs committed bytes that must be fetched first.
+    pub(crate) fn inline_lacks_base(&self, bytes_max: usize) -> bool {
+        let size = self.size();
+        if size > bytes_max as u64 || !self.pending.content || self.active.is_some() {
+            return false;
+        }
+        let mut at = 0;
+        while at < size {
+            match self.source(at, size) {
+                Err(_) => return true,
+                Ok((_, to)) => at = to,
+            }
+        }
+        false
+    }
+
+    /// Reserves all sealed blocks for the commit that is being prepared, which keeps them in
+    /// memory. Returns false if an upload of one has started already.
+    pub(crate) fn claim_blocks(&self) -> bool {
+        let are_claimed = self.sealed.blocks().iter().all(|b| b.advance(&[BlockStatus::Idle], BlockStatus::Packing));
+        if !are_claimed {
+            self.release_blocks();
+        }
+        are_claimed
+    }
+
+    fn release_blocks(&self) {
+        for block in self.sealed.blocks() {
+            block.advance(&[BlockStatus::Packing], BlockStatus::Idle);
+        }
+    }
+
+    /// Starts a commit. Returns `None` if there is nothing to commit.
+    pub(crate) fn prepare_commit(&mut self, scope: &CommitScope, inline: Option<Vec<u8>>) -> Option<PreparedCommit> {
+        let sequence = self.last_that_fits(scope);
+        let pieces: Vec<_> = self.sealed.iter().filter(|p| p.block.sequence <= sequence).cloned().collect();
+        let blocks: Vec<_> = self.sealed.blocks().into_iter().filter(|b| b.sequence <= sequence).collect();
+        let whole = self.dirty.written().is_empty() && pieces.len() == self.sealed.len();
+        let mut pending = std::mem::take(&mut self.pending);
+        if !whole {
+            let end = pieces.iter().map(|p| p.offset + p.length).max().unwrap_or(0);
+            self.pending = pending.split(self.attr.size, end.max(scope.size));
+        }
+        if pending.is_empty() && pieces.is_empty() {
+            return None;
+        }
+        blocks.iter().for_each(|block| block.clear_doubt());
+        pending.content |= !pieces.is_empty();
+        let commit = self.file_commit(&pending, inline);
+        self.active = Some(ActiveCommit { pending, sequence, evidence: None });
+        Some(PreparedCommit { commit, pieces, blocks })
+    }
+
+    /// The sequence number of the last block that fits into the commit. The first block always
+    /// fits.
+    fn last_that_fits(&self, scope: &CommitScope) -> u64 {
+        let mut counts = BTreeMap::<u64, usize>::new();
+        for piece in self.sealed.iter().filter(|p| p.block.sequence <= scope.sequence) {
+            *counts.entry(piece.block.sequence).or_default() += 1;
+        }
+        let (mut sum, mut last) = (0, 0);
+        for (sequence, pieces) in counts {
+            sum += pieces;
+            if last != 0 && sum > scope.pieces_max {
+                break;
+            }
+            last = sequence;
+        }
+        last
+    }
+
+    fn file_commit(&self, pending: &PendingChange, inline: Option<Vec<u8>>) -> FileCommit {
+        let range = |(from, to): (u64, u64)| FileRange { offset: from, length: to - from };
+        let (inode, size, change, changed) = (self.inode, pending.grown, pending.change, Some(pending.changed));
+        let moved = false;
+        match inline {
+            inline if pending.appended > 0 && (inline.is_none() || pending.only_appends()) => {
+                let punch = pending.punched.iter().map(range).collect();
+                let content = self.append_content(pending, inline);
+                FileCommit { inode, cut: pending.cut, punch, content, size, change, changed, base: None, moved }
+            }
+            Some(bytes) => {
+                let size = bytes.len() as u64;
+                let content = CommitContent::Inline(bytes);
+                // After a truncation to zero, the commit does not depend on the old content.
+                let base = (pending.cut != Some(0)).then_some(self.attr.version);
+                FileCommit { inode, cut: pending.cut, punch: Vec::new(), content, size, change, changed, base, moved }
+            }
+            None => {
+                let punch = pending.punched.iter().map(range).collect();
+                let content = CommitContent::Extents(Vec::new());
+                FileCommit { inode, cut: pending.cut, punch, content, size, change, changed, base: None, moved }
+            }
+        }
+    }
+
+    /// Records that the server has applied the active commit.
+    pub(crate) fn apply_commit(&mut self, attr: Attr, content: &CommitContent) {
+        let Some(active) = self.active.take() else { return };
+        // A commit of only a size may change nothing. A newer version is then another client's.
+        let has_bytes = !content.extents().is_empty() || !content.inline().is_empty();
+        let expected = self.attr.version + u64::from(has_bytes || active.pending.rewrites());
+        let seen_already = active.pending.content && self.content.version() == attr.version;
+        if self.content.version() == self.attr.version && attr.version == expected {
+            let now = (attr.version, attr.size);
+            self.content.apply(now, active.pending.cut, &active.pending.punched, content);
+        } else if !seen_already {
+            self.content.forget(attr.version);
+        }
+        self.finish(&active, attr);
+    }
+
+    pub(super) fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
+        self.sealed.remove_blocks(active.sequence);
+        self.set_committed(&active.pending, attr);
+        self.observe_deferred();
+        // Count the age of the remaining changes from the latest change.
+        self.changed = self.changed.filter(|_| !self.is_clean()).map(|(_, last)| (last, last));
+    }
+
+    /// The committed content, if all of it is known to lie in the inode.
+    pub(crate) fn committed_inline(&self) -> Option<Vec<u8>> {
+        let is_whole = matches!(self.content.find(0), CommittedRange::Inline(to) if to >= self.attr.size);
+        is_whole.then(|| self.content.inline().to_vec())
+    }
+
+    /// Makes the changes of a failed commit pending again. That needs all its blocks in memory,
+    /// because they are uploaded again. Otherwise the bytes are lost.
+    pub(crate) fn requeue_commit(&mut self) {
+        let Some(active) = self.active.take() else { return };
+        let later = std::mem::replace(&mut self.pending, active.pending);
+        self.pending.merge(later);
+        self.release_blocks();
+        let is_in_memory = |b: &Arc<SealedBlock>| b.sequence > active.sequence || b.status() != BlockStatus::Stored;
+        if !self.sealed.blocks().iter().all(is_in_memory) {
+            self.mark_lost();
+        }
+        self.observe_deferred();
+    }
+}

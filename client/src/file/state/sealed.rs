@@ -1,0 +1,337 @@
+//! Sealed blocks: written bytes that no longer change in memory, and are not committed yet.
+//!
+//! Not here: uploading (`write/upload.rs`), committing (`commit/packer.rs`).
+//!
+//! Invariants:
+//! - The ranges in the map do not overlap.
+//! - A block is always readable: from memory until it is stored, and from its segment afterwards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pando_types::{Extent, SegmentId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{mpsc, watch};
+
+use crate::file::state::dirty::ByteRun;
+use crate::memory::budget::MemoryGrant;
+
+/// The upload status of a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BlockStatus {
+    /// In memory, and no upload has started.
+    Idle,
+    /// In memory; a commit stores it together with blocks of other files, or in the inode.
+    Packing,
+    /// In memory or spilled, and being uploaded as a segment of its own.
+    Storing,
+    /// In its segment.
+    Stored,
+    /// In memory or spilled. The last upload failed.
+    Failed,
+}
+
+/// Where a block's bytes are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SegmentLocation {
+    pub(crate) segment: SegmentId,
+    /// Where in the segment's data the block begins.
+    pub(crate) base: u64,
+    /// The data length of the whole segment.
+    pub(crate) length: u64,
+}
+
+/// Runs of one file that are stored together, in order and without gaps.
+pub(crate) struct SealedBlock {
+    /// The order of sealing within the file. Later blocks hide earlier ones.
+    pub(crate) sequence: u64,
+    /// Bytes of data.
+    pub(crate) length: u64,
+    contents: Mutex<Contents>,
+    status: watch::Sender<BlockStatus>,
+    /// Receives the segment's id for deletion if the block is dropped before any commit.
+    unused: Option<mpsc::Sender<SegmentId>>,
+}
+
+struct Contents {
+    memory: Option<Memory>,
+    location: Option<SegmentLocation>,
+    /// A commit that refers to the segment was sent, so this client must not delete the segment.
+    commit_sent: bool,
+    /// The shared segment of a commit that got no answer.
+    doubtful_segment: Option<SegmentId>,
+}
+
+struct Memory {
+    /// Each run with its offset in the block's data.
+    runs: Vec<(u64, ByteRun)>,
+    grant: MemoryGrant,
+}
+
+impl SealedBlock {
+    pub(crate) fn new(
+        sequence: u64,
+        runs: Vec<ByteRun>,
+        grant: MemoryGrant,
+        unused: Option<mpsc::Sender<SegmentId>>,
+    ) -> Arc<SealedBlock> {
+        let mut length = 0;
+        let with_offset = |run: ByteRun| {
+            let at = length;
+            length += run.data.len() as u64;
+            (at, run)
+        };
+        let runs = runs.into_iter().map(with_offset).collect();
+        let contents = Contents {
+            memory: Some(Memory { runs, grant }),
+            location: None,
+            commit_sent: false,
+            doubtful_segment: None,
+        };
+        let status = watch::Sender::new(BlockStatus::Idle);
+        Arc::new(SealedBlock { sequence, length, contents: Mutex::new(contents), status, unused })
+    }
+
+    pub(crate) fn status(&self) -> BlockStatus {
+        *self.status.borrow()
+    }
+
+    /// Sets the status to `to` if it is one of `from`. Returns whether it did.
+    pub(crate) fn advance(&self, from: &[BlockStatus], to: BlockStatus) -> bool {
+        self.status.send_if_modified(|now| {
+            let is_allowed = from.contains(now);
+            if is_allowed {
+                *now = to;
+            }
+            is_allowed
+        })
+    }
+
+    /// Waits until no upload of the block is running. The store's retry policy limits the wait.
+    pub(crate) async fn wait_for_upload(&self) -> BlockStatus {
+        let mut watch = self.status.subscribe();
+        match watch.wait_for(|p| *p != BlockStatus::Storing).await {
+            Ok(status) => *status,
+            Err(_) => BlockStatus::Failed, // Unreachable: `self` owns the sender.
+        }
+    }
+
+    /// The runs, while they are in memory.
+    pub(crate) fn runs(&self) -> Option<Vec<ByteRun>> {
+        self.lock().memory.as_ref().map(|m| m.runs.iter().map(|(_, run)| run.clone()).collect())
+    }
+
+    /// Records that the block is stored in a segment of its own, and frees its memory.
+    pub(crate) fn stored(&self, location: SegmentLocation) {
+        drop(self.put_at(location, false));
+    }
+
+    /// Records that the block is spilled to the staging disk, and frees its memory.
+    pub(crate) fn spilled(&self, location: SegmentLocation) {
+        let mut contents = self.lock();
+        contents.location = Some(location);
+        let memory = contents.memory.take();
+        drop((contents, memory));
+    }
+
+    /// Records that the block is committed in a shared segment. Returns its runs, each with its
+    /// offset in the block, and their memory.
+    pub(crate) fn committed(&self, location: SegmentLocation) -> Option<(Vec<(u64, ByteRun)>, MemoryGrant)> {
+        self.put_at(location, true)
+    }
+
+    fn put_at(&self, location: SegmentLocation, commit_sent: bool) -> Option<(Vec<(u64, ByteRun)>, MemoryGrant)> {
+        let memory = {
+            let mut contents = self.lock();
+            contents.location = Some(location);
+            contents.commit_sent |= commit_sent;
+            contents.memory.take()
+        };
+        self.status.send_replace(BlockStatus::Stored);
+        memory.map(|m| (m.runs, m.grant))
+    }
+
+    pub(crate) fn location(&self) -> Option<SegmentLocation> {
+        self.lock().location
+    }
+
+    /// Records that a commit that refers to the block's segment is about to be sent.
+    pub(crate) fn mark_commit_sent(&self) {
+        self.lock().commit_sent = true;
+    }
+
+    /// Forgets the segment of an earlier commit, whose result is known by now.
+    pub(crate) fn clear_doubt(&self) {
+        self.lock().doubtful_segment = None;
+    }
+
+    /// Records that the commit of the block in this shared segment got no answer.
+    pub(crate) fn mark_in_doubt(&self, segment: SegmentId) {
+        self.lock().doubtful_segment = Some(segment);
+    }
+
+    /// The segment that holds the bytes if their last commit was applied.
+    pub(crate) fn doubtful_segment(&self) -> Option<SegmentId> {
+        let contents = self.lock();
+        contents.doubtful_segment.or(contents.location.map(|location| location.segment))
+    }
+
+    /// The range `[at, at + length)` of the block's data. Returns `None` if it is no longer in
+    /// memory.
+    pub(crate) fn bytes(&self, at: u64, length: u64) -> Option<Vec<Bytes>> {
+        let contents = self.lock();
+        let runs = &contents.memory.as_ref()?.runs;
+        let first = runs.partition_point(|(start, run)| start + run.data.len() as u64 <= at);
+        let mut parts = Vec::new();
+        for (start, run) in &runs[first..] {
+            let end = start + run.data.len() as u64;
+            let (from, to) = (at.max(*start), (at + length).min(end));
+            if from >= to {
+                break;
+            }
+            parts.push(run.data.slice((from - start) as usize..(to - start) as usize));
+        }
+        Some(parts)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock()
+    }
+}
+
+impl Drop for SealedBlock {
+    fn drop(&mut self) {
+        let contents = self.contents.get_mut();
+        if let (Some(location), false, Some(unused)) = (contents.location, contents.commit_sent, &self.unused) {
+            // If the queue is full, the collector deletes the segment after the session has ended.
+            let _ = unused.try_send(location.segment);
+        }
+    }
+}
+
+/// A range of a file that lies in a block.
+#[derive(Clone)]
+pub(crate) struct BlockPiece {
+    /// File offset.
+    pub(crate) offset: u64,
+    pub(crate) length: u64,
+    pub(crate) block: Arc<SealedBlock>,
+    /// Offset in the block's data.
+    pub(crate) at: u64,
+}
+
+impl BlockPiece {
+    /// The extent of this piece, given the location of its block.
+    pub(crate) fn extent(&self, location: SegmentLocation) -> Extent {
+        let segment_offset = location.base + self.at;
+        Extent { offset: self.offset, length: self.length, segment: location.segment, segment_offset }
+    }
+
+    fn end(&self) -> u64 {
+        self.offset + self.length
+    }
+
+    fn clip(&self, from: u64, to: u64) -> Option<BlockPiece> {
+        let (start, end) = (self.offset.max(from), self.end().min(to));
+        let at = self.at + start.saturating_sub(self.offset);
+        (start < end).then(|| BlockPiece { offset: start, length: end - start, block: self.block.clone(), at })
+    }
+}
+
+/// The sealed pieces of one file, by file offset.
+#[derive(Default)]
+pub(crate) struct SealedMap(BTreeMap<u64, BlockPiece>);
+
+impl SealedMap {
+    /// Adds the runs of a block. They replace older pieces in their ranges.
+    pub(crate) fn insert(&mut self, block: &Arc<SealedBlock>) {
+        let mut at = 0;
+        let mut joined: Option<BlockPiece> = None;
+        for run in block.runs().unwrap_or_default() {
+            let length = run.data.len() as u64;
+            match &mut joined {
+                Some(piece) if piece.end() == run.offset => piece.length += length,
+                _ => {
+                    let next = BlockPiece { offset: run.offset, length, block: block.clone(), at };
+                    if let Some(piece) = joined.replace(next) {
+                        self.put(piece);
+                    }
+                }
+            }
+            at += length;
+        }
+        if let Some(piece) = joined {
+            self.put(piece);
+        }
+    }
+
+    fn put(&mut self, piece: BlockPiece) {
+        self.remove(piece.offset, piece.end());
+        self.0.insert(piece.offset, piece);
+    }
+
+    pub(crate) fn remove(&mut self, from: u64, to: u64) {
+        while let Some((&start, piece)) = self.0.range(..to).next_back() {
+            if piece.end() <= from || from >= to {
+                return;
+            }
+            let rest = [piece.clip(0, from), piece.clip(to, u64::MAX)];
+            self.0.remove(&start);
+            for piece in rest.into_iter().flatten() {
+                self.0.insert(piece.offset, piece);
+            }
+        }
+    }
+
+    /// Moves all pieces at or after `from`, so that `from` becomes `to`. The target range must be
+    /// free.
+    pub(crate) fn shift(&mut self, from: u64, to: u64) {
+        let moved: Vec<BlockPiece> = self.0.values().filter_map(|piece| piece.clip(from, u64::MAX)).collect();
+        self.remove(from, u64::MAX);
+        for piece in moved {
+            self.put(BlockPiece { offset: piece.offset - from + to, ..piece });
+        }
+    }
+
+    /// The piece that contains `at`, from there on.
+    pub(crate) fn find(&self, at: u64) -> Option<BlockPiece> {
+        self.0.range(..=at).next_back().and_then(|(_, piece)| piece.clip(at, u64::MAX))
+    }
+
+    /// Where the first piece after `at` starts.
+    pub(crate) fn next_start(&self, at: u64) -> Option<u64> {
+        self.0.range(at + 1..).next().map(|(&start, _)| start)
+    }
+
+    /// All pieces in file order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &BlockPiece> {
+        self.0.values()
+    }
+
+    /// Every block that still has a piece, in the order of sealing.
+    pub(crate) fn blocks(&self) -> Vec<Arc<SealedBlock>> {
+        let blocks: BTreeMap<u64, Arc<SealedBlock>> =
+            self.0.values().map(|p| (p.block.sequence, p.block.clone())).collect();
+        blocks.into_values().collect()
+    }
+
+    /// Drops the pieces of blocks that were sealed at or before `sequence`.
+    pub(crate) fn remove_blocks(&mut self, sequence: u64) {
+        self.0.retain(|_, piece| piece.block.sequence > sequence);
+    }
+
+    /// Number of pieces.
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Bytes in the map.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.values().map(|p| p.length).sum()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+}

@@ -1,0 +1,199 @@
+//! Writes to files: copies the bytes into dirty pages, and seals full blocks for upload.
+//!
+//! Not here: uploading (`write/upload.rs`), committing (`commit.rs`).
+//!
+//! Invariants:
+//! - A write returns after one copy, and does not wait while there is memory.
+//! - Memory is taken from the budget before it is used.
+
+mod fallocate;
+mod set_attr;
+mod upload;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use pando_types::limits::FILE_BYTES_MAX;
+use pando_types::{Errno, FsError};
+
+use crate::clock::now;
+use crate::file::Files;
+use crate::file::handle::{FileHandle, HandleId};
+use crate::file::metrics::count;
+use crate::file::state::sealed::SealedBlock;
+use crate::memory::budget::{MemoryGrant, Purpose};
+
+/// How long a write waits for memory. A slow store uploads a full budget in a fraction of this
+/// time.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(120);
+/// A large write is copied in steps of this size, which is small compared with any budget.
+const STEP_BYTES: usize = 1 << 20;
+
+/// How often an append checks whether another handle's append has ended.
+const APPEND_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The result of trying one step of a write.
+enum StepResult {
+    Done(Vec<Arc<SealedBlock>>),
+    /// The step needs this much memory.
+    NeedsMemory(u64),
+    /// The file has too many pieces, or the write touches uncommitted appended bytes.
+    NeedsCommit,
+    /// Another handle is in the middle of appending.
+    OtherAppend,
+}
+
+/// A part of a write.
+#[derive(Clone, Copy)]
+struct WritePart<'a> {
+    offset: u64,
+    data: &'a [u8],
+    kill_privileges: bool,
+    is_first: bool,
+    is_last: bool,
+}
+
+/// Marks the end of an append of several steps, also if it fails or is cancelled.
+struct AppendGuard<'a>(&'a FileHandle);
+
+impl Drop for AppendGuard<'_> {
+    fn drop(&mut self) {
+        self.0.file.with(|state| state.append_ended(self.0.id));
+    }
+}
+
+impl Files {
+    /// See [`crate::Client::try_write`].
+    pub(crate) fn try_write(
+        self: &Arc<Self>,
+        id: HandleId,
+        offset: u64,
+        data: &[u8],
+        kill_privileges: bool,
+    ) -> Option<Result<usize, FsError>> {
+        if data.len() > STEP_BYTES {
+            return None;
+        }
+        let part = WritePart { offset, data, kill_privileges, is_first: true, is_last: true };
+        let result = self.writable(id).and_then(|handle| {
+            let result = self.try_step(&handle, part, MemoryGrant::none(&self.budget))?;
+            Ok((handle, result))
+        });
+        match result {
+            Ok((handle, StepResult::Done(sealed))) => {
+                self.store_blocks(&handle.file, sealed);
+                Some(Ok(data.len()))
+            }
+            Ok(_) => None,
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    /// See [`crate::Client::write`].
+    pub(crate) async fn write(
+        self: &Arc<Self>,
+        id: HandleId,
+        offset: u64,
+        data: &[u8],
+        kill_privileges: bool,
+    ) -> Result<usize, FsError> {
+        let handle = self.writable(id)?;
+        let _appending = (handle.mode.append && data.len() > STEP_BYTES).then(|| AppendGuard(&handle));
+        let mut done = 0;
+        while done < data.len() {
+            let to = data.len().min(done + STEP_BYTES);
+            let (is_first, is_last) = (done == 0, to == data.len());
+            let part =
+                WritePart { offset: offset + done as u64, data: &data[done..to], kill_privileges, is_first, is_last };
+            match self.write_step(&handle, part).await {
+                Ok(()) => done = to,
+                Err(error) if done == 0 => return Err(error),
+                Err(_) => break,
+            }
+        }
+        Ok(done)
+    }
+
+    async fn write_step(self: &Arc<Self>, handle: &FileHandle, part: WritePart<'_>) -> Result<(), FsError> {
+        let mut grant = MemoryGrant::none(&self.budget);
+        loop {
+            match self.try_step(handle, part, grant)? {
+                StepResult::Done(sealed) => {
+                    self.store_blocks(&handle.file, sealed);
+                    return Ok(());
+                }
+                StepResult::NeedsMemory(bytes) => {
+                    let taken = self.take_memory(Purpose::Buffer, bytes, MEMORY_WAIT_MAX).await;
+                    grant = taken.map_err(|e| FsError::unavailable(e.to_string()))?;
+                }
+                StepResult::NeedsCommit => {
+                    grant = MemoryGrant::none(&self.budget);
+                    handle.mark_reported(self.commit(&handle.file).await)?;
+                }
+                StepResult::OtherAppend => {
+                    grant = MemoryGrant::none(&self.budget);
+                    tokio::time::sleep(APPEND_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Copies one part under the state's lock. Uses `grant`, and any memory that is free without
+    /// waiting.
+    fn try_step(
+        &self,
+        handle: &FileHandle,
+        part: WritePart<'_>,
+        mut grant: MemoryGrant,
+    ) -> Result<StepResult, FsError> {
+        handle.report_failure()?;
+        let WritePart { data, kill_privileges, .. } = part;
+        let (length, append) = (data.len() as u64, handle.mode.append);
+        handle.file.with(|state| {
+            if state.lost {
+                return Err(handle.file.last_failure());
+            }
+            if append && state.is_appended_by_another(handle.id) {
+                return Ok(StepResult::OtherAppend);
+            }
+            // An append that has started must continue, because a commit would tear it.
+            if state.blocks_writers() && (part.is_first || !append) {
+                return Ok(StepResult::NeedsCommit);
+            }
+            let offset = if append { state.size() } else { part.offset };
+            let end = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX);
+            let end = end.ok_or(FsError::user(Errno::EFBIG))?;
+            if length == 0 {
+                return Ok(StepResult::Done(Vec::new()));
+            }
+            if !append && state.touches_appended(end) {
+                return Ok(StepResult::NeedsCommit);
+            }
+            let need = state.need(offset, length);
+            if grant.bytes() < need {
+                match self.budget.try_take(Purpose::Buffer, need - grant.bytes()) {
+                    Some(more) => grant.merge(more),
+                    None => return Ok(StepResult::NeedsMemory(need)),
+                }
+            }
+            if append {
+                state.append(data, grant.split(need), now(), kill_privileges);
+                state.appended(handle.id, data.len(), !part.is_last, Instant::now());
+            } else {
+                state.write(offset, data, grant.split(need), now(), kill_privileges);
+            }
+            state.touch(Instant::now());
+            handle.file.clear_failing();
+            count(&self.segments.traffic.written, data.len());
+            Ok(StepResult::Done(state.seal_full(offset, end)))
+        })
+    }
+
+    fn writable(&self, id: HandleId) -> Result<Arc<FileHandle>, FsError> {
+        let handle = self.handle(id)?;
+        match handle.mode.write {
+            true => Ok(handle),
+            false => Err(FsError::user(Errno::EBADF)),
+        }
+    }
+}

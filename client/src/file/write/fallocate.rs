@@ -1,0 +1,84 @@
+//! `fallocate`: extends a file or punches holes. It does not reserve space in the store.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use pando_types::limits::FILE_BYTES_MAX;
+use pando_types::{Errno, FsError};
+
+use crate::clock::now;
+use crate::file::Files;
+use crate::file::handle::HandleId;
+use crate::file::state::FileState;
+
+/// FALLOC_FL_KEEP_SIZE.
+const KEEP_SIZE: i32 = 0x01;
+/// FALLOC_FL_PUNCH_HOLE, which always comes with KEEP_SIZE.
+const PUNCH_HOLE: i32 = 0x02 | KEEP_SIZE;
+/// FALLOC_FL_ZERO_RANGE.
+const ZERO_RANGE: i32 = 0x10;
+/// FALLOC_FL_ZERO_RANGE with FALLOC_FL_KEEP_SIZE.
+const ZERO_RANGE_KEEP_SIZE: i32 = ZERO_RANGE | KEEP_SIZE;
+
+impl Files {
+    /// See [`crate::Client::fallocate`].
+    pub(crate) async fn fallocate(
+        self: &Arc<Self>,
+        id: HandleId,
+        mode: i32,
+        offset: u64,
+        length: u64,
+    ) -> Result<(), FsError> {
+        let handle = self.writable(id)?;
+        handle.report_failure()?;
+        let end = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX);
+        let end = end.ok_or(FsError::user(Errno::EFBIG))?;
+        if length == 0 {
+            return Err(FsError::user(Errno::EINVAL));
+        }
+        if mode & PUNCH_HOLE != PUNCH_HOLE {
+            self.check_space(end.saturating_sub(offset.max(handle.file.with(|state| state.size())))).await?;
+        }
+        loop {
+            let done = handle.file.with(|state| match state.lost {
+                true => Err(handle.file.last_failure()),
+                false => allocate(state, mode, offset, end),
+            });
+            if done? {
+                return Ok(());
+            }
+            handle.mark_reported(self.commit(&handle.file).await)?;
+        }
+    }
+
+    /// Fails with ENOSPC if the store has less than `bytes` free. It does not reserve the space.
+    async fn check_space(&self, bytes: u64) -> Result<(), FsError> {
+        let store = self.segments.store.clone();
+        let space = tokio::task::spawn_blocking(move || store.space()).await.ok().flatten();
+        match space {
+            Some((_, free)) if bytes > free => Err(FsError::user(Errno::ENOSPC)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Punches a hole or extends the file, as `mode` says. Returns false if a commit must come first.
+fn allocate(state: &mut FileState, mode: i32, offset: u64, end: u64) -> Result<bool, FsError> {
+    let is_beyond = mode != KEEP_SIZE && (mode != 0 || end > state.size());
+    if state.blocks_writers() || is_beyond && state.touches_appended(end) {
+        return Ok(false);
+    }
+    let now = now();
+    match mode {
+        0 => state.grow(end, now),
+        KEEP_SIZE => {}
+        PUNCH_HOLE | ZERO_RANGE_KEEP_SIZE => state.punch(offset, end, now),
+        ZERO_RANGE => {
+            state.punch(offset, end, now);
+            state.grow(end, now);
+        }
+        _ => return Err(FsError::user(Errno::EOPNOTSUPP)),
+    }
+    state.touch(Instant::now());
+    Ok(true)
+}

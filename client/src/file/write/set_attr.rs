@@ -1,0 +1,89 @@
+//! Changes of size and attributes that are committed together with an open file's bytes.
+//!
+//! Not here: changes of a clean or closed file, which go directly to the server.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use pando_types::command::AttrChange;
+use pando_types::limits::FILE_BYTES_MAX;
+use pando_types::{Attr, Errno, FsError, InodeId};
+
+use crate::clock::now;
+use crate::file::Files;
+use crate::file::handle::{FileHandle, HandleId};
+use crate::file::open_file::OpenFile;
+
+/// The result of trying to add a change of attributes to an open file.
+enum SetResult {
+    /// The caller must send the change to the server.
+    SendToServer,
+    /// The change waits for the next commit. These are the new attributes.
+    Deferred(Box<Attr>),
+    /// A commit must come first, to fix the offset of appended bytes or to resolve a commit in
+    /// doubt.
+    AfterCommit,
+}
+
+impl Files {
+    /// Adds a change of attributes or size to the next commit of an open file, if the file has
+    /// uncommitted changes or the size is set through a write handle. Otherwise returns `None`, and
+    /// the caller sends the change to the server.
+    pub(crate) async fn set_pending(
+        self: &Arc<Self>,
+        inode: InodeId,
+        change: &AttrChange,
+        size: Option<u64>,
+        handle: Option<HandleId>,
+    ) -> Result<Option<Attr>, FsError> {
+        let handle = handle.and_then(|id| self.handle(id).ok()).filter(|h| h.mode.write);
+        loop {
+            // The table stays locked, because a concurrent close would drop the change.
+            let set = self.table.with(inode, |file| self.set_open(file, change, size, handle.as_deref()));
+            match (set.unwrap_or(Ok(SetResult::SendToServer))?, self.table.find(inode)) {
+                (SetResult::Deferred(attr), _) => return Ok(Some(*attr)),
+                (SetResult::AfterCommit, Some(file)) => self.commit(&file).await?,
+                _ => return Ok(None),
+            }
+        }
+    }
+
+    fn set_open(
+        &self,
+        file: &OpenFile,
+        change: &AttrChange,
+        size: Option<u64>,
+        handle: Option<&FileHandle>,
+    ) -> Result<SetResult, FsError> {
+        let by_handle = size.is_some() && handle.is_some();
+        if file.is_clean() && !by_handle {
+            return Ok(SetResult::SendToServer);
+        }
+        if size.is_some_and(|size| size > FILE_BYTES_MAX) {
+            return Err(FsError::user(Errno::EFBIG));
+        }
+        if size != Some(0) {
+            handle.map_or(Ok(()), |h| h.report_failure())?;
+            // The result depends on whether the commit in doubt was applied.
+            if file.with(|state| state.in_doubt().is_some()) {
+                return Ok(SetResult::AfterCommit);
+            }
+            // A file that has lost bytes commits nothing until it is truncated to zero.
+            if file.with(|state| state.lost) {
+                return if size.is_some() { Err(file.last_failure()) } else { Ok(SetResult::SendToServer) };
+            }
+        }
+        Ok(file.with(|state| {
+            let now = now();
+            if let Some(size) = size {
+                if state.size_touches_appended(size) {
+                    return SetResult::AfterCommit;
+                }
+                state.truncate(size, now, change.kill_privileges);
+            }
+            state.set(change, now);
+            state.touch(Instant::now());
+            SetResult::Deferred(Box::new(state.attr()))
+        }))
+    }
+}

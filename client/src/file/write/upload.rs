@@ -1,0 +1,91 @@
+//! Uploads sealed blocks in the background while the writer continues. If memory is short, a
+//! waiting block is spilled to the staging disk.
+//!
+//! Not here: small files, which share segments (`commit/packer.rs`).
+//!
+//! Invariant: a block has at most one upload at a time.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use pando_segments::Writer;
+use pando_types::{FsError, SegmentId};
+use tokio::sync::SemaphorePermit;
+
+use crate::file::Files;
+use crate::file::open_file::OpenFile;
+use crate::file::state::sealed::{BlockStatus, SealedBlock, SegmentLocation};
+
+/// How often a block that waits for its upload checks whether memory is short.
+const SPILL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Files {
+    /// Uploads each block as a segment of its own, in the background.
+    pub(crate) fn store_blocks(self: &Arc<Self>, file: &Arc<OpenFile>, blocks: Vec<Arc<SealedBlock>>) {
+        for block in blocks {
+            let failed_before = block.status() == BlockStatus::Failed;
+            if block.advance(&[BlockStatus::Idle, BlockStatus::Failed], BlockStatus::Storing) {
+                let (files, file) = (self.clone(), file.clone());
+                tokio::spawn(async move {
+                    if let Err(error) = files.store_block(&file, &block).await {
+                        if !failed_before {
+                            files.failed(&file, &error);
+                        }
+                        block.advance(&[BlockStatus::Storing], BlockStatus::Failed);
+                    }
+                });
+            }
+        }
+    }
+
+    async fn store_block(&self, file: &OpenFile, block: &Arc<SealedBlock>) -> Result<(), FsError> {
+        let Some(runs) = block.runs() else {
+            // The block was spilled, and its last upload from the disk failed.
+            return self.finish_spilled(block).await;
+        };
+        let is_staged = file.is_staged.load(Ordering::Relaxed);
+        let mut permit = self.upload_permit(!is_staged).await;
+        let id: SegmentId = self.metadata.segment_id(file.inode).await?;
+        let mut writer = Writer::new();
+        for run in runs {
+            writer.push(file.inode, run.offset, run.data);
+        }
+        let (object, length) = writer.finish();
+        let location = SegmentLocation { segment: id, base: 0, length };
+        if permit.is_none() {
+            if self.segments.spill(id, &object).await {
+                drop(object);
+                block.spilled(location);
+                return self.finish_spilled(block).await;
+            }
+            permit = self.upload_permit(false).await;
+        }
+        self.segments.put(id, object, is_staged).await?;
+        drop(permit);
+        block.stored(location);
+        Ok(())
+    }
+
+    /// Waits for a permit to upload. Returns `None` if the block should be spilled instead, because
+    /// memory is short.
+    async fn upload_permit(&self, may_spill: bool) -> Option<SemaphorePermit<'_>> {
+        let mut acquire = pin!(self.uploads.acquire());
+        loop {
+            match tokio::time::timeout(SPILL_INTERVAL, acquire.as_mut()).await {
+                Ok(permit) => return permit.ok(),
+                Err(_) if may_spill && self.budget.is_short() && self.segments.can_spill() => return None,
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn finish_spilled(&self, block: &Arc<SealedBlock>) -> Result<(), FsError> {
+        if let (Some(location), Some(staging)) = (block.location(), &self.segments.staging) {
+            staging.finish(location.segment).await?;
+            block.stored(location);
+        }
+        Ok(())
+    }
+}
