@@ -20,10 +20,10 @@ use pando_raft::{
     Group, Host, ImageSource, Machine, MachineError, Options as RaftOptions, PeerAnswer, PeerError, Peers, ProposeError,
 };
 use pando_rpc::{Access, Handler, Pool, Server as RpcServer};
+use pando_types::caller::Caller;
 use pando_types::command::{Create, NewNode};
-use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
-use pando_types::shard_map::ClusterTag;
-use pando_types::{FileName, FsError, Generation, InodeId, MapEpoch, NodeId, SessionId, ShardId, SlotId};
+use pando_types::request::{PeerRequest, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
+use pando_types::{FileName, FsError, InodeId, NodeId, ShardId, SlotId};
 use tokio::runtime::Runtime;
 
 use crate::options::Options;
@@ -155,9 +155,9 @@ impl Machine for Puts {
 struct Receiver(OnceLock<Arc<Host>>);
 
 impl Handler for Receiver {
-    async fn handle(&self, request: RequestMessage) -> ResponseMessage {
+    async fn handle(&self, _: Caller, request: RequestMessage) -> ResponseMessage {
         let answer = match (self.0.get(), request.request) {
-            (Some(host), Request::Raft { shard, message, .. }) => {
+            (Some(host), Request::Peer(PeerRequest::RaftMessage(RaftMessage { shard, message }))) => {
                 host.receive(shard, &message).await.map(Response::Raft)
             }
             _ => Err(PeerError::TimedOut),
@@ -181,10 +181,7 @@ impl Peers for Wire {
     ) -> futures::future::BoxFuture<'static, PeerAnswer> {
         let (pool, address) = (self.0.clone(), address.to_owned());
         Box::pin(async move {
-            let request = Request::Raft { cluster: String::new(), shard, message };
-            let (cluster, epoch) = (ClusterTag::UNKNOWN, MapEpoch(0));
-            let message =
-                RequestMessage { cluster, epoch, generation: Generation::FIRST, session: SessionId::LEADER, request };
+            let message = RequestMessage::unrouted(RaftMessage { shard, message });
             match pool.call(&address, &message, timeout).await.map(|answer| answer.result) {
                 Ok(Ok(Response::Raft(answer))) => Ok(answer),
                 other => Err(PeerError::Unreachable(format!("{other:?}"))),

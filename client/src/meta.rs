@@ -10,10 +10,15 @@ use std::time::{Duration, Instant};
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_rpc::Pool;
+use pando_types::caller::User;
 use pando_types::command::{CloneRange, Commit, Create, Rename, XattrMode};
 use pando_types::delegation::Delivery;
 use pando_types::limits::SESSION_TTL_MS;
-use pando_types::request::{Content, DirectoryEntry, DirectoryPage, Request, RequestMessage, Response};
+use pando_types::request::{
+    Answer, ApplyChange, Ask, CloseSession, Content, DirectoryEntry, DirectoryPage, GetAttr, GetXattr, InodeQuery,
+    InodeRef, JoinSession, KeepAlive, ListXattr, OpenSession, Partial, ReadContent, ReadLink, ReadParent, ReadShardMap,
+    Request, RequestMessage, Response,
+};
 use pando_types::{
     Attr, Command, Envelope, Errno, FileName, FsError, InodeId, OpId, Reply, SegmentId, SessionId, ShardId, SlotId,
     XattrName, command::AttrChange,
@@ -52,7 +57,7 @@ const GETATTRS_MAX: usize = 32;
 
 /// A connection to the metadata servers of a cluster. Clones share it.
 #[derive(Clone)]
-pub struct Meta(Arc<Inner>);
+pub struct Meta(Arc<Inner>, Option<User>);
 
 struct Inner {
     router: Router,
@@ -105,24 +110,31 @@ impl Meta {
     pub fn connect_by(pool: Pool, address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
         Box::pin(async move {
             let router = Router::new(address.split(','), pool);
-            let meta = Meta(Arc::new(Inner {
-                router,
-                sessions: Sessions::default(),
-                policy,
-                maps: fragments::Maps::default(),
-                past: past::Past::default(),
-                leases: Leases::default(),
-                delegated: OnceLock::new(),
-                opener: OnceLock::new(),
-                place: OnceLock::new(),
-            }));
+            let meta = Meta(
+                Arc::new(Inner {
+                    router,
+                    sessions: Sessions::default(),
+                    policy,
+                    maps: fragments::Maps::default(),
+                    past: past::Past::default(),
+                    leases: Leases::default(),
+                    delegated: OnceLock::new(),
+                    opener: OnceLock::new(),
+                    place: OnceLock::new(),
+                }),
+                None,
+            );
             let deadline = Instant::now() + policy.deadline.min(CONNECT_TIME_MAX);
-            match meta.0.call(ROOT_SLOT, Request::ShardMap, deadline).await? {
-                Response::ShardMap(map) => meta.0.router.adopt(meta.0.choose(map).await?),
-                other => return Err(unexpected(&other)),
-            };
+            let map = meta.0.call(ROOT_SLOT, ReadShardMap, deadline).await?;
+            meta.0.router.adopt(meta.0.choose(map).await?);
             Ok(meta)
         })
+    }
+
+    /// The same connection, whose reads and changes tell the servers that `user` asks. This does
+    /// not check file permissions.
+    pub fn as_user(&self, user: User) -> Meta {
+        Meta(self.0.clone(), Some(user))
     }
 
     /// The attributes of a name's inode. ENOENT, ENOTDIR.
@@ -133,12 +145,12 @@ impl Meta {
     /// Attributes of what a question leads to, which may have to be asked for by itself.
     async fn found<F>(&self, ask: impl Fn() -> F) -> Result<Attr, FsError>
     where
-        F: Future<Output = Result<Response, FsError>>,
+        F: Future<Output = Result<InodeRef, FsError>>,
     {
         for _ in 0..LOOKUPS_MAX {
             let inode = match ask().await? {
-                Response::Elsewhere(inode) => inode,
-                answer => return attr(answer),
+                InodeRef::Elsewhere(inode) => inode,
+                InodeRef::Here(attr) => return Ok(attr),
             };
             match self.getattr(inode).await {
                 // It was removed, or replaced by another, between the two questions.
@@ -151,18 +163,15 @@ impl Meta {
 
     /// Attributes. ENOENT.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
-        match self.read(inode.slot(), Request::GetAttr { inode }).await? {
-            Response::Fragmented { map, own } => self.sum(inode, map, *own).await,
-            answer => attr(answer),
+        match self.query(inode, GetAttr).await? {
+            Partial { own, fragments: Some(map) } => self.sum(inode, map, own).await,
+            Partial { own, fragments: None } => Ok(own),
         }
     }
 
     /// A page of a regular file's content map, from `offset` (bytes) on.
     pub async fn content(&self, inode: InodeId, offset: u64) -> Result<Content, FsError> {
-        match self.read(inode.slot(), Request::Content { inode, offset }).await? {
-            Response::Content(content) => Ok(content),
-            other => Err(unexpected(&other)),
-        }
+        self.query(inode, ReadContent { offset }).await
     }
 
     /// A page of a directory, in name order, after a name.
@@ -215,25 +224,22 @@ impl Meta {
 
     /// A symbolic link's target. EINVAL for anything else.
     pub async fn readlink(&self, inode: InodeId) -> Result<Vec<u8>, FsError> {
-        bytes(self.read(inode.slot(), Request::ReadLink { inode }).await?)
+        self.query(inode, ReadLink).await
     }
 
     /// An extended attribute. ENODATA.
     pub async fn getxattr(&self, inode: InodeId, name: &XattrName) -> Result<Vec<u8>, FsError> {
-        bytes(self.read(inode.slot(), Request::GetXattr { inode, name: name.clone() }).await?)
+        self.query(inode, GetXattr { name: name.clone() }).await
     }
 
     /// Names of the extended attributes.
     pub async fn listxattr(&self, inode: InodeId) -> Result<Vec<XattrName>, FsError> {
-        match self.read(inode.slot(), Request::ListXattr { inode }).await? {
-            Response::Xattrs(names) => Ok(names),
-            other => Err(unexpected(&other)),
-        }
+        self.query(inode, ListXattr).await
     }
 
     /// The parent of a directory; the root's is the root.
     pub async fn parent(&self, inode: InodeId) -> Result<Attr, FsError> {
-        self.found(|| self.read(inode.slot(), Request::Parent { inode })).await
+        self.found(|| self.query(inode, ReadParent)).await
     }
 
     /// Makes a name and an inode. EEXIST, ENOENT, ENOTDIR.
@@ -398,25 +404,36 @@ impl Meta {
             session.end();
             let deadline = Instant::now() + CLOSE_TIME_MAX;
             let joined = self.0.router.shards().into_iter().filter(|(shard, _)| session.has_joined(*shard));
-            let closed = joined
-                .map(|(shard, slot)| self.0.call(slot, Request::CloseSession { shard, session: session.id }, deadline));
+            let closed =
+                joined.map(|(shard, slot)| self.0.call(slot, CloseSession { shard, session: session.id }, deadline));
             for error in join_all(closed).await.into_iter().filter_map(Result::err) {
                 tracing::debug!(%error, "the session could not be closed everywhere and will end by itself");
             }
         })
     }
 
-    async fn read(&self, slot: SlotId, request: Request) -> Result<Response, FsError> {
-        match request.file().filter(|file| past::is_past(*file)) {
-            // Boxed: it leads to further questions.
-            Some(file) => Box::pin(self.read_past(file, request)).await,
-            None => self.read_now(slot, request).await,
-        }
+    /// Runs a query on a live inode, an inode in a snapshot, or a `.snap` directory.
+    async fn query<Q: InodeQuery>(&self, inode: InodeId, query: Q) -> Result<Q::Answer, FsError> {
+        Q::Answer::from_response(match past::is_past(inode) {
+            true => self.read_past(inode, query.into()).await?,
+            false => self.send(inode.slot(), query.of(inode).into()).await?,
+        })
     }
 
-    async fn read_now(&self, slot: SlotId, request: Request) -> Result<Response, FsError> {
-        self.0.join_soon(slot);
-        self.0.call(slot, request, Instant::now() + self.0.policy.deadline).await
+    /// Sends a request to the leader of the slot's shard.
+    async fn ask<R: Ask>(&self, slot: SlotId, request: R) -> Result<R::Answer, FsError> {
+        R::Answer::from_response(self.send(slot, request.into()).await?)
+    }
+
+    async fn send(&self, slot: SlotId, request: Request) -> Result<Response, FsError> {
+        let inner = &self.0;
+        inner.join_soon(slot);
+        let (mut message, deadline) = (self.message(request), Instant::now() + inner.policy.deadline);
+        Ok(retry::call((&inner.router, &inner.leases), slot, &mut message, &inner.policy, deadline).await?)
+    }
+
+    fn message(&self, request: impl Into<Request>) -> RequestMessage {
+        RequestMessage { user: self.1.clone(), ..self.0.message(request) }
     }
 
     /// Carries a change out once: the same op id for every try, a new session only if nothing can have happened.
@@ -426,13 +443,16 @@ impl Meta {
         }
         let inner = &self.0;
         let deadline = Instant::now() + inner.policy.deadline;
-        let mut message = inner.message(change_request(OpId { session: SessionId::LEADER, sequence: 0 }, 0, command));
+        let mut message = self.message(ApplyChange::first_try(Envelope {
+            op: OpId { session: SessionId::LEADER, sequence: 0 },
+            acked: 0,
+            command,
+        }));
         loop {
             let session = inner.session(slot, deadline).await?;
             let op = session.begin(deadline).await?;
-            let (Request::Change(envelope) | Request::ChangeAgain(envelope)) = &mut message.request else {
-                return Err(FsError::bug("a change lost its command"));
-            };
+            message.session = session.id;
+            let envelope = &mut message.request.change_mut().expect("the message was made of a change").envelope;
             let facts = envelope.command.facts();
             if facts.has_foreign_segment(session.id) {
                 return Err(FsError::unavailable("the session that stored these bytes has ended"));
@@ -442,8 +462,7 @@ impl Meta {
             envelope.acked = op.acked();
             match retry::call((&inner.router, &inner.leases), slot, &mut message, &inner.policy, deadline).await {
                 Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),
-                Ok(Response::Reply(reply)) => return Ok(reply),
-                Ok(other) => return Err(unexpected(&other)),
+                Ok(response) => return Reply::from_response(response),
                 Err(Failure::Error(error)) => return Err(error),
                 Err(Failure::Stale { perhaps_done, error }) => {
                     session.end();
@@ -460,19 +479,22 @@ impl Meta {
 }
 
 impl Inner {
-    fn message(&self, request: Request) -> RequestMessage {
+    fn message(&self, request: impl Into<Request>) -> RequestMessage {
         RequestMessage {
             cluster: self.router.cluster(),
             epoch: self.router.epoch(),
             generation: self.router.generation(),
             session: self.sessions.live().map_or(SessionId::LEADER, |session| session.id),
-            request,
+            user: None,
+            request: request.into(),
         }
     }
 
-    async fn call(&self, slot: SlotId, request: Request, deadline: Instant) -> Result<Response, FsError> {
+    async fn call<R: Ask>(&self, slot: SlotId, request: R, deadline: Instant) -> Result<R::Answer, FsError> {
         let mut message = self.message(request);
-        Ok(retry::call((&self.router, &self.leases), slot, &mut message, &self.policy, deadline).await?)
+        R::Answer::from_response(
+            retry::call((&self.router, &self.leases), slot, &mut message, &self.policy, deadline).await?,
+        )
     }
 
     /// The live session, which the slot's shard knows; opens one if there is none.
@@ -488,10 +510,8 @@ impl Inner {
             None => self.open_session(deadline).await?,
         };
         if !session.has_joined(shard) {
-            match self.call(slot, Request::JoinSession { shard, session: session.id }, deadline).await? {
-                Response::Done => self.joined(&session, shard),
-                other => return Err(unexpected(&other)),
-            }
+            self.call(slot, JoinSession { shard, session: session.id }, deadline).await?;
+            self.joined(&session, shard);
         }
         Ok(session)
     }
@@ -517,23 +537,19 @@ impl Inner {
     }
 
     async fn open_session(self: &Arc<Inner>, deadline: Instant) -> Result<Arc<Session>, FsError> {
-        match self.call(ROOT_SLOT, Request::OpenSession { place: self.place() }, deadline).await? {
-            Response::Session(id) => {
-                let session = Session::new(id);
-                self.note_session(id);
-                self.sessions.opened(session.clone());
-                self.listen(&session, ShardId(0));
-                tokio::spawn(keep_alive(Arc::downgrade(self), session.clone()));
-                Ok(session)
-            }
-            other => Err(unexpected(&other)),
-        }
+        let id = self.call(ROOT_SLOT, OpenSession { client_key: self.place() }, deadline).await?;
+        let session = Session::new(id);
+        self.note_session(id);
+        self.sessions.opened(session.clone());
+        self.listen(&session, ShardId(0));
+        tokio::spawn(keep_alive(Arc::downgrade(self), session.clone()));
+        Ok(session)
     }
 
     /// Lets a shard know that the session lives. A shard may know it that it has not joined: one that was split off, or one in
     /// which a change of several shards keeps something for it.
     async fn keep_alive(self: &Arc<Inner>, session: &Arc<Session>, shard: ShardId, slot: SlotId) {
-        let mut message = self.message(Request::KeepAlive { shard, session: session.id });
+        let mut message = self.message(KeepAlive { shard, session: session.id });
         let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
         match retry::call((&self.router, &self.leases), slot, &mut message, &self.policy, deadline).await {
             Ok(_) => self.joined(session, shard),
@@ -561,24 +577,6 @@ async fn keep_alive(inner: Weak<Inner>, session: Arc<Session>) {
         tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
         let Some(inner) = inner.upgrade().filter(|_| !session.has_ended()) else { return };
         inner.greet(&session).await;
-    }
-}
-
-fn change_request(op: OpId, acked: u64, command: Command) -> Request {
-    Request::Change(Envelope { op, acked, command })
-}
-
-fn attr(response: Response) -> Result<Attr, FsError> {
-    match response {
-        Response::Attr(attr) => Ok(attr),
-        other => Err(unexpected(&other)),
-    }
-}
-
-fn bytes(response: Response) -> Result<Vec<u8>, FsError> {
-    match response {
-        Response::Bytes(bytes) => Ok(bytes),
-        other => Err(unexpected(&other)),
     }
 }
 

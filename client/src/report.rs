@@ -6,15 +6,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use pando_rpc::Pool;
+use pando_types::ShardId;
 use pando_types::limits::REPORT_WAIT_MS;
 pub use pando_types::report::{ClusterReport, RootFigures, ShardFigures};
 use pando_types::report::{removal_notice, silence_notice};
-use pando_types::request::{Request, RequestMessage, Response};
-use pando_types::shard_map::ClusterTag;
-use pando_types::{Generation, MapEpoch, SessionId, ShardId};
+use pando_types::request::{Ask, ReadClusterReport, ReadShardMap, RequestMessage};
+use pando_types::shard_map::ShardMap;
 use tokio::time::{Instant, timeout_at};
 
 use crate::meta::seeds;
@@ -42,21 +42,22 @@ pub async fn ask(pool: &Pool, addresses: &str) -> Result<ClusterReport, ReportEr
     let named: BTreeSet<String> = addresses.split(',').map(|address| address.trim().to_owned()).collect();
     let (mut asked, mut pending) = (named.clone(), FuturesUnordered::new());
     for address in &named {
-        pending.extend([Request::ShardMap, Request::ClusterReport].map(|request| call(pool, address.clone(), request)));
+        pending.push(call(pool, address.clone(), ReadShardMap, NodeAnswer::Map).boxed());
+        pending.push(call(pool, address.clone(), ReadClusterReport, NodeAnswer::Report).boxed());
     }
     let (mut reports, mut failures, mut is_alive) = (Vec::new(), BTreeSet::new(), false);
     // Until the first report the calls' own timeouts apply.
     let mut deadline = begun + 2 * FIRST_WAIT_MAX;
     while let Ok(Some((address, answer))) = timeout_at(deadline, pending.next()).await {
         match answer {
-            Ok(Response::ShardMap(map)) => {
+            Ok(NodeAnswer::Map(map)) => {
                 let root = map.shard(ShardId(0)).into_iter().flat_map(|shard| &shard.replicas);
                 let others = root.filter_map(|node| map.address_of(*node)).map(str::to_owned);
                 for other in others.filter(|other| asked.insert(other.clone())) {
-                    pending.push(call(pool, other, Request::ClusterReport));
+                    pending.push(call(pool, other, ReadClusterReport, NodeAnswer::Report).boxed());
                 }
             }
-            Ok(Response::ClusterReport(report)) => {
+            Ok(NodeAnswer::Report(report)) => {
                 if named.contains(&address) {
                     deadline = begun + FURTHER_WAIT_MAX;
                 }
@@ -66,7 +67,7 @@ pub async fn ask(pool: &Pool, addresses: &str) -> Result<ClusterReport, ReportEr
                 is_alive |= matches!(error, ReportError::NotServing(_));
                 failures.insert(error.to_string());
             }
-            Ok(_) | Err(_) => {}
+            Err(_) => {}
         }
     }
     best(reports, &named)?.ok_or_else(|| {
@@ -75,11 +76,20 @@ pub async fn ask(pool: &Pool, addresses: &str) -> Result<ClusterReport, ReportEr
     })
 }
 
-async fn call(pool: &Pool, address: String, request: Request) -> (String, Result<Response, ReportError>) {
-    let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, MapEpoch(0), Generation::FIRST);
-    let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request };
+enum NodeAnswer {
+    Map(ShardMap),
+    Report(Box<ClusterReport>),
+}
+
+async fn call<R: Ask>(
+    pool: &Pool,
+    address: String,
+    request: R,
+    wrap: fn(R::Answer) -> NodeAnswer,
+) -> (String, Result<NodeAnswer, ReportError>) {
+    let message = RequestMessage::unrouted(request);
     let answer = match pool.call(&address, &message, FIRST_WAIT_MAX).await {
-        Ok(answer) => answer.result.map_err(|error| {
+        Ok(answer) => answer.answer_to::<R>().map(wrap).map_err(|error| {
             let reason = error.detail;
             ReportError::NotServing(format!(
                 "the node at {address} is alive, but {reason}; see its log, or ask another node"

@@ -104,7 +104,7 @@ pub(crate) fn call<'a>(
                 CLIENT.metadata_calls.add(kind, sent.elapsed());
                 CLIENT.metadata_retries.inc_by(u64::from(matches!(next, Next::After(..))));
             }
-            message.request.again();
+            message.request.mark_as_retry();
             match next {
                 Next::Return(result) => return result,
                 Next::Again => {}

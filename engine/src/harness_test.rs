@@ -9,6 +9,7 @@ use std::sync::Arc;
 use pando_types::command::{
     AttrChange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode, XattrMode,
 };
+use pando_types::request::Located;
 use pando_types::{
     Attr, Command, Envelope, Errno, Extent, FileName, Generation, InodeId, LogEntry, OpId, Reply, SegmentId, SessionId,
     ShardId, Timestamp, XattrName,
@@ -208,18 +209,13 @@ impl World {
 
     pub fn lookup(&self, parent: InodeId, text: &str) -> Option<InodeId> {
         match read::lookup(&self.view(), self.engine.slots(), parent, &name(text)).ok()? {
-            read::Found::Here(attr) => Some(attr.inode),
-            read::Found::Elsewhere(inode) => Some(inode),
-            read::Found::Fragmented(map) => self.lookup(map.part(&name(text)).unwrap(), text),
+            Located::Inode(found) => Some(found.id()),
+            Located::Fragmented(map) => self.lookup(map.part(&name(text)).unwrap(), text),
         }
     }
 
     pub fn parent(&self, directory: InodeId) -> InodeId {
-        match read::parent(&self.view(), self.engine.slots(), directory).unwrap() {
-            read::Found::Here(attr) => attr.inode,
-            read::Found::Elsewhere(inode) => inode,
-            read::Found::Fragmented(_) => panic!("no name was asked for"),
-        }
+        read::parent(&self.view(), self.engine.slots(), directory).unwrap().id()
     }
 
     /// Offsets, lengths and segment offsets of a file's extents.

@@ -18,7 +18,7 @@ pub use admin::{
 };
 pub use changes::changed;
 pub use content::{content, readlink};
-pub use directory::{Found, directory_named, lookup, names_upto, parent, readdir};
+pub use directory::{directory_named, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
 pub use history::idle_history;
 pub use inode::{covered_by, getattr, getattr_and_map, is_held_by, is_leasable, is_whole, map, refuse_held};

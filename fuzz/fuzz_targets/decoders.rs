@@ -8,11 +8,11 @@ use std::fmt::Debug;
 
 use bytes::{BufMut, BytesMut};
 use libfuzzer_sys::fuzz_target;
+use pando_types::request::{ApplyChange, RequestMessage, Response, ResponseMessage};
 use pando_types::acl::Acl;
 use pando_engine::keys::{self, KeyKind};
 use pando_fuzz::{begin_with, memory, samples};
 use pando_types::limits::FRAME_BYTES_MAX;
-use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::ShardMap;
 use pando_types::{
     Command, Errno, FsError, Generation, InodeId, LogEntry, NodeId, Reply, SegmentId, SessionId, codec,
@@ -52,7 +52,7 @@ begin_with!(|| {
     let mut all = Vec::new();
     for (at, command) in samples::commands().into_iter().enumerate() {
         let entry = samples::entry(at as u64 + 1, command.clone());
-        let request = Request::Change(entry.commands[0].clone());
+        let request = ApplyChange::first_try(entry.commands[0].clone());
         let map = ShardMap::single(NodeId(1), "host:1".into());
         let session = samples::SESSION;
         let request = RequestMessage {
@@ -60,7 +60,7 @@ begin_with!(|| {
             epoch: map.epoch,
             generation: Generation::FIRST,
             session,
-            request,
+            user: None, request: request.into(),
         };
         let result = if at % 2 == 0 { Ok(Response::ShardMap(map)) } else { Err(FsError::user(Errno::EIO)) };
         let response = ResponseMessage::new(result);

@@ -12,7 +12,7 @@ use pando_engine::digest::{self, Digest};
 use pando_engine::{Kv, ReadError, View, keys};
 use pando_rpc::RpcError;
 use pando_types::comparison::{Comparison, DigestProgress};
-use pando_types::request::{Request, Response};
+use pando_types::request::ContinueDigest;
 use pando_types::{Command, FsError, NodeId, ShardId};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
@@ -170,14 +170,11 @@ async fn ask_step(here: &Replicas, shard: &Shard, node: NodeId, index: u64) -> O
     if node == here.cluster.node {
         return Some(shard.digest_step(index).await);
     }
-    let request = Request::Digest { cluster: here.cluster.id().to_owned(), shard: shard.id, index };
+    let request = ContinueDigest { shard: shard.id, index };
     match here.nodes.send(&here.cluster.address_of(node)?, request).await {
         Err(RpcError::Connect { .. }) => None,
         Err(error) => Some(Err(error.into())),
-        Ok(answer) => Some(answer.result.and_then(|response| match response {
-            Response::Digest(progress) => Ok(progress),
-            other => Err(FsError::bug(format!("a request for a digest was answered with {other:?}"))),
-        })),
+        Ok(answer) => Some(answer.answer_to::<ContinueDigest>()),
     }
 }
 

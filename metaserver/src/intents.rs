@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, join_all};
 use pando_engine::{Kv, read, rehearse};
 use pando_types::command::Decide;
 use pando_types::intent::{Decided, Fact, IntentId, Step, Want};
-use pando_types::request::{Request, Response};
+use pando_types::request::{ReadOutcome, TakePart};
 use pando_types::{Command, Envelope, Errno, FsError, OpId, Reply, ShardId};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
@@ -243,11 +243,7 @@ impl Replicas {
             return proposed
                 .unwrap_or_else(|_| Err(FsError::unavailable(format!("shard {shard} takes no changes now"))));
         }
-        let cluster = self.cluster.id().to_owned();
-        match self.ask_shard(shard, Request::TakePart { cluster, shard, command }).await? {
-            Response::Reply(reply) => Ok(reply),
-            other => Err(FsError::bug(format!("a part of a change was answered with {other:?}"))),
-        }
+        self.ask_shard(shard, TakePart { shard, command }).await
     }
 
     /// What became of a change that is led here, for a shard that took part. One that was not decided never will be.
@@ -337,14 +333,7 @@ async fn press_on(here: &Replicas, shard: &Shard, id: IntentId, op: OpId, age: D
 async fn ask_outcome(here: &Replicas, shard: &Shard, intent: IntentId) -> Result<(), FsError> {
     let steps = match here.led(intent.shard) {
         Ok(_) => here.outcome(intent, shard.id).await?,
-        Err(_) => {
-            let (cluster, asking) = (here.cluster.id().to_owned(), shard.id);
-            let request = Request::Outcome { cluster, shard: asking, intent };
-            match here.ask_shard(intent.shard, request).await? {
-                Response::Steps(steps) => steps,
-                other => return Err(FsError::bug(format!("an outcome was answered with {other:?}"))),
-            }
-        }
+        Err(_) => here.ask_shard(intent.shard, ReadOutcome { shard: shard.id, intent }).await?,
     };
     shard.proposer.propose_own(Command::Finish { intent, steps }).await.map(|_| ())
 }

@@ -19,7 +19,7 @@ use pando_types::command::Touches;
 use pando_types::delegation::{Delivered, LocalChange};
 use pando_types::intent::Want;
 use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX, SESSION_TTL_MS};
-use pando_types::request::{Request, Response};
+use pando_types::request::{InodeRead, InodeRef, Located, Partial, Query, Request, Response};
 use pando_types::{Command, Errno, FileKind, FsError, InodeId, Reply, SessionId};
 use tokio::time::Instant;
 
@@ -326,10 +326,12 @@ impl Shard {
 /// The directory that a question is about.
 pub(crate) fn asked(request: &Request) -> Option<InodeId> {
     match request {
-        Request::Lookup { parent, .. } => Some(*parent),
-        Request::ReadDir { inode, .. } | Request::GetAttr { inode } => Some(*inode),
-        Request::Change(envelope) | Request::ChangeAgain(envelope) => envelope.command.facts().leased_with_reply,
-        _ => None,
+        Request::Read(InodeRead {
+            inode,
+            snapshot: None,
+            query: Query::Lookup(_) | Query::ReadDir(_) | Query::GetAttr(_),
+        }) => Some(*inode),
+        _ => request.envelope()?.command.facts().leased_with_reply,
     }
 }
 
@@ -337,9 +339,19 @@ impl Replicas {
     /// Leases that go with an answer: on the directory that was asked about, and on one that was found.
     pub(crate) fn leases(&self, client: SessionId, asked: InodeId, answer: &Result<Response, FsError>) -> Vec<InodeId> {
         let found = match answer {
-            Ok(Response::Attr(attr)) if attr.kind == FileKind::Directory => Some(attr.inode),
-            Ok(Response::Attr(attr)) if attr.inode == asked => return Vec::new(),
-            Ok(Response::Attr(_) | Response::Directory(_) | Response::Elsewhere(_) | Response::Reply(_)) => None,
+            Ok(
+                Response::Attr(Partial { own: attr, fragments: None })
+                | Response::Located(Located::Inode(InodeRef::Here(attr))),
+            ) => match attr.kind {
+                FileKind::Directory => Some(attr.inode),
+                _ if attr.inode == asked => return Vec::new(),
+                _ => None,
+            },
+            Ok(
+                Response::Directory(Partial { fragments: None, .. })
+                | Response::Located(Located::Inode(_))
+                | Response::Reply(_),
+            ) => None,
             Err(error) if error.errno == Errno::ENOENT => None,
             _ => return Vec::new(),
         };

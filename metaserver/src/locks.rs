@@ -121,7 +121,7 @@ impl Shard {
         }
     }
 
-    /// See [`pando_types::request::Request::Blocker`].
+    /// See [`pando_types::request::FindBlocker`].
     pub(crate) async fn blocker(
         &self,
         file: InodeId,

@@ -13,9 +13,9 @@ use futures::future::BoxFuture;
 use pando_metrics::Wait;
 use pando_raft::{PeerAnswer, PeerError, Peers};
 use pando_rpc::{Pool, RpcError};
-use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
+use pando_types::request::{Answer, Ask, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::{ClusterTag, ShardMap};
-use pando_types::{ErrorKind, FsError, Generation, MapEpoch, NodeId, SessionId, ShardId};
+use pando_types::{ErrorKind, FsError, NodeId, ShardId};
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
@@ -83,31 +83,31 @@ impl Nodes {
     }
 
     /// As [`ask_leader`].
-    pub async fn ask_leader(
+    pub async fn ask_leader<R: Ask>(
         &self,
         seeds: &[String],
-        request: &Request,
+        request: R,
         patience: Duration,
-    ) -> Result<Response, FsError> {
+    ) -> Result<R::Answer, FsError> {
         ask_leader(&*self.transport, seeds, request, patience).await
     }
 
     /// Asks the node that listens there.
-    pub async fn ask_at(&self, address: &str, request: Request) -> Result<Response, FsError> {
-        self.send(address, request).await?.result
+    pub async fn ask_at<R: Ask>(&self, address: &str, request: R) -> Result<R::Answer, FsError> {
+        self.send(address, request).await?.answer_to::<R>()
     }
 
     /// A question and its answer; both sides know the latest generation of either then.
-    pub async fn send(&self, address: &str, request: Request) -> Result<ResponseMessage, RpcError> {
+    pub async fn send(&self, address: &str, request: impl Into<Request>) -> Result<ResponseMessage, RpcError> {
         let clock = &self.cluster.clock;
-        let message = RequestMessage { generation: clock.generation(), ..unrouted(request) };
+        let message = RequestMessage { generation: clock.generation(), ..self.message(request.into()) };
         let answer = self.transport.call(address, &message, ASK_TIMEOUT).await?;
         clock.saw(answer.generation);
         Ok(answer)
     }
 
     /// Asks one node.
-    pub async fn ask(&self, node: NodeId, request: Request) -> Result<Response, FsError> {
+    pub async fn ask<R: Ask>(&self, node: NodeId, request: R) -> Result<R::Answer, FsError> {
         let address = self.cluster.address_of(node);
         let address = address.ok_or_else(|| FsError::unavailable(format!("node {node} is not in the shard map")))?;
         self.ask_at(&address, request).await
@@ -116,7 +116,23 @@ impl Nodes {
 
 impl Nodes {
     /// Asks whoever leads a shard, `hint` first. What a node may have taken is not asked again: it may yet be carried out.
-    pub async fn ask_shard(&self, shard: ShardId, hint: Option<NodeId>, request: Request) -> Result<Response, FsError> {
+    pub async fn ask_shard<R: Ask>(
+        &self,
+        shard: ShardId,
+        hint: Option<NodeId>,
+        request: R,
+    ) -> Result<R::Answer, FsError> {
+        R::Answer::from_response(self.send_to_shard(shard, hint, request.into()).await?)
+    }
+
+    /// A peer request names this node's cluster, so that a node of another cluster refuses it.
+    fn message(&self, request: Request) -> RequestMessage {
+        let cluster =
+            if let Request::Peer(_) = request { ClusterTag::of(self.cluster.id()) } else { ClusterTag::UNKNOWN };
+        RequestMessage { cluster, ..RequestMessage::unrouted(request) }
+    }
+
+    async fn send_to_shard(&self, shard: ShardId, hint: Option<NodeId>, request: Request) -> Result<Response, FsError> {
         let map = self.cluster.map()?;
         let of_map = map.shard(shard).ok_or_else(|| FsError::unavailable(format!("there is no shard {shard}")))?;
         let mut next = of_map.replicas.clone();
@@ -160,15 +176,10 @@ impl Peers for Nodes {
     ) -> BoxFuture<'static, PeerAnswer> {
         // A node that has moved is in the map at its new address before its groups' members say so.
         let address = self.cluster.address_of(to).unwrap_or_else(|| address.to_owned());
-        let (transport, cluster) = (self.transport.clone(), self.cluster.id().to_owned());
+        let (transport, message) = (self.transport.clone(), self.message(RaftMessage { shard: group, message }.into()));
         Box::pin(async move {
-            let message = unrouted(Request::Raft { cluster, shard: group, message });
             match transport.call(&address, &message, timeout).await {
-                Ok(answer) => match answer.result {
-                    Ok(Response::Raft(answer)) => Ok(answer),
-                    Ok(_) => Err(PeerError::Unreachable("the answer is to another question".into())),
-                    Err(error) => Err(PeerError::Unreachable(error.detail)),
-                },
+                Ok(answer) => answer.answer_to::<RaftMessage>().map_err(|error| PeerError::Unreachable(error.detail)),
                 Err(RpcError::TimedOut { .. }) => Err(PeerError::TimedOut),
                 Err(error) => Err(PeerError::Unreachable(error.to_string())),
             }
@@ -178,13 +189,13 @@ impl Peers for Nodes {
 
 /// Asks whoever leads the cluster, which one of the `seeds` may know, for `patience` at most; not again if none of those asked
 /// lets this node in.
-pub(crate) async fn ask_leader(
+pub(crate) async fn ask_leader<R: Ask>(
     transport: &dyn Transport,
     seeds: &[String],
-    request: &Request,
+    request: R,
     patience: Duration,
-) -> Result<Response, FsError> {
-    let deadline = Instant::now() + patience;
+) -> Result<R::Answer, FsError> {
+    let (message, deadline) = (RequestMessage::unrouted(request), Instant::now() + patience);
     let mut failure = FsError::unavailable("no address to ask was given");
     loop {
         let (mut asked, mut untrusted) = (HashSet::new(), 0);
@@ -196,8 +207,8 @@ pub(crate) async fn ask_leader(
             if !asked.insert(address.clone()) {
                 continue;
             }
-            let answer = match transport.call(&address, &unrouted(request.clone()), ASK_TIMEOUT).await {
-                Ok(answer) => answer.result,
+            let answer = match transport.call(&address, &message, ASK_TIMEOUT).await {
+                Ok(answer) => answer.answer_to::<R>(),
                 Err(error) => {
                     untrusted += usize::from(matches!(error, RpcError::Untrusted { .. }));
                     Err(error.into())
@@ -218,16 +229,5 @@ pub(crate) async fn ask_leader(
             return Err(failure);
         }
         tokio::time::sleep(ROUND_PAUSE).await;
-    }
-}
-
-/// A request to a node itself, whatever map it has.
-fn unrouted(request: Request) -> RequestMessage {
-    RequestMessage {
-        cluster: ClusterTag::UNKNOWN,
-        epoch: MapEpoch(0),
-        generation: Generation::FIRST,
-        session: SessionId::LEADER,
-        request,
     }
 }

@@ -11,7 +11,7 @@ use pando_engine::kv::any::AnyKv;
 use pando_engine::{Kv, read};
 use pando_raft::{Host, MachineError, PeerAnswer, RaftError};
 use pando_segments::Store;
-use pando_types::request::{Replica, Request, Response};
+use pando_types::request::{Ask, ListReplicas, Replica};
 use pando_types::{FsError, NodeId, RaftId, ShardId};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
@@ -134,14 +134,11 @@ impl Replicas {
         if node == self.cluster.node {
             return Some(self.list());
         }
-        match tokio::time::timeout(PING_TIMEOUT, self.nodes.ask(node, Request::Replicas)).await {
-            Ok(Ok(Response::Replicas(held))) => Some(held),
-            _ => None,
-        }
+        tokio::time::timeout(PING_TIMEOUT, self.nodes.ask(node, ListReplicas)).await.ok()?.ok()
     }
 
     /// Asks whoever leads a shard; a replica of it here may know.
-    pub async fn ask_shard(&self, shard: ShardId, request: Request) -> Result<Response, FsError> {
+    pub async fn ask_shard<R: Ask>(&self, shard: ShardId, request: R) -> Result<R::Answer, FsError> {
         let hint = self.shard(shard).and_then(|shard| shard.group.leader()).filter(|node| *node != self.cluster.node);
         self.nodes.ask_shard(shard, hint, request).await
     }
@@ -233,7 +230,7 @@ impl Replicas {
     }
 
     /// Stops a replica that is no member any more, and forgets its log; one that does not run is fine. `members_at` as in
-    /// [`pando_types::request::Request::StopReplica`].
+    /// [`pando_types::request::StopReplica`].
     pub async fn stop(&self, id: ShardId, members_at: u64) -> Result<(), FsError> {
         let _alone = self.changing.lock().await;
         if self.shard(id).is_some_and(|shard| shard.is_member(members_at)) {

@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use pando_rpc::RpcError;
 use pando_types::limits::REPORT_WAIT_MS;
 use pando_types::report::{ClusterReport, NodeReport, ShardFigures, silence_notice};
-use pando_types::request::{NodeStatus, Request, Response, Totals};
+use pando_types::request::{NodeStatus, ReadNodeReport, Totals};
 use pando_types::shard_map::{ClusterTag, Labels, Node, Shard, ShardMap};
 use pando_types::{FsError, MapEpoch, NodeId};
 use tokio::time::{Instant, timeout_at};
@@ -75,10 +75,10 @@ async fn ask(here: &Replicas, node: &Node, epoch: MapEpoch, deadline: Instant) -
     if node.id == here.cluster.node {
         return NodeAnswer::Report(Box::new(own::collect(here, epoch).await));
     }
-    let request = Request::NodeReport { cluster: here.cluster.id().to_owned(), epoch };
+    let request = ReadNodeReport { epoch };
     match timeout_at(deadline, here.nodes.send(&node.address, request)).await {
-        Ok(Ok(answer)) => match answer.result {
-            Ok(Response::NodeReport(report)) if report.node == node.id => NodeAnswer::Report(report),
+        Ok(Ok(answer)) => match answer.answer_to::<ReadNodeReport>() {
+            Ok(report) if report.node == node.id => NodeAnswer::Report(report),
             Ok(_) => NodeAnswer::Refusal(format!("another node listens at {}", node.address)),
             Err(error) => NodeAnswer::Refusal(error.detail),
         },

@@ -6,26 +6,25 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
-use pando_rpc::{Handler, Role};
-use pando_types::request::{Listener, Request, RequestMessage, Response, ResponseMessage};
+use pando_rpc::Handler;
+use pando_types::caller::Caller;
+use pando_types::request::{PollRecalls, Recalled, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::{ClusterTag, ShardMap};
-use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, SessionId, ShardId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, ShardId};
 
-use crate::compare;
 use crate::lease;
 use crate::replicas::Replicas;
 use crate::room::Room;
 use crate::shard::Shard;
-use namespace::{Page, Try};
 
 mod admin;
 mod detached;
+mod dispatch;
 mod monitor;
 mod namespace;
 mod node;
 mod past;
 pub(crate) mod placement;
-mod role;
 mod session;
 pub(crate) mod snapshot_usage;
 
@@ -78,89 +77,28 @@ impl Service {
         }
     }
 
-    async fn answer(&self, message: RequestMessage) -> Result<Response, FsError> {
-        let (epoch, client, here) = (message.epoch, message.session, &*self.replicas()?);
-        check_cluster(here, message.cluster)?;
-        here.cluster.clock.saw(message.generation);
+    async fn answer(&self, caller: &Caller, message: RequestMessage) -> Result<Response, FsError> {
+        let (epoch, node) = (message.epoch, &*self.replicas()?);
+        check_cluster(node, &message)?;
+        node.cluster.clock.saw(message.generation);
         match message.request {
-            Request::ShardMap => here.hinted_map().map(Response::ShardMap),
-            Request::Mount => Ok(Response::Mount(here.cluster.mount.clone())),
-            Request::OpenSession { place } => session::open(here, place).await,
-            Request::JoinSession { shard, session } => session::join(here, shard, session).await,
-            Request::KeepAlive { shard, session } => session::keep_alive(here, epoch, shard, session).await,
-            Request::CloseSession { shard, session } => session::close(here, shard, session).await,
-            Request::Recalls { shard, session, listener, open } => {
-                recalls(here, epoch, shard, session, listener, open).await
-            }
-            Request::LockRecalls { shard, session } => {
-                here.led(shard)?.lock_recalls(session).await.map(Response::Wanted)
-            }
-            Request::Blocker { inode, wanted, wait, detect } => {
-                let shard = here.shard_of(epoch, inode)?;
-                shard.blocker(inode, wanted.of(client), wait, detect).await.map(Response::Blocker)
-            }
-            Request::Change(envelope) => namespace::change(here, epoch, envelope, Try::First).await,
-            Request::ChangeAgain(envelope) => namespace::change(here, epoch, envelope, Try::Further).await,
-            Request::Lookup { parent, name } => namespace::lookup(here, epoch, client, parent, name).await,
-            Request::GetAttr { inode } => namespace::getattr(here, epoch, client, inode).await,
-            Request::Content { inode, offset } => namespace::content(here, epoch, inode, offset).await,
-            Request::ReadDir { inode, after, plus, limit } => {
-                namespace::readdir(here, epoch, client, inode, Page { after, plus, limit }).await
-            }
-            Request::ReadLink { inode } => namespace::readlink(here, epoch, inode).await,
-            Request::GetXattr { inode, name } => namespace::getxattr(here, epoch, inode, name).await,
-            Request::ListXattr { inode } => namespace::listxattr(here, epoch, inode).await,
-            Request::Parent { inode } => namespace::parent(here, epoch, inode).await,
-            Request::Totals { shard } => admin::totals(here, shard).await,
-            Request::Fsck { shard } => admin::fsck(here, shard, &self.checking).await,
-            Request::CompareReplicas { shard } => compare::now(here, shard).await.map(Response::Comparison),
-            Request::Digest { cluster, shard, index } => node::digest(here, &cluster, shard, index).await,
-            Request::NodeReport { cluster, epoch } => node::report(here, &cluster, epoch).await,
-            Request::ClusterReport => Ok(Response::ClusterReport(Box::new(admin::report(here).await?))),
-            Request::Time => Ok(node::time(here)),
-            Request::SegmentsInUse { shard, segments } => admin::segments_in_use(here, shard, segments).await,
-            Request::Collect { shard } => admin::collect(here, shard).await,
-            Request::Status => admin::status(here).await,
-            Request::Staged => admin::staged(here).await,
-            Request::Snapshots { of } => admin::snapshots(here, of).await,
-            Request::Schedules => admin::schedules(here).await,
-            Request::Kept { shard } => admin::kept(here, shard).await,
-            Request::Changed { shard, from, to, behind } => past::changed(here, shard, (from, to), behind).await,
-            Request::Past { generation, request } => past::answer(here, epoch, generation, *request).await,
-            Request::Raft { cluster, shard, message } => node::raft(here, &cluster, shard, &message).await,
-            Request::StartReplica { cluster, shard, slots, voter } => {
-                node::start_replica(here, &cluster, shard, slots, voter).await
-            }
-            Request::StopReplica { cluster, shard, members_at } => {
-                node::stop_replica(here, &cluster, shard, members_at).await
-            }
-            Request::Replicas => Ok(Response::Replicas(here.list())),
-            Request::Join(join) => placement::join(here, join).await,
-            Request::ChangeNode { node, change } => placement::change_node(here, node, change).await,
-            Request::TransferShard { shard, to } => placement::transfer(here, shard, to).await,
-            Request::SplitShard { shard } => placement::split(here, shard).await,
-            Request::MoveReplica { shard, from, to } => placement::move_replica(here, shard, from, to).await,
-            Request::Fragment { directory } => placement::fragment(here, directory),
-            Request::HalfOf { shard } => placement::half_of(here, shard).await,
-            Request::TakePart { cluster, shard, command } => node::take_part(here, &cluster, shard, command).await,
-            Request::Outcome { cluster, shard, intent } => node::outcome(here, &cluster, shard, intent).await,
+            Request::Read(read) => dispatch::read(node, caller, epoch, read).await,
+            Request::File(request) => dispatch::file(node, caller, epoch, request).await,
+            // Boxed, so that rare requests do not enlarge the future of every request.
+            Request::Status(request) => Box::pin(dispatch::status(node, request)).await,
+            Request::Cluster(request) => Box::pin(dispatch::cluster(node, &self.checking, request)).await,
+            Request::Peer(request) => dispatch::peer(node, request).await,
         }
     }
 }
 
-async fn recalls(
-    here: &Replicas,
-    epoch: MapEpoch,
-    shard: ShardId,
-    session: SessionId,
-    listener: Listener,
-    open: Vec<InodeId>,
-) -> Result<Response, FsError> {
+async fn recalls(here: &Replicas, epoch: MapEpoch, request: PollRecalls) -> Result<Recalled, FsError> {
+    let PollRecalls { shard, session, listener, open } = request;
     let mut map = here.cluster.changes();
     here.check_epoch(epoch)?;
     let shard = here.led(shard)?;
     tokio::select! {
-        recalled = shard.recalled(session, listener, open) => recalled.map(Response::Recalled),
+        recalled = shard.recalled(session, listener, open) => recalled,
         // A new shard lets no change through before it has heard of the clients: they learn of it at once.
         _ = map.changed() => Err(redirect(here.hinted_map()?)),
     }
@@ -222,9 +160,14 @@ impl Replicas {
 }
 
 /// A client that was connected to another cluster, whose server had this address before, must not write into this one.
-fn check_cluster(here: &Replicas, cluster: ClusterTag) -> Result<(), FsError> {
+fn check_cluster(here: &Replicas, message: &RequestMessage) -> Result<(), FsError> {
+    let cluster = message.cluster;
     if cluster == ClusterTag::UNKNOWN || cluster == ClusterTag::of(here.cluster.id()) {
         return Ok(());
+    }
+    if let Request::Peer(_) = message.request {
+        let detail = "this node is of another cluster; check the addresses of both".to_owned();
+        return Err(FsError { kind: ErrorKind::User, errno: Errno::EPERM, detail });
     }
     let detail =
         "another cluster's server has this address now; unmount, and mount the cluster that is meant".to_owned();
@@ -237,21 +180,13 @@ fn redirect(map: ShardMap) -> FsError {
 }
 
 impl Handler for Service {
-    async fn handle(&self, request: RequestMessage) -> ResponseMessage {
-        let (client, asked, here) = (request.session, lease::asked(&request.request), self.replicas().ok());
+    async fn handle(&self, caller: Caller, request: RequestMessage) -> ResponseMessage {
+        let (client, asked, here) = (caller.session, lease::asked(&request.request), self.replicas().ok());
         let tells_time = session::tells_time(&request.request);
-        let result = self.answer_measured(request).await;
+        let result = self.answer_measured(&caller, request).await;
         let Some(here) = here else { return ResponseMessage::new(result) };
         let leases = asked.map(|asked| here.leases(client, asked, &result)).unwrap_or_default();
         let time = if tells_time { here.cluster.clock.cluster_time() } else { None };
         ResponseMessage { generation: here.cluster.clock.generation(), leases, time, result }
-    }
-
-    fn needs(&self, message: &RequestMessage) -> Role {
-        role::needed(&message.request)
-    }
-
-    fn is_public(&self, message: &RequestMessage) -> bool {
-        role::is_public(&message.request)
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! Invariant: a released name keeps its meaning and its unit.
 
+use pando_types::request::{Query, Request};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use pando_types::request::Request;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -96,14 +96,10 @@ impl StoreSeries {
 
 /// The label of a request about files. Other requests are not timed: many wait by design.
 pub fn request_kind(request: &Request) -> Option<&'static str> {
-    match request {
-        Request::Change(_) | Request::ChangeAgain(_) => Some("change"),
-        Request::Lookup { .. } | Request::GetAttr { .. } | Request::Parent { .. } => Some("lookup"),
-        Request::ReadDir { .. } => Some("readdir"),
-        Request::Content { .. } | Request::ReadLink { .. } | Request::GetXattr { .. } | Request::ListXattr { .. } => {
-            Some("read")
-        }
-        Request::Past { request, .. } => request_kind(request),
-        _ => None,
-    }
+    let Request::Read(read) = request else { return request.envelope().map(|_| "change") };
+    Some(match read.query {
+        Query::Lookup(_) | Query::GetAttr(_) | Query::ReadParent(_) => "lookup",
+        Query::ReadDir(_) => "readdir",
+        Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => "read",
+    })
 }

@@ -66,7 +66,7 @@ thread_local! {
 
 /// Notes the op id of a change, by which the lines of a mount and a server can be matched.
 pub fn note_op_id(request: &Request) {
-    if let Request::Change(envelope) | Request::ChangeAgain(envelope) = request {
+    if let Some(envelope) = request.envelope() {
         NOTE.set(Note { op_id: Some(envelope.op), ..NOTE.get() });
     }
 }

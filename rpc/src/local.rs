@@ -4,6 +4,8 @@
 //! client and server at once (`pando up`) spends most of a call's time on the way otherwise.
 //! Invariant: a call to a server that has stopped fails as one to a closed port does.
 
+use pando_types::caller::TenantId;
+use pando_types::request::{RequestMessage, ResponseMessage};
 use std::fmt;
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -11,7 +13,6 @@ use std::sync::{Arc, Weak};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use pando_types::request::{RequestMessage, ResponseMessage};
 use tokio_util::sync::CancellationToken;
 
 use crate::server::failed;
@@ -32,7 +33,7 @@ pub(crate) trait AnyHandler: Send + Sync {
 
 impl<H: Handler> AnyHandler for H {
     fn handle_boxed(self: Arc<Self>, request: RequestMessage) -> BoxFuture<'static, ResponseMessage> {
-        Box::pin(async move { self.handle(request).await })
+        Box::pin(async move { self.handle(request.caller(TenantId::DEFAULT), request).await })
     }
 }
 

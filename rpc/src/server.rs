@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
+use pando_types::caller::{Caller, TenantId};
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
-use pando_types::request::{RequestMessage, ResponseMessage};
-use pando_types::{Errno, ErrorKind, FsError, Generation, SessionId, codec};
+use pando_types::request::{Request, RequestMessage, ResponseMessage};
+use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, Generation, SessionId, codec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::task::{JoinHandle, JoinSet};
@@ -44,17 +45,7 @@ const BUFFER_KEEP_BYTES: usize = 64 << 10;
 pub trait Handler: Send + Sync + 'static {
     /// Answers a request. Polled once on the connection's own task, so that a cheap read needs no task switch; must not block for
     /// long. Dropped when the connection ends before it is done.
-    fn handle(&self, request: RequestMessage) -> impl Future<Output = ResponseMessage> + Send;
-
-    /// The least role that may ask this; others are refused before it is handled. Calls within this process are not asked.
-    fn needs(&self, _request: &RequestMessage) -> Role {
-        Role::Client
-    }
-
-    /// Whether any local user may ask this of a server with [`Access::Loopback`].
-    fn is_public(&self, _request: &RequestMessage) -> bool {
-        false
-    }
+    fn handle(&self, caller: Caller, message: RequestMessage) -> impl Future<Output = ResponseMessage> + Send;
 }
 
 /// Who may connect to a server.
@@ -242,7 +233,7 @@ impl<H: Handler> Connection<H> {
         }
         let handler = self.handler.clone();
         let mut work = Box::pin(
-            AssertUnwindSafe(async move { handler.handle(request).await })
+            AssertUnwindSafe(async move { handler.handle(request.caller(TenantId::DEFAULT), request).await })
                 .catch_unwind()
                 .map(|r| r.unwrap_or_else(|_| failed("the server failed while it carried out the request"))),
         );
@@ -257,16 +248,16 @@ impl<H: Handler> Connection<H> {
 
     /// Checks that the peer may send this request; the error is a sentence for its user.
     fn authorize(&self, request: &mut RequestMessage) -> Result<(), String> {
-        let needed = self.handler.needs(request);
+        let needed = role_needed(&request.request);
         match self.identity {
             Identity::Role(own) if own >= needed => Ok(()),
             Identity::Role(own) => {
                 let (needed, own) = (needed.name(), own.name());
                 Err(format!("this needs a certificate for {needed} (`pando cert`), and the one shown is for {own}"))
             }
-            Identity::Guest { .. } if self.handler.is_public(request) => {
-                // A guest must not advance the snapshot clock or speak for a session.
-                (request.generation, request.session) = (Generation::FIRST, SessionId::LEADER);
+            Identity::Guest { .. } if matches!(request.request, Request::Status(_)) => {
+                // A guest must not advance the snapshot clock or speak for a session or user.
+                (request.generation, request.session, request.user) = (Generation::FIRST, SessionId::LEADER, None);
                 Ok(())
             }
             Identity::Guest { .. } => Err("without certificates only root and the server's own user may do this; \
@@ -312,6 +303,18 @@ impl<H: Handler> Connection<H> {
             self.output = BytesMut::new();
         }
         Ok(())
+    }
+}
+
+/// The lowest role that may send a request. Calls within this process are not checked.
+fn role_needed(request: &Request) -> Role {
+    let gives_up_others_bytes =
+        |change: &Envelope| matches!(change.command, Command::Stage { session, .. } if session != change.op.session);
+    match request {
+        Request::File(_) if request.envelope().is_some_and(gives_up_others_bytes) => Role::Admin,
+        Request::Read(_) | Request::File(_) | Request::Status(_) => Role::Client,
+        Request::Cluster(_) => Role::Admin,
+        Request::Peer(_) => Role::Node,
     }
 }
 

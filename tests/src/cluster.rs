@@ -8,9 +8,7 @@ use std::process::{Child, Command, Output};
 use std::time::{Duration, Instant};
 
 use pando_rpc::{Pool, Tls, TlsFiles};
-use pando_types::request::{Replica, Request, RequestMessage, Response};
-use pando_types::shard_map::ClusterTag;
-use pando_types::{Generation, MapEpoch, SessionId};
+use pando_types::request::{ListReplicas, Replica, RequestMessage, Response};
 use serde_json::Value;
 
 use crate::net::Net;
@@ -401,8 +399,7 @@ fn end(child: &mut Child) {
 /// A node's replicas, asked itself.
 fn ask(address: &str, tls: Option<Tls>) -> Option<Vec<Replica>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, MapEpoch(0), Generation::FIRST);
-    let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request: Request::Replicas };
+    let message = RequestMessage::unrouted(ListReplicas);
     let answer = runtime.block_on(Pool::new().with_tls(tls).call(address, &message, Duration::from_secs(2)));
     match answer.ok()?.result {
         Ok(Response::Replicas(replicas)) => Some(replicas),

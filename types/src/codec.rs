@@ -64,8 +64,7 @@ pub(crate) fn nested<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserialize
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::Response;
-    use crate::{Command, Fragments, Reply};
+    use crate::{Command, Reply};
 
     /// The encodings of `inner` wrapped in `outer` a million times, and once.
     fn repeated(inner: &[u8], outer: &[u8]) -> (Vec<u8>, Vec<u8>) {
@@ -83,11 +82,6 @@ mod tests {
         let (deep, once) = repeated(&encode(&Command::OpenSession), &encode(&command(Command::OpenSession)));
         assert!(decode::<Command>(&deep).is_err());
         assert_eq!(decode(&once), Ok(command(Command::OpenSession)), "also after a refusal");
-        let map = Fragments { parts: vec![crate::InodeId(7)], moved: crate::fragments::Cut::Start };
-        let fragmented = Response::Fragmented { map, own: Box::new(Response::Done) };
-        let (deep, once) = repeated(&encode(&Response::Done), &encode(&fragmented));
-        assert!(decode::<Response>(&deep).is_err());
-        assert_eq!(decode(&once), Ok(fragmented));
         let delivered = Reply::Delivered(vec![Reply::Done]);
         let (deep, once) = repeated(&encode(&Reply::Done), &encode(&delivered));
         assert!(decode::<Reply>(&deep).is_err());

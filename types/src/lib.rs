@@ -26,6 +26,7 @@ pub mod report;
 pub mod request;
 pub mod shard_map;
 pub mod snapshot;
+pub mod status;
 
 pub use attr::{Attr, FileKind, Timestamp};
 pub use command::{Command, Envelope, LogEntry, Reply, delegation};

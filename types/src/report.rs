@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{NodeId, ShardId};
-use crate::request::{MountInfo, NodeStatus, Replica, Totals};
 use crate::shard_map::ShardMap;
+use crate::status::{MountInfo, NodeStatus, Replica, Totals};
 
 /// A node's report on itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,8 +6,12 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use pando_rpc::{Access, Handler, Server};
+use pando_types::caller::Caller;
 use pando_types::delegation::{Delivery, LocalChange};
-use pando_types::request::{Recalled, Request, RequestMessage, Response, ResponseMessage};
+use pando_types::request::{
+    ApplyChange, FileRequest, GetAttr, InodeRead, InodeRef, Located, Lookup, Partial, Query, ReadContent, Recalled,
+    Request, RequestMessage, Response, ResponseMessage, StatusRequest,
+};
 use pando_types::shard_map::ShardMap;
 use pando_types::{Command, NodeId, Reply, SessionId};
 use tempfile::TempDir;
@@ -123,18 +127,24 @@ impl Fake {
 
     async fn answer(&self, request: Request) -> Result<Response, FsError> {
         Ok(match request {
-            Request::ShardMap => Response::ShardMap(self.map.lock().unwrap().clone().unwrap()),
-            Request::OpenSession { .. } => Response::Session(SessionId(1)),
-            Request::Lookup { name, .. } => Response::Attr(self.named(&name)?),
-            Request::GetAttr { inode } => Response::Attr(self.files.attr(inode)),
-            Request::Content { inode, offset } => {
+            Request::Status(StatusRequest::ReadShardMap(_)) => {
+                Response::ShardMap(self.map.lock().unwrap().clone().unwrap())
+            }
+            Request::File(FileRequest::OpenSession(_)) => Response::Session(SessionId(1)),
+            Request::Read(InodeRead { query: Query::Lookup(Lookup { name }), .. }) => {
+                Response::Located(Located::Inode(InodeRef::Here(self.named(&name)?)))
+            }
+            Request::Read(InodeRead { inode, query: Query::GetAttr(GetAttr), .. }) => {
+                Response::Attr(Partial::whole(self.files.attr(inode)))
+            }
+            Request::Read(InodeRead { inode, query: Query::ReadContent(ReadContent { offset }), .. }) => {
                 self.note(format!("open {}", inode.0));
                 Response::Content(crate::file::testing::content(&self.files, inode, offset).await?)
             }
-            Request::Change(envelope) | Request::ChangeAgain(envelope) => {
+            Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => {
                 Response::Reply(self.change(envelope.command).await?)
             }
-            Request::Recalls { .. } => {
+            Request::File(FileRequest::PollRecalls(_)) => {
                 // Sooner than changes are told by themselves.
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 let delegations = self.wanted.lock().unwrap().iter().copied().collect();
@@ -146,7 +156,7 @@ impl Fake {
 }
 
 impl Handler for Fake {
-    async fn handle(&self, message: RequestMessage) -> ResponseMessage {
+    async fn handle(&self, _: Caller, message: RequestMessage) -> ResponseMessage {
         ResponseMessage::new(self.answer(message.request).await)
     }
 }

@@ -4,8 +4,11 @@ use std::collections::VecDeque;
 
 use pando_rpc::{Access, Handler, Server};
 use pando_segments::{Store, StoreConfig};
+use pando_types::caller::Caller;
 use pando_types::locks::{Flavour, LAST_BYTE};
-use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
+use pando_types::request::{
+    ApplyChange, FileRequest, Request, RequestMessage, Response, ResponseMessage, StatusRequest,
+};
 use pando_types::shard_map::ShardMap;
 use pando_types::{Command, NodeId};
 use tempfile::TempDir;
@@ -26,15 +29,15 @@ struct Shard {
 }
 
 impl Handler for Shard {
-    async fn handle(&self, message: RequestMessage) -> ResponseMessage {
+    async fn handle(&self, _: Caller, message: RequestMessage) -> ResponseMessage {
         let answer = match message.request {
-            Request::ShardMap => Response::ShardMap(lock(&self.map).clone().unwrap()),
-            Request::OpenSession { .. } => Response::Session(SESSION),
-            Request::LockRecalls { .. } => {
+            Request::Status(StatusRequest::ReadShardMap(_)) => Response::ShardMap(lock(&self.map).clone().unwrap()),
+            Request::File(FileRequest::OpenSession(_)) => Response::Session(SESSION),
+            Request::File(FileRequest::PollLockRecalls(_)) => {
                 let recalled = tokio::time::timeout(Duration::from_secs(1), self.recalled.notified()).await;
-                Response::Wanted(recalled.map(|()| vec![FILE]).unwrap_or_default())
+                Response::Inodes(recalled.map(|()| vec![FILE]).unwrap_or_default())
             }
-            Request::Change(envelope) | Request::ChangeAgain(envelope) => match envelope.command {
+            Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => match envelope.command {
                 Command::Lock { change, .. } => {
                     let is_take = matches!(change, LockChange::Take(_));
                     lock(&self.asked).push(change);

@@ -7,14 +7,18 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
 use pando_types::comparison::Comparison;
-use pando_types::request::{Collected, FsckReport, MountInfo, NodeChange, Request, Response, Status, Totals};
+use pando_types::request::{
+    Answer, Ask, ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport, ListSchedules,
+    ListStaged, MountInfo, MoveReplica, NodeChange, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus,
+    ReadTotals, RunFsck, SplitShard, Status, Totals, TransferShard,
+};
 use pando_types::shard_map::ShardMap;
 use pando_types::{
     Command, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId,
 };
 
 use super::link_rounds::{LinkRounds, ROUND_PAUSE, Verdict};
-use super::{Inner, Meta, ROOT_SLOT, done, unexpected};
+use super::{Inner, Meta, ROOT_SLOT, done};
 use crate::report::{self, ClusterReport, ReportError};
 use crate::retry::{self, RetryPolicy};
 
@@ -24,29 +28,19 @@ const COMPARISONS_IN_PARALLEL: usize = 4;
 impl Meta {
     /// How the cluster's data is stored.
     pub async fn mount_info(&self) -> Result<MountInfo, FsError> {
-        match self.read(ROOT_SLOT, Request::Mount).await? {
-            Response::Mount(info) => Ok(info),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ROOT_SLOT, ReadMountInfo).await
     }
 
     /// The shard map, fresh from a server.
     pub async fn shard_map(&self) -> Result<ShardMap, FsError> {
-        match self.read(ROOT_SLOT, Request::ShardMap).await? {
-            Response::ShardMap(map) => {
-                self.0.router.adopt(map.clone());
-                Ok(map)
-            }
-            other => Err(unexpected(&other)),
-        }
+        let map = self.ask(ROOT_SLOT, ReadShardMap).await?;
+        self.0.router.adopt(map.clone());
+        Ok(map)
     }
 
     /// The state of the server that leads the root's shard.
     pub async fn status(&self) -> Result<Status, FsError> {
-        match self.read(ROOT_SLOT, Request::Status).await? {
-            Response::Status(status) => Ok(status),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ROOT_SLOT, ReadStatus).await
     }
 
     /// See [`report::ask`].
@@ -60,10 +54,7 @@ impl Meta {
 
     /// The sessions that have segments on disks of their clients, and where.
     pub async fn staged(&self) -> Result<Vec<(SessionId, String)>, FsError> {
-        match self.read(ROOT_SLOT, Request::Staged).await? {
-            Response::Staged(staged) => Ok(staged),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ROOT_SLOT, ListStaged).await
     }
 
     /// Tells where the segments of a session are that are not in the store; `None`: all are, or are given up.
@@ -84,38 +75,23 @@ impl Meta {
 
     /// Changes what a node is for.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), FsError> {
-        self.told(Request::ChangeNode { node, change }).await
+        self.ask(ROOT_SLOT, ChangeNode { node, change }).await
     }
 
     /// Asks the leader of a shard to hand leadership to another node.
     pub async fn transfer_shard(&self, shard: ShardId, to: NodeId) -> Result<(), FsError> {
-        self.told(Request::TransferShard { shard, to }).await
-    }
-
-    async fn told(&self, request: Request) -> Result<(), FsError> {
-        match self.read(ROOT_SLOT, request).await? {
-            Response::Done => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ROOT_SLOT, TransferShard { shard, to }).await
     }
 
     /// Sums over the file system.
     pub async fn totals(&self) -> Result<Totals, FsError> {
         let deadline = Instant::now() + self.0.policy.deadline;
-        let asked = self
-            .0
-            .router
-            .shards()
-            .into_iter()
-            .map(|(shard, slot)| self.0.call(slot, Request::Totals { shard }, deadline));
+        let asked =
+            self.0.router.shards().into_iter().map(|(shard, slot)| self.0.call(slot, ReadTotals { shard }, deadline));
         let mut sum = Totals::default();
         for answer in join_all(asked).await {
-            match answer? {
-                Response::Totals(totals) => {
-                    (sum.inodes, sum.bytes) = (sum.inodes + totals.inodes, sum.bytes + totals.bytes);
-                }
-                other => return Err(unexpected(&other)),
-            }
+            let totals = answer?;
+            (sum.inodes, sum.bytes) = (sum.inodes + totals.inodes, sum.bytes + totals.bytes);
         }
         Ok(sum)
     }
@@ -124,20 +100,15 @@ impl Meta {
     pub async fn kept(&self) -> Result<Totals, FsError> {
         let mut sum = Totals::default();
         for (shard, slot) in self.shards_now().await? {
-            match self.read(slot, Request::Kept { shard }).await? {
-                Response::Totals(kept) => (sum.inodes, sum.bytes) = (sum.inodes + kept.inodes, sum.bytes + kept.bytes),
-                other => return Err(unexpected(&other)),
-            }
+            let kept = self.ask(slot, ReadSnapshotTotals { shard }).await?;
+            (sum.inodes, sum.bytes) = (sum.inodes + kept.inodes, sum.bytes + kept.bytes);
         }
         Ok(sum)
     }
 
     /// The schedules of snapshots, by directory and name.
     pub async fn schedules(&self) -> Result<Vec<Schedule>, FsError> {
-        match self.read(ROOT_SLOT, Request::Schedules).await? {
-            Response::Schedules(schedules) => Ok(schedules),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ROOT_SLOT, ListSchedules).await
     }
 
     /// Has the cluster make snapshots of a directory, which has one already, or end that (`keep` is 0).
@@ -152,10 +123,7 @@ impl Meta {
 
     /// Has a shard hand half of what it has to a new one: the map in which that is written.
     pub async fn split_shard(&self, shard: ShardId) -> Result<ShardMap, FsError> {
-        match self.read(ROOT_SLOT, Request::SplitShard { shard }).await? {
-            Response::ShardMap(map) => Ok(map),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ROOT_SLOT, SplitShard { shard }).await
     }
 
     /// Has the names of a directory, given by its path, spread over shards; it begins in a moment.
@@ -168,15 +136,12 @@ impl Meta {
             }
             directory = found.inode;
         }
-        match self.read(directory.slot(), Request::Fragment { directory }).await? {
-            Response::Done => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(directory.slot(), FragmentDirectory { directory }).await
     }
 
     /// Has a shard's leader move a replica from one node to another.
     pub async fn move_replica(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), FsError> {
-        self.told(Request::MoveReplica { shard, from, to }).await
+        self.ask(ROOT_SLOT, MoveReplica { shard, from, to }).await
     }
 
     /// Checks the whole state, and that what shards say of each other agrees; may take `time_max`, longer than other calls.
@@ -204,22 +169,15 @@ impl Meta {
     /// Compares the replicas of every shard; may take `time_max`.
     pub async fn compare_replicas(&self, time_max: Duration) -> Result<Vec<Comparison>, FsError> {
         let deadline = Instant::now() + time_max;
-        let compared = futures::stream::iter(self.shards_now().await?).map(|(shard, slot)| async move {
-            match self.0.call_long(slot, Request::CompareReplicas { shard }, deadline).await? {
-                Response::Comparison(comparison) => Ok(comparison),
-                other => Err(unexpected(&other)),
-            }
-        });
+        let compared = futures::stream::iter(self.shards_now().await?)
+            .map(|(shard, slot)| async move { self.0.call_long(slot, CompareReplicas { shard }, deadline).await });
         compared.buffered(COMPARISONS_IN_PARALLEL).try_collect().await
     }
 
     async fn fsck_shards(&self, deadline: Instant) -> Result<FsckReport, FsError> {
         let mut sum = FsckReport::default();
         for (shard, slot) in self.shards_now().await? {
-            let found = match self.0.call_long(slot, Request::Fsck { shard }, deadline).await? {
-                Response::Fsck(report) => report,
-                other => return Err(unexpected(&other)),
-            };
+            let found = self.0.call_long(slot, RunFsck { shard }, deadline).await?;
             sum.inodes += found.inodes;
             sum.problems.extend(found.problems);
             sum.orphans += found.orphans;
@@ -235,10 +193,7 @@ impl Meta {
         let deadline = Instant::now() + time_max;
         let mut sum = Collected::default();
         for (shard, slot) in self.shards_now().await? {
-            let found = match self.0.call_long(slot, Request::Collect { shard }, deadline).await? {
-                Response::Collected(collected) => collected,
-                other => return Err(unexpected(&other)),
-            };
+            let found = self.0.call_long(slot, CollectGarbage { shard }, deadline).await?;
             sum.orphans += found.orphans;
             sum.dead_segments += found.dead_segments;
             sum.leaked_segments += found.leaked_segments;
@@ -255,9 +210,9 @@ impl Meta {
 }
 
 impl Inner {
-    async fn call_long(&self, slot: SlotId, request: Request, deadline: Instant) -> Result<Response, FsError> {
+    async fn call_long<R: Ask>(&self, slot: SlotId, request: R, deadline: Instant) -> Result<R::Answer, FsError> {
         // A short call finds the leader first: a long one would wait on a paused node to the end.
-        let probe = Request::Totals { shard: self.router.shard(slot) };
+        let probe = ReadTotals { shard: self.router.shard(slot) };
         match self.call(slot, probe, deadline.min(Instant::now() + self.policy.deadline)).await {
             Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
             // Damage and refusals are for the long call to tell.
@@ -266,6 +221,8 @@ impl Inner {
         let left = deadline.saturating_duration_since(Instant::now());
         let policy = RetryPolicy { attempt: left, deadline: left, ..self.policy };
         let mut message = self.message(request);
-        Ok(retry::call((&self.router, &self.leases), slot, &mut message, &policy, deadline).await?)
+        R::Answer::from_response(
+            retry::call((&self.router, &self.leases), slot, &mut message, &policy, deadline).await?,
+        )
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
-use pando_types::request::{DirectoryEntry, Request, Response};
+use pando_types::request::{ChangesPage, DirectoryEntry, ListChanges};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, Generation, InodeId, Timestamp};
 
 use super::Meta;
@@ -156,10 +156,8 @@ impl Meta {
             for (shard, slot) in shards {
                 let mut behind = None;
                 loop {
-                    let request = Request::Changed { shard, from, to, behind };
-                    let Response::Changed { directories, behind: next } = self.read(slot, request).await? else {
-                        return Err(FsError::bug("changes were asked for, and something else was told"));
-                    };
+                    let ChangesPage { directories, cursor: next } =
+                        self.ask(slot, ListChanges { shard, from, to, cursor: behind }).await?;
                     found.extend(directories);
                     behind = next;
                     if behind.is_none() {

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use pando_types::SessionId;
-use pando_types::request::Request;
+use pando_types::request::CloseSession;
 
 use super::{CLOSE_TIME_MAX, Inner, Meta};
 
@@ -63,8 +63,7 @@ impl Inner {
     async fn end_everywhere(&self, session: SessionId) {
         let deadline = Instant::now() + CLOSE_TIME_MAX;
         let shards = self.router.shards();
-        let ended =
-            shards.into_iter().map(|(shard, slot)| self.call(slot, Request::CloseSession { shard, session }, deadline));
+        let ended = shards.into_iter().map(|(shard, slot)| self.call(slot, CloseSession { shard, session }, deadline));
         for error in join_all(ended).await.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, %session, "the session of an earlier process ends by itself");
         }

@@ -9,10 +9,10 @@ use std::sync::{PoisonError, RwLock};
 
 use futures::future::{join_all, try_join_all};
 use pando_types::fragments::Cut;
-use pando_types::request::{DirectoryEntry, DirectoryPage, Request, Response};
-use pando_types::{Attr, Command, Errno, FileName, Fragments, FsError, InodeId, Reply, SlotId};
+use pando_types::request::{DirectoryEntry, DirectoryPage, GetAttr, InodeRef, Located, Lookup, Partial, ReadDir};
+use pando_types::{Attr, Command, FileName, Fragments, FsError, InodeId, Reply, SlotId};
 
-use super::{Meta, attr, unexpected};
+use super::Meta;
 
 /// Maps remembered, at 200 bytes each; with one more, all are forgotten and told again.
 const MAPS_MAX: usize = 4096;
@@ -83,29 +83,26 @@ impl Meta {
     }
 
     /// What a name means: an answer to a lookup.
-    pub(super) async fn look_up(&self, parent: InodeId, name: &FileName) -> Result<Response, FsError> {
+    pub(super) async fn look_up(&self, parent: InodeId, name: &FileName) -> Result<InodeRef, FsError> {
         for _ in 0..MOVES_MAX {
             let home = self.0.maps.home(parent, name);
-            match self.read(home.slot(), Request::Lookup { parent: home, name: name.clone() }).await? {
-                Response::Fragmented { map, .. } => self.0.maps.learn(parent, map),
-                answer => return Ok(answer),
+            match self.query(home, Lookup { name: name.clone() }).await? {
+                Located::Fragmented(map) => self.0.maps.learn(parent, map),
+                Located::Inode(found) => return Ok(found),
             }
         }
         Err(FsError::unavailable("a name moved again and again while it was looked up"))
     }
 
     /// The attributes of a fragmented directory: entries and subdirectories added up, and the newest times.
-    pub(super) async fn sum(&self, directory: InodeId, map: Fragments, own: Response) -> Result<Attr, FsError> {
-        let mut sum = attr(own)?;
+    pub(super) async fn sum(&self, directory: InodeId, map: Fragments, own: Attr) -> Result<Attr, FsError> {
+        let mut sum = own;
         let parts = map.parts.clone();
         self.0.maps.learn(directory, map);
-        let asked = parts.iter().map(|part| self.read(part.slot(), Request::GetAttr { inode: *part }));
+        let asked = parts.iter().map(|part| self.query(*part, GetAttr));
         for part in join_all(asked).await {
-            let part = match part {
-                // The directory was removed between the two questions.
-                Err(error) if error.errno == Errno::ENOENT => return Err(error),
-                answer => attr(answer?)?,
-            };
+            // ENOENT here means that the directory was removed between the two requests.
+            let part = part?.own;
             sum.size += part.size;
             sum.nlink = sum.nlink.saturating_add(part.nlink.saturating_sub(2));
             sum.mtime = crate::clock::later(sum.mtime, part.mtime);
@@ -126,14 +123,10 @@ impl Meta {
         if let Some(map) = self.0.maps.complete(inode) {
             return self.merged(map, None, after.as_ref(), plus, limit).await;
         }
-        let request = Request::ReadDir { inode, after: after.clone(), plus, limit };
-        match self.read(inode.slot(), request).await? {
-            Response::Fragmented { map, own } => {
-                self.0.maps.learn(inode, map.clone());
-                self.merged(map, Some(page(*own)?), after.as_ref(), plus, limit).await
-            }
-            answer => page(answer),
-        }
+        let Partial { own, fragments } = self.query(inode, ReadDir { after: after.clone(), plus, limit }).await?;
+        let Some(map) = fragments else { return Ok(own) };
+        self.0.maps.learn(inode, map.clone());
+        self.merged(map, Some(own), after.as_ref(), plus, limit).await
     }
 
     /// A page of a fragmented directory, which has told its own part of it, if it has one.
@@ -148,18 +141,10 @@ impl Meta {
         let share = limit.div_ceil(map.parts.len().max(1) as u32);
         let share = (share + share / 4 + SLACK).min(limit);
         let asked = map.parts.into_iter().map(|inode| async move {
-            let request = Request::ReadDir { inode, after: after.cloned(), plus, limit: share };
-            page(self.read(inode.slot(), request).await?)
+            self.query(inode, ReadDir { after: after.cloned(), plus, limit: share }).await.map(|page| page.own)
         });
         let parts = try_join_all(asked).await?;
         Ok(merge(own.into_iter().chain(parts).collect(), limit as usize))
-    }
-}
-
-fn page(response: Response) -> Result<DirectoryPage, FsError> {
-    match response {
-        Response::Directory(page) => Ok(page),
-        other => Err(unexpected(&other)),
     }
 }
 

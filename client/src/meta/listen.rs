@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use pando_types::limits::DELEGATION_TTL_MS;
-use pando_types::request::{Listener, Recalled, Request, Response};
+use pando_types::request::{Listener, PollRecalls, Recalled};
 use pando_types::{ErrorKind, FsError, InodeId, SessionId, ShardId};
 
-use super::{Inner, unexpected};
+use super::Inner;
 use crate::boot_clock::BootInstant;
 use crate::session::Session;
 
@@ -49,11 +49,8 @@ impl Inner {
     ) -> Result<Recalled, FsError> {
         let slot = self.router.shards().into_iter().find(|(of, _)| *of == shard).map(|(_, slot)| slot);
         let slot = slot.ok_or_else(|| FsError::unavailable("the shard has no slots"))?;
-        let request = Request::Recalls { shard, session: session.id, listener, open };
-        match self.call(slot, request, until).await? {
-            Response::Recalled(recalled) => Ok(recalled),
-            other => Err(unexpected(&other)),
-        }
+        let request = PollRecalls { shard, session: session.id, listener, open };
+        self.call(slot, request, until).await
     }
 }
 

@@ -1,10 +1,10 @@
 //! Locks of programs: what a file's shard is asked about them.
 
 use pando_types::locks::{Lock, LockChange};
-use pando_types::request::{Request, Response};
+use pando_types::request::{FindBlocker, KeepAlive, PollLockRecalls};
 use pando_types::{Command, FsError, InodeId, Reply, SessionId, ShardId};
 
-use super::{Meta, unexpected};
+use super::Meta;
 
 impl Meta {
     /// The session that this client's locks are of.
@@ -29,24 +29,18 @@ impl Meta {
         wait: bool,
         detect: bool,
     ) -> Result<Option<Lock>, FsError> {
-        match self.read(inode.slot(), Request::Blocker { inode, wanted, wait, detect }).await? {
-            Response::Blocker(blocker) => Ok(blocker),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(inode.slot(), FindBlocker { inode, wanted, wait, detect }).await
     }
 
     /// The files of a shard whose locks others want to know: answered when there are some, or after a while. `one` is any of them.
     pub(crate) async fn lock_recalls(&self, shard: ShardId, one: InodeId) -> Result<Vec<InodeId>, FsError> {
         let session = self.live()?;
-        match self.read(one.slot(), Request::LockRecalls { shard, session }).await? {
-            Response::Wanted(files) => Ok(files),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(one.slot(), PollLockRecalls { shard, session }).await
     }
 
     /// Whether an inode's shard still knows the session, as it does from now on for a session's time.
     pub(crate) async fn keep_session(&self, inode: InodeId) -> Result<(), FsError> {
         let (shard, session) = (self.shard(inode), self.live()?);
-        self.read(inode.slot(), Request::KeepAlive { shard, session }).await.map(|_| ())
+        self.ask(inode.slot(), KeepAlive { shard, session }).await
     }
 }

@@ -7,9 +7,13 @@ use std::sync::{Arc, Mutex};
 
 use pando_rpc::{Access, Handler, Server};
 use pando_types::attr::FileKind;
+use pando_types::caller::Caller;
 use pando_types::command::NewNode;
 use pando_types::epoch::{Generation, MapEpoch};
-use pando_types::request::ResponseMessage;
+use pando_types::request::{
+    ApplyChange, FileRequest, GetAttr, InodeQuery, InodeRead, Partial, Query, Request, Response, ResponseMessage,
+    StatusRequest,
+};
 use pando_types::{ErrorKind, NodeId, Timestamp};
 
 use pando_types::shard_map::ShardMap;
@@ -79,16 +83,22 @@ impl Fake {
 }
 
 impl Handler for Fake {
-    fn handle(&self, message: RequestMessage) -> impl Future<Output = ResponseMessage> + Send {
+    fn handle(&self, _: Caller, message: RequestMessage) -> impl Future<Output = ResponseMessage> + Send {
         let result = match message.request {
-            Request::ShardMap => Some(Ok(Response::ShardMap(self.map.lock().unwrap().clone().unwrap()))),
-            Request::OpenSession { .. } => {
+            Request::Status(StatusRequest::ReadShardMap(_)) => {
+                Some(Ok(Response::ShardMap(self.map.lock().unwrap().clone().unwrap())))
+            }
+            Request::File(FileRequest::OpenSession(_)) => {
                 let id = SessionId(1 + self.sessions_opened.fetch_add(1, Ordering::Relaxed) as u64);
                 self.state.lock().unwrap().live.push(id);
                 Some(Ok(Response::Session(id)))
             }
-            Request::Change(envelope) | Request::ChangeAgain(envelope) => self.change(message.epoch, envelope),
-            Request::GetAttr { inode } => Some(Ok(Response::Attr(file(inode.0)))),
+            Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => {
+                self.change(message.epoch, envelope)
+            }
+            Request::Read(InodeRead { inode, query: Query::GetAttr(GetAttr), .. }) => {
+                Some(Ok(Response::Attr(Partial::whole(file(inode.0)))))
+            }
             _ => Some(Err(FsError::bug("not in this test"))),
         };
         async move {
@@ -244,7 +254,7 @@ async fn an_outage_ends_in_eio_within_the_deadline() {
     let policy = RetryPolicy { deadline: Duration::from_millis(300), ..quick() };
     let inner = &s.meta.0;
     let began = Instant::now();
-    let mut message = inner.message(Request::GetAttr { inode: InodeId(3) });
+    let mut message = inner.message(GetAttr.of(InodeId(3)));
     let deadline = Instant::now() + policy.deadline;
     let error: FsError = retry::call((&inner.router, &inner.leases), SlotId(0), &mut message, &policy, deadline)
         .await

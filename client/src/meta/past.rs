@@ -6,15 +6,19 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
+use futures::future::BoxFuture;
 use pando_types::acl::ACCESS_XATTR;
 use pando_types::command::Command;
 use pando_types::fragments::Fragments;
 use pando_types::limits::CACHED_SNAPSHOT_ANCESTORS_MAX;
-use pando_types::request::{Content, DirectoryEntry, DirectoryPage, Request, Response};
+use pando_types::request::{
+    Content, DirectoryEntry, DirectoryPage, InodeQuery, InodeRead, InodeRef, ListSnapshots, Located, Partial, Query,
+    ReadParent, Response,
+};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, Generation, InodeId, NamedSnapshot, Snapshot, Timestamp};
 
 use super::snapshot_access::SnapshotAncestor;
-use super::{Meta, ROOT_SLOT, unexpected};
+use super::{Meta, ROOT_SLOT};
 
 /// The directory of snapshots.
 pub(crate) const SNAPSHOTS: &[u8] = b".snap";
@@ -135,23 +139,32 @@ impl Past {
 fn told(which: u64, answer: Response) -> Result<Response, FsError> {
     let number = |inode: InodeId| packed(which, inode);
     let attr = |attr: Attr| Ok::<_, FsError>(Attr { inode: number(attr.inode)?, ..attr });
+    let inode_ref = |found| match found {
+        InodeRef::Here(of) => attr(of).map(InodeRef::Here),
+        InodeRef::Elsewhere(inode) => number(inode).map(InodeRef::Elsewhere),
+    };
+    let map = |map: Fragments| {
+        let parts = map.parts.into_iter().map(number).collect::<Result<_, _>>()?;
+        Ok::<_, FsError>(Fragments { parts, ..map })
+    };
     Ok(match answer {
-        Response::Attr(of) => Response::Attr(attr(of)?),
-        Response::Elsewhere(inode) => Response::Elsewhere(number(inode)?),
+        Response::Attr(Partial { own, fragments }) => {
+            Response::Attr(Partial { own: attr(own)?, fragments: fragments.map(map).transpose()? })
+        }
+        Response::Inode(found) => Response::Inode(inode_ref(found)?),
+        Response::Located(Located::Inode(found)) => Response::Located(Located::Inode(inode_ref(found)?)),
+        Response::Located(Located::Fragmented(fragments)) => Response::Located(Located::Fragmented(map(fragments)?)),
         Response::Content(content) => Response::Content(Content { attr: attr(content.attr)?, ..content }),
-        Response::Directory(DirectoryPage { entries, end }) => {
+        Response::Directory(Partial { own: DirectoryPage { entries, end }, fragments }) => {
             let entry = |entry: DirectoryEntry| {
                 let attr = entry.attr.map(attr).transpose()?;
                 Ok::<_, FsError>(DirectoryEntry { inode: number(entry.inode)?, attr, ..entry })
             };
-            Response::Directory(DirectoryPage {
-                entries: entries.into_iter().map(entry).collect::<Result<_, _>>()?,
-                end,
+            let entries = entries.into_iter().map(entry).collect::<Result<_, _>>()?;
+            Response::Directory(Partial {
+                own: DirectoryPage { entries, end },
+                fragments: fragments.map(map).transpose()?,
             })
-        }
-        Response::Fragmented { map, own } => {
-            let parts = map.parts.into_iter().map(number).collect::<Result<_, _>>()?;
-            Response::Fragmented { map: Fragments { parts, ..map }, own: Box::new(told(which, *own)?) }
         }
         other => other,
     })
@@ -192,15 +205,17 @@ pub(super) fn is_refused(command: &Command) -> bool {
 
 impl Meta {
     /// A read of a file that is in a snapshot, or of a directory of snapshots.
-    pub(super) async fn read_past(&self, number: InodeId, request: Request) -> Result<Response, FsError> {
-        match self.0.past.meaning(number)? {
-            Meaning::Snapshots(directory) => self.read_snapshots(number, directory, request).await,
-            Meaning::File(seen, inode) => {
-                let (generation, request) = (seen.generation, Box::new(request.of_file(inode)));
-                let answer = self.read_now(inode.slot(), Request::Past { generation, request }).await?;
-                told(which(number), answer)
+    pub(super) fn read_past(&self, number: InodeId, query: Query) -> BoxFuture<'_, Result<Response, FsError>> {
+        // Boxed, because it runs further queries.
+        Box::pin(async move {
+            match self.0.past.meaning(number)? {
+                Meaning::Snapshots(directory) => self.read_snapshots(number, directory, query).await,
+                Meaning::File(seen, inode) => {
+                    let read = InodeRead { inode, snapshot: Some(seen.generation), query };
+                    told(which(number), self.send(inode.slot(), read.into()).await?)
+                }
             }
-        }
+        })
     }
 
     /// See [`crate::Client::generation`].
@@ -220,16 +235,18 @@ impl Meta {
         Ok(Attr { inode: packed(0, directory)?, nlink: 2, size: 0, allocated: 0, ..attr })
     }
 
-    async fn read_snapshots(&self, own: InodeId, directory: InodeId, request: Request) -> Result<Response, FsError> {
-        match request {
-            Request::GetAttr { .. } => self.snapshots_of(directory).await.map(Response::Attr),
-            Request::Parent { .. } => self.getattr(directory).await.map(Response::Attr),
-            Request::Lookup { name, .. } => {
-                let found = self.snapshots(directory, |snapshot| snapshot.name == name).await?.pop();
+    async fn read_snapshots(&self, own: InodeId, directory: InodeId, query: Query) -> Result<Response, FsError> {
+        match &query {
+            Query::GetAttr(query) => Ok(query.respond(Partial::whole(self.snapshots_of(directory).await?))),
+            Query::ReadParent(query) => Ok(query.respond(InodeRef::Here(self.getattr(directory).await?))),
+            Query::Lookup(query) => {
+                let found = self.snapshots(directory, |snapshot| snapshot.name == query.name).await?.pop();
                 let generation = found.ok_or_else(|| FsError::user(Errno::ENOENT))?.snapshot.generation;
-                self.number(Snapshot { generation, directory }).map(Response::Elsewhere)
+                let inode = self.number(Snapshot { generation, directory })?;
+                Ok(query.respond(Located::Inode(InodeRef::Elsewhere(inode))))
             }
-            Request::ReadDir { after, limit, .. } => {
+            Query::ReadDir(query) => {
+                let (after, limit) = (&query.after, query.limit);
                 let is_behind = |snapshot: &NamedSnapshot| after.as_ref().is_none_or(|after| snapshot.name > *after);
                 let all = self.snapshots(directory, is_behind).await?;
                 let end = all.len() <= limit as usize;
@@ -244,15 +261,17 @@ impl Meta {
                     })
                 };
                 let entries = all.into_iter().take(limit as usize).map(entry).collect::<Result<_, _>>()?;
-                Ok(Response::Directory(DirectoryPage { entries, end }))
+                Ok(query.respond(Partial::whole(DirectoryPage { entries, end })))
             }
-            Request::ListXattr { .. } => Ok(Response::Xattrs(Vec::new())),
+            Query::ListXattr(query) => Ok(query.respond(Vec::new())),
             // Without the directory's ACL, its mode would grant the mask to the whole owning group.
-            Request::GetXattr { name, .. } if name.as_bytes() == ACCESS_XATTR => {
-                self.getxattr(directory, &name).await.map(Response::Bytes)
+            Query::GetXattr(query) if query.name.as_bytes() == ACCESS_XATTR => {
+                Ok(query.respond(self.getxattr(directory, &query.name).await?))
             }
-            Request::GetXattr { .. } => Err(FsError::user(Errno::ENODATA)),
-            _ => Err(FsError::bug(format!("directory {own} of snapshots was taken for a file"))),
+            Query::GetXattr(_) => Err(FsError::user(Errno::ENODATA)),
+            Query::ReadContent(_) | Query::ReadLink(_) => {
+                Err(FsError::bug(format!("directory {own} of snapshots was taken for a file")))
+            }
         }
     }
 
@@ -274,10 +293,7 @@ impl Meta {
 
     /// The snapshots that were made of these directories, or of all if none is named, by directory and name.
     pub async fn snapshots_of_directories(&self, of: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
-        match self.read_now(ROOT_SLOT, Request::Snapshots { of }).await? {
-            Response::Snapshots(all) => Ok(all),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ROOT_SLOT, ListSnapshots { of }).await
     }
 
     /// Those of the `wanted` snapshots that show a directory, by name: its own, and those of the directories in which it was then.
@@ -338,12 +354,10 @@ impl Meta {
             if at == InodeId::ROOT {
                 return Ok(false);
             }
-            let request = Box::new(Request::Parent { inode: at });
-            at = match self.read_now(at.slot(), Request::Past { generation, request }).await {
-                Ok(Response::Attr(parent)) => parent.inode,
-                Ok(Response::Elsewhere(parent)) => parent,
+            at = match self.ask(at.slot(), ReadParent.in_snapshot(generation, at)).await {
+                Ok(parent) => parent.id(),
                 Err(error) if matches!(error.errno, Errno::ENOENT | Errno::ESTALE) => return Ok(false),
-                other => return Err(unexpected(&other?)),
+                Err(error) => return Err(error),
             };
         }
         Ok(true)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use pando_types::request::{Request, Response};
+use pando_types::request::ReadShardMap;
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{FsError, Generation};
 
@@ -20,13 +20,11 @@ impl Inner {
             return Ok(first);
         }
         let asked = seeds.iter().map(|seed| async move {
-            let mut message = self.message(Request::ShardMap);
+            let mut message = self.message(ReadShardMap);
             // To another cluster this one's generations say nothing.
             (message.cluster, message.generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
-            match self.router.pool().call(seed, &message, ANSWER_TIME_MAX).await.ok()?.result {
-                Ok(Response::ShardMap(map)) => Some((seed.as_str(), map)),
-                _ => None,
-            }
+            let answer = self.router.pool().call(seed, &message, ANSWER_TIME_MAX).await.ok()?;
+            Some((seed.as_str(), answer.answer_to::<ReadShardMap>().ok()?))
         });
         let told: Vec<(&str, ShardMap)> = join_all(asked).await.into_iter().flatten().collect();
         choose(first, &told)

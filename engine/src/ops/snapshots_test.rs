@@ -2,6 +2,7 @@
 
 use pando_types::command::RenameMode;
 use pando_types::intent::IntentId;
+use pando_types::request::{InodeRef, Located};
 use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId, Snapshot, Snapshots};
 
 use crate::harness::{ROOT, SHARD, World, name};
@@ -25,7 +26,7 @@ fn taken(world: &mut World, directories: &[InodeId]) -> Generation {
 
 fn lookup(view: &impl View, world: &World, text: &str) -> Option<InodeId> {
     match read::lookup(view, world.engine.slots(), ROOT, &name(text)).ok()? {
-        read::Found::Here(attr) => Some(attr.inode),
+        Located::Inode(InodeRef::Here(attr)) => Some(attr.inode),
         other => panic!("{other:?}"),
     }
 }

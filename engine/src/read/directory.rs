@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use pando_types::fragments::{Cut, MovedName};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
-use pando_types::request::{DirectoryEntry, DirectoryPage};
-use pando_types::{Attr, Errno, FileKind, FileName, Fragments, InodeId};
+use pando_types::request::{DirectoryEntry, DirectoryPage, InodeRef, Located};
+use pando_types::{Errno, FileKind, FileName, InodeId};
 
 use super::inode::{head, map};
 use crate::error::{Corrupt, ReadError};
@@ -15,36 +15,25 @@ use crate::keys::slots::Slots;
 use crate::keys::{PREFIX_BYTES, after};
 use crate::kv::View;
 
-/// What is found of an inode.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
-    /// It is of this shard.
-    Here(Attr),
-    /// It has to be asked for by itself: it is of another shard, or a fragmented directory.
-    Elsewhere(InodeId),
-    /// The name lives in a fragment of its directory, if it does.
-    Fragmented(Fragments),
-}
-
 /// What a name means. An absent name is ENOENT, also under what is no directory.
-pub fn lookup(view: &impl View, slots: &Slots, parent: InodeId, name: &FileName) -> Result<Found, ReadError> {
+pub fn lookup(view: &impl View, slots: &Slots, parent: InodeId, name: &FileName) -> Result<Located, ReadError> {
     let Some(value) = view.get(&dentry::key(parent, name))? else {
         let map = map(view, parent)?.filter(|map| map.moved.covers(name));
-        return map.map(Found::Fragmented).ok_or_else(|| Errno::ENOENT.into());
+        return map.map(Located::Fragmented).ok_or_else(|| Errno::ENOENT.into());
     };
     let child = Dentry::decode(&value)?.inode;
     match find(view, slots, child) {
         Err(ReadError::Refused(_)) => Err(dangling(parent, name, child).into()),
-        result => result,
+        result => result.map(Located::Inode),
     }
 }
 
-fn find(view: &impl View, slots: &Slots, inode: InodeId) -> Result<Found, ReadError> {
+fn find(view: &impl View, slots: &Slots, inode: InodeId) -> Result<InodeRef, ReadError> {
     if !slots.has(inode.slot()) {
-        return Ok(Found::Elsewhere(inode));
+        return Ok(InodeRef::Elsewhere(inode));
     }
     let head = head(view, inode)?;
-    Ok(if head.is_fragmented() { Found::Elsewhere(inode) } else { Found::Here(head.attr(inode)) })
+    Ok(if head.is_fragmented() { InodeRef::Elsewhere(inode) } else { InodeRef::Here(head.attr(inode)) })
 }
 
 /// The directory that a name means, if it means one. Nothing is said of its state.
@@ -136,7 +125,7 @@ pub fn names_upto(view: &impl View, directory: InodeId, cut: &Cut) -> Result<Vec
 }
 
 /// The parent of a directory; the root's is itself. ENOENT, ENOTDIR.
-pub fn parent(view: &impl View, slots: &Slots, directory: InodeId) -> Result<Found, ReadError> {
+pub fn parent(view: &impl View, slots: &Slots, directory: InodeId) -> Result<InodeRef, ReadError> {
     let head = head(view, directory)?;
     if head.is_dir() { find(view, slots, head.parent) } else { Err(Errno::ENOTDIR.into()) }
 }

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use pando_engine::keys::slots::Slots;
-use pando_engine::read::{self, Found};
+use pando_engine::read;
 use pando_engine::{Kv, ReadError, View};
 use pando_types::fragments::{Cut, MovedName};
-use pando_types::request::DirectoryEntry;
+use pando_types::request::{DirectoryEntry, InodeRef, Located};
 use pando_types::{
     Attr, Command, Envelope, FileKind, FileName, Fragments, InodeId, OpId, Reply, SessionId, SlotId, Timestamp,
 };
@@ -60,11 +60,11 @@ pub fn getattr(view: &impl View, id: InodeId) -> Result<Attr, ReadError> {
     Ok(sum)
 }
 
-fn found(view: &impl View, found: Found) -> Attr {
+fn found(view: &impl View, found: Located) -> Attr {
     match found {
-        Found::Here(attr) => attr,
-        Found::Elsewhere(inode) => getattr(view, inode).unwrap(),
-        Found::Fragmented(map) => panic!("asked in the wrong place: {map:?}"),
+        Located::Inode(InodeRef::Here(attr)) => attr,
+        Located::Inode(InodeRef::Elsewhere(inode)) => getattr(view, inode).unwrap(),
+        Located::Fragmented(map) => panic!("asked in the wrong place: {map:?}"),
     }
 }
 
@@ -75,7 +75,7 @@ pub fn lookup(view: &impl View, directory: InodeId, name: &FileName) -> Option<A
 
 /// `..`
 pub fn parent(view: &impl View, directory: InodeId) -> InodeId {
-    found(view, read::parent(view, &Slots::all(), directory).unwrap()).inode
+    found(view, Located::Inode(read::parent(view, &Slots::all(), directory).unwrap())).inode
 }
 
 /// Every name in order, with attributes.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use pando_types::request::{Request, Response};
+use pando_types::request::{NodeClocks, ReadClocks};
 use pando_types::{NodeId, Timestamp};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -92,8 +92,8 @@ impl Survey {
     async fn take(here: &Replicas, wait_max: Duration) -> Survey {
         let asked = others(here).into_iter().map(|(node, address)| async move {
             let sent = Instant::now();
-            let answer = timeout(wait_max, here.nodes.ask_at(&address, Request::Time)).await;
-            let Ok(Ok(Response::Time { wall, cluster })) = answer else { return None };
+            let answer = timeout(wait_max, here.nodes.ask_at(&address, ReadClocks)).await;
+            let Ok(Ok(NodeClocks { wall, cluster })) = answer else { return None };
             // A process that was stopped finds an old answer before it notices the timeout.
             let took = sent.elapsed();
             (took <= wait_max).then_some((node, wall, cluster, sent + took / 2))

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use pando_engine::read;
 use pando_segments::{SegmentError, Store};
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
-use pando_types::request::{Request, Response};
+use pando_types::request::FindSegmentsInUse;
 use pando_types::{Command, FsError, SegmentId, ShardId, SlotId};
 use tokio::time::Instant;
 use tracing::warn;
@@ -106,10 +106,7 @@ async fn in_use(nodes: &Nodes, root: &Shard, ids: &[SegmentId]) -> Result<Vec<Se
             kept.extend(root.segments_in_use(&segments).await?);
             continue;
         }
-        match nodes.ask_shard(shard, None, Request::SegmentsInUse { shard, segments }).await? {
-            Response::Segments(segments) => kept.extend(segments),
-            other => return Err(FsError::bug(format!("a question for segments was answered with {other:?}"))),
-        }
+        kept.extend(nodes.ask_shard(shard, None, FindSegmentsInUse { shard, segments }).await?);
     }
     Ok(kept)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pando_engine::read;
 use pando_rpc::Pool;
-use pando_types::request::{Join, MountInfo, Request, Response};
+use pando_types::request::{Join, MountInfo, ReadMountInfo, ReadShardMap};
 use pando_types::shard_map::{ClusterTag, Labels, ShardMap};
 use pando_types::{ErrorKind, FsError, NodeId, ShardId};
 use tracing::{error, warn};
@@ -32,11 +32,8 @@ const FOUNDER: NodeId = NodeId(1);
 
 /// Where the cluster that is to be joined has its bytes.
 pub(crate) async fn mount_info(pool: &Pool, config: &Config) -> Result<MountInfo, ServerError> {
-    let answer = ask_leader(pool, &config.join, &Request::Mount, JOIN_PATIENCE).await;
-    match answer.map_err(|e| ServerError::Join(e.detail))? {
-        Response::Mount(mount) => Ok(mount),
-        other => Err(ServerError::Bug(format!("a question for the mount was answered with {other:?}"))),
-    }
+    let answer = ask_leader(pool, &config.join, ReadMountInfo, JOIN_PATIENCE).await;
+    answer.map_err(|e| ServerError::Join(e.detail))
 }
 
 /// Asks the cluster to let this node in; its directory gets the identity that the answer gives it.
@@ -51,12 +48,9 @@ pub(crate) async fn join(
         .ok_or_else(|| ServerError::Join(format!("{} holds no token; `pando node token` prints it", file.display())))?;
     let (labels, object_store) = (config.labels.clone(), config.object_store.clone());
     let address = address.to_owned();
-    let request = Request::Join(Join { token: token.clone(), node: None, address, labels, object_store });
-    let answer = ask_leader(pool, &config.join, &request, JOIN_PATIENCE).await;
-    let joined = match answer.map_err(|e| ServerError::Join(e.detail))? {
-        Response::Joined(joined) => joined,
-        other => return Err(ServerError::Bug(format!("a join was answered with {other:?}"))),
-    };
+    let request = Join { token: token.clone(), node: None, address, labels, object_store };
+    let answer = ask_leader(pool, &config.join, request, JOIN_PATIENCE).await;
+    let joined = answer.map_err(|e| ServerError::Join(e.detail))?;
     let identity = Identity {
         cluster: joined.mount.cluster,
         node: joined.node,
@@ -94,11 +88,8 @@ pub(super) async fn take_place(replicas: &Replicas, place: &Place) -> Result<(),
 /// For a member that has neither replicas nor a map of its own.
 async fn ask_seeds_for_map(replicas: &Replicas, place: &Place) -> Result<ShardMap, ServerError> {
     let patience = if place.seeds.is_empty() { Duration::ZERO } else { JOIN_PATIENCE };
-    let answer = replicas.nodes.ask_leader(&place.seeds, &Request::ShardMap, patience).await;
-    match answer.map_err(|e| ServerError::Join(format!("{}; name members in `join`", e.detail)))? {
-        Response::ShardMap(map) => Ok(map),
-        other => Err(ServerError::Bug(format!("a question for the map was answered with {other:?}"))),
-    }
+    let answer = replicas.nodes.ask_leader(&place.seeds, ReadShardMap, patience).await;
+    answer.map_err(|e| ServerError::Join(format!("{}; name members in `join`", e.detail)))
 }
 
 /// A node that is the whole cluster gives it its first map, or its own address of now.
@@ -136,10 +127,9 @@ pub(super) async fn announce(replicas: Arc<Replicas>, place: Place) {
             continue;
         }
         let others: Vec<String> = map.nodes.iter().map(|node| node.address.clone()).collect();
-        let request = Request::Join(this(&replicas, &address, &labels));
-        match replicas.nodes.ask_leader(&others, &request, ANNOUNCE_INTERVAL).await {
-            Ok(Response::Joined(joined)) => replicas.cluster.adopt(joined.map),
-            Ok(_) => {}
+        let request = this(&replicas, &address, &labels);
+        match replicas.nodes.ask_leader(&others, request, ANNOUNCE_INTERVAL).await {
+            Ok(joined) => replicas.cluster.adopt(joined.map),
             Err(FsError { kind: ErrorKind::User, detail, .. }) => {
                 error!(detail, "the cluster does not take this node back");
                 tokio::time::sleep(JOIN_PATIENCE).await;

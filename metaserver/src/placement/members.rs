@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pando_raft::RaftError;
-use pando_types::request::{Replica, Request, Response};
+use pando_types::request::{Replica, StartReplica, StopReplica};
 use pando_types::shard_map::ShardMap;
 use pando_types::{FsError, NodeId, RaftId, ShardId};
 use tracing::{info, warn};
@@ -123,10 +123,10 @@ async fn step(replicas: &Replicas, shard: &Shard, found: &LiveNodes) -> Result<(
 
 /// Has a node start a replica, unless it has one; returns the replica's id.
 async fn start_replica(replicas: &Replicas, shard: &Shard, node: NodeId) -> Result<RaftId, FsError> {
-    let (cluster, slots) = (replicas.cluster.id().to_owned(), shard.territory().slots.runs().to_vec());
+    let slots = shard.territory().slots.runs().to_vec();
     let voter = shard.group.voter_ids().remove(&node);
-    match replicas.nodes.ask(node, Request::StartReplica { cluster, shard: shard.id, slots, voter }).await? {
-        Response::RaftId(id) if id.node() == node => Ok(id),
+    match replicas.nodes.ask(node, StartReplica { shard: shard.id, slots, voter }).await? {
+        id if id.node() == node => Ok(id),
         _ => Err(FsError::unavailable(format!("another node answers at the address of node {node}"))),
     }
 }
@@ -153,12 +153,8 @@ pub(super) async fn stop_former(replicas: &Replicas, shard: &Shard, map: &ShardM
     for (node, held) in found {
         let former = !wanted.contains(node) && !members.contains_key(node);
         if former && held.iter().any(|replica| replica.shard == shard.id) {
-            let cluster = replicas.cluster.id().to_owned();
-            let request = Request::StopReplica { cluster, shard: shard.id, members_at };
-            log_failure(
-                replicas.nodes.ask(*node, request).await.map(|_| ()),
-                "a former member keeps its replica for now",
-            );
+            let request = StopReplica { shard: shard.id, members_at };
+            log_failure(replicas.nodes.ask(*node, request).await, "a former member keeps its replica for now");
         }
     }
 }

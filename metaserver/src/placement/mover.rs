@@ -11,7 +11,7 @@ use std::time::Duration;
 use pando_engine::keys::slots::Slots;
 use pando_engine::read;
 use pando_raft::Host;
-use pando_types::request::{Replica, Request, Response};
+use pando_types::request::{ReadShardMap, Replica};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{Command, Errno, FsError, NodeId, Reply, ShardId};
 use tokio::task::AbortHandle;
@@ -227,7 +227,7 @@ pub(crate) async fn ask_for_map(replicas: Arc<Replicas>, seeds: Vec<String>) {
         others.extend(seeds.iter().filter(|seed| !others.contains(seed)).cloned().collect::<Vec<_>>());
         let Some(address) = others.get(turn % others.len().max(1)) else { continue };
         turn += 1;
-        if let Ok(Response::ShardMap(map)) = replicas.nodes.ask_at(address, Request::ShardMap).await
+        if let Ok(map) = replicas.nodes.ask_at(address, ReadShardMap).await
             && map.cluster == ClusterTag::of(replicas.cluster.id())
         {
             // Who leads is known to the members; here it would grow old.

@@ -2,6 +2,8 @@
 
 use futures::poll;
 use pando_rpc::Handler;
+use pando_types::caller::Caller;
+use pando_types::request::{ApplyChange, ListSnapshots, Response};
 
 use super::*;
 
@@ -16,9 +18,16 @@ pub(super) async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
 /// Begins a change, lets the proposer run, and drops the handler before it is polled again.
 async fn begin_and_drop(server: &Server, client: &Client, command: Command) {
     let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
-    let request = Request::Change(client.envelope(command));
-    let message = RequestMessage { cluster, epoch: client.epoch, generation, session: client.session, request };
-    let mut handler = Box::pin(server.ground.service.handle(message));
+    let request = ApplyChange::first_try(client.envelope(command));
+    let message = RequestMessage {
+        cluster,
+        epoch: client.epoch,
+        generation,
+        session: client.session,
+        user: None,
+        request: request.into(),
+    };
+    let mut handler = Box::pin(server.ground.service.handle(Caller::of_session(client.session), message));
     assert!(poll!(&mut handler).is_pending());
     tokio::task::yield_now().await;
 }
@@ -62,7 +71,7 @@ async fn snapshot_request_runs_to_its_end_without_its_connection() {
     begin_and_drop(&server, &client, Command::CreateSnapshot { directory: InodeId::ROOT, name: name("s") }).await;
     drop(another);
     eventually("the snapshot is made", async || {
-        matches!(client.ask(Request::Snapshots { of: Vec::new() }).await, Ok(Response::Snapshots(all)) if all.len() == 1)
+        matches!(client.ask(ListSnapshots { of: Vec::new() }).await, Ok(Response::Snapshots(all)) if all.len() == 1)
     })
     .await;
     drop(here);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use pando_engine::{Engine, Kv, read};
 use pando_raft::{Host, MachineError, RaftError};
 use pando_types::NodeId;
-use pando_types::request::{Request, Response};
+use pando_types::request::ReadShardMap;
 use pando_types::shard_map::{ClusterTag, Shard, ShardMap};
 use tracing::{error, info, warn};
 
@@ -72,8 +72,7 @@ impl Ground {
             return place.last_map.clone();
         }
         if !place.seeds.is_empty()
-            && let Ok(Response::ShardMap(map)) =
-                ask_leader(&*self.pool, &place.seeds, &Request::ShardMap, ASK_TIMEOUT).await
+            && let Ok(map) = ask_leader(&*self.pool, &place.seeds, ReadShardMap, ASK_TIMEOUT).await
             && map.cluster == ClusterTag::of(&self.mount.cluster)
         {
             return Some(map);

@@ -1,6 +1,7 @@
 //! Locks of programs of several clients, through a whole server.
 
 use pando_types::locks::{Flavour, Lock, LockChange, LockReply, Owner};
+use pando_types::request::{FindBlocker, PollLockRecalls, Response};
 
 use super::*;
 
@@ -22,16 +23,17 @@ impl Client {
     }
 
     async fn recalls(&self) -> Vec<InodeId> {
-        match self.ask(Request::LockRecalls { shard: ShardId(0), session: self.session }).await {
-            Ok(Response::Wanted(files)) => files,
+        match self.ask(PollLockRecalls { shard: ShardId(0), session: self.session }).await {
+            Ok(Response::Inodes(files)) => files,
             other => panic!("{other:?}"),
         }
     }
 
     async fn wait_for(&self, inode: InodeId, lock: Lock) -> Result<Option<Lock>, Errno> {
-        let request = Request::Blocker { inode, wanted: lock, wait: true, detect: true };
+        let request = FindBlocker { inode, wanted: lock, wait: true, detect: true };
         let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, self.epoch, Generation::FIRST);
-        let message = RequestMessage { cluster, epoch, generation, session: self.session, request };
+        let message =
+            RequestMessage { cluster, epoch, generation, session: self.session, user: None, request: request.into() };
         match self.pool.call(&self.address, &message, Duration::from_secs(20)).await.unwrap().result {
             Ok(Response::Blocker(blocker)) => Ok(blocker),
             Err(error) => Err(error.errno),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pando_types::report::removal_notice;
-use pando_types::request::{Request, Response};
+use pando_types::request::ReadShardMap;
 use tracing::error;
 
 use crate::replicas::Replicas;
@@ -28,7 +28,7 @@ pub(super) async fn watch(here: Arc<Replicas>) {
         let Ok(own) = here.cluster.map() else { continue };
         let others: Vec<_> = own.nodes.iter().filter(|node| node.id != here.cluster.node).collect();
         if let Some(other) = others.get(turn % others.len().max(1))
-            && let Ok(Response::ShardMap(map)) = here.nodes.ask_at(&other.address, Request::ShardMap).await
+            && let Ok(map) = here.nodes.ask_at(&other.address, ReadShardMap).await
             && map.cluster == own.cluster
             && let Some(notice) = removal_notice(&map, here.cluster.node)
         {

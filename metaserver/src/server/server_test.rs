@@ -10,7 +10,11 @@ use pando_segments::Writer;
 use pando_types::command::{Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode};
 use pando_types::delegation::Delivery;
 use pando_types::limits::DELEGATION_TTL_MS;
-use pando_types::request::{Collected, DirectoryPage, Listener, Request, RequestMessage, Response};
+use pando_types::request::{
+    ApplyChange, CloseSession, CollectGarbage, Collected, DirectoryPage, FindSegmentsInUse, GetAttr, InodeQuery,
+    InodeRef, KeepAlive, Listener, Located, Lookup, OpenSession, Partial, PollRecalls, ReadDir, ReadMountInfo,
+    ReadShardMap, ReadStatus, Request, RequestMessage, Response, RunFsck,
+};
 use pando_types::shard_map::ClusterTag;
 use pando_types::{
     Attr, Command, Envelope, Errno, ErrorKind, Extent, FileName, Generation, InodeId, MapEpoch, OpId, Reply, SegmentId,
@@ -72,25 +76,31 @@ impl Client {
     async fn connect(address: String) -> Client {
         let (epoch, session, next) = (MapEpoch(0), SessionId(0), AtomicU64::new(1));
         let mut client = Client { address, pool: Pool::new(), epoch, session, next };
-        match client.ask(Request::ShardMap).await {
+        match client.ask(ReadShardMap).await {
             Ok(Response::ShardMap(map)) => client.epoch = map.epoch,
             other => panic!("{other:?}"),
         }
-        match client.ask(Request::OpenSession { place: 0 }).await {
+        match client.ask(OpenSession { client_key: 0 }).await {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
         client
     }
 
-    async fn ask(&self, request: Request) -> Result<Response, FsError> {
+    async fn ask(&self, request: impl Into<Request>) -> Result<Response, FsError> {
         self.ask_by(self.epoch, request).await
     }
 
-    async fn ask_by(&self, epoch: MapEpoch, request: Request) -> Result<Response, FsError> {
+    async fn ask_by(&self, epoch: MapEpoch, request: impl Into<Request>) -> Result<Response, FsError> {
         let cluster = ClusterTag::UNKNOWN;
-        let message =
-            RequestMessage { cluster, epoch, generation: Generation::FIRST, session: SessionId::LEADER, request };
+        let message = RequestMessage {
+            cluster,
+            epoch,
+            generation: Generation::FIRST,
+            session: SessionId::LEADER,
+            user: None,
+            request: request.into(),
+        };
         self.pool.call(&self.address, &message, Duration::from_secs(20)).await.unwrap().result
     }
 
@@ -100,7 +110,7 @@ impl Client {
     }
 
     async fn send(&self, envelope: Envelope) -> Result<Reply, FsError> {
-        match self.ask(Request::Change(envelope)).await? {
+        match self.ask(ApplyChange::first_try(envelope)).await? {
             Response::Reply(reply) => Ok(reply),
             other => panic!("{other:?}"),
         }
@@ -118,38 +128,38 @@ impl Client {
     }
 
     async fn lookup(&self, parent: InodeId, text: &str) -> Result<Attr, Errno> {
-        match self.ask(Request::Lookup { parent, name: name(text) }).await {
-            Ok(Response::Attr(attr)) => Ok(attr),
+        match self.ask(Lookup { name: name(text) }.of(parent)).await {
+            Ok(Response::Located(Located::Inode(InodeRef::Here(attr)))) => Ok(attr),
             Err(FsError { kind: ErrorKind::User, errno, .. }) => Err(errno),
             other => panic!("{other:?}"),
         }
     }
 
     async fn names(&self, inode: InodeId) -> Vec<String> {
-        let request = Request::ReadDir { inode, after: None, plus: true, limit: 1000 };
-        let Ok(Response::Directory(DirectoryPage { entries, end: true })) = self.ask(request).await else {
+        let request = ReadDir { after: None, plus: true, limit: 1000 }.of(inode);
+        let Ok(Response::Directory(Partial { own: DirectoryPage { entries, end: true }, fragments: None })) =
+            self.ask(request).await
+        else {
             panic!("no directory")
         };
         entries.iter().map(|e| e.name.to_string()).collect()
     }
 
     async fn collect(&self) -> Collected {
-        match self.ask(Request::Collect { shard: ShardId(0) }).await {
+        match self.ask(CollectGarbage { shard: ShardId(0) }).await {
             Ok(Response::Collected(collected)) => collected,
             other => panic!("{other:?}"),
         }
     }
 
     async fn assert_clean(&self) {
-        let Ok(Response::Fsck(report)) = self.ask(Request::Fsck { shard: ShardId(0) }).await else {
-            panic!("no report")
-        };
+        let Ok(Response::Fsck(report)) = self.ask(RunFsck { shard: ShardId(0) }).await else { panic!("no report") };
         assert_eq!(report.problems, Vec::<String>::new());
     }
 
     /// The store as a mount opens it.
     async fn store(&self) -> Store {
-        let Ok(Response::Mount(mount)) = self.ask(Request::Mount).await else { panic!("no mount info") };
+        let Ok(Response::Mount(mount)) = self.ask(ReadMountInfo).await else { panic!("no mount info") };
         store::open(mount, false).await.unwrap().0
     }
 
@@ -204,9 +214,9 @@ async fn a_create_that_was_refused_to_a_further_try_never_happens() {
     client.make(create(InodeId::ROOT, "f", NewNode::File)).await;
     let late = client.envelope(create(InodeId::ROOT, "f", NewNode::File));
     let refused = Ok(Response::Reply(Reply::Refused(Errno::EEXIST)));
-    assert_eq!(client.ask(Request::ChangeAgain(late.clone())).await, refused);
+    assert_eq!(client.ask(ApplyChange::retry(late.clone())).await, refused);
     client.change(unlink(InodeId::ROOT, "f", None)).await;
-    assert_eq!(client.ask(Request::Change(late)).await, refused, "the first try, which comes late");
+    assert_eq!(client.ask(ApplyChange::first_try(late)).await, refused, "the first try, which comes late");
     assert_eq!(client.lookup(InodeId::ROOT, "f").await, Err(Errno::ENOENT));
     server.shutdown().await.unwrap();
 }
@@ -279,11 +289,7 @@ async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     assert_eq!(client.send(mkdir).await.unwrap(), made);
     assert_eq!(client.names(dir.inode).await.len(), 51);
     client.session = session;
-    assert_eq!(
-        client.ask(Request::KeepAlive { shard: ShardId(0), session }).await,
-        Ok(Response::Done),
-        "the session lives on"
-    );
+    assert_eq!(client.ask(KeepAlive { shard: ShardId(0), session }).await, Ok(Response::Done), "the session lives on");
     client.assert_clean().await;
     server.shutdown().await.unwrap();
 }
@@ -348,20 +354,20 @@ async fn a_silent_session_ends_and_lets_its_orphans_go() {
     let silent = Client::connect(alive.address.clone()).await;
     let file = silent.make(create(InodeId::ROOT, "f", NewNode::File)).await;
     assert!(matches!(silent.change(unlink(InodeId::ROOT, "f", None)).await, Reply::Unlinked { held: true, .. }));
-    let getattr = Request::GetAttr { inode: file.inode };
+    let getattr = GetAttr.of(file.inode);
     assert!(alive.ask(getattr.clone()).await.is_ok(), "kept while its session lives");
-    let keep = Request::KeepAlive { shard: ShardId(0), session: alive.session };
+    let keep = KeepAlive { shard: ShardId(0), session: alive.session };
     until(|| async {
         assert_eq!(alive.ask(keep.clone()).await, Ok(Response::Done));
         alive.ask(getattr.clone()).await.is_err()
     })
     .await;
-    let stale = silent.ask(Request::KeepAlive { shard: ShardId(0), session: silent.session }).await.unwrap_err();
+    let stale = silent.ask(KeepAlive { shard: ShardId(0), session: silent.session }).await.unwrap_err();
     assert_eq!(stale.kind, ErrorKind::Stale);
     assert_eq!(silent.change(unlink(InodeId::ROOT, "g", None)).await, Reply::Stale);
     // A session that was never opened, and one that is closed by its owner.
-    assert!(alive.ask(Request::KeepAlive { shard: ShardId(0), session: SessionId(999) }).await.is_err());
-    let close = Request::CloseSession { shard: ShardId(0), session: alive.session };
+    assert!(alive.ask(KeepAlive { shard: ShardId(0), session: SessionId(999) }).await.is_err());
+    let close = CloseSession { shard: ShardId(0), session: alive.session };
     assert_eq!(alive.ask(close).await, Ok(Response::Done));
     assert_eq!(alive.ask(keep).await.unwrap_err().kind, ErrorKind::Stale);
     Client::connect(alive.address.clone()).await.assert_clean().await;
@@ -381,7 +387,7 @@ async fn a_client_that_answers_is_waited_for_until_it_gives_its_directory_back()
     let gives_back = async {
         let begun = Instant::now();
         while begun.elapsed() < longer_than_for_the_dead {
-            let request = Request::Recalls { shard, session, listener: Listener::default(), open: Vec::new() };
+            let request = PollRecalls { shard, session, listener: Listener::default(), open: Vec::new() };
             holder.ask(request).await.unwrap();
         }
         let last = Delivery { directory: made.inode, changes: Vec::new(), last: true };
@@ -389,7 +395,7 @@ async fn a_client_that_answers_is_waited_for_until_it_gives_its_directory_back()
     };
     let looks = async {
         let begun = Instant::now();
-        let request = Request::ReadDir { inode: made.inode, after: None, plus: true, limit: 10 };
+        let request = ReadDir { after: None, plus: true, limit: 10 }.of(made.inode);
         while other.ask(request.clone()).await.is_err() {}
         assert!(begun.elapsed() >= longer_than_for_the_dead, "{:?}", begun.elapsed());
     };
@@ -410,14 +416,14 @@ async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
     let living = alive.put_segment(&store, 1).await;
     assert_eq!(alive.collect().await, Collected { objects: 3, ..Collected::default() }, "both sessions live");
 
-    let close = Request::CloseSession { shard: ShardId(0), session: dead.session };
+    let close = CloseSession { shard: ShardId(0), session: dead.session };
     assert_eq!(dead.ask(close).await, Ok(Response::Done));
     assert_eq!(alive.collect().await, Collected { leaked_segments: 1, objects: 3, ..Collected::default() });
     let mut kept = vec![committed, living];
     kept.sort();
     assert_eq!(in_store(&store).await, kept);
     let Ok(Response::Segments(in_use)) =
-        alive.ask(Request::SegmentsInUse { shard: ShardId(0), segments: vec![committed, leaked, living] }).await
+        alive.ask(FindSegmentsInUse { shard: ShardId(0), segments: vec![committed, leaked, living] }).await
     else {
         panic!("no answer")
     };
@@ -427,9 +433,7 @@ async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
     alive.change(unlink(InodeId::ROOT, "f", Some(file.inode))).await;
     until(|| async { in_store(&store).await == [living] }).await;
     until(|| async {
-        let Ok(Response::Fsck(report)) = alive.ask(Request::Fsck { shard: ShardId(0) }).await else {
-            panic!("no report")
-        };
+        let Ok(Response::Fsck(report)) = alive.ask(RunFsck { shard: ShardId(0) }).await else { panic!("no report") };
         (report.orphans, report.dead_segments) == (0, 0)
     })
     .await;
@@ -455,10 +459,10 @@ async fn what_a_server_missed_while_it_was_down_is_collected() {
     server.shutdown().await.unwrap();
 
     let (server, after) = start(root.path(), SHORT_TTL).await;
-    let keep = Request::KeepAlive { shard: ShardId(0), session: after.session };
+    let keep = KeepAlive { shard: ShardId(0), session: after.session };
     until(|| async {
         assert_eq!(after.ask(keep.clone()).await, Ok(Response::Done));
-        let Ok(Response::Status(status)) = after.ask(Request::Status).await else { panic!("no status") };
+        let Ok(Response::Status(status)) = after.ask(ReadStatus).await else { panic!("no status") };
         // The session that was open when the server stopped has ended, and what it held has gone.
         (status.sessions, status.totals.inodes) == (1, 1)
     })
@@ -473,8 +477,8 @@ async fn what_a_server_missed_while_it_was_down_is_collected() {
 async fn a_wrong_map_is_redirected_and_nothing_done() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
-    let change = Request::Change(client.envelope(create(InodeId::ROOT, "f", NewNode::File)));
-    for request in [change, Request::GetAttr { inode: InodeId::ROOT }] {
+    let change = ApplyChange::first_try(client.envelope(create(InodeId::ROOT, "f", NewNode::File)));
+    for request in [Request::from(change), GetAttr.of(InodeId::ROOT).into()] {
         let error = client.ask_by(MapEpoch(0), request.clone()).await.unwrap_err();
         let ErrorKind::Redirect(map) = error.kind else { panic!("{error:?}") };
         assert_eq!(map.validate(), Ok(()));
@@ -483,7 +487,7 @@ async fn a_wrong_map_is_redirected_and_nothing_done() {
     }
     assert_eq!(client.names(InodeId::ROOT).await, Vec::<String>::new());
     // The map itself is for everybody.
-    assert!(matches!(client.ask_by(MapEpoch(0), Request::ShardMap).await, Ok(Response::ShardMap(_))));
+    assert!(matches!(client.ask_by(MapEpoch(0), ReadShardMap).await, Ok(Response::ShardMap(_))));
     server.shutdown().await.unwrap();
 }
 

@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use pando_types::caller::Caller;
 use pando_types::limits::DETACHED_REQUESTS_MAX;
-use pando_types::request::{Request, RequestMessage, Response};
+use pando_types::request::{ApplyChange, FileRequest, PeerRequest, Request, RequestMessage, Response};
 use pando_types::{Command, FsError};
 use tokio::sync::Semaphore;
 
@@ -24,8 +25,9 @@ impl Default for Permits {
 
 pub(super) fn is_needed(request: &Request) -> bool {
     match request {
-        Request::StartReplica { .. } | Request::StopReplica { .. } | Request::CloseSession { .. } => true,
-        Request::Change(envelope) | Request::ChangeAgain(envelope) => {
+        Request::Peer(PeerRequest::StartReplica(_) | PeerRequest::StopReplica(_))
+        | Request::File(FileRequest::CloseSession(_)) => true,
+        Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => {
             matches!(envelope.command, Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. })
         }
         _ => false,
@@ -34,11 +36,11 @@ pub(super) fn is_needed(request: &Request) -> bool {
 
 impl Service {
     /// Answers on a task of its own.
-    pub(super) async fn answer_detached(&self, message: RequestMessage) -> Result<Response, FsError> {
+    pub(super) async fn answer_detached(&self, caller: Caller, message: RequestMessage) -> Result<Response, FsError> {
         let (service, permit) = (self.clone(), self.detached.0.clone().acquire_owned().await);
         let task = tokio::spawn(async move {
             let _permit = permit;
-            service.answer(message).await
+            service.answer(&caller, message).await
         });
         task.await.map_err(|error| match error.is_cancelled() {
             true => FsError::unavailable("the server is stopping"),

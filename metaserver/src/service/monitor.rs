@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use futures::future::{BoxFuture, try_join_all};
 use pando_metrics::{Operation, Page, SERVER, note_op_id, request_kind};
+use pando_types::caller::Caller;
 use pando_types::request::{Replica, RequestMessage, Response};
 use pando_types::{ErrorKind, FsError, ShardId};
 
@@ -15,13 +16,13 @@ use crate::room::Room;
 
 impl Service {
     /// Answers a request, and times it if it is about files.
-    pub(super) async fn answer_measured(&self, message: RequestMessage) -> Result<Response, FsError> {
-        let (kind, session) = (request_kind(&message.request), message.session);
+    pub(super) async fn answer_measured(&self, caller: &Caller, message: RequestMessage) -> Result<Response, FsError> {
+        let (kind, session) = (request_kind(&message.request), caller.session);
         let answer = std::pin::pin!(async {
             note_op_id(&message.request);
             match detached::is_needed(&message.request) {
-                true => self.answer_detached(message).await,
-                false => self.answer(message).await,
+                true => self.answer_detached(caller.clone(), message).await,
+                false => self.answer(caller, message).await,
             }
         });
         let Some(kind) = kind else { return answer.await };

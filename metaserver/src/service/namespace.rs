@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
-use pando_engine::read::Found;
 use pando_engine::{Kv, Locks, ReadError, read};
+use pando_types::caller::Caller;
 use pando_types::command::{CommandFacts, Create, NewNode};
 use pando_types::fragments::Cut;
-use pando_types::request::Response;
+use pando_types::request::{ApplyChange, Content, DirectoryPage, InodeRef, Located, Partial, ReadDir};
 use pando_types::{
-    Command, Envelope, Errno, FileKind, FileName, Fragments, FsError, InodeId, MapEpoch, OpId, Reply, SessionId,
-    ShardId, SlotId, XattrName,
+    Attr, Command, Errno, FileKind, FileName, Fragments, FsError, InodeId, MapEpoch, OpId, Reply, ShardId, SlotId,
+    XattrName,
 };
 
 use crate::intents;
@@ -22,21 +22,13 @@ use crate::replicas::Replicas;
 use crate::shard::Shard;
 use crate::snapshots;
 
-/// Which try of its client a change comes with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Try {
-    First,
-    Further,
-}
-
 /// Carries out a change, unless it can be refused without the log: at its client's first try only, since after a refusal that
 /// is not on record an earlier one that is still under way could yet take effect.
 pub(super) async fn change(
     here: &Replicas,
     epoch: MapEpoch,
-    envelope: Envelope,
-    tried: Try,
-) -> Result<Response, FsError> {
+    ApplyChange { envelope, is_retry }: ApplyChange,
+) -> Result<Reply, FsError> {
     envelope.validate()?;
     let CommandFacts { home, needs_space, .. } = envelope.command.facts();
     let session = envelope.op.session;
@@ -53,27 +45,27 @@ pub(super) async fn change(
         None => here.led(ShardId(0))?,
     };
     shard.sessions.touch(session);
-    if tried == Try::First && needs_space && here.is_short_of_room(shard.id)? {
+    if !is_retry && needs_space && here.is_short_of_room(shard.id)? {
         return Err(FsError::user(Errno::ENOSPC));
     }
     if let Command::Create(create) | Command::CreateDelegated(create) = &envelope.command {
         shard.crowds.created(create.parent, session);
     }
     if let Command::Create(create) | Command::CreateDelegated(create) = &envelope.command
-        && tried == Try::First
+        && !is_retry
     {
         let slot = create.parent.slot();
         let name_locked = |locks: &Locks| locks.is_name_locked(create.parent, &create.name);
         let known = shard.read_of(slot, name_locked, |view, slots| exists(view, slots, &shard, envelope.op, create));
         if known.await? {
-            return Ok(Response::Reply(Reply::Refused(Errno::EEXIST)));
+            return Ok(Reply::Refused(Errno::EEXIST));
         }
     }
     if let Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } = &envelope.command {
-        return snapshots::create(here, &shard, envelope).await.map(Response::Reply);
+        return snapshots::create(here, &shard, envelope).await;
     }
     if let Command::Lock { .. } = &envelope.command {
-        return locks::change(here, &shard, envelope, tried == Try::First).await.map(Response::Reply);
+        return locks::change(here, &shard, envelope, !is_retry).await;
     }
     let mut envelope = envelope;
     if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command
@@ -81,7 +73,7 @@ pub(super) async fn change(
     {
         *slot = place(here, &shard, create.parent, &create.name)?;
     }
-    intents::carry_out(here, &shard, envelope).await.map(Response::Reply)
+    intents::carry_out(here, &shard, envelope).await
 }
 
 /// See [`placement::slot_of_new_directory`]. How full the slot is need not be the newest figure.
@@ -101,7 +93,7 @@ fn exists(
     create: &Create,
 ) -> Result<bool, pando_engine::ReadError> {
     match read::lookup(view, slots, create.parent, &create.name) {
-        Ok(Found::Fragmented(_)) => Ok(false),
+        Ok(Located::Fragmented(_)) => Ok(false),
         Ok(_) => is_new(view, shard.id, op),
         Err(pando_engine::ReadError::Refused(_)) => Ok(false),
         Err(error) => Err(error),
@@ -111,59 +103,50 @@ fn exists(
 pub(super) async fn lookup(
     here: &Replicas,
     epoch: MapEpoch,
-    client: SessionId,
+    caller: &Caller,
     parent: InodeId,
     name: FileName,
-) -> Result<Response, FsError> {
+) -> Result<Located, FsError> {
     let shard = here.shard_of(epoch, parent)?;
     let locked = |locks: &Locks| locks.is_name_locked(parent, &name);
     let look = |view: &AnyView<'_>, slots: &Slots| {
-        read::refuse_held(view, parent, client)?;
+        read::refuse_held(view, parent, caller.session)?;
         let found = read::lookup(view, slots, parent, &name)?;
-        refuse_held(view, &found, client).map(|()| found)
+        if let Located::Inode(InodeRef::Here(attr)) = &found {
+            refuse_held(view, attr, caller)?;
+        }
+        Ok(found)
     };
-    shard.read_of(parent.slot(), locked, look).await.map(found)
+    shard.read_of(parent.slot(), locked, look).await
 }
 
 /// What is seen of a directory that another client fills is outdated.
-fn refuse_held(view: &AnyView<'_>, found: &Found, client: SessionId) -> Result<(), ReadError> {
-    match found {
-        Found::Here(attr) if attr.kind == FileKind::Directory => read::refuse_held(view, attr.inode, client),
+fn refuse_held(view: &AnyView<'_>, attr: &Attr, caller: &Caller) -> Result<(), ReadError> {
+    match attr.kind {
+        FileKind::Directory => read::refuse_held(view, attr.inode, caller.session),
         _ => Ok(()),
-    }
-}
-
-pub(super) fn found(found: Found) -> Response {
-    match found {
-        Found::Here(attr) => Response::Attr(attr),
-        Found::Elsewhere(inode) => Response::Elsewhere(inode),
-        Found::Fragmented(map) => Response::Fragmented { map, own: Box::new(Response::Done) },
     }
 }
 
 pub(super) async fn getattr(
     here: &Replicas,
     epoch: MapEpoch,
-    client: SessionId,
+    caller: &Caller,
     inode: InodeId,
-) -> Result<Response, FsError> {
+) -> Result<Partial<Attr>, FsError> {
     let shard = here.shard_of(epoch, inode)?;
     let locked = |locks: &Locks| locks.is_inode_locked(inode);
     let look = |view: &AnyView<'_>, _: &Slots| {
         let (attr, map) = read::getattr_and_map(view, inode)?;
-        let found = Found::Here(attr);
-        refuse_held(view, &found, client).map(|()| with_map(map, self::found(found)))
+        refuse_held(view, &attr, caller).map(|()| with_map(map, attr))
     };
     shard.read_of(inode.slot(), locked, look).await
 }
 
 /// An answer of a directory, which is not the whole answer if it is fragmented. As long as no name has moved it is, and the
 /// fragments may not be there yet.
-pub(super) fn with_map(map: Option<Fragments>, own: Response) -> Response {
-    match map.filter(|map| map.moved > Cut::Start) {
-        Some(map) => Response::Fragmented { map, own: Box::new(own) },
-        None => own,
-    }
+pub(super) fn with_map<T>(map: Option<Fragments>, own: T) -> Partial<T> {
+    Partial { own, fragments: map.filter(|map| map.moved > Cut::Start) }
 }
 
 /// What no change of several shards changes: no lock is in the way.
@@ -176,41 +159,29 @@ async fn own<T>(
     here.shard_of(epoch, inode)?.read_of(inode.slot(), |_| false, |view, _| read(view)).await
 }
 
-pub(super) async fn content(
-    here: &Replicas,
-    epoch: MapEpoch,
-    inode: InodeId,
-    offset: u64,
-) -> Result<Response, FsError> {
-    own(here, epoch, inode, |view| read::content(view, inode, offset)).await.map(Response::Content)
-}
-
-/// Which part of a directory is wanted; see [`pando_types::request::Request::ReadDir`].
-pub(super) struct Page {
-    pub after: Option<FileName>,
-    pub plus: bool,
-    pub limit: u32,
+pub(super) async fn content(here: &Replicas, epoch: MapEpoch, inode: InodeId, offset: u64) -> Result<Content, FsError> {
+    own(here, epoch, inode, |view| read::content(view, inode, offset)).await
 }
 
 pub(super) async fn readdir(
     here: &Replicas,
     epoch: MapEpoch,
-    client: SessionId,
+    caller: &Caller,
     inode: InodeId,
-    page: Page,
-) -> Result<Response, FsError> {
+    page: ReadDir,
+) -> Result<Partial<DirectoryPage>, FsError> {
     let shard = here.shard_of(epoch, inode)?;
     let locked = |locks: &Locks| locks.has_names_in(inode);
     let look = |view: &AnyView<'_>, slots: &Slots| {
-        read::refuse_held(view, inode, client)?;
+        read::refuse_held(view, inode, caller.session)?;
         let page = read::readdir(view, slots, inode, page.after.as_ref(), page.plus, page.limit)?;
-        Ok(with_map(read::map(view, inode)?, Response::Directory(page)))
+        Ok(with_map(read::map(view, inode)?, page))
     };
     shard.read_of(inode.slot(), locked, look).await
 }
 
-pub(super) async fn readlink(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<Response, FsError> {
-    own(here, epoch, inode, |view| read::readlink(view, inode)).await.map(Response::Bytes)
+pub(super) async fn readlink(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<Vec<u8>, FsError> {
+    own(here, epoch, inode, |view| read::readlink(view, inode)).await
 }
 
 pub(super) async fn getxattr(
@@ -218,16 +189,16 @@ pub(super) async fn getxattr(
     epoch: MapEpoch,
     inode: InodeId,
     name: XattrName,
-) -> Result<Response, FsError> {
-    own(here, epoch, inode, |view| read::getxattr(view, inode, &name)).await.map(Response::Bytes)
+) -> Result<Vec<u8>, FsError> {
+    own(here, epoch, inode, |view| read::getxattr(view, inode, &name)).await
 }
 
-pub(super) async fn listxattr(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<Response, FsError> {
-    own(here, epoch, inode, |view| read::listxattr(view, inode)).await.map(Response::Xattrs)
+pub(super) async fn listxattr(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<Vec<XattrName>, FsError> {
+    own(here, epoch, inode, |view| read::listxattr(view, inode)).await
 }
 
-pub(super) async fn parent(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<Response, FsError> {
+pub(super) async fn parent(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<InodeRef, FsError> {
     let shard = here.shard_of(epoch, inode)?;
     let locked = |locks: &Locks| locks.is_inode_locked(inode);
-    shard.read_of(inode.slot(), locked, |view, slots| read::parent(view, slots, inode)).await.map(found)
+    shard.read_of(inode.slot(), locked, |view, slots| read::parent(view, slots, inode)).await
 }

@@ -7,27 +7,27 @@ use pando_engine::kv::any::AnyView;
 use pando_engine::read::{self, Past};
 use pando_engine::{ReadError, View};
 use pando_types::limits::CHANGES_PER_PAGE_MAX;
-use pando_types::request::{Request, Response};
-use pando_types::{Errno, FsError, Generation, MapEpoch, ShardId};
+use pando_types::request::{ChangesPage, InodeQuery, Query, Response};
+use pando_types::{Errno, FsError, Generation, InodeId, MapEpoch, ShardId};
 
-use super::namespace::{found, with_map};
+use super::namespace::with_map;
 use crate::replicas::Replicas;
 use crate::tasks::off_workers;
 
-/// EINVAL for what is no read of a file, ESTALE if the snapshot was deleted.
+/// ESTALE if the snapshot was deleted.
 pub(super) async fn answer(
     here: &Replicas,
     epoch: MapEpoch,
     generation: Generation,
-    request: Request,
+    file: InodeId,
+    query: Query,
 ) -> Result<Response, FsError> {
-    let file = request.file().ok_or_else(|| FsError::user(Errno::EINVAL))?;
     let shard = here.shard_of(epoch, file)?;
     let id = shard.id;
     let look = |view: &AnyView<'_>, slots: &Slots| {
         let has_ended = read::generation(view, id)? > generation;
         // A directory that has grown since is long to read.
-        let read = || off_workers(|| then(&Past::new(view, generation), slots, &request));
+        let read = || off_workers(|| then(&Past::new(view, generation), slots, file, &query));
         has_ended.then(read).transpose()
     };
     let answer = shard.read_of(file.slot(), |_| false, look).await;
@@ -45,7 +45,7 @@ pub(super) async fn changed(
     shard: ShardId,
     generations: (Generation, Generation),
     behind: Option<Vec<u8>>,
-) -> Result<Response, FsError> {
+) -> Result<ChangesPage, FsError> {
     let shard = here.led(shard)?;
     let id = shard.id;
     let look = move |view: &AnyView<'_>| read::changed(view, id, generations, behind.as_deref(), CHANGES_PER_PAGE_MAX);
@@ -53,25 +53,24 @@ pub(super) async fn changed(
     if shard.territory().snapshots.have_lost(generations.0) {
         return Err(FsError::user(Errno::ESTALE));
     }
-    Ok(Response::Changed { directories, behind })
+    Ok(ChangesPage { directories, cursor: behind })
 }
 
-fn then(view: &impl View, slots: &Slots, request: &Request) -> Result<Response, ReadError> {
-    match request {
-        Request::Lookup { parent, name } => read::lookup(view, slots, *parent, name).map(found),
-        Request::GetAttr { inode } => {
-            let (attr, map) = read::getattr_and_map(view, *inode)?;
-            Ok(with_map(map, Response::Attr(attr)))
+fn then(view: &impl View, slots: &Slots, inode: InodeId, query: &Query) -> Result<Response, ReadError> {
+    Ok(match query {
+        Query::Lookup(query) => query.respond(read::lookup(view, slots, inode, &query.name)?),
+        Query::GetAttr(query) => {
+            let (attr, map) = read::getattr_and_map(view, inode)?;
+            query.respond(with_map(map, attr))
         }
-        Request::Content { inode, offset } => read::content(view, *inode, *offset).map(Response::Content),
-        Request::ReadDir { inode, after, plus, limit } => {
-            let page = read::readdir(view, slots, *inode, after.as_ref(), *plus, *limit)?;
-            Ok(with_map(read::map(view, *inode)?, Response::Directory(page)))
+        Query::ReadContent(query) => query.respond(read::content(view, inode, query.offset)?),
+        Query::ReadDir(query) => {
+            let page = read::readdir(view, slots, inode, query.after.as_ref(), query.plus, query.limit)?;
+            query.respond(with_map(read::map(view, inode)?, page))
         }
-        Request::ReadLink { inode } => read::readlink(view, *inode).map(Response::Bytes),
-        Request::GetXattr { inode, name } => read::getxattr(view, *inode, name).map(Response::Bytes),
-        Request::ListXattr { inode } => read::listxattr(view, *inode).map(Response::Xattrs),
-        Request::Parent { inode } => read::parent(view, slots, *inode).map(found),
-        _ => Err(Errno::EINVAL.into()),
-    }
+        Query::ReadLink(query) => query.respond(read::readlink(view, inode)?),
+        Query::GetXattr(query) => query.respond(read::getxattr(view, inode, &query.name)?),
+        Query::ListXattr(query) => query.respond(read::listxattr(view, inode)?),
+        Query::ReadParent(query) => query.respond(read::parent(view, slots, inode)?),
+    })
 }

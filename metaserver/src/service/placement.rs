@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use pando_types::limits::SHARDS_MAX;
-use pando_types::request::{Join, Joined, NodeChange, NodeStatus, Replica, Request, Response};
+use pando_types::request::{ChooseHalf, Join, Joined, NodeChange, NodeStatus, Replica, TransferShard};
 use pando_types::shard_map::{Node, ShardMap};
-use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, RaftId, ShardId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, NodeId, RaftId, ShardId, SlotId};
 use tracing::info;
 
 use crate::placement::{SPREAD_LAST, members, mover, planner};
@@ -20,7 +20,7 @@ use crate::shard::Shard;
 const TRIES: usize = 8;
 
 /// Lets a node in, or takes note that a member has moved.
-pub(crate) async fn join(here: &Replicas, join: Join) -> Result<Response, FsError> {
+pub(crate) async fn join(here: &Replicas, join: Join) -> Result<Joined, FsError> {
     if !join.token.is(&here.cluster.token) {
         return Err(refused(Errno::EACCES, "the token is not that of this cluster; `pando node token` prints it"));
     }
@@ -40,7 +40,7 @@ pub(crate) async fn join(here: &Replicas, join: Join) -> Result<Response, FsErro
     })
     .await?;
     info!(node = %id, address = join.address, "a node is a member");
-    Ok(Response::Joined(Joined { node: id, mount: here.cluster.mount.clone(), map }))
+    Ok(Joined { node: id, mount: here.cluster.mount.clone(), map })
 }
 
 /// Those whose votes count in any shard, as far as their nodes answer; asked only if a node without id comes from the address
@@ -94,7 +94,7 @@ fn admit(map: &mut ShardMap, join: &Join, voters: &[NodeId]) -> Result<(NodeId, 
 }
 
 /// Drains a node, takes that back, or removes it.
-pub(super) async fn change_node(here: &Replicas, id: NodeId, change: NodeChange) -> Result<Response, FsError> {
+pub(super) async fn change_node(here: &Replicas, id: NodeId, change: NodeChange) -> Result<(), FsError> {
     let root = here.led(ShardId(0))?;
     if change == NodeChange::Remove {
         let map = here.cluster.map()?;
@@ -125,7 +125,7 @@ pub(super) async fn change_node(here: &Replicas, id: NodeId, change: NodeChange)
         }
     })
     .await?;
-    Ok(Response::Done)
+    Ok(())
 }
 
 fn remove(map: &mut ShardMap, id: NodeId) -> Result<(), FsError> {
@@ -146,7 +146,7 @@ fn only_replica(node: NodeId, shard: ShardId) -> FsError {
 }
 
 /// Hands leadership of a shard to another node.
-pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Result<Response, FsError> {
+pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Result<(), FsError> {
     let shard = match here.led(shard) {
         Ok(led) => led,
         Err(error) if shard == ShardId(0) || here.cluster.map()?.shard(shard).is_none() => return Err(error),
@@ -154,7 +154,7 @@ pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Res
         Err(_) => {
             // Clients route this request by shard 0, so a redirect must name that shard's leader.
             here.led(ShardId(0))?;
-            return here.ask_shard(shard, Request::TransferShard { shard, to }).await;
+            return here.ask_shard(shard, TransferShard { shard, to }).await;
         }
     };
     if !shard.group.members().contains_key(&to) {
@@ -166,21 +166,18 @@ pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Res
         return Err(refused(Errno::EAGAIN, &why));
     }
     shard.group.transfer(to).await.map_err(|e| FsError::unavailable(e.to_string()))?;
-    Ok(Response::Done)
+    Ok(())
 }
 
 /// Writes into the map that a shard hands about half of what it has to a new one; its leader sees to it.
-pub(crate) async fn split(here: &Replicas, shard: ShardId) -> Result<Response, FsError> {
+pub(crate) async fn split(here: &Replicas, shard: ShardId) -> Result<ShardMap, FsError> {
     let root = here.led(ShardId(0))?;
     if here.cluster.map()?.shard(shard).is_none() {
         return Err(unknown_shard(shard));
     }
-    let half = match here.led(shard) {
+    let slots = match here.led(shard) {
         Ok(_) => half_of(here, shard).await?,
-        Err(_) => here.ask_shard(shard, Request::HalfOf { shard }).await?,
-    };
-    let Response::Slots(slots) = half else {
-        return Err(FsError::bug("a question for slots was answered with something else"));
+        Err(_) => here.ask_shard(shard, ChooseHalf { shard }).await?,
     };
     let map = change_map(here, &root, |map| {
         let whole = || refused(Errno::EINVAL, &format!("shard {shard} has nothing that it could hand over"));
@@ -191,11 +188,11 @@ pub(crate) async fn split(here: &Replicas, shard: ShardId) -> Result<Response, F
     });
     let map = map.await?;
     info!(%shard, "a shard is split");
-    Ok(Response::ShardMap(map))
+    Ok(map)
 }
 
 /// A directory that will be too much for one shard is spread before it is.
-pub(super) fn fragment(here: &Replicas, directory: InodeId) -> Result<Response, FsError> {
+pub(super) fn fragment(here: &Replicas, directory: InodeId) -> Result<(), FsError> {
     let map = here.cluster.map()?;
     if map.shards.len() < 2 {
         let why = "there is one shard, over which nothing can be spread; `pando shard split 0` makes another";
@@ -203,22 +200,17 @@ pub(super) fn fragment(here: &Replicas, directory: InodeId) -> Result<Response, 
     }
     let shard = map.shard_of(directory.slot()).ok_or_else(|| FsError::bug("the shard map has a gap"))?;
     here.led(shard.id)?.crowds.is_large(directory);
-    Ok(Response::Done)
+    Ok(())
 }
 
-pub(super) async fn half_of(here: &Replicas, shard: ShardId) -> Result<Response, FsError> {
+pub(super) async fn half_of(here: &Replicas, shard: ShardId) -> Result<Vec<(SlotId, SlotId)>, FsError> {
     let shard = here.led(shard)?;
     let half = shard.read(|view| pando_engine::read::half(view, shard.id, SPREAD_LAST)).await?;
-    Ok(Response::Slots(half.runs().to_vec()))
+    Ok(half.runs().to_vec())
 }
 
 /// Writes into the map that a replica is elsewhere; the shard's leader sees to it.
-pub(super) async fn move_replica(
-    here: &Replicas,
-    shard: ShardId,
-    from: NodeId,
-    to: NodeId,
-) -> Result<Response, FsError> {
+pub(super) async fn move_replica(here: &Replicas, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), FsError> {
     let root = here.led(ShardId(0))?;
     change_map(here, &root, |map| {
         let fit = map.node(to).is_some_and(|node| !node.draining);
@@ -242,7 +234,7 @@ pub(super) async fn move_replica(
         Ok(true)
     })
     .await?;
-    Ok(Response::Done)
+    Ok(())
 }
 
 fn unknown_shard(shard: ShardId) -> FsError {

@@ -3,10 +3,12 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use pando_types::caller::Caller;
 use pando_types::limits::FRAME_BYTES_MAX;
-use pando_types::request::{Request, Response};
-use pando_types::shard_map::ClusterTag;
-use pando_types::{Errno, ErrorKind, FsError, Generation, InodeId, MapEpoch, SessionId, ShardId};
+use pando_types::request::{
+    FileRequest, FindSegmentsInUse, GetAttr, InodeQuery, InodeRead, KeepAlive, Query, Request, Response,
+};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 
 use super::*;
 use crate::{Access, Handler, Rates, Server};
@@ -18,18 +20,24 @@ struct Echo {
 }
 
 impl Handler for Echo {
-    async fn handle(&self, request: RequestMessage) -> ResponseMessage {
+    async fn handle(&self, _: Caller, request: RequestMessage) -> ResponseMessage {
         self.handled.fetch_add(1, Ordering::SeqCst);
         let result = match request.request {
-            Request::GetAttr { inode: InodeId(1) } => Ok(Response::Done),
-            Request::GetAttr { inode: InodeId(2) } => {
+            Request::Read(InodeRead { inode: InodeId(1), query: Query::GetAttr(GetAttr), .. }) => Ok(Response::Done),
+            Request::Read(InodeRead { inode: InodeId(2), query: Query::GetAttr(GetAttr), .. }) => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 Ok(Response::Session(SessionId(2)))
             }
-            Request::GetAttr { inode: InodeId(3) } => std::future::pending().await,
-            Request::GetAttr { inode: InodeId(4) } => panic!("a defect in a handler"),
-            Request::GetAttr { inode: InodeId(5) } => Ok(Response::Bytes(vec![0; FRAME_BYTES_MAX])),
-            Request::KeepAlive { session, .. } => {
+            Request::Read(InodeRead { inode: InodeId(3), query: Query::GetAttr(GetAttr), .. }) => {
+                std::future::pending().await
+            }
+            Request::Read(InodeRead { inode: InodeId(4), query: Query::GetAttr(GetAttr), .. }) => {
+                panic!("a defect in a handler")
+            }
+            Request::Read(InodeRead { inode: InodeId(5), query: Query::GetAttr(GetAttr), .. }) => {
+                Ok(Response::Bytes(vec![0; FRAME_BYTES_MAX]))
+            }
+            Request::File(FileRequest::KeepAlive(KeepAlive { session, .. })) => {
                 if session.0.is_multiple_of(3) {
                     tokio::time::sleep(Duration::from_millis(session.0 % 7)).await;
                 }
@@ -41,18 +49,8 @@ impl Handler for Echo {
     }
 }
 
-fn message(request: Request) -> RequestMessage {
-    RequestMessage {
-        cluster: ClusterTag::UNKNOWN,
-        epoch: MapEpoch(1),
-        generation: Generation::FIRST,
-        session: SessionId::LEADER,
-        request,
-    }
-}
-
 fn ask(inode: u64) -> RequestMessage {
-    message(Request::GetAttr { inode: InodeId(inode) })
+    RequestMessage::unrouted(GetAttr.of(InodeId(inode)))
 }
 
 async fn start() -> (Server, Arc<Echo>, String) {
@@ -73,7 +71,7 @@ async fn answers_find_their_callers_whatever_their_order() {
         let (pool, address) = (pool.clone(), address.clone());
         tokio::spawn(async move {
             let answer = pool
-                .call(&address, &message(Request::KeepAlive { shard: ShardId(0), session: SessionId(n) }), LONG)
+                .call(&address, &RequestMessage::unrouted(KeepAlive { shard: ShardId(0), session: SessionId(n) }), LONG)
                 .await
                 .unwrap();
             assert_eq!(answer.result, Ok(Response::Session(SessionId(n))));
@@ -92,9 +90,12 @@ async fn a_large_request_and_answer_pass_and_a_larger_one_is_refused() {
     let answer = pool.call(&address, &ask(5), LONG).await.unwrap();
     assert!(matches!(answer.result, Err(FsError { kind: ErrorKind::Bug, .. })), "the answer does not fit");
     let segments = vec![pando_types::SegmentId { session: SessionId(u64::MAX), sequence: u64::MAX }; 350_000];
-    let large = message(Request::SegmentsInUse { shard: ShardId(0), segments: segments.clone() });
+    let large = RequestMessage::unrouted(FindSegmentsInUse { shard: ShardId(0), segments: segments.clone() });
     assert_eq!(pool.call(&address, &large, LONG).await.unwrap().result, Err(FsError::user(Errno::ENOSYS)));
-    let larger = message(Request::SegmentsInUse { shard: ShardId(0), segments: [segments.clone(), segments].concat() });
+    let larger = RequestMessage::unrouted(FindSegmentsInUse {
+        shard: ShardId(0),
+        segments: [segments.clone(), segments].concat(),
+    });
     assert!(matches!(pool.call(&address, &larger, LONG).await, Err(RpcError::TooLarge { .. })));
     assert_eq!(
         pool.call(&address, &ask(1), LONG).await.unwrap().result,
@@ -309,7 +310,7 @@ async fn faults_are_errors_and_never_wrong_answers() {
     let calls = (0..500u64).map(|n| {
         let (pool, address) = (pool.clone(), address.clone());
         tokio::spawn(async move {
-            let request = message(Request::KeepAlive { shard: ShardId(0), session: SessionId(n) });
+            let request = RequestMessage::unrouted(KeepAlive { shard: ShardId(0), session: SessionId(n) });
             for _ in 0..100 {
                 if let Ok(answer) = pool.call(&address, &request, Duration::from_millis(200)).await {
                     assert_eq!(answer.result, Ok(Response::Session(SessionId(n))));

@@ -3,9 +3,12 @@
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, SystemTime};
 
-use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
-use pando_types::shard_map::ClusterTag;
-use pando_types::{Errno, FsError, Generation, InodeId, MapEpoch, SegmentId, SessionId, ShardId};
+use pando_types::caller::Caller;
+use pando_types::request::{
+    FindSegmentsInUse, GetAttr, InodeQuery, InodeRead, ListSchedules, PeerRequest, Query, ReadClocks, ReadMountInfo,
+    Request, RequestMessage, Response, ResponseMessage, RunFsck,
+};
+use pando_types::{Errno, FsError, InodeId, SegmentId, SessionId, ShardId};
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 
@@ -15,35 +18,21 @@ use crate::{Access, Handler, Pool, RpcError, Server};
 const LONG: Duration = Duration::from_secs(20);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Does whatever it is asked; deals with nodes alone when the map is asked for, with operators for the status.
+/// Grants every request.
 struct Yes;
 
 impl Handler for Yes {
-    async fn handle(&self, message: RequestMessage) -> ResponseMessage {
+    async fn handle(&self, _: Caller, message: RequestMessage) -> ResponseMessage {
         let answer = match message.request {
-            Request::SegmentsInUse { segments, .. } => Response::Segments(segments),
-            Request::GetAttr { inode } => Response::Session(SessionId(inode.0)),
+            Request::Peer(PeerRequest::FindSegmentsInUse(FindSegmentsInUse { segments, .. })) => {
+                Response::Segments(segments)
+            }
+            Request::Read(InodeRead { inode, query: Query::GetAttr(GetAttr), .. }) => {
+                Response::Session(SessionId(inode.0))
+            }
             _ => Response::Done,
         };
         ResponseMessage::new(Ok(answer))
-    }
-
-    fn needs(&self, message: &RequestMessage) -> Role {
-        match message.request {
-            Request::ShardMap => Role::Node,
-            Request::Status => Role::Admin,
-            _ => Role::Client,
-        }
-    }
-}
-
-fn message(request: Request) -> RequestMessage {
-    RequestMessage {
-        cluster: ClusterTag::UNKNOWN,
-        epoch: MapEpoch(1),
-        generation: Generation::FIRST,
-        session: SessionId::LEADER,
-        request,
     }
 }
 
@@ -107,8 +96,12 @@ async fn serve(access: Access) -> (Server, String) {
     (server, address)
 }
 
-async fn ask(tls: Option<Tls>, address: &str, request: Request) -> Result<Result<Response, FsError>, RpcError> {
-    Pool::new().with_tls(tls).call(address, &message(request), LONG).await.map(|answer| answer.result)
+async fn ask(
+    tls: Option<Tls>,
+    address: &str,
+    request: impl Into<Request>,
+) -> Result<Result<Response, FsError>, RpcError> {
+    Pool::new().with_tls(tls).call(address, &RequestMessage::unrouted(request), LONG).await.map(|answer| answer.result)
 }
 
 #[tokio::test]
@@ -123,7 +116,10 @@ async fn a_certificate_says_what_its_holder_may_ask() {
     ] {
         let tls = ca.tls("other", says(role));
         assert_eq!(tls.role(), role);
-        for (request, may) in [Request::Mount, Request::Status, Request::ShardMap].into_iter().zip(expected) {
+        for (request, may) in [Request::from(ListSchedules), RunFsck { shard: ShardId(0) }.into(), ReadClocks.into()]
+            .into_iter()
+            .zip(expected)
+        {
             let answer = ask(Some(tls.clone()), &address, request.clone()).await.unwrap();
             match answer {
                 Ok(_) => assert!(may, "{role:?} may not ask {request:?}"),
@@ -135,7 +131,7 @@ async fn a_certificate_says_what_its_holder_may_ask() {
         }
     }
     let (_server, address) = serve(Access::Loopback).await;
-    let answer = ask(None, &address, Request::ShardMap).await.unwrap();
+    let answer = ask(None, &address, ReadClocks).await.unwrap();
     assert_eq!(answer, Ok(Response::Done), "without TLS the server's own user may do everything");
 }
 
@@ -168,7 +164,7 @@ async fn ends_that_must_not_meet_are_told_why() {
         (valid((2, 9)), node(), "its certificate is not valid yet; set the clocks"),
     ] {
         let (_server, address) = serve(listens.map_or(Access::Loopback, Access::Tls)).await;
-        let error = ask(connects, &address, Request::Mount).await.unwrap_err();
+        let error = ask(connects, &address, ReadMountInfo).await.unwrap_err();
         assert!(matches!(error, RpcError::Untrusted { .. }), "{expected:?}: {error:?}");
         assert!(error.to_string().contains(expected), "{expected:?}: {error}");
     }
@@ -179,13 +175,13 @@ async fn ends_that_must_not_meet_are_told_why() {
 async fn large_and_many_messages_pass() {
     let ca = Ca::new("ca");
     let (_server, address) = serve(Access::Tls(ca.tls("node", says(Role::Node)))).await;
-    let pool = Arc::new(Pool::new().with_tls(Some(ca.tls("client", says(Role::Client)))));
+    let pool = Arc::new(Pool::new().with_tls(Some(ca.tls("peer", says(Role::Node)))));
     let segments = vec![SegmentId { session: SessionId(u64::MAX), sequence: u64::MAX }; 300_000];
-    let large = message(Request::SegmentsInUse { shard: ShardId(0), segments: segments.clone() });
+    let large = RequestMessage::unrouted(FindSegmentsInUse { shard: ShardId(0), segments: segments.clone() });
     let calls = (0..1000u64).map(|n| {
         let (pool, address) = (pool.clone(), address.clone());
         tokio::spawn(async move {
-            let request = message(Request::GetAttr { inode: InodeId(n) });
+            let request = RequestMessage::unrouted(GetAttr.of(InodeId(n)));
             assert_eq!(pool.call(&address, &request, LONG).await.unwrap().result, Ok(Response::Session(SessionId(n))));
         })
     });
@@ -202,11 +198,11 @@ async fn new_certificates_are_taken_without_a_restart() {
     let client = ca.tls("client", says(Role::Client));
     let files = ca.files("node", Says { valid: (-9, -2), ..says(Role::Node) });
     let (_server, address) = serve(Access::Tls(Tls::read(&files).unwrap())).await;
-    assert!(ask(Some(client.clone()), &address, Request::Mount).await.is_err(), "it has expired");
+    assert!(ask(Some(client.clone()), &address, ReadMountInfo).await.is_err(), "it has expired");
     assert_eq!(ca.files("node", says(Role::Node)), files, "the new ones are written over the old");
-    assert!(ask(Some(client.clone()), &address, Request::Mount).await.is_ok());
+    assert!(ask(Some(client.clone()), &address, ReadMountInfo).await.is_ok());
     std::fs::write(&files.cert, "nonsense").unwrap();
-    assert!(ask(Some(client), &address, Request::Mount).await.is_ok(), "those of before stay in use");
+    assert!(ask(Some(client), &address, ReadMountInfo).await.is_ok(), "those of before stay in use");
 }
 
 #[test]

@@ -11,9 +11,7 @@ use pando_rpc::RpcError;
 use pando_tests::cluster::Cluster;
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, start_ready, text};
 use pando_tests::port::Port;
-use pando_types::request::{Request, RequestMessage};
-use pando_types::shard_map::ClusterTag;
-use pando_types::{Generation, MapEpoch, SessionId};
+use pando_types::request::{ReadMountInfo, RequestMessage};
 use tokio::runtime::Runtime;
 
 pub const ALICE: u32 = 1000;
@@ -153,8 +151,7 @@ fn client_refuses_another_users_server_at_a_known_address() {
         return;
     }
     let (port, pool, runtime) = (Port::free(), Pool::new(), Runtime::new().unwrap());
-    let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, MapEpoch(0), Generation::FIRST);
-    let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request: Request::Mount };
+    let message = RequestMessage::unrouted(ReadMountInfo);
     let ask_server_of = |uid| {
         let mut user = User::new(uid);
         user.serve(&format!("--listen {}", port.address())).unwrap();

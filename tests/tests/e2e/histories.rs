@@ -18,7 +18,7 @@ use pando_tests::cluster::{Cluster, number};
 use pando_tests::history::{Answer, Call, Event, File, check};
 use pando_tests::pando::{DEADLINE, plain_dir, wait_for};
 use pando_types::command::{Create, NewNode, Rename, RenameMode};
-use pando_types::request::{Request, RequestMessage, Response};
+use pando_types::request::{InodeQuery, InodeRef, Located, Lookup, RequestMessage, Response};
 use pando_types::shard_map::ClusterTag;
 use pando_types::{Errno, ErrorKind, FileName, FsError, Generation, InodeId, MapEpoch, SessionId, SlotId};
 
@@ -196,15 +196,16 @@ async fn insist(scene: Scene, address: String) -> (Vec<Event>, Vec<Instant>) {
             epoch,
             generation,
             session: SessionId::LEADER,
-            request: Request::Lookup { parent, name },
+            user: None,
+            request: Lookup { name }.of(parent).into(),
         };
         let begun = scene.now();
         let answer = pool.call(&address, &message, Duration::from_millis(500)).await.map(|answer| answer.result);
         let answer = match answer {
-            Ok(Ok(Response::Attr(attr))) => Some(Answer::Is(attr.uid)),
+            Ok(Ok(Response::Located(Located::Inode(InodeRef::Here(attr))))) => Some(Answer::Is(attr.uid)),
             Ok(Err(FsError { kind: ErrorKind::User, errno: Errno::ENOENT, .. })) => Some(Answer::Refused),
             // There is a file, whose attributes another shard knows.
-            Ok(Ok(Response::Elsewhere(_))) => None,
+            Ok(Ok(Response::Located(Located::Inode(InodeRef::Elsewhere(_))))) => None,
             Ok(Err(FsError { kind: ErrorKind::Redirect(map), .. })) => {
                 epoch = map.epoch;
                 continue;

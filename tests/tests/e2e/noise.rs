@@ -11,7 +11,7 @@ use pando_tests::cluster::Cluster;
 use pando_tests::pando::plain_dir;
 use pando_types::command::Decide;
 use pando_types::intent::IntentId;
-use pando_types::request::{Request, RequestMessage};
+use pando_types::request::{ApplyChange, RequestMessage};
 use pando_types::shard_map::ClusterTag;
 use pando_types::{Command, Envelope, Generation, MapEpoch, OpId, SessionId, ShardId, codec};
 
@@ -31,9 +31,16 @@ fn hello(cluster: &Cluster) -> [u8; 8] {
 fn nested(levels: usize) -> Vec<u8> {
     let request = |command| {
         let op = OpId { session: SessionId(1), sequence: 1 };
-        let request = Request::Change(Envelope { op, acked: 0, command });
+        let request = ApplyChange::first_try(Envelope { op, acked: 0, command });
         let (cluster, epoch, generation) = (ClusterTag(0), MapEpoch(0), Generation::FIRST);
-        codec::encode(&RequestMessage { cluster, epoch, generation, session: op.session, request })
+        codec::encode(&RequestMessage {
+            cluster,
+            epoch,
+            generation,
+            session: op.session,
+            user: None,
+            request: request.into(),
+        })
     };
     let intent = IntentId { shard: ShardId(0), term: 1, number: 1 };
     let decide = Decide { intent, facts: Vec::new(), command: Command::OpenSession };

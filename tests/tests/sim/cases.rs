@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pando_types::command::{NewNode, Rename, RenameMode};
-use pando_types::request::{NodeChange, Request, Response};
+use pando_types::request::{ChangeNode, ListReplicas, MoveReplica, NodeChange, ReadStatus, Response, TransferShard};
 use pando_types::{Command, Errno, InodeId, NodeId, Reply, ShardId};
 
 use crate::client::{Client, name};
@@ -279,7 +279,7 @@ pub async fn inode_counter_after_an_image(world: Arc<World>) {
     let new = world.join().await;
     let leader = world.leader(ShardId(0)).await;
     let from = *world.nodes().iter().find(|node| **node != leader && **node != new).unwrap();
-    world.ask_leader(ShardId(0), Request::MoveReplica { shard: ShardId(0), from, to: new }).await;
+    world.ask_leader(ShardId(0), MoveReplica { shard: ShardId(0), from, to: new }).await;
     world.settled(3).await;
     for _ in 0..20 {
         let _ = world.ask(&address(world.leader(ShardId(0)).await), transfer(new)).await;
@@ -308,12 +308,12 @@ pub async fn a_single_node_that_is_replaced(world: Arc<World>) {
     };
     in_time("each node has a shard", is_spread).await;
     world.settled(1).await;
-    let drain = Request::ChangeNode { node: first, change: NodeChange::Drain };
+    let drain = ChangeNode { node: first, change: NodeChange::Drain };
     world.ask_leader(ShardId(0), drain).await;
     let is_free = async {
         loop {
             own.step(&mut client).await;
-            let answer = world.ask_leader(ShardId(0), Request::Status).await;
+            let answer = world.ask_leader(ShardId(0), ReadStatus).await;
             let Response::Status(status) = answer else { panic!("{answer:?}") };
             if status.problems.iter().any(|problem| problem.contains("node 1 is drained")) {
                 return;
@@ -334,7 +334,7 @@ pub async fn replicas_that_come_back_after_a_split(world: Arc<World>) {
     let mut own = OwnNames::new(&mut client, 0, &ledger).await;
     for node in world.nodes() {
         for change in [NodeChange::Drain, NodeChange::Undrain] {
-            world.ask_leader(ShardId(0), Request::ChangeNode { node, change }).await;
+            world.ask_leader(ShardId(0), ChangeNode { node, change }).await;
             for _ in 0..5 {
                 own.step(&mut client).await;
             }
@@ -366,8 +366,8 @@ pub async fn split_while_a_node_is_away(world: Arc<World>) {
     scene.end().await;
 }
 
-fn transfer(to: NodeId) -> Request {
-    Request::TransferShard { shard: ShardId(0), to }
+fn transfer(to: NodeId) -> TransferShard {
+    TransferShard { shard: ShardId(0), to }
 }
 
 /// Replicas that cannot read their state when they are to apply an entry wait until they can.
@@ -381,7 +381,7 @@ pub async fn a_disk_that_cannot_read_for_a_moment(world: Arc<World>) {
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     for node in others {
-        match world.ask(&address(node), Request::Replicas).await {
+        match world.ask(&address(node), ListReplicas).await {
             Ok(Response::Replicas(held)) => assert!(held.iter().all(|replica| replica.working), "{held:?}"),
             other => panic!("{other:?}"),
         }
@@ -437,7 +437,7 @@ pub async fn full_disks_that_are_freed(world: Arc<World>) {
         // It finds out when it has something to write: perhaps only once the others have elected.
         let says_so = async {
             loop {
-                let held = world.ask(&address(node), Request::Replicas).await;
+                let held = world.ask(&address(node), ListReplicas).await;
                 match held {
                     Ok(Response::Replicas(held)) if held.iter().any(|replica| !replica.working) => return,
                     Ok(Response::Replicas(_)) => tokio::time::sleep(Duration::from_millis(100)).await,

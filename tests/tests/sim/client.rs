@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pando_metaserver::Transport;
-use pando_types::request::{Listener, Recalled, Request, RequestMessage, Response};
+use pando_types::request::{
+    Answer, ApplyChange, Ask, InodeQuery, InodeRef, JoinSession, KeepAlive, Listener, Located, Lookup, OpenSession,
+    PollLockRecalls, PollRecalls, ReadShardMap, Recalled, Request, RequestMessage, Response,
+};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{
     Command, Envelope, Errno, ErrorKind, FileName, Fragments, FsError, Generation, InodeId, MapEpoch, NodeId, OpId,
@@ -71,7 +74,7 @@ impl Client {
             sequence: 0,
             answered: VecDeque::new(),
         };
-        match client.ask(ShardId(0), None, &mut Request::OpenSession { place: 0 }).await {
+        match client.ask(ShardId(0), None, &mut OpenSession { client_key: 0 }.into()).await {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
@@ -82,8 +85,8 @@ impl Client {
     /// Whether a node vouches for the session, in either way.
     pub async fn is_kept_alive_at(&mut self, node: NodeId) -> bool {
         let (shard, session) = (ShardId(0), self.session);
-        let kept = self.ask_node(node, Request::KeepAlive { shard, session }).await.is_ok();
-        kept || self.ask_node(node, Request::LockRecalls { shard, session }).await.is_ok()
+        let kept = self.ask_node(node, KeepAlive { shard, session }).await.is_ok();
+        kept || self.ask_node(node, PollLockRecalls { shard, session }).await.is_ok()
     }
 
     /// Sends a change where it says and returns its reply; makes sure now and then that an earlier one is still answered as it was.
@@ -92,7 +95,7 @@ impl Client {
         let oldest = self.answered.front().map_or(self.sequence, |(envelope, _)| envelope.op.sequence);
         let op = OpId { session: self.session, sequence: self.sequence };
         let envelope = Envelope { op, acked: oldest, command };
-        let reply = self.carry_out(envelope.clone(), Request::Change(envelope.clone())).await;
+        let reply = self.carry_out(envelope.clone(), ApplyChange::first_try(envelope.clone())).await;
         self.world.note(&self.name, &(&envelope.command, &reply));
         // Servers refuse that without a record: a client that has such an answer has sent the change once, and never again.
         let on_record = !matches!((&envelope.command, &reply), (Command::Create(_), Reply::Refused(Errno::EEXIST)))
@@ -127,14 +130,14 @@ impl Client {
         self.wait_attached().await;
         let leader = self.world.leader(shard).await;
         self.world.net.cut(&address(leader), &self.name);
-        let answer = self.ask_node(leader, Request::Change(envelope.clone())).await;
+        let answer = self.ask_node(leader, ApplyChange::first_try(envelope.clone())).await;
         assert!(answer.is_err(), "it was lost: {answer:?}");
         self.world.crash(leader);
         self.world.net.heal();
         carried_out(op, shard).await;
-        let reply = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope.clone())).await;
+        let reply = self.carry_out(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
         self.world.note(&self.name, &(&envelope.command, &reply));
-        let again = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope)).await;
+        let again = self.carry_out(envelope.clone(), ApplyChange::retry(envelope)).await;
         assert_eq!(again, reply);
         self.world.start(leader, None).await;
         reply
@@ -158,27 +161,28 @@ impl Client {
     async fn retry_one(&mut self) {
         let at = self.random.below(self.answered.len() as u64) as usize;
         let (envelope, first) = self.answered[at].clone();
-        let again = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope.clone())).await;
+        let again = self.carry_out(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
         assert_eq!(again, first, "{}: {:?} was answered otherwise when it was sent again", self.name, envelope);
     }
 
     /// Sends every operation that the servers must still know once more.
     pub async fn retry_all(&mut self) {
         for (envelope, first) in self.answered.clone() {
-            let again = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope.clone())).await;
+            let again = self.carry_out(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
             assert_eq!(again, first, "{}: {:?} was answered otherwise when it was sent again", self.name, envelope);
         }
     }
 
     async fn join(&mut self, shard: ShardId) {
         if self.joined.insert(shard) {
-            let mut join = Request::JoinSession { shard, session: self.session };
+            let mut join = JoinSession { shard, session: self.session }.into();
             let joined = self.ask(shard, None, &mut join).await;
             assert!(joined.is_ok(), "{joined:?}");
         }
     }
 
-    async fn carry_out(&mut self, envelope: Envelope, mut request: Request) -> Reply {
+    async fn carry_out(&mut self, envelope: Envelope, request: ApplyChange) -> Reply {
+        let mut request = request.into();
         let home = envelope.command.facts().home.first().unwrap_or(InodeId::ROOT);
         loop {
             let shard = self.map.shard_of(home.slot()).expect("a map has no gaps").id;
@@ -198,11 +202,12 @@ impl Client {
     }
 
     /// A read of what is of this inode's shard; refusals are for the caller.
-    pub async fn read(&mut self, of: InodeId, mut request: Request) -> Result<Response, Errno> {
+    pub async fn read<R: Ask>(&mut self, of: InodeId, request: R) -> Result<R::Answer, Errno> {
+        let mut request = request.into();
         loop {
             let shard = self.map.shard_of(of.slot()).expect("a map has no gaps").id;
             match self.ask(shard, Some(of), &mut request).await {
-                Ok(response) => return Ok(response),
+                Ok(response) => return Ok(Answer::from_response(response).unwrap()),
                 Err(FsError { kind: ErrorKind::Redirect(_), .. }) => {}
                 Err(FsError { kind: ErrorKind::User, errno, .. }) => return Err(errno),
                 Err(error) => panic!("{}: {request:?}: {error:?}", self.name),
@@ -212,9 +217,9 @@ impl Client {
 
     /// What a name means as this node tells, if it does.
     pub async fn lookup_at(&mut self, node: NodeId, parent: InodeId, text: &str) -> Option<Option<InodeId>> {
-        match self.ask_node(node, Request::Lookup { parent, name: name(text) }).await {
-            Ok(Response::Attr(attr)) => Some(Some(attr.inode)),
-            Ok(Response::Elsewhere(inode)) => Some(Some(inode)),
+        match self.ask_node(node, Lookup { name: name(text) }.of(parent)).await {
+            Ok(Response::Located(Located::Inode(InodeRef::Here(attr)))) => Some(Some(attr.inode)),
+            Ok(Response::Located(Located::Inode(InodeRef::Elsewhere(inode)))) => Some(Some(inode)),
             Err(FsError { kind: ErrorKind::User, errno: Errno::ENOENT, .. }) => Some(None),
             _ => None,
         }
@@ -229,7 +234,7 @@ impl Client {
             let replicas = self.map.shard(shard).map(|shard| shard.replicas.clone()).unwrap_or_default();
             let node = hint.take().unwrap_or_else(|| *self.random.pick(&replicas));
             let answer = self.ask_node(node, request.clone()).await;
-            request.again();
+            request.mark_as_retry();
             match answer {
                 Ok(response) => return Ok(response),
                 Err(error) => match error.kind {
@@ -251,12 +256,19 @@ impl Client {
         }
     }
 
-    async fn ask_node(&mut self, node: NodeId, request: Request) -> Result<Response, FsError> {
+    async fn ask_node(&mut self, node: NodeId, request: impl Into<Request>) -> Result<Response, FsError> {
         let Some(address) = self.map.address_of(node).map(str::to_owned) else {
             return Err(FsError::unavailable("no such node"));
         };
         let (cluster, epoch, generation) = (self.map.cluster, self.map.epoch, self.generation);
-        let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request };
+        let message = RequestMessage {
+            cluster,
+            epoch,
+            generation,
+            session: SessionId::LEADER,
+            user: None,
+            request: request.into(),
+        };
         let answer = self.wire.call(&address, &message, TRY_TIMEOUT).await?;
         self.generation = self.generation.max(answer.generation);
         answer.result
@@ -267,18 +279,18 @@ impl Client {
 async fn listen(world: Arc<World>, wire: Wire, session: SessionId) {
     let ask = async |node: NodeId, epoch, request| {
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
-        let message = RequestMessage { cluster, epoch, generation, session, request };
+        let message = RequestMessage { cluster, epoch, generation, session, user: None, request };
         wire.call(&address(node), &message, TRY_TIMEOUT).await?.result
     };
     let mut said: BTreeMap<ShardId, Listener> = BTreeMap::new();
     loop {
         for node in world.nodes() {
-            let Ok(Response::ShardMap(map)) = ask(node, MapEpoch(0), Request::ShardMap).await else { continue };
+            let Ok(Response::ShardMap(map)) = ask(node, MapEpoch(0), ReadShardMap.into()).await else { continue };
             let asked = map.shards.iter().flat_map(|shard| shard.replicas.iter().map(|node| (shard.id, *node)));
             let asked = asked.map(|(shard, node)| {
                 let listener = said.get(&shard).copied().unwrap_or_default();
-                let recalls = Request::Recalls { shard, session, listener, open: Vec::new() };
-                let answer = ask(node, map.epoch, recalls);
+                let recalls = PollRecalls { shard, session, listener, open: Vec::new() };
+                let answer = ask(node, map.epoch, recalls.into());
                 async move { (shard, listener, answer.await) }
             });
             for (shard, before, answer) in join_all(asked).await {

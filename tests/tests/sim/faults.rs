@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use pando_engine::keys::slots::Slots;
 use pando_engine::{Kv, read};
-use pando_types::request::{NodeChange, Request, Response};
+use pando_types::request::{
+    ChangeNode, FragmentDirectory, NodeChange, ReadShardMap, Response, SplitShard, TransferShard,
+};
 use pando_types::{InodeId, NodeId, ShardId};
 use tokio::time::Instant;
 
@@ -38,14 +40,14 @@ pub async fn trouble(world: &Arc<World>, time: Duration) {
             8 => world.net.heal(),
             9 => {
                 let (shard, to) = (ShardId(random.below(SHARDS_MAX as u64) as u32), *random.pick(&nodes));
-                let _ = world.ask(&address(node), Request::TransferShard { shard, to }).await;
+                let _ = world.ask(&address(node), TransferShard { shard, to }).await;
             }
             10 => split(world, node).await,
             11 if nodes.len() > 3 => {
                 let change = if random.one_in(2) { NodeChange::Drain } else { NodeChange::Undrain };
                 // Only the leader of shard 0 takes it.
                 for asked in &nodes {
-                    let changed = world.ask(&address(*asked), Request::ChangeNode { node, change }).await;
+                    let changed = world.ask(&address(*asked), ChangeNode { node, change }).await;
                     world.note(&"change", &(node, change, changed.is_ok()));
                 }
             }
@@ -79,12 +81,12 @@ fn cut(world: &World, node: NodeId) {
 }
 
 async fn split(world: &World, node: NodeId) {
-    let Ok(Response::ShardMap(map)) = world.ask(&address(node), Request::ShardMap).await else {
+    let Ok(Response::ShardMap(map)) = world.ask(&address(node), ReadShardMap).await else {
         return;
     };
     if map.shards.len() < SHARDS_MAX {
         let shard = world.random.pick(&map.shards).id;
-        let split = world.ask(&address(node), Request::SplitShard { shard }).await.map(|_| shard);
+        let split = world.ask(&address(node), SplitShard { shard }).await.map(|_| shard);
         world.note(&"split", &split.map_err(|error| error.detail));
     }
 }
@@ -99,7 +101,7 @@ async fn fragment(world: &World) {
     }
     let directory = *world.random.pick(&directories);
     for node in world.nodes() {
-        let asked = world.ask(&address(node), Request::Fragment { directory }).await;
+        let asked = world.ask(&address(node), FragmentDirectory { directory }).await;
         world.note(&"fragment", &(directory, node, asked.is_ok()));
     }
 }
@@ -142,7 +144,7 @@ pub async fn mend(world: &Arc<World>) {
         }
     }
     for node in world.nodes() {
-        world.ask_leader(ShardId(0), Request::ChangeNode { node, change: NodeChange::Undrain }).await;
+        world.ask_leader(ShardId(0), ChangeNode { node, change: NodeChange::Undrain }).await;
     }
     world.note(&"mended", &());
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pando_types::request::{DirectoryEntry, Request, Response};
+use pando_types::request::{DirectoryEntry, GetAttr, InodeQuery, Located, Lookup, Partial, ReadDir};
 use pando_types::{Attr, Command, Errno, FileName, Fragments, InodeId, Reply};
 
 use crate::client::{Client, name};
@@ -48,10 +48,9 @@ impl Client {
     pub async fn lookup(&mut self, parent: InodeId, text: &str) -> Option<InodeId> {
         loop {
             let home = self.home(parent, &name(text));
-            match self.read(home, Request::Lookup { parent: home, name: name(text) }).await {
-                Ok(Response::Attr(attr)) => return Some(attr.inode),
-                Ok(Response::Elsewhere(inode)) => return Some(inode),
-                Ok(Response::Fragmented { map, .. }) => self.learn(parent, map),
+            match self.read(home, Lookup { name: name(text) }.of(home)).await {
+                Ok(Located::Inode(found)) => return Some(found.id()),
+                Ok(Located::Fragmented(map)) => self.learn(parent, map),
                 Err(Errno::ENOENT) => return None,
                 other => panic!("lookup of {text} in {parent}: {other:?}"),
             }
@@ -60,39 +59,27 @@ impl Client {
 
     /// Attributes; those of fragments are added as far as runs look at them.
     pub async fn getattr(&mut self, inode: InodeId) -> Result<Attr, Errno> {
-        let (map, own) = match self.read(inode, Request::GetAttr { inode }).await? {
-            Response::Attr(attr) => return Ok(attr),
-            Response::Fragmented { map, own } => (map, *own),
-            other => panic!("attributes of {inode}: {other:?}"),
-        };
-        let Response::Attr(mut sum) = own else { panic!("{own:?}") };
-        for part in map.parts {
-            match self.read(part, Request::GetAttr { inode: part }).await? {
-                Response::Attr(attr) => (sum.size, sum.nlink) = (sum.size + attr.size, sum.nlink + attr.nlink - 2),
-                other => panic!("attributes of fragment {part}: {other:?}"),
-            }
+        let Partial { own: mut sum, fragments } = self.read(inode, GetAttr.of(inode)).await?;
+        for part in fragments.into_iter().flat_map(|map| map.parts) {
+            let attr = self.read(part, GetAttr.of(part)).await?.own;
+            (sum.size, sum.nlink) = (sum.size + attr.size, sum.nlink + attr.nlink - 2);
         }
         Ok(sum)
     }
 
     /// Every name in order.
     pub async fn list(&mut self, directory: InodeId) -> Result<Vec<DirectoryEntry>, Errno> {
-        let list = |inode| Request::ReadDir { inode, after: None, plus: true, limit: 1000 };
-        let (mut pages, mut parts) = (Vec::new(), Vec::new());
-        match self.read(directory, list(directory)).await? {
-            Response::Fragmented { map, own } => {
-                parts.clone_from(&map.parts);
-                self.learn(directory, map);
-                pages.push(*own);
+        let list = |inode| ReadDir { after: None, plus: true, limit: 1000 }.of(inode);
+        let Partial { own, fragments } = self.read(directory, list(directory)).await?;
+        let mut pages = vec![own];
+        if let Some(map) = fragments {
+            self.learn(directory, map.clone());
+            for part in map.parts {
+                pages.push(self.read(part, list(part)).await?.own);
             }
-            page => pages.push(page),
-        }
-        for part in parts {
-            pages.push(self.read(part, list(part)).await?);
         }
         let mut found = BTreeMap::new();
         for page in pages {
-            let Response::Directory(page) = page else { panic!("a page of {directory}: {page:?}") };
             assert!(page.end);
             found.extend(page.entries.into_iter().map(|entry| (entry.name.clone(), entry)));
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pando_types::request::{NodeChange, Request};
+use pando_types::request::{ChangeNode, NodeChange};
 use pando_types::{NodeId, ShardId};
 
 use crate::cases::Scene;
@@ -20,7 +20,7 @@ pub async fn rounds(world: &Arc<World>) {
     }
     for node in [NodeId(1), NodeId(random.between(2, 4))] {
         in_place(world).await;
-        world.ask_leader(ShardId(0), Request::ChangeNode { node, change: NodeChange::Drain }).await;
+        world.ask_leader(ShardId(0), ChangeNode { node, change: NodeChange::Drain }).await;
         faults::trouble(world, Duration::from_secs(3)).await;
         faults::mend(world).await;
     }

@@ -12,8 +12,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pando_metaserver::{Service, Transport};
 use pando_rpc::{Handler, RpcError};
+use pando_types::caller::TenantId;
 use pando_types::codec;
-use pando_types::request::{Request, RequestMessage, ResponseMessage};
+use pando_types::request::{PeerRequest, Request, RequestMessage, ResponseMessage, StatusRequest};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -95,7 +96,12 @@ impl Net {
 
     /// For a person who reads one run.
     fn trace(&self, from: &str, to: &str, what: &str, request: &Request) {
-        if self.traced && !matches!(request, Request::Raft { .. } | Request::Replicas) {
+        if self.traced
+            && !matches!(
+                request,
+                Request::Peer(PeerRequest::RaftMessage(_)) | Request::Status(StatusRequest::ListReplicas(_))
+            )
+        {
             println!("    {:.6} {from} {what} {to}: {request:?}", self.began.elapsed().as_secs_f64());
         }
     }
@@ -129,7 +135,7 @@ impl Net {
             return Some(Err(RpcError::Connect { address: to, source: io::ErrorKind::ConnectionRefused.into() }));
         };
         let message: RequestMessage = codec::decode(&body).expect("it was encoded here");
-        if repeated && let Request::Raft { .. } = message.request {
+        if repeated && let Request::Peer(PeerRequest::RaftMessage(_)) = message.request {
             let (net, endpoint, message) = (self.clone(), endpoint.clone(), message.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_micros(net.random.below(3_000_000))).await;
@@ -151,7 +157,10 @@ impl Endpoint {
     /// The encoded answer, unless the node crashes before it is given.
     async fn answer(mut self, message: RequestMessage) -> Option<Vec<u8>> {
         let service = self.service.clone();
-        let answering = tokio::spawn(async move { codec::encode(&service.handle(message).await) });
+        let answering =
+            tokio::spawn(
+                async move { codec::encode(&service.handle(message.caller(TenantId::DEFAULT), message).await) },
+            );
         let abort = answering.abort_handle();
         tokio::select! {
             biased;

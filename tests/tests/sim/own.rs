@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pando_types::command::{AttrChange, Commit, CommitContent, Create, FileCommit, NewNode, Rename, RenameMode};
-use pando_types::request::{Request, Response};
+use pando_types::request::{InodeQuery, ReadContent};
 use pando_types::{Command, Errno, FileKind, InodeId, Reply};
 
 use crate::client::{Client, name};
@@ -218,8 +218,8 @@ impl OwnNames {
             let found = (attr.kind, attr.nlink, attr.mode);
             assert_eq!(found, (thing.kind, thing.links, thing.mode), "inode {inode} of client {}", self.number);
             if thing.kind == FileKind::File {
-                let request = Request::Content { inode: *inode, offset: 0 };
-                let Ok(Response::Content(content)) = client.read(*inode, request).await else { panic!("no content") };
+                let request = ReadContent { offset: 0 }.of(*inode);
+                let Ok(content) = client.read(*inode, request).await else { panic!("no content") };
                 assert_eq!(content.inline, thing.content, "content of {inode}");
             }
         }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pando_types::command::NewNode;
-use pando_types::request::{Request, Response};
+use pando_types::request::{InodeQuery, ListSnapshots, MoveReplica, Partial, ReadDir};
 use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId};
 use tokio::time::Instant;
 
@@ -42,17 +42,17 @@ async fn take(client: &mut Client, text: &str) -> Option<Generation> {
 
 async fn snapshots(client: &mut Client) -> BTreeSet<String> {
     let of = vec![InodeId::ROOT];
-    match client.read(InodeId::ROOT, Request::Snapshots { of }).await {
-        Ok(Response::Snapshots(found)) => found.into_iter().map(|snapshot| snapshot.name.to_string()).collect(),
+    match client.read(InodeId::ROOT, ListSnapshots { of }).await {
+        Ok(found) => found.into_iter().map(|snapshot| snapshot.name.to_string()).collect(),
         other => panic!("{other:?}"),
     }
 }
 
 /// The links that a directory had at the end of a generation.
 async fn links(client: &mut Client, directory: InodeId, generation: Generation) -> Vec<usize> {
-    let request = Box::new(Request::ReadDir { inode: directory, after: None, plus: false, limit: 1000 });
-    match client.read(directory, Request::Past { generation, request }).await {
-        Ok(Response::Directory(page)) => {
+    let request = ReadDir { after: None, plus: false, limit: 1000 }.in_snapshot(generation, directory);
+    match client.read(directory, request).await {
+        Ok(Partial { own: page, fragments: None }) => {
             page.entries.iter().filter_map(|entry| entry.name.to_string().strip_prefix("link-")?.parse().ok()).collect()
         }
         other => panic!("{other:?}"),
@@ -142,7 +142,7 @@ pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
         let (first, second) = (replicas(&map, 0), replicas(&map, 1));
         let Some(from) = second.iter().find(|node| first.contains(node)).copied() else { break };
         let to = *world.nodes().iter().find(|node| !first.contains(node) && !second.contains(node)).unwrap();
-        world.ask_leader(ShardId(0), Request::MoveReplica { shard: ShardId(1), from, to }).await;
+        world.ask_leader(ShardId(0), MoveReplica { shard: ShardId(1), from, to }).await;
         world.settled(3).await;
     }
     let mut client = Client::new(&world, 0).await;

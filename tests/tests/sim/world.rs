@@ -15,9 +15,11 @@ use pando_metaserver::{Clock, Node, Parts, Place, Room, ServerError, Service, Tr
 use pando_raft::{Host, Options};
 use pando_segments::Store;
 use pando_types::hash::fnv1a;
-use pando_types::request::{Join, MountInfo, Replica, Request, RequestMessage, Response, Secret};
-use pando_types::shard_map::{ClusterTag, Labels, ShardMap};
-use pando_types::{ErrorKind, FsError, Generation, MapEpoch, NodeId, SessionId, ShardId, Timestamp};
+use pando_types::request::{
+    Join, ListReplicas, MountInfo, ReadShardMap, Replica, Request, RequestMessage, Response, Secret, SplitShard,
+};
+use pando_types::shard_map::{Labels, ShardMap};
+use pando_types::{ErrorKind, FsError, NodeId, ShardId, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -153,7 +155,7 @@ impl World {
         let (labels, object_store) = (Labels::default(), String::new());
         let next = NodeId(self.nodes().len() as u64 + 1);
         let join = Join { token: token(), node: None, address: address(next), labels, object_store };
-        match self.ask_leader(ShardId(0), Request::Join(join)).await {
+        match self.ask_leader(ShardId(0), join).await {
             Response::Joined(joined) => {
                 assert_eq!(joined.node, next);
                 self.add(next);
@@ -166,7 +168,7 @@ impl World {
 
     /// Has a shard hand half of what it has to a new one.
     pub async fn split(&self, shard: ShardId) {
-        self.ask_leader(ShardId(0), Request::SplitShard { shard }).await;
+        self.ask_leader(ShardId(0), SplitShard { shard }).await;
         self.note(&"split", &shard);
     }
 
@@ -300,14 +302,14 @@ impl World {
     }
 
     /// Asks one node, as an operator.
-    pub async fn ask(&self, address: &str, request: Request) -> Result<Response, FsError> {
-        let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, MapEpoch(0), Generation::FIRST);
-        let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request };
+    pub async fn ask(&self, address: &str, request: impl Into<Request>) -> Result<Response, FsError> {
+        let message = RequestMessage::unrouted(request);
         self.operator.call(address, &message, Duration::from_secs(5)).await?.result
     }
 
     /// Asks all nodes in turn until the leader answers.
-    pub async fn ask_leader(&self, shard: ShardId, request: Request) -> Response {
+    pub async fn ask_leader(&self, shard: ShardId, request: impl Into<Request>) -> Response {
+        let request = request.into();
         let begun = Instant::now();
         loop {
             for node in self.nodes() {
@@ -325,7 +327,7 @@ impl World {
     }
 
     pub async fn map(&self) -> ShardMap {
-        match self.ask_leader(ShardId(0), Request::ShardMap).await {
+        match self.ask_leader(ShardId(0), ReadShardMap).await {
             Response::ShardMap(map) => map,
             other => panic!("{other:?}"),
         }
@@ -354,7 +356,7 @@ impl World {
     pub async fn replicas(&self) -> BTreeMap<NodeId, Vec<Replica>> {
         let mut found = BTreeMap::new();
         for node in self.nodes() {
-            if let Ok(Response::Replicas(replicas)) = self.ask(&address(node), Request::Replicas).await {
+            if let Ok(Response::Replicas(replicas)) = self.ask(&address(node), ListReplicas).await {
                 found.insert(node, replicas);
             }
         }

@@ -1,0 +1,170 @@
+//! A client's requests other than reads of one inode: changes, sessions, recalls and snapshots.
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::{Envelope, Reply};
+use crate::epoch::Generation;
+use crate::ids::{InodeId, SessionId, ShardId};
+use crate::locks::Lock;
+use crate::snapshot::{NamedSnapshot, Schedule};
+use crate::status::Totals;
+
+request_group! {
+    /// A request that needs the role of a client.
+    File(FileRequest) {
+        ApplyChange => Reply,
+        OpenSession => SessionId,
+        JoinSession => (),
+        KeepAlive => (),
+        CloseSession => (),
+        PollRecalls => Recalled,
+        PollLockRecalls => Vec<InodeId>,
+        FindBlocker => Option<Lock>,
+        ReadTotals => Totals,
+        ListSnapshots => Vec<NamedSnapshot>,
+        ListSchedules => Vec<Schedule>,
+        ListChanges => ChangesPage,
+    }
+}
+
+/// Applies a command exactly once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApplyChange {
+    /// An earlier try may still be in progress. The server must then record even a refusal in the
+    /// log, so that the earlier try cannot take effect afterwards.
+    pub is_retry: bool,
+    pub envelope: Envelope,
+}
+
+/// Opens a session at shard 0.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenSession {
+    /// Ends the session that was opened with the same key before. 0 ends none.
+    pub client_key: u64,
+}
+
+/// Registers an open session at a further shard. The session must not have ended at any shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinSession {
+    pub shard: ShardId,
+    pub session: SessionId,
+}
+
+/// Extends a session. Fails with the kind `Stale` if the shard does not know the session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeepAlive {
+    pub shard: ShardId,
+    pub session: SessionId,
+}
+
+/// Ends a session at one shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CloseSession {
+    pub shard: ShardId,
+    pub session: SessionId,
+}
+
+/// Waits up to a second for recalls of the session's leases and delegations. The answer also renews
+/// those that are not recalled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PollRecalls {
+    pub shard: ShardId,
+    pub session: SessionId,
+    pub listener: Listener,
+    /// The files of the last [`Recalled::nameless`] that the client has open.
+    pub open: Vec<InodeId>,
+}
+
+/// Waits up to a second for files whose locks the session manages and another client wants.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PollLockRecalls {
+    pub shard: ShardId,
+    pub session: SessionId,
+}
+
+/// Finds a file lock that conflicts with `wanted`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FindBlocker {
+    pub inode: InodeId,
+    pub wanted: Lock,
+    /// Wait up to a second for the conflict to end.
+    pub wait: bool,
+    /// Fail with EDEADLK if the holder waits for the owner of `wanted`.
+    pub detect: bool,
+}
+
+/// Reads the number of inodes and bytes in a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadTotals {
+    pub shard: ShardId,
+}
+
+/// Lists snapshots by directory and name, at most [`crate::limits::SNAPSHOTS_MAX`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListSnapshots {
+    /// The directories whose snapshots are listed. Empty means all.
+    pub of: Vec<InodeId>,
+}
+
+/// Lists snapshot schedules by directory and name, at most [`crate::limits::SCHEDULES_MAX`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListSchedules;
+
+/// Lists the directories of a shard in which a name or a file changed between two generations.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListChanges {
+    pub shard: ShardId,
+    /// Changes after the end of this generation count. It must have a snapshot.
+    pub from: Generation,
+    /// Changes up to the end of this generation count.
+    pub to: Generation,
+    /// The cursor of the previous page.
+    pub cursor: Option<Vec<u8>>,
+}
+
+impl ApplyChange {
+    pub fn first_try(envelope: Envelope) -> ApplyChange {
+        ApplyChange { is_retry: false, envelope }
+    }
+
+    pub fn retry(envelope: Envelope) -> ApplyChange {
+        ApplyChange { is_retry: true, envelope }
+    }
+}
+
+/// A page of the answer to [`ListChanges`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangesPage {
+    /// Each directory once.
+    pub directories: Vec<InodeId>,
+    /// Where the next page starts. `None` on the last page.
+    pub cursor: Option<Vec<u8>>,
+}
+
+/// A client's progress through the recalls of a shard's leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Listener {
+    /// The leader's number for the client's set of leases. 0 if the client holds none.
+    pub attachment: u64,
+    /// The client has dropped the leases of all recalls up to this number.
+    pub dropped: u64,
+    /// Whether the client wants leases.
+    pub keeps: bool,
+}
+
+/// The leases and delegations that a shard's leader recalls from a client.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Recalled {
+    /// The leader's number for the client's set of leases. If it differs from the client's number,
+    /// all leases are void and the client drops its caches.
+    pub attachment: u64,
+    /// The number of the last recall. The client returns it as [`Listener::dropped`].
+    pub number: u64,
+    /// Leased directories that other clients are about to change. Together with `nameless`, at most
+    /// [`crate::limits::RECALLS_PER_ANSWER_MAX`].
+    pub leases: Vec<InodeId>,
+    /// Files that have lost their last name. The client reports which of them it has open.
+    pub nameless: Vec<InodeId>,
+    /// Delegated directories that others wait for.
+    pub delegations: Vec<InodeId>,
+}

@@ -1,0 +1,160 @@
+//! The requests that nodes send to each other.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::attr::Timestamp;
+use crate::command::{Command, Reply};
+use crate::comparison::DigestProgress;
+use crate::epoch::MapEpoch;
+use crate::ids::{NodeId, RaftId, SegmentId, ShardId, SlotId};
+use crate::intent::{IntentId, Step};
+use crate::report::NodeReport;
+use crate::shard_map::{Labels, ShardMap};
+use crate::status::MountInfo;
+
+request_group! {
+    /// A request that needs the role of a node.
+    Peer(PeerRequest) {
+        RaftMessage => Bytes,
+        Join => Joined,
+        StartReplica => RaftId,
+        StopReplica => (),
+        ChooseHalf => Vec<(SlotId, SlotId)>,
+        TakePart => Reply,
+        ReadOutcome => Vec<Step>,
+        FindSegmentsInUse => Vec<SegmentId>,
+        ContinueDigest => DigestProgress,
+        ReadNodeReport => Box<NodeReport>,
+        ReadClocks => NodeClocks,
+    }
+}
+
+/// Carries an encoded message between two replicas of a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftMessage {
+    pub shard: ShardId,
+    pub message: Bytes,
+}
+
+/// Adds a node to the cluster, or updates the address and labels of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    /// The cluster's join token.
+    pub token: Secret,
+    /// `None` for a new node.
+    pub node: Option<NodeId>,
+    /// The node's `host:port`.
+    pub address: String,
+    pub labels: Labels,
+    /// The object store in the node's configuration. Empty if it names none.
+    pub object_store: String,
+}
+
+/// Starts a replica on the receiver. The answer is the id under which it runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartReplica {
+    pub shard: ShardId,
+    /// The shard's slots: the first and the last of each range.
+    pub slots: Vec<(SlotId, SlotId)>,
+    /// The voter that the group expects on the receiver, if any.
+    pub voter: Option<RaftId>,
+}
+
+/// Stops and deletes a replica that has left its group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopReplica {
+    pub shard: ShardId,
+    /// The log index of the membership without the receiver. The receiver refuses if it belongs to
+    /// this membership or a later one, because the sender is then out of date.
+    pub members_at: u64,
+}
+
+/// Chooses ranges of slots that hold about half of a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChooseHalf {
+    pub shard: ShardId,
+}
+
+/// Applies a command of another shard's leader: a step of a cross-shard change, a move of names to
+/// a fragment, or a new set of snapshots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakePart {
+    pub shard: ShardId,
+    pub command: Command,
+}
+
+/// Asks the coordinator of a cross-shard change for the steps that a shard must apply. There are no
+/// steps if the change is aborted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadOutcome {
+    /// The asking shard.
+    pub shard: ShardId,
+    pub intent: IntentId,
+}
+
+/// Selects the segments that a file refers to, or that a live session may still commit.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FindSegmentsInUse {
+    pub shard: ShardId,
+    /// Segments of the shard's slots, at most [`crate::limits::SEGMENTS_PER_REQUEST_MAX`].
+    pub segments: Vec<SegmentId>,
+}
+
+/// Hashes the next part of the state of the receiver's replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContinueDigest {
+    pub shard: ShardId,
+    /// The log index of a [`Command::PrepareDigest`].
+    pub index: u64,
+}
+
+/// Reads the receiver's own state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadNodeReport {
+    /// The version of the sender's shard map.
+    pub epoch: MapEpoch,
+}
+
+/// Reads the receiver's clocks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadClocks;
+
+/// The answer to [`ReadClocks`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeClocks {
+    /// The clock of the node's machine.
+    pub wall: Timestamp,
+    /// The cluster's time, if the node knows it.
+    pub cluster: Option<Timestamp>,
+}
+
+/// The answer to [`Join`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joined {
+    /// The id of the node that joined.
+    pub node: NodeId,
+    pub mount: MountInfo,
+    /// The map, with the new node in it.
+    pub map: ShardMap,
+}
+
+/// Text that is never printed.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
+impl Secret {
+    /// Compares two secrets in constant time.
+    pub fn is(&self, other: &Secret) -> bool {
+        let (own, other) = (self.0.as_bytes(), other.0.as_bytes());
+        own.len() == other.len() && own.iter().zip(other).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
+    }
+}

@@ -1,0 +1,207 @@
+//! Reads of one inode, live or in a snapshot, and their answers.
+//!
+//! Invariant: a live read sees every change that was acknowledged before the read was sent.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Answer, Ask, Request, Response};
+use crate::attr::{Attr, FileKind};
+use crate::epoch::Generation;
+use crate::extent::Extent;
+use crate::fragments::Fragments;
+use crate::ids::InodeId;
+use crate::name::{FileName, XattrName};
+
+/// A query together with the inode that it is about.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodeRead<Q = Query> {
+    pub inode: InodeId,
+    /// Reads the state at the end of this generation instead of the live state.
+    pub snapshot: Option<Generation>,
+    pub query: Q,
+}
+
+/// A query that knows the type of its answer.
+pub trait InodeQuery: Into<Query> {
+    type Answer: Answer;
+
+    /// Converts the answer to this query to the wire form.
+    fn respond(&self, answer: Self::Answer) -> Response {
+        answer.into_response()
+    }
+
+    /// The request that runs this query on a live inode.
+    fn of(self, inode: InodeId) -> InodeRead<Self> {
+        InodeRead { inode, snapshot: None, query: self }
+    }
+
+    /// The request that runs this query on an inode as it was at the end of `generation`.
+    fn in_snapshot(self, generation: Generation, inode: InodeId) -> InodeRead<Self> {
+        InodeRead { inode, snapshot: Some(generation), query: self }
+    }
+}
+
+impl<Q: Into<Query>> From<InodeRead<Q>> for Request {
+    fn from(InodeRead { inode, snapshot, query }: InodeRead<Q>) -> Request {
+        Request::Read(InodeRead { inode, snapshot, query: query.into() })
+    }
+}
+
+impl<Q: InodeQuery> Ask for InodeRead<Q> {
+    type Answer = Q::Answer;
+}
+
+/// Declares [`Query`], and the answer of each query.
+macro_rules! queries {
+    ($($query:ident => $answer:ty,)*) => {
+        /// Any query about one inode.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum Query {
+            $($query($query),)*
+        }
+
+        $(impl From<$query> for Query {
+            fn from(query: $query) -> Query {
+                Query::$query(query)
+            }
+        }
+
+        impl InodeQuery for $query {
+            type Answer = $answer;
+        })*
+    };
+}
+
+queries! {
+    Lookup => Located,
+    GetAttr => Partial<Attr>,
+    ReadContent => Content,
+    ReadDir => Partial<DirectoryPage>,
+    ReadLink => Vec<u8>,
+    GetXattr => Vec<u8>,
+    ListXattr => Vec<XattrName>,
+    ReadParent => InodeRef,
+}
+
+/// Looks a name up in a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lookup {
+    pub name: FileName,
+}
+
+/// Reads the attributes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetAttr;
+
+/// Reads the attributes and a page of the extents of a regular file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadContent {
+    /// Extents that end at or before this byte are left out.
+    pub offset: u64,
+}
+
+/// Reads a page of a directory in name order, without `.` and `..`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadDir {
+    /// The page starts after this name.
+    pub after: Option<FileName>,
+    /// Whether the entries include attributes.
+    pub plus: bool,
+    /// The most entries to return, up to [`crate::limits::DIR_ENTRIES_PER_PAGE_MAX`].
+    pub limit: u32,
+}
+
+/// Reads the target of a symbolic link.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLink;
+
+/// Reads the value of an extended attribute.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetXattr {
+    pub name: XattrName,
+}
+
+/// Lists the names of the extended attributes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListXattr;
+
+/// Reads the parent (`..`) of a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadParent;
+
+/// The answer to [`Lookup`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Located {
+    Inode(InodeRef),
+    /// The directory is fragmented, and the name belongs to one of these fragments.
+    Fragmented(Fragments),
+}
+
+/// An inode that a read has led to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InodeRef {
+    /// The answering shard has all its attributes.
+    Here(Attr),
+    /// Its attributes need a [`GetAttr`]: it is in another shard, or is a fragmented directory.
+    Elsewhere(InodeId),
+}
+
+impl InodeRef {
+    pub fn id(&self) -> InodeId {
+        match self {
+            InodeRef::Here(attr) => attr.inode,
+            InodeRef::Elsewhere(inode) => *inode,
+        }
+    }
+}
+
+/// An answer that is incomplete if the inode is a fragmented directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Partial<T> {
+    /// The attributes or names that the inode itself holds.
+    pub own: T,
+    /// The fragments that hold the rest.
+    pub fragments: Option<Fragments>,
+}
+
+impl<T> Partial<T> {
+    /// An answer without fragments.
+    pub fn whole(own: T) -> Partial<T> {
+        Partial { own, fragments: None }
+    }
+}
+
+/// The location of a file's bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    /// The attributes, read atomically with the extents.
+    pub attr: Attr,
+    /// The bytes from offset 0, except where an extent covers them. Bytes in neither are zero.
+    #[serde(with = "serde_bytes")]
+    pub inline: Vec<u8>,
+    /// At most [`crate::limits::EXTENTS_PER_PAGE_MAX`], ascending, without overlap.
+    pub extents: Vec<Extent>,
+    /// There are more extents after the last.
+    pub more: bool,
+}
+
+/// A page of a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryPage {
+    /// In name order.
+    pub entries: Vec<DirectoryEntry>,
+    /// There are no names after the last entry.
+    pub end: bool,
+}
+
+/// An entry of a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryEntry {
+    pub name: FileName,
+    pub inode: InodeId,
+    pub kind: FileKind,
+    /// The attributes, if they were requested and the directory's shard has all of them.
+    pub attr: Option<Attr>,
+    /// The inode has no extended attributes, and therefore no ACL. Set only together with `attr`.
+    pub is_plain: bool,
+}

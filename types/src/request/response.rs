@@ -1,0 +1,121 @@
+//! The wire form of answers: one variant for each type of answer.
+//!
+//! Only this file handles an answer of the wrong type, which a faulty server could send.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::cluster::{Collected, FsckReport};
+use super::file::{ChangesPage, Recalled};
+use super::peer::{Joined, NodeClocks};
+use super::read::{Content, DirectoryPage, InodeRef, Located, Partial};
+use crate::attr::Attr;
+use crate::command::Reply;
+use crate::comparison::{Comparison, DigestProgress};
+use crate::error::FsError;
+use crate::ids::{InodeId, RaftId, SegmentId, SessionId, SlotId};
+use crate::intent::Step;
+use crate::locks::Lock;
+use crate::name::XattrName;
+use crate::report::{ClusterReport, NodeReport};
+use crate::shard_map::ShardMap;
+use crate::snapshot::{NamedSnapshot, Schedule};
+use crate::status::{MountInfo, Replica, Status, Totals};
+
+/// A type that answers requests.
+pub trait Answer: Sized + Send {
+    fn into_response(self) -> Response;
+
+    /// Fails with the kind `Bug` if the response has another type.
+    fn from_response(response: Response) -> Result<Self, FsError>;
+}
+
+/// Declares [`Response`], and [`Answer`] for the type of each variant.
+macro_rules! responses {
+    ($($variant:ident($answer:ty),)*) => {
+        /// Any answer.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum Response {
+            Done,
+            $($variant($answer),)*
+        }
+
+        $(impl Answer for $answer {
+            fn into_response(self) -> Response {
+                Response::$variant(self)
+            }
+
+            fn from_response(response: Response) -> Result<Self, FsError> {
+                match response {
+                    Response::$variant(answer) => Ok(answer),
+                    _ => Err(wrong_type(stringify!($variant))),
+                }
+            }
+        })*
+    };
+}
+
+responses! {
+    Reply(Reply),
+    Located(Located),
+    Inode(InodeRef),
+    Attr(Partial<Attr>),
+    Directory(Partial<DirectoryPage>),
+    Content(Content),
+    Bytes(Vec<u8>),
+    Xattrs(Vec<XattrName>),
+    Session(SessionId),
+    Recalled(Recalled),
+    Inodes(Vec<InodeId>),
+    Blocker(Option<Lock>),
+    Totals(Totals),
+    Snapshots(Vec<NamedSnapshot>),
+    Schedules(Vec<Schedule>),
+    Changes(ChangesPage),
+    ShardMap(ShardMap),
+    Mount(MountInfo),
+    Status(Status),
+    ClusterReport(Box<ClusterReport>),
+    Replicas(Vec<Replica>),
+    Staged(Vec<(SessionId, String)>),
+    Fsck(FsckReport),
+    Comparison(Comparison),
+    Collected(Collected),
+    Raft(Bytes),
+    Joined(Joined),
+    RaftId(RaftId),
+    Slots(Vec<(SlotId, SlotId)>),
+    Steps(Vec<Step>),
+    Segments(Vec<SegmentId>),
+    Digest(DigestProgress),
+    NodeReport(Box<NodeReport>),
+    Clocks(NodeClocks),
+}
+
+impl Answer for () {
+    fn into_response(self) -> Response {
+        Response::Done
+    }
+
+    fn from_response(response: Response) -> Result<(), FsError> {
+        matches!(response, Response::Done).then_some(()).ok_or_else(|| wrong_type("Done"))
+    }
+}
+
+fn wrong_type(expected: &str) -> FsError {
+    FsError::bug(format!("the answer of the metadata server is not of the type {expected}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::ErrorKind;
+
+    #[test]
+    fn answer_of_another_type_is_an_error() {
+        let response = SessionId(7).into_response();
+        assert_eq!(SessionId::from_response(response.clone()), Ok(SessionId(7)));
+        assert_eq!(Totals::from_response(response.clone()).unwrap_err().kind, ErrorKind::Bug);
+        assert_eq!(<()>::from_response(response).unwrap_err().kind, ErrorKind::Bug);
+    }
+}
