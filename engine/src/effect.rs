@@ -1,25 +1,25 @@
-//! What a leader must do after a batch was applied. Followers drop effects.
+//! Follow-up work after a batch is applied. Followers drop effects unless a variant says otherwise.
 //!
-//! Losing one is harmless: each has a read that finds the same work again ([`crate::read::free_orphans`],
-//! [`crate::read::dead_segments`], [`crate::read::sessions`]).
+//! A lost effect is harmless, because a scan finds the same work again
+//! ([`crate::read::free_orphans`], [`crate::read::dead_segments`], [`crate::read::sessions`]).
 
 use pando_types::{InodeId, SegmentId, SessionId, ShardId};
 
 /// Work for the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// Nobody holds this nameless inode: propose a `Reclaim`.
+    /// No session holds this orphan: propose a `Reclaim`.
     OrphanFree(InodeId),
     /// No file refers to this segment: delete the object, then propose `ForgetSegments`.
     SegmentDead(SegmentId),
-    /// A client has registered: watch that it keeps alive.
+    /// A client has registered: watch its keep-alives.
     SessionOpened(SessionId),
-    /// A session has ended, and whatever orphans it held are free.
+    /// A session has ended, so the orphans that it held are free.
     SessionClosed(SessionId),
-    /// Slots were handed to a new shard, whose replica every replica of this one starts.
+    /// A split has created this shard. Every node of the old shard starts a replica of it.
     Split(ShardId),
-    /// This directory is very large and still whole: propose a `Fragment`. Told again with every thousand further entries.
+    /// This directory is very large: propose a `Fragment`. Repeated after every 1024 new entries.
     DirectoryLarge(InodeId),
-    /// Every replica, not the leader alone, goes by the new shard map from now on.
+    /// The shard map has changed. Every replica loads it, not only the leader.
     ShardMapChanged,
 }

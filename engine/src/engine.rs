@@ -1,7 +1,8 @@
-//! The engine of one shard: the state between batches, and the driver of a batch.
+//! The engine of one shard: it applies batches of log entries and holds the state between them.
 //!
-//! Not here: what a command does (`ops.rs`). Invariants: one write batch per [`Engine::apply`], with the applied mark in it;
-//! after an error nothing is applied any more until the state is opened again.
+//! Not here: the commands (`ops.rs`).
+//! Invariants: [`Engine::apply`] writes one batch, which includes the applied mark. After a failed
+//! write or corruption, nothing is applied until the engine is opened again.
 
 use std::sync::Arc;
 
@@ -29,17 +30,17 @@ pub struct Engine<K: Kv> {
     halted: bool,
 }
 
-/// What a batch did.
+/// The results of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Applied {
-    /// Per entry, per command.
+    /// For each entry, the reply to each command.
     pub replies: Vec<Vec<Reply>>,
-    /// What the leader does next, in order.
+    /// In the order in which they occurred.
     pub effects: Vec<Effect>,
 }
 
 impl<K: Kv> Engine<K> {
-    /// Reads where the shard stands. Writes nothing: the root directory comes with the first entry, at that entry's time.
+    /// Loads the shard's state. Writes nothing: the first entry creates the root directory.
     pub fn open(kv: Arc<K>, shard: ShardId) -> Result<Engine<K>, EngineError> {
         let view = kv.view();
         let state = view.get(&shard::state_key(shard))?.map(|value| State::decode(&value)).transpose()?;
@@ -65,7 +66,6 @@ impl<K: Kv> Engine<K> {
         &self.kv
     }
 
-    /// Which shard this is.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
@@ -75,7 +75,7 @@ impl<K: Kv> Engine<K> {
         &self.slots
     }
 
-    /// What changes of several shards have locked here.
+    /// The locks that cross-shard changes hold in this shard.
     pub fn locks(&self) -> &Arc<Locks> {
         &self.locks
     }
@@ -85,19 +85,20 @@ impl<K: Kv> Engine<K> {
         self.state.map_or(Generation::FIRST, |state| state.generation)
     }
 
-    /// The shard's time: that of its last change.
+    /// The time of the shard's last change.
     pub fn time(&self) -> Timestamp {
         self.state.unwrap_or(State::EMPTY).time
     }
 
-    /// What the shard knows of snapshots.
+    /// The shard's copy of the list of snapshots.
     pub fn snapshots(&self) -> &Arc<Snapshots> {
         &self.snapshots
     }
 
-    /// Carries out entries in order and writes their effects and the mark as one batch. Without entries the mark alone.
-    /// After an error this engine refuses everything ([`EngineError::Halted`]), unless a record could not be read: then nothing has changed, and the
-    /// same may be tried again.
+    /// Applies entries in order and writes their changes and the mark as one batch.
+    ///
+    /// After a failed read nothing has changed, and the call may be repeated. After any other error
+    /// all further calls fail with [`EngineError::Halted`].
     pub fn apply(&mut self, mark: &[u8], entries: &[LogEntry]) -> Result<Applied, EngineError> {
         if self.halted {
             return Err(EngineError::Halted);
@@ -115,12 +116,12 @@ impl<K: Kv> Engine<K> {
         Ok(Applied { replies, effects: finished.effects })
     }
 
-    /// Whether it refuses everything.
+    /// Whether [`Engine::apply`] fails because of an earlier error.
     pub fn has_halted(&self) -> bool {
         self.halted
     }
 
-    /// What entries do, and the replies. Changes nothing.
+    /// Computes the replies and the write batch for entries, without writing.
     fn work_out(&self, mark: &[u8], entries: &[LogEntry]) -> Result<(Vec<Vec<Reply>>, Finished), EngineError> {
         let view = self.kv.view();
         let txn = Txn::new(&view, self.shard, self.state, self.slots.clone(), self.locks.clone());
@@ -140,7 +141,8 @@ impl<K: Kv> Engine<K> {
     }
 }
 
-/// What a command would be answered on this view, if it came now, by a shard with these slots and locks. Nothing changes.
+/// A dry run: the reply that a command would get on this view, with these slots and locks. It does
+/// not consider snapshots, and nothing is written.
 pub fn rehearse(
     view: &impl View,
     shard: ShardId,

@@ -1,10 +1,10 @@
-//! The engine's errors. A refused operation is a reply and not among them.
+//! The engine's errors. A refused command is a reply, not an error.
 
 use pando_types::{Errno, InodeId, SessionId};
 
 use crate::kv::KvError;
 
-/// A stored record is not what was written, or two records contradict each other.
+/// A stored record is damaged, or two records contradict each other.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("stored metadata is damaged: {0}; run `pando fsck`")]
 pub struct Corrupt(pub String);
@@ -23,18 +23,16 @@ pub enum EngineError {
     Halted,
 }
 
-/// Why a read gave nothing.
+/// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// What the system call reports.
+    /// The errno for the system call.
     #[error("refused: {0}")]
     Refused(Errno),
-    /// Only one client knows what is in the directory; it must be asked for it first.
+    /// The directory is delegated to another client; the delegation must be recalled first.
     #[error("directory {directory} is delegated to session {holder}")]
     Held {
-        /// Which directory.
         directory: InodeId,
-        /// Whose it is.
         holder: SessionId,
     },
     /// The state contradicts itself.

@@ -1,7 +1,7 @@
-//! Every invariant of a shard's whole state, checked over a view. Used by tests, simulation and `pando fsck`.
+//! Checks the invariants of a shard's state, for `pando fsck`, tests and the simulation.
 //!
-//! One pass over all keys with point reads, so that memory is a few bits per inode and a slot's segments, not the tree.
-//! It repairs nothing. It looks at the slots that the shard owns, and at its own records.
+//! It makes one pass over the shard's slots and its own records, with point reads. It needs a few
+//! bits of memory for each inode, and the segments of one slot. It repairs nothing.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -25,7 +25,7 @@ mod records;
 /// Most problems that a report lists.
 const PROBLEMS_MAX: usize = 1000;
 
-/// Checks everything. Problems are in the report; an error means that the check itself could not go on.
+/// Checks a shard. The report lists the problems; an error means that the check could not finish.
 pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
     let mut check = Check::new(view, shard);
     check.slots = crate::read::slots(view, shard)?;
@@ -52,30 +52,30 @@ pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
     Ok(check.report)
 }
 
-/// The check under way.
+/// The state of the pass.
 struct Check<'v, V: View> {
     view: &'v V,
     shard: ShardId,
     slots: Slots,
     report: FsckReport,
     state: Option<State>,
-    /// The slot that the pass is in, its next sequence and the bytes of its segments that extents refer to.
+    /// The current slot, its next inode sequence, and the referenced bytes of each of its segments.
     slot: u32,
     next: u64,
     live: BTreeMap<SegmentId, u64>,
-    /// The inode whose records the pass is in.
+    /// The inode that owns the current record, cached.
     owner: Option<(InodeId, Option<Inode>)>,
-    /// The directory that the last link was a name in, and whether it is of this shard and whole.
+    /// The last result of `has_names_here`, cached.
     parent: Option<(InodeId, bool)>,
     /// Inodes that have links, directories, and inodes whose first dentry was seen.
     linked: bits::Bits,
     directories: bits::Bits,
     named: bits::Bits,
     bytes: u64,
-    /// What the slot's usage says less what was found in it.
+    /// The current slot's usage as recorded, and as counted by the pass.
     usage: Usage,
     found: Usage,
-    /// The same of what only snapshots hold, and the inode that was counted last.
+    /// The snapshot-only usage as recorded and as counted, and the last removed inode counted.
     kept: Usage,
     found_kept: Usage,
     gone: Option<InodeId>,
@@ -112,7 +112,7 @@ impl<'v, V: View> Check<'v, V> {
         }
     }
 
-    /// Notes a broken rule.
+    /// Reports a problem unless the condition holds.
     fn expect(&mut self, holds: bool, sentence: impl FnOnce() -> String) {
         if !holds {
             self.problem(sentence());

@@ -1,7 +1,7 @@
-//! A small world for unit tests: one engine in memory, one session, time that ticks.
+//! The fixture of unit tests: one engine in memory, one session, and an advancing clock.
 //!
-//! Every command is sent twice: the second must have the same reply and change nothing. Every refusal must change nothing
-//! either. Both are checked here, so that each test of a verb tests them too.
+//! It sends every client command twice and checks that the retry gets the same reply and changes
+//! nothing. It also checks that a refusal changes nothing.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub(crate) fn dump(view: &impl View) -> Dump {
     all
 }
 
-/// The file system's part of a dump: without marks, clocks and what sessions remember.
+/// A dump without the applied mark, the shard state, sessions and stored replies.
 fn files(dump: &Dump) -> Dump {
     let bookkeeping = [KeyKind::State, KeyKind::Applied, KeyKind::Session, KeyKind::OpResult];
     dump.iter().filter(|(key, _)| !bookkeeping.contains(&split(key).unwrap().1)).cloned().collect()

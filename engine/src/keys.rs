@@ -1,10 +1,13 @@
-//! The table of record kinds and how a key is put together.
+//! The kinds of records and the layout of their keys.
 //!
-//! Key = slot (u32 BE) | kind (u8) | id (u64 BE) | rest; values begin with a version byte. Records of the shard itself lie in the
-//! slot number [`SHARD_SLOT`], which no inode has, with the shard as id; everything about a slot's files lies in the slot, so
-//! that a slot changes hands without being touched. In a slot, all inodes come before all
-//! dentries and these before extents: `ls -l` touches two runs of neighbours, and a tree's bulk (extents) lies apart.
-//! Invariants: byte values are never reused; a record's file owns its key and value and shows golden bytes.
+//! Key = slot (u32 BE) | kind (u8) | id (u64 BE) | rest. Values begin with a version byte.
+//!
+//! All records of a slot's files have the slot as prefix, so a split rewrites none of them. The
+//! shard's own records use the slot number [`SHARD_SLOT`] and the shard as id. Within a slot,
+//! inodes come before dentries and dentries before extents, so `ls -l` reads two contiguous ranges
+//! and skips the extents.
+//! Invariants: kind bytes are never reused. Each record's file defines its key and value and tests
+//! their bytes.
 
 use pando_types::{InodeId, ShardId, SlotId};
 
@@ -44,7 +47,7 @@ pub const SHARD_SLOT: u32 = u32::MAX;
 /// Bytes of a key up to and including the id.
 pub const PREFIX_BYTES: usize = 13;
 
-/// What a key's record is. 0 and 255 stay unused.
+/// The kind of a record. 0 and 255 stay unused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum KeyKind {
@@ -52,11 +55,11 @@ pub enum KeyKind {
     Counter = 0x10,
     /// Inodes and bytes of a slot.
     Usage = 0x11,
-    /// What only snapshots hold of a slot.
+    /// Inodes and bytes of a slot that only snapshots hold.
     Kept = 0x12,
-    /// What a record of a file said before it was changed.
+    /// An old version of a record.
     History = 0x1e,
-    /// The same by the time of that.
+    /// Index of old versions by generation.
     HistoryByTime = 0x1f,
     /// Attributes, inline data or link target.
     Inode = 0x20,
@@ -76,7 +79,7 @@ pub enum KeyKind {
     DeadSegment = 0x27,
     /// Orphans by holder.
     OrphanOf = 0x28,
-    /// Who decides about the locks that programs have on a file, or these.
+    /// The locks of a file, or the session that manages them.
     FileLock = 0x29,
     /// Clock, generation, session counter and totals of a shard.
     State = 0x40,
@@ -86,29 +89,29 @@ pub enum KeyKind {
     Session = 0x42,
     /// Replies of a session that the client may still ask for.
     OpResult = 0x43,
-    /// Slots, shards and nodes; of shard 0 alone.
+    /// Slots, shards and nodes; only in shard 0.
     ShardMap = 0x47,
     /// The slots that the shard owns.
     Slots = 0x48,
-    /// What a change of several shards has locked.
+    /// The locks of a prepared cross-shard change.
     Intent = 0x49,
-    /// What a change of several shards, decided here, has left to others.
+    /// The participants' steps for a cross-shard change that this shard has decided.
     Decided = 0x4a,
-    /// The shard's replica here was removed: what is left of it goes.
+    /// This node's replica of the shard is being deleted.
     Removed = 0x4b,
-    /// A directory whose names are on their way to its fragments.
+    /// A directory whose names are moving to its fragments.
     Moving = 0x4c,
-    /// A session whose segments are not all in the store yet; of shard 0 alone.
+    /// A session with staged segments; only in shard 0.
     Staged = 0x4d,
-    /// The snapshots that there are.
+    /// The list of snapshots.
     Snapshots = 0x4e,
-    /// A snapshot's name; of shard 0 alone.
+    /// A snapshot's name; only in shard 0.
     SnapshotName = 0x4f,
-    /// Snapshots that are made by themselves; of shard 0 alone.
+    /// A snapshot schedule; only in shard 0.
     Schedule = 0x50,
     /// The shard's replicas differ.
     Divergence = 0x58,
-    /// The ordinary user who made a snapshot; of shard 0 alone.
+    /// The ordinary user who made a snapshot; only in shard 0.
     SnapshotOwner = 0x59,
 }
 
@@ -157,7 +160,7 @@ impl KeyKind {
     }
 }
 
-/// Puts a key together; `rest` is the space reserved for what follows.
+/// Builds the start of a key, with capacity for `rest` more bytes.
 pub(crate) fn prefix(slot: u32, kind: KeyKind, id: u64, rest: usize) -> Vec<u8> {
     let mut key = Vec::with_capacity(PREFIX_BYTES + rest);
     key.extend_from_slice(&slot.to_be_bytes());
@@ -186,14 +189,15 @@ pub fn after(prefix: &[u8]) -> Vec<u8> {
     vec![u8::MAX; PREFIX_BYTES + 1]
 }
 
-/// What all keys of a kind in a slot begin with.
+/// The prefix of all keys of a kind in a slot.
 pub(crate) fn slot_prefix(slot: SlotId, kind: KeyKind) -> Vec<u8> {
     let mut key = slot.0.to_be_bytes().to_vec();
     key.push(kind as u8);
     key
 }
 
-/// Where the records of a shard lie, but for the applied mark: in its slots, then under its own id. Ranges `[from, to)`.
+/// The key ranges `[from, to)` of a shard: its slots, then its own records except for the applied
+/// mark and the removal marker.
 pub fn of_owner(slots: &slots::Slots, shard: ShardId) -> Vec<(Vec<u8>, Vec<u8>)> {
     let runs = slots.runs().iter();
     let mut ranges: Vec<_> =

@@ -1,8 +1,8 @@
 //! The ordered key-value store under the engine: views, and batches written atomically.
 //!
-//! Not here: what the keys mean (`keys.rs`). Invariants: a view never changes; a batch is seen whole or not at all, also
-//! after a crash; after [`Kv::flush`] every earlier batch survives a crash, and a later crash never loses an earlier
-//! batch while keeping a later one.
+//! Not here: what the keys mean (`keys.rs`). Invariants: a view never changes; a batch is seen
+//! whole or not at all, also after a crash; after [`Kv::flush`] every earlier batch survives a
+//! crash, and a later crash never loses an earlier batch while keeping a later one.
 
 use std::ops::ControlFlow;
 
@@ -13,7 +13,7 @@ pub mod rocks;
 /// The store failed. The engine halts on it.
 #[derive(Debug, thiserror::Error)]
 pub enum KvError {
-    /// RocksDB's own words.
+    /// An error of RocksDB.
     #[error("{0}; check the disk under the state directory")]
     Rocks(#[from] rocksdb::Error),
     /// A fault that a test asked for.
@@ -21,13 +21,13 @@ pub enum KvError {
     Injected,
 }
 
-/// What [`View::scan`] calls for each key and value; `Break` ends the scan.
+/// The callback of [`View::scan`], called with key and value. `Break` ends the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// A key with its value.
 pub type Record = (Vec<u8>, Vec<u8>);
 
-/// An unchanging picture of the store.
+/// A read-only view of the store at one point in time.
 pub trait View {
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError>;
@@ -49,12 +49,11 @@ pub trait View {
 
 /// An ordered store.
 pub trait Kv: Send + Sync + 'static {
-    /// Its picture type.
     type View<'a>: View
     where
         Self: 'a;
 
-    /// A picture of now.
+    /// A view of the current state.
     fn view(&self) -> Self::View<'_>;
 
     /// Makes the changes of a batch in order, atomically.
@@ -67,15 +66,13 @@ pub trait Kv: Send + Sync + 'static {
 /// One change of a [`Batch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// The key gets this value.
     Put(Vec<u8>, Vec<u8>),
-    /// The key goes.
     Delete(Vec<u8>),
-    /// All keys of `[from, to)` go.
+    /// Deletes all keys in `[from, to)`.
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 
-/// Changes that happen together.
+/// Changes that are written atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Batch(pub Vec<Change>);
 

@@ -1,8 +1,8 @@
-//! The single-node metadata engine: deterministic, synchronous, pure but for its key-value store.
+//! The state machine of one shard: deterministic, synchronous, and pure except for its store.
 //!
-//! A log entry goes in, replies and effects come out, one write batch goes to the store ([`Engine::apply`]).
-//! Not here: consensus, clocks, randomness, sockets, and whatever a leader does about an [`Effect`].
-//! Invariant: the same entries, in whatever batches, give the same bytes in the store.
+//! [`Engine::apply`] takes log entries, writes one batch, and returns replies and effects.
+//! Not here: consensus, clocks, randomness, sockets, and performing an [`Effect`].
+//! Invariant: the same entries give the same stored bytes, however they are batched.
 
 pub mod digest;
 pub mod effect;

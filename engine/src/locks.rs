@@ -1,7 +1,8 @@
-//! What changes of several shards have locked here, which of them were decided here, and which names are held for fragments: the
-//! records of `keys/intent.rs` and `keys/moving.rs` in memory.
+//! An in-memory index of intent locks, decided cross-shard changes, and names that are frozen for a
+//! move to fragments.
 //!
-//! Not here: taking locks (`ops/intent.rs`). Invariant: the same as the records, at every batch's end.
+//! Not here: taking locks (`ops/intent.rs`), and file locks (`ops/file_lock.rs`).
+//! Invariant: after each batch it equals the records of `keys/intent.rs` and `keys/moving.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -14,7 +15,7 @@ use crate::error::EngineError;
 use crate::keys::{after, intent, moving};
 use crate::kv::{KvError, Record, View};
 
-/// See the module.
+/// The index for one shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Locks {
     names: BTreeMap<InodeId, BTreeMap<FileName, IntentId>>,
@@ -26,7 +27,7 @@ pub struct Locks {
 }
 
 impl Locks {
-    /// Reads them.
+    /// Builds the index from the records.
     pub(crate) fn open(view: &impl View, shard: ShardId) -> Result<Locks, EngineError> {
         let mut locks = Locks::default();
         for (key, value) in records(view, &intent::prefix(shard))? {
@@ -43,64 +44,63 @@ impl Locks {
         Ok(locks)
     }
 
-    /// Whether no change of several shards has locked or decided anything here.
+    /// Whether no cross-shard change is prepared or decided in this shard.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty() && self.decided.is_empty()
     }
 
-    /// Whether what a name means may be about to change.
+    /// Whether a cross-shard change has locked this name.
     pub fn is_name_locked(&self, parent: InodeId, name: &FileName) -> bool {
         self.names.get(&parent).is_some_and(|names| names.contains_key(name))
     }
 
-    /// Whether what a name of a directory means may be about to change.
+    /// Whether any name in a directory is locked.
     pub fn has_names_in(&self, parent: InodeId) -> bool {
         self.names.contains_key(&parent)
     }
 
-    /// The names of a directory whose meaning may be about to change, in order.
+    /// The locked names in a directory, in order.
     pub fn names_in(&self, parent: InodeId) -> impl Iterator<Item = &FileName> {
         self.names.get(&parent).into_iter().flat_map(BTreeMap::keys)
     }
 
-    /// The directories whose names are on their way to fragments, and up to where they are held.
+    /// The directories whose names are moving to fragments, each with the end of its frozen batch.
     pub fn moving(&self) -> impl Iterator<Item = (InodeId, &Cut)> {
         self.held_names.iter().map(|(directory, held)| (*directory, held))
     }
 
-    /// Up to where names of a directory are held, if they are on their way to fragments.
+    /// The end of a directory's frozen batch, if its names are moving to fragments.
     pub fn held(&self, directory: InodeId) -> Option<&Cut> {
         self.held_names.get(&directory)
     }
 
-    /// Whether an inode's links may be about to change.
+    /// Whether a cross-shard change has locked this inode.
     pub fn is_inode_locked(&self, inode: InodeId) -> bool {
         self.inodes.contains_key(&inode)
     }
 
-    /// Whether a directory must stay where it is.
+    /// Whether a directory must not be moved or removed.
     pub fn is_place_locked(&self, directory: InodeId) -> bool {
         self.places.contains_key(&directory)
     }
 
-    /// The attempts that have locked something.
+    /// The attempts that are prepared in this shard.
     pub fn intents(&self) -> impl Iterator<Item = IntentId> {
         self.held.keys().copied()
     }
 
-    /// The changes that were decided here and are not finished, with whose they are; [`Decided::GIVEN_UP`] of those that never will be.
-    ///
-    /// [`Decided::GIVEN_UP`]: pando_types::intent::Decided::GIVEN_UP
+    /// The attempts that this shard has decided and not yet forgotten, each with its operation. An
+    /// aborted attempt has `Decided::GIVEN_UP`.
     pub fn decided(&self) -> impl Iterator<Item = (IntentId, OpId)> {
         self.decided.iter().map(|(id, op)| (*id, *op))
     }
 
-    /// What an attempt has locked; `None` if it is not known.
+    /// The locks of an attempt; `None` if it is not prepared here.
     pub(crate) fn of(&self, id: IntentId) -> Option<&[Lock]> {
         self.held.get(&id).map(Vec::as_slice)
     }
 
-    /// Whether another attempt stands in the way of this lock.
+    /// Whether another attempt holds a conflicting lock.
     pub(crate) fn refuses(&self, id: IntentId, lock: &Lock) -> bool {
         let other = |holder: Option<&IntentId>| holder.is_some_and(|holder| *holder != id);
         match lock {
@@ -115,12 +115,12 @@ impl Locks {
         }
     }
 
-    /// An attempt is under way, whatever it locks.
+    /// Registers an attempt as prepared, even if it takes no lock.
     pub(crate) fn begin(&mut self, id: IntentId) {
         self.held.entry(id).or_default();
     }
 
-    /// Takes a lock that nobody refuses; taking it again is harmless.
+    /// Takes a lock; the caller has checked for conflicts. Taking it again does nothing.
     pub(crate) fn take(&mut self, id: IntentId, lock: Lock) {
         let new = match &lock {
             Lock::Name(parent, name) => self.names.entry(*parent).or_default().insert(name.clone(), id).is_none(),
@@ -133,7 +133,7 @@ impl Locks {
         }
     }
 
-    /// Lets go of everything that an attempt has locked.
+    /// Releases all locks of an attempt.
     pub(crate) fn release(&mut self, id: IntentId) {
         for lock in self.held.remove(&id).unwrap_or_default() {
             match lock {
@@ -160,7 +160,7 @@ impl Locks {
         self.decided.insert(id, op);
     }
 
-    /// Names up to here are held; `None`: nothing moves any more.
+    /// Freezes the names before a cut. `None` ends the move.
     pub(crate) fn hold(&mut self, directory: InodeId, held: Option<Cut>) {
         match held {
             Some(cut) => self.held_names.insert(directory, cut),
@@ -173,7 +173,7 @@ impl Locks {
     }
 }
 
-/// Few: one per change under way.
+/// All records with a prefix. There are few: one for each change in progress.
 fn records(view: &impl View, prefix: &[u8]) -> Result<Vec<Record>, KvError> {
     let mut records = Vec::new();
     view.scan(prefix, &after(prefix), &mut |key, value| {

@@ -1,7 +1,8 @@
-//! A command through the engine: deduplicated, carried out, its reply kept. Once, for all commands.
+//! The path of every command: check the sender, deduplicate, execute, and store the reply.
 //!
-//! Each verb has a file that checks, then stages, then replies; a refusal must come before the first staged change. Nothing here
-//! or below consults anything but the command, the transaction and constants.
+//! Each file in `ops/` checks, then stages changes, then replies.
+//! Invariants: a refusal comes before the first staged change. Execution depends only on the
+//! command and the transaction.
 
 use pando_types::intent::Want;
 use pando_types::{Command, Envelope, Errno, FileKind, Fragments, InodeId, OpId, Reply, SessionId, ShardId};
@@ -40,17 +41,17 @@ mod xattr;
 /// Why an operation did not happen.
 #[derive(Debug)]
 pub(crate) enum OpError {
-    /// It may not: a reply.
+    /// The command is refused with this errno.
     Refused(Errno),
-    /// Not now: a change under way has locked what it needs.
+    /// A change in progress blocks the command.
     Busy,
-    /// Not yet: this is to be known of other shards.
+    /// The command needs these records of other shards.
     Wants(Vec<Want>),
-    /// Not yet: this directory is delegated to another client.
+    /// The directory is delegated to another client.
     Held { directory: InodeId, holder: SessionId },
-    /// Not here: the name lives in a fragment of this directory.
+    /// The name belongs to a fragment of this directory.
     Fragmented(InodeId, Fragments),
-    /// It could not: the replica halts.
+    /// The store failed or is damaged, so the whole batch fails.
     Engine(EngineError),
 }
 
@@ -90,14 +91,14 @@ pub(crate) fn root<V: View>(txn: &mut Txn<'_, V>) -> Result<(), EngineError> {
     txn.insert(InodeId::ROOT, Inode { head, tail: Vec::new() })
 }
 
-/// Carries out one command.
+/// Applies one command.
 pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Result<Reply, EngineError> {
     let op = envelope.op;
     let facts = envelope.command.facts();
     if !facts.sender.allows(op.session) {
         return Ok(Reply::Refused(Errno::EPERM));
     }
-    // Ending a session forgets its replies, its own included: it is repeatable by nature.
+    // `CloseSession` deletes the session's replies, so it is not deduplicated. It is idempotent.
     if op.session == SessionId::LEADER || matches!(envelope.command, Command::CloseSession { .. }) {
         if txn.is_behind && facts.waits_for_generation {
             return Ok(Reply::Busy);

@@ -1,6 +1,7 @@
 //! Reads over a [`View`](crate::View): one applied state, nothing staged.
 //!
-//! Not here: permission checks (the kernel's and the client's), leases. Invariant: a read never writes.
+//! Not here: permission checks (the kernel's and the client's), leases. Invariant: a read never
+//! writes.
 
 mod admin;
 mod changes;

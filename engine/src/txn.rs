@@ -1,8 +1,9 @@
-//! One batch in the making: staged writes over a view, reads see them.
+//! The transaction of one batch: writes are staged over a view, and reads see them.
 //!
-//! Inodes, counters, sessions and totals are kept decoded and written once, at [`Txn::finish`]. Operations check everything before they
-//! stage anything, so that a refused one leaves nothing behind. Invariant: what is staged depends on the entries
-//! alone, not on how they were cut into batches; so births are set when a record changes, not when it is written.
+//! Inodes, counters, sessions and totals are cached decoded and written once, by [`Txn::finish`].
+//! There is no rollback, so commands check everything before they stage anything.
+//! Invariant: the result does not depend on how entries are batched. So a record's `birth` is set
+//! when it changes, not when it is written.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -28,7 +29,7 @@ mod view;
 pub(crate) use abroad::Abroad;
 pub(crate) use sessions::Admission;
 
-/// See the module.
+/// The staged writes and caches of one batch.
 pub(crate) struct Txn<'v, V: View> {
     view: &'v V,
     shard: ShardId,
@@ -39,23 +40,23 @@ pub(crate) struct Txn<'v, V: View> {
     inodes: BTreeMap<InodeId, Cached>,
     counters: BTreeMap<SlotId, Counter>,
     usages: BTreeMap<SlotId, Usage>,
-    /// What only snapshots hold.
+    /// The usage that only snapshots hold.
     kept: BTreeMap<SlotId, Usage>,
     slots: Slots,
     locks: Arc<Locks>,
     snapshots: Arc<Snapshots>,
     changed: Vec<history::Changed>,
-    /// Its generation has ended elsewhere, and cannot yet end here.
+    /// The entry has a newer generation, which a prepared change keeps this shard from entering.
     pub is_behind: bool,
-    /// Of the command under way.
+    /// The other shards' part of the current command.
     pub abroad: Abroad,
-    /// Whose command is under way.
+    /// The session of the current command.
     pub client: SessionId,
     sessions: sessions::Cache,
     effects: Vec<Effect>,
 }
 
-/// An inode as this batch knows it.
+/// A cached inode; `None` if it does not exist.
 struct Cached {
     inode: Option<Inode>,
     dirty: bool,
@@ -66,7 +67,7 @@ struct Counter {
     dirty: bool,
 }
 
-/// What [`Txn::finish`] leaves.
+/// The result of [`Txn::finish`].
 pub(crate) struct Finished {
     pub batch: Batch,
     pub state: Option<State>,
@@ -102,12 +103,13 @@ impl<'v, V: View> Txn<'v, V> {
         }
     }
 
-    /// The same, with what is known of snapshots.
+    /// Sets the list of snapshots that the batch starts with.
     pub fn with_snapshots(self, snapshots: Arc<Snapshots>) -> Self {
         Txn { snapshots, ..self }
     }
 
-    /// Moves the shard's clocks to an entry's stamp; neither goes back. Tells whether it is the shard's first entry.
+    /// Advances time and generation to an entry's stamps. Returns whether it is the shard's first
+    /// entry.
     pub fn begin_entry(&mut self, time: Timestamp, generation: Generation) -> bool {
         self.state.time = self.state.time.max(time);
         self.is_behind = !self.raise(generation);
@@ -126,27 +128,26 @@ impl<'v, V: View> Txn<'v, V> {
         self.shard
     }
 
-    /// Whether a slot is the shard's.
+    /// Whether the shard owns a slot.
     pub fn owns(&self, slot: SlotId) -> bool {
         self.slots.has(slot)
     }
 
-    /// What changes under way have locked.
+    /// The locks of cross-shard changes.
     pub fn locks(&self) -> &Locks {
         &self.locks
     }
 
-    /// The same, to be changed.
     pub fn locks_mut(&mut self) -> &mut Locks {
         Arc::make_mut(&mut self.locks)
     }
 
-    /// The slots that are the shard's.
+    /// The slots that the shard owns.
     pub fn slots(&self) -> &Slots {
         &self.slots
     }
 
-    /// The shard has these slots from now on.
+    /// Replaces the shard's slots.
     pub fn set_slots(&mut self, slots: Slots) {
         self.staged.insert(slots::key(self.shard), Some(slots.encode()));
         self.slots = slots;
@@ -156,7 +157,7 @@ impl<'v, V: View> Txn<'v, V> {
         self.now
     }
 
-    /// What a client did earlier takes effect at its own time.
+    /// Overrides the time, for a change that a client has made earlier.
     pub fn set_now(&mut self, now: Timestamp) {
         self.now = now;
     }
@@ -187,7 +188,8 @@ impl<'v, V: View> Txn<'v, V> {
         self.staged.insert(key, None);
     }
 
-    /// Up to `limit` records of `[from, to)`, parsed in key order. Not for inodes, counters and sessions.
+    /// Up to `limit` records of `[from, to)`, parsed in key order. Not for inodes, counters and
+    /// sessions.
     pub fn scan<T>(
         &self,
         from: &[u8],
@@ -219,7 +221,8 @@ impl<'v, V: View> Txn<'v, V> {
         self.inode(id).map(|inode| inode.map(|inode| inode.head))
     }
 
-    /// An inode that must exist, to be changed. Its bytes are accounted by [`Txn::allocate`] alone.
+    /// Marks an existing inode as changed and returns it. Only [`Txn::allocate`] may change
+    /// `allocated`.
     pub fn inode_mut(&mut self, id: InodeId) -> Result<&mut Inode, EngineError> {
         if self.keeps() {
             self.keep_inode(id)?;
@@ -276,7 +279,7 @@ impl<'v, V: View> Txn<'v, V> {
         }
     }
 
-    /// The first slot from `first` to `last` that has anything.
+    /// The first slot in `first..=last` that has records.
     pub fn next_slot(&self, first: SlotId, last: SlotId) -> Result<Option<SlotId>, EngineError> {
         let mut found = self.usages.range(first..=last).next().map(|(slot, _)| *slot);
         self.view.scan(&first.0.to_be_bytes(), &(last.0 + 1).to_be_bytes(), &mut |key, _| {
@@ -287,7 +290,7 @@ impl<'v, V: View> Txn<'v, V> {
         Ok(found)
     }
 
-    /// Hands what this slot holds to another shard's totals: what it is.
+    /// Subtracts a slot's usage from the shard's totals, and returns that usage.
     pub fn give(&mut self, slot: SlotId) -> Result<Usage, EngineError> {
         let usage = *self.usage(slot)?;
         let wrong = || Corrupt(format!("slot {slot} has more than its shard"));
@@ -318,7 +321,7 @@ impl<'v, V: View> Txn<'v, V> {
         self.next_inodes(slot, 1)
     }
 
-    /// The first of so many ids in a row.
+    /// Allocates `count` consecutive ids and returns the first.
     pub fn next_inodes(&mut self, slot: SlotId, count: u32) -> Result<Option<InodeId>, EngineError> {
         if !self.counters.contains_key(&slot) {
             let stored = self.view.get(&counter::key(slot))?;

@@ -1,6 +1,8 @@
-//! The engine against a small reference tree: random commands, each reply foretold, then the whole state compared and fsck clean.
+//! Compares the engine with a reference model: random commands, each reply, the whole state, and
+//! fsck.
 //!
-//! A seed is a run; the same entries must give the same bytes in any store and in any batches. `PANDO_SEED=n` runs one seed.
+//! The same entries must also give the same bytes in any store and any batches. `PANDO_SEED=n` runs
+//! one seed.
 #![allow(clippy::unwrap_used)]
 
 #[path = "model/compare.rs"]
@@ -61,7 +63,7 @@ pub fn assert_clean(view: &impl View, what: &str) {
     assert_eq!(report.problems, Vec::<String>::new(), "{what}");
 }
 
-/// What a run leaves: its log, its store, its model.
+/// The result of a run.
 struct Run {
     log: Vec<LogEntry>,
     kv: Arc<MemKv>,
@@ -69,10 +71,10 @@ struct Run {
     coverage: Coverage,
 }
 
-/// How often each kind of command was carried out, and refused.
+/// How often each kind of command succeeded, and how often it was refused.
 type Coverage = BTreeMap<String, (u64, u64)>;
 
-/// The replies that were given, for resending.
+/// The commands that were answered, with their replies, for retries.
 pub type Given = BTreeMap<OpId, (Envelope, Reply)>;
 
 fn run(seed: u64) -> Run {
@@ -125,7 +127,7 @@ pub fn check_reply(model: &mut Model, given: &mut Given, envelope: &Envelope, re
     }
 }
 
-/// Applies a log anew, cut into other batches.
+/// Applies a log again, in different batches.
 pub fn replay<K: Kv>(kv: Arc<K>, log: &[LogEntry], last_mark: &[u8], seed: u64) {
     let mut engine = Engine::open(kv, SHARD).unwrap();
     let mut random = Random::new(seed ^ 0xabcd);

@@ -1,6 +1,7 @@
-//! Random bytes to everything that reads bytes of others, or of a disk. The first byte says to which.
+//! Gives random bytes to every decoder of network or disk data. The first byte selects the decoder.
 //!
-//! Nothing panics, a small input takes little memory, and what was read is written and read again the same.
+//! Checks that nothing panics, that memory is bounded, and that decoded values survive a round
+//! trip.
 
 #![no_main]
 
@@ -20,7 +21,7 @@ use pando_types::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-// These two need nothing of their crates, which would bring a runtime and an object store.
+// Included by path, because their crates would bring a runtime and an object store.
 #[allow(dead_code)]
 #[path = "../../segments/src/format.rs"]
 mod format;
@@ -28,13 +29,13 @@ mod format;
 #[path = "../../rpc/src/frame.rs"]
 mod frame;
 
-/// What `frame` calls an error.
+/// The error type that `frame` expects.
 #[derive(Debug)]
 enum RpcError {
     TooLarge { bytes: usize },
 }
 
-/// The decoders beside those of stored values, which have the byte of their [`KeyKind`].
+/// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
 const DECODERS: [fn(&[u8]); 9] = [
     message::<LogEntry>,
     message::<Command>,
@@ -163,7 +164,7 @@ fn acl(bytes: &[u8]) {
     let _ = (acl.mode(), acl.equivalent_mode(), acl.inherit(0o777), acl.permits((1, 2), 3, 4));
 }
 
-/// The end of a segment, as it is and with checksums that are right, which random bytes never have.
+/// Decodes the end of a segment twice: as given, and with correct checksums added.
 fn segment(bytes: &[u8]) {
     let id = SegmentId { session: SessionId(1), sequence: 2 };
     let _ = format::decode_tail(id, bytes, bytes.len() as u64);

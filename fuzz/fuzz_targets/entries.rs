@@ -1,4 +1,4 @@
-//! Log entries with anything that a client can put into them: the engine neither panics nor halts, and its state stays whole.
+//! Applies arbitrary client commands. The engine must not panic or halt, and fsck must stay clean.
 
 #![no_main]
 
@@ -17,7 +17,7 @@ begin_with!(|| {
 
 fuzz_target!(|data: &[u8]| {
     let Ok(mut entries) = codec::decode::<Vec<LogEntry>>(data) else { return };
-    // Leaders send more, but not just anything.
+    // The engine trusts the arguments of the other commands of a leader.
     entries.iter_mut().for_each(|entry| entry.commands.retain(|c| c.op.session != SessionId::LEADER || is_harmless(&c.command)));
     let kv = Arc::new(MemKv::new());
     let mut engine = Engine::open(kv.clone(), samples::SHARD).expect("an empty store");

@@ -1,11 +1,11 @@
-//! What the fuzz targets share: memory that is counted, and valid values to begin with.
+//! Shared by the fuzz targets: a counting allocator and valid seed inputs.
 //!
-//! Not here: what is tried (`fuzz_targets/`), how it is built and run (`./dev fuzz`).
+//! Not here: the targets (`fuzz_targets/`), and building and running them (`./dev fuzz`).
 
 pub mod memory;
 pub mod samples;
 
-/// Gives libFuzzer a sample now and then, else lets it change what it has.
+/// Defines a mutator that sometimes returns a sample, and otherwise uses libFuzzer's own.
 #[macro_export]
 macro_rules! begin_with {
     ($samples:expr) => {
@@ -22,5 +22,5 @@ macro_rules! begin_with {
     };
 }
 
-/// One input in so many is a sample: often enough to have all of them within a second.
+/// One in this many inputs is a sample, so all samples are tried within a second.
 pub const SAMPLE_EVERY: u32 = 256;

@@ -1,6 +1,6 @@
-//! Counts the memory that Rust code takes, so that a small input that takes much is a finding.
+//! Counts allocated memory, to find small inputs that cause large allocations.
 //!
-//! Invariant: only the fuzzer's own thread runs what is counted.
+//! Invariant: only the fuzzer's own thread runs the measured code.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -29,7 +29,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Does something that may take so many bytes at a time.
+/// Runs `act`, and panics if its peak allocation exceeds `bytes_max`.
 pub fn within<T>(bytes_max: usize, act: impl FnOnce() -> T) -> T {
     let before = NOW.load(Relaxed);
     PEAK.store(before, Relaxed);

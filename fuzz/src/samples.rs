@@ -1,4 +1,4 @@
-//! Valid values: what a client sends when it makes, writes, names and removes files, and the records that this leaves.
+//! Valid seed inputs: commands, and the records that they produce.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn led(command: Command) -> LogEntry {
     LogEntry { time: Timestamp(1000), generation: Generation::FIRST, commands: vec![envelope] }
 }
 
-/// One command of each kind that clients send, in an order in which most of them do something.
+/// A client's commands, in an order in which most of them succeed.
 pub fn commands() -> Vec<Command> {
     let name = |text: &str| FileName::new(text.as_bytes()).expect("a valid name");
     let xattr = XattrName::new(b"user.a").expect("a valid name");
@@ -110,7 +110,7 @@ pub fn commands() -> Vec<Command> {
     ]
 }
 
-/// The same as entries, with a snapshot in between: what is changed after it is kept as history.
+/// The scenario as log entries, with a snapshot in the middle so that history is written.
 pub fn entries() -> Vec<LogEntry> {
     let commands = commands().into_iter().enumerate();
     let mut entries: Vec<LogEntry> = commands.map(|(at, command)| entry(at as u64 + 1, command)).collect();
@@ -120,7 +120,7 @@ pub fn entries() -> Vec<LogEntry> {
     entries
 }
 
-/// Everything that is stored after these entries, and in between.
+/// All records that exist after any of the entries.
 pub fn records() -> Vec<(Vec<u8>, Vec<u8>)> {
     let kv = Arc::new(MemKv::new());
     let mut engine = Engine::open(kv.clone(), SHARD).expect("an empty store");

@@ -1,28 +1,28 @@
-//! POSIX ACLs by Linux's rules: its xattr form (version 2), validity, inheritance, and how they follow the mode.
+//! POSIX ACLs by the rules of Linux: xattr form (version 2), validity, inheritance and chmod.
 //!
-//! Pure. Invariant: an [`Acl`] that exists is valid as `posix_acl_valid` has it: one entry each for owner, group and others, entries in
-//! order, a mask when any user or group is named.
+//! Invariant: every [`Acl`] is valid by `posix_acl_valid`: one entry each for owner, group and
+//! others, entries in order, and a mask if any user or group is named.
 
 use crate::error::Errno;
 
-/// Where the access ACL is stored.
+/// The xattr that stores the access ACL.
 pub const ACCESS_XATTR: &[u8] = b"system.posix_acl_access";
-/// Where a directory's default ACL is stored.
+/// The xattr that stores a directory's default ACL.
 pub const DEFAULT_XATTR: &[u8] = b"system.posix_acl_default";
 /// Read, write and execute of owner, group and others.
 pub const PERMISSION_BITS: u32 = 0o777;
-/// May be read, of one of the three.
+/// The read bit of one permission class.
 pub const READ: u32 = 4;
-/// May be written.
+/// The write bit.
 pub const WRITE: u32 = 2;
-/// May be run; of a directory: may be walked through.
+/// The execute bit; for a directory, the search bit.
 pub const EXECUTE: u32 = 1;
 
 const XATTR_VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
 const NO_ID: u32 = u32::MAX;
 
-/// Whom an entry is about. The order is the order in an ACL.
+/// The subject of an ACL entry. The variants are in the order of the entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Tag {
     Owner,
@@ -61,7 +61,8 @@ pub struct Acl {
 }
 
 impl Acl {
-    /// Reads Linux's xattr form; `None` for an ACL without entries. EINVAL, EOPNOTSUPP (another version).
+    /// Reads Linux's xattr form; `None` for an ACL without entries. EINVAL, EOPNOTSUPP (another
+    /// version).
     pub fn decode(bytes: &[u8]) -> Result<Option<Acl>, Errno> {
         let (version, entries) = bytes.split_first_chunk().ok_or(Errno::EINVAL)?;
         if u32::from_le_bytes(*version) != XATTR_VERSION {
@@ -91,19 +92,20 @@ impl Acl {
         bytes
     }
 
-    /// The permission bits that `stat` shows for it: the mask stands for the group.
+    /// The permission bits that `stat` shows. If there is a mask, it gives the group bits.
     pub fn mode(&self) -> u32 {
         let group = if self.find(Mask).is_some() { Mask } else { OwningGroup };
         [(Owner, 6), (group, 3), (Other, 0)].into_iter().map(|(tag, shift)| self.permissions(tag) << shift).sum()
     }
 
-    /// The mode that says the same, if one can: there are no named entries and no mask.
+    /// The mode that grants the same permissions, if the ACL has no named entries and no mask.
     pub fn equivalent_mode(&self) -> Option<u32> {
         let plain = self.entries.iter().all(|entry| matches!(entry.tag, Owner | OwningGroup | Other));
         plain.then(|| self.mode())
     }
 
-    /// The access ACL and permission bits of what is made with `mode` under this default ACL (`posix_acl_create`).
+    /// The access ACL and permission bits of an inode that is created with `mode` under this
+    /// default ACL (`posix_acl_create`).
     pub fn inherit(&self, mode: u32) -> (Acl, u32) {
         let mut access = self.clone();
         let group = if self.find(Mask).is_some() { Mask } else { OwningGroup };
@@ -120,8 +122,8 @@ impl Acl {
         (access, permissions)
     }
 
-    /// Whether it grants all of these (bits of [`READ`], [`WRITE`], [`EXECUTE`]) to a user with one group who is not the owner
-    /// (`posix_acl_permission`).
+    /// Whether the ACL grants all `wanted` bits ([`READ`], [`WRITE`], [`EXECUTE`]) to a user who
+    /// has one group and is not the owner (`posix_acl_permission`).
     pub fn permits(&self, (uid, gid): (u32, u32), owning_group: u32, wanted: u32) -> bool {
         self.permits_groups(uid, &[gid], owning_group, wanted)
     }
@@ -145,7 +147,7 @@ impl Acl {
         }
     }
 
-    /// The mode was set (`posix_acl_chmod`): owner, others, and the mask or the group follow.
+    /// Updates the entries of owner, others, and mask or group to a new mode (`posix_acl_chmod`).
     pub fn chmod(&mut self, mode: u32) {
         let group = if self.find(Mask).is_some() { Mask } else { OwningGroup };
         for entry in &mut self.entries {

@@ -1,4 +1,4 @@
-//! Attributes of an inode, as a system call sees them.
+//! The attributes of an inode as system calls see them, and changes to them.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl Timestamp {
     }
 }
 
-/// What an inode is.
+/// The type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum FileKind {
@@ -45,7 +45,7 @@ pub enum FileKind {
     Symlink = 3,
     /// A named pipe.
     Fifo = 4,
-    /// A socket's name.
+    /// A Unix socket.
     Socket = 5,
     /// A character device.
     CharDevice = 6,
@@ -68,34 +68,30 @@ pub const MODE_SETUID: u32 = 0o4000;
 /// Set-group-id bit.
 pub const MODE_SETGID: u32 = 0o2000;
 
-/// What `stat` tells, and the content's version.
+/// The fields of `stat`, and the content version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attr {
-    /// The inode.
     pub inode: InodeId,
-    /// What it is.
     pub kind: FileKind,
     /// The 12 bits of [`MODE_BITS`].
     pub mode: u32,
-    /// Hard links; of a directory: 2 and one per subdirectory.
+    /// The number of hard links. For a directory, 2 plus the number of subdirectories.
     pub nlink: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Device number of a device node, as Linux encodes it for user space.
     pub rdev: u32,
-    /// Bytes; of a directory: entries; of a symbolic link: the target's length.
+    /// In bytes. For a directory the number of entries, for a symbolic link the target's length.
     pub size: u64,
     /// Bytes that the file occupies: its extents and inline data, holes not counted.
     pub allocated: u64,
-    /// Last read, as far as it is kept (set by utimensat and creation only).
+    /// Set only by creation and `utimensat`, not by reads.
     pub atime: Timestamp,
     /// Last change of the content.
     pub mtime: Timestamp,
     /// Last change of the inode.
     pub ctime: Timestamp,
-    /// Raised with each change of content: page caches of an unchanged version may be kept.
+    /// Increases with each change of content. Cached pages stay valid while it is unchanged.
     pub version: u64,
 }
 

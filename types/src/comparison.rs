@@ -9,7 +9,6 @@ use crate::ids::{NodeId, ShardId};
 /// The digests of a shard's replicas at one log index. A stored format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// Which shard.
     pub shard: ShardId,
     /// The last log entry that the compared states contain.
     pub index: u64,

@@ -1,4 +1,4 @@
-//! The two clocks that are not time: the shard map's version and the snapshot clock.
+//! Two logical clocks: the version of the shard map and the snapshot clock.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,14 +6,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MapEpoch(pub u64);
 
-/// The snapshot clock: counts snapshots of the cluster; every record carries the one it was born in.
+/// The snapshot clock. Each snapshot ends a generation, and each record stores the generation of
+/// its last write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Generation(pub u64);
 
 impl Generation {
     /// The generation of a cluster without snapshots.
     pub const FIRST: Generation = Generation(1);
-    /// There is none after it: keys of history have room for so many.
+    /// The highest generation that history keys can hold.
     pub const LAST: Generation = Generation((1 << 56) - 1);
 
     /// The generation after this one.

@@ -1,4 +1,4 @@
-//! Errors as they travel, and the errno that a system call reports. Decided here alone.
+//! Errors on the wire, and the errno that a system call reports for each.
 
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ impl std::error::Error for Errno {}
 pub enum ErrorKind {
     /// The request cannot be granted; report the errno.
     User,
-    /// Ask the shard's owner of this newer map.
+    /// Send the request again, routed by this newer map.
     Redirect(Box<ShardMap>),
     /// Over a limit: wait this many milliseconds, then retry.
     Throttled(u64),
@@ -59,7 +59,7 @@ pub enum ErrorKind {
     Corrupt,
     /// A defect of Pando; the detail belongs in a report.
     Bug,
-    /// The server is of another cluster than the client: ask others.
+    /// The server belongs to another cluster: try other servers.
     OtherCluster,
 }
 
@@ -67,31 +67,31 @@ pub enum ErrorKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{detail} ({errno})")]
 pub struct FsError {
-    /// What to do about it.
+    /// How the caller should react.
     pub kind: ErrorKind,
-    /// What a system call reports when nothing else can be done.
+    /// The errno that a system call reports if the caller gives up.
     pub errno: Errno,
     /// A sentence for a person, without secrets.
     pub detail: String,
 }
 
 impl FsError {
-    /// A refusal with an errno that says it all.
+    /// A refusal that needs no explanation beyond its errno.
     pub fn user(errno: Errno) -> FsError {
         FsError { kind: ErrorKind::User, errno, detail: "the request was refused".into() }
     }
 
-    /// Retry later, elsewhere or both.
+    /// A temporary failure: the caller retries, possibly on another node.
     pub fn unavailable(detail: impl Into<String>) -> FsError {
         FsError { kind: ErrorKind::Unavailable, errno: Errno::EIO, detail: detail.into() }
     }
 
-    /// The client's session is not known any more.
+    /// The client's session has ended.
     pub fn stale(detail: impl Into<String>) -> FsError {
         FsError { kind: ErrorKind::Stale, errno: Errno::ESTALE, detail: detail.into() }
     }
 
-    /// Stored bytes are not what was written.
+    /// Stored bytes are damaged.
     pub fn corrupt(detail: impl Into<String>) -> FsError {
         FsError { kind: ErrorKind::Corrupt, errno: Errno::EIO, detail: detail.into() }
     }

@@ -1,4 +1,4 @@
-//! File ranges and where their bytes are.
+//! File ranges and their locations in segments.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use crate::ids::SegmentId;
 pub struct FileRange {
     /// First byte.
     pub offset: u64,
-    /// Bytes; ranges of commands are never empty.
+    /// In bytes. Never 0 in a command.
     pub length: u64,
 }
 
@@ -20,14 +20,13 @@ impl FileRange {
     }
 }
 
-/// A file range whose bytes lie, in order, in a segment.
+/// A file range that is stored contiguously in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Extent {
     /// First byte in the file.
     pub offset: u64,
-    /// Bytes.
+    /// In bytes.
     pub length: u64,
-    /// The object.
     pub segment: SegmentId,
     /// First byte in the segment's data.
     pub segment_offset: u64,

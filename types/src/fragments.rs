@@ -1,7 +1,8 @@
-//! Directories whose names lie in several: which name lies where.
+//! Fragmented directories: which fragment holds which name.
 //!
-//! Not here: how names get there (engine, metaserver). Invariant: a name has one home at any time; it goes from the directory to
-//! its fragment and never back. See docs/design/2026-12-17-fragments.md.
+//! Not here: moving the names (engine, metaserver); see docs/internals/fragments.md.
+//! Invariant: a name has one home at any time. It moves from the directory to a fragment, never
+//! back.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,19 +11,19 @@ use crate::hash::fnv1a;
 use crate::ids::InodeId;
 use crate::name::FileName;
 
-/// A place between the names of a directory, which are in order.
+/// A position between the sorted names of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Cut {
     /// Before all names.
     Start,
-    /// Right after this one.
+    /// Directly after this name.
     After(FileName),
     /// After all names.
     End,
 }
 
 impl Cut {
-    /// Whether a name lies before it.
+    /// Whether a name is before this position.
     pub fn covers(&self, name: &FileName) -> bool {
         match self {
             Cut::Start => false,
@@ -37,12 +38,12 @@ impl Cut {
 pub struct Fragments {
     /// The fragments, at least one; a hash of the name chooses among them.
     pub parts: Vec<InodeId>,
-    /// Names up to here live in the fragments, the others still in the directory itself.
+    /// Names before this position are in the fragments. The others are in the directory itself.
     pub moved: Cut,
 }
 
 impl Fragments {
-    /// Where a name lives, if it does.
+    /// The fragment or directory that holds a name, or would hold it if it existed.
     pub fn home(&self, directory: InodeId, name: &FileName) -> InodeId {
         if self.moved.covers(name) { self.part(name).unwrap_or(directory) } else { directory }
     }
@@ -56,14 +57,11 @@ impl Fragments {
     }
 }
 
-/// A name on its way from a directory to a fragment.
+/// A dentry that moves from a directory to a fragment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedName {
-    /// The name.
     pub name: FileName,
-    /// What it means.
     pub inode: InodeId,
-    /// What that is.
     pub kind: FileKind,
 }
 

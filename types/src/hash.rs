@@ -1,4 +1,4 @@
-//! A hash that is the same on every machine and in every version, as what is stored must be.
+//! A hash for stored data: it is the same on every machine and in every version.
 
 /// FNV-1a, 64 bits (Fowler, Noll, Vo).
 pub fn fnv1a(bytes: &[u8]) -> u64 {

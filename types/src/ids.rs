@@ -21,7 +21,7 @@ macro_rules! id {
 }
 
 id!(
-    /// Names a file, directory or other object for ever: slot (20 bits) and sequence (44 bits).
+    /// Identifies an inode: slot (20 bits) and sequence (44 bits).
     InodeId(u64)
 );
 id!(
@@ -37,12 +37,13 @@ id!(
     NodeId(u64)
 );
 id!(
-    /// A client's registration with a shard. 0 is the shard's own leader, whose commands are not deduplicated.
+    /// A client's registration with a shard. 0 is the shard's own leader, whose commands are not
+    /// deduplicated.
     SessionId(u64)
 );
 id!(
-    /// Names one log of a Raft group for ever: incarnation (40 bits) and node (24 bits). A node
-    /// that begins another log of the same group takes another incarnation.
+    /// Identifies one log of a Raft group: incarnation (40 bits) and node (24 bits). A node that
+    /// starts a new log for the same group takes a new incarnation.
     RaftId(u64)
 );
 
@@ -51,8 +52,8 @@ impl RaftId {
     pub const NODE_MAX: NodeId = NodeId((1 << Self::NODE_BITS) - 1);
     const NODE_BITS: u32 = 24;
 
-    /// Joins a node and the low 40 bits of an incarnation. Incarnation 0 gives the node's own id:
-    /// that of a founder's log, and of every log of format 3.
+    /// Joins a node and the low 40 bits of an incarnation. With incarnation 0 the id equals the
+    /// node id; the founder's log and all logs of format 3 use it.
     pub fn new(node: NodeId, incarnation: u64) -> RaftId {
         assert!(node <= Self::NODE_MAX, "a node id has 24 bits");
         RaftId((incarnation << Self::NODE_BITS) | node.0)
@@ -63,7 +64,7 @@ impl RaftId {
         NodeId(self.0 & Self::NODE_MAX.0)
     }
 
-    /// Tells this log from other logs of the group on the same node.
+    /// Distinguishes this log from other logs of the group on the same node.
     pub fn incarnation(self) -> u64 {
         self.0 >> Self::NODE_BITS
     }
@@ -72,7 +73,7 @@ impl RaftId {
 impl InodeId {
     /// Bits of the sequence part.
     pub const SEQUENCE_BITS: u32 = 44;
-    /// The root directory: slot 0, sequence 1, as FUSE wants it.
+    /// The root directory: slot 0, sequence 1, as FUSE requires.
     pub const ROOT: InodeId = InodeId(1);
 
     /// Joins a slot and a sequence; the sequence must fit in 44 bits.
@@ -93,7 +94,7 @@ impl InodeId {
 }
 
 impl SlotId {
-    /// Number of slots there are.
+    /// The number of slots.
     pub const COUNT: u32 = 1 << 20;
 }
 
@@ -102,22 +103,21 @@ impl SessionId {
     pub const LEADER: SessionId = SessionId(0);
 }
 
-/// Names one operation of one client, for deduplication over retries and fail-overs.
+/// Identifies one operation of one client, for deduplication across retries and failovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
-    /// Whose operation.
     pub session: SessionId,
     /// Increases by one with each operation of the session.
     pub sequence: u64,
 }
 
-/// Names an immutable object of the store: the session that wrote it, and slot (high 20 bits) and number within the session.
-/// All of its bytes are of files of that slot, so that whoever holds the slot knows alone whether it is still needed.
+/// Identifies an immutable object in the store. All of its bytes belong to files of one slot, so
+/// the owner of that slot can decide alone whether the object is still needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SegmentId {
-    /// The session that wrote it; its end makes unreferenced segments collectable.
+    /// The session that wrote the segment. After it ends, its uncommitted segments are collected.
     pub session: SessionId,
-    /// Slot and number; unique within the session.
+    /// The slot (high 20 bits) and a number that is unique within the session.
     pub sequence: u64,
 }
 

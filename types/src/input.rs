@@ -8,7 +8,8 @@ use std::io::{self, ErrorKind, Read};
 /// Editors on Windows put this before UTF-8 text.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// Reads all of `input` but a leading byte order mark. Too much is [`ErrorKind::FileTooLarge`].
+/// Reads all of `input` and drops a leading byte order mark. More than `bytes_max` is
+/// [`ErrorKind::FileTooLarge`].
 pub fn read_bytes(input: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
@@ -27,7 +28,7 @@ pub fn read_text(input: impl Read, bytes_max: usize) -> io::Result<String> {
         .map_err(|_| io::Error::new(ErrorKind::InvalidData, "it is not UTF-8 text"))
 }
 
-/// Whether an error of this module is about the content, not about getting at it.
+/// Whether an error of this module means bad content rather than a failed read.
 pub fn is_bad_content(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::FileTooLarge | ErrorKind::InvalidData)
 }

@@ -1,4 +1,4 @@
-//! Every cap of Pando, with its reason. A limit that is not here does not exist.
+//! The limits of Pando, each with its reason.
 
 /// Longest file name, in bytes (POSIX NAME_MAX on Linux).
 pub const NAME_BYTES_MAX: usize = 255;
@@ -8,20 +8,23 @@ pub const SYMLINK_BYTES_MAX: usize = 4095;
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
 /// Largest value of an extended attribute, in bytes (XATTR_SIZE_MAX).
 pub const XATTR_VALUE_BYTES_MAX: usize = 65536;
-/// All extended attributes of an inode together, in bytes: what listxattr can return (XATTR_LIST_MAX) and four values.
+/// Most extended attributes of an inode: their names always fit in XATTR_LIST_MAX.
 pub const XATTRS_PER_INODE_MAX: usize = 256;
 /// Most hard links to one inode (as on ext4).
 pub const LINKS_MAX: u32 = 65_000;
 /// Most subdirectories of a directory: their number is part of its link count.
 pub const SUBDIRECTORIES_MAX: u32 = 1 << 31;
-/// Most directories that a rename walks up to see that it makes no cycle; deeper ones refuse it (ELOOP). Far beyond PATH_MAX.
+/// Most ancestors that a rename visits in its cycle check; beyond that it fails with ELOOP. Far
+/// deeper than PATH_MAX allows.
 pub const ANCESTORS_PER_RENAME_MAX: usize = 65_536;
 /// Largest file, in bytes: 2^63-1 is what the system calls can express (loff_t).
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 
-/// Files of up to this many bytes can be committed in their inode: safe with one write of the log, where an object takes several.
+/// Largest file whose bytes can be committed in its inode. That is durable after one log write,
+/// while an object needs several writes.
 pub const INLINE_BYTES_MAX: usize = 16 << 10;
-/// Files of up to this many bytes stay there; larger ones go to a segment that they share, a moment later.
+/// Largest file whose bytes stay in its inode. Larger files move to a shared segment soon after
+/// their commit.
 pub const INLINE_BYTES_KEPT_MAX: usize = 4096;
 /// Bytes under one CRC32C in a segment.
 pub const CHECKSUM_BLOCK_BYTES: usize = 64 << 10;
@@ -29,18 +32,18 @@ pub const CHECKSUM_BLOCK_BYTES: usize = 64 << 10;
 pub const SEGMENT_BYTES_MAX: usize = 16 << 20;
 /// Most runs of file bytes in one segment: its extents fit in one commit.
 pub const OWNERS_PER_SEGMENT_MAX: usize = EXTENTS_PER_COMMIT_MAX;
-/// Bytes of segment checksums that a store keeps in memory: those of about 7,000 segments of the largest size.
+/// Bytes of segment checksums that a store caches: enough for about 7,000 of the largest segments.
 pub const FOOTER_CACHE_BYTES: usize = 8 << 20;
-/// Most requests to the object store in progress at once; further ones wait. Beyond it, requests only queue at the store.
+/// Most concurrent requests to the object store; further ones wait. More would only queue there.
 pub const STORE_REQUESTS_MAX: usize = 128;
-/// The same while the store says that it is busy: a long upload must not hold up every read.
+/// The lowest concurrency while the store reports overload: one long upload must not block reads.
 pub const STORE_REQUESTS_MIN: usize = 4;
 /// Largest file of CA certificates for the object store; many times a system's whole bundle.
 pub const CA_BUNDLE_BYTES_MAX: usize = 8 << 20;
 /// Most disk space that a server holds back for a start on a full disk: enough to recover its log
 /// and to flush its state once.
 pub const RESERVE_FILE_BYTES_MAX: u64 = 128 << 20;
-/// Days before a certificate's end from which it is announced: longer than a vacation.
+/// Days before a certificate expires from which Pando warns: longer than a vacation.
 pub const CERTIFICATE_WARNING_DAYS: u64 = 30;
 /// Segment size for the first [`SMALL_BLOCKS_UNTIL`] bytes of a file and for random writers.
 pub const BLOCK_BYTES_SMALL: usize = 4 << 20;
@@ -51,21 +54,23 @@ pub const SMALL_BLOCKS_UNTIL: u64 = 64 << 20;
 /// Files up to this size share segments with others that are closed at the same time.
 pub const PACKED_FILE_BYTES_MAX: usize = 1 << 20;
 
-/// Most commands in one log entry: enough to amortize an fsync, small enough to apply in a millisecond or two.
+/// Most commands in one log entry: enough to amortize an fsync, small enough to apply in a
+/// millisecond or two.
 pub const COMMANDS_PER_ENTRY_MAX: usize = 256;
 /// Most bytes of commands in one log entry; one command always fits.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
-/// Most commands that wait for a place in a log entry; a further one is answered `Throttled`.
+/// Most commands that wait for a log entry; further ones are answered `Throttled`.
 pub const PROPOSALS_QUEUED_MAX: usize = 8192;
 /// Log lines about slow operations a minute: at most 12 MB a day, however long an outage lasts.
 pub const SLOW_LINES_PER_MINUTE_MAX: u32 = 60;
-/// Most bytes of commands that wait for a place in a log entry.
+/// Most bytes of commands that wait for a log entry.
 pub const PROPOSAL_BYTES_QUEUED_MAX: usize = 64 << 20;
-/// Most effects that wait for the leader's collectors; further ones are dropped, and found again by the next scan.
+/// Most effects that wait for the leader's collectors; further ones are dropped, and found again by
+/// the next scan.
 pub const EFFECTS_QUEUED_MAX: usize = 16 << 10;
 /// Most inodes in one release of orphans.
 pub const INODES_PER_RELEASE_MAX: usize = 4096;
-/// Most segments in one question or command about segments.
+/// Most segments in one request or command.
 pub const SEGMENTS_PER_REQUEST_MAX: usize = 1000;
 /// Most files in one commit command.
 pub const FILES_PER_COMMIT_MAX: usize = 1024;
@@ -75,40 +80,42 @@ pub const EXTENTS_PER_COMMIT_MAX: usize = 16 << 10;
 pub const EXTENTS_PER_PAGE_MAX: usize = 8 << 10;
 /// Most entries in one readdir answer.
 pub const DIR_ENTRIES_PER_PAGE_MAX: usize = 1024;
-/// A directory with more entries is fragmented where there are several shards: a tenth of what a shard takes in minutes, and
-/// still moved within a second or two.
+/// A directory with more entries is fragmented if there are several shards. A shard can create ten
+/// times as many within minutes, and this many move to fragments in a second or two.
 pub const DIR_ENTRIES_WHOLE_MAX: u64 = 64 << 10;
-/// So many creates a second by several clients in one directory fragment it: a small part of what a shard can take, so that it
-/// happens before the shard is the bound, and far more than clients that make a few files each.
+/// A directory is fragmented when several clients create this many names a second in it. This is
+/// far below a shard's capacity, and far above clients that create a few files each.
 pub const DIR_CREATES_PER_SECOND_WHOLE_MAX: u32 = 2000;
-/// Fragments of a directory: enough for as many shards to share its load, few enough for a listing to ask all.
+/// Fragments of a directory: enough to spread its load, few enough for a listing to read all.
 pub const FRAGMENTS_PER_DIRECTORY: usize = 16;
-/// Names that go to fragments at once; changes of them wait meanwhile. An entry of that size is applied in a millisecond or two.
+/// Names that move to fragments in one batch; changes to them wait meanwhile. Such an entry is
+/// applied in a millisecond or two.
 pub const NAMES_PER_MOVE: usize = 512;
 /// Most inodes whose records one reclaim command removes.
 pub const INODES_PER_RECLAIM_MAX: usize = 256;
-/// Most extents that one reclaim command removes; what is left stays an orphan for the next.
+/// Most extents that one reclaim command removes. An inode with more stays an orphan.
 pub const EXTENTS_PER_RECLAIM_MAX: usize = 4096;
-/// Most operations of a session that may be without acknowledgement: the size of its dedup record.
+/// Most unacknowledged operations of a session, and so the most replies stored for it.
 pub const SESSION_WINDOW_OPS: u64 = 1024;
-/// Most open sessions of a shard: clients are mounts, and each may keep a dedup record of [`SESSION_WINDOW_OPS`] replies.
+/// Most open sessions of a shard: clients are mounts, and each may keep a dedup record of
+/// [`SESSION_WINDOW_OPS`] replies.
 pub const SESSIONS_MAX: usize = 16 << 10;
-/// Most sessions that have segments on disks of their clients at the same time.
+/// Most sessions that have staged segments at the same time.
 pub const STAGED_SESSIONS_MAX: usize = 4096;
-/// Most bytes of the text that tells where.
+/// Longest description of a staging folder, in bytes.
 pub const STAGED_PLACE_BYTES_MAX: usize = 255;
-/// Most changes that a client delivers at once of a delegated directory: as many as fill a log entry well.
+/// Most changes in one delivery from a delegated directory: enough to fill a log entry.
 pub const CHANGES_PER_DELIVERY_MAX: usize = 1024;
-/// Most inode ids that a client reserves at once; unused ones are lost, of 2^44 in a slot.
+/// Most inode ids in one reservation. Unused ids are lost, but a slot has 2^44.
 pub const INODES_PER_RESERVE_MAX: u32 = 4096;
-/// Runs of reserved ids that a directory keeps: the one in use, and those whose files are on their way.
+/// Most ranges of reserved ids in a delegation: the current one, and those of undelivered files.
 pub const RESERVES_PER_DIRECTORY_MAX: usize = 16;
-/// Most locks of programs on one file that its shard keeps, a process or open file having one or more: each change writes all.
+/// Most file locks that a shard stores for one file. Each change rewrites all of them.
 pub const LOCKS_PER_FILE_MAX: usize = 4096;
-/// A client that has not been heard for this long has no delegation any more, in milliseconds: it knows that by itself, and
-/// nobody waits longer for it.
+/// A delegation expires after this time without contact. The client then stops using it, and the
+/// leader stops waiting for the client.
 pub const DELEGATION_TTL_MS: u64 = 3_000;
-/// Most snapshots of a cluster: every shard has the list, at 20 bytes each, and writes it with each change of it.
+/// Most snapshots in a cluster. Every shard rewrites the list, 20 bytes each, when it changes.
 pub const SNAPSHOTS_MAX: usize = 8192;
 /// Most snapshots made by one ordinary user: it takes 16 users to exhaust the users' share.
 pub const SNAPSHOTS_PER_USER_MAX: usize = 256;
@@ -120,20 +127,20 @@ pub const SNAPSHOTS_RESERVED: usize = 256;
 pub const CACHED_SNAPSHOT_ANCESTORS_MAX: usize = 32;
 /// Most names in `.snap` directories that a mount caches, each for a second.
 pub const CACHED_SNAPSHOT_NAMES_MAX: usize = 1024;
-/// Most schedules of snapshots in a cluster: each keeps one or more of them.
+/// Most snapshot schedules in a cluster. Each keeps at least one snapshot.
 pub const SCHEDULES_MAX: usize = 1024;
-/// Most bytes of a schedule's name: the time that follows it takes 20 more.
+/// Longest name of a schedule, in bytes. Its snapshots' names add up to 20 for the time.
 pub const SCHEDULE_NAME_BYTES_MAX: usize = 200;
-/// Most files of one clone command: as many as a page of a directory has.
+/// Most files in one clone command: one page of a directory.
 pub const FILES_PER_CLONE_MAX: usize = DIR_ENTRIES_PER_PAGE_MAX;
-/// Pieces of history that one answer about changes is made of.
+/// Most history records that are read for one page of changed directories.
 pub const CHANGES_PER_PAGE_MAX: usize = 16 << 10;
-/// A client keeps what it was told of a leased directory for this long at most, in milliseconds: what bounds the lists of leases, and
-/// how long a mount whose process is frozen can show what was.
+/// The longest time that a client caches data under a client lease. It bounds the lease tables, and
+/// the time for which a frozen mount can show stale data.
 pub const LEASE_MS: u64 = 60_000;
-/// Most leases that a shard's leader gives out, at about 50 bytes each; further answers are not kept.
+/// Most client leases of a shard, at about 50 bytes each. Further answers carry no lease.
 pub const LEASES_PER_SHARD_MAX: usize = 1 << 20;
-/// Most leases and nameless files that a client is told of in one answer.
+/// Most recalled leases and orphans in one answer to a client.
 pub const RECALLS_PER_ANSWER_MAX: usize = 4096;
 /// A session that has been silent for this long is ended through the log, in milliseconds.
 pub const SESSION_TTL_MS: u64 = 30_000;
@@ -162,14 +169,16 @@ pub const DIGEST_STEP_BYTES: usize = 2 << 20;
 /// Most requests of a node that run on after their connection has ended; further ones wait.
 pub const DETACHED_REQUESTS_MAX: usize = 1024;
 
-/// Largest rpc frame, in bytes: an answer with [`DIR_ENTRIES_PER_PAGE_MAX`] entries or a command of [`ENTRY_BYTES_MAX`] fits.
+/// Largest rpc frame, in bytes: an answer with [`DIR_ENTRIES_PER_PAGE_MAX`] entries or a command of
+/// [`ENTRY_BYTES_MAX`] fits.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 /// Most requests of one connection that may be in progress; further ones wait unread.
 pub const REQUESTS_PER_CONNECTION_MAX: usize = 1024;
-/// Most connections a server keeps open: clients, and the other nodes; each holds at most a frame that is arriving.
+/// Most connections a server keeps open: clients, and the other nodes; each holds at most a frame
+/// that is arriving.
 pub const CONNECTIONS_MAX: usize = 4096;
-/// Most connections of a server that have not shown yet who they are; further ones wait. A handshake is the most that a
-/// stranger can make a server do.
+/// Most connections of a server that are not authenticated yet; further ones wait. This bounds the
+/// work that an unknown peer can cause.
 pub const HANDSHAKES_MAX: usize = 256;
 /// How long a node waits for the others when it reports on the cluster: half of the second within
 /// which `pando status` answers.
@@ -189,7 +198,7 @@ const _: () = assert!(SEGMENT_BYTES_MAX.is_multiple_of(CHECKSUM_BLOCK_BYTES));
 const _: () = assert!(BLOCK_BYTES_LARGE <= SEGMENT_BYTES_MAX && BLOCK_BYTES_SMALL <= BLOCK_BYTES_LARGE);
 const _: () = assert!(SMALL_BLOCKS_UNTIL.is_multiple_of(BLOCK_BYTES_LARGE as u64));
 const _: () = assert!(COMMANDS_PER_ENTRY_MAX as u64 <= SESSION_WINDOW_OPS);
-/// Locks that a change of several shards may take in one of them.
+/// Most intent locks that one cross-shard change may take in one shard.
 pub const LOCKS_PER_INTENT_MAX: usize = 4096;
-/// Directories that one question for a path tells of.
+/// Most ancestors that a shard reports for one `Want::Path`.
 pub const PATH_PER_WANT_MAX: usize = 128;

@@ -1,8 +1,9 @@
-//! Locks of programs on files (flock, and byte ranges of fcntl): who excludes whom, and who waits for whom.
+//! The rules of file locks (flock and fcntl): conflicts, merging and deadlock detection.
 //!
-//! Pure; used by the engine, by the leader and by the client alike. Not here: who decides about a file's locks (engine,
-//! `ops/file_lock.rs`), and locks of changes that touch several shards (`intent.rs`). Invariants: of one owner no two locks of a
-//! flavour overlap or could be one; of two owners none that overlap are in conflict.
+//! Engine, leader and client all use them. Not here: granting locks (`engine/src/ops/file_lock.rs`)
+//! and intent locks (`intent.rs`).
+//! Invariants: locks of one owner and flavour neither overlap nor could be merged. Locks of
+//! different owners never conflict.
 
 use std::collections::BTreeSet;
 
@@ -10,52 +11,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::SessionId;
 
-/// The last byte that a lock can cover, and the end of one over the whole file (OFFSET_MAX of Linux).
+/// The last byte that a lock can cover, and the end of one over the whole file (OFFSET_MAX of
+/// Linux).
 pub const LAST_BYTE: u64 = i64::MAX as u64;
 
-/// Whose a lock is.
+/// The owner of a file lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Owner {
-    /// The client. What a client sends is always its own; whoever takes it stamps this.
+    /// The client. The receiver of a lock overwrites this with the sender's session.
     pub session: SessionId,
-    /// A process's descriptors or an open file, as the client's kernel names it.
+    /// The kernel's lock owner: a process's descriptor table or an open file.
     pub id: u64,
 }
 
-/// Locks of two flavours never exclude each other.
+/// The system call of a lock. Locks of different flavours never conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Flavour {
-    /// Of flock: always the whole file.
+    /// flock: always the whole file.
     Flock,
-    /// Of fcntl, POSIX and OFD alike.
+    /// fcntl: POSIX and OFD locks.
     Range,
 }
 
-/// A lock that is held or wanted.
+/// A file lock that is held or requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// Whose.
     pub owner: Owner,
-    /// See [`Flavour`].
     pub flavour: Flavour,
     /// First byte.
     pub start: u64,
     /// Last byte.
     pub end: u64,
-    /// No other may be there.
+    /// A write lock; otherwise a shared read lock.
     pub exclusive: bool,
     /// The process that took it, for F_GETLK on the same client.
     pub pid: u32,
 }
 
 impl Lock {
-    /// Whether it covers bytes in their order, and the whole file if it is of flock.
+    /// Whether the range is well formed, and covers the whole file for a flock.
     pub fn is_valid(&self) -> bool {
         let whole = (self.start, self.end) == (0, LAST_BYTE);
         self.start <= self.end && self.end <= LAST_BYTE && (whole || self.flavour == Flavour::Range)
     }
 
-    /// The same as another client's session sees it.
+    /// This lock with its owner's session replaced.
     pub fn of(mut self, session: SessionId) -> Lock {
         self.owner.session = session;
         self
@@ -70,33 +70,34 @@ impl Lock {
     }
 }
 
-/// A change of a file's locks that its shard is asked for.
+/// A request to a shard to change the locks of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockChange {
     /// Takes a lock. Reply: [`LockReply`].
     Take(Lock),
-    /// Lets go of what the owner has of this flavour in this range. Reply: `Done`.
+    /// Releases the owner's locks of this flavour in this range. Reply: `Done`.
     Release(Lock),
-    /// The client does not decide about this file any more, and these are its locks. Reply: `Done`; ESTALE: it did not
-    /// decide, and has lost them.
+    /// The client stops managing the file's locks and passes them to the shard. Reply: `Done`.
+    /// ESTALE if the client was not the file's home; its locks are then lost.
     HandBack(Vec<Lock>),
 }
 
-/// What became of a [`LockChange::Take`].
+/// The result of a [`LockChange::Take`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockReply {
-    /// The lock is held, and its shard knows it.
+    /// The shard has granted and recorded the lock for this session.
     Taken(SessionId),
-    /// No other client has a lock on the file: this one decides about its locks from now on, that which it asked for included.
+    /// No other client has a lock on the file, so this client becomes its home: it manages the
+    /// file's locks in memory, including the requested one.
     Home {
-        /// Its session.
+        /// The client's session.
         session: SessionId,
-        /// Those that it has; `None` if it has decided before, and alone knows.
+        /// The client's existing locks. `None` if it was the home already.
         locks: Option<Vec<Lock>>,
     },
-    /// Nothing happened: this lock is in the way. Never kept for retries.
+    /// Nothing changed: this lock conflicts. Not final.
     Blocked(Lock),
-    /// Nothing happened: this session decides, and must be asked for it. Never kept for retries.
+    /// Nothing changed: this session is the file's home and must first hand it back. Not final.
     Held(SessionId),
 }
 
@@ -105,36 +106,36 @@ pub enum LockReply {
 pub struct Table(Vec<Lock>);
 
 impl Table {
-    /// All of them, by owner's first lock.
+    /// All locks, in no particular order.
     pub fn locks(&self) -> &[Lock] {
         &self.0
     }
 
-    /// None.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Those that keep this one from being taken.
+    /// The locks that conflict with `wanted`.
     pub fn blockers<'a>(&'a self, wanted: &'a Lock) -> impl Iterator<Item = &'a Lock> {
         self.0.iter().filter(|held| held.excludes(wanted))
     }
 
-    /// One of them.
+    /// The first lock that conflicts with `wanted`.
     pub fn blocker(&self, wanted: &Lock) -> Option<Lock> {
         self.blockers(wanted).next().copied()
     }
 
-    /// Whether an owner has anything of a flavour in a range.
+    /// Whether the owner of `range` has a lock of its flavour that overlaps it.
     pub fn has(&self, range: &Lock) -> bool {
         self.0.iter().any(|held| held.owner == range.owner && held.overlaps(range))
     }
 
-    /// Takes a lock that nothing blocks, over whatever its owner has there.
+    /// Adds a lock, replacing its owner's locks in that range. The caller has checked for
+    /// conflicts.
     pub fn take(&mut self, wanted: Lock) {
         self.release(&wanted);
         let mut taken = wanted;
-        // What touches it and is of its kind becomes one with it.
+        // Merge with adjacent locks of the same owner and type.
         self.0.retain(|held| {
             let same = (held.owner, held.flavour, held.exclusive) == (taken.owner, taken.flavour, taken.exclusive);
             let joins = same && (held.end.checked_add(1) == Some(taken.start) || taken.end + 1 == held.start);
@@ -146,7 +147,7 @@ impl Table {
         self.0.push(taken);
     }
 
-    /// Lets go of what an owner has of a flavour in a range; tells whether that was anything.
+    /// Releases the owner's locks of this flavour in a range. Returns whether there were any.
     pub fn release(&mut self, range: &Lock) -> bool {
         let mut rests = Vec::new();
         let before = self.0.len();
@@ -165,7 +166,7 @@ impl Table {
         any
     }
 
-    /// Whether all are of this session.
+    /// Whether all locks belong to this session.
     pub fn is_of(&self, session: SessionId) -> bool {
         self.0.iter().all(|held| held.owner.session == session)
     }
@@ -175,13 +176,14 @@ impl Table {
         self.0.retain(|held| alive(held.owner.session));
     }
 
-    /// Whether an owner has a lock of flock of the other kind: flock gives that up before it waits for the new one.
+    /// Whether `wanted` changes its owner's flock between shared and exclusive. flock releases the
+    /// old lock before it waits for the new one.
     pub fn converts(&self, wanted: &Lock) -> bool {
         let other = |held: &Lock| held.owner == wanted.owner && held.exclusive != wanted.exclusive;
         wanted.flavour == Flavour::Flock && self.0.iter().any(|held| held.flavour == Flavour::Flock && other(held))
     }
 
-    /// The table of these locks; `None` if they are no such.
+    /// Builds a table. `None` if a lock is invalid, conflicts, or overlaps one of the same owner.
     pub fn of(locks: Vec<Lock>) -> Option<Table> {
         let mut table = Table::default();
         for lock in &locks {
@@ -195,12 +197,13 @@ impl Table {
     }
 }
 
-/// Who waits for whom: what a circle in it means is a deadlock. One owner may wait several times, in several threads.
+/// The wait-for graph of lock owners; a cycle is a deadlock. An owner with several threads may wait
+/// several times.
 #[derive(Debug, Default)]
 pub struct Waits(Vec<(u64, Owner, BTreeSet<Owner>)>, u64);
 
 impl Waits {
-    /// An owner begins to wait for these; the number ends it. `None`: one of them waits for it already, and would for ever.
+    /// Records a wait and returns its number for `end`. `None` if the wait would be a deadlock.
     pub fn begin(&mut self, waiter: Owner, blockers: BTreeSet<Owner>) -> Option<u64> {
         let mut seen = blockers.clone();
         let mut next: Vec<Owner> = blockers.iter().copied().collect();
@@ -216,7 +219,7 @@ impl Waits {
         Some(self.1)
     }
 
-    /// A wait is over.
+    /// Removes a wait.
     pub fn end(&mut self, number: u64) {
         self.0.retain(|(of, _, _)| *of != number);
     }
@@ -232,7 +235,7 @@ mod tests {
         Lock { owner, flavour: Flavour::Range, start, end, exclusive, pid: 0 }
     }
 
-    /// (owner, first, last, what: nothing, shared, exclusive).
+    /// Owner, two bounds of a range, and the action: 0 release, 1 shared, 2 exclusive.
     fn steps() -> impl Strategy<Value = Vec<(u64, u64, u64, u8)>> {
         proptest::collection::vec((0..3u64, 0..12u64, 0..12u64, 0..3u8), 0..60)
     }
@@ -241,7 +244,7 @@ mod tests {
         #[test]
         fn a_table_is_what_each_byte_says(steps in steps()) {
             let mut table = Table::default();
-            // What each owner has of each byte: 0 nothing, 1 shared, 2 exclusive.
+            // Each owner's lock on each byte: 0 none, 1 shared, 2 exclusive.
             let mut bytes = [[0u8; 12]; 3];
             for (id, a, b, what) in steps {
                 let lock = range(id, a.min(b), a.max(b), what == 2);

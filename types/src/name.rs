@@ -1,6 +1,6 @@
-//! Names that are valid because they exist.
+//! Validated names of files and extended attributes.
 //!
-//! Invariant: no value of these types, decoded ones included, breaks the rule of its constructor.
+//! Invariant: every value, also a decoded one, has passed the check of its constructor.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ macro_rules! name {
         pub struct $name(Box<[u8]>);
 
         impl $name {
-            /// Checks and takes a name. The error is what the system call reports.
+            /// Validates and copies a name. The error is the one that the system call reports.
             pub fn new(bytes: &[u8]) -> Result<Self, Errno> {
                 $check(bytes)?;
                 Ok(Self(bytes.into()))

@@ -1,4 +1,4 @@
-//! The state of a cluster as any node can tell it, with or without a majority.
+//! The state of a cluster as any node can report it, with or without a majority.
 //!
 //! Not here: collecting it (metaserver), choosing among several nodes' reports (client).
 //! These values are sent and never stored.
@@ -14,11 +14,10 @@ use crate::status::{MountInfo, NodeStatus, Replica, Totals};
 /// A node's report on itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Its id.
     pub node: NodeId,
     /// Its program's version.
     pub version: String,
-    /// The end of its certificate in RFC 3339, if it has one.
+    /// The expiry of its certificate in RFC 3339, if it has one.
     pub certificate_end: Option<String>,
     /// Its shard map, if that is newer than the asker's.
     pub newer_map: Option<ShardMap>,
@@ -26,7 +25,7 @@ pub struct NodeReport {
     pub replicas: Vec<Replica>,
     /// The shards that it leads with the confirmation of a majority.
     pub led: BTreeMap<ShardId, ShardFigures>,
-    /// Present if shard 0 is among them.
+    /// Present if the node leads shard 0.
     pub root: Option<RootFigures>,
     /// Problems that only this node can know, a sentence each.
     pub problems: Vec<String>,
@@ -35,9 +34,9 @@ pub struct NodeReport {
 /// Sums over one shard, or over all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ShardFigures {
-    /// Of the files that exist.
+    /// The live files.
     pub totals: Totals,
-    /// Of deleted inodes and bytes that only snapshots hold.
+    /// The deleted inodes and bytes that only snapshots hold.
     pub snapshots_only: Totals,
 }
 
@@ -69,7 +68,7 @@ pub struct ClusterReport {
     pub nodes: Vec<NodeStatus>,
     /// The program versions of the nodes that answer.
     pub versions: BTreeMap<NodeId, String>,
-    /// The ends of their certificates, in RFC 3339.
+    /// The expiry of each node's certificate, in RFC 3339.
     pub certificate_ends: BTreeMap<NodeId, String>,
     /// Sums over the shards that have a leader.
     pub figures: ShardFigures,
@@ -100,7 +99,7 @@ impl ClusterReport {
 
 /// If the map shows that a node was removed: a sentence that says so, and what to do.
 pub fn removal_notice(map: &ShardMap, node: NodeId) -> Option<String> {
-    // Ids are never used again, so a map from before the node joined is told apart.
+    // Ids are never reused, so `next_node` shows whether the map is from before the node joined.
     (node < map.next_node && map.node(node).is_none()).then(|| {
         format!(
             "node {node} was removed from this cluster and is not a member any more; switch it off, or empty its \
@@ -109,7 +108,7 @@ pub fn removal_notice(map: &ShardMap, node: NodeId) -> Option<String> {
     })
 }
 
-/// The beginning of the problem that a node does not answer.
+/// The start of the message that a node does not answer.
 pub fn silence_notice(map: &ShardMap, node: NodeId) -> String {
     format!("node {node} at {} does not answer", map.address_of(node).unwrap_or("an unknown address"))
 }

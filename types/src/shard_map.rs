@@ -1,6 +1,7 @@
 //! Which shard owns a slot, and on which nodes its replicas are.
 //!
-//! Invariant ([`ShardMap::validate`]): the ranges cover every slot once, in order, and name known nodes.
+//! Invariant ([`ShardMap::validate`]): the ranges cover every slot once, in order, and name known
+//! nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,13 +10,12 @@ use crate::hash::fnv1a;
 use crate::ids::{NodeId, ShardId, SlotId};
 use crate::limits::{ADDRESS_BYTES_MAX, NODES_MAX, SHARDS_MAX};
 
-/// One of three may fail.
+/// With three replicas, one may fail.
 pub const REPLICAS_DEFAULT: u8 = 3;
 
 /// The map at one epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardMap {
-    /// Its version.
     pub epoch: MapEpoch,
     /// Ranges in slot order.
     pub ranges: Vec<SlotRange>,
@@ -25,21 +25,22 @@ pub struct ShardMap {
     pub nodes: Vec<Node>,
     /// The id of the next node that joins; ids are never used again.
     pub next_node: NodeId,
-    /// How many replicas a shard should have while there are so many nodes.
+    /// The target number of replicas of a shard, if there are enough nodes.
     pub replicas: u8,
-    /// Whose map it is.
+    /// The cluster that the map belongs to.
     pub cluster: ClusterTag,
 }
 
-/// Tells clusters apart in every message: an address may be given to another cluster's server while a mount uses it.
+/// Identifies the cluster in every message, because an address that a mount uses may be given to a
+/// server of another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterTag(pub u64);
 
 impl ClusterTag {
-    /// Of a sender that has no map yet.
+    /// The tag of a sender that has no map yet.
     pub const UNKNOWN: ClusterTag = ClusterTag(0);
 
-    /// Of a cluster's id.
+    /// The tag for a cluster id.
     pub fn of(id: &str) -> ClusterTag {
         ClusterTag(fnv1a(id.as_bytes()).max(1))
     }
@@ -59,28 +60,28 @@ pub struct SlotRange {
 /// A shard's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
-    /// The shard.
     pub id: ShardId,
-    /// Where its replicas should be, in the order of their ids; the shard's leader sees to it.
+    /// The nodes that should hold replicas, sorted. The shard's leader changes the members to
+    /// match.
     pub replicas: Vec<NodeId>,
-    /// Who led it last, as far as the map knows.
+    /// The last known leader.
     pub leader: Option<NodeId>,
 }
 
 /// A metadata server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The node.
     pub id: NodeId,
     /// `host:port` of its rpc.
     pub address: String,
-    /// Where it stands.
+    /// Its fault domains.
     pub labels: Labels,
-    /// It shall hold no replicas: it is about to be switched off.
+    /// The node is about to be switched off, so its replicas move away.
     pub draining: bool,
 }
 
-/// What a node shares with others that fail together with it; an empty label is shared with nobody.
+/// The fault domains of a node. Nodes with the same label may fail together; an empty label matches
+/// no other.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Labels {
@@ -107,17 +108,15 @@ impl ShardMap {
         }
     }
 
-    /// A node.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.iter().find(|n| n.id == id)
     }
 
-    /// A shard.
     pub fn shard(&self, id: ShardId) -> Option<&Shard> {
         self.shards.iter().find(|s| s.id == id)
     }
 
-    /// The same with another leader of a shard: who leads changes more often than the map does.
+    /// This map with another leader hint. Leaders change without a new epoch.
     pub fn led_by(mut self, shard: ShardId, leader: Option<NodeId>) -> ShardMap {
         if let Some(shard) = self.shards.iter_mut().find(|s| s.id == shard) {
             shard.leader = leader;
@@ -125,18 +124,18 @@ impl ShardMap {
         self
     }
 
-    /// First and last of each run of slots that a shard shall own.
+    /// The inclusive ranges of slots that the map assigns to a shard.
     pub fn slots_of(&self, shard: ShardId) -> Vec<(SlotId, SlotId)> {
         self.ranges.iter().filter(|range| range.shard == shard).map(|range| (range.first, range.last)).collect()
     }
 
-    /// Gives these slots, as far as they are `from`'s, to a new shard with the same replicas: its id, or `None` if that would
-    /// leave either without slots.
+    /// Moves those of `slots` that `from` owns to a new shard with the same replicas. Returns its
+    /// id, or `None` if either shard would have no slots.
     pub fn split(&mut self, from: ShardId, slots: &[(SlotId, SlotId)]) -> Option<ShardId> {
         let id = ShardId(self.shards.iter().map(|shard| shard.id.0 + 1).max()?);
         let mut ranges: Vec<SlotRange> = Vec::new();
         for range in &self.ranges {
-            // Where the owner may change, in order.
+            // The slots at which the owner may change, in order.
             let mut cuts = vec![range.first.0, range.last.0 + 1];
             cuts.extend(slots.iter().flat_map(|(first, last)| [first.0, last.0.saturating_add(1)]));
             cuts.retain(|cut| (range.first.0..=range.last.0 + 1).contains(cut));

@@ -1,6 +1,6 @@
-//! What every shard knows of snapshots: which there are.
+//! The list of snapshots, their names, and their schedules.
 //!
-//! Not here: what they hold (the engine keeps it as history).
+//! Not here: their content, which the engine stores as history records.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,45 +17,42 @@ const TIME: &[u8] = b"00000000T000000Z";
 /// A directory, and everything below it, as it was at the end of a generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The last generation whose changes it has. No other snapshot has the same.
+    /// The last generation that the snapshot includes. Unique among snapshots.
     pub generation: Generation,
-    /// Which directory.
     pub directory: InodeId,
 }
 
-/// The same with what people know of it. Only shard 0 keeps that.
+/// A snapshot with its name and creation time. Only shard 0 stores these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedSnapshot {
-    /// Which.
     pub snapshot: Snapshot,
-    /// Its directory has no other of that name.
+    /// Unique within the directory.
     pub name: FileName,
     /// When it was made.
     pub created: Timestamp,
 }
 
-/// Snapshots that the cluster makes of a directory by itself.
+/// A rule for automatic snapshots of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// Of which directory.
     pub directory: InodeId,
-    /// What the names of these snapshots begin with, before their time: at most [`crate::limits::SCHEDULE_NAME_BYTES_MAX`].
+    /// The prefix of the snapshots' names, at most [`crate::limits::SCHEDULE_NAME_BYTES_MAX`].
     pub name: FileName,
-    /// Seconds from one to the next.
+    /// The interval in seconds.
     pub every: u32,
-    /// So many are kept; older ones are deleted. 0: none is made any more.
+    /// The number of snapshots to keep; older ones are deleted. 0 removes the schedule.
     pub keep: u32,
 }
 
 impl Schedule {
-    /// What its snapshot of this time is called, in UTC: `daily-20261218T050000Z`.
+    /// The name of the snapshot for a time, in UTC: `daily-20261218T050000Z`.
     pub fn name_at(&self, time: Timestamp) -> Option<FileName> {
         let since = Duration::from_nanos(u64::try_from(time.0).ok()?);
         let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string().replace(['-', ':'], "");
         FileName::new(&[self.name.as_bytes(), b"-", time.as_bytes()].concat()).ok()
     }
 
-    /// Whether a snapshot with this name is its own.
+    /// Whether a snapshot's name has the form that this schedule gives.
     pub fn has_made(&self, name: &FileName) -> bool {
         let time = name.as_bytes().strip_prefix(self.name.as_bytes()).and_then(|rest| rest.strip_prefix(b"-"));
         let is_time = |time: &[u8]| {
@@ -69,34 +66,34 @@ impl Schedule {
 /// All snapshots of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Snapshots {
-    /// Of two lists the one with the higher version counts.
+    /// A list with a higher version replaces this one.
     pub version: u64,
-    /// There may be others, but none of this generation or an earlier one.
+    /// The list is complete up to and including this generation.
     pub upto: Generation,
-    /// By generation.
+    /// Sorted by generation.
     pub live: Vec<Snapshot>,
 }
 
 impl Snapshots {
-    /// Whether some snapshot has what a record said from one generation until it was changed in another. Where the list does not reach, there
-    /// may be one.
+    /// Whether a snapshot may show a record that was written in `birth` and replaced in `changed`.
+    /// Any generation after `upto` counts as a possible snapshot.
     pub fn cover(&self, birth: Generation, changed: Generation) -> bool {
         let next = self.live.partition_point(|snapshot| snapshot.generation < birth);
         self.live.get(next).is_some_and(|snapshot| snapshot.generation < changed)
             || birth.max(self.upto.next()) < changed
     }
 
-    /// Whether nothing that is changed in this generation has to be kept, however old it is.
+    /// Whether changes in this generation need no history, whatever the age of the records.
     pub fn need_nothing(&self, generation: Generation) -> bool {
         self.live.is_empty() && self.upto.next() >= generation
     }
 
-    /// Whether what is known of a generation may still be dropped: it is no snapshot, or none any more.
+    /// Whether the generation is known to have no snapshot, so that its history may be dropped.
     pub fn have_lost(&self, generation: Generation) -> bool {
         generation <= self.upto && self.live.binary_search_by_key(&generation, |snapshot| snapshot.generation).is_err()
     }
 
-    /// Whether a directory has one.
+    /// Whether a directory has a snapshot.
     pub fn are_of(&self, directory: InodeId) -> bool {
         self.live.iter().any(|snapshot| snapshot.directory == directory)
     }

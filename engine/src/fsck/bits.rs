@@ -1,4 +1,4 @@
-//! A sparse set of inode ids: a bit per id in blocks of neighbours, since ids of a slot are dense.
+//! A sparse bitmap of inode ids. It is stored in blocks because the ids of a slot are dense.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ pub(super) struct Bits {
 }
 
 impl Bits {
-    /// Adds an id; tells whether it is new.
+    /// Adds an id. Returns whether it is new.
     pub fn set(&mut self, id: u64) -> bool {
         let block = self.blocks.entry(id / BLOCK_BITS).or_insert([0; BLOCK_BITS as usize / 64]);
         let (word, bit) = (&mut block[(id % BLOCK_BITS) as usize / 64], 1 << (id % 64));

@@ -1,4 +1,4 @@
-//! Each invariant, broken by hand, is found.
+//! Breaks each invariant and checks that fsck reports it.
 
 use pando_types::command::{NewNode, XattrMode};
 use pando_types::{FileKind, Generation, InodeId, SegmentId, SessionId, SlotId, Timestamp};
@@ -14,7 +14,8 @@ use crate::keys::usage::{self, Usage};
 use crate::keys::{backlink, counter, extent, op_result, session, xattr};
 use crate::kv::{Batch, Kv, View};
 
-/// Root with `d/` (slot 4; in it `link`), `f` (inline, extents, xattr; also `d/link`), `big`; an orphan; a dead segment.
+/// Root with `d/` (slot 4; in it `link`), `f` (inline, extents, xattr; also `d/link`), `big`; an
+/// orphan; a dead segment.
 struct Sample {
     world: World,
     dir: InodeId,
@@ -81,7 +82,7 @@ fn entry(inode: InodeId, kind: FileKind) -> Vec<u8> {
     Dentry { inode, kind, birth: Generation::FIRST }.encode()
 }
 
-/// Breaks a fresh sample and looks for the words.
+/// Damages a fresh sample and expects a problem that contains `words`.
 #[track_caller]
 fn broken(words: &str, break_it: impl Fn(&Sample)) {
     let sample = sample();

@@ -1,4 +1,5 @@
-//! An inode against its own records: entries, extents, inline data, xattrs, back-links, orphan.
+//! Checks an inode against its dentries, extents, inline data, xattrs, back-links and orphan
+//! record.
 
 use std::ops::ControlFlow;
 
@@ -54,7 +55,7 @@ impl<V: View> Check<'_, V> {
         self.directories.set(id.0);
         let is_fragment = head.flags & IS_FRAGMENT != 0;
         if is_fragment {
-            // Known to its directory's map, not to a name.
+            // A fragment has no dentry; its directory's map refers to it.
             self.report.links_from_others.add(id, head.parent);
         } else if id != InodeId::ROOT {
             self.link(id, head.parent)?;
@@ -131,7 +132,7 @@ impl<V: View> Check<'_, V> {
         *live = live.saturating_add(extent.length);
     }
 
-    /// Back-links, or the orphan record, of what is no directory.
+    /// Checks the back-links or the orphan record of a non-directory.
     fn links(&mut self, id: InodeId, inode: &Inode) -> Result<(), EngineError> {
         let nlink = inode.head.nlink;
         let mut links = 0u64;
@@ -153,7 +154,7 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    /// The inode's first link is a name in this directory.
+    /// Notes that the inode's first link must be a dentry in `parent`.
     fn link(&mut self, id: InodeId, parent: InodeId) -> Result<(), EngineError> {
         if self.has_names_here(parent)? {
             self.linked.set(id.0);
@@ -167,7 +168,7 @@ impl<V: View> Check<'_, V> {
         let head = inode.head;
         let (mut count, mut flags, mut readable) = (0u64, 0, true);
         let prefix = xattr::prefix(id);
-        // One that says it has none is found out by its first attribute.
+        // If the count is 0, `owned` reports any xattr record when the pass reaches it.
         let end = if head.xattrs == 0 { prefix.clone() } else { after(&prefix) };
         self.view.scan(&prefix, &end, &mut |key, value| {
             count += 1;

@@ -1,5 +1,5 @@
-//! Names against inodes: each dentry means an inode of its kind, each linked inode has its names, every directory hangs
-//! under the root.
+//! Checks dentries against inodes: each dentry refers to an inode of its kind, each linked inode
+//! has its dentries, and each directory is reachable from the root.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,12 @@ use crate::keys::{KeyKind, backlink, owner};
 use crate::kv::{KvError, View};
 
 impl<V: View> Check<'_, V> {
-    /// The fixed part of an inode; a damaged one counts as absent here, and is told where the pass meets it.
+    /// Reads an inode's head. A damaged inode counts as absent; the pass reports it separately.
     fn head(&self, id: InodeId) -> Result<Option<Head>, KvError> {
         Ok(self.view.get(&inode::key(id))?.and_then(|value| Head::decode(&value).ok().map(|(head, _)| head)))
     }
 
-    /// The inode whose records the pass is in, read once.
+    /// Reads the inode that owns the current record, with a cache of one.
     fn owner(&mut self, id: InodeId) -> Result<Option<&Inode>, KvError> {
         if self.owner.as_ref().is_none_or(|(known, _)| *known != id) {
             let value = self.view.get(&inode::key(id))?;
@@ -35,7 +35,8 @@ impl<V: View> Check<'_, V> {
         let Some(directory) = self.owner(parent)?.map(|inode| inode.head).filter(Head::is_dir) else {
             return Err(Corrupt(format!("name {name} lies in inode {parent}, which is no directory")).into());
         };
-        // Whoever has the inode may not know which fragment has its name.
+        // An inode records its directory, not the fragment with its name, so only sums are
+        // compared.
         if !self.slots.has(id.slot()) || directory.is_fragmented() || directory.directory(parent) != parent {
             self.report.names_of_others.add(id, directory.directory(parent));
             return Ok(());
@@ -65,7 +66,7 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    /// An extent or xattr: its inode knows of such records, and counted them where the pass met it.
+    /// Checks that the inode of an extent or xattr expects such records. `inode` has counted them.
     pub(super) fn owned(&mut self, kind: KeyKind, key: &[u8]) -> Result<(), EngineError> {
         let (id, _) = owner(key)?;
         let owner = self.owner(id)?;
@@ -93,7 +94,7 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    /// Whether all names of a directory are in this shard's own records of it: it is of the shard, and not fragmented.
+    /// Whether this shard has all dentries of a directory: it owns it, and it is not fragmented.
     pub(super) fn has_names_here(&mut self, parent: InodeId) -> Result<bool, KvError> {
         if let Some((_, here)) = self.parent.filter(|(known, _)| *known == parent) {
             return Ok(here);
@@ -121,7 +122,7 @@ impl<V: View> Check<'_, V> {
                     _ => break,
                 }
             }
-            // Above another shard's directory that shard looks.
+            // The ancestors of another shard's directory are checked by that shard.
             let hangs = reached.has(at) || !self.slots.has(InodeId(at).slot());
             self.expect(hangs, || format!("directory {id} does not hang under the root"));
             for id in path {

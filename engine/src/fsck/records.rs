@@ -1,4 +1,4 @@
-//! Records about inodes and of the shard: orphans, segments, sessions.
+//! Checks the other records: orphans, file locks, history, snapshots, segments and sessions.
 
 use pando_types::limits::{SEGMENT_BYTES_MAX, SESSION_WINDOW_OPS};
 use pando_types::{InodeId, Reply, SessionId, codec};
@@ -53,7 +53,7 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    /// What a record said is kept once, and its bytes are in use.
+    /// Checks a history record, and counts its extent as live bytes of the segment.
     pub(super) fn history(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let (record, last) = history::parse(key)?;
         let (lost_bytes, said) = history::decode(value)?;
@@ -109,7 +109,7 @@ impl<V: View> Check<'_, V> {
         self.expect(record.live == live && live > 0, || {
             format!("segment {id} says {} live bytes, extents refer to {live}", record.live)
         });
-        // More may be live than there are: files share them.
+        // Live bytes may exceed the length, because clones share bytes.
         self.expect(record.length <= SEGMENT_BYTES_MAX as u64, || format!("segment {id} has {} bytes", record.length));
         Ok(())
     }
@@ -127,7 +127,7 @@ impl<V: View> Check<'_, V> {
         let id = session::parse(rest)?;
         Session::decode(value)?;
         let given = self.state.map_or(0, |state| state.sessions);
-        // Those of other shards' sessions are checked there.
+        // The id of a joined session is checked by the shard that opened it.
         let known = id.0 >> 32 != u64::from(self.shard.0) || (1..=given).contains(&(id.0 & u64::from(u32::MAX)));
         self.expect(known, || format!("session {id} was never given out"));
         Ok(())

@@ -1,6 +1,8 @@
-//! Back-link: one per dentry of a file beyond the first, whose directory the inode itself names.
+//! Back-link: one for each dentry of a file after the first. The inode stores the first one's
+//! directory.
 //!
-//! Key: inode, parent u64, name. Value: version, birth u64. Invariant: there are `nlink - 1` of them.
+//! Key: inode, parent u64, name. Value: version, birth u64.
+//! Invariant: a linked file has `nlink - 1` back-links.
 
 use pando_types::{FileName, Generation, InodeId};
 
@@ -8,7 +10,6 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_inode, owner};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key(inode: InodeId, parent: InodeId, name: &FileName) -> Vec<u8> {
     let mut key = of_inode(KeyKind::Backlink, inode, 8 + name.as_bytes().len());
     key.extend_from_slice(&parent.0.to_be_bytes());
@@ -16,7 +17,7 @@ pub fn key(inode: InodeId, parent: InodeId, name: &FileName) -> Vec<u8> {
     key
 }
 
-/// What all keys of an inode's back-links begin with.
+/// The key prefix of an inode's back-links.
 pub fn prefix(inode: InodeId) -> Vec<u8> {
     of_inode(KeyKind::Backlink, inode, 0)
 }
@@ -31,7 +32,6 @@ pub fn parse(key: &[u8]) -> Result<(InodeId, InodeId, FileName), Corrupt> {
     Ok((inode, parent, name))
 }
 
-/// The value.
 pub fn encode(birth: Generation) -> Vec<u8> {
     let mut value = vec![VERSION];
     value.extend_from_slice(&birth.0.to_le_bytes());

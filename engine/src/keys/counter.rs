@@ -1,6 +1,7 @@
 //! Counter: the next inode sequence of a slot.
 //!
-//! Key: slot, id 0. Value: version, next u64. Invariant: above every sequence that was ever given out.
+//! Key: slot, id 0. Value: version, next u64. Invariant: above every sequence that was ever given
+//! out.
 
 use pando_types::{InodeId, SlotId};
 
@@ -8,24 +9,21 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, prefix};
 use crate::error::Corrupt;
 
-/// What a slot without a record has next: 0 is no inode, and slot 0 begins with the root.
+/// The first sequence of a slot. 0 is never used, and 1 in slot 0 is the root.
 pub fn first(slot: SlotId) -> u64 {
     if slot == InodeId::ROOT.slot() { InodeId::ROOT.sequence() + 1 } else { 1 }
 }
 
-/// The key.
 pub fn key(slot: SlotId) -> Vec<u8> {
     prefix(slot.0, KeyKind::Counter, 0, 0)
 }
 
-/// The value.
 pub fn encode(next: u64) -> Vec<u8> {
     let mut value = vec![VERSION];
     value.extend_from_slice(&next.to_le_bytes());
     value
 }
 
-/// Reads a value.
 pub fn decode(bytes: &[u8]) -> Result<u64, Corrupt> {
     let mut fields = Fields::value("counter", bytes)?;
     let next = fields.u64()?;

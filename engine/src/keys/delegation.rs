@@ -1,8 +1,10 @@
-//! A directory's delegation: the tail of its inode record.
+//! A directory's delegation, stored in the tail of its inode.
 //!
-//! Value: holder u64, then pairs (next, end) u64 of inode ids that it has reserved and not used. Nobody's: no tail. The flag
-//! [`DELEGATED`](super::inode::DELEGATED) says that others must ask for the directory; without it the holder may only deliver what it
-//! did before. Invariant: the runs ascend, none is empty.
+//! Value: holder u64, then ranges (next, end) u64 of reserved, unused inode ids. The tail is empty
+//! without a delegation. While the flag [`DELEGATED`](super::inode::DELEGATED) is set, other
+//! clients need a recall. Without the flag the delegation is revoked, and the holder may only
+//! deliver its earlier changes.
+//! Invariant: the ranges ascend, and none is empty.
 
 use pando_types::limits::RESERVES_PER_DIRECTORY_MAX;
 use pando_types::{InodeId, SessionId};
@@ -10,17 +12,16 @@ use pando_types::{InodeId, SessionId};
 use super::layout::Fields;
 use crate::error::Corrupt;
 
-/// See the module.
+/// The holder of a delegation and its reserved inode ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delegation {
-    /// Whose it is.
     pub holder: SessionId,
-    /// First id and end of each run.
+    /// Half-open ranges of ids.
     runs: Vec<(u64, u64)>,
 }
 
 impl Delegation {
-    /// A new one, without ids.
+    /// A delegation without reserved ids.
     pub fn new(holder: SessionId) -> Delegation {
         Delegation { holder, runs: Vec::new() }
     }
@@ -42,13 +43,13 @@ impl Delegation {
         }
     }
 
-    /// The tail.
+    /// Encodes the inode's tail.
     pub fn encode(&self) -> Vec<u8> {
         let runs = self.runs.iter().flat_map(|(next, end)| [*next, *end]);
         std::iter::once(self.holder.0).chain(runs).flat_map(u64::to_le_bytes).collect()
     }
 
-    /// Adds ids that were never given before; false if there are too many runs.
+    /// Adds newly allocated ids. Returns false if there are too many ranges.
     pub fn reserve(&mut self, first: InodeId, count: u32) -> bool {
         let (end, full) = (first.0 + u64::from(count), self.runs.len() == RESERVES_PER_DIRECTORY_MAX);
         match self.runs.last_mut() {
@@ -59,7 +60,7 @@ impl Delegation {
         true
     }
 
-    /// Uses an id, and gives up all before it; false if it is not reserved.
+    /// Uses an id and drops all lower ids. Returns false if the id is not reserved.
     pub fn take(&mut self, inode: InodeId) -> bool {
         let Some(at) = self.runs.iter().position(|(next, end)| (*next..*end).contains(&inode.0)) else { return false };
         self.runs.drain(..at);

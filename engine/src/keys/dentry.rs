@@ -1,6 +1,7 @@
 //! Dentry: (parent, name) -> inode and its kind.
 //!
-//! Key: parent, name. Value: version, kind, inode, birth u64. The kind repeats the inode's, so that a listing needs no inode.
+//! Key: parent, name. Value: version, kind, inode, birth u64. The kind repeats the inode's, so that
+//! a listing needs no inode.
 
 use pando_types::fragments::{Cut, MovedName};
 use pando_types::{FileKind, FileName, Generation, InodeId};
@@ -9,30 +10,26 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, after, of_inode, owner};
 use crate::error::Corrupt;
 
-/// The value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dentry {
-    /// What the name means.
     pub inode: InodeId,
-    /// What that is.
     pub kind: FileKind,
     /// Generation of the last write.
     pub birth: Generation,
 }
 
-/// The key.
 pub fn key(parent: InodeId, name: &FileName) -> Vec<u8> {
     let mut key = of_inode(KeyKind::Dentry, parent, name.as_bytes().len());
     key.extend_from_slice(name.as_bytes());
     key
 }
 
-/// What all keys of a directory's entries begin with.
+/// The key prefix of a directory's dentries.
 pub fn prefix(parent: InodeId) -> Vec<u8> {
     of_inode(KeyKind::Dentry, parent, 0)
 }
 
-/// Whether a key is one of these.
+/// Whether a key is a dentry's.
 pub fn is_key(key: &[u8]) -> bool {
     key.get(4) == Some(&(KeyKind::Dentry as u8))
 }
@@ -45,26 +42,25 @@ pub fn parse(key: &[u8]) -> Result<(InodeId, FileName), Corrupt> {
     Ok((parent, name))
 }
 
-/// Where the entries of a directory up to a cut lie: `[from, to)`.
+/// The key range `[from, to)` of a directory's dentries before a cut.
 pub fn until(parent: InodeId, cut: &Cut) -> (Vec<u8>, Vec<u8>) {
     let from = prefix(parent);
     let to = match cut {
         Cut::Start => from.clone(),
-        // A name has no NUL, so that this is the first possible key after the name.
+        // Names contain no NUL, so this is the first possible key after the name.
         Cut::After(name) => [&key(parent, name)[..], &[0]].concat(),
         Cut::End => after(&from),
     };
     (from, to)
 }
 
-/// An entry as it goes to a fragment.
+/// Decodes a record for a move to a fragment.
 pub fn moved(key: &[u8], value: &[u8]) -> Result<MovedName, Corrupt> {
     let ((_, name), Dentry { inode, kind, .. }) = (parse(key)?, Dentry::decode(value)?);
     Ok(MovedName { name, inode, kind })
 }
 
 impl Dentry {
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(18);
         value.extend_from_slice(&[VERSION, self.kind as u8]);
@@ -73,7 +69,6 @@ impl Dentry {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<Dentry, Corrupt> {
         let mut fields = Fields::value("dentry", bytes)?;
         let kind = fields.u8()?;

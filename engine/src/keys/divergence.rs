@@ -9,17 +9,14 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Divergence, shard, 0)
 }
 
-/// The value.
 pub fn encode(comparison: &Comparison) -> Vec<u8> {
     [vec![VERSION], codec::encode(comparison)].concat()
 }
 
-/// Reads a value.
 pub fn decode(bytes: &[u8]) -> Result<Comparison, Corrupt> {
     codec::decode(Fields::value("divergence", bytes)?.rest()).map_err(|e| Corrupt(format!("divergence record: {e}")))
 }

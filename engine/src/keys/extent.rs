@@ -1,6 +1,7 @@
 //! Extent: a range of a file -> bytes in a segment.
 //!
-//! Key: inode, file offset u64. Value: version, length, segment session, segment sequence, offset in segment, birth u64.
+//! Key: inode, file offset u64. Value: version, length, segment session, segment sequence, offset
+//! in segment, birth u64.
 //! Invariants: extents of a file do not overlap and end within its size.
 
 use pando_types::{Extent, Generation, InodeId, SegmentId, SessionId};
@@ -9,24 +10,22 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_inode, owner};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key(inode: InodeId, offset: u64) -> Vec<u8> {
     let mut key = of_inode(KeyKind::Extent, inode, 8);
     key.extend_from_slice(&offset.to_be_bytes());
     key
 }
 
-/// What all keys of a file's extents begin with.
+/// The key prefix of a file's extents.
 pub fn prefix(inode: InodeId) -> Vec<u8> {
     of_inode(KeyKind::Extent, inode, 0)
 }
 
-/// Whether a key is one of these.
+/// Whether a key is an extent's.
 pub fn is_key(key: &[u8]) -> bool {
     key.get(4) == Some(&(KeyKind::Extent as u8))
 }
 
-/// The value.
 pub fn encode(extent: &Extent, birth: Generation) -> Vec<u8> {
     let mut value = Vec::with_capacity(41);
     value.push(VERSION);

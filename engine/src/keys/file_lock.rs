@@ -1,8 +1,8 @@
-//! File lock: who decides about the locks that programs have on a file, or the locks themselves.
+//! File lock: the locks of a file, or the session that manages them (the home).
 //!
-//! Key: inode. Value: version, home u64 (a session; 0: several clients have locks, which follow), then each lock: session u64, owner
-//! u64, first and last byte u64, pid u32, bits u8 (1: exclusive, 2: of flock). No record: nobody has any. What a session has ends
-//! with it: ending a session touches no record.
+//! Key: inode. Value: version, home u64. If home is 0, the locks follow: session, owner, first
+//! byte, last byte u64, pid u32, bits u8 (1: exclusive, 2: flock). A file without a record has no
+//! locks. Ending a session changes no record: readers ignore the locks of ended sessions.
 
 use pando_types::locks::{Flavour, Lock, Owner, Table};
 use pando_types::{InodeId, SessionId};
@@ -14,22 +14,20 @@ use crate::error::Corrupt;
 const EXCLUSIVE: u8 = 1;
 const FLOCK: u8 = 2;
 
-/// The value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileLocks {
-    /// The locks are all of this session's client, which alone knows them.
+    /// This session's client manages the locks in memory. No other client has any.
     Home(SessionId),
-    /// They are these, of any number of clients.
+    /// The shard manages the locks, for any number of clients.
     Shared(Table),
 }
 
-/// The key.
 pub fn key(inode: InodeId) -> Vec<u8> {
     of_inode(KeyKind::FileLock, inode, 0)
 }
 
 impl FileLocks {
-    /// What is left of them when only sessions that are `alive` count.
+    /// Drops the locks of sessions that are not `alive`. `None` if nothing is left.
     pub fn living<E>(self, mut alive: impl FnMut(SessionId) -> Result<bool, E>) -> Result<Option<FileLocks>, E> {
         match self {
             FileLocks::Home(session) => Ok(alive(session)?.then_some(FileLocks::Home(session))),
@@ -49,7 +47,6 @@ impl FileLocks {
         }
     }
 
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let (home, locks) = match self {
             FileLocks::Home(session) => (*session, &[][..]),
@@ -67,7 +64,6 @@ impl FileLocks {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<FileLocks, Corrupt> {
         let mut fields = Fields::value("file lock", bytes)?;
         let home = SessionId(fields.u64()?);

@@ -1,9 +1,13 @@
-//! History: what records said before they were changed, for snapshots; and the same by the time of that, for trimming.
+//! History: old versions of records for snapshots, and an index by generation for trimming.
 //!
-//! Key: the inode, then kind and rest of the record's own key, then the last generation in which it was so (u64 BE). Value: version, bytes that
-//! the change took from the live files u64, the record's value. By time: the generation in place of the id, then kind, id and rest; value version.
-//! Names have no NUL and generations begin with one (they stay below 2^56), so that all of a record lies together, and before longer names.
-//! Invariant: each lies in both places.
+//! Key: the inode, then kind and rest of the record's key, then the last generation in which the
+//! version was current (u64 BE). Value: version, bytes that live files lost by the change u64, the
+//! old value.
+//! Index key: that generation as id, then kind, id and rest of the record's key. Value: version.
+//!
+//! Names contain no NUL, and generations begin with NUL because they are below 2^56. So the
+//! versions of a record are adjacent, and come before those of longer names.
+//! Invariant: each history record has exactly one index record.
 
 use pando_types::{Generation, SlotId};
 
@@ -11,18 +15,19 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, PREFIX_BYTES, after, prefix, split};
 use crate::error::Corrupt;
 
-/// Where the kind lies in a key.
+/// The offset of the kind in a key.
 const KIND: usize = 4;
-/// More than any generation begins with, and less than any byte of a name.
+/// Greater than the first byte of any generation, and not greater than any byte of a name.
 const AFTER: u8 = 1;
 
-/// Whether records of this key are kept when they change.
+/// Whether records of this key's kind have history.
 pub fn is_kept(key: &[u8]) -> bool {
     let kinds = [KeyKind::Inode, KeyKind::Dentry, KeyKind::Extent, KeyKind::Xattr, KeyKind::Backlink];
     key.get(KIND).is_some_and(|byte| kinds.iter().any(|kind| *kind as u8 == *byte))
 }
 
-/// The generation in which such a record was last written. One that cannot be read is as old as can be: whoever needs it says what is wrong.
+/// The generation of a record's last write. A truncated record counts as generation 0, so that its
+/// reader sees it and reports the damage.
 pub fn birth(key: &[u8], value: &[u8]) -> Generation {
     let at = match key.get(KIND) {
         Some(kind) if *kind == KeyKind::Inode as u8 => 80,
@@ -33,7 +38,7 @@ pub fn birth(key: &[u8], value: &[u8]) -> Generation {
     Generation(value.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes)))
 }
 
-/// What all keys of a record's history begin with.
+/// The key prefix of a record's old versions.
 fn of(record: &[u8]) -> Vec<u8> {
     let (head, rest) = record.split_at(PREFIX_BYTES.min(record.len()));
     let mut key = head.to_vec();
@@ -43,23 +48,24 @@ fn of(record: &[u8]) -> Vec<u8> {
     key
 }
 
-/// The key of what a record said up to a generation.
+/// The key of the version that was current until generation `last`.
 pub fn key(record: &[u8], last: Generation) -> Vec<u8> {
     [of(record), last.0.to_be_bytes().to_vec()].concat()
 }
 
-/// What a record said from a generation on: `[from, to)`.
+/// The key range `[from, to)` of a record's versions that ended in `generation` or later.
 pub fn since(record: &[u8], generation: Generation) -> (Vec<u8>, Vec<u8>) {
     (key(record, generation), [of(record), vec![AFTER]].concat())
 }
 
-/// Where the history of the records in a range lies, which are of one inode and kind: `[from, to)`.
+/// The key range of the history of the records in `[from, to)`, which share inode and kind.
 pub fn of_range(from: &[u8], to: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let prefix = &from[..PREFIX_BYTES];
     (bound(from), if to.starts_with(prefix) { bound(to) } else { after(&of(prefix)) })
 }
 
-/// Where the history of all records before a key ends. The key may be one with a NUL behind it: the first possible one after it.
+/// The end of the history of all records before a key. The key may be a record's key plus NUL,
+/// which is the first possible key after that record.
 fn bound(before: &[u8]) -> Vec<u8> {
     let mut bound = of(before);
     let fixed = match KeyKind::from_byte(before[KIND]) {
@@ -72,7 +78,7 @@ fn bound(before: &[u8]) -> Vec<u8> {
     bound
 }
 
-/// The record's own key, and the last generation in which it was so.
+/// Returns the record's key, and the last generation in which the version was current.
 pub fn parse(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
     let (slot, _, id, rest) = split(key)?;
     let damaged = || Corrupt(format!("history key \"{}\" is of no record", key.escape_ascii()));
@@ -82,7 +88,7 @@ pub fn parse(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
     Ok(([&prefix(slot, kind, id, 0), rest].concat(), Generation(u64::from_be_bytes(*last))))
 }
 
-/// The key by time.
+/// The index key.
 pub fn key_by_time(record: &[u8], last: Generation) -> Vec<u8> {
     let mut key = record[..KIND].to_vec();
     key.push(KeyKind::HistoryByTime as u8);
@@ -91,13 +97,13 @@ pub fn key_by_time(record: &[u8], last: Generation) -> Vec<u8> {
     key
 }
 
-/// What was last so in one of these generations, `[from, to)`, in a slot.
+/// The range of a slot's index keys for the generations `[from, to)`.
 pub fn by_time(slot: SlotId, from: Generation, to: Generation) -> (Vec<u8>, Vec<u8>) {
     let key = |generation: Generation| prefix(slot.0, KeyKind::HistoryByTime, generation.0, 0);
     (key(from), key(to))
 }
 
-/// As [`parse`], of a key by time.
+/// Like [`parse`], for an index key.
 pub fn parse_by_time(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
     let (slot, _, last, record) = split(key)?;
     let record = [&slot.to_be_bytes(), record].concat();
@@ -107,7 +113,6 @@ pub fn parse_by_time(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
     }
 }
 
-/// The value.
 pub fn encode(record: &[u8], lost_bytes: u64) -> Vec<u8> {
     let mut value = Vec::with_capacity(9 + record.len());
     value.push(VERSION);
@@ -116,12 +121,12 @@ pub fn encode(record: &[u8], lost_bytes: u64) -> Vec<u8> {
     value
 }
 
-/// The value by time.
+/// The index value.
 pub fn encode_by_time() -> Vec<u8> {
     vec![VERSION]
 }
 
-/// The bytes that the live files have lost, and what the record said.
+/// Returns the bytes that live files lost, and the old value.
 pub fn decode(bytes: &[u8]) -> Result<(u64, &[u8]), Corrupt> {
     let mut fields = Fields::value("history", bytes)?;
     Ok((fields.u64()?, fields.rest()))

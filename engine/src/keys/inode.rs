@@ -1,11 +1,13 @@
-//! Inode: attributes in a fixed layout, then inline data, a link's target, or what is to be known of a directory: its fragments, or
-//! to whom it is delegated.
+//! Inode: attributes in a fixed layout (the head), then a tail.
 //!
-//! Key: inode. Value: version, kind, mode u16, nlink, uid, gid, rdev u32, xattrs u16, flags, 0, size, allocated, atime, mtime, ctime,
-//! content version, parent, birth u64, tail. `parent` is the directory of the first dentry (of a file with several
-//! links, the others have back-links), never a fragment of it; of an orphan 0, of a fragment its directory. The tail of a fragmented
-//! directory is its map, that of a fragment the cut up to which it has taken names. Invariant: `allocated` = bytes of extents
-//! + bytes of inline data.
+//! Key: inode. Value: version, kind, mode u16, nlink, uid, gid, rdev u32, xattrs u16, flags, 0,
+//! size, allocated, atime, mtime, ctime, content version, parent, birth u64, tail.
+//!
+//! `parent` is the directory of the first dentry, never one of its fragments; further dentries have
+//! back-links. An orphan's parent is 0, and a fragment's parent is its directory.
+//! The tail is a file's inline data, a symbolic link's target, a directory's delegation or fragment
+//! map, or the cut up to which a fragment has received names.
+//! Invariant: `allocated` is the sum of the bytes of extents and inline data.
 
 use pando_types::attr::MODE_BITS;
 use pando_types::fragments::{Cut, Fragments};
@@ -24,7 +26,7 @@ pub const HAS_DEFAULT_ACL: u8 = 2;
 pub const IS_FRAGMENTED: u8 = 4;
 /// A fragment of the directory that is its parent.
 pub const IS_FRAGMENT: u8 = 8;
-/// Only one client changes this directory; others must have it asked for that first.
+/// The directory is delegated to a client. Access by other clients needs a recall.
 pub const DELEGATED: u8 = 16;
 
 const HEAD_BYTES: usize = 88;
@@ -32,15 +34,12 @@ const HEAD_BYTES: usize = 88;
 /// The fixed part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// What it is.
     pub kind: FileKind,
     /// The 12 bits of `MODE_BITS`.
     pub mode: u32,
     /// Links; directories: 2 and one per subdirectory.
     pub nlink: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Device number.
     pub rdev: u32,
@@ -52,13 +51,13 @@ pub struct Head {
     pub size: u64,
     /// Bytes of extents and inline data.
     pub allocated: u64,
-    /// Last read.
+    /// Set only by creation and `utimensat`.
     pub atime: Timestamp,
     /// Last change of content.
     pub mtime: Timestamp,
     /// Last change of the inode.
     pub ctime: Timestamp,
-    /// Raised with each change of content.
+    /// Increases with each change of content.
     pub version: u64,
     /// Directory of the first dentry.
     pub parent: InodeId,
@@ -75,12 +74,11 @@ pub struct Inode {
     pub tail: Vec<u8>,
 }
 
-/// The key.
 pub fn key(inode: InodeId) -> Vec<u8> {
     of_inode(KeyKind::Inode, inode, 0)
 }
 
-/// Whether a key is one of these.
+/// Whether a key is an inode's.
 pub fn is_key(key: &[u8]) -> bool {
     key.get(4) == Some(&(KeyKind::Inode as u8))
 }
@@ -134,7 +132,7 @@ impl Head {
         Ok((head, fields.rest()))
     }
 
-    /// As a system call sees it.
+    /// The attributes as a system call sees them.
     pub fn attr(&self, inode: InodeId) -> Attr {
         Attr {
             inode,
@@ -153,7 +151,6 @@ impl Head {
         }
     }
 
-    /// Whether it is a directory.
     pub fn is_dir(&self) -> bool {
         self.kind == FileKind::Directory
     }
@@ -163,13 +160,13 @@ impl Head {
         self.flags & IS_FRAGMENTED != 0
     }
 
-    /// What inodes name as the parent of names here: the directory, also of its fragments.
+    /// The directory that the names in inode `id` belong to: `id`, or its parent for a fragment.
     pub fn directory(&self, id: InodeId) -> InodeId {
         if self.flags & IS_FRAGMENT != 0 { self.parent } else { id }
     }
 }
 
-/// Where the names of a fragmented directory live, from its tail; `None` for anything else.
+/// Decodes the fragment map from a tail. `None` unless the inode is a fragmented directory.
 pub fn map(head: &Head, tail: &[u8]) -> Result<Option<Fragments>, Corrupt> {
     let damaged = |error| Corrupt(format!("map of a fragmented directory: {error}"));
     head.is_fragmented().then(|| codec::decode(tail).map_err(damaged)).transpose()
@@ -181,7 +178,8 @@ impl Inode {
         map(&self.head, &self.tail)
     }
 
-    /// To whom a directory is, or was, delegated; `None` also for one that is fragmented, and for a fragment.
+    /// The active or revoked delegation of a directory. Fragmented directories and fragments have
+    /// none.
     pub fn delegation(&self) -> Result<Option<Delegation>, Corrupt> {
         match self.head.is_dir() && self.head.flags & (IS_FRAGMENT | IS_FRAGMENTED) == 0 {
             true => Delegation::decode(&self.tail),
@@ -189,12 +187,11 @@ impl Inode {
         }
     }
 
-    /// Up to where a fragment has taken names.
+    /// The cut up to which a fragment has received names.
     pub fn taken(&self) -> Result<Cut, Corrupt> {
         codec::decode(&self.tail).map_err(|error| Corrupt(format!("what a fragment has taken: {error}")))
     }
 
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let head = &self.head;
         let mut value = Vec::with_capacity(HEAD_BYTES + self.tail.len());
@@ -218,13 +215,12 @@ impl Inode {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<Inode, Corrupt> {
         let (head, tail) = Head::decode(bytes)?;
         Ok(Inode { head, tail: tail.to_vec() })
     }
 
-    /// Bytes that lie in the inode itself; a link's target counts as none.
+    /// The length of a file's inline data; 0 for other kinds.
     pub fn inline_bytes(&self) -> u64 {
         if self.head.kind == FileKind::File { self.tail.len() as u64 } else { 0 }
     }

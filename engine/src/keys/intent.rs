@@ -1,7 +1,8 @@
-//! Changes that touch several shards: what one under way has locked here, and what one decided here has left to others.
+//! Cross-shard changes: a participant's intent record, and the coordinator's decision record.
 //!
-//! Key (both): shard; coordinator u32, term, number u64. Value of an intent: version, its locks in the types' codec. Value of
-//! a decided change: version, [`Decided`] in the types' codec. Invariant: an intent's locks are no other's.
+//! Key of both: shard; coordinator u32, term, number u64. Value of an intent: version, its locks in
+//! `pando_types::codec`. Value of a decision: version, [`Decided`] in the same codec.
+//! Invariant: the locks of two intents never conflict.
 
 use pando_types::intent::{Decided, IntentId, Lock};
 use pando_types::{ShardId, codec};
@@ -28,17 +29,17 @@ fn intent_key(kind: KeyKind, shard: ShardId, id: IntentId) -> Vec<u8> {
     key
 }
 
-/// What all keys of a shard's intents begin with.
+/// The key prefix of a shard's intents.
 pub fn prefix(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Intent, shard, 0)
 }
 
-/// What all keys of a shard's decided changes begin with.
+/// The key prefix of a shard's decisions.
 pub fn decided_prefix(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Decided, shard, 0)
 }
 
-/// The attempt of either key.
+/// The intent id in either kind of key.
 pub fn parse(key: &[u8]) -> Result<IntentId, Corrupt> {
     let mut fields = Fields::key("intent", key.get(PREFIX_BYTES..).unwrap_or_default());
     let id = IntentId { shard: ShardId(fields.key_u32()?), term: fields.key_u64()?, number: fields.key_u64()? };

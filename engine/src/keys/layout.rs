@@ -16,7 +16,7 @@ pub struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Of a value: checks the version byte.
+    /// Starts reading a value, and checks its version byte.
     pub fn value(record: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>, Corrupt> {
         match bytes.split_first() {
             Some((&VERSION, left)) => Ok(Fields { record, left }),
@@ -27,7 +27,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Of the rest of a key.
+    /// Starts reading the rest of a key, which has no version byte.
     pub fn key(record: &'static str, bytes: &'a [u8]) -> Fields<'a> {
         Fields { record, left: bytes }
     }
@@ -39,47 +39,42 @@ impl<'a> Fields<'a> {
         Ok(*field)
     }
 
-    /// A byte.
     pub fn u8(&mut self) -> Result<u8, Corrupt> {
         self.array().map(|[byte]| byte)
     }
 
-    /// Two bytes.
     pub fn u16(&mut self) -> Result<u16, Corrupt> {
         self.array().map(u16::from_le_bytes)
     }
 
-    /// Four bytes.
     pub fn u32(&mut self) -> Result<u32, Corrupt> {
         self.array().map(u32::from_le_bytes)
     }
 
-    /// Eight bytes.
     pub fn u64(&mut self) -> Result<u64, Corrupt> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// Eight bytes, signed.
     pub fn i64(&mut self) -> Result<i64, Corrupt> {
         self.array().map(i64::from_le_bytes)
     }
 
-    /// Eight bytes of a key.
+    /// Big-endian, as in keys.
     pub fn key_u64(&mut self) -> Result<u64, Corrupt> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// Four bytes of a key.
+    /// Big-endian, as in keys.
     pub fn key_u32(&mut self) -> Result<u32, Corrupt> {
         self.array().map(u32::from_be_bytes)
     }
 
-    /// An inode of a key.
+    /// Big-endian, as in keys.
     pub fn key_inode(&mut self) -> Result<InodeId, Corrupt> {
         self.key_u64().map(InodeId)
     }
 
-    /// This many bytes.
+    /// The next `length` bytes.
     pub fn bytes(&mut self, length: usize) -> Result<&'a [u8], Corrupt> {
         let short = || Corrupt(format!("{} record is too short", self.record));
         let (field, left) = self.left.split_at_checked(length).ok_or_else(short)?;
@@ -92,12 +87,12 @@ impl<'a> Fields<'a> {
         self.left.is_empty()
     }
 
-    /// All that is left.
+    /// The remaining bytes.
     pub fn rest(self) -> &'a [u8] {
         self.left
     }
 
-    /// Nothing must be left.
+    /// Fails if bytes remain.
     pub fn end(self) -> Result<(), Corrupt> {
         match self.left.len() {
             0 => Ok(()),

@@ -1,7 +1,7 @@
-//! Moving: a directory whose names are on their way to its fragments, and up to which name they are held.
+//! Moving: a directory whose names are moving to its fragments, and the end of the frozen batch.
 //!
-//! Key: shard; directory u64. Value: version, a `Cut` in the types' codec. Invariant: the directory is of the shard and has a map;
-//! no name that is held changes.
+//! Key: shard; directory u64. Value: version, a `Cut` in `pando_types::codec`.
+//! Invariants: the shard owns the directory, which has a fragment map. Frozen names do not change.
 
 use pando_types::fragments::Cut;
 use pando_types::{InodeId, ShardId, codec};
@@ -10,14 +10,13 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, PREFIX_BYTES, of_shard};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key(shard: ShardId, directory: InodeId) -> Vec<u8> {
     let mut key = of_shard(KeyKind::Moving, shard, 8);
     key.extend_from_slice(&directory.0.to_be_bytes());
     key
 }
 
-/// What all keys of a shard begin with.
+/// The key prefix of a shard's records.
 pub fn prefix(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Moving, shard, 0)
 }
@@ -30,12 +29,10 @@ pub fn parse(key: &[u8]) -> Result<InodeId, Corrupt> {
     Ok(directory)
 }
 
-/// The value.
 pub fn encode(held: &Cut) -> Vec<u8> {
     [vec![VERSION], codec::encode(held)].concat()
 }
 
-/// Reads a value.
 pub fn decode(bytes: &[u8]) -> Result<Cut, Corrupt> {
     let rest = Fields::value("moving names", bytes)?.rest();
     codec::decode(rest).map_err(|error| Corrupt(format!("moving names: {error}")))

@@ -1,7 +1,7 @@
-//! Replies of a session's operations, for retries: a record per [`OPS_PER_RECORD`] consecutive sequences.
+//! Stored replies for retries: one record for [`OPS_PER_RECORD`] consecutive operations.
 //!
-//! Key: shard, session u64, sequence / OPS_PER_RECORD u64. Value: version, then per known operation its place u8, its reply's
-//! length u32 and its reply in the log's encoding. Several per record, so that a batch writes few; few, so that it rewrites little.
+//! Key: shard, session u64, sequence / OPS_PER_RECORD u64. Value: version, then for each reply its
+//! index u8, its length u32 and its bytes in the log's encoding.
 
 use std::collections::BTreeMap;
 
@@ -11,38 +11,37 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// Operations of one record.
+/// Large enough that a batch writes few records, small enough that it rewrites few bytes.
 pub const OPS_PER_RECORD: u64 = 16;
 
-/// Encoded replies by place in the record.
+/// Encoded replies by their index in the record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OpResults(pub BTreeMap<u8, Vec<u8>>);
 
-/// Which record an operation is in.
+/// The number of the record that holds an operation's reply.
 pub fn record_of(sequence: u64) -> u64 {
     sequence / OPS_PER_RECORD
 }
 
-/// Its place there.
+/// The index of an operation within its record.
 pub fn place_of(sequence: u64) -> u8 {
     (sequence % OPS_PER_RECORD) as u8
 }
 
-/// The key.
 pub fn key(shard: ShardId, session: SessionId, record: u64) -> Vec<u8> {
     let mut key = prefix(shard, session);
     key.extend_from_slice(&record.to_be_bytes());
     key
 }
 
-/// What all keys of a session's results begin with.
+/// The key prefix of a session's replies.
 pub fn prefix(shard: ShardId, session: SessionId) -> Vec<u8> {
     let mut key = of_shard(KeyKind::OpResult, shard, 16);
     key.extend_from_slice(&session.0.to_be_bytes());
     key
 }
 
-/// What all keys of a shard's results begin with.
+/// The key prefix of a shard's replies.
 pub fn shard_prefix(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::OpResult, shard, 0)
 }
@@ -56,7 +55,6 @@ pub fn parse(rest: &[u8]) -> Result<(SessionId, u64), Corrupt> {
 }
 
 impl OpResults {
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(1 + self.0.values().map(|reply| 5 + reply.len()).sum::<usize>());
         value.push(VERSION);
@@ -68,7 +66,6 @@ impl OpResults {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<OpResults, Corrupt> {
         let mut fields = Fields::value("op result", bytes)?;
         let mut results = OpResults::default();

@@ -1,7 +1,9 @@
-//! Orphan: an inode without a name, and the session that holds it open; and the index of orphans by holder.
+//! Orphan: an inode without a name and the session that holds it open, with an index by holder.
 //!
-//! Record: key inode; value version, holder u64 (0: nobody), birth u64. Index: key slot, holder u64, inode u64; value version.
-//! An orphan is free when its holder is nobody or a session that has ended: ending a session touches no orphan.
+//! Key: inode. Value: version, holder u64 (0: none), birth u64.
+//! Index key: slot, holder u64, inode u64. Value: version.
+//! An orphan is free if it has no holder or its holder has ended. Ending a session changes no
+//! orphan record.
 
 use pando_types::{Generation, InodeId, SessionId, SlotId};
 
@@ -9,10 +11,9 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_inode, prefix, split};
 use crate::error::Corrupt;
 
-/// The value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Orphan {
-    /// Who has it open; [`SessionId::LEADER`] is nobody.
+    /// The session that has the inode open, or [`SessionId::LEADER`] for none.
     pub holder: SessionId,
     /// Generation of the last write.
     pub birth: Generation,
@@ -30,7 +31,7 @@ pub fn index_key(holder: SessionId, inode: InodeId) -> Vec<u8> {
     key
 }
 
-/// What the index keys of a slot's orphans of a holder begin with.
+/// The index key prefix of a holder's orphans in a slot.
 pub fn index_prefix(slot: SlotId, holder: SessionId) -> Vec<u8> {
     prefix(slot.0, KeyKind::OrphanOf, holder.0, 8)
 }
@@ -50,7 +51,6 @@ pub fn parse_index(key: &[u8]) -> Result<(SessionId, InodeId), Corrupt> {
 }
 
 impl Orphan {
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = vec![VERSION];
         value.extend_from_slice(&self.holder.0.to_le_bytes());
@@ -58,7 +58,6 @@ impl Orphan {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<Orphan, Corrupt> {
         let mut fields = Fields::value("orphan", bytes)?;
         let orphan = Orphan { holder: SessionId(fields.u64()?), birth: Generation(fields.u64()?) };

@@ -1,18 +1,17 @@
-//! Removed: a shard's replica on this node is not part of the shard any more; log and state go, however often that is cut off.
+//! Removed: marks a replica whose log and state are being deleted, so that a restart continues the
+//! deletion.
 //!
-//! Key: shard. Value: version. Not part of the shard's state: never in an image, not checked by fsck.
+//! Key: shard. Value: version. It is not part of the shard's state: images and fsck skip it.
 
 use pando_types::ShardId;
 
 use super::layout::VERSION;
 use super::{KeyKind, of_shard};
 
-/// The key.
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Removed, shard, 0)
 }
 
-/// The value.
 pub fn encode() -> Vec<u8> {
     vec![VERSION]
 }

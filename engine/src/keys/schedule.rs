@@ -1,6 +1,7 @@
-//! A schedule of snapshots. In the state of shard 0 alone.
+//! A snapshot schedule. Only in shard 0.
 //!
-//! Key: shard 0, directory u64 BE, name. Value: version, seconds from one to the next u32, how many are kept u32, neither of them 0.
+//! Key: shard 0, directory u64 BE, name. Value: version, interval in seconds u32, number to keep
+//! u32. Neither number is 0.
 
 use pando_types::{FileName, InodeId, Schedule, ShardId};
 
@@ -8,22 +9,20 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// What the keys of all schedules begin with.
+/// The key prefix of all schedules.
 pub fn prefix() -> Vec<u8> {
     of_shard(KeyKind::Schedule, ShardId(0), 0)
 }
 
-/// What those of a directory's begin with.
+/// The key prefix of a directory's schedules.
 pub fn prefix_of(directory: InodeId) -> Vec<u8> {
     [&prefix()[..], &directory.0.to_be_bytes()].concat()
 }
 
-/// The key.
 pub fn key(directory: InodeId, name: &FileName) -> Vec<u8> {
     [&prefix_of(directory), name.as_bytes()].concat()
 }
 
-/// The value.
 pub fn encode(schedule: &Schedule) -> Vec<u8> {
     let mut value = vec![VERSION];
     value.extend_from_slice(&schedule.every.to_le_bytes());
@@ -31,7 +30,7 @@ pub fn encode(schedule: &Schedule) -> Vec<u8> {
     value
 }
 
-/// Reads a record; of its key the part after the id.
+/// Decodes a record. `rest` is the part of the key after the id.
 pub fn decode(rest: &[u8], value: &[u8]) -> Result<Schedule, Corrupt> {
     let mut place = Fields::key("schedule", rest);
     let directory = place.key_inode()?;

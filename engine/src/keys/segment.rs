@@ -1,7 +1,8 @@
 //! Segment accounting: live bytes of each segment, and segments that are dead.
 //!
-//! Live: key (slot, session, sequence u64); value version, length, live, birth u64. Dead: the same key under its own kind; value
-//! version, length u64. Invariants: live = sum of the extents in it, never 0; a segment is live or dead, not both.
+//! Live: key (slot, session, sequence u64); value version, length, live, birth u64. Dead: the same
+//! key under its own kind; value version, length u64. Invariants: live = sum of the extents in it,
+//! never 0; a segment is live or dead, not both.
 
 use pando_types::{Generation, SegmentId, SessionId};
 
@@ -43,7 +44,7 @@ pub fn encode_dead(length: u64) -> Vec<u8> {
     value
 }
 
-/// Length of a dead record's value.
+/// Returns the length of a dead segment.
 pub fn decode_dead(bytes: &[u8]) -> Result<u64, Corrupt> {
     let mut fields = Fields::value("dead segment", bytes)?;
     let length = fields.u64()?;
@@ -65,7 +66,6 @@ pub fn parse(key: &[u8]) -> Result<SegmentId, Corrupt> {
 }
 
 impl Segment {
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(25);
         value.push(VERSION);
@@ -75,7 +75,6 @@ impl Segment {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<Segment, Corrupt> {
         let mut fields = Fields::value("segment", bytes)?;
         let segment = Segment { length: fields.u64()?, live: fields.u64()?, birth: Generation(fields.u64()?) };

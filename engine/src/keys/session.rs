@@ -1,6 +1,7 @@
-//! Session: a client's registration and how far it has acknowledged.
+//! Session: a client's registration and the replies that it has acknowledged.
 //!
-//! Key: shard, session u64. Value: version, acked u64, opened i64 (nanoseconds since 1970), place u64 if it has one.
+//! Key: shard, session u64. Value: version, acked u64, opened i64 (nanoseconds since 1970), and the
+//! mount id u64 unless it is 0.
 
 use pando_types::{SessionId, ShardId, Timestamp};
 
@@ -8,25 +9,23 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// The value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Session {
     /// Replies of operations below this are forgotten.
     pub acked: u64,
     /// When it was opened.
     pub opened: Timestamp,
-    /// The number by which a client that takes its place names it; 0: none.
+    /// Identifies the mount across restarts, so that its next session can end this one. 0: none.
     pub place: u64,
 }
 
-/// The key.
 pub fn key(shard: ShardId, session: SessionId) -> Vec<u8> {
     let mut key = of_shard(KeyKind::Session, shard, 8);
     key.extend_from_slice(&session.0.to_be_bytes());
     key
 }
 
-/// What all keys of a shard's sessions begin with.
+/// The key prefix of a shard's sessions.
 pub fn prefix(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Session, shard, 0)
 }
@@ -40,7 +39,6 @@ pub fn parse(rest: &[u8]) -> Result<SessionId, Corrupt> {
 }
 
 impl Session {
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = vec![VERSION];
         value.extend_from_slice(&self.acked.to_le_bytes());
@@ -51,7 +49,6 @@ impl Session {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<Session, Corrupt> {
         let mut fields = Fields::value("session", bytes)?;
         let (acked, opened) = (fields.u64()?, Timestamp(fields.i64()?));

@@ -1,8 +1,8 @@
 //! The shard's own records: its state, and the mark of the last applied batch.
 //!
-//! State: key shard; value version, time i64, generation, sessions, inodes, bytes u64. Applied: key shard; value version, the mark's
-//! bytes (opaque here). Invariants: the generation never goes back, time only by `RewindTime`;
-//! inodes and bytes are the sums over all inodes.
+//! State: key shard; value version, time i64, generation, sessions, inodes, bytes u64. Applied: key
+//! shard; value version, the mark's bytes (opaque here). Invariants: the generation never goes
+//! back, time only by `RewindTime`; inodes and bytes are the sums over all inodes.
 
 use pando_types::{Generation, ShardId, Timestamp};
 
@@ -10,7 +10,7 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// The state's value.
+/// The clocks and totals of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct State {
     /// The highest time of an entry since the last `RewindTime`.
@@ -30,7 +30,6 @@ impl State {
     pub const EMPTY: State =
         State { time: Timestamp(i64::MIN), generation: Generation::FIRST, sessions: 0, inodes: 0, bytes: 0 };
 
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(41);
         value.push(VERSION);
@@ -41,7 +40,6 @@ impl State {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<State, Corrupt> {
         let mut fields = Fields::value("shard state", bytes)?;
         let state = State {

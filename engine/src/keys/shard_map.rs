@@ -1,6 +1,7 @@
-//! Shard map: which shard owns which slots, and the nodes. In the state of shard 0 alone.
+//! Shard map: the owners of slots, and the nodes. Only in shard 0.
 //!
-//! Key: shard 0. Value: version, the map in the types' codec. Invariant: its epoch grows by one with each change.
+//! Key: shard 0. Value: version, the map in `pando_types::codec`.
+//! Invariant: the epoch grows by one with each change.
 
 use pando_types::shard_map::ShardMap;
 use pando_types::{ShardId, codec};
@@ -9,19 +10,16 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key() -> Vec<u8> {
     of_shard(KeyKind::ShardMap, ShardId(0), 0)
 }
 
-/// The value.
 pub fn encode(map: &ShardMap) -> Vec<u8> {
     let mut value = vec![VERSION];
     value.extend(codec::encode(map));
     value
 }
 
-/// Reads a value.
 pub fn decode(bytes: &[u8]) -> Result<ShardMap, Corrupt> {
     let rest = Fields::value("shard map", bytes)?.rest();
     let map: ShardMap = codec::decode(rest).map_err(|error| Corrupt(format!("shard map: {error}")))?;

@@ -1,7 +1,8 @@
-//! Slots: those that a shard owns, as its own log says. The shard map says which it shall own.
+//! Slots: the slots that a shard owns according to its own log. The shard map only gives the
+//! target.
 //!
-//! Key: shard. Value: version, then first and last u32 of each run. Invariant: runs ascend, do not touch, and lie below
-//! [`SlotId::COUNT`].
+//! Key: shard. Value: version, then first and last u32 of each run.
+//! Invariant: runs ascend, are not adjacent, and end below [`SlotId::COUNT`].
 
 use pando_types::{ShardId, SlotId};
 
@@ -13,18 +14,18 @@ use crate::error::Corrupt;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Slots(Vec<(SlotId, SlotId)>);
 
-/// The key.
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Slots, shard, 0)
 }
 
 impl Slots {
-    /// Every slot there is.
+    /// All slots.
     pub fn all() -> Slots {
         Slots(vec![(SlotId(0), SlotId(SlotId::COUNT - 1))])
     }
 
-    /// These runs, in any order; overlapping and touching ones become one. What lies beyond the last slot is dropped.
+    /// Builds a set from runs in any order. Merges overlapping and adjacent runs, and drops slots
+    /// that do not exist.
     pub fn of(runs: impl IntoIterator<Item = (SlotId, SlotId)>) -> Slots {
         let mut runs: Vec<_> =
             runs.into_iter().map(|(first, last)| (first, last.min(SlotId(SlotId::COUNT - 1)))).collect();
@@ -45,24 +46,23 @@ impl Slots {
         &self.0
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether a slot is among them.
+    /// Whether the set contains a slot.
     pub fn has(&self, slot: SlotId) -> bool {
         let at = self.0.partition_point(|(_, last)| *last < slot);
         self.0.get(at).is_some_and(|(first, _)| *first <= slot)
     }
 
-    /// Those that are in both.
+    /// The intersection.
     pub fn both(&self, other: &Slots) -> Slots {
         let shared = |a: (SlotId, SlotId), b: (SlotId, SlotId)| (a.0.max(b.0), a.1.min(b.1));
         Slots::of(self.0.iter().flat_map(|a| other.0.iter().map(move |b| shared(*a, *b))).filter(|(a, b)| a <= b))
     }
 
-    /// Those that are not in the other.
+    /// The difference.
     pub fn without(&self, other: &Slots) -> Slots {
         let mut gaps = Vec::new();
         let mut next = 0;
@@ -76,7 +76,6 @@ impl Slots {
         self.both(&Slots(gaps))
     }
 
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = vec![VERSION];
         for (first, last) in &self.0 {
@@ -86,7 +85,6 @@ impl Slots {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<Slots, Corrupt> {
         let mut fields = Fields::value("slots", bytes)?;
         let mut runs = Vec::new();

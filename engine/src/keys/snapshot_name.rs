@@ -1,6 +1,7 @@
-//! What people know of a snapshot. In the state of shard 0 alone.
+//! A snapshot's name and creation time. Only in shard 0.
 //!
-//! Key: shard 0, directory u64 BE, name. Value: version, generation u64, time of its creation i64. Invariant: the list of snapshots has the same.
+//! Key: shard 0, directory u64 BE, name. Value: version, generation u64, creation time i64.
+//! Invariant: the snapshot is in the list of snapshots.
 
 use pando_types::{FileName, Generation, InodeId, NamedSnapshot, ShardId, Snapshot, Timestamp};
 
@@ -8,24 +9,22 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// What all keys begin with.
+/// The key prefix of all snapshot names.
 pub fn all() -> Vec<u8> {
     of_shard(KeyKind::SnapshotName, ShardId(0), 8)
 }
 
-/// What the keys of a directory's snapshots begin with.
+/// The key prefix of a directory's snapshot names.
 pub fn prefix(directory: InodeId) -> Vec<u8> {
     let mut key = all();
     key.extend_from_slice(&directory.0.to_be_bytes());
     key
 }
 
-/// The key.
 pub fn key(directory: InodeId, name: &FileName) -> Vec<u8> {
     [&prefix(directory), name.as_bytes()].concat()
 }
 
-/// The value.
 pub fn encode(generation: Generation, created: Timestamp) -> Vec<u8> {
     let mut value = vec![VERSION];
     value.extend_from_slice(&generation.0.to_le_bytes());
@@ -33,7 +32,7 @@ pub fn encode(generation: Generation, created: Timestamp) -> Vec<u8> {
     value
 }
 
-/// Reads a record; of its key the part after the id.
+/// Decodes a record. `rest` is the part of the key after the id.
 pub fn decode(rest: &[u8], value: &[u8]) -> Result<NamedSnapshot, Corrupt> {
     let mut place = Fields::key("snapshot name", rest);
     let directory = place.key_inode()?;

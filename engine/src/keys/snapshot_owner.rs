@@ -14,7 +14,6 @@ pub fn prefix() -> Vec<u8> {
     of_shard(KeyKind::SnapshotOwner, ShardId(0), 8)
 }
 
-/// The key.
 pub fn key(generation: Generation) -> Vec<u8> {
     [&prefix()[..], &generation.0.to_be_bytes()].concat()
 }
@@ -27,7 +26,6 @@ pub fn parse(rest: &[u8]) -> Result<Generation, Corrupt> {
     Ok(generation)
 }
 
-/// The value.
 pub fn encode(uid: u32) -> Vec<u8> {
     [&[VERSION][..], &uid.to_le_bytes()].concat()
 }

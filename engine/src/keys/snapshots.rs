@@ -1,6 +1,7 @@
-//! Snapshots: those of the cluster, as this shard knows them.
+//! Snapshots: this shard's copy of the cluster's list.
 //!
-//! Key: shard. Value: version, the list in the types' codec. Invariant: its own version only grows.
+//! Key: shard. Value: version, the list in `pando_types::codec`.
+//! Invariant: the list's version only grows.
 
 use pando_types::{ShardId, Snapshots, codec};
 
@@ -8,19 +9,16 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Snapshots, shard, 0)
 }
 
-/// The value.
 pub fn encode(snapshots: &Snapshots) -> Vec<u8> {
     let mut value = vec![VERSION];
     value.extend(codec::encode(snapshots));
     value
 }
 
-/// Reads a value.
 pub fn decode(bytes: &[u8]) -> Result<Snapshots, Corrupt> {
     let rest = Fields::value("snapshots", bytes)?.rest();
     codec::decode(rest).map_err(|error| Corrupt(format!("snapshots: {error}")))

@@ -1,6 +1,7 @@
-//! Sessions that have segments on a disk of their client, and not in the store yet. In the state of shard 0 alone.
+//! Staged: a session whose segments are on its staging disk and not yet in the store. Only in shard
+//! 0.
 //!
-//! Key: shard 0, session (u64 BE). Value: version, where that is, for people (UTF-8).
+//! Key: shard 0, session u64 BE. Value: version, the description of the staging folder in UTF-8.
 
 use pando_types::{SessionId, ShardId};
 
@@ -8,19 +9,18 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// What all keys begin with.
+/// The key prefix of all records.
 pub fn prefix() -> Vec<u8> {
     of_shard(KeyKind::Staged, ShardId(0), 8)
 }
 
-/// The key.
 pub fn key(session: SessionId) -> Vec<u8> {
     let mut key = prefix();
     key.extend_from_slice(&session.0.to_be_bytes());
     key
 }
 
-/// Session of a key, from the part after the id on.
+/// The session, from the part of a key after the id.
 pub fn parse(rest: &[u8]) -> Result<SessionId, Corrupt> {
     let mut fields = Fields::key("staged", rest);
     let session = SessionId(fields.key_u64()?);
@@ -28,14 +28,12 @@ pub fn parse(rest: &[u8]) -> Result<SessionId, Corrupt> {
     Ok(session)
 }
 
-/// The value.
 pub fn encode(place: &str) -> Vec<u8> {
     let mut value = vec![VERSION];
     value.extend_from_slice(place.as_bytes());
     value
 }
 
-/// Reads a value.
 pub fn decode(bytes: &[u8]) -> Result<String, Corrupt> {
     let place = Fields::value("staged", bytes)?.rest();
     String::from_utf8(place.to_vec()).map_err(|_| Corrupt("staged record is no text".into()))

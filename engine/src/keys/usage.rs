@@ -1,7 +1,9 @@
-//! Usage: how many inodes a slot has, and how many bytes are allocated to its files; and the same of what only snapshots have.
+//! Usage: the inodes and allocated bytes of a slot. A second record counts those that only
+//! snapshots hold.
 //!
-//! Key: slot, id 0. Value: version, inodes, bytes u64. Invariants: the sums over the slot's inodes, and over its history: inodes that were
-//! removed, stored bytes that files have lost; no record means none.
+//! Key: slot, id 0. Value: version, inodes, bytes u64. A missing record means zero.
+//! Invariants: the first record equals the sums over the slot's inodes. The second equals the
+//! removed inodes and lost bytes in the slot's history.
 
 use pando_types::SlotId;
 
@@ -9,7 +11,6 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, prefix};
 use crate::error::Corrupt;
 
-/// The value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
     /// Inodes, orphans included.
@@ -18,18 +19,16 @@ pub struct Usage {
     pub bytes: u64,
 }
 
-/// The key.
 pub fn key(slot: SlotId) -> Vec<u8> {
     prefix(slot.0, KeyKind::Usage, 0, 0)
 }
 
-/// The key of what only snapshots hold.
+/// The key of the snapshot-only usage.
 pub fn kept_key(slot: SlotId) -> Vec<u8> {
     prefix(slot.0, KeyKind::Kept, 0, 0)
 }
 
 impl Usage {
-    /// The value.
     pub fn encode(&self) -> Vec<u8> {
         let mut value = vec![VERSION];
         value.extend_from_slice(&self.inodes.to_le_bytes());
@@ -37,7 +36,6 @@ impl Usage {
         value
     }
 
-    /// Reads a value.
     pub fn decode(bytes: &[u8]) -> Result<Usage, Corrupt> {
         let mut fields = Fields::value("usage", bytes)?;
         let usage = Usage { inodes: fields.u64()?, bytes: fields.u64()? };

@@ -8,14 +8,13 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_inode, owner};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key(inode: InodeId, name: &[u8]) -> Vec<u8> {
     let mut key = of_inode(KeyKind::Xattr, inode, name.len());
     key.extend_from_slice(name);
     key
 }
 
-/// What all keys of an inode's attributes begin with.
+/// The key prefix of an inode's attributes.
 pub fn prefix(inode: InodeId) -> Vec<u8> {
     of_inode(KeyKind::Xattr, inode, 0)
 }
@@ -27,7 +26,6 @@ pub fn parse(key: &[u8]) -> Result<(InodeId, XattrName), Corrupt> {
     Ok((inode, name))
 }
 
-/// The value.
 pub fn encode(bytes: &[u8], birth: Generation) -> Vec<u8> {
     let mut value = Vec::with_capacity(9 + bytes.len());
     value.push(VERSION);
@@ -36,7 +34,7 @@ pub fn encode(bytes: &[u8], birth: Generation) -> Vec<u8> {
     value
 }
 
-/// The attribute's bytes, without copying them.
+/// Returns the attribute's bytes in the allocation of `value`.
 pub fn decode(mut value: Vec<u8>) -> Result<Vec<u8>, Corrupt> {
     let mut fields = Fields::value("xattr", &value)?;
     fields.u64()?;

@@ -1,29 +1,26 @@
-//! The store of a node, whichever it is: on disk for a server, in memory for a simulated node.
+//! The store of a node: on disk for a server, in memory for a simulated node.
 //!
-//! Not generic, so that what stands on a node's store is compiled once and the simulation runs the very code of a server.
+//! It is an enum, not a type parameter, so that the server is compiled once and the simulation runs
+//! the same code.
 
 use super::mem::{MemKv, MemView};
 use super::rocks::{RocksKv, RocksView};
 use super::{Batch, Kv, KvError, Record, View, Visit};
 
-/// See the module.
+/// Either store.
 pub enum AnyKv {
-    /// On disk.
     Rocks(RocksKv),
-    /// In memory.
     Mem(MemKv),
 }
 
-/// A picture of an [`AnyKv`].
+/// A view of an [`AnyKv`].
 pub enum AnyView<'a> {
-    /// Of one on disk.
     Rocks(RocksView<'a>),
-    /// Of one in memory.
     Mem(MemView),
 }
 
 impl AnyKv {
-    /// Why it takes no more changes until it is opened anew, if so.
+    /// The write error after which the store must be opened again, if there was one.
     pub fn failure(&self) -> Option<&str> {
         match self {
             AnyKv::Rocks(kv) => kv.failure(),

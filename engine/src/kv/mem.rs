@@ -1,7 +1,7 @@
-//! A store in memory: for tests and simulation, with faults on request.
+//! A store in memory with fault injection, for tests and the simulation.
 //!
-//! A crash is played with [`MemKv::after_crash`]: a new store with what was flushed. Views are copies on write: a write while
-//! a view lives copies the map.
+//! [`MemKv::after_crash`] simulates a crash. Views are copy-on-write: a write copies the map if a
+//! view exists.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
@@ -12,7 +12,6 @@ use super::{Batch, Change, Kv, KvError, Record, View, Visit};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The store.
 #[derive(Debug, Default)]
 pub struct MemKv {
     state: Mutex<State>,
@@ -24,7 +23,7 @@ struct State {
     /// As of the last flush.
     durable: Arc<Map>,
     writes_until_fault: Option<u64>,
-    /// Views to come that cannot be read.
+    /// The number of future views whose reads fail.
     unreadable: u64,
 }
 
@@ -34,17 +33,17 @@ impl MemKv {
         MemKv::default()
     }
 
-    /// After this many more writes, every write and flush fails; `None` heals.
+    /// Makes all writes and flushes fail after this many more writes. `None` ends the fault.
     pub fn fail_after(&self, writes: Option<u64>) {
         self.lock().writes_until_fault = writes;
     }
 
-    /// Records cannot be read in so many of the next views.
+    /// Makes point reads fail in the next `views` views.
     pub fn fail_reads(&self, views: u64) {
         self.lock().unreadable = views;
     }
 
-    /// What a crash now would leave: everything that was flushed, nothing since.
+    /// A new store with only the flushed data, as after a crash.
     pub fn after_crash(&self) -> MemKv {
         let durable = self.lock().durable.clone();
         MemKv { state: Mutex::new(State { map: durable.clone(), durable, ..State::default() }) }
@@ -94,7 +93,7 @@ impl Kv for MemKv {
     }
 }
 
-/// A picture of a [`MemKv`].
+/// A view of a [`MemKv`].
 #[derive(Debug, Clone)]
 pub struct MemView {
     map: Arc<Map>,

@@ -1,8 +1,8 @@
 //! The store on disk: one RocksDB for all shards of a node.
 //!
-//! Its own WAL is off: the Raft log is the WAL, and each batch carries the applied mark. Flushes are atomic over all column
-//! families, so that what is on disk is always a prefix of the batches. Options and their figures: MEASURED.md D.
-//! After a write that failed RocksDB takes no other until it is opened anew.
+//! Its WAL is off: the Raft log is the WAL, and each batch carries the applied mark. Flushes are
+//! atomic, so the disk always holds a prefix of the batches. After a failed write RocksDB accepts
+//! no other until it is opened again.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -17,9 +17,9 @@ use super::{Batch, Change, Kv, KvError, Record, View, Visit};
 
 /// Bytes per data block: small, since hot reads are single records.
 const BLOCK_BYTES: usize = 4 << 10;
-/// Bytes per memtable where the disk is large; two may be full and one filling.
+/// The size of a memtable on a large disk. Up to three exist at a time.
 pub const MEMTABLE_BYTES_MAX: usize = 64 << 20;
-/// The first level holds so many memtables.
+/// The size of the first level, in memtables.
 const LEVEL_MEMTABLES: u64 = 4;
 /// Most table files open at once.
 const OPEN_FILES_MAX: i32 = 4096;
@@ -27,7 +27,6 @@ const OPEN_FILES_MAX: i32 = 4096;
 /// Runs work that waits for the disk, in a way that does not hold up the caller's other work.
 pub type RunBlocking = fn(&dyn Fn() -> Result<(), KvError>) -> Result<(), KvError>;
 
-/// The store.
 pub struct RocksKv {
     db: DB,
     without_waiting: WriteOptions,
@@ -41,7 +40,7 @@ impl RocksKv {
         RocksKv::open_on_small_disk(dir, cache_bytes, MEMTABLE_BYTES_MAX)
     }
 
-    /// The same with smaller memtables: the disk must have room for some more than ten of them at any time.
+    /// Like `open`, with smaller memtables. The disk needs free space for a little more than ten.
     pub fn open_on_small_disk(dir: &Path, cache_bytes: usize, memtable_bytes: usize) -> Result<RocksKv, KvError> {
         let mut options = options(cache_bytes);
         options.set_write_buffer_size(memtable_bytes);
@@ -53,12 +52,12 @@ impl RocksKv {
         Ok(RocksKv { db, without_waiting, run_blocking: |work| work(), failure: OnceLock::new() })
     }
 
-    /// Has flushes, and writes that RocksDB makes wait, run through `run_blocking`.
+    /// Runs flushes and stalled writes through `run_blocking`.
     pub fn blocking_through(self, run_blocking: RunBlocking) -> RocksKv {
         RocksKv { run_blocking, ..self }
     }
 
-    /// Why it takes no more changes, if so.
+    /// The write error after which the store must be opened again, if there was one.
     pub fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }
@@ -150,7 +149,7 @@ impl Kv for RocksKv {
     }
 }
 
-/// A picture of a [`RocksKv`].
+/// A view of a [`RocksKv`].
 pub struct RocksView<'a> {
     db: &'a DB,
     snapshot: Snapshot<'a>,

@@ -1,4 +1,4 @@
-//! POSIX ACLs where they meet inodes: inherited at creation, kept with chmod, set as an attribute.
+//! POSIX ACLs of inodes: inheritance at creation, chmod, and setting them as xattrs.
 
 use pando_types::attr::MODE_BITS;
 use pando_types::command::Create;
@@ -18,7 +18,7 @@ pub(super) struct Inherited {
     default: Option<Acl>,
 }
 
-/// From the directory's default ACL if it has one, else from the umask.
+/// Computes a new inode's permissions from the parent's default ACL, or else from the umask.
 pub(super) fn inherit<V: View>(txn: &Txn<'_, V>, create: &Create, parent: &Head) -> Result<Inherited, EngineError> {
     let mode = create.mode & MODE_BITS;
     let kind = create.node.kind();
@@ -54,7 +54,7 @@ fn load<V: View>(txn: &Txn<'_, V>, id: InodeId, name: &[u8]) -> Result<Acl, Engi
     Ok(Acl::decode(&value).ok().flatten().ok_or_else(damaged)?)
 }
 
-/// The mode was set: the access ACL follows.
+/// Updates the access ACL after a change of mode.
 pub(super) fn chmod<V: View>(txn: &mut Txn<'_, V>, id: InodeId, mode: u32) -> Result<(), EngineError> {
     let has_acl = txn.head(id)?.is_some_and(|head| head.flags & HAS_ACCESS_ACL != 0);
     if !has_acl {
@@ -65,7 +65,8 @@ pub(super) fn chmod<V: View>(txn: &mut Txn<'_, V>, id: InodeId, mode: u32) -> Re
     xattr::put(txn, id, ACCESS_XATTR, &acl.encode())
 }
 
-/// Sets an ACL; an empty one removes it. EINVAL, EOPNOTSUPP, EACCES (a default ACL on no directory), ENOSPC.
+/// Sets an ACL; an empty one removes it. EINVAL, EOPNOTSUPP, EACCES (a default ACL on a
+/// non-directory), ENOSPC.
 pub(super) fn set<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,

@@ -1,4 +1,4 @@
-//! Appended bytes go to the end that the file has, not to where their client saw it.
+//! Appended bytes go to the current end of the file, not to the end that the client saw.
 
 use pando_types::command::{CommitContent, FileCommit};
 use pando_types::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX};
@@ -6,7 +6,7 @@ use pando_types::{Attr, Errno, FileRange, InodeId, Reply};
 
 use crate::harness::{ROOT, World, extent, no_change};
 
-/// Commits one segment, laid into these ranges; what lies from `from` on is appended.
+/// Commits one segment to these ranges. The bytes at and after `from` are appended.
 fn append(
     world: &mut World,
     file: InodeId,

@@ -1,7 +1,8 @@
-//! Cloning: files share stored bytes, and none is stored again (as `ioctl_ficlonerange(2)`).
+//! Cloning: files share stored bytes instead of copying them, as with `ioctl_ficlonerange(2)`.
 //!
-//! Not here: bytes of a range that lie in the inode, which cost no more to copy. Invariant: a segment's live bytes are the sum of its extents, so
-//! one that several files share lives until the last has let go.
+//! Ranges with inline data are refused, because copying them is as cheap.
+//! Invariant: a segment's live bytes are the sum of its extents, so a shared segment lives until
+//! its last extent is removed.
 
 use pando_types::command::{AttrChange, CloneFiles, CloneRange, SetTime};
 use pando_types::limits::{ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_BYTES_MAX};
@@ -16,8 +17,9 @@ use crate::kv::View;
 use crate::read::Past;
 use crate::txn::Txn;
 
-/// ENOENT; EINVAL for what is no file, one file alone, or no range of it; EFBIG, and see [`pando_types::Command::CloneRange`]. `then`: the first
-/// file as it was at the end of this generation.
+/// Clones a range. If `then` is set, the source is read from the snapshot of that generation.
+/// ENOENT, EFBIG; EINVAL for a non-regular file, a live source that is the destination, or a range
+/// outside the source. See also [`pando_types::Command::CloneRange`].
 pub(super) fn clone_range<V: View>(
     txn: &mut Txn<'_, V>,
     range: &CloneRange,
@@ -71,7 +73,7 @@ fn inode_of(view: &impl View, id: InodeId) -> Result<Inode, OpError> {
     Ok(Inode::decode(&value)?)
 }
 
-/// What there was at the end of a generation. ESTALE if no snapshot shows it any more.
+/// A view of the snapshot of a generation. ESTALE if the snapshot is deleted.
 fn past<'t, 'v, V: View>(txn: &'t mut Txn<'v, V>, then: Generation) -> Result<Past<'t, Txn<'v, V>>, OpError> {
     if then >= txn.generation() {
         return Err(OpError::Busy);
@@ -79,12 +81,12 @@ fn past<'t, 'v, V: View>(txn: &'t mut Txn<'v, V>, then: Generation) -> Result<Pa
     if txn.snapshots().have_lost(then) {
         return Err(Errno::ESTALE.into());
     }
-    // It may have been changed in this batch.
+    // The source may have changed earlier in this batch.
     txn.keep_rest()?;
     Ok(Past::new(txn, then))
 }
 
-/// A file to be made again.
+/// The records of a source file.
 struct Original {
     inode: Inode,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
@@ -126,7 +128,7 @@ impl Original {
     }
 }
 
-/// See [`CloneFiles`]. EINVAL if the names are in no order.
+/// EINVAL unless the names ascend. The argument's type lists the other errors.
 pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> Result<Reply, OpError> {
     let CloneFiles { parent, generation, files } = clone;
     let directory = names::directory(txn, *parent)?.directory(*parent);

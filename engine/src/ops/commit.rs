@@ -1,7 +1,8 @@
-//! Commit: stored bytes become part of files; sizes and attributes with them.
+//! Commit: adds stored bytes to files, and sets their sizes and attributes.
 //!
-//! The command is refused as a whole when it contradicts itself or names segments that it may not; a file that is gone only
-//! concerns itself. Invariants: extents end within the file's size; what was appended lies behind everything that was there.
+//! An inconsistent command or an invalid segment refuses the whole commit. A missing file fails
+//! alone.
+//! Invariants: extents end within the file's size. Appended bytes come after all earlier content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,8 @@ use crate::txn::Txn;
 /// Bytes that this commit makes live, per segment.
 type Live = BTreeMap<SegmentId, u64>;
 
-/// EINVAL, EFBIG; ESTALE for segments of a session that has ended, since they may be collected any moment. Per file: ENOENT, EISDIR, EINVAL,
-/// EAGAIN.
+/// EINVAL, EFBIG; ESTALE for segments of a session that has ended, since they may be collected any
+/// moment. Per file: ENOENT, EISDIR, EINVAL, EAGAIN.
 pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<Reply, OpError> {
     check(commit)?;
     for new in &commit.segments {
@@ -47,7 +48,7 @@ pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<R
     Ok(Reply::Committed(results))
 }
 
-/// What can be checked without the state.
+/// The checks that need no state.
 fn check(commit: &Commit) -> Result<(), Errno> {
     let files: BTreeSet<_> = commit.files.iter().map(|file| file.inode).collect();
     let mut room: BTreeMap<SegmentId, (u64, u64)> = BTreeMap::new();
@@ -66,7 +67,7 @@ fn check(commit: &Commit) -> Result<(), Errno> {
     if ranges > EXTENTS_PER_COMMIT_MAX { Err(Errno::EINVAL) } else { Ok(()) }
 }
 
-/// Tells how many ranges and extents the file has.
+/// Returns the number of punched ranges and extents.
 fn check_file(file: &FileCommit, room: &mut BTreeMap<SegmentId, (u64, u64)>) -> Result<usize, Errno> {
     if file.size > FILE_BYTES_MAX {
         return Err(Errno::EFBIG);
@@ -96,7 +97,7 @@ fn check_file(file: &FileCommit, room: &mut BTreeMap<SegmentId, (u64, u64)>) -> 
     }
 }
 
-/// Tells where the extent ends; the one before ended at `from`.
+/// Returns the end of the extent. `from` is the end of the previous extent.
 fn check_extent(extent: &Extent, from: u64, room: &mut BTreeMap<SegmentId, (u64, u64)>) -> Result<u64, Errno> {
     let (length, used) = room.get_mut(&extent.segment).ok_or(Errno::EINVAL)?;
     let segment_end = extent.segment_offset.checked_add(extent.length).ok_or(Errno::EINVAL)?;
@@ -108,7 +109,7 @@ fn check_extent(extent: &Extent, from: u64, room: &mut BTreeMap<SegmentId, (u64,
     if end > FILE_BYTES_MAX { Err(Errno::EFBIG) } else { Ok(end) }
 }
 
-/// The change takes effect at the time at which its client made it.
+/// Commits one file, using the time at which the client changed it.
 fn commit_file<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut Live) -> Result<Attr, OpError> {
     let now = txn.now();
     if let (Some(changed), Some(old)) = (file.changed, txn.head(file.inode)?)
@@ -159,7 +160,7 @@ fn commit_file_now<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut 
     Ok(names::child(txn, id)?.attr(id))
 }
 
-/// Whether there is room at the end for what is appended.
+/// Checks that the appended bytes fit within the size limits.
 fn check_end(file: &FileCommit, size: u64) -> Result<(), Errno> {
     let end = end_before_append(file, size.min(file.cut.unwrap_or(u64::MAX)));
     let ends_within = |length: u64, most: u64| end.checked_add(length).is_some_and(|end| end <= most);
@@ -183,7 +184,7 @@ fn end_before_append(file: &FileCommit, size: u64) -> u64 {
     size.max(file.size).max(placed)
 }
 
-/// Tells whether there was any content. `size` is the size so far, before and after.
+/// Writes the content and updates `size`. Returns whether there was any content.
 fn put_content<V: View>(
     txn: &mut Txn<'_, V>,
     file: &FileCommit,

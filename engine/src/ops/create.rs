@@ -13,23 +13,24 @@ use crate::keys::inode::{DELEGATED, Head, Inode};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// Which inode it becomes, and whose.
+/// How a new inode gets its id, and whether it is delegated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Identity {
-    /// The next one of its slot.
+    /// The next id of its slot.
     Next,
-    /// The next one, a directory that is delegated to this session. One with ACLs is not: its client would have to know them.
+    /// The next id, and the directory is delegated to this session. A directory that inherits ACLs
+    /// is not delegated, because the client would have to apply them.
     Delegated(SessionId),
-    /// One that its client has given it.
+    /// A reserved id that the client has assigned.
     Given(InodeId),
 }
 
-/// ENOENT, ENOTDIR, EEXIST, EMLINK, ENOSPC; EINVAL for what no client should send.
+/// ENOENT, ENOTDIR, EEXIST, EMLINK, ENOSPC; EINVAL for invalid arguments.
 pub(super) fn create<V: View>(txn: &mut Txn<'_, V>, create: &Create) -> Result<Reply, OpError> {
     create_as(txn, create, Identity::Next)
 }
 
-/// The same, of this identity.
+/// Like [`create`], with a given [`Identity`].
 pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity: Identity) -> Result<Reply, OpError> {
     let place = Place { parent: create.parent, name: &create.name };
     let parent = names::directory(txn, create.parent)?;
@@ -72,7 +73,7 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
     Ok(if delegated { Reply::Delegated(attr) } else { Reply::Inode(attr) })
 }
 
-/// The slot of the new inode, once everything about it is allowed.
+/// Checks the arguments and returns the slot of the new inode.
 fn check(create: &Create, parent: &Head) -> Result<SlotId, Errno> {
     match &create.node {
         NewNode::Directory { slot } if slot.0 >= SlotId::COUNT => Err(Errno::EINVAL),
@@ -85,7 +86,7 @@ fn check(create: &Create, parent: &Head) -> Result<SlotId, Errno> {
     }
 }
 
-/// The inode but for its permission bits.
+/// Builds the inode without its permission bits.
 fn new_inode<V: View>(txn: &Txn<'_, V>, create: &Create, parent: &Head) -> Inode {
     let kind = create.node.kind();
     let mut head = Head::new(kind, txn.now(), txn.generation());

@@ -1,4 +1,4 @@
-//! Content and attributes, verb by verb.
+//! Tests of the commands that change content and attributes.
 
 use pando_types::command::{AttrChange, Commit, CommitContent, FileCommit, NewNode, SetTime, XattrMode};
 use pando_types::limits::{EXTENTS_PER_RECLAIM_MAX, FILE_BYTES_MAX, INLINE_BYTES_MAX, XATTRS_PER_INODE_MAX};

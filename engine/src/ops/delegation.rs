@@ -1,7 +1,8 @@
-//! Delegations: a directory that only its client changes, and what that has done in it.
+//! Delegations: reserving inode ids, delivering a client's local changes, and revoking.
 //!
-//! Not here: when a client is asked to give one back (the metaserver). Invariants: an inode id that a client gives was reserved for it
-//! and is given once; of a delivery, what is refused leaves nothing behind, and the rest takes effect.
+//! Not here: recalls (metaserver).
+//! Invariants: an id that a client assigns was reserved for it and is used once. A refused change
+//! in a delivery has no effect, and the other changes are applied.
 
 use pando_types::command::{Create, NewNode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
@@ -15,7 +16,7 @@ use crate::keys::inode::{DELEGATED, Head, Inode};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// To whom a directory is delegated, if others must ask for it.
+/// The holder of an active delegation on a directory of this shard.
 pub(super) fn holder<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -31,7 +32,7 @@ fn of<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>, 
     Ok(txn.inode(id)?.map(Inode::delegation).transpose()?.flatten())
 }
 
-/// ENOENT, ESTALE (it is not delegated to this client, or not any more), ENOSPC.
+/// ENOENT, ESTALE (the session has no active delegation), ENOSPC.
 pub(super) fn reserve<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -51,7 +52,7 @@ pub(super) fn reserve<V: View>(
     Ok(Reply::Reserved { first, count })
 }
 
-/// ENOENT (the directory was removed), ESTALE (it was never this client's), EINVAL.
+/// ENOENT (the directory was removed), ESTALE (the session is not the recorded holder), EINVAL.
 pub(super) fn deliver<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -75,9 +76,9 @@ pub(super) fn deliver<V: View>(
         replies.push(match done {
             Ok(reply) => reply,
             Err(OpError::Refused(errno)) => Reply::Refused(errno),
-            // What would have to wait was looked for above, and nothing is of other shards.
+            // Locks were checked above, and all inodes are in this shard.
             Err(OpError::Busy | OpError::Wants(_) | OpError::Held { .. }) => Reply::Refused(Errno::EINVAL),
-            // Others were let in, since this client did not answer, and have made it very large.
+            // The delegation was revoked, and the directory has been fragmented since.
             Err(OpError::Fragmented(..)) => Reply::Refused(Errno::EAGAIN),
             Err(error @ OpError::Engine(_)) => return Err(error),
         });
@@ -90,7 +91,7 @@ pub(super) fn deliver<V: View>(
     Ok(Reply::Delivered(replies))
 }
 
-/// Everything about it lies in the directory's slot, and so in this shard.
+/// Whether all inodes of a change are in the directory's slot, and so in this shard.
 fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
     let slot = directory.slot();
     match &delivered.change {
@@ -134,9 +135,9 @@ fn give<V: View>(
     create::create_as(txn, create, create::Identity::Given(inode)).map(|_| Reply::Done)
 }
 
-/// Ends a delegation; one that is another client's by now is left alone.
+/// Revokes a delegation, unless another session holds it.
 pub(super) fn revoke<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) -> Result<Reply, OpError> {
-    // It may have been handed to another shard, which has its own log.
+    // A split may have moved the directory to another shard.
     if !txn.owns(id.slot()) {
         return Ok(Reply::Elsewhere);
     }

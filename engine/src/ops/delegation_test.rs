@@ -1,4 +1,5 @@
-//! Delegated directories: nobody else changes them, and what their client delivers is as if it had been asked for.
+//! Delegated directories: other clients cannot change them, and delivered changes act like
+//! commands.
 
 use pando_types::command::{AttrChange, Commit, CommitContent, Create, FileCommit, NewNode, RenameMode, SetTime};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
@@ -35,7 +36,7 @@ fn deliver(world: &mut World, directory: InodeId, changes: Vec<Delivered>, last:
     world.run(Command::Deliver(Box::new(Delivery { directory, changes, last })))
 }
 
-/// As another client.
+/// Runs a command in a new session.
 fn other(world: &mut World, command: Command) -> Reply {
     let own = std::mem::replace(&mut world.session, SessionId::LEADER);
     world.session = world.open_session();
@@ -152,7 +153,7 @@ fn acl_entry(tag: u16, permissions: u16) -> Vec<u8> {
     [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &u32::MAX.to_le_bytes()].concat()
 }
 
-/// Its client knows where every name below it lives.
+/// The holder assumes that no name below its directory is in a fragment.
 #[test]
 fn nothing_below_a_delegated_directory_is_fragmented() {
     let mut world = World::new();

@@ -1,6 +1,7 @@
-//! A file's extents and inline data: put, cut, and kept apart. Sizes and times are for the verbs.
+//! Writes and clears a file's extents and inline data. The callers set sizes and times.
 //!
-//! Invariant: where an extent lies, there is no inline data but zeros, so that cutting the extent reveals nothing.
+//! Invariant: inline data under an extent is zero, so that removing the extent reveals no old
+//! bytes.
 
 use std::ops::ControlFlow;
 
@@ -18,14 +19,14 @@ pub(super) fn clear<V: View>(txn: &mut Txn<'_, V>, id: InodeId, from: u64, to: u
     clear_extents(txn, id, from, to)
 }
 
-/// Puts an extent over whatever was there. Its segment's live bytes are counted by the commit.
+/// Writes an extent over the existing content. The caller counts the segment's live bytes.
 pub(super) fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, new: &Extent) -> Result<(), EngineError> {
     clear(txn, id, new.offset, new.end())?;
     store(txn, id, new);
     txn.allocate(id, new.length, 0)
 }
 
-/// Has a file without content share what is stored already.
+/// Adds extents of committed segments to a file that has no extents.
 pub(super) fn share<V: View>(txn: &mut Txn<'_, V>, id: InodeId, extents: &[Extent]) -> Result<(), EngineError> {
     for extent in extents {
         segments::share(txn, extent.segment, extent.length)?;
@@ -56,7 +57,7 @@ pub(super) fn append_inline<V: View>(
     txn.allocate(id, more as u64, 0)
 }
 
-/// Removes up to `limit` extents of a file that nobody will read again; tells how many.
+/// Removes up to `limit` extents of a free orphan. Returns how many it removed.
 pub(super) fn remove_some<V: View>(txn: &mut Txn<'_, V>, id: InodeId, limit: usize) -> Result<usize, EngineError> {
     if limit == 0 || !txn.inode_mut(id)?.has_extents() {
         return Ok(0);
@@ -100,7 +101,7 @@ fn clear_extents<V: View>(txn: &mut Txn<'_, V>, id: InodeId, from: u64, to: u64)
     Ok(())
 }
 
-/// Up to `limit` extents that have bytes in `[from, to)`, whole.
+/// Up to `limit` extents that overlap `[from, to)`, not clipped.
 pub(super) fn within<V: View>(
     view: &V,
     id: InodeId,
@@ -124,7 +125,7 @@ pub(super) fn within<V: View>(
     damage.map_or(Ok(found), |error| Err(error.into()))
 }
 
-/// Deletes an extent's record; `bytes` of it are lost.
+/// Deletes an extent's record. The file loses `bytes` of it; the caller stores the rest again.
 fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, old: &Extent, bytes: u64) -> Result<(), EngineError> {
     let key = extent::key(id, old.offset);
     if txn.keeps()

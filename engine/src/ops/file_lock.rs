@@ -1,8 +1,9 @@
-//! Locks of programs on files, as far as a shard knows them.
+//! Grants and releases file locks (flock and fcntl) in a shard.
 //!
-//! Most files are locked from one client only: that one gets the file as its own ("home"), and decides by itself until another asks.
-//! Not here: who is asked for a file and who waits (the metaserver), the rules of locks (`pando_types::locks`). Invariant: a session
-//! that has ended has no locks, and stands in nobody's way.
+//! Most files are locked by one client only. That client becomes the file's home and manages its
+//! locks until another client asks for one.
+//! Not here: recalls and waiting (metaserver), and conflict rules (`pando_types::locks`).
+//! Invariant: an ended session holds no locks.
 
 use pando_types::limits::LOCKS_PER_FILE_MAX;
 use pando_types::locks::{Lock, LockChange, LockReply, Table};
@@ -14,7 +15,8 @@ use crate::keys::file_lock::{self, FileLocks};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EPERM for the leader, who has no programs; ENOENT; EINVAL for what is no regular file or no lock; ENOLCK for too many; ESTALE.
+/// EPERM for the leader's session; ENOENT; EINVAL for a non-regular file or an invalid lock; ENOLCK
+/// for too many locks; ESTALE.
 pub(super) fn change<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -85,7 +87,7 @@ fn living<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<FileLocks
     FileLocks::decode(&value)?.living(|session| txn.session_alive(session))
 }
 
-/// An inode goes, and its locks with it.
+/// Deletes the locks of an inode that is being removed.
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     if txn.get(&file_lock::key(id))?.is_some() {
         txn.delete(file_lock::key(id));

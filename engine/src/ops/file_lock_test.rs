@@ -1,4 +1,4 @@
-//! Locks of programs, as a shard keeps them.
+//! Tests of file locks in a shard.
 
 use pando_types::locks::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
 use pando_types::{Command, Errno, InodeId, Reply, SessionId};
@@ -8,7 +8,7 @@ use crate::keys::file_lock::FileLocks;
 use crate::read;
 
 fn range(id: u64, start: u64, end: u64, exclusive: bool) -> Lock {
-    // Whatever session a client names, it is its own.
+    // The engine replaces this session by the sender's.
     let owner = Owner { session: SessionId(77), id };
     Lock { owner, flavour: Flavour::Range, start, end, exclusive, pid: 1 }
 }
@@ -24,7 +24,7 @@ fn take(world: &mut World, inode: InodeId, lock: Lock) -> LockReply {
     }
 }
 
-/// The same world with another client.
+/// Switches to a new session. Returns the old and the new one.
 fn as_other(world: &mut World) -> (SessionId, SessionId) {
     let first = world.session;
     world.session = world.open_session();

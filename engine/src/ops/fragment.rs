@@ -1,8 +1,9 @@
-//! Fragments: a directory gets them, its names go to them, and they repeat what names there need to know of it.
+//! Fragments: creating them, moving names to them, and copying their directory's attributes to
+//! them.
 //!
-//! Not here: who tells whom (the metaserver), which name lies where (`pando_types::fragments`). Invariants: a name that is held is
-//! not changed until it has moved; a fragment takes each run of names once, however often and late it is told; nobody looks
-//! for a name in its fragment before it is there.
+//! Not here: driving the move (metaserver), and hashing names (`pando_types::fragments`).
+//! Invariants: a frozen name does not change until it has moved. A fragment takes each batch once,
+//! even from late or repeated commands. No lookup goes to a fragment before the name is there.
 
 use pando_types::command::{AttrChange, SetTime};
 use pando_types::fragments::{Cut, Fragments, MovedName};
@@ -20,7 +21,7 @@ use crate::kv::View;
 use crate::txn::Txn;
 use pando_types::acl::DEFAULT_XATTR;
 
-/// ENOENT, ENOTDIR; EINVAL without slots, or with the same twice.
+/// ENOENT, ENOTDIR; EINVAL if `slots` is empty, or has a duplicate or invalid slot.
 pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[SlotId]) -> Result<Reply, OpError> {
     if !txn.owns(id.slot()) {
         return Ok(Reply::Elsewhere);
@@ -62,7 +63,8 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
     Ok(Reply::Done)
 }
 
-/// Who fills a delegated directory knows everything below it that lies in its slot, and must let go of it first.
+/// A delegation covers all descendants in its slot, so it must be recalled before one is
+/// fragmented.
 fn refuse_held_above<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<(), OpError> {
     let mut above = head.parent;
     for _ in 0..ANCESTORS_PER_RENAME_MAX {
@@ -76,13 +78,14 @@ fn refuse_held_above<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) ->
     Ok(())
 }
 
-/// A fragment to which nothing has come: of its directory's age, and without a content version, so that the sums are as before.
+/// A new fragment. It has its directory's times and version 0, so that the combined attributes do
+/// not change.
 fn empty_fragment(directory: InodeId, head: &Head) -> Inode {
     let head = Head { nlink: 2, xattrs: 0, flags: IS_FRAGMENT, size: 0, version: 0, parent: directory, ..*head };
     Inode { head, tail: codec::encode(&Cut::Start) }
 }
 
-/// Names up to here are held; `None`: all have gone.
+/// Freezes the names before a cut. `None` ends the move.
 fn hold<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, held: Option<Cut>) {
     let key = moving::key(txn.shard(), directory);
     match &held {
@@ -92,15 +95,15 @@ fn hold<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, held: Option<Cut>) {
     txn.locks_mut().hold(directory, held);
 }
 
-/// The directory is gone, and with it what was to be moved.
+/// Ends the move of a directory that is being removed.
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, directory: InodeId) {
     if txn.locks().held(directory).is_some() {
         hold(txn, directory, None);
     }
 }
 
-/// Busy while a fragment is about to be changed, and where there is none: it may be yet to come, and nothing must be lost. If it
-/// has gone with its directory, nobody asks again.
+/// Copies names into fragments. Busy if a fragment is locked or missing: its creation may still be
+/// on the way. If it was removed with its directory, the sender stops retrying.
 pub(super) fn take<V: View>(
     txn: &mut Txn<'_, V>,
     upto: &Cut,
@@ -131,7 +134,7 @@ pub(super) fn take<V: View>(
     Ok(Reply::Done)
 }
 
-/// Busy while the directory is about to be changed or removed.
+/// Removes the copied names and freezes the next `count`. Busy while the directory is locked.
 pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: InodeId, upto: &Cut, count: usize) -> Result<Reply, OpError> {
     if txn.locks().held(id) != Some(upto) {
         return Ok(Reply::Done);
@@ -154,7 +157,7 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: InodeId, upto: &Cut, co
     Ok(Reply::Done)
 }
 
-/// Up to where so many names are held next; not as far as one that a change under way has locked.
+/// The end of the next batch: after `count` names, but before the first name with an intent lock.
 fn next_held<V: View>(txn: &Txn<'_, V>, id: InodeId, upto: &Cut, count: usize) -> Result<Cut, EngineError> {
     let names = first_names(txn, id, &Cut::End, count)?;
     let next = match names.last() {
@@ -166,7 +169,7 @@ fn next_held<V: View>(txn: &Txn<'_, V>, id: InodeId, upto: &Cut, count: usize) -
     Ok(before.map_or(upto.clone(), |last| Cut::After(last.name)))
 }
 
-/// The first names that a directory has itself, up to a cut.
+/// Up to `limit` dentries of the directory itself before a cut.
 fn first_names<V: View>(
     txn: &Txn<'_, V>,
     id: InodeId,
@@ -177,7 +180,7 @@ fn first_names<V: View>(
     txn.scan(&from, &to, limit, dentry::moved)
 }
 
-/// A name of a fragmented directory is changed where it lives, and not while it moves.
+/// Fails if the name has moved to a fragment, or is frozen.
 pub(super) fn at_home<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>) -> Result<(), OpError> {
     let Some(map) = own_map(txn, place.parent)? else { return Ok(()) };
     if map.moved.covers(place.name) {
@@ -192,7 +195,7 @@ fn own_map<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Fragment
     Ok(txn.inode(id)?.map(Inode::map).transpose()?.flatten())
 }
 
-/// The fragments of a directory, with their heads, which nobody else is about to change.
+/// The fragments of a directory with their heads. Busy if another change has locked one.
 pub(super) fn parts<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<Vec<(InodeId, Head)>, OpError> {
     if !head.is_fragmented() {
         return Ok(Vec::new());
@@ -207,7 +210,7 @@ pub(super) fn parts<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> 
     parts.into_iter().map(|part| Ok((part, names::linked(txn, part)?))).collect()
 }
 
-/// Has fragments repeat a change of their directory's attributes.
+/// Copies a change of a directory's attributes to its fragments.
 pub(super) fn repeat<V: View>(
     txn: &mut Txn<'_, V>,
     parts: &[(InodeId, Head)],
@@ -228,7 +231,7 @@ pub(super) fn repeat<V: View>(
     Ok(())
 }
 
-/// The same for a fragment of this shard.
+/// Copies a change of attributes to one fragment of this shard.
 pub(super) fn repeat_here<V: View>(
     txn: &mut Txn<'_, V>,
     part: InodeId,

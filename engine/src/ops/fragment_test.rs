@@ -1,4 +1,4 @@
-//! A directory with its fragments, all of one shard: names that move, those that are held, and what fragments repeat.
+//! Fragments within one shard: moving names, frozen names, and copied attributes.
 
 use pando_types::command::{AttrChange, NewNode, RenameMode, SetTime, XattrMode};
 use pando_types::fragments::{Cut, Fragments, MovedName};
@@ -19,7 +19,7 @@ fn part(world: &World, directory: InodeId, text: &str) -> InodeId {
     map(world, directory).part(&name(text)).unwrap()
 }
 
-/// A directory `d` of the root with names `a` to `f`, about to get four fragments.
+/// Creates `/d` with the names `a` to `f`, and four empty fragments for it.
 fn begin(world: &mut World) -> InodeId {
     let directory = world.dir(ROOT, "d");
     for text in ["a", "b", "c", "d", "e"] {
@@ -56,7 +56,7 @@ fn held(world: &World, directory: InodeId) -> Option<Cut> {
     world.engine.locks().held(directory).cloned()
 }
 
-/// Moves the names that are held, and has two more held.
+/// Moves the frozen names and freezes the next two.
 fn step(world: &mut World, directory: InodeId) {
     let upto = held(world, directory).unwrap();
     let copies = copies(world, directory, &upto);
@@ -81,7 +81,7 @@ fn names_go_to_their_fragments_a_few_at_a_time() {
     assert_eq!(held(&world, directory), Some(Cut::After(name("b"))));
     let (a, z) = (world.lookup(directory, "a").unwrap(), part(&world, directory, "a"));
 
-    // A name that is held is there, and is not changed; others are.
+    // A frozen name can be read but not changed. Other names can be changed.
     assert_eq!(world.unlink(directory, "a", None), Reply::Busy);
     assert_eq!(world.rename((directory, "e"), (directory, "ab"), RenameMode::Replace), Reply::Busy);
     assert!(matches!(world.unlink(directory, "e", None), Reply::Unlinked { .. }));
@@ -113,7 +113,7 @@ fn a_copy_that_arrives_late_does_nothing() {
     world.fsck();
 }
 
-/// The shard of a fragment may be told of it after it is asked to take names.
+/// `TakeNames` may reach a shard before the step that creates the fragment.
 #[test]
 fn names_wait_for_a_fragment_that_is_not_there_yet() {
     let mut world = World::new();
@@ -147,7 +147,7 @@ fn links_and_renames_know_the_directory_and_not_its_fragments() {
     assert!(matches!(world.unlink(new, "x", None), Reply::Unlinked { held: false, .. }));
     assert_eq!(world.attr(inode).unwrap().nlink, 1);
     world.fsck();
-    // Into itself, by way of a fragment.
+    // A rename into the directory's own fragment would make a cycle.
     let refused = Reply::Refused(Errno::EINVAL);
     assert_eq!(world.rename((ROOT, "d"), (new, "d"), RenameMode::Replace), refused);
     let inner = world.lookup(directory, "f").unwrap();
@@ -200,7 +200,7 @@ fn a_directory_goes_with_its_fragments_once_all_are_empty() {
     assert_eq!(world.rmdir(ROOT, "d"), Reply::Done);
     assert!(parts.into_iter().chain([directory]).all(|gone| world.attr(gone).is_none()));
 
-    // One that is empty may go while its names, of which there are none, move.
+    // An empty directory can be removed during its move.
     let empty = world.dir(ROOT, "empty");
     fragment(&mut world, empty);
     assert!(held(&world, empty).is_some());

@@ -1,8 +1,10 @@
-//! Changes that touch several shards: prepared and finished where they take part, decided where they are coordinated.
+//! Two-phase commit for cross-shard changes: participants prepare and finish, the coordinator
+//! decides.
 //!
-//! Two-phase commit with locks on exactly what is needed; the entry that decides is the commit point. Not here: what a verb
-//! needs of others (the verbs), who asks whom (the metaserver). Invariants: what is told stays so until the change is finished
-//! here; a decided change is finished once; of two that need the same, one is refused before it has changed anything.
+//! The `Decide` entry is the commit point. Not here: the records that a command needs (its file in
+//! `ops/`), and the messages between shards (metaserver).
+//! Invariants: a reported fact stays true until the change is finished here. A decided change is
+//! finished once. Of two conflicting changes, one is refused before it changes anything.
 
 use pando_types::command::Decide;
 use pando_types::intent::{Decided, Fact, IntentId, Lock, Step, Want};
@@ -18,7 +20,7 @@ use crate::keys::intent;
 use crate::kv::View;
 use crate::txn::{Abroad, Txn};
 
-/// ENOSPC for a slot that has given out all ids, E2BIG beyond the locks that a change may take.
+/// Locks and reports records. ENOSPC if a slot has no ids left; E2BIG for too many locks.
 pub(super) fn prepare<V: View>(txn: &mut Txn<'_, V>, id: IntentId, wants: &[Want]) -> Result<Reply, OpError> {
     if id.shard == txn.shard() {
         return Err(Errno::EINVAL.into());
@@ -96,13 +98,13 @@ fn inode_fact<V: View>(txn: &mut Txn<'_, V>, inode: InodeId) -> Result<Fact, Eng
     Ok(Fact::Inode { inode, record })
 }
 
-/// The change's own reply; without facts it is carried out as if it came alone.
+/// Executes the inner command with the participants' facts, and records their steps.
 pub(super) fn decide<V: View>(txn: &mut Txn<'_, V>, op: OpId, decide: &Decide) -> Result<Reply, EngineError> {
     let Decide { intent: id, facts, command } = decide;
     if id.shard != txn.shard() || !command.facts().may_cross {
         return Ok(Reply::Refused(Errno::EINVAL));
     }
-    // It was given up, or it is an old copy of one that was carried out.
+    // The attempt was aborted, or this is a duplicate of a decided attempt.
     if txn.get(&intent::decided_key(txn.shard(), *id))?.is_some() {
         return Ok(Reply::Busy);
     }
@@ -125,7 +127,7 @@ pub(super) fn decide<V: View>(txn: &mut Txn<'_, V>, op: OpId, decide: &Decide) -
     Ok(reply)
 }
 
-/// An attempt that is not known is over already.
+/// Applies the steps and unlocks. An unknown attempt is already finished.
 pub(super) fn finish<V: View>(txn: &mut Txn<'_, V>, id: IntentId, steps: &[Step]) -> Result<Reply, OpError> {
     if txn.locks().of(id).is_none() {
         return Ok(Reply::Done);
@@ -184,7 +186,7 @@ fn insert_directory<V: View>(
     xattrs.iter().try_for_each(|(name, value)| xattr::put(txn, inode, name, value))
 }
 
-/// From now on the attempt is never decided. EEXIST: it has been.
+/// Records that the attempt will never be decided. EEXIST if it is decided already.
 pub(super) fn abort<V: View>(txn: &mut Txn<'_, V>, id: IntentId) -> Result<Reply, OpError> {
     let key = intent::decided_key(txn.shard(), id);
     if let Some(value) = txn.get(&key)? {
@@ -197,7 +199,7 @@ pub(super) fn abort<V: View>(txn: &mut Txn<'_, V>, id: IntentId) -> Result<Reply
     Ok(Reply::Done)
 }
 
-/// All others have finished these, or nobody asks for them any more.
+/// Deletes the records of finished or aborted attempts.
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, intents: &[IntentId]) -> Result<Reply, OpError> {
     for id in intents {
         txn.delete(intent::decided_key(txn.shard(), *id));

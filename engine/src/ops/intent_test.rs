@@ -1,4 +1,4 @@
-//! Two shards over one store: what one locks, the other cannot change, and everything else can be.
+//! Intent locks, with two shards in one store: locked records cannot change, all others can.
 
 use pando_types::command::Decide;
 use pando_types::command::{NewNode, RenameMode};
@@ -13,7 +13,7 @@ use crate::kv::mem::MemKv;
 
 const OTHER: ShardId = ShardId(1);
 
-/// Shard 0 with the root, and shard 1 with a directory `far` in slot 7, which is empty but for a file.
+/// Shard 0 with the root, and shard 1 with a directory `far` in slot 7 that contains one file.
 struct Two {
     world: World,
     far: InodeId,
@@ -163,7 +163,6 @@ fn an_attempt_that_was_given_up_is_never_decided() {
     assert!(two.world.engine.locks().is_empty());
 }
 
-/// What only leaders may say is refused to clients.
 #[test]
 fn clients_take_no_part_in_the_protocol() {
     let mut two = two();

@@ -1,4 +1,4 @@
-//! Link: a further name of an inode.
+//! Link: creates a hard link.
 
 use pando_types::limits::LINKS_MAX;
 use pando_types::{Errno, FileName, InodeId, Reply};

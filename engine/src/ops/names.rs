@@ -1,5 +1,6 @@
-//! Names and links, shared by the verbs: directories looked up and touched, links added, moved and dropped. What is of another
-//! shard is taken from what that has told, and left to it.
+//! Reads and writes dentries and links for the commands in `ops/`.
+//!
+//! A record of another shard is read from that shard's facts, and a write to it becomes a step.
 
 use pando_types::intent::{Step, Want};
 use pando_types::limits::DIR_ENTRIES_WHOLE_MAX;
@@ -14,7 +15,7 @@ use crate::keys::{after, backlink};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// Where a dentry is.
+/// The key of a dentry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place<'a> {
     pub parent: InodeId,
@@ -22,16 +23,17 @@ pub(super) struct Place<'a> {
 }
 
 impl Place<'_> {
-    /// The same as inodes know it: what lies in a fragment lies in its directory. `head`: of the dentry's.
+    /// The position as inodes record it: a fragment is replaced by its directory. `head` is the
+    /// head of `self.parent`.
     pub fn of(self, head: &Head) -> Self {
         Place { parent: head.directory(self.parent), ..self }
     }
 }
 
-/// How often a directory that should be fragmented says so: each time it has so many more entries.
+/// `Effect::DirectoryLarge` is repeated each time a directory has grown by this many entries.
 const LARGE_STEP: u64 = 1024;
 
-/// An inode that nobody else is about to change, if it exists, of whichever shard.
+/// The head of an inode in any shard. Busy if another change has locked it.
 pub(super) fn head<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Head>, OpError> {
     if !txn.owns(id.slot()) {
         return txn.abroad.inode(id).ok_or_else(|| OpError::Wants(vec![Want::Inode(id)]));
@@ -39,8 +41,8 @@ pub(super) fn head<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<
     if txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(txn.head(id)?) }
 }
 
-/// A directory that exists and that the client may change: ENOENT (it was removed), ENOTDIR. One of another shard comes with a
-/// [`reach`]ed place in it.
+/// A directory that the client may change. ENOENT, ENOTDIR. For a directory of another shard, call
+/// [`reach`] first.
 pub(super) fn directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, OpError> {
     let head = head(txn, id)?.ok_or(Errno::ENOENT)?;
     if !head.is_dir() {
@@ -50,7 +52,7 @@ pub(super) fn directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<He
     Ok(head)
 }
 
-/// Refuses a directory that is delegated to another client: that may have names in it that nobody else knows yet.
+/// Refuses a directory that is delegated to another client, which may have undelivered names in it.
 pub(super) fn refuse_held<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<(), OpError> {
     match delegation::holder(txn, id, head)? {
         Some(holder) if holder != txn.client => Err(OpError::Held { directory: id, holder }),
@@ -58,7 +60,7 @@ pub(super) fn refuse_held<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Hea
     }
 }
 
-/// Asks for a place of another shard, unless it is known.
+/// Fails with `Wants` if the dentry is in another shard and has not been reported.
 pub(super) fn reach<V: View>(txn: &Txn<'_, V>, place: Place<'_>) -> Result<(), OpError> {
     if txn.owns(place.parent.slot()) || txn.abroad.name(place.parent, place.name).is_some() {
         return Ok(());
@@ -66,7 +68,7 @@ pub(super) fn reach<V: View>(txn: &Txn<'_, V>, place: Place<'_>) -> Result<(), O
     Err(OpError::Wants(vec![Want::Name { parent: place.parent, name: place.name.clone() }]))
 }
 
-/// What a name means.
+/// Looks up a name in any shard.
 pub(super) fn entry<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>) -> Result<Option<(InodeId, FileKind)>, OpError> {
     reach(txn, place)?;
     if let Some(entry) = txn.abroad.name(place.parent, place.name) {
@@ -85,18 +87,18 @@ pub(super) fn child<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, 
     txn.head(id)?.ok_or_else(|| Corrupt(format!("a name means inode {id}, which does not exist")).into())
 }
 
-/// The inode of a name, whose links are about to change.
+/// The inode of a dentry whose links the caller will change. Busy if another change has locked it.
 pub(super) fn linked<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, OpError> {
     if txn.owns(id.slot()) {
         let locked = txn.locks().is_inode_locked(id) || txn.locks().is_place_locked(id);
         return if locked { Err(OpError::Busy) } else { Ok(child(txn, id)?) };
     }
     let known = txn.abroad.inode(id).ok_or_else(|| OpError::Wants(vec![Want::Inode(id)]))?;
-    // A name read before the inode was locked: it may have been changed since.
+    // The dentry was read before the inode was locked, so the inode may have been removed since.
     known.ok_or(OpError::Busy)
 }
 
-/// Writes a dentry, over whatever was there. The directory's size is for [`touch`].
+/// Creates or replaces a dentry. The caller updates the directory with [`touch`].
 pub(super) fn point<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>, inode: InodeId, kind: FileKind) {
     if !txn.owns(place.parent.slot()) {
         return txn.abroad.step(Step::Point { parent: place.parent, name: place.name.clone(), inode, kind });
@@ -105,7 +107,7 @@ pub(super) fn point<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>, inode: Inod
     txn.put(dentry::key(place.parent, place.name), dentry.encode());
 }
 
-/// Removes a dentry. The directory's size is for [`touch`].
+/// Removes a dentry. The caller updates the directory with [`touch`].
 pub(super) fn unpoint<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>) {
     if !txn.owns(place.parent.slot()) {
         return txn.abroad.step(Step::Unpoint { parent: place.parent, name: place.name.clone() });
@@ -113,7 +115,7 @@ pub(super) fn unpoint<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>) {
     txn.delete(dentry::key(place.parent, place.name));
 }
 
-/// A directory's names have changed: by so many entries, and so many subdirectories.
+/// Adds to a directory's counts of entries and subdirectories, and updates its times and version.
 pub(super) fn touch<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -142,7 +144,8 @@ pub(super) fn touch<V: View>(
     Ok(())
 }
 
-/// An inode that has links gains one there. This place, as those below, is one [`Place::of`] its directory.
+/// Adds a link to a linked inode. Here and in the functions below, positions come from
+/// [`Place::of`].
 pub(super) fn add_link<V: View>(txn: &mut Txn<'_, V>, id: InodeId, place: Place<'_>) -> Result<(), EngineError> {
     let (now, birth) = (txn.now(), txn.generation());
     if !txn.owns(id.slot()) {
@@ -159,7 +162,7 @@ pub(super) fn add_link<V: View>(txn: &mut Txn<'_, V>, id: InodeId, place: Place<
     Ok(())
 }
 
-/// A link of an inode moves; the inode stays where the kind of link (first, or back-link) is concerned.
+/// Moves a link. The first link stays the first, and a back-link stays a back-link.
 pub(super) fn move_link<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -185,7 +188,8 @@ pub(super) fn move_link<V: View>(
     Ok(())
 }
 
-/// A link of a non-directory goes; the last one makes it an orphan or removes it. Tells whether it is kept for the session.
+/// Removes a link of a non-directory. After its last link the inode is removed or becomes an
+/// orphan. Returns whether it is held for the session.
 pub(super) fn drop_link<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -220,7 +224,7 @@ pub(super) fn drop_link<V: View>(
     Ok(false)
 }
 
-/// Whether `ancestor` is `id` or lies above it. ELOOP when the walk is longer than any tree that can be walked.
+/// Whether `id` is `ancestor` or a descendant of it. ELOOP if the tree is too deep.
 pub(super) fn is_within<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ancestor: InodeId) -> Result<bool, OpError> {
     let mut at = id;
     for _ in 0..pando_types::limits::ANCESTORS_PER_RENAME_MAX {
@@ -235,7 +239,7 @@ pub(super) fn is_within<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ancestor: In
     Err(Errno::ELOOP.into())
 }
 
-/// The parent of a directory, which stays that until the change is decided.
+/// The parent of a directory. It does not change before this change is decided.
 fn above<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<InodeId, OpError> {
     if txn.owns(id.slot()) {
         return if txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(child(txn, id)?.parent) };

@@ -1,4 +1,4 @@
-//! Names and links, verb by verb: what Linux does on ext4 is what must happen.
+//! Tests of the commands for names, links and sessions. The expected results are those of ext4.
 
 use pando_types::command::{Create, NewNode, RenameMode};
 use pando_types::limits::{LINKS_MAX, SUBDIRECTORIES_MAX};

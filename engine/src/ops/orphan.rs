@@ -9,8 +9,10 @@ use crate::keys::orphan::{self, Orphan};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// An inode has lost its last name. Without holder it goes at once if it is small and nobody else can have it open; else the leader asks
-/// the clients first. Tells whether it is kept for the holder.
+/// Handles an inode without names. Returns whether it is held for `holder`.
+/// Without a holder it is removed at once if it has no other records and no other session can have
+/// it open. Otherwise it becomes a free orphan, and the leader asks the clients before it reclaims
+/// it.
 pub(super) fn bury<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) -> Result<bool, EngineError> {
     if holder != SessionId::LEADER {
         put(txn, id, holder);
@@ -26,7 +28,7 @@ pub(super) fn bury<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId
     Ok(false)
 }
 
-/// Whether an inode's own record is all there is of it.
+/// Whether an inode has no extents and no xattrs.
 fn is_bare<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<bool, EngineError> {
     let inode = txn.inode_mut(id)?;
     Ok(!inode.has_extents() && inode.head.xattrs == 0)
@@ -43,13 +45,13 @@ pub(super) fn find<V: View>(txn: &Txn<'_, V>, id: InodeId) -> Result<Option<Orph
     Ok(txn.get(&orphan::key(id))?.map(|value| Orphan::decode(&value)).transpose()?)
 }
 
-/// An orphan stops being one.
+/// Deletes an orphan record and its index record.
 pub(super) fn unmark<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) {
     txn.delete(orphan::key(id));
     txn.delete(orphan::index_key(holder, id));
 }
 
-/// The session has closed these; those that it does not hold are left alone.
+/// Releases the orphans that a session has closed. Ignores inodes that it does not hold.
 pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, session: SessionId, inodes: &[InodeId]) -> Result<Reply, OpError> {
     for &id in inodes {
         if session != SessionId::LEADER && find(txn, id)?.is_some_and(|orphan| orphan.holder == session) {

@@ -1,4 +1,4 @@
-//! Reclaim: the records of orphans that nobody holds go, a bounded number of extents per command.
+//! Reclaim: removes the records of free orphans, with a bounded number of extents for each command.
 
 use pando_types::limits::{EXTENTS_PER_RECLAIM_MAX, INODES_PER_RECLAIM_MAX};
 use pando_types::{Errno, InodeId, Reply, SessionId};
@@ -8,7 +8,7 @@ use crate::effect::Effect;
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EINVAL for more inodes than a command may name. What the bound leaves is told again by an effect.
+/// EINVAL for too many inodes. An inode with remaining extents causes another `OrphanFree` effect.
 pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Result<Reply, OpError> {
     if inodes.len() > INODES_PER_RECLAIM_MAX {
         return Err(Errno::EINVAL.into());

@@ -1,4 +1,5 @@
-//! Rename: a name moves, replaces, or is exchanged. The order of checks is Linux's (`do_renameat2`, `vfs_rename`).
+//! Rename: a name moves, replaces, or is exchanged. The order of checks is Linux's (`do_renameat2`,
+//! `vfs_rename`).
 
 use pando_types::command::{Rename, RenameMode};
 use pando_types::limits::SUBDIRECTORIES_MAX;
@@ -13,9 +14,9 @@ use crate::txn::Txn;
 /// An inode under one of the two names.
 #[derive(Clone, Copy)]
 struct Named<'a> {
-    /// Where the dentry is.
+    /// The position of the dentry.
     place: Place<'a>,
-    /// The same as the inode knows it.
+    /// The position as the inode records it; see `Place::of`.
     link: Place<'a>,
     id: InodeId,
     head: Head,
@@ -48,7 +49,7 @@ fn named<'a, V: View>(
     Ok(Named { place, link, id, head: names::linked(txn, id)? })
 }
 
-/// Refuses a directory that would come to lie in itself, as `errno`.
+/// Fails with `errno` if a directory would move into its own subtree.
 fn refuse_cycle<V: View>(txn: &mut Txn<'_, V>, moved: Named<'_>, to: InodeId, errno: Errno) -> Result<(), OpError> {
     let apart = !moved.head.is_dir() || moved.link.parent == to || !names::is_within(txn, to, moved.id)?;
     if apart { Ok(()) } else { Err(errno.into()) }
@@ -62,7 +63,7 @@ fn exchange<V: View>(txn: &mut Txn<'_, V>, source: Named<'_>, target: Named<'_>)
     if source.id == target.id {
         return Ok(reply);
     }
-    // What each directory gains in subdirectories.
+    // The subdirectories that the target's parent gains and the source's parent loses.
     let gain = i32::from(source.head.is_dir()) - i32::from(target.head.is_dir());
     if from.parent != to.parent && gain != 0 {
         let gainer = if gain > 0 { to.parent } else { from.parent };

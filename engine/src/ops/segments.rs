@@ -1,4 +1,4 @@
-//! Which segments have live bytes: counted with the extents.
+//! Counts the live bytes of segments, which are the bytes that extents refer to.
 
 use pando_types::{Reply, SegmentId};
 
@@ -14,7 +14,7 @@ pub(super) fn is_known<V: View>(txn: &Txn<'_, V>, id: SegmentId) -> Result<bool,
     Ok(txn.get(&segment::key(id))?.is_some() || txn.get(&segment::dead_key(id))?.is_some())
 }
 
-/// A new segment has so many live bytes. Without any it is dead.
+/// Records a new segment. It is dead at once if it has no live bytes.
 pub(super) fn add<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64, live: u64) {
     if live == 0 {
         return bury(txn, id, length);
@@ -23,7 +23,7 @@ pub(super) fn add<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64, liv
     txn.put(segment::key(id), Segment { length, live, birth }.encode());
 }
 
-/// A further file has so many bytes of a segment.
+/// Adds live bytes for a clone or a history record.
 pub(super) fn share<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) -> Result<(), EngineError> {
     let wrong = || Corrupt(format!("segment {id} has extents and no live bytes"));
     let record = Segment::decode(&txn.get(&segment::key(id))?.ok_or_else(wrong)?)?;
@@ -32,7 +32,7 @@ pub(super) fn share<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) ->
     Ok(())
 }
 
-/// Files have lost bytes of a segment.
+/// Subtracts live bytes. The segment is dead when none are left.
 pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) -> Result<(), EngineError> {
     let wrong = || Corrupt(format!("segment {id} has fewer live bytes than its extents"));
     let value = txn.get(&segment::key(id))?.ok_or_else(wrong)?;
@@ -53,7 +53,7 @@ fn bury<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64) {
     txn.effect(Effect::SegmentDead(id));
 }
 
-/// These dead segments are deleted from the store. Those that are not dead are left alone.
+/// Deletes the records of dead segments whose objects are deleted. Ignores other segments.
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, segments: &[SegmentId]) -> Result<Reply, OpError> {
     for &id in segments {
         let key = segment::dead_key(id);

@@ -14,7 +14,7 @@ pub(super) fn open<V: View>(txn: &mut Txn<'_, V>, place: u64) -> Result<Reply, O
     Ok(Reply::Session(id))
 }
 
-/// The client takes the place of one that died. EINVAL.
+/// Opens a session, and ends the previous session of the same mount. EINVAL for the mount id 0.
 pub(super) fn reopen<V: View>(txn: &mut Txn<'_, V>, place: u64) -> Result<Reply, OpError> {
     if place == 0 {
         return Err(Errno::EINVAL.into());
@@ -25,7 +25,7 @@ pub(super) fn reopen<V: View>(txn: &mut Txn<'_, V>, place: u64) -> Result<Reply,
     open(txn, place)
 }
 
-/// A client of another shard writes here too. A session of this shard is not joined but opened.
+/// Registers a session that another shard has opened.
 pub(super) fn join<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
     if session == SessionId::LEADER {
         return Err(Errno::EINVAL.into());
@@ -37,7 +37,7 @@ pub(super) fn join<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<
     Ok(Reply::Done)
 }
 
-/// Its orphans become free with it, without being touched: [`crate::read::free_orphans`] finds them.
+/// Ends a session. Its orphan records stay, and [`crate::read::free_orphans`] finds them.
 pub(super) fn close<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
     if session == SessionId::LEADER || !txn.close_session(session)? {
         return Ok(Reply::Done);

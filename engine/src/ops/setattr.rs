@@ -1,4 +1,4 @@
-//! Setattr: attributes, and the size with what lies beyond it.
+//! Setattr: changes attributes, and truncates or extends files.
 
 use pando_types::attr::{MODE_BITS, MODE_SETGID, MODE_SETUID};
 use pando_types::command::{AttrChange, SetTime};
@@ -12,10 +12,11 @@ use crate::txn::Txn;
 
 /// Executable by the group: without it, sgid on a file means mandatory locking and is kept.
 const MODE_GROUP_EXECUTE: u32 = 0o010;
-/// What Linux drops when a file changes hands or content.
+/// Linux removes this xattr when a file's owner or content changes.
 const CAPABILITY: &[u8] = b"security.capability";
 
-/// ENOENT, EOPNOTSUPP (mode of a symbolic link), EISDIR and EINVAL (size of what has none), EFBIG.
+/// ENOENT, EOPNOTSUPP (mode of a symbolic link), EISDIR and EINVAL (size of a non-regular file),
+/// EFBIG.
 pub(super) fn setattr<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -59,7 +60,7 @@ fn resize<V: View>(txn: &mut Txn<'_, V>, id: InodeId, size: u64) -> Result<(), E
     content_changed(txn, id)
 }
 
-/// Drops what vouches for a file's content, whoever changed it, as Linux does.
+/// Removes the file's capabilities after a change of content by any user, as Linux does.
 pub(super) fn content_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     if names::child(txn, id)?.xattrs > 0 {
         xattr::drop_one(txn, id, CAPABILITY)?;
@@ -67,7 +68,7 @@ pub(super) fn content_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Res
     Ok(())
 }
 
-/// Changes attributes of an inode that exists; nothing about them can be refused.
+/// Changes the attributes of an existing inode. Never refuses.
 pub(super) fn change<V: View>(txn: &mut Txn<'_, V>, id: InodeId, change: &AttrChange) -> Result<(), EngineError> {
     let old = names::child(txn, id)?;
     let mut new = old;

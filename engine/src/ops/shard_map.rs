@@ -1,7 +1,8 @@
-//! SetShardMap: the next version of the cluster's map.
+//! SetShardMap: stores the next version of the shard map.
 //!
-//! Not here: what it should be (the metaserver's planner). Invariant: epochs grow one by one, so that of two changes made of
-//! the same map one is refused.
+//! Not here: computing the map (the metaserver's planner).
+//! Invariant: the epoch grows by one, so the second of two changes based on the same map is
+//! refused.
 
 use pando_types::shard_map::ShardMap;
 use pando_types::{Errno, Reply, ShardId};
@@ -13,7 +14,7 @@ use crate::keys::shard_map;
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EAGAIN: it is not the next one. EINVAL: it is no valid map, or this is not shard 0.
+/// EAGAIN unless the map has the next epoch. EINVAL for an invalid map, or outside shard 0.
 pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, map: &ShardMap) -> Result<Reply, OpError> {
     if txn.shard() != ShardId(0) || map.validate().is_err() {
         return Err(Errno::EINVAL.into());

@@ -1,4 +1,5 @@
-//! Snapshots: made and forgotten on shard 0, told to the others; and the history that none of them has any more.
+//! Snapshots: shard 0 creates, deletes and schedules them, and other shards receive the list. Each
+//! shard drops the history that no snapshot needs.
 
 use pando_types::limits::{
     SCHEDULE_NAME_BYTES_MAX, SCHEDULES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED,
@@ -11,8 +12,8 @@ use crate::keys::{PREFIX_BYTES, after, extent, history, inode, owner, schedule, 
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EEXIST, ENOSPC; EINVAL on another shard than 0. Busy while a change of several shards is under way here.
-/// EDQUOT if it is charged to a `user` who has no share left.
+/// EEXIST, ENOSPC; EINVAL outside shard 0; EDQUOT if `user` has no share left. Busy while a
+/// cross-shard change is prepared here.
 pub(super) fn create<V: View>(
     txn: &mut Txn<'_, V>,
     directory: InodeId,
@@ -57,7 +58,7 @@ pub(super) fn has_share(uid: u32, owners: &[u32], total: usize) -> bool {
         && total < SNAPSHOTS_MAX - SNAPSHOTS_RESERVED
 }
 
-/// ENOENT; EBUSY for the last one of a directory that has a schedule; EINVAL on another shard than 0.
+/// ENOENT; EBUSY for the last snapshot of a directory with a schedule; EINVAL outside shard 0.
 pub(super) fn delete<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, name: &FileName) -> Result<Reply, OpError> {
     if txn.shard() != ShardId(0) {
         return Err(Errno::EINVAL.into());
@@ -65,7 +66,7 @@ pub(super) fn delete<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, name: &F
     let key = snapshot_name::key(directory, name);
     let value = txn.get(&key)?.ok_or(Errno::ENOENT)?;
     let gone = snapshot_name::decode(&key[PREFIX_BYTES..], &value)?.snapshot;
-    // A directory that has snapshots is not removed.
+    // The last snapshot prevents the removal of a directory that has a schedule.
     if !has_more(txn, &snapshot_name::prefix(directory), 1)? && has_more(txn, &schedule::prefix_of(directory), 0)? {
         return Err(Errno::EBUSY.into());
     }
@@ -78,12 +79,13 @@ pub(super) fn delete<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, name: &F
     Ok(Reply::Done)
 }
 
-/// Whether more records than that begin with a prefix.
+/// Whether more than `count` keys begin with a prefix.
 fn has_more<V: View>(txn: &Txn<'_, V>, prefix: &[u8], count: usize) -> Result<bool, OpError> {
     Ok(txn.scan(prefix, &after(prefix), count + 1, |_, _| Ok(()))?.len() > count)
 }
 
-/// ENOENT for a directory without a snapshot, ENOSPC; EINVAL on another shard than 0, or for one that makes none.
+/// ENOENT for a directory without a snapshot; ENOSPC; EINVAL outside shard 0, for an interval of 0,
+/// or for a name that is too long.
 pub(super) fn schedule<V: View>(txn: &mut Txn<'_, V>, new: &Schedule) -> Result<Reply, OpError> {
     if txn.shard() != ShardId(0) || new.every == 0 || new.name.as_bytes().len() > SCHEDULE_NAME_BYTES_MAX {
         return Err(Errno::EINVAL.into());
@@ -103,7 +105,8 @@ pub(super) fn schedule<V: View>(txn: &mut Txn<'_, V>, new: &Schedule) -> Result<
     Ok(Reply::Done)
 }
 
-/// Busy while a change of several shards is under way here; EINVAL where snapshots have their names, and the list is made.
+/// Stores a newer list. Busy while a cross-shard change is prepared here. EINVAL in shard 0 if it
+/// has named snapshots, because it is the source of the list.
 pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, snapshots: &Snapshots) -> Result<Reply, OpError> {
     if snapshots.version <= txn.snapshots().version {
         return Ok(Reply::Done);
@@ -118,13 +121,13 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, snapshots: &Snapshots) -> Resul
     Ok(Reply::Done)
 }
 
-/// EINVAL for what is no key of history. What is gone already is left alone.
+/// EINVAL for a key that is not in the form of the history index. Ignores missing records.
 pub(super) fn drop_history<V: View>(txn: &mut Txn<'_, V>, records: &[Vec<u8>]) -> Result<Reply, OpError> {
-    // They may have been made in the same batch.
+    // The records may have been created earlier in this batch.
     txn.keep_rest()?;
     let parsed: Result<Vec<_>, _> = records.iter().map(|key| history::parse_by_time(key)).collect();
     for (record, last) in parsed.map_err(|_| Errno::EINVAL)? {
-        // Since it was found, its slot may have been handed to another shard.
+        // A split may have moved the slot since the leader listed the record.
         let slot = record.first_chunk().map(|slot| SlotId(u32::from_be_bytes(*slot)));
         if !slot.is_some_and(|slot| txn.owns(slot)) {
             continue;

@@ -1,4 +1,4 @@
-//! What a snapshot must not miss: names made again, links that leave, and changes of several shards.
+//! Snapshots with recreated names, moved links, and cross-shard changes.
 
 use pando_types::command::RenameMode;
 use pando_types::intent::IntentId;
@@ -9,7 +9,7 @@ use crate::harness::{ROOT, SHARD, World, name};
 use crate::kv::View;
 use crate::read::{self, Past};
 
-/// Snapshots of these directories, one after the other.
+/// Replaces the list by one new snapshot of each directory. Returns the last generation.
 fn taken(world: &mut World, directories: &[InodeId]) -> Generation {
     let first = world.engine.generation().0;
     let snapshot = |(at, directory): (usize, &InodeId)| Snapshot {

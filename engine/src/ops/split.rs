@@ -1,7 +1,8 @@
-//! Split: slots change hands, without being touched.
+//! Split: gives slots to a new shard without rewriting their records.
 //!
-//! Everything about a slot's files lies in the slot; what the new shard needs beside it are a state, its slots, and what this
-//! shard knows of clients, whose retries go to the new one. Invariant: a slot has one owner.
+//! The new shard gets a state, its slots, the list of snapshots, and a copy of all sessions and
+//! replies, because retries will go to it.
+//! Invariant: a slot has one owner.
 
 use pando_types::{Errno, Reply, ShardId, SlotId};
 
@@ -15,7 +16,8 @@ use crate::keys::{after, op_result, session, snapshots};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EAGAIN while changes of other shards are under way here, or names move to fragments. EINVAL for the shard itself.
+/// EAGAIN while cross-shard changes are prepared here or names move to fragments. EINVAL if `new`
+/// is this shard.
 pub(super) fn split<V: View>(
     txn: &mut Txn<'_, V>,
     new: ShardId,
@@ -45,7 +47,7 @@ pub(super) fn split<V: View>(
     Ok(Reply::Done)
 }
 
-/// The new shard knows every session and every reply that this one knows.
+/// Copies all sessions and stored replies to the new shard.
 fn copy_sessions<V: View>(txn: &mut Txn<'_, V>, new: ShardId) -> Result<(), EngineError> {
     let own = txn.shard();
     for (from, to) in
@@ -59,7 +61,7 @@ fn copy_sessions<V: View>(txn: &mut Txn<'_, V>, new: ShardId) -> Result<(), Engi
     Ok(())
 }
 
-/// Takes what these slots hold from the totals: what it is together.
+/// Subtracts the usage of these slots from the shard's totals, and returns its sum.
 fn give<V: View>(txn: &mut Txn<'_, V>, slots: &Slots) -> Result<Usage, EngineError> {
     let mut sum = Usage::default();
     for &(first, last) in slots.runs() {

@@ -8,7 +8,8 @@ use crate::keys::{after, staged};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EINVAL: this is not shard 0, or the place is none. ENOSPC: too many sessions.
+/// EINVAL outside shard 0, or if the folder is empty text or too long. ENOSPC for too many
+/// sessions.
 pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, place: Option<&str>) -> Result<Reply, OpError> {
     let is_place = place.is_none_or(|place| (1..=STAGED_PLACE_BYTES_MAX).contains(&place.len()));
     if txn.shard() != ShardId(0) || !is_place {

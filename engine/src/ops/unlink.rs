@@ -1,4 +1,4 @@
-//! Unlink and rmdir: a name goes, and its inode when nothing needs it.
+//! Unlink and rmdir: remove a name, and its inode if nothing else needs it.
 
 use pando_types::intent::Step;
 use pando_types::{Errno, FileName, InodeId, Reply, SessionId};
@@ -46,21 +46,21 @@ pub(super) fn rmdir<V: View>(txn: &mut Txn<'_, V>, parent: InodeId, name: &FileN
     Ok(Reply::Done)
 }
 
-/// ENOTEMPTY, or the directory and its fragments, all without names.
+/// Returns a directory and its fragments if they can be removed; otherwise ENOTEMPTY.
 pub(super) fn empty<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<Vec<InodeId>, OpError> {
     if head.size > 0 {
         return Err(Errno::ENOTEMPTY.into());
     }
     names::refuse_held(txn, id, head)?;
     let parts = fragment::parts(txn, id, head)?;
-    // Without the directory nobody could reach its snapshots.
+    // Snapshots are reachable only through their directory.
     if parts.iter().any(|(_, head)| head.size > 0) || txn.snapshots().are_of(id) {
         return Err(Errno::ENOTEMPTY.into());
     }
     Ok([id].into_iter().chain(parts.into_iter().map(|(part, _)| part)).collect())
 }
 
-/// An empty directory without a name goes at once: unlike a file it has nothing to give to who has it open.
+/// Removes an empty directory's inode. It needs no orphan, because it has no content to read.
 pub(super) fn remove_directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     if !txn.owns(id.slot()) {
         txn.abroad.step(Step::RemoveDirectory { inode: id });

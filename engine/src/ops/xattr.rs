@@ -12,7 +12,8 @@ use crate::kv::View;
 use crate::txn::Txn;
 use pando_types::acl::{ACCESS_XATTR, DEFAULT_XATTR};
 
-/// ENOENT, E2BIG, EEXIST, ENODATA, ENOSPC (too many), EPERM (`user.` on neither file nor directory), EOPNOTSUPP, EINVAL.
+/// ENOENT, E2BIG, EEXIST, ENODATA, ENOSPC (too many), EPERM (`user.` on neither file nor
+/// directory), EOPNOTSUPP, EINVAL.
 pub(super) fn set<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -46,7 +47,7 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-/// ENOENT, ENODATA (but not for ACLs, whose absence is a fine result), EPERM, EOPNOTSUPP.
+/// ENOENT, ENODATA, EPERM, EOPNOTSUPP. Removing an absent ACL succeeds.
 pub(super) fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &XattrName) -> Result<Reply, OpError> {
     let head = txn.head(id)?.ok_or(Errno::ENOENT)?;
     check_name(name, &head)?;
@@ -63,7 +64,7 @@ pub(super) fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &XattrNam
     }
 }
 
-/// The fragments that repeat an attribute: new names there inherit the default ACL.
+/// The fragments that need a copy of this attribute. Only the default ACL is copied.
 fn repeating<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -77,12 +78,12 @@ fn is_acl(name: &[u8]) -> bool {
     name == ACCESS_XATTR || name == DEFAULT_XATTR
 }
 
-/// There is room for one more attribute.
+/// ENOSPC if the inode cannot have another attribute.
 pub(super) fn check_room(head: &Head) -> Result<(), Errno> {
     if usize::from(head.xattrs) >= XATTRS_PER_INODE_MAX { Err(Errno::ENOSPC) } else { Ok(()) }
 }
 
-/// The namespace exists, the name has more than a namespace, and the kind of inode may have it.
+/// Checks that the namespace exists, is followed by a name, and is allowed for this kind of inode.
 fn check_name(name: &XattrName, head: &Head) -> Result<(), Errno> {
     let name = name.as_bytes();
     if is_acl(name) {
@@ -105,7 +106,7 @@ fn acl_flag(name: &[u8]) -> u8 {
     }
 }
 
-/// Writes an attribute, for which there is room.
+/// Writes an attribute. The caller has checked the limit on their number.
 pub(super) fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8], value: &[u8]) -> Result<(), EngineError> {
     let key = xattr::key(id, name);
     let new = txn.get(&key)?.is_none();
@@ -122,7 +123,7 @@ pub(super) fn get<V: View>(txn: &Txn<'_, V>, id: InodeId, name: &[u8]) -> Result
     Ok(txn.get(&xattr::key(id, name))?.map(xattr::decode).transpose()?)
 }
 
-/// Removes an attribute; tells whether it was there.
+/// Removes an attribute. Returns whether it existed.
 pub(super) fn drop_one<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8]) -> Result<bool, EngineError> {
     let key = xattr::key(id, name);
     if names::child(txn, id)?.xattrs == 0 || txn.get(&key)?.is_none() {
@@ -135,7 +136,7 @@ pub(super) fn drop_one<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8]) 
     Ok(true)
 }
 
-/// Removes all attributes, of which there are few.
+/// Removes all attributes; there are at most [`XATTRS_PER_INODE_MAX`].
 pub(super) fn drop_all<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     if names::child(txn, id)?.xattrs == 0 {
         return Ok(());

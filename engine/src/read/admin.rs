@@ -1,4 +1,4 @@
-//! What the leader and the collectors ask of a shard: totals, sessions, and work that waits.
+//! Reads for the leader and the collectors: totals, sessions, snapshots and pending work.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -26,12 +26,12 @@ pub fn totals(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
     Ok(Totals { inodes: state.inodes, bytes: state.bytes })
 }
 
-/// The cluster's map; none before shard 0 got its first one, and in the state of other shards.
+/// The shard map. `None` if this store has no replica of shard 0 that has received a map.
 pub fn shard_map(view: &impl View) -> Result<Option<ShardMap>, ReadError> {
     Ok(view.get(&shard_map::key())?.map(|value| shard_map::decode(&value)).transpose()?)
 }
 
-/// The sessions that have segments on a disk of their client, and where; of shard 0 alone.
+/// The sessions with staged segments, each with its staging folder. Only in shard 0.
 pub fn staged(view: &impl View) -> Result<Vec<(SessionId, String)>, ReadError> {
     let (prefix, end) = (staged::prefix(), after(&staged::prefix()));
     let parse = |key: &[u8], value: &[u8]| Ok((staged::parse(&key[PREFIX_BYTES..])?, staged::decode(value)?));
@@ -44,7 +44,7 @@ pub fn sessions(view: &impl View, shard: ShardId) -> Result<Vec<SessionId>, Read
     collect(view, &prefix, &after(&prefix), usize::MAX, |key, _| session::parse(&key[PREFIX_BYTES..]))
 }
 
-/// Orphans that nobody holds, at most `limit`: those without holder and those of ended sessions, slot by slot.
+/// Up to `limit` orphans that have no holder or whose session has ended, in slot order.
 pub fn free_orphans(view: &impl View, shard: ShardId, limit: usize) -> Result<Vec<InodeId>, ReadError> {
     let mut free = Vec::new();
     let parse = |key: &[u8], _: &[u8]| orphan::parse_index(key);
@@ -102,7 +102,7 @@ pub(super) fn each_slot(
     Ok(())
 }
 
-/// What only snapshots hold of a shard.
+/// The inodes and bytes of a shard that only snapshots hold.
 pub fn kept(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
     let mut sum = Totals::default();
     each_slot(view, shard, |slot| {
@@ -114,13 +114,13 @@ pub fn kept(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
     Ok(sum)
 }
 
-/// What a slot holds.
+/// The inodes and bytes of a slot.
 pub fn usage(view: &impl View, slot: SlotId) -> Result<Usage, ReadError> {
     Ok(view.get(&usage::key(slot))?.map(|value| Usage::decode(&value)).transpose()?.unwrap_or_default())
 }
 
-/// About half of a shard, as slots at its end: by inodes, and by the slots up to `spread`, over which new directories are
-/// spread. Empty if one slot is all there is.
+/// The highest slots of a shard that hold about half of its inodes. Each slot up to `spread` counts
+/// one extra, because new directories go there. Empty if only one slot counts.
 pub fn half(view: &impl View, shard: ShardId, spread: SlotId) -> Result<Slots, ReadError> {
     let all = slots(view, shard)?;
     let mut weights: BTreeMap<SlotId, u64> =
@@ -139,7 +139,8 @@ pub fn half(view: &impl View, shard: ShardId, spread: SlotId) -> Result<Slots, R
     Ok(cut.map_or(Slots::default(), |(slot, _)| all.both(&Slots::of([(slot, SlotId(u32::MAX))]))))
 }
 
-/// The snapshots of these directories, or all if none is named, by directory and name; in the state of shard 0.
+/// The snapshots of these directories, or all if none is named, by directory and name; in the state
+/// of shard 0.
 pub fn named_snapshots(view: &impl View, of: &[InodeId]) -> Result<Vec<NamedSnapshot>, ReadError> {
     let mut found = Vec::new();
     let mut prefixes: Vec<Vec<u8>> = of.iter().map(|directory| snapshot_name::prefix(*directory)).collect();
@@ -166,7 +167,7 @@ pub fn schedules(view: &impl View) -> Result<Vec<Schedule>, ReadError> {
     collect(view, &prefix, &after(&prefix), SCHEDULES_MAX, parse)
 }
 
-/// What a shard knows of snapshots.
+/// A shard's copy of the list of snapshots.
 pub fn snapshots(view: &impl View, shard: ShardId) -> Result<Snapshots, ReadError> {
     Ok(view.get(&snapshots::key(shard))?.map(|value| snapshots::decode(&value)).transpose()?.unwrap_or_default())
 }
@@ -177,7 +178,7 @@ pub fn generation(view: &impl View, shard: ShardId) -> Result<Generation, ReadEr
     Ok(state.map_or(Generation::FIRST, |state| state.generation))
 }
 
-/// A change that was decided here, or given up (it is the leader's then).
+/// The coordinator's record of a decided or aborted attempt.
 pub fn decided(view: &impl View, shard: ShardId, intent: IntentId) -> Result<Option<Decided>, ReadError> {
     let value = view.get(&intent::decided_key(shard, intent))?;
     Ok(value.map(|value| intent::decode_decided(&value)).transpose()?)
@@ -188,7 +189,7 @@ pub fn shards(view: &impl View) -> Result<Vec<ShardId>, ReadError> {
     shards_with(view, KeyKind::Applied)
 }
 
-/// The shards whose replica was removed from this node, and not yet all that is left of it.
+/// The shards whose replicas on this node are not completely deleted yet.
 pub fn removed_shards(view: &impl View) -> Result<Vec<ShardId>, ReadError> {
     shards_with(view, KeyKind::Removed)
 }
@@ -207,7 +208,8 @@ pub fn slots(view: &impl View, shard: ShardId) -> Result<Slots, ReadError> {
     Ok(view.get(&slots::key(shard))?.map(|value| Slots::decode(&value)).transpose()?.unwrap_or_default())
 }
 
-/// Those of the asked segments that the metadata refers to, or still may: their session lives, or a dead record waits.
+/// Returns those of `segments` that have a live or dead record, or whose session is open and may
+/// still commit them.
 pub fn segments_in_use(view: &impl View, shard: ShardId, segments: &[SegmentId]) -> Result<Vec<SegmentId>, ReadError> {
     let mut in_use = Vec::new();
     for &id in segments {

@@ -1,4 +1,5 @@
-//! Where something was changed since a snapshot: found by what had to be kept for it, so in time proportional to the changes.
+//! Finds the directories that changed after a snapshot. It reads the history index, so its time is
+//! proportional to the changes.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +12,10 @@ use crate::keys::inode::{self, Head};
 use crate::keys::{dentry, history, owner};
 use crate::kv::View;
 
-/// Directories that lost or got a name between the ends of two generations, the first one a snapshot's, or in which a file was that was
-/// changed; from `limit` pieces of history behind an earlier one. And where to go on, unless that was all.
+/// The directories whose names or files changed between the ends of generations `from` and `to`.
+/// `from` must have a snapshot.
+/// Reads up to `limit` history records after `cursor`. Also returns the next cursor if there may be
+/// more.
 pub fn changed(
     view: &impl View,
     shard: ShardId,
@@ -24,7 +27,7 @@ pub fn changed(
     let (mut directories, mut seen, mut last) = (BTreeSet::new(), 0, None);
     each_change(view, shard, (from, to), behind, |key| {
         let (record, _) = history::parse_by_time(key)?;
-        // Whatever else is changed of a file or directory, its inode is changed with it.
+        // Every change of an extent, xattr or back-link also changes its inode.
         if inode::is_key(&record) || dentry::is_key(&record) {
             let (id, _) = owner(&record)?;
             if let Some(value) = past.get(&inode::key(id))? {

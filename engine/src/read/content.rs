@@ -11,7 +11,8 @@ use crate::error::{Corrupt, ReadError};
 use crate::keys::{after, extent};
 use crate::kv::View;
 
-/// Attributes, inline data and the extents that end after `offset`, at most a page. EISDIR, or EINVAL for what has no content.
+/// Attributes, inline data, and one page of the extents that end after `offset`. EISDIR, or EINVAL
+/// for other non-regular files.
 pub fn content(view: &impl View, inode: InodeId, offset: u64) -> Result<Content, ReadError> {
     let (head, inline) = whole(view, inode)?;
     match head.kind {

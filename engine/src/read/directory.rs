@@ -15,7 +15,7 @@ use crate::keys::slots::Slots;
 use crate::keys::{PREFIX_BYTES, after};
 use crate::kv::View;
 
-/// What a name means. An absent name is ENOENT, also under what is no directory.
+/// Looks up a name. ENOENT if it is absent, also if `parent` is not a directory.
 pub fn lookup(view: &impl View, slots: &Slots, parent: InodeId, name: &FileName) -> Result<Located, ReadError> {
     let Some(value) = view.get(&dentry::key(parent, name))? else {
         let map = map(view, parent)?.filter(|map| map.moved.covers(name));
@@ -36,7 +36,7 @@ fn find(view: &impl View, slots: &Slots, inode: InodeId) -> Result<InodeRef, Rea
     Ok(if head.is_fragmented() { InodeRef::Elsewhere(inode) } else { InodeRef::Here(head.attr(inode)) })
 }
 
-/// The directory that a name means, if it means one. Nothing is said of its state.
+/// The inode id of a name, if the name is a directory. Reads only the dentry.
 pub fn directory_named(view: &impl View, parent: InodeId, name: &FileName) -> Result<Option<InodeId>, ReadError> {
     let dentry = view.get(&dentry::key(parent, name))?.map(|value| Dentry::decode(&value)).transpose()?;
     Ok(dentry.filter(|dentry| dentry.kind == FileKind::Directory).map(|dentry| dentry.inode))
@@ -46,7 +46,8 @@ fn dangling(parent: InodeId, name: &FileName, child: InodeId) -> Corrupt {
     Corrupt(format!("name {name} in directory {parent} means inode {child}, which does not exist"))
 }
 
-/// A page of the names that a directory has itself, in name order, at most `limit` entries. ENOENT, ENOTDIR.
+/// Up to `limit` entries of a directory in name order, without those in its fragments. ENOENT,
+/// ENOTDIR.
 pub fn readdir(
     view: &impl View,
     slots: &Slots,
@@ -60,7 +61,7 @@ pub fn readdir(
     }
     let limit = (limit as usize).clamp(1, DIR_ENTRIES_PER_PAGE_MAX);
     let prefix = dentry::prefix(directory);
-    // A name has no NUL, so that this is the first possible key after the name.
+    // Names contain no NUL, so this is the first possible key after the name.
     let from = after_name.map_or_else(|| prefix.clone(), |name| [&dentry::key(directory, name)[..], &[0]].concat());
     let mut page = DirectoryPage { entries: Vec::new(), end: true };
     let mut damage: Option<Corrupt> = None;
@@ -102,14 +103,14 @@ fn add_attributes(
     for (entry, value) in entries.iter_mut().zip(view.multi_get(&keys)?) {
         let value = value.ok_or_else(|| dangling(directory, &entry.name, entry.inode))?;
         let (head, _) = Head::decode(&value)?;
-        // Others have to be asked for these: by a question for this directory alone.
+        // Fragmented and delegated directories get no attributes here; they need their own getattr.
         entry.is_plain = head.xattrs == 0;
         entry.attr = (!head.is_fragmented() && head.flags & DELEGATED == 0).then(|| head.attr(entry.inode));
     }
     Ok(())
 }
 
-/// The names that a directory has itself, up to a cut: those that it holds for its fragments.
+/// The dentries of the directory itself before a cut: the batch to move to its fragments.
 pub fn names_upto(view: &impl View, directory: InodeId, cut: &Cut) -> Result<Vec<MovedName>, ReadError> {
     let (from, to) = dentry::until(directory, cut);
     let mut names = Vec::new();

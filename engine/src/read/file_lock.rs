@@ -1,4 +1,4 @@
-//! What a shard knows of the locks that programs have on a file.
+//! Reads the file locks that a shard has recorded.
 
 use pando_types::{InodeId, ShardId};
 
@@ -7,7 +7,7 @@ use crate::keys::file_lock::{self, FileLocks};
 use crate::keys::session;
 use crate::kv::View;
 
-/// `None`: nobody has locks. Those of ended sessions are none.
+/// The locks of open sessions on a file; `None` if there are none.
 pub fn file_locks(view: &impl View, shard: ShardId, inode: InodeId) -> Result<Option<FileLocks>, ReadError> {
     let Some(value) = view.get(&file_lock::key(inode))? else { return Ok(None) };
     FileLocks::decode(&value)?.living(|session| Ok(view.get(&session::key(shard, session))?.is_some()))

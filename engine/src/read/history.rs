@@ -1,7 +1,10 @@
-//! Which history nobody needs: no snapshot lies in the time of it, or those that do are of directories in which the file was not.
+//! Finds the history records that no snapshot needs.
 //!
-//! Where a file was is found by its parents as they were then. Those of another shard are not asked: what cannot be decided here is kept, and
-//! goes with the snapshot. Invariant: what a snapshot's directory had in it is never idle, and with it the way up from there.
+//! A snapshot needs a record if the version was current in its generation and the inode was below
+//! its directory. Ancestors in other shards are not read: in that case the record stays until the
+//! snapshot is deleted.
+//! Invariant: the records of all inodes in a snapshot's tree, including their ancestors in it, are
+//! kept.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -17,14 +20,15 @@ use crate::keys::slots::Slots;
 use crate::keys::{after, backlink, dentry, history, owner};
 use crate::kv::View;
 
-/// Records by their keys.
+/// Keys of the history index.
 type Keys = Vec<Vec<u8>>;
 
-/// Records that are looked at in one go: some seconds at most, in which nobody can stop it.
+/// Most records examined in one call, which cannot be interrupted: a few seconds of work.
 const LOOKED_AT_ONCE: usize = 100_000;
 
-/// Idle history of what was last so in these generations, `[from, to)`: up to `limit` records behind an earlier one, as
-/// [`pando_types::Command::DropHistory`] takes them. The second: behind which one to go on, if there may be more.
+/// Up to `limit` unneeded versions that ended in the generations `[from, to)`, after `cursor`, as
+/// keys for [`pando_types::Command::DropHistory`]. Also returns the next cursor if there may be
+/// more.
 pub fn idle_history(
     view: &impl View,
     shard: ShardId,
@@ -47,7 +51,8 @@ pub fn idle_history(
     Ok((idle, last))
 }
 
-/// Calls `visit` with the keys by time of what was last so in these generations, `[from, to)`, behind an earlier one, until it returns false.
+/// Calls `visit` with each index key of the generations `[from, to)` after `cursor`, until it
+/// returns false.
 pub(super) fn each_change(
     view: &impl View,
     shard: ShardId,
@@ -72,7 +77,7 @@ pub(super) fn each_change(
     })
 }
 
-/// The directories in which a file had its names, as a view of the past tells.
+/// The directories that contain a file's names in a snapshot view.
 pub(super) fn parents(past: &impl View, id: InodeId, head: &Head) -> Result<Vec<InodeId>, ReadError> {
     let (mut parents, mut damage) = (vec![head.parent], None);
     let prefix = backlink::prefix(id);
@@ -86,24 +91,24 @@ pub(super) fn parents(past: &impl View, id: InodeId, head: &Head) -> Result<Vec<
     damage.map_or(Ok(parents), |error| Err(error.into()))
 }
 
-/// What the snapshots need.
+/// Decides which history records the snapshots need.
 struct Needs<'v, V: View> {
     view: &'v V,
     slots: Slots,
     snapshots: Snapshots,
-    /// Whether a directory was in that of a snapshot.
+    /// The cached results of `was_within`.
     within: HashMap<(Generation, InodeId), bool>,
 }
 
 impl<V: View> Needs<'_, V> {
-    /// Whether a piece of history is among it, which is known by its key by time.
+    /// Whether a snapshot needs the history record with this index key.
     fn has(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         let (record, last) = history::parse_by_time(key)?;
         let value = self.view.get(&history::key(&record, last))?;
         let value = value.ok_or_else(|| Corrupt("history is known by its time and not there".into()))?;
         let (_, said) = history::decode(&value)?;
         let birth = history::birth(&record, said);
-        // Behind the list there may be others.
+        // Generations after the end of the list may have snapshots that this shard does not know.
         if last > self.snapshots.upto || !self.snapshots.cover(birth, last.next()) {
             return Ok(last > self.snapshots.upto);
         }
@@ -139,7 +144,8 @@ impl<V: View> Needs<'_, V> {
         Ok(false)
     }
 
-    /// Whether a directory was that of a snapshot, or below it.
+    /// Whether a directory was the snapshot's directory or below it. True if this shard cannot
+    /// tell.
     fn was_within(&mut self, snapshot: Snapshot, directory: InodeId) -> Result<bool, ReadError> {
         let (past, mut at, mut path) = (Past::new(self.view, snapshot.generation), directory, Vec::new());
         let found = loop {

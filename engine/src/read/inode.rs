@@ -1,4 +1,4 @@
-//! getattr, where a directory's names live, and the one way reads fetch an inode.
+//! Reads of one inode: attributes, delegation and fragment map.
 
 use pando_types::{Attr, Errno, Fragments, InodeId, SessionId};
 
@@ -7,12 +7,12 @@ use crate::keys::delegation::Delegation;
 use crate::keys::inode::{self, DELEGATED, Head};
 use crate::kv::View;
 
-/// Attributes, of a fragmented directory its own. ENOENT when the inode is gone.
+/// The attributes of an inode, without those of its fragments. ENOENT.
 pub fn getattr(view: &impl View, inode: InodeId) -> Result<Attr, ReadError> {
     head(view, inode).map(|head| head.attr(inode))
 }
 
-/// Refuses a directory that is delegated to another than this session.
+/// Refuses a directory that is delegated to another session.
 pub fn refuse_held(view: &impl View, inode: InodeId, session: SessionId) -> Result<(), ReadError> {
     let (head, tail) = whole(view, inode)?;
     if head.flags & DELEGATED == 0 {
@@ -29,32 +29,33 @@ pub fn is_held_by(view: &impl View, inode: InodeId, session: SessionId) -> bool 
     matches!(refuse_held(view, inode, SessionId::LEADER), Err(ReadError::Held { holder, .. }) if holder == session)
 }
 
-/// The directory whose lease covers an inode's attributes: itself, or a file's parent. None for one that is gone or nameless.
+/// The directory whose lease covers an inode's attributes: the inode itself, or a file's parent.
+/// `None` for a missing inode or an orphan.
 pub fn covered_by(view: &impl View, inode: InodeId) -> Result<Option<InodeId>, ReadError> {
     let Some(value) = view.get(&inode::key(inode))? else { return Ok(None) };
     let (head, _) = Head::decode(&value)?;
     Ok(if head.is_dir() { Some(inode) } else { Some(head.parent).filter(|parent| *parent != InodeId(0)) })
 }
 
-/// Whether a lease on this inode covers what is told of it: it is a directory that has all of its names itself, or a fragment.
+/// Whether a client lease can cover this inode: it is an unfragmented directory or a fragment.
 pub fn is_leasable(view: &impl View, inode: InodeId) -> Result<bool, ReadError> {
     let head = head(view, inode)?;
     Ok(head.is_dir() && !head.is_fragmented())
 }
 
-/// Both in one look. ENOENT.
+/// The attributes and the fragment map, with one read. ENOENT.
 pub fn getattr_and_map(view: &impl View, inode: InodeId) -> Result<(Attr, Option<Fragments>), ReadError> {
     let value = view.get(&inode::key(inode))?.ok_or(Errno::ENOENT)?;
     let (head, tail) = Head::decode(&value)?;
     Ok((head.attr(inode), inode::map(&head, tail)?))
 }
 
-/// Where the names of a directory live, if it is fragmented. ENOENT.
+/// The fragment map, if the directory is fragmented. ENOENT.
 pub fn map(view: &impl View, directory: InodeId) -> Result<Option<Fragments>, ReadError> {
     getattr_and_map(view, directory).map(|(_, map)| map)
 }
 
-/// Whether this is a directory that could be fragmented: it is not, and is no fragment itself.
+/// Whether the inode is a directory that is neither fragmented nor a fragment.
 pub fn is_whole(view: &impl View, inode: InodeId) -> Result<bool, ReadError> {
     let value = view.get(&inode::key(inode))?;
     let head = value.map(|value| Head::decode(&value).map(|(head, _)| head)).transpose()?;
@@ -67,7 +68,7 @@ pub(super) fn head(view: &impl View, inode: InodeId) -> Result<Head, ReadError> 
     Ok(Head::decode(&value)?.0)
 }
 
-/// The fixed part and the tail, which keeps its allocation.
+/// The head and the tail. The tail reuses the allocation of the value.
 pub(super) fn whole(view: &impl View, inode: InodeId) -> Result<(Head, Vec<u8>), ReadError> {
     let mut value = view.get(&inode::key(inode))?.ok_or(Errno::ENOENT)?;
     let (head, tail) = Head::decode(&value)?;

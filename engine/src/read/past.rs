@@ -1,7 +1,8 @@
-//! A shard's files as they were at the end of an earlier generation: a view, so that every read works on it.
+//! A view of a shard's files at the end of an earlier generation. Every read works on it.
 //!
-//! A record is as it is now if it was written by then, else as the oldest piece of history says that is not older than the generation. Totals,
-//! sessions and segments have no past. Invariant: a name that was made again does not hide what it meant before.
+//! It shows the live record if that was written by then, and otherwise the version in history that
+//! was current then. Totals, sessions and segments have no history.
+//! Invariant: a name that was created again does not hide its earlier version.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -14,27 +15,27 @@ use crate::kv::{KvError, Record, View, Visit};
 /// Records that are merged at a time.
 const PAGE_RECORDS: usize = 256;
 
-/// Records by key, and where the next ones begin.
+/// Records by key, and the start of the next page.
 type Page = (BTreeMap<Vec<u8>, Vec<u8>>, Option<Vec<u8>>);
 
-/// See the module.
+/// Combines the live records of a view with their history.
 pub struct Past<'v, V: View> {
     view: &'v V,
     generation: Generation,
 }
 
 impl<'v, V: View> Past<'v, V> {
-    /// What a view shows of an earlier generation. Of one that has not ended yet it would change: ask the shard first.
+    /// The caller must check that the generation has ended in this shard; otherwise results change.
     pub fn new(view: &'v V, generation: Generation) -> Past<'v, V> {
         Past { view, generation }
     }
 
-    /// Whether a record was written by then.
+    /// Whether a version was written in the snapshot's generation or earlier.
     fn is_old(&self, key: &[u8], value: &[u8]) -> bool {
         history::birth(key, value) <= self.generation
     }
 
-    /// What history says of a record.
+    /// The snapshot's version of a record, from history.
     fn earlier(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
         let (from, to) = history::since(key, self.generation);
         let mut found = None;
@@ -82,7 +83,8 @@ impl<'v, V: View> Past<'v, V> {
     }
 }
 
-/// What a record said. History that cannot be read is told as it is: whoever reads the record finds the damage.
+/// The old value in a history record. A damaged record is returned whole, so that its reader
+/// reports the damage.
 fn said(value: &[u8]) -> Vec<u8> {
     history::decode(value).map_or_else(|_| value.to_vec(), |(_, said)| said.to_vec())
 }
@@ -110,7 +112,7 @@ impl<V: View> View for Past<'_, V> {
         keys.iter().zip(live).map(then).collect()
     }
 
-    /// Of the records of one inode and kind.
+    /// The range must be within one inode and kind.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
         if !history::is_kept(from) {
             return self.view.scan(from, to, visit);
@@ -128,7 +130,7 @@ impl<V: View> View for Past<'_, V> {
         }
     }
 
-    /// As [`Past::scan`].
+    /// The range must be within one inode and kind.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Record>, KvError> {
         if !history::is_kept(from) {
             return self.view.last(from, to);

@@ -1,6 +1,7 @@
-//! What a change that touches several shards knows of the others, and leaves to them.
+//! The other shards' part of a cross-shard change: facts they reported, steps they must apply.
 //!
-//! Invariant: nothing of another shard is read or written here; what is not known is asked for.
+//! Invariant: the engine never reads or writes another shard's records. A missing fact becomes a
+//! `Want`.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use pando_types::{FileKind, FileName, Fragments, InodeId, ShardId, SlotId};
 use crate::error::Corrupt;
 use crate::keys::inode::{self, Head};
 
-/// See the module.
+/// Empty unless the current command is inside a `Decide`.
 #[derive(Default)]
 pub(crate) struct Abroad {
     names: BTreeMap<(InodeId, FileName), Option<(InodeId, FileKind)>>,
@@ -22,7 +23,7 @@ pub(crate) struct Abroad {
 }
 
 impl Abroad {
-    /// What the other shards have told.
+    /// Indexes the facts that the participants have reported.
     pub fn new(told: &[(ShardId, Vec<Fact>)]) -> Result<Abroad, Corrupt> {
         let mut abroad = Abroad::default();
         for (shard, facts) in told {
@@ -58,37 +59,37 @@ impl Abroad {
         Ok(Some(slot))
     }
 
-    /// What a name means, if that is known.
+    /// A dentry. `None` if it was not reported, `Some(None)` if it does not exist.
     pub fn name(&self, parent: InodeId, name: &FileName) -> Option<Option<(InodeId, FileKind)>> {
         self.names.get(&(parent, name.clone())).copied()
     }
 
-    /// An inode, if it is known whether it exists.
+    /// An inode. `None` if it was not reported, `Some(None)` if it does not exist.
     pub fn inode(&self, inode: InodeId) -> Option<Option<Head>> {
         self.inodes.get(&inode).copied()
     }
 
-    /// Where the names of a fragmented directory live.
+    /// The fragment map of a reported directory.
     pub fn map(&self, directory: InodeId) -> Option<&Fragments> {
         self.maps.get(&directory)
     }
 
-    /// An inode as it will be.
+    /// The local copy of a reported inode, so that the reply can show the change.
     pub fn inode_mut(&mut self, inode: InodeId) -> Option<&mut Head> {
         self.inodes.get_mut(&inode).and_then(Option::as_mut)
     }
 
-    /// The id that a new directory in the slot gets, if there is one.
+    /// The id that a participant has reserved for a new directory in a slot.
     pub fn new_directory(&self, slot: SlotId) -> Option<InodeId> {
         self.new.get(&slot).copied()
     }
 
-    /// Leaves something to another shard.
+    /// Adds a step for a participant.
     pub fn step(&mut self, step: Step) {
         self.steps.push(step);
     }
 
-    /// What is left to each shard that was asked, in the order in which it was left.
+    /// The steps of each participant, in the order in which they were added.
     pub fn into_steps(self, told: &[(ShardId, Vec<Fact>)]) -> Result<Vec<(ShardId, Vec<Step>)>, Corrupt> {
         let mut all: BTreeMap<ShardId, Vec<Step>> = told.iter().map(|(shard, _)| (*shard, Vec::new())).collect();
         for step in self.steps {

@@ -1,8 +1,10 @@
-//! What snapshots need of records that are about to change: kept once per generation, and only if there are snapshots.
+//! Copy-on-write for snapshots: saves the old version of a record before it changes.
 //!
-//! This is what makes a snapshot cost the same for any tree: nothing is copied when it is made, but each record once when it is changed
-//! afterwards (copy on write). Not here: reading it (`read/past.rs`), and who finds out that nobody needs it any more (the leader). Invariant:
-//! what is kept depends on the entries alone, not on how they were cut into batches.
+//! Creating a snapshot copies nothing. Afterwards each record is copied at its first change in a
+//! generation.
+//! Not here: reading history (`read/snapshot_view.rs`) and finding unneeded history
+//! (`read/history.rs`).
+//! Invariant: the saved versions do not depend on how entries are batched.
 
 use std::sync::Arc;
 
@@ -14,29 +16,29 @@ use crate::keys::usage::{self, Usage};
 use crate::keys::{history, inode, snapshots};
 use crate::kv::View;
 
-/// A stored record that this batch changes: it is read at the end, with the others.
+/// A changed record whose old value is read later, together with the others.
 pub(super) struct Changed {
     key: Vec<u8>,
-    /// In which generation,
+    /// The generation of the change.
     changed: Generation,
-    /// and what was known of snapshots then.
+    /// The list of snapshots at the time of the change.
     snapshots: Arc<Snapshots>,
 }
 
 impl<V: View> Txn<'_, V> {
-    /// What is known of snapshots.
+    /// The shard's copy of the list of snapshots.
     pub fn snapshots(&self) -> &Snapshots {
         &self.snapshots
     }
 
-    /// The same, from now on.
     pub fn set_snapshots(&mut self, snapshots: Snapshots) {
         self.staged.insert(snapshots::key(self.shard), Some(snapshots::encode(&snapshots)));
         self.snapshots = Arc::new(snapshots);
     }
 
-    /// Goes on in this generation, or a later one. False if a change of several shards is under way: what it does here belongs to the generation
-    /// that it has been told, or a snapshot would have one half of it.
+    /// Advances to at least this generation. Returns false if a prepared cross-shard change
+    /// prevents that: its steps must run in the reported generation, or a snapshot would show half
+    /// of it.
     pub fn raise(&mut self, generation: Generation) -> bool {
         let generation = generation.min(Generation::LAST);
         let may_rise = generation <= self.state.generation || self.locks.intents().next().is_none();
@@ -46,7 +48,8 @@ impl<V: View> Txn<'_, V> {
         may_rise
     }
 
-    /// Keeps a record's value, if a snapshot has it; tells whether. `lost_bytes`: those that the live files lose with it.
+    /// Saves an old value if a snapshot may need it, and returns whether it did. `lost_bytes` are
+    /// the bytes that live files lose by the change.
     pub fn keep(&mut self, key: &[u8], value: &[u8], lost_bytes: u64) -> Result<bool, EngineError> {
         let (changed, snapshots) = (self.generation(), self.snapshots.clone());
         let is_kept = self.keep_then(key, value, lost_bytes, changed, &snapshots);
@@ -57,7 +60,7 @@ impl<V: View> Txn<'_, V> {
         Ok(is_kept)
     }
 
-    /// What only snapshots hold of a slot, to be changed.
+    /// A slot's snapshot-only usage, to be changed.
     pub fn kept_of(&mut self, slot: SlotId) -> Result<&mut Usage, EngineError> {
         use std::collections::btree_map::Entry;
         match self.kept.entry(slot) {
@@ -69,7 +72,7 @@ impl<V: View> Txn<'_, V> {
         }
     }
 
-    /// An inode is about to be removed: snapshots may have it still.
+    /// Counts an inode that is being removed as snapshot-only if it has history.
     pub(super) fn keep_removed(&mut self, id: InodeId) -> Result<(), EngineError> {
         if self.generation() > Generation::FIRST && self.has_history(id)? {
             self.kept_of(id.slot())?.inodes += 1;
@@ -77,7 +80,7 @@ impl<V: View> Txn<'_, V> {
         Ok(())
     }
 
-    /// Whether there is anything left of what an inode was.
+    /// Whether an old version of the inode exists.
     pub fn has_history(&self, id: InodeId) -> Result<bool, EngineError> {
         let (from, to) = history::since(&inode::key(id), Generation(0));
         Ok(!self.scan(&from, &to, 1, |_, _| Ok(()))?.is_empty())
@@ -93,12 +96,12 @@ impl<V: View> Txn<'_, V> {
         is_covered
     }
 
-    /// Whether anything has to be kept at all.
+    /// Whether changes may need history at all.
     pub fn keeps(&self) -> bool {
         !self.snapshots.need_nothing(self.state.generation)
     }
 
-    /// A record is about to be changed. Inodes and extents are kept by whoever changes them.
+    /// Call before a record changes. Inodes and extents are saved by the code that changes them.
     pub(super) fn keep_changed(&mut self, key: &[u8]) {
         if !self.keeps() || !history::is_kept(key) || inode::is_key(key) || crate::keys::extent::is_key(key) {
             return;
@@ -117,7 +120,7 @@ impl<V: View> Txn<'_, V> {
         }
     }
 
-    /// An inode is about to be changed.
+    /// Call before an inode changes.
     pub(super) fn keep_inode(&mut self, id: InodeId) -> Result<(), EngineError> {
         let now = self.generation();
         let before = self.load(id)?.inode.as_ref().filter(|inode| inode.head.birth < now).map(|inode| inode.encode());
@@ -127,7 +130,7 @@ impl<V: View> Txn<'_, V> {
         Ok(())
     }
 
-    /// Reads what was only noted so far.
+    /// Reads and saves the old values of the records in `changed`.
     pub fn keep_rest(&mut self) -> Result<(), EngineError> {
         let changed = std::mem::take(&mut self.changed);
         let keys: Vec<Vec<u8>> = changed.iter().map(|record| record.key.clone()).collect();

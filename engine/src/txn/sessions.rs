@@ -1,6 +1,7 @@
-//! Sessions of a batch: who is registered, and which operations already have a reply.
+//! The sessions and stored replies in a transaction, for deduplication.
 //!
-//! Invariant: of a session, the replies of `[acked, acked + SESSION_WINDOW_OPS)` that were given are known; no others are needed.
+//! Invariant: a session's final replies in `[acked, acked + SESSION_WINDOW_OPS)` are stored. No
+//! others are needed.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use crate::keys::session::{self, Session};
 use crate::keys::{PREFIX_BYTES, after};
 use crate::kv::View;
 
-/// Sessions per shard: what fits below the shard in a session id.
+/// A session id has 32 bits for its number, below the shard.
 const SESSIONS_MAX: u64 = 1 << 32;
 
 #[derive(Default)]
@@ -28,13 +29,13 @@ struct Dirty<T> {
     dirty: bool,
 }
 
-/// What to do with an operation.
+/// The result of looking up an op id.
 pub(crate) enum Admission {
-    /// Carry it out.
+    /// The operation has not been applied.
     New,
-    /// It was carried out; this was the reply.
+    /// The operation was applied with this reply.
     Known(Reply),
-    /// The session is gone, the reply forgotten, or the window passed.
+    /// The session has ended, or the sequence is outside its window.
     Stale,
 }
 
@@ -51,7 +52,7 @@ impl<V: View> Txn<'_, V> {
         Some(id)
     }
 
-    /// A session of another shard is open here too.
+    /// Registers a session that another shard has opened.
     pub fn join_session(&mut self, id: SessionId) {
         let value = Some(Session { acked: 0, opened: self.now, place: 0 });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
@@ -62,7 +63,7 @@ impl<V: View> Txn<'_, V> {
         Ok(self.session(id)?.value.is_some())
     }
 
-    /// The session that was opened in a place, if it is open.
+    /// The open session with this mount id.
     pub fn session_of(&self, place: u64) -> Result<Option<SessionId>, EngineError> {
         let (cached, prefix) = (&self.sessions.sessions, session::prefix(self.shard));
         let found = cached.iter().find(|(_, known)| known.value.is_some_and(|session| session.place == place));
@@ -78,14 +79,14 @@ impl<V: View> Txn<'_, V> {
     /// Whether more than one session is open.
     pub fn has_several_sessions(&self) -> Result<bool, EngineError> {
         let (cached, prefix) = (&self.sessions.sessions, session::prefix(self.shard));
-        // So many of them may be known better here.
+        // The cache may override up to `cached.len()` of the stored sessions.
         let limit = cached.len() + 2;
         let stored = self.scan(&prefix, &after(&prefix), limit, |key, _| session::parse(&key[PREFIX_BYTES..]))?;
         let open = cached.values().filter(|session| session.value.is_some()).count();
         Ok(open + stored.iter().filter(|id| !cached.contains_key(id)).count() > 1)
     }
 
-    /// Forgets a session and its replies; tells whether it was open.
+    /// Deletes a session and its replies. Returns whether it was open.
     pub fn close_session(&mut self, id: SessionId) -> Result<bool, EngineError> {
         if !self.session_alive(id)? {
             return Ok(false);
@@ -101,7 +102,7 @@ impl<V: View> Txn<'_, V> {
         Ok(true)
     }
 
-    /// Takes note of what the client has acknowledged, and looks the operation up.
+    /// Drops the replies that the client has acknowledged, and looks up the operation.
     pub fn admit(&mut self, op: OpId, acked: u64) -> Result<Admission, EngineError> {
         let Some(session) = self.session(op.session)?.value else { return Ok(Admission::Stale) };
         let acked = acked.max(session.acked);
@@ -124,7 +125,7 @@ impl<V: View> Txn<'_, V> {
         }
     }
 
-    /// Keeps the reply of an admitted operation.
+    /// Stores the reply of a new operation.
     pub fn record(&mut self, op: OpId, reply: &Reply) -> Result<(), EngineError> {
         let Some(session) = self.session(op.session)?.value else { return Ok(()) };
         let record = op_result::record_of(op.sequence);
@@ -137,7 +138,7 @@ impl<V: View> Txn<'_, V> {
     }
 
     fn forget_results(&mut self, id: SessionId, from: u64, to: u64) {
-        // Nothing was ever recorded beyond the old window, however far the client claims to be.
+        // No reply is stored beyond the old window, however large `to` is.
         let last = op_result::record_of(from.saturating_add(SESSION_WINDOW_OPS)) + 1;
         for record in op_result::record_of(from)..op_result::record_of(to).min(last) {
             self.sessions.results.remove(&(id, record));
@@ -163,7 +164,7 @@ impl<V: View> Txn<'_, V> {
         Ok(self.sessions.results.get_mut(&(id, record)).expect("it was just put there"))
     }
 
-    /// Stages what is known of sessions; they are read anew when needed.
+    /// Stages the changed sessions and replies, and empties their cache.
     pub fn stage_sessions(&mut self) {
         let cache = std::mem::take(&mut self.sessions);
         for (id, session) in cache.sessions.into_iter().filter(|(_, session)| session.dirty) {

@@ -1,4 +1,4 @@
-//! Reads see what is staged; what is staged does not depend on how entries are cut into batches.
+//! Tests of staged reads and writes, clocks and inode counters.
 
 use super::*;
 use crate::harness::{Dump, dump};

@@ -1,4 +1,4 @@
-//! A batch in the making as a view, with what it has staged: for reads that know nothing of batches.
+//! A transaction as a [`View`] that includes its staged writes, so that ordinary reads work on it.
 
 use std::ops::Bound::{Excluded, Included};
 use std::ops::ControlFlow::{Break, Continue};
@@ -8,7 +8,7 @@ use crate::keys::inode::{self, Inode};
 use crate::keys::owner;
 use crate::kv::{KvError, Record, View, Visit};
 
-/// Inodes that were changed are seen by [`View::get`] alone.
+/// Changed inodes are visible to point reads, but not to scans.
 impl<V: View> View for Txn<'_, V> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
         let id = if inode::is_key(key) { owner(key).ok().map(|(id, _)| id) } else { None };

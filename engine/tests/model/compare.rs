@@ -1,4 +1,4 @@
-//! Everything that a read can tell, against the model.
+//! Compares the results of all reads with the model.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,13 @@ use crate::SHARD;
 use crate::fragments::{getattr, list, lookup, parent, parts};
 use crate::reference::{Cell, Model, Node};
 
-/// The state, and that effects have told what now waits.
+/// Compares the state and checks the effects.
 pub fn compare(view: &impl View, model: &mut Model, effects: &[Effect], what: &str) {
     compare_state(view, &[SHARD], model, what);
     compare_effects(view, SHARD, model, effects, what);
 }
 
-/// That effects have told what now waits in a shard.
+/// Checks that an effect has announced each dead segment and free orphan of a shard.
 pub fn compare_effects(view: &impl View, shard: ShardId, model: &Model, effects: &[Effect], what: &str) {
     for segment in read::dead_segments(view, shard, usize::MAX).unwrap() {
         assert!(effects.contains(&Effect::SegmentDead(segment)), "{what}: segment {segment} died in silence");
@@ -28,7 +28,7 @@ pub fn compare_effects(view: &impl View, shard: ShardId, model: &Model, effects:
     }
 }
 
-/// The state of these shards together.
+/// Compares the combined state of these shards.
 pub fn compare_state(view: &impl View, shards: &[ShardId], model: &mut Model, what: &str) {
     let ids: Vec<InodeId> = model.nodes.keys().copied().collect();
     for &id in &ids {

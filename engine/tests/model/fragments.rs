@@ -1,5 +1,5 @@
-//! Directories that get fragments while everything else goes on, as a client and the leaders see them: where commands are sent,
-//! what reads are put together from, and names that move a few at a time.
+//! Plays client and leaders for fragmented directories: routes commands, merges reads, and moves
+//! names in small batches between other commands.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +15,19 @@ use pando_types::{
 use crate::reference::Model;
 use crate::several::Several;
 
-/// Fragments of each directory that gets some.
+/// The number of fragments of a fragmented directory.
 const SLOTS: u32 = 4;
 
-/// What is known of moves, and what was sent where.
+/// The state of the moves and of the client's routing.
 #[derive(Default)]
 pub struct Moves {
-    /// What was sent under each name: a further try goes to the same place.
+    /// The routed command of each operation, so that a retry goes to the same shard.
     sent: BTreeMap<OpId, Command>,
-    /// What clients made of replies that name no attributes.
+    /// The replies that the client has completed with merged attributes.
     told: BTreeMap<OpId, Reply>,
     /// Copies that were sent and may arrive again.
     copies: Vec<(usize, Command)>,
-    /// The fragments have what this directory holds.
+    /// The directory whose frozen batch has been copied to its fragments.
     taken: Option<InodeId>,
     pub moved: u64,
 }
@@ -68,12 +68,10 @@ fn found(view: &impl View, found: Located) -> Attr {
     }
 }
 
-/// What a name means.
 pub fn lookup(view: &impl View, directory: InodeId, name: &FileName) -> Option<Attr> {
     read::lookup(view, &Slots::all(), home(view, directory, name), name).ok().map(|is| found(view, is))
 }
 
-/// `..`
 pub fn parent(view: &impl View, directory: InodeId) -> InodeId {
     found(view, Located::Inode(read::parent(view, &Slots::all(), directory).unwrap())).inode
 }
@@ -99,7 +97,7 @@ pub fn list(view: &impl View, directory: InodeId) -> Vec<DirectoryEntry> {
 }
 
 impl Several {
-    /// Sends a change where its names live, now and then where they do not.
+    /// Sends a change to the fragments of its names. Sometimes the first try is not routed.
     pub fn change_names(&mut self, time: Timestamp, envelope: &Envelope) -> Reply {
         let op = envelope.op;
         let known = self.moves.sent.get(&op).filter(|_| op.session != SessionId::LEADER).cloned();
@@ -115,7 +113,7 @@ impl Several {
                 (Reply::Busy, _) => self.move_all(time),
                 (Reply::Fragmented(directory, map), _) => assert_eq!(self.map(directory), Some(map)),
                 (Reply::Done, Command::SetAttr { inode, .. }) => {
-                    // Copies of names that are held count, too.
+                    // Finish the move, or a copied frozen name would be counted twice.
                     self.move_all(time);
                     let reply = getattr(&self.kv.view(), *inode).map_or(Reply::Done, Reply::Inode);
                     return self.moves.told.entry(op).or_insert(reply).clone();
@@ -137,9 +135,9 @@ impl Several {
         command
     }
 
-    /// Now and then a directory gets fragments, and names move on.
+    /// Sometimes fragments a directory, and sometimes moves some names.
     pub fn move_some(&mut self, time: Timestamp, model: &Model) {
-        // The root comes with the first command.
+        // The root does not exist before the first command.
         if !self.engines[0].slots().is_empty() && self.random.one_in(30) {
             let is_dir =
                 |(id, node): (&InodeId, &crate::reference::Node)| (node.kind == FileKind::Directory).then_some(*id);
@@ -155,20 +153,20 @@ impl Several {
         while self.random.one_in(3) && self.move_on(time) {}
     }
 
-    /// All names that move arrive.
+    /// Finishes all moves.
     pub fn move_all(&mut self, time: Timestamp) {
         while self.move_on(time) {}
     }
 
-    /// One step of one directory; whether there was any.
+    /// Makes one step of one move. Returns false if no move is in progress.
     fn move_on(&mut self, time: Timestamp) -> bool {
         if !self.moves.copies.is_empty() && self.random.one_in(4) {
             let (at, command) = self.random.pick(&self.moves.copies).clone();
-            // The shard's clock stands at this time already.
+            // Advance the shard's clock first, so that the dumps differ only by the copy.
             self.lead(at, time, Command::Forget { intents: Vec::new() });
             let before = crate::dump(&self.kv.view());
             let taken = self.lead(at, time, command);
-            // The shard may have handed over the slots since, or the directory has gone.
+            // The shard may have been split since, or the directory removed.
             assert!(matches!(taken, Reply::Done | Reply::Elsewhere | Reply::Busy), "{taken:?}");
             assert!(crate::dump(&self.kv.view()) == before, "a late copy does nothing");
         }

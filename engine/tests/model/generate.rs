@@ -1,4 +1,5 @@
-//! Random commands that meet each other: few names, few directories, small files, two or three sessions, retries.
+//! Generates random commands that often conflict: few names, few directories, small files, two or
+//! three sessions, and retries.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +53,7 @@ impl Generator {
         LogEntry { time: Timestamp(self.time), generation: Generation::FIRST, commands }
     }
 
-    /// Something sent before whose reply its session has not acknowledged.
+    /// An earlier command whose reply is not acknowledged yet.
     fn retry(&mut self, given: &Given) -> Option<Envelope> {
         let sequences = &self.sequences;
         let open: Vec<_> =
@@ -183,7 +184,7 @@ impl Generator {
         let mut inodes: Vec<InodeId> = (0..=self.random.below(3)).map(|_| self.any_file(model)).collect();
         inodes.sort();
         inodes.dedup();
-        // A segment is of one slot.
+        // A segment belongs to one slot.
         let slot = self.random.pick(&inodes).slot();
         inodes.retain(|inode| inode.slot() == slot);
         self.segments += 1;
@@ -267,7 +268,7 @@ impl Generator {
         if ids.is_empty() { InodeId::ROOT } else { *self.random.pick(&ids) }
     }
 
-    /// Any inode, now and then one that does not exist.
+    /// A random inode, which sometimes does not exist.
     fn any(&mut self, model: &Model) -> InodeId {
         let ids: Vec<InodeId> = model.nodes.keys().copied().collect();
         if ids.is_empty() || self.random.one_in(10) {

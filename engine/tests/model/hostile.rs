@@ -1,4 +1,4 @@
-//! Commands that no client should send: any field may be anything. Nothing panics, nothing halts, the state stays whole.
+//! Commands with arbitrary field values must not panic, halt the engine, or damage the state.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::{SHARD, assert_clean, seeds};
 struct Hostile(Random);
 
 impl Hostile {
-    /// Numbers at the edges of things.
+    /// A number that is usually at or near a limit.
     fn number(&mut self) -> u64 {
         let edges = [0, 1, 2, 3, 4, 10, 4095, 4096, 4097, 1 << 24, 1 << 32, 1 << 44, i64::MAX as u64, u64::MAX];
         let edge = *self.0.pick(&edges);

@@ -1,4 +1,4 @@
-//! A seeded source of numbers (splitmix64): the same seed, the same run.
+//! A seeded random number generator (splitmix64), so that a seed reproduces a run.
 
 pub struct Random(u64);
 

@@ -1,4 +1,5 @@
-//! The reference: a tree in plain maps, bytes in plain vectors, the rules of Linux said as plainly as possible.
+//! The reference model: a tree in maps, bytes in vectors, and the rules of Linux in their simplest
+//! form.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,7 @@ pub struct Node {
     pub data: Vec<Cell>,
     pub target: Vec<u8>,
     pub xattrs: BTreeMap<XattrName, Vec<u8>>,
-    /// Who keeps it after its last name went; the leader: nobody.
+    /// Set for an orphan: the session that holds it, or `SessionId::LEADER` for none.
     pub holder: Option<SessionId>,
     /// The version that was last compared, and whether content has changed since.
     pub version: u64,
@@ -50,7 +51,7 @@ pub struct Model {
     pub segments: BTreeSet<SegmentId>,
     pub last_session: u64,
     pub map_epoch: u64,
-    /// Directories that cannot go, since they have snapshots.
+    /// Directories that cannot be removed because they have snapshots.
     pub kept: BTreeSet<InodeId>,
 }
 
@@ -138,7 +139,7 @@ impl Model {
         (expected != *attr).then(|| format!("expected {expected:?}, found {attr:?}"))
     }
 
-    /// Carries the command out here too, and says how the reply differs from what it must be.
+    /// Applies the command to the model. The error describes how the engine's reply differs.
     pub fn check(&mut self, session: SessionId, command: &Command, reply: &Reply) -> std::result::Result<(), String> {
         if session != SessionId::LEADER
             && !self.sessions.contains_key(&session)
@@ -291,7 +292,7 @@ impl Model {
         self.nodes.get_mut(&id).unwrap()
     }
 
-    /// A name comes, goes or changes; the directory's times with it.
+    /// Sets or removes a name, and updates the directory's times.
     fn set_entry(&mut self, parent: InodeId, name: &FileName, child: Option<InodeId>) {
         let now = self.now;
         let directory = self.node(parent);
@@ -305,7 +306,7 @@ impl Model {
         if parent.entries.contains_key(&create.name) {
             return Err(Errno::EEXIST);
         }
-        // The one thing that is taken from the reply: which id was given.
+        // The new id is the only value that the model takes from the engine.
         let id = match reply {
             Reply::Inode(attr) if !self.nodes.contains_key(&attr.inode) => attr.inode,
             _ => InodeId(0),
@@ -547,7 +548,7 @@ impl Model {
         Ok(Attr { inode: file.inode, ..blank })
     }
 
-    /// `then`: of the first file as it was.
+    /// `then` is the snapshot that holds the source, if any.
     pub fn clone_range(&mut self, range: &CloneRange, then: Option<&Model>) -> Result<Reply> {
         let (now, blank) = (self.now, self.blank());
         if range.from.slot() != range.to.slot() {
@@ -582,7 +583,7 @@ impl Model {
         Ok(Reply::Inode(Attr { inode: range.to, ..blank }))
     }
 
-    /// A file of before gets a new name and number.
+    /// Copies a file of a snapshot to a new name and id.
     pub fn clone_file(&mut self, original: &Node, id: InodeId, parent: InodeId, name: &FileName) {
         let now = self.now;
         let links = [(parent, name.clone())].into();
@@ -641,7 +642,7 @@ fn change_attributes(node: &mut Node, change: &AttrChange, now: Timestamp) {
     }
 }
 
-/// The bytes of an extent, with their places in the file.
+/// The bytes of an extent, with their file offsets.
 fn stored(extent: &Extent) -> impl Iterator<Item = (usize, Cell)> + use<> {
     let extent = *extent;
     let cell = move |at| Cell::Stored(extent.segment, extent.segment_offset + at);
@@ -653,7 +654,7 @@ fn write(data: &mut Vec<Cell>, at: usize, cell: Cell) {
     data[at] = cell;
 }
 
-/// What a change of content or owner takes from a file.
+/// The xattr that a change of content or owner removes.
 fn capability() -> XattrName {
     XattrName::new(b"security.capability").unwrap()
 }

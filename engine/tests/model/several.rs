@@ -1,5 +1,5 @@
-//! The same commands and the same reference tree, over shards that split while they work: changes of several shards go through
-//! prepare, decide and finish, with attempts given up and engines opened anew in between.
+//! Runs the model test on shards that split during the run. Cross-shard changes go through prepare,
+//! decide and finish, with aborted attempts and reopened engines in between.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct Several {
     pub moves: Moves,
     attempts: u64,
     effects: Vec<Vec<Effect>>,
-    /// Changes that took part in another shard, attempts given up, openings amid a change.
+    /// Counts of cross-shard changes, aborted attempts, and reopenings during a change.
     crossed: u64,
     given_up: u64,
     reopened: u64,
@@ -90,7 +90,7 @@ impl Several {
         }
     }
 
-    /// What a client and the leaders do, one command at a time.
+    /// Plays client and leaders for one command.
     fn run(&mut self, time: Timestamp, envelope: &Envelope) -> Reply {
         self.join_all(time);
         match &envelope.command {
@@ -117,7 +117,7 @@ impl Several {
         }
     }
 
-    /// A session that lives is known to every shard: its client may have files of it open.
+    /// Registers each open session in every shard, because its client may have files open there.
     fn join_all(&mut self, time: Timestamp) {
         let known = |shard| pando_engine::read::sessions(&self.kv.view(), shard).unwrap();
         let living = known(ShardId(0));
@@ -130,7 +130,7 @@ impl Several {
         }
     }
 
-    /// Its final reply, or that it is to be sent again: names are held, or live elsewhere.
+    /// Returns the final reply, or `Busy` or `Fragmented` if the command must be sent again.
     pub fn change(&mut self, at: usize, time: Timestamp, envelope: &Envelope) -> Reply {
         loop {
             self.attempts += 1;
@@ -193,7 +193,7 @@ impl Several {
         Envelope { command, ..envelope.clone() }
     }
 
-    /// Finishes everywhere, twice: the second time nothing happens.
+    /// Sends `Finish` to each participant twice, and checks that the second does nothing.
     fn end(&mut self, time: Timestamp, intent: IntentId, left: Vec<(ShardId, Vec<pando_types::intent::Step>)>) {
         for (shard, steps) in left {
             let command = Command::Finish { intent, steps };

@@ -1,5 +1,5 @@
-//! Snapshots of any directory, taken and deleted while random commands go on: each shows what there was when it was taken, and leaves nothing
-//! behind. History that is of no use to any is dropped all the while.
+//! Creates and deletes snapshots between random commands, while unneeded history is dropped. Each
+//! snapshot must show the state at its creation, and leave no records after its deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::reference::{Model, Node};
 use crate::{BATCHES, Given, SHARD, assert_clean, check_reply, dump, last_mark, replay, seeds};
 
 const SEEDS: u64 = 100;
-/// Pieces of history that go with one command.
+/// History records in one `DropHistory`.
 const DROPPED_AT_ONCE: usize = 20;
 
-/// What there was when a snapshot was taken, of this directory.
+/// The expected content of a snapshot.
 struct Taken {
     directory: InodeId,
     attrs: BTreeMap<InodeId, Attr>,
@@ -80,7 +80,7 @@ impl Run {
         self.tell(mark);
     }
 
-    /// Makes copies of what was in a directory, in one of now; tells how many.
+    /// Clones the files of a snapshot's directory into a live directory. Returns their number.
     fn clone_files(&mut self, model: &mut Model, random: &mut Random, mark: &[u8]) -> usize {
         let taken: Vec<(&Generation, &Taken)> = self.taken.iter().collect();
         let (generation, then) = *random.pick(&taken);
@@ -111,7 +111,8 @@ impl Run {
         files.len()
     }
 
-    /// Has a file of now share bytes with one of before; tells whether it could.
+    /// Clones a range of a snapshot's file into a live file. Returns whether to count it as a
+    /// clone.
     fn clone_range(&mut self, model: &mut Model, random: &mut Random, mark: &[u8]) -> bool {
         let taken: Vec<(&Generation, &Taken)> = self.taken.iter().collect();
         let (generation, then) = *random.pick(&taken);
@@ -128,7 +129,8 @@ impl Run {
         model.nodes.get(&to).is_some_and(|node| node.changed) && from.slot() == to.slot()
     }
 
-    /// What differs now from what there was is in a directory that is told to have changed.
+    /// Checks that `read::changed` reports the directory of each inode that differs from the
+    /// snapshot.
     fn find_changes(&self, generation: Generation, then: &Taken, what: &str) {
         let (view, until) = (self.engine.kv().view(), Generation(u64::MAX));
         let (mut changed, mut behind) = (BTreeSet::new(), None::<Vec<u8>>);
@@ -175,7 +177,7 @@ impl Run {
                     compare_node(&past, *id, &taken.model.nodes[id], &what);
                     continue;
                 }
-                // What it lies in is not in the snapshot.
+                // The parent of the snapshot's directory is not in the snapshot.
                 let names: Vec<_> = list(&past, *id).into_iter().map(|entry| (entry.name, entry.inode)).collect();
                 let expected = taken.model.nodes[id].entries.iter().map(|(name, inode)| (name.clone(), *inode));
                 assert_eq!(names, expected.collect::<Vec<_>>(), "{what}: entries of {id}");
