@@ -1,7 +1,7 @@
 //! The clock of client leases, delegations and file locks.
 //!
-//! It goes on while the host is suspended, as the servers' clocks do; `std::time::Instant` stands
-//! still then. Not for timeouts of requests.
+//! It keeps running while the host is suspended, as the servers' clocks do; `std::time::Instant`
+//! does not. Request timeouts do not use it.
 
 use std::time::Duration;
 

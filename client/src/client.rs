@@ -1,8 +1,11 @@
-//! The file system as front ends see it: metadata calls and open files as one, with the barriers between them.
+//! The file system by inode, as front ends use it. It orders calls on names against the commits of
+//! open files.
 //!
-//! Not here: calls on open files (`client/handles.rs`), how bytes are buffered and stored (`file/`), how a metadata call reaches its server (`meta.rs`).
-//! Invariants: a rename or link is asked for only after the bytes of its source are committed; an inode that is open here
-//! is never given up by unlink or rename; attributes shown include what is written here and not yet committed.
+//! Not here: buffering and storing bytes (`file/`), delegations (`namespace/`).
+//!
+//! Invariants: a rename or link is sent only after the bytes of its source are committed. Unlink
+//! and rename never free an inode that this client has open. Returned attributes include this
+//! client's uncommitted writes.
 
 mod handles;
 pub(crate) mod names;
@@ -36,34 +39,35 @@ use crate::retry::RetryPolicy;
 /// Settings of a client.
 #[derive(Debug, Clone, Default)]
 pub struct ClientConfig {
-    /// Most bytes of file data held in buffers, fewer while the host's memory is short; less than [`BUFFER_BYTES_MIN`] is taken as that.
-    /// None: by the memory of the host and of this process's control group.
+    /// The most bytes of file data in buffers; at least [`BUFFER_BYTES_MIN`]. Fewer are used under
+    /// memory pressure. `None` derives it from the memory of the host and of the control group.
     pub memory_max: Option<u64>,
     /// Keeps copies of the files that are read on a local disk.
     pub local_cache: Option<LocalCache>,
-    /// Keeps segments on a local disk until the store has them, where memory is short or [`OpenMode::staged`] asks for it.
+    /// Keeps segments on a local disk until the store has them. Used when memory is short or
+    /// [`OpenMode::staged`] is set.
     pub staging: Option<Staging>,
-    /// Records twice a second what is seen of the host's memory, and what follows from it.
+    /// A file that records the host's memory figures and the resulting limits twice a second.
     pub memory_log: Option<PathBuf>,
     /// How metadata calls are retried.
     pub retry: RetryPolicy,
     /// A metadata server in this process, which needs no connection.
     pub local: Option<Local>,
-    /// Certificates, where the servers ask for them.
+    /// Certificates, if the servers require them.
     pub tls: Option<Tls>,
-    /// Keeps the number of this client's session. If an earlier process died that had this file, its session is ended first; no other
-    /// process may have it now.
+    /// A file that stores this client's session id. The session of a previous process that used the
+    /// file is ended first. Only one process may use the file at a time.
     pub session_file: Option<PathBuf>,
-    /// Every name is with the servers before the call that makes it returns; else, in directories that were made here, a moment later.
+    /// Turns delegations off: every new name reaches the servers before its call returns.
     pub sync_names: bool,
-    /// `close` of a small file does not wait until its bytes are committed, where its name need not be with the servers either.
+    /// In a delegated directory, `close` of a small file does not wait for the commit.
     pub async_close: bool,
 }
 
-/// Room in the file system.
+/// The capacity and usage of the file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes of files and free bytes together; of an object store without limits: a very large number.
+    /// Used plus free bytes. A very large number for an object store without a limit.
     pub total_bytes: u64,
     /// Bytes that can be written.
     pub free_bytes: u64,
@@ -71,30 +75,30 @@ pub struct Space {
     pub inodes: u64,
 }
 
-/// What a client has in use.
+/// The resources that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
     /// Bytes of file data in buffers.
     pub buffer_bytes: u64,
-    /// The most there ever were.
+    /// The highest value of `buffer_bytes` so far.
     pub buffer_bytes_peak: u64,
     /// Inodes that are open.
     pub open_files: usize,
 }
 
-/// What is reported as the size of a store that has no limit: 1 EiB.
+/// The size reported for a store that has no limit: 1 EiB.
 const UNLIMITED_BYTES: u64 = 1 << 60;
 /// The least size that is reported: `df` hides a file system without blocks.
 const SIZE_BYTES_MIN: u64 = 1 << 20;
-/// How long the servers are asked for the room that is taken, before it is what it was: programs that ask all file systems do not wait for one
-/// that is away.
+/// After this wait `statfs` uses the previous totals, so that an unreachable cluster does not block
+/// programs that query all file systems.
 const TOTALS_TIME_MAX: Duration = Duration::from_secs(3);
-/// Extended attributes that are ACLs.
+/// The prefix of the extended attributes that hold ACLs.
 const ACL_PREFIX: &[u8] = b"system.posix_acl_";
-/// File capabilities.
+/// The extended attribute that holds file capabilities.
 const CAPABILITY: &[u8] = b"security.capability";
 
-/// A mounted file system without a mount point. Clones share it.
+/// A client of the file system. Clones share its session, open files and caches.
 #[derive(Clone)]
 pub struct Client(Arc<Inner>);
 
@@ -105,7 +109,7 @@ struct Inner {
     files: Arc<Files>,
     names: Arc<Names>,
     locks: Arc<Locks>,
-    /// As they were last told.
+    /// The totals that the servers last reported.
     totals: Mutex<Option<Totals>>,
 }
 
@@ -133,7 +137,8 @@ impl Client {
         })
     }
 
-    /// A client over parts that exist already; how they are reached is not taken from the settings.
+    /// Builds a client on an existing connection and store. Ignores the settings for connecting,
+    /// the session file, the local cache and staging. A connection serves one client at a time.
     pub fn new(meta: Meta, store: Store, config: &ClientConfig) -> Client {
         Client::build(meta, store, config, buffers(config))
     }
@@ -149,7 +154,7 @@ impl Client {
         Client(Arc::new(Inner { meta, namespace, store, files, names, locks, totals: Mutex::default() }))
     }
 
-    /// How much the host's memory is pressed, now and from now on.
+    /// Subscribes to the host's memory pressure level.
     pub fn pressure(&self) -> watch::Receiver<Level> {
         self.0.files.pressure.subscribe()
     }
@@ -159,27 +164,30 @@ impl Client {
         &self.0.meta
     }
 
-    /// From now on what this keeper is told may be kept as long as nobody else changes it.
+    /// Turns client leases on. `keeper` is notified when cached answers become invalid. Only the
+    /// first keeper is used.
     pub async fn keep(&self, keeper: Arc<dyn Keeper>) -> Result<(), FsError> {
         self.0.meta.keep(keeper).await
     }
 
-    /// To be taken before a question is asked whose answer shall be kept.
+    /// The current moment. Read it before a call whose result is to be cached.
     pub fn moment(&self) -> Moment {
         self.0.meta.leases().now()
     }
 
-    /// Later than every question so far.
+    /// Returns a moment later than the start of every call so far.
     pub fn next_moment(&self) -> Moment {
         self.0.meta.leases().advance()
     }
 
-    /// Under which directory's lease may be kept what a name was told to mean by a question since then; [`Keeper::drop_kept`] names it.
+    /// The directory whose lease allows caching this lookup, if it was sent after `since`.
+    /// [`Keeper::drop_kept`] receives that directory when the lease ends.
     pub fn covers_name(&self, parent: InodeId, name: &FileName, since: Moment) -> Option<InodeId> {
         self.0.namespace.covers_name(parent, name, since)
     }
 
-    /// The same of attributes: a directory's own, or those of a file that has its only name there.
+    /// Like [`Client::covers_name`], for the attributes of a directory or of a file whose only name
+    /// is in it.
     pub fn covers(&self, directory: InodeId, since: Moment) -> Option<InodeId> {
         self.0.namespace.covers(directory, since)
     }
@@ -189,37 +197,38 @@ impl Client {
         self.0.meta.is_fragmented(directory)
     }
 
-    /// Whether one shard has both inodes, as far as it is known.
+    /// Whether one shard holds both inodes, according to the cached shard map.
     pub fn are_together(&self, one: InodeId, other: InodeId) -> bool {
         self.0.meta.shard(one) == self.0.meta.shard(other)
     }
 
-    /// Locks of programs on files.
+    /// The file locks (flock, fcntl) of this client's programs.
     pub fn locks(&self) -> &Arc<Locks> {
         &self.0.locks
     }
 
-    /// What is in use now.
+    /// The resources in use.
     pub fn usage(&self) -> Usage {
         self.0.files.usage()
     }
 
-    /// How many inodes a front end may remember now: one for each KiB that buffers may take.
+    /// How many inodes a front end may cache: one for each KiB of the current buffer limit.
     pub fn inodes_max(&self) -> usize {
         self.0.files.inodes_max()
     }
 
-    /// What this client does, in the text format that Prometheus reads. `inodes`: those that its front end remembers.
+    /// This client's metrics in the Prometheus text format. `inodes` is the number of inodes that
+    /// the front end caches.
     pub fn metrics(&self, inodes: usize) -> String {
         self.0.files.metrics(inodes)
     }
 
-    /// Adds the same to a scrape, without the series of the object store.
+    /// Adds this client's metrics to a page, without the series of the object store.
     pub fn add_metrics(&self, page: &mut pando_metrics::Page, inodes: usize) {
         self.0.files.add_metrics(page, inodes);
     }
 
-    /// Commits everything and ends the sessions. Tells the first failure.
+    /// Commits everything and ends the session. Returns the first failure.
     pub fn close(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move {
             let files = self.0.files.shutdown().await;
@@ -240,18 +249,19 @@ impl Client {
         Ok(self.shown(attr))
     }
 
-    /// Attributes.
+    /// The attributes of an inode. ENOENT.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
         Ok(self.shown(self.0.namespace.getattr(inode).await?))
     }
 
-    /// Whether the attributes shown of an inode are ahead of the committed ones: the next commit may move its times.
+    /// Whether an inode has uncommitted changes, so that the next commit may change its times.
     pub fn is_ahead(&self, inode: InodeId) -> bool {
         self.0.files.is_ahead(inode)
     }
 
-    /// Changes attributes and, if given, the size in bytes. With a write `handle`, or while the file has uncommitted
-    /// bytes here, the change is shown at once and committed together with them.
+    /// Changes attributes and, if given, the size in bytes. If the size is set through a write
+    /// `handle`, or the file has uncommitted bytes, the change is visible at once and becomes part
+    /// of the next commit.
     pub async fn setattr(
         &self,
         inode: InodeId,
@@ -266,7 +276,7 @@ impl Client {
         Ok(self.shown(attr))
     }
 
-    /// Makes a directory, symbolic link, device and so on, or a file that is not opened.
+    /// Creates a file, directory, symbolic link or special file, without opening it.
     pub async fn create(&self, create: Create) -> Result<Attr, FsError> {
         let (parent, name) = (create.parent, create.name.clone());
         if let Some(directory) = past::of_snapshots(parent) {
@@ -280,32 +290,34 @@ impl Client {
         Ok(attr)
     }
 
-    /// When the snapshot was made that shows this directory. ENODATA for anything else.
+    /// For the inode of `.snap/NAME`, when the snapshot was created. ENODATA for any other inode.
     pub async fn snapshot_created(&self, inode: InodeId) -> Result<Timestamp, FsError> {
         self.0.meta.snapshot_created(inode).await
     }
 
-    /// What tells an inode from another that had its number in an earlier mount: NFS clients remember both.
+    /// Distinguishes an inode from one that had the same number in an earlier mount. NFS file
+    /// handles contain both values.
     pub fn generation(&self, inode: InodeId) -> u64 {
         self.0.meta.generation(inode)
     }
 
-    /// A front end knows an inode from now on, or not any more. To be told of those in snapshots: there are numbers for so many only.
+    /// Records that a front end starts or stops referencing an inode. Required for inodes in
+    /// snapshots, whose numbers are limited and reused.
     pub fn hold(&self, inode: InodeId, is_known: bool) {
         self.0.meta.hold(inode, is_known);
     }
 
-    /// Whether this is a directory of snapshots.
+    /// Whether an inode is a `.snap` directory.
     pub fn are_snapshots(&self, directory: InodeId) -> bool {
         past::of_snapshots(directory).is_some()
     }
 
-    /// Whether it is in a snapshot: it never changes.
+    /// Whether an inode is in a snapshot and so never changes.
     pub fn is_frozen(&self, inode: InodeId) -> bool {
         past::is_past(inode) && !self.are_snapshots(inode)
     }
 
-    /// Makes a regular file and opens it. EEXIST.
+    /// Creates a regular file and opens it. EEXIST.
     pub async fn create_open(&self, create: Create, mode: OpenMode) -> Result<Opened, FsError> {
         if !matches!(create.node, NewNode::File) {
             return Err(FsError::user(Errno::EINVAL));
@@ -314,7 +326,8 @@ impl Client {
         self.0.files.open_new(attr, mode).await
     }
 
-    /// Removes a name that is not a directory's, and tells whose it was. An inode that is open here lives until its last close.
+    /// Removes the name of a non-directory and returns its inode. An inode that this client has
+    /// open lives until its last close.
     pub async fn unlink(&self, parent: InodeId, name: &FileName) -> Result<InodeId, FsError> {
         let unlink_guard = self.0.files.block_opens(self.0.names.hint(parent, name));
         self.0.names.forget(parent, name);
@@ -336,7 +349,8 @@ impl Client {
         self.0.namespace.rmdir(parent, name).await
     }
 
-    /// What this client has done is in it; what others have not told the servers yet is some milliseconds old.
+    /// The snapshot includes all names and closed files of this client. It may miss the last few
+    /// milliseconds of other clients' delegated changes.
     async fn create_snapshot(&self, directory: InodeId, create: Create) -> Result<Attr, FsError> {
         if create.node.kind() != FileKind::Directory {
             return Err(FsError::user(Errno::EPERM));
@@ -347,13 +361,13 @@ impl Client {
         self.0.meta.create_snapshot(directory, name.clone(), create.uid).await?;
         let made = self.0.meta.lookup(create.parent, &name).await;
         if made.as_ref().is_err_and(|error| error.errno == Errno::ENOENT) {
-            // Somebody has removed the directory at the same moment, and nobody could reach its snapshot.
+            // The directory was removed concurrently, so the snapshot would be unreachable.
             self.0.meta.change_snapshots(Command::DeleteSnapshot { directory, name }).await?;
         }
         made
     }
 
-    /// Moves a name, atomically, after the bytes of what is moved have been committed.
+    /// Moves a name atomically, after committing the bytes of the moved files.
     pub async fn rename(
         &self,
         parent: InodeId,
@@ -383,7 +397,7 @@ impl Client {
         Ok(renamed)
     }
 
-    /// Makes a further name of an inode, after its bytes have been committed.
+    /// Creates a hard link, after committing the file's bytes.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         if name.as_bytes() == past::SNAPSHOTS {
             return Err(FsError::user(Errno::EEXIST));
@@ -394,7 +408,8 @@ impl Client {
         Ok(self.shown(attr))
     }
 
-    /// A page of a directory in name order after a name; `.` and `..` are not in it.
+    /// Up to `limit` entries of a directory in name order, starting after the name `after`, without
+    /// `.` and `..`. With `plus`, the entries include attributes.
     pub async fn readdir(
         &self,
         inode: InodeId,
@@ -427,12 +442,13 @@ impl Client {
         self.0.namespace.getxattr(inode, name).await
     }
 
-    /// What of a regular file's committed bytes the store does not have. Asks it for each of their segments.
+    /// Counts a file's committed bytes that are not in the store. Queries the store once per
+    /// segment.
     pub async fn unstored(&self, inode: InodeId) -> Result<Unstored, FsError> {
         self.0.files.unstored(inode).await
     }
 
-    /// Where segments are staged on a disk of this machine, if they are.
+    /// The local staging folder, if staging is on.
     pub fn staging_folder(&self) -> Option<&Path> {
         self.0.files.staging_folder()
     }
@@ -460,21 +476,21 @@ impl Client {
         self.0.namespace.removexattr(inode, name).await
     }
 
-    /// What fsync of a directory does: every name and attribute that was set in it is with the servers, and every file that was
-    /// closed in it is committed.
+    /// The fsync of a directory: delivers the names and attributes set in it, and commits all
+    /// closed files.
     pub async fn sync_directory(&self, inode: InodeId) -> Result<(), FsError> {
         let _hurry = self.0.namespace.hurry(inode);
         self.0.files.commit_closed().await?;
         self.0.namespace.sync(inode).await
     }
 
-    /// Room in the file system.
+    /// The capacity and usage of the file system.
     pub async fn statfs(&self) -> Result<Space, FsError> {
         let totals = self.totals().await?;
         let store = self.0.store.clone();
         let space = tokio::task::spawn_blocking(move || store.space()).await.ok().flatten();
         let unlimited = (UNLIMITED_BYTES, UNLIMITED_BYTES.saturating_sub(totals.bytes));
-        // Used is what the files hold, not what other programs and reserves take of the disk.
+        // Only file content counts as used, not the disk space of other programs or reserves.
         let own = |(disk, free): (u64, u64)| (totals.bytes.saturating_add(free).max(SIZE_BYTES_MIN).min(disk), free);
         let (total_bytes, free_bytes) = space.map_or(unlimited, own);
         Ok(Space { total_bytes, free_bytes, inodes: totals.inodes })
@@ -494,14 +510,15 @@ impl Client {
         Ok(totals)
     }
 
-    /// Attributes as they are seen here.
+    /// Applies this client's uncommitted and undelivered changes to attributes from a server.
     fn shown(&self, attr: Attr) -> Attr {
-        // In this order: a file that was closed is committed, then its attributes are known, then it is not open any more.
+        // Check open files first: a closed file leaves that table only after its commit has updated
+        // the delegation.
         self.0.files.overlay(&attr).unwrap_or_else(|| self.0.namespace.known(attr))
     }
 
-    /// An ACL changes the mode, so a mode that was set before it is committed before it. Capabilities vouch for the
-    /// content and are dropped when it changes, so content that was written before them is committed before them.
+    /// Commits pending changes that would otherwise undo an extended attribute: a pending mode
+    /// would change an ACL, and pending content would clear file capabilities.
     async fn settle_for_xattr(&self, inode: InodeId, name: &XattrName) -> Result<(), FsError> {
         match name.as_bytes() {
             CAPABILITY => self.0.files.commit_inode(inode).await,
@@ -510,7 +527,7 @@ impl Client {
         }
     }
 
-    /// Commits what a name leads to: the file, or for a directory every file that may lie below it.
+    /// Commits the file with this name or, for a directory, every file that may be below it.
     async fn settle_name(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
         if !self.0.files.any_uncommitted() {
             return Ok(());

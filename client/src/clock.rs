@@ -1,7 +1,7 @@
-//! The time that a client dates writes with: the machine's, unless it disagrees with the cluster's.
+//! The time that a client stamps on writes: the machine's, unless it disagrees with the cluster's.
 //!
-//! The reference belongs to the process, like the clock that it corrects. Not here: timeouts and
-//! leases, which use the monotonic clock.
+//! The reference time is global to the process, like the clock that it corrects. Not here: timeouts
+//! and leases, which use monotonic clocks.
 
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use pando_types::Timestamp;
 use pando_types::limits::CLOCK_SKEW_MAX_MS;
 
-/// The time in a slower answer may be too old to judge a clock by.
+/// The time in an answer that took longer than this is too old to serve as a reference.
 const ANSWER_AGE_MAX: Duration = Duration::from_millis(CLOCK_SKEW_MAX_MS / 4);
 
-/// The cluster's time in the latest answer that had one, and when that arrived.
+/// The latest cluster time that a server reported, and when it arrived.
 static REFERENCE: RwLock<Option<(Timestamp, Instant)>> = RwLock::new(None);
 
-/// Notes the time in the answer to a request that was sent at `sent`.
+/// Records the time in the answer to a request that was sent at `sent`.
 pub(crate) fn observe(time: Option<Timestamp>, sent: Instant) {
     let Some(time) = time else { return };
     let arrived = Instant::now();
@@ -28,19 +28,19 @@ fn cluster_time() -> Option<Timestamp> {
     REFERENCE.read().unwrap_or_else(PoisonError::into_inner).map(|(time, at)| time.plus(at.elapsed()))
 }
 
-/// See the module.
+/// The machine's time, or the cluster's if the two disagree.
 pub(crate) fn now() -> Timestamp {
     let wall = Timestamp(0).plus(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
     cluster_time().filter(|time| !time.agrees_with(wall)).unwrap_or(wall)
 }
 
-/// An estimate of a shard's time, unless the cluster's time has made a large step since.
+/// Returns an estimate of a shard's time, or the cluster's time if the two are far apart.
 pub(crate) fn corrected(estimate: Timestamp) -> Timestamp {
     cluster_time().filter(|time| time.is_far_after(estimate) || estimate.is_far_after(*time)).unwrap_or(estimate)
 }
 
-/// The time of the later of two changes. One dated in the future is from before a clock was set
-/// right, and so the earlier one.
+/// The time of the later of two changes. A time in the future was stamped by a wrong clock that has
+/// been corrected since, so it counts as the earlier one.
 pub(crate) fn later(a: Timestamp, b: Timestamp) -> Timestamp {
     let now = now();
     std::cmp::max_by_key(a, b, |time| (!time.is_far_after(now), *time))

@@ -1,8 +1,12 @@
-//! Directories that are delegated to this client: made by it, changed by it alone, and given back when somebody else looks.
+//! The directories delegated to this client. The client creates such a directory, changes it
+//! locally, and returns it when another client accesses it.
 //!
-//! Not here: what is known of one (`delegation/`), which call is answered from it (`namespace.rs`). Invariants: whoever asks for a
-//! directory gets it once everything that programs have done in it here is with its shard, closed files included; a shard that has not
-//! answered for [`pando_types::limits::DELEGATION_TTL_MS`] may have given it away, and nothing is answered from it.
+//! Not here: which calls are answered locally (`namespace.rs`), the steps of a recall
+//! (`recalls.rs`).
+//!
+//! Invariants: a delegation is returned only after all its changes are delivered. No call is
+//! answered locally if the shard has been silent for [`pando_types::limits::DELEGATION_TTL_MS`],
+//! because the shard may have revoked the delegation.
 
 mod directory;
 mod lost;
@@ -24,17 +28,17 @@ pub(crate) use directory::{Delegation, Local};
 use lost::Lost;
 pub(crate) use tree::Found;
 
-/// Directories that are delegated to a client at once; further ones it makes are not.
+/// The most delegations of one client. Further directories are created without one.
 const DIRECTORIES_MAX: usize = 1024;
-/// Inodes known in all of them together, at about 300 bytes each.
+/// The most inodes cached in all delegations together, at about 300 bytes each.
 const INODES_MAX: usize = 128 << 10;
 
-/// See the module.
+/// All delegations of a client.
 pub(crate) struct Delegations {
     meta: Meta,
-    /// Where each inode that was made in one of them is known.
+    /// The delegation that caches each inode.
     homes: DashMap<InodeId, Arc<Delegation>>,
-    /// How many `homes` has, which it would have to count.
+    /// The length of `by_inode`, whose own `len` would lock every part of the map.
     known: AtomicUsize,
     roots: Mutex<BTreeMap<InodeId, Arc<Delegation>>>,
     /// Closed files that are not committed yet.
@@ -66,17 +70,17 @@ impl Delegations {
         self.roots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The delegation that an inode was made in.
+    /// The delegation that caches an inode.
     pub(crate) fn of(&self, inode: InodeId) -> Option<Arc<Delegation>> {
         self.homes.get(&inode).map(|home| home.clone())
     }
 
-    /// Whether a further directory may be asked for.
+    /// Whether the client may ask for another delegation.
     pub(crate) fn have_room(&self) -> bool {
         self.roots().len() < DIRECTORIES_MAX
     }
 
-    /// A directory that was made by a call that began then, and is delegated.
+    /// Adds the delegation of a new directory, whose create request was sent at `begun`.
     pub(crate) fn begin(self: &Arc<Self>, attr: Attr, begun: BootInstant) {
         let root = attr.inode;
         let Some(session) = self.meta.session() else { return };
@@ -86,7 +90,7 @@ impl Delegations {
         self.meta.listen(self.meta.shard(root));
     }
 
-    /// An inode was made in a delegated directory.
+    /// Records an inode created in a delegation, and evicts others if the cache is too large.
     pub(crate) fn made(&self, inode: InodeId, home: &Arc<Delegation>) {
         self.enter(inode, home);
         self.leave(home.shrink());
@@ -101,7 +105,7 @@ impl Delegations {
         }
     }
 
-    /// Leaves the first directories to their shards, until there is room for many more names.
+    /// Evicts the cached trees of delegations until at most half of the limit is used.
     fn shrink(&self) {
         let all: Vec<_> = self.roots().values().cloned().collect();
         for delegation in all {
@@ -112,7 +116,7 @@ impl Delegations {
         }
     }
 
-    /// These are the shard's alone to tell about.
+    /// Removes evicted inodes from the index, so that calls about them go to the shard.
     pub(crate) fn leave(&self, inodes: Vec<InodeId>) {
         for inode in inodes {
             if self.homes.remove(&inode).is_some() {
@@ -121,13 +125,13 @@ impl Delegations {
         }
     }
 
-    /// Tells the shards everything that was done here.
+    /// Delivers the pending changes of all delegations.
     pub(crate) async fn tell_all(&self) {
         let all: Vec<_> = self.roots().values().filter(|delegation| !delegation.is_told()).cloned().collect();
         futures::future::join_all(all.iter().map(|delegation| delegation.tell(&self.meta))).await;
     }
 
-    /// The same. Fails if anything is lost that no earlier call has told of.
+    /// Delivers all pending changes. Fails if a change was lost that no earlier flush has reported.
     pub(crate) async fn flush_all(&self) -> Result<(), FsError> {
         let all: Vec<_> = self.roots().values().cloned().collect();
         let flushed = all.iter().map(|delegation| async move {
@@ -164,7 +168,7 @@ impl Delegations {
         self.roots().remove(&delegation.root);
     }
 
-    /// Gives back a directory of which nothing is known here any more.
+    /// Returns a delegation for which this client has no state.
     async fn disown(&self, directory: InodeId) {
         let nothing = Delivery { directory, changes: Vec::new(), last: true };
         if let Err(error) = self.meta.deliver(nothing).await {

@@ -1,6 +1,8 @@
-//! Work that goes on if whoever asked for it goes away: a call that is interrupted must not leave a change in the air.
+//! A future that finishes even if its caller drops it, so that an interrupted call does not leave a
+//! change half done.
 //!
-//! Unlike a task it runs where it is awaited, which saves two changes of threads. Needs a tokio runtime.
+//! Unlike a task it runs where it is awaited, which saves two thread switches. Needs a tokio
+//! runtime.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,10 +11,10 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-/// See the module. None once it is done.
+/// A future that is spawned as a task if it is dropped unfinished. Holds `None` once finished.
 pub(crate) struct Detached<T: Send + 'static>(Option<BoxFuture<'static, T>>);
 
-/// Has work done to its end, whether this is awaited or dropped.
+/// Runs `work` to completion, whether the result is awaited or dropped.
 pub(crate) fn detached<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Detached<T> {
     Detached(Some(Box::pin(work)))
 }
@@ -21,7 +23,7 @@ impl<T: Send + 'static> Future for Detached<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        // Taken out, since work that has panicked must not go on.
+        // Take the future out, so that `drop` does not spawn it after a panic.
         let mut work = self.0.take().expect("it is not polled after its end");
         let polled = work.as_mut().poll(context);
         if polled.is_pending() {

@@ -1,8 +1,12 @@
-//! Leases: directories of which this client may keep what it was told, and when it must drop it.
+//! The client leases that this client holds: the directories whose answers it may cache.
 //!
-//! An answer may be kept if a lease on its directory was here before the question was sent, and still is: whoever changes the directory
-//! recalls the lease first. Not here: asking for recalls (`meta/listen.rs`), what a front end keeps. Invariants: nothing is kept of a
-//! shard that has not answered for [`DELEGATION_TTL_MS`]; a lease that was given before a recall arrived is not taken after it.
+//! An answer may be cached if the lease on its directory was held before the request was sent, and
+//! is still held. The leader recalls the lease before another client changes the directory.
+//!
+//! Not here: polling for recalls (`recall_loop.rs`), and the caches themselves.
+//!
+//! Invariants: a lease is invalid if its shard has not answered for [`DELEGATION_TTL_MS`]. A lease
+//! is ignored if a recall arrived while its request was in progress.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -14,9 +18,9 @@ use pando_types::{InodeId, ShardId};
 
 use crate::boot_clock::BootInstant;
 
-/// Leases remembered, at about 50 bytes each; with more, nothing further is kept until some have run out.
+/// The most leases held, at about 50 bytes each. Further ones are ignored until some expire.
 const LEASES_MAX: usize = 256 << 10;
-/// Time between two sweeps of a full table: each walks all of it.
+/// The least time between two sweeps of a full table, because a sweep visits every lease.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
@@ -30,7 +34,7 @@ pub trait Keeper: Send + Sync {
     fn drop_all(&self);
 }
 
-/// A point in the order in which leases come.
+/// A logical time that orders requests against the arrival of leases.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment(u64);
 
@@ -38,20 +42,20 @@ impl Moment {
     /// Before any lease.
     pub const FIRST: Moment = Moment(0);
 
-    /// The one after it.
+    /// The following moment.
     pub fn next(self) -> Moment {
         Moment(self.0 + 1)
     }
 }
 
-/// See the module.
+/// The table of leases, by directory.
 #[derive(Default)]
 pub(crate) struct Leases {
     clock: AtomicU64,
     recalls: AtomicU64,
     held: DashMap<InodeId, Held>,
     swept: Mutex<Option<Instant>>,
-    /// When a question that each shard has answered was sent.
+    /// For each shard, when the last answered poll was sent.
     heard: DashMap<ShardId, BootInstant>,
     keeper: OnceLock<Arc<dyn Keeper>>,
 }
@@ -67,27 +71,27 @@ impl Leases {
         let _ = self.keeper.set(keeper);
     }
 
-    /// Whether anybody keeps anything.
+    /// Whether this client asks for leases.
     pub(crate) fn are_wanted(&self) -> bool {
         self.keeper.get().is_some()
     }
 
-    /// To be taken before a question is asked.
+    /// The current moment. Read it before sending a request whose answer is to be cached.
     pub(crate) fn now(&self) -> Moment {
         Moment(self.clock.load(Ordering::Acquire))
     }
 
-    /// Later than every moment that was taken so far.
+    /// Returns a moment later than all that were read so far.
     pub(crate) fn advance(&self) -> Moment {
         Moment(self.clock.fetch_add(1, Ordering::AcqRel)).next()
     }
 
-    /// To be taken before a request is sent, and given to [`Leases::accept`] with its answer.
+    /// Read this before sending a request, and pass it to [`Leases::accept`] with the answer.
     pub(crate) fn recalls(&self) -> u64 {
         self.recalls.load(Ordering::Acquire)
     }
 
-    /// Leases that came with an answer.
+    /// Records the leases that came with an answer.
     pub(crate) fn accept(&self, leases: &[InodeId], recalls: u64) {
         let now = Instant::now();
         for directory in leases {
@@ -96,7 +100,7 @@ impl Leases {
                     self.held.entry(*directory).or_insert_with(|| Held { since: self.advance(), renewed: now });
                 held.renewed = now;
             }
-            // In this order: a recall that is not seen here removes what was put there.
+            // Check after the insert: a recall that this check misses removes the lease itself.
             if self.recalls() != recalls {
                 self.held.remove(directory);
             }
@@ -117,18 +121,18 @@ impl Leases {
         self.held.len() < LEASES_MAX
     }
 
-    /// Whether what was told of a directory since then may be kept.
+    /// Whether an answer about a directory may be cached, if its request was sent after `since`.
     pub(crate) fn covers(&self, directory: InodeId, shard: ShardId, since: Moment) -> bool {
         let held = self.held.get(&directory).is_some_and(|held| held.since <= since && held.renewed.elapsed() < LEASE);
         held && self.heard.get(&shard).is_some_and(|heard| heard.elapsed() < TTL)
     }
 
-    /// A shard has answered a question that was sent then: the leases are still good.
+    /// Records that a shard answered a poll sent at `sent`, so its leases are still valid.
     pub(crate) fn hear(&self, shard: ShardId, sent: BootInstant) {
         self.heard.insert(shard, sent);
     }
 
-    /// Others are about to change these, or may do so from now on.
+    /// Removes the leases on directories that other clients may now change.
     pub(crate) fn drop_kept(&self, directories: &[InodeId]) {
         if directories.is_empty() {
             return;
@@ -142,7 +146,7 @@ impl Leases {
         }
     }
 
-    /// A shard does not vouch for anything any more.
+    /// Removes all leases that a shard granted.
     pub(crate) fn lose(&self, shard: ShardId, shard_of: impl Fn(InodeId) -> ShardId) {
         self.heard.remove(&shard);
         self.recalls.fetch_add(1, Ordering::AcqRel);

@@ -1,6 +1,7 @@
-//! The library under every front end: metadata calls and open files.
+//! The library under every front end: files and names, with their caches and buffers.
 //!
-//! Not here: FUSE (client-fuse), servers. Invariant: what `lib.rs` exports is all that front ends use.
+//! Not here: calls to nodes (`metaclient`), kernel interfaces (`vfs`), servers. Invariant: a path
+//! that a release exported keeps compiling.
 
 mod boot_clock;
 mod cache;

@@ -1,10 +1,14 @@
-//! Locks of programs on files, which hold between all clients.
+//! File locks (flock, fcntl) that are valid across all clients.
 //!
-//! Most files are locked from one client only. The first to lock one gets it as its own ("home") and decides about its locks in memory,
-//! until another asks; then it hands them to the file's shard, which is asked for each as long as several have some. Not here: which lock
-//! excludes which (`pando_types::locks`), signals and descriptors (client-fuse). Invariants: a shard that has not answered for a
-//! session's time may have ended the session, and nothing is decided without asking it; bytes that were written under a lock
-//! are committed before another client gets it, who then sees them.
+//! Most files are locked by one client only. The first client to lock a file becomes its "home" and
+//! grants its locks locally, in memory. When another client wants a lock, the home hands the locks
+//! back to the file's shard. The shard grants them as long as several clients hold some.
+//!
+//! Not here: the conflict rules (`pando_types`), signals and descriptors (`vfs`).
+//!
+//! Invariants: no lock is granted locally if the shard has been silent long enough to have ended
+//! the session. Bytes written under a lock are committed before another client gets the lock, and
+//! that client sees them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -24,26 +28,27 @@ use crate::file::Files;
 use crate::meta::Meta;
 use crate::namespace::Namespace;
 
-/// A shard that was heard within this time has not ended the session; less than its time, for clocks that differ in pace.
+/// A shard that answered within this time has not ended the session. The margin is for clock drift.
 const TRUST: Duration = Duration::from_millis(SESSION_TTL_MS / 10 * 9);
-/// A file without locks is given up after this: nobody has to ask for it then, nor to wait if this client dies.
+/// A file without locks is handed back after this time. Other clients then need no recall, and do
+/// not wait if this client dies.
 const IDLE: Duration = Duration::from_secs(10);
-/// With more files than this, those without locks are given up at once.
+/// With more files than this, those without locks are handed back at once.
 const FILES_MAX: usize = 16 << 10;
 /// Files that are handed back at the same time.
 const HAND_BACK_MAX: usize = 64;
-/// A wait is looked at anew after this, whatever happens.
+/// A waiter tries again after this time, even without a notification.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Waits that shards are asked about at the same time: a part of what a connection may have in progress. Further ones look again
-/// after a pause.
+/// The most concurrent waits at shards, well below a connection's request limit. Further waiters
+/// try again after [`WAIT_PAUSE`].
 const WAITS_ASKED_MAX: usize = 256;
 const WAIT_PAUSE: Duration = Duration::from_millis(100);
-/// Time between two looks for idle files: each walks all files.
+/// The least time between two sweeps for idle files, because a sweep visits every file.
 const SWEEP_PAUSE: Duration = Duration::from_millis(500);
-/// Wait before a shard that could not be asked is asked again.
+/// The wait after a failed poll.
 const ASK_PAUSE: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// The file locks of one client.
 pub struct Locks {
     meta: Meta,
     namespace: Namespace,
@@ -54,33 +59,34 @@ pub struct Locks {
     asked_to_wait: Semaphore,
 }
 
-/// What became of a wanted lock.
+/// The outcome of trying to take a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Locking {
-    /// It is held. `anew`: others may have changed the file since this client last had a lock there.
+    /// The lock is granted.
     Held {
-        /// Attributes that were seen before may be outdated.
+        /// Another client may have changed the file since this client last held a lock on it, so
+        /// cached attributes may be outdated.
         anew: bool,
     },
-    /// This is in the way.
+    /// This lock conflicts with the wanted one.
     Blocked(Lock),
 }
 
-/// A shard with files that are this client's to decide about.
+/// The polling state of a shard that has files whose home is this client.
 struct Heard {
-    /// When the last question was sent that it has answered.
+    /// When the last answered request was sent.
     at: Option<BootInstant>,
-    /// It is being asked who wants one.
+    /// Whether a task polls the shard for recalls.
     asked: bool,
 }
 
-/// What is known of a file with locks.
+/// A file that this client's programs lock.
 #[derive(Default)]
 struct File {
     state: Mutex<State>,
-    /// Held while its shard is asked for a change.
+    /// Held while a request about the file's locks is in progress.
     asking: tokio::sync::Mutex<()>,
-    /// Told when locks that were here have gone.
+    /// Notified when a lock is released, downgraded or handed back.
     changed: Notify,
 }
 
@@ -88,22 +94,22 @@ struct File {
 struct State {
     /// The locks of this client's programs. The session in them is always [`SessionId::LEADER`].
     table: Table,
-    /// Of which session they are.
+    /// The session that holds the locks.
     session: Option<SessionId>,
-    /// There are no others, and no shard is asked.
+    /// Whether this client is the file's home and grants its locks locally.
     home: bool,
     used: Option<BootInstant>,
 }
 
 impl State {
-    /// Locks are this session's from now on; those of an earlier one have ended with it.
+    /// Switches to a session. The locks of an earlier session are lost.
     fn adopt(&mut self, session: SessionId) {
         if self.session.replace(session).is_some_and(|old| old != session) {
             self.lose();
         }
     }
 
-    /// From now on they are decided about here; `locks` are those that there are, if the shard knew.
+    /// Makes this client the file's home. `locks` are the existing locks, if the shard had them.
     fn begin(&mut self, session: SessionId, locks: Option<Vec<Lock>>) {
         self.adopt(session);
         if let Some(locks) = locks {
@@ -128,7 +134,7 @@ impl File {
         look(&mut lock(&self.state))
     }
 
-    /// Drops locks, if that is decided here or there are none.
+    /// Releases a range locally. Returns false if the shard must release it.
     fn release_here(&self, range: &Lock) -> bool {
         let (done, any) = self.with(|state| match state.home {
             true => (true, state.table.release(range)),
@@ -145,7 +151,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Calls fail with the errno that the system call should report. Owners are named by their id alone.
+/// Calls fail with the errno that the system call should report. Callers identify a lock owner by
+/// its id; its session is always [`SessionId::LEADER`].
 impl Locks {
     pub(crate) fn new(meta: Meta, namespace: Namespace, open: Arc<Files>) -> Arc<Locks> {
         let (files, shards, waits) = (DashMap::new(), Mutex::default(), Mutex::default());
@@ -153,7 +160,7 @@ impl Locks {
         Arc::new(Locks { meta, namespace, open, files, shards, waits, asked_to_wait })
     }
 
-    /// Takes a lock if nothing is in the way. ENOLCK.
+    /// Takes a lock unless another one conflicts. ENOLCK.
     pub async fn take(self: &Arc<Self>, inode: InodeId, wanted: Lock) -> Result<Locking, FsError> {
         let file = self.file(inode);
         if let Some(result) = self.take_here(inode, &file, wanted, false) {
@@ -183,7 +190,7 @@ impl Locks {
             anew = true;
             match reply {
                 LockReply::Home { session, locks } => {
-                    // Before anybody else here is given a lock.
+                    // Fetch other clients' writes before any local program can get a lock.
                     self.open.refresh(inode).await?;
                     file.with(|state| state.begin(session, locks));
                     self.attend(self.meta.shard(inode), Some(sent));
@@ -208,7 +215,8 @@ impl Locks {
             Ok(other) => Err(FsError::bug(format!("a lock was answered with {other:?}"))),
             Err(error) => {
                 if error.kind != ErrorKind::User {
-                    // It may be held all the same: then it goes with its owner's descriptors.
+                    // The shard may have granted it. Record it, so that closing the file releases
+                    // it.
                     file.with(|state| state.table.take(wanted));
                 }
                 Err(error)
@@ -216,7 +224,7 @@ impl Locks {
         }
     }
 
-    /// The same if it is decided here.
+    /// Tries to take a lock locally. `None` if the shard must be asked.
     fn take_here(&self, inode: InodeId, file: &File, wanted: Lock, anew: bool) -> Option<Result<Locking, FsError>> {
         let trusted = self.is_trusted(inode);
         file.with(|state| {
@@ -231,7 +239,7 @@ impl Locks {
             if let Some(blocker) = state.table.blocker(&wanted) {
                 return Some(Ok(Locking::Blocked(blocker)));
             }
-            // One that is cut in two makes two more.
+            // A new lock that splits an existing one adds two entries.
             if state.table.locks().len() + 2 > LOCKS_PER_FILE_MAX {
                 return Some(Err(FsError::user(Errno::ENOLCK)));
             }
@@ -244,7 +252,7 @@ impl Locks {
         })
     }
 
-    /// Lets go of what an owner has of a flavour in a range.
+    /// Releases an owner's locks of one flavour in a range.
     pub async fn release(&self, inode: InodeId, range: Lock) -> Result<(), FsError> {
         let Some(file) = self.files.get(&inode).map(|file| file.clone()) else { return Ok(()) };
         if !file.release_here(&range) {
@@ -267,14 +275,16 @@ impl Locks {
         Ok(())
     }
 
-    /// The next who gets a lock here sees what was written. A failure is told to who closes or syncs the file.
+    /// Commits the file, so that the next lock holder sees the writes. A failure is reported by the
+    /// next close or fsync.
     async fn settle(&self, inode: InodeId) {
         if let Err(error) = self.open.commit_inode(inode).await {
             tracing::debug!(%inode, %error, "bytes that were written under a lock are not committed");
         }
     }
 
-    /// What is in the way of a lock; the process is known of this client's own.
+    /// The lock that conflicts with `wanted`, if any. Only this client's locks include a process
+    /// id.
     pub async fn blocker(self: &Arc<Self>, inode: InodeId, wanted: Lock) -> Result<Option<Lock>, FsError> {
         let file = self.file(inode);
         let blocker = loop {
@@ -294,8 +304,8 @@ impl Locks {
         Ok(blocker)
     }
 
-    /// Waits until it is worth while to try again to take a lock that this one was in the way of. May be given up at any time.
-    /// `detect`: EDEADLK if whoever has it waits for the owner.
+    /// Waits until it is worth trying `wanted` again after `blocker` conflicted with it. Safe to
+    /// cancel. With `detect`, fails with EDEADLK if the blocker's owner waits for this owner.
     pub async fn wait(&self, inode: InodeId, wanted: Lock, blocker: Lock, detect: bool) -> Result<(), FsError> {
         let begin = |blockers| detect.then(|| Waiting::begin(&self.waits, wanted.owner, blockers)).transpose();
         let known = self.files.get(&inode).map(|file| file.clone()).filter(|file| file.with(|state| state.home));
@@ -325,16 +335,16 @@ impl Locks {
         self.files.entry(inode).or_default().clone()
     }
 
-    /// Forgets a file of which there is nothing to know, unless somebody else is about to use it.
+    /// Removes a file that has no state left, unless another call is using it.
     fn tidy(&self, inode: InodeId, file: &Arc<File>) {
         let is_idle = |file: &File| file.with(|state| !state.home && state.table.is_empty());
         if is_idle(file) {
-            // The table's and the caller's.
+            // The two references are the table's and the caller's.
             self.files.remove_if(&inode, |_, file| Arc::strong_count(file) <= 2 && is_idle(file));
         }
     }
 
-    /// An own lock as it is named here; of others no process is known.
+    /// Converts a shard's lock for local callers: hides the own session and other clients' pids.
     fn named(&self, held: Lock) -> Lock {
         match self.meta.session() == Some(held.owner.session) {
             true => held.of(SessionId::LEADER),
@@ -349,7 +359,7 @@ impl Locks {
             .is_some_and(|at| at.elapsed() < TRUST)
     }
 
-    /// A shard, which has answered a question of then, is asked from now on who wants a file back.
+    /// Records that a shard answered a request sent at `sent`, and starts polling it for recalls.
     fn attend(self: &Arc<Self>, shard: ShardId, sent: Option<BootInstant>) {
         let mut shards = lock(&self.shards);
         let heard = shards.entry(shard).or_insert(Heard { at: None, asked: false });
@@ -359,7 +369,7 @@ impl Locks {
         }
     }
 
-    /// Nothing was heard of a file's shard for long: is it still this client's?
+    /// After a shard's long silence, checks that this client is still the file's home.
     async fn confirm(self: &Arc<Self>, inode: InodeId, file: &File) -> Result<(), FsError> {
         let sent = BootInstant::now();
         let known = self.meta.keep_session(inode).await;
@@ -373,7 +383,7 @@ impl Locks {
         Ok(())
     }
 
-    /// Hands a file's locks to its shard, which others ask.
+    /// Hands a file's locks back to its shard.
     async fn hand_back(&self, inode: InodeId) {
         let file = self.file(inode);
         let asking = file.asking.lock().await;
@@ -390,7 +400,8 @@ impl Locks {
         self.tidy(inode, &file);
     }
 
-    /// Gives up what is not used; one of the files of this shard that are left. If there is none, it is not asked any more.
+    /// Hands back a shard's idle files. Returns one of its remaining files, or `None` if there is
+    /// none and polling stops.
     async fn sweep(self: &Arc<Self>, shard: ShardId) -> Option<InodeId> {
         let session = self.meta.session();
         for (_, (_, file)) in self.homes() {
@@ -406,10 +417,10 @@ impl Locks {
         let idle: Vec<InodeId> = idle.map(|(_, (inode, _))| inode).collect();
         stream::iter(idle).for_each_concurrent(HAND_BACK_MAX, |inode| self.hand_back(inode)).await;
         let left: HashMap<ShardId, InodeId> = self.homes().map(|(of, (inode, _))| (of, inode)).collect();
-        // Those of a shard that was split off.
+        // A split may have moved files to a shard that is not polled yet.
         left.keys().filter(|other| **other != shard).for_each(|other| self.attend(*other, None));
         let mut shards = lock(&self.shards);
-        // Looked at again under the lock, which whoever begins with a file takes after it.
+        // Check again under the mutex, which a call takes after it becomes a file's home.
         let one = self.homes().find(|(of, _)| *of == shard).map(|(_, (inode, _))| inode);
         if one.is_none() {
             shards.remove(&shard);
@@ -417,18 +428,18 @@ impl Locks {
         one
     }
 
-    /// The files that are decided about here, with their shards.
+    /// The files whose home is this client, with their shards.
     fn homes(&self) -> impl Iterator<Item = (ShardId, (InodeId, Arc<File>))> {
         let all = self.files.iter().filter(|entry| entry.value().with(|state| state.home));
         all.map(|entry| (self.meta.shard(*entry.key()), (*entry.key(), entry.value().clone())))
     }
 }
 
-/// Somebody waits, until this is dropped.
+/// Registers a wait for deadlock detection until it is dropped.
 struct Waiting<'a>(&'a Mutex<Waits>, u64);
 
 impl<'a> Waiting<'a> {
-    /// EDEADLK.
+    /// Fails with EDEADLK if the wait would close a cycle.
     fn begin(waits: &'a Mutex<Waits>, waiter: Owner, blockers: BTreeSet<Owner>) -> Result<Waiting<'a>, FsError> {
         let number = lock(waits).begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
         Ok(Waiting(waits, number))
@@ -441,7 +452,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Asks a shard, as long as there are files of it that this client decides about, which of them others want.
+/// Polls a shard for lock recalls while this client is the home of any of its files.
 fn tend(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut swept: Option<(BootInstant, InodeId)> = None;

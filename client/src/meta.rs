@@ -43,16 +43,16 @@ mod remove;
 pub(crate) mod seeds;
 pub(crate) mod snapshot_access;
 
-/// A first connection fails sooner than a later call: a wrong address should be told at once.
+/// Connecting fails sooner than a later call, so that a wrong address is reported quickly.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
-/// Time for saying goodbye; a server that misses it ends the session by itself.
+/// The time allowed for closing a session. A shard that misses the request lets the session expire.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Two of three keep-alives may be lost.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(SESSION_TTL_MS / 3);
 const ROOT_SLOT: SlotId = SlotId(0);
-/// Lookups of a name that is replaced by others all the time, before one gives up.
+/// The most attempts to look up a name that other clients keep replacing.
 const LOOKUPS_MAX: usize = 16;
-/// Questions for attributes of one page of a directory that are asked at the same time.
+/// The most concurrent attribute requests for one page of a directory.
 const GETATTRS_MAX: usize = 32;
 
 /// A connection to the metadata servers of a cluster. Clones share it.
@@ -78,35 +78,36 @@ pub(crate) trait Opener: Send + Sync {
     fn is_open(&self, inode: InodeId) -> bool;
 }
 
-/// What [`Meta::unlink`] did.
+/// The result of [`Meta::unlink`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unlinked {
     /// The inode that lost a name.
     pub inode: InodeId,
-    /// It has no name left and is kept until [`Meta::release_orphans`].
+    /// The inode has no name left and is kept until [`Meta::release_orphans`].
     pub held: bool,
 }
 
-/// What [`Meta::rename`] did.
+/// The result of [`Meta::rename`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Renamed {
     /// The moved inode.
     pub inode: InodeId,
-    /// The inode that lost the new name, if one did; when exchanging: the other one.
+    /// The inode that had the new name before, if any.
     pub replaced: Option<InodeId>,
     /// The replaced inode has no name left and is kept until [`Meta::release_orphans`].
     pub held: bool,
 }
 
-/// The verbs. Each fails with the errno that the system call should report; EIO when no server answered in time.
+/// Each call fails with the errno that the system call should report, or with EIO if no server
+/// answered in time.
 impl Meta {
-    /// Connects to the cluster that the server at `address` (`host:port`, or several with commas between, one of which must
-    /// answer) belongs to. Needs a tokio runtime.
+    /// Connects to a cluster. `address` is a comma-separated list of `host:port`, of which one must
+    /// answer. Needs a tokio runtime.
     pub fn connect(address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
         Meta::connect_by(Pool::new(), address, policy)
     }
 
-    /// The same, with connections of this pool.
+    /// Like [`Meta::connect`], using the connections of `pool`.
     pub fn connect_by(pool: Pool, address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
         Box::pin(async move {
             let router = Router::new(address.split(','), pool);
@@ -142,7 +143,7 @@ impl Meta {
         self.found(|| self.look_up(parent, name)).await
     }
 
-    /// Attributes of what a question leads to, which may have to be asked for by itself.
+    /// Runs a request that finds an inode, and fetches the attributes if another shard has them.
     async fn found<F>(&self, ask: impl Fn() -> F) -> Result<Attr, FsError>
     where
         F: Future<Output = Result<InodeRef, FsError>>,
@@ -153,7 +154,7 @@ impl Meta {
                 InodeRef::Here(attr) => return Ok(attr),
             };
             match self.getattr(inode).await {
-                // It was removed, or replaced by another, between the two questions.
+                // The inode was removed or replaced between the two requests.
                 Err(error) if error.errno == Errno::ENOENT => {}
                 answer => return answer,
             }
@@ -161,7 +162,7 @@ impl Meta {
         Err(FsError::unavailable("a name was replaced again and again while it was looked up"))
     }
 
-    /// Attributes. ENOENT.
+    /// The attributes of an inode. ENOENT.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
         match self.query(inode, GetAttr).await? {
             Partial { own, fragments: Some(map) } => self.sum(inode, map, own).await,
@@ -174,7 +175,8 @@ impl Meta {
         self.query(inode, ReadContent { offset }).await
     }
 
-    /// A page of a directory, in name order, after a name.
+    /// Up to `limit` entries of a directory in name order, starting after the name `after`. With
+    /// `plus`, the entries include attributes.
     pub async fn readdir(
         &self,
         inode: InodeId,
@@ -187,14 +189,14 @@ impl Meta {
             let page = self.page(inode, after, plus, limit).await?;
             after = page.entries.last().map(|entry| entry.name.clone());
             let page = if plus { self.complete(page).await? } else { page };
-            // An empty page means the end: where all names of one are gone by now, the next one is the answer.
+            // Callers take an empty page for the end, so skip a page whose inodes are all gone.
             if !page.entries.is_empty() || page.end || after.is_none() {
                 return Ok(page);
             }
         }
     }
 
-    /// Asks other shards for the attributes of their inodes; what is gone by then is left out.
+    /// Fetches the attributes of inodes in other shards. Leaves out inodes that are gone.
     async fn complete(&self, page: DirectoryPage) -> Result<DirectoryPage, FsError> {
         let DirectoryPage { entries, end } = page;
         let complete = stream::iter(entries).map(|mut entry| async move {
@@ -210,7 +212,8 @@ impl Meta {
         Ok(DirectoryPage { entries: entries.into_iter().flatten().collect(), end })
     }
 
-    /// Has a range of one file become one of another: the attributes of the second. See [`Command::CloneRange`] for its errors.
+    /// Shares a byte range of one file with another, and returns the target's attributes. See
+    /// [`Command::CloneRange`] for the errors.
     pub(crate) async fn clone_range(&self, range: CloneRange) -> Result<Attr, FsError> {
         let command = match self.origin(range.from) {
             Some((generation, from)) => Command::ClonePast { generation, range: CloneRange { from, ..range } },
@@ -237,17 +240,17 @@ impl Meta {
         self.query(inode, ListXattr).await
     }
 
-    /// The parent of a directory; the root's is the root.
+    /// The parent of a directory. The root is its own parent.
     pub async fn parent(&self, inode: InodeId) -> Result<Attr, FsError> {
         self.found(|| self.query(inode, ReadParent)).await
     }
 
-    /// Makes a name and an inode. EEXIST, ENOENT, ENOTDIR.
+    /// Creates a name and an inode. EEXIST, ENOENT, ENOTDIR.
     pub async fn create(&self, create: Create) -> Result<Attr, FsError> {
         inode(self.change_names(Command::Create(create)).await?)
     }
 
-    /// Makes a directory; tells whether it is delegated to this client.
+    /// Creates a directory. Also returns whether it is delegated to this client.
     pub(crate) async fn create_delegated(&self, create: Create) -> Result<(Attr, bool), FsError> {
         match self.change_names(Command::CreateDelegated(create)).await? {
             Reply::Delegated(attr) => Ok((attr, true)),
@@ -255,12 +258,12 @@ impl Meta {
         }
     }
 
-    /// Inode ids to be given below a delegated directory. ESTALE: it is not, or not any more.
+    /// Reserves inode ids for a delegated directory. ESTALE if the directory is not delegated.
     pub(crate) async fn reserve_inodes(&self, directory: InodeId, count: u32) -> Result<Reply, FsError> {
         self.change(directory.slot(), Command::ReserveInodes { directory, count }).await
     }
 
-    /// Tells what was done below a delegated directory; a reply per change.
+    /// Sends the changes made below a delegated directory. Returns one reply per change.
     pub(crate) async fn deliver(&self, delivery: Delivery) -> Result<Vec<Reply>, FsError> {
         match self.change(delivery.directory.slot(), Command::Deliver(Box::new(delivery))).await? {
             Reply::Delivered(replies) => Ok(replies),
@@ -268,7 +271,8 @@ impl Meta {
         }
     }
 
-    /// Removes a name. `unheld`: the inode is this one and not open here, so it need not be kept. ENOENT, EISDIR.
+    /// Removes a name. `unheld` is an inode that this client does not have open: if the name refers
+    /// to it, the server does not keep it as an orphan for this client. ENOENT, EISDIR.
     pub async fn unlink(&self, parent: InodeId, name: &FileName, unheld: Option<InodeId>) -> Result<Unlinked, FsError> {
         match self.change_names(Command::Unlink { parent, name: name.clone(), unheld }).await? {
             Reply::Unlinked { inode, held } => Ok(Unlinked { inode, held }),
@@ -289,7 +293,7 @@ impl Meta {
         }
     }
 
-    /// Makes a further name of an inode. EEXIST, EMLINK, EPERM for a directory.
+    /// Creates a hard link. EEXIST, EMLINK, EPERM for a directory.
     pub async fn link(&self, target: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         let command = Command::Link { inode: target, parent, name: name.clone() };
         inode(self.change_names(command).await?)
@@ -298,15 +302,17 @@ impl Meta {
     /// Changes attributes, and the size (bytes) if given.
     pub async fn setattr(&self, target: InodeId, change: AttrChange, size: Option<u64>) -> Result<Attr, FsError> {
         match self.change(target.slot(), Command::SetAttr { inode: target, change, size }).await? {
-            // A fragmented directory's are in several places.
+            // The attributes of a fragmented directory must be gathered from its fragments.
             Reply::Done => self.getattr(target).await,
             reply => inode(reply),
         }
     }
 
-    /// Makes stored bytes part of files; one result per file. All files and segments must belong to one shard.
+    /// Makes stored bytes part of files. Returns one result per file. All files and segments must
+    /// belong to one shard.
     ///
-    /// Fails with EIO when the session that wrote the segments has ended: they may have been collected by now.
+    /// Fails with EIO if the session that wrote the segments has ended, because they may have been
+    /// collected.
     pub async fn commit(&self, commit: Commit) -> Result<Vec<Result<Attr, Errno>>, FsError> {
         let Some(slot) = commit.files.first().map(|f| f.inode.slot()) else { return Ok(Vec::new()) };
         match self.change(slot, Command::Commit(commit)).await? {
@@ -331,13 +337,13 @@ impl Meta {
         done(self.change(inode.slot(), Command::RemoveXattr { inode, name: name.clone() }).await?)
     }
 
-    /// These nameless inodes, all of one shard, are not open any more.
+    /// Reports that these orphans, all of one shard, are no longer open.
     pub async fn release_orphans(&self, inodes: Vec<InodeId>) -> Result<(), FsError> {
         let Some(slot) = inodes.first().map(|i| i.slot()) else { return Ok(()) };
         done(self.change(slot, Command::ReleaseOrphans { inodes }).await?)
     }
 
-    /// A name for a new object that will be committed to `inode`, or to others of its slot.
+    /// Allocates the id of a segment that will be committed to files in the slot of `inode`.
     pub async fn segment_id(&self, inode: InodeId) -> Result<SegmentId, FsError> {
         let deadline = Instant::now() + self.0.policy.deadline;
         Ok(self.0.session(inode.slot(), deadline).await?.segment_id(inode.slot()))
@@ -353,20 +359,21 @@ impl Meta {
         let _ = self.0.opener.set(opener);
     }
 
-    /// Follows what a shard wants back from now on.
+    /// Starts the recall loop for a shard, unless it is running.
     pub(crate) fn listen(&self, shard: ShardId) {
         if let Some(session) = self.0.sessions.live() {
             self.0.listen(&session, shard);
         }
     }
 
-    /// Asks for leases from now on, for whoever keeps what it is told.
+    /// Asks the shards for client leases from now on.
     pub(crate) async fn keep(&self, keeper: Arc<dyn Keeper>) -> Result<(), FsError> {
         self.0.leases.attach(keeper);
         self.0.session(ROOT_SLOT, Instant::now() + self.0.policy.deadline).await.map(|_| ())
     }
 
-    /// Lets an inode's shard know this client, which it asks from then on before it removes a file that others have deleted.
+    /// Registers the session with an inode's shard. The shard then asks this client before it frees
+    /// a file that another client has unlinked.
     pub(crate) async fn join(&self, inode: InodeId) -> Result<(), FsError> {
         self.0.session(inode.slot(), Instant::now() + self.0.policy.deadline).await.map(|_| ())
     }
@@ -376,23 +383,24 @@ impl Meta {
         &self.0.leases
     }
 
-    /// Whether what was told of a directory's name since then may be kept, and under which lease.
+    /// The directory or fragment whose lease allows caching a lookup sent after `since`.
     pub(crate) fn covers_name(&self, parent: InodeId, name: &FileName, since: Moment) -> Option<InodeId> {
         let home = self.0.maps.home(parent, name);
         self.covers(home, since).then_some(home)
     }
 
-    /// The same of a directory itself, or of its files.
+    /// Whether a lease allows caching attributes of a directory, or of its files, that were
+    /// requested after `since`.
     pub(crate) fn covers(&self, directory: InodeId, since: Moment) -> bool {
         self.0.leases.covers(directory, self.shard(directory), since)
     }
 
-    /// Whether a directory is known to have its names in several places.
+    /// Whether a directory is known to be fragmented.
     pub(crate) fn is_fragmented(&self, directory: InodeId) -> bool {
         self.0.maps.has(directory)
     }
 
-    /// The shard that holds an inode, as far as it is known.
+    /// The shard that holds an inode, according to the cached shard map.
     pub fn shard(&self, inode: InodeId) -> ShardId {
         self.0.router.shard(inode.slot())
     }
@@ -436,7 +444,8 @@ impl Meta {
         RequestMessage { user: self.1.clone(), ..self.0.message(request) }
     }
 
-    /// Carries a change out once: the same op id for every try, a new session only if nothing can have happened.
+    /// Applies a change at most once. Every attempt has the same op id. The change is sent again in
+    /// a new session only if it is repeatable or cannot have been applied.
     async fn change(&self, slot: SlotId, command: Command) -> Result<Reply, FsError> {
         if past::is_refused(&command) {
             return Err(FsError::user(Errno::EROFS));
@@ -497,7 +506,7 @@ impl Inner {
         )
     }
 
-    /// The live session, which the slot's shard knows; opens one if there is none.
+    /// Returns the live session, after opening it and joining the slot's shard if necessary.
     async fn session(self: &Arc<Inner>, slot: SlotId, deadline: Instant) -> Result<Arc<Session>, FsError> {
         let shard = self.router.shard(slot);
         if let Some(session) = self.sessions.live().filter(|session| session.has_joined(shard)) {
@@ -521,7 +530,8 @@ impl Inner {
         self.listen(session, shard);
     }
 
-    /// A shard leases nothing to a session that it does not know.
+    /// Joins the slot's shard in the background: a shard grants leases only to sessions that it
+    /// knows.
     fn join_soon(self: &Arc<Inner>, slot: SlotId) {
         let shard = self.router.shard(slot);
         let known = !self.leases.are_wanted() || self.sessions.live().is_some_and(|session| session.has_joined(shard));
@@ -546,8 +556,8 @@ impl Inner {
         Ok(session)
     }
 
-    /// Lets a shard know that the session lives. A shard may know it that it has not joined: one that was split off, or one in
-    /// which a change of several shards keeps something for it.
+    /// Renews the session at one shard. A shard may know a session that has not joined it: after a
+    /// split, or if a cross-shard change left an orphan there.
     async fn keep_alive(self: &Arc<Inner>, session: &Arc<Session>, shard: ShardId, slot: SlotId) {
         let mut message = self.message(KeepAlive { shard, session: session.id });
         let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
@@ -564,14 +574,14 @@ impl Inner {
 }
 
 impl Inner {
-    /// Lets all shards know that the session lives.
+    /// Renews the session at all shards.
     async fn greet(self: &Arc<Inner>, session: &Arc<Session>) {
         let shards = self.router.shards();
         join_all(shards.into_iter().map(|(shard, slot)| self.keep_alive(session, shard, slot))).await;
     }
 }
 
-/// Runs as long as the session and the connection that it belongs to.
+/// Renews the session periodically, until it ends or the connection is dropped.
 async fn keep_alive(inner: Weak<Inner>, session: Arc<Session>) {
     loop {
         tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;

@@ -1,8 +1,10 @@
-//! Names and attributes as this client sees them: from what it has made itself in directories that are delegated to it, else from the
-//! metadata servers.
+//! Names and attributes as this client sees them: from its delegations where possible, otherwise
+//! from the metadata servers.
 //!
-//! The verbs are those of `meta.rs`, and mean the same. Not here: unsaved bytes (`file/`). Invariant: a server is asked about something
-//! that was made here, or to change it, only after it has been told of it.
+//! The verbs mean the same as those of [`Meta`]. Not here: uncommitted bytes (`file/`).
+//!
+//! Invariant: a request about a locally created inode is sent only after its delegation's pending
+//! changes are delivered.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -42,12 +44,12 @@ impl Namespace {
         self.delegations.attach(files);
     }
 
-    /// Under which lease what a name was told to mean since then may be kept, if it may.
+    /// The directory whose delegation or lease allows caching a lookup sent after `since`.
     pub(crate) fn covers_name(&self, parent: InodeId, name: &FileName, since: Moment) -> Option<InodeId> {
         self.delegated(parent).or_else(|| self.meta.covers_name(parent, name, since))
     }
 
-    /// The same of attributes: a directory's own, or those of a file in it.
+    /// Like [`Namespace::covers_name`], for the attributes of a directory or of a file in it.
     pub(crate) fn covers(&self, directory: InodeId, since: Moment) -> Option<InodeId> {
         self.delegated(directory).or_else(|| self.meta.covers(directory, since).then_some(directory))
     }
@@ -56,12 +58,13 @@ impl Namespace {
         self.delegations.of(directory).filter(|home| home.is_open()).map(|home| home.root)
     }
 
-    /// Everything that was done here is with the servers when this returns.
+    /// Delivers all pending changes, and reports any that were lost.
     pub(crate) async fn flush(&self) -> Result<(), FsError> {
         self.delegations.flush_all().await
     }
 
-    /// The same for what was done in the same delegated directory as this inode was made in.
+    /// Delivers the pending changes of an inode's delegation, and reports a lost change of the
+    /// inode.
     pub(crate) async fn sync(&self, inode: InodeId) -> Result<(), FsError> {
         if let Some(home) = self.delegations.of(inode) {
             home.tell(&self.meta).await;
@@ -69,7 +72,7 @@ impl Namespace {
         self.delegations.lost.tell(inode)
     }
 
-    /// The servers are to be asked about these: they are told first what was done here. Failures are for those who sync.
+    /// Delivers the pending changes of these inodes' delegations. A later sync reports failures.
     async fn told(&self, inodes: &[InodeId]) {
         for home in inodes.iter().filter_map(|inode| self.delegations.of(*inode)) {
             home.tell(&self.meta).await;
@@ -89,18 +92,18 @@ impl Namespace {
         self.meta.lookup(parent, name).await.map(|attr| self.known(attr))
     }
 
-    /// Attributes that a server has told, or those of here where more is known.
+    /// Replaces attributes from a server by those of a delegation, which are newer.
     pub(crate) fn known(&self, attr: Attr) -> Attr {
         self.delegations.of(attr.inode).and_then(|home| home.attr(attr.inode)).unwrap_or(attr)
     }
 
-    /// Attributes. ENOENT.
+    /// The attributes of an inode. ENOENT.
     pub(crate) async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
         let Some(home) = self.delegations.of(inode) else { return self.meta.getattr(inode).await };
         if let Some(attr) = home.attr(inode) {
             return Ok(attr);
         }
-        // What is made from now on may not be in the answer.
+        // Changes made after this point may be missing from the answer.
         let made = home.made();
         home.tell(&self.meta).await;
         let attr = self.meta.getattr(inode).await?;
@@ -108,7 +111,7 @@ impl Namespace {
         Ok(attr)
     }
 
-    /// A page of a directory, in name order, after a name.
+    /// A page of a directory, in name order.
     pub(crate) async fn readdir(
         &self,
         inode: InodeId,
@@ -130,7 +133,7 @@ impl Namespace {
         Ok(page)
     }
 
-    /// Asks for the attributes that are not known here; what is gone by then is left out.
+    /// Fetches the attributes that are not cached. Leaves out inodes that are gone.
     async fn complete(&self, mut page: DirectoryPage) -> Result<DirectoryPage, FsError> {
         for entry in page.entries.iter_mut().filter(|entry| entry.attr.is_none()) {
             match self.getattr(entry.inode).await {
@@ -142,7 +145,7 @@ impl Namespace {
         Ok(page)
     }
 
-    /// Makes a name and an inode. EEXIST, ENOENT, ENOTDIR.
+    /// Creates a name and an inode. EEXIST, ENOENT, ENOTDIR.
     pub(crate) async fn create(&self, create: Create) -> Result<Attr, FsError> {
         if let Some(home) = self.delegations.of(create.parent) {
             if let Some(attr) = self.create_here(&home, &create).await? {
@@ -181,7 +184,7 @@ impl Namespace {
         }
     }
 
-    /// Removes a name. `unheld`: the inode is this one and not open here, so it need not be kept. ENOENT, EISDIR.
+    /// Removes a name. See [`Meta::unlink`].
     pub(crate) async fn unlink(
         &self,
         parent: InodeId,
@@ -200,7 +203,7 @@ impl Namespace {
 
     /// Removes an empty directory. ENOTEMPTY, ENOTDIR.
     pub(crate) async fn rmdir(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
-        // It may itself be one that is delegated, and have names that its shard does not know yet.
+        // The directory itself may be delegated and have undelivered names.
         self.delegations.tell_all().await;
         let found = self.delegations.of(parent).and_then(|home| home.lookup(parent, name));
         let removed = self.meta.rmdir(parent, name).await;
@@ -214,14 +217,15 @@ impl Namespace {
         removed
     }
 
-    /// What a call that has failed has left of these directories is known only if it was refused.
+    /// Unless the server refused it, a failed call may have taken effect: evicts these directories.
     fn unless_refused<T>(&self, result: &Result<T, FsError>, directories: &[InodeId]) {
         if result.as_ref().is_err_and(|error| error.kind != ErrorKind::User) {
             directories.iter().for_each(|directory| self.forget(*directory));
         }
     }
 
-    /// An inode may change in ways that are not seen here.
+    /// Evicts an inode from its delegation, because it may change without the delegation's
+    /// knowledge.
     fn forget(&self, inode: InodeId) {
         if let Some(home) = self.delegations.of(inode) {
             self.delegations.leave(home.learn(|tree| tree.forget(inode)));
@@ -232,7 +236,7 @@ impl Namespace {
     pub(crate) async fn rename(&self, rename: Rename) -> Result<Renamed, FsError> {
         let (from, to) = ((rename.parent, rename.name.clone()), (rename.new_parent, rename.new_name.clone()));
         let exchange = rename.mode == RenameMode::Exchange;
-        // What is replaced may be a directory that is delegated, as in rmdir.
+        // The replaced entry may be a delegated directory with undelivered names.
         self.delegations.tell_all().await;
         let source = self.leave_named(from.0, &from.1);
         self.leave_named(to.0, &to.1);
@@ -248,8 +252,8 @@ impl Namespace {
         renamed
     }
 
-    /// What a name means that is known here. It may be looked at from elsewhere from now on, without a look at the directory that is
-    /// delegated.
+    /// Evicts and returns the inode of a cached name. After a rename, other clients may reach that
+    /// inode without recalling the delegation.
     fn leave_named(&self, parent: InodeId, name: &FileName) -> Option<(InodeId, FileKind)> {
         match self.delegations.of(parent)?.lookup(parent, name)? {
             Found::Absent => None,
@@ -260,14 +264,14 @@ impl Namespace {
         }
     }
 
-    /// A server has made a name mean this inode, or nothing.
+    /// Records that a server has set a name to an inode, or removed it.
     fn point(&self, parent: InodeId, name: &FileName, to: Option<(InodeId, FileKind)>) {
         if let Some(home) = self.delegations.of(parent) {
             home.learn(|tree| tree.point(parent, name, to));
         }
     }
 
-    /// Makes a further name of an inode. EEXIST, EMLINK, EPERM for a directory.
+    /// Creates a hard link. EEXIST, EMLINK, EPERM for a directory.
     pub(crate) async fn link(&self, target: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         self.told(&[target, parent]).await;
         self.forget(target);
@@ -300,7 +304,7 @@ impl Namespace {
         self.change_there(target, self.meta.setattr(target, change, size)).await
     }
 
-    /// Has the servers change an inode of a directory that is delegated here.
+    /// Sends a change of an inode to its shard, and keeps the inode's delegation up to date.
     async fn change_there(
         &self,
         target: InodeId,
@@ -315,7 +319,7 @@ impl Namespace {
         Ok(attr)
     }
 
-    /// Has a range of one file become one of another: the attributes of the second.
+    /// Shares a byte range of one file with another, and returns the target's attributes.
     pub(crate) async fn clone_range(&self, range: CloneRange) -> Result<Attr, FsError> {
         self.told(&[range.from]).await;
         self.change_there(range.to, self.meta.clone_range(range)).await
@@ -327,7 +331,7 @@ impl Namespace {
         self.meta.readlink(inode).await
     }
 
-    /// The parent of a directory; the root's is the root.
+    /// The parent of a directory. The root is its own parent.
     pub(crate) async fn parent(&self, inode: InodeId) -> Result<Attr, FsError> {
         self.told(&[inode]).await;
         self.meta.parent(inode).await.map(|attr| self.known(attr))
@@ -335,7 +339,7 @@ impl Namespace {
 
     /// An extended attribute. ENODATA.
     pub(crate) async fn getxattr(&self, inode: InodeId, name: &XattrName) -> Result<Vec<u8>, FsError> {
-        // One that gets some is not known here any more.
+        // A cached inode has no extended attributes: setting one evicts it.
         if self.own(inode).is_some() {
             return Err(FsError::user(Errno::ENODATA));
         }
@@ -371,7 +375,8 @@ impl Namespace {
         self.meta.removexattr(inode, name).await
     }
 
-    /// Has a commit of files that were made in one delegated directory delivered with everything else of it.
+    /// Delivers a commit through the delegation that all its files belong to. Returns the commit as
+    /// the error if there is no such delegation.
     async fn commit_here(&self, commit: Commit) -> Result<Committed, Commit> {
         let homes: Vec<_> = commit.files.iter().map(|file| self.delegations.of(file.inode)).collect();
         let is = |home: &Arc<Delegation>, other: &Option<Arc<Delegation>>| {
@@ -399,7 +404,7 @@ impl Namespace {
 }
 
 impl Namespace {
-    /// The same by the shard, and what it tells is known here.
+    /// Sends a commit directly to the shard, and caches the results in the files' delegations.
     async fn commit_there(&self, commit: Commit) -> Committed {
         let homes: Vec<_> = commit.files.iter().map(|file| self.delegations.of(file.inode)).collect();
         let made: Vec<_> = homes.into_iter().map(|home| home.map(|home| (home.made(), home))).collect();

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::meta::seeds;
 
-/// How long the first report may take: an overloaded node is better than none.
+/// How long the first report may take. A slow report from an overloaded node is better than none.
 const FIRST_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long further reports may take: a node's own wait, and time to connect.
 const FURTHER_WAIT_MAX: Duration = Duration::from_millis(REPORT_WAIT_MS * 3 / 2);
@@ -27,7 +27,7 @@ const FURTHER_WAIT_MAX: Duration = Duration::from_millis(REPORT_WAIT_MS * 3 / 2)
 /// None of the named nodes gave a report.
 #[derive(Debug, thiserror::Error)]
 pub enum ReportError {
-    /// None can be reached or lets this client in, or they are of different clusters.
+    /// No node can be reached or accepts this client, or the nodes belong to different clusters.
     #[error("{0}")]
     Unreachable(String),
     /// A node is alive, and is starting or has a failed disk.
@@ -35,8 +35,8 @@ pub enum ReportError {
     NotServing(String),
 }
 
-/// The best report on the cluster of `addresses` (`host:port`, with commas between). Takes less
-/// than a second if one of them is alive.
+/// The best report on the cluster of `addresses` (comma-separated `host:port`). Takes less than a
+/// second if one of them is alive.
 pub async fn ask(pool: &Pool, addresses: &str) -> Result<ClusterReport, ReportError> {
     let begun = Instant::now();
     let named: BTreeSet<String> = addresses.split(',').map(|address| address.trim().to_owned()).collect();

@@ -1,8 +1,9 @@
-//! One request until it is answered: the only place that decides what an error means for the caller.
+//! Sends one request until it is answered. Only this file decides which errors are retried.
 //!
-//! Not here: what is asked (`meta.rs`), op ids (`session.rs`), where to send it (`router.rs`).
-//! Invariants: a request is resent unchanged but for what its sender knows (epoch, generation), so a change keeps its op id;
-//! no call outlives its deadline; a failure says whether an earlier try may have taken effect.
+//! Not here: op ids (`session.rs`), choosing the server (`router.rs`).
+//!
+//! Invariants: a change keeps its op id in every attempt. No call outlives its deadline. A stale
+//! session is reported together with whether an earlier attempt may have been applied.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::RandomState;
@@ -23,17 +24,17 @@ use crate::router::Router;
 pub struct RetryPolicy {
     /// A call gives up after this long, with EIO.
     pub deadline: Duration,
-    /// A try gives up after this long and is repeated.
+    /// An attempt times out after this long and is repeated.
     pub attempt: Duration,
-    /// Wait after the first failed try; doubles with each further one.
+    /// The wait after the first failed attempt. It doubles with each further failure.
     pub backoff_first: Duration,
-    /// Longest wait between two tries.
+    /// The longest wait between two attempts.
     pub backoff_max: Duration,
 }
 
 impl Default for RetryPolicy {
-    /// 30 s covers an election or a restart of a server; what lasts longer is an outage that the application should see. A
-    /// server that has stopped without a word is given up after 3 s, and none waits longer than an election takes.
+    /// 30 s covers an election or a server restart; a longer outage should reach the application. A
+    /// silent server is abandoned after 3 s. No backoff is longer than an election.
     fn default() -> RetryPolicy {
         RetryPolicy {
             deadline: Duration::from_secs(30),
@@ -44,15 +45,15 @@ impl Default for RetryPolicy {
     }
 }
 
-/// Redirects followed at once; more of them in a row are two servers that disagree, and are waited out.
+/// Redirects that are followed without a wait. More of them mean that the servers disagree.
 const REDIRECTS_AT_ONCE: u32 = 3;
 
 /// Why a call has no answer.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The session is gone. `perhaps_done`: an earlier try may have taken effect before that.
+    /// The session has ended. `may_be_applied`: an earlier attempt may have taken effect.
     Stale { perhaps_done: bool, error: FsError },
-    /// Final.
+    /// Any other error. The caller must not retry.
     Error(FsError),
 }
 
@@ -64,7 +65,7 @@ impl From<Failure> for FsError {
     }
 }
 
-/// What to do after a try.
+/// The next step after an attempt.
 enum Next {
     Return(Result<Response, Failure>),
     Again,
@@ -121,12 +122,12 @@ pub(crate) fn call<'a>(
     }))
 }
 
-/// What has happened to a call so far.
+/// The history of one call's attempts.
 struct Tries {
     perhaps_done: bool,
     failed: u32,
     redirects: u32,
-    /// Servers that are of other clusters.
+    /// Addresses of servers that turned out to belong to another cluster.
     strangers: BTreeSet<String>,
 }
 
@@ -160,7 +161,7 @@ impl Tries {
                 if self.redirects <= REDIRECTS_AT_ONCE && router.address(slot) != address {
                     return Next::Again;
                 }
-                // It knows no better; somebody else may.
+                // This server does not know the leader. Another one may.
                 router.unavailable(slot, address);
                 Next::After(self.backoff(policy), error.detail)
             }
@@ -183,7 +184,8 @@ impl Tries {
         self.perhaps_done |= !matches!(error, RpcError::Connect { .. } | RpcError::Untrusted { .. });
         let untrusted = matches!(error, RpcError::Untrusted { .. });
         let error = FsError::from(error);
-        // Certificates do not mend themselves; a client that has once been let in waits all the same for a node that lets it.
+        // Retrying does not fix a bad certificate. But a client that was accepted before keeps
+        // looking for a node that accepts it.
         if untrusted && router.is_all(self.failed as usize + 1) {
             return Next::Return(Err(Failure::Error(error)));
         }
@@ -194,13 +196,13 @@ impl Tries {
         Next::After(self.backoff(policy), error.detail)
     }
 
-    /// Whether other servers are known than those that turned out to be of another cluster, as this one is.
+    /// Records a server of another cluster. Returns whether any other server is left to try.
     fn is_not_alone(&mut self, router: &Router, address: &str) -> bool {
         self.strangers.insert(address.to_owned());
         self.strangers.len() < router.known()
     }
 
-    /// Exponential with jitter (half to all of it), so that many clients do not come back in step.
+    /// Exponential backoff, scaled to a random 50 to 100 %, so that clients do not retry together.
     fn backoff(&mut self, policy: &RetryPolicy) -> Duration {
         let full = policy.backoff_first.saturating_mul(1 << self.failed.min(16)).min(policy.backoff_max);
         self.failed += 1;

@@ -1,6 +1,7 @@
-//! Where a slot's requests go: slot -> shard -> address of its leader, as far as this client knows.
+//! Routes a request: slot -> shard -> address of the presumed leader.
 //!
-//! Not here: retrying. Invariants: the map's epoch never goes back; a wrong guess costs a redirect, never a wrong answer.
+//! Not here: retrying. Invariants: the map's epoch never decreases. A wrong guess costs a redirect,
+//! and never causes a wrong answer.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -15,26 +16,26 @@ use pando_types::{NodeId, ShardId, SlotId};
 /// The routing state of a client.
 pub(crate) struct Router {
     pool: Pool,
-    /// Where the client was told to go; used until there is a map, and in turn with replicas that do not answer.
+    /// The configured addresses. They are used until there is a map, and if no replica answers.
     seeds: Vec<String>,
-    /// Which of them is asked now.
+    /// The index of the current seed, modulo their number.
     seed: AtomicUsize,
     table: RwLock<Table>,
     generation: AtomicU64,
-    /// The servers whose last try failed, so that each outage of a server is logged once.
+    /// The servers whose last attempt failed, so that each outage of a server is logged once.
     silent: DashSet<String>,
 }
 
 #[derive(Default)]
 struct Table {
     map: Option<ShardMap>,
-    /// Whom to ask for a shard, where that is not the leader of the map.
+    /// The server to try for each shard whose leader in the map failed or is unknown.
     choice: HashMap<ShardId, Choice>,
-    /// Leaders of the map that could not answer: whoever still names them is behind.
+    /// Leaders that failed to answer. A map of the same epoch that still names them is outdated.
     failed: HashMap<ShardId, NodeId>,
 }
 
-/// Places to ask are the replicas in the map's order, then the seed.
+/// A server to try. The replicas are tried in the map's order, then a seed.
 #[derive(Clone, Copy)]
 enum Choice {
     Replica(NodeId),
@@ -42,7 +43,7 @@ enum Choice {
 }
 
 impl Router {
-    /// A router that knows these servers, at least one.
+    /// `seeds` must not be empty.
     pub(crate) fn new<'a>(seeds: impl IntoIterator<Item = &'a str>, pool: Pool) -> Router {
         Router {
             pool,
@@ -54,24 +55,22 @@ impl Router {
         }
     }
 
-    /// The connections.
     pub(crate) fn pool(&self) -> &Pool {
         &self.pool
     }
 
-    /// Where the client was told to go.
     pub(crate) fn seeds(&self) -> &[String] {
         &self.seeds
     }
 
-    /// How many servers are known.
+    /// The number of distinct addresses among the seeds and in the map.
     pub(crate) fn known(&self) -> usize {
         let mut all: BTreeSet<String> = self.seeds.iter().cloned().collect();
         self.read(|table| all.extend(table.map.iter().flat_map(|map| &map.nodes).map(|node| node.address.clone())));
         all.len()
     }
 
-    /// Whether so many failures in a row mean that none of the servers that are known could be asked, and none ever was.
+    /// Whether no server has ever sent a map, and `failed` attempts have covered all seeds.
     pub(crate) fn is_all(&self, failed: usize) -> bool {
         self.read(|t| t.map.is_none()) && failed >= self.seeds.len()
     }
@@ -81,7 +80,7 @@ impl Router {
         self.read(|t| t.map.as_ref().map_or(MapEpoch(0), |m| m.epoch))
     }
 
-    /// Whose map is in use; unknown before there is one.
+    /// The cluster of the map in use; unknown before there is a map.
     pub(crate) fn cluster(&self) -> ClusterTag {
         self.read(|t| t.map.as_ref().map_or(ClusterTag::UNKNOWN, |m| m.cluster))
     }
@@ -91,7 +90,7 @@ impl Router {
         Generation(self.generation.load(Ordering::Relaxed))
     }
 
-    /// A message carried this generation.
+    /// Records the generation that an answer carried.
     pub(crate) fn saw(&self, generation: Generation) {
         self.generation.fetch_max(generation.0, Ordering::Relaxed);
     }
@@ -113,7 +112,7 @@ impl Router {
         shards
     }
 
-    /// Every node's address, with commas between.
+    /// The comma-separated addresses of all nodes.
     pub(crate) fn addresses(&self) -> String {
         let all = |map: &ShardMap| map.nodes.iter().map(|node| node.address.clone()).collect::<Vec<_>>().join(",");
         self.read(|table| table.map.as_ref().map(all)).unwrap_or_else(|| self.seeds.join(","))
@@ -134,7 +133,8 @@ impl Router {
         .unwrap_or_else(|| self.seeds[self.seed.load(Ordering::Relaxed) % self.seeds.len()].clone())
     }
 
-    /// Takes a map that a server sent; false if it is invalid, older than the one in use, or of another cluster.
+    /// Uses a map that a server sent. Returns false if the map is invalid, is older than the one in
+    /// use, or belongs to another cluster.
     pub(crate) fn adopt(&self, mut map: ShardMap) -> bool {
         if let Err(problem) = map.validate() {
             tracing::warn!(problem, "ignoring a shard map from a server");
@@ -144,7 +144,7 @@ impl Router {
         if table.map.as_ref().is_some_and(|m| m.epoch > map.epoch || m.cluster != map.cluster) {
             return false;
         }
-        // A server knows who leads the shards that it has a replica of; the others are led as before.
+        // A server knows only the leaders of its own replicas. Keep the other known leaders.
         for shard in map.shards.iter_mut().filter(|shard| shard.leader.is_none()) {
             let known = table.map.as_ref().and_then(|known| leader_of(known, shard.id));
             shard.leader = known.filter(|leader| shard.replicas.contains(leader));
@@ -158,14 +158,14 @@ impl Router {
         true
     }
 
-    /// A server answered: its outage, if there was one, is over.
+    /// Records that a server answered, and logs the end of its outage.
     pub(crate) fn reached(&self, address: &str) {
         if self.silent.contains(address) && self.silent.remove(address).is_some() {
             tracing::warn!(address, "the metadata server answers again");
         }
     }
 
-    /// A server could not be reached: ask the next one.
+    /// Logs that a server cannot be reached, and moves on to the next one.
     pub(crate) fn lost(&self, slot: SlotId, address: &str, reason: &str) {
         if self.silent.insert(address.to_owned()) {
             tracing::warn!(address, reason, "the metadata server does not answer; retrying, with the others too");
@@ -173,7 +173,8 @@ impl Router {
         self.unavailable(slot, address);
     }
 
-    /// A server could not answer for a slot: ask the next replica of its shard, then the seed, then the first again.
+    /// Moves on after `address` failed for a slot: to the shard's next replica, then to a seed,
+    /// then to the first replica again.
     pub(crate) fn unavailable(&self, slot: SlotId, address: &str) {
         if self.address(slot) != address {
             return; // another request has moved on already
@@ -270,7 +271,7 @@ mod tests {
         assert!(!router.is_all(9), "it was let in once");
     }
 
-    /// A server that is behind names the dead leader for ever; that must not keep the client from the others.
+    /// An outdated server keeps naming the dead leader. The client must still try the others.
     #[test]
     fn a_leader_that_failed_is_not_asked_again_because_somebody_still_names_it() {
         let router = Router::new(["seed:1"], Pool::new());

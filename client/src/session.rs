@@ -1,9 +1,11 @@
-//! The client's registration: op ids for changes, and which replies have arrived. One session for all shards: it is opened with
-//! shard 0 and joins each shard that the client writes to.
+//! The client's session: it gives op ids to changes and tracks which replies have arrived.
 //!
-//! Not here: sending (`retry.rs`). Invariants: no two operations of a session share a sequence; the sequences in progress
-//! span at most [`SESSION_WINDOW_OPS`], so the server's record of their replies is bounded; a session that was found
-//! stale by any shard is never used again, so that no shard knows it again after it has forgotten it.
+//! One session serves all shards. It is opened at shard 0 and joins each shard that the client
+//! uses. Not here: sending (`calls.rs`).
+//!
+//! Invariants: no two operations of a session share a sequence. The sequences in progress span at
+//! most [`SESSION_WINDOW_OPS`], which bounds the replies that a server stores. A session that any
+//! shard found stale is never used again, so no shard registers it a second time.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,15 +16,15 @@ use pando_types::limits::SESSION_WINDOW_OPS;
 use pando_types::{FsError, OpId, SegmentId, SessionId, ShardId, SlotId};
 use tokio::sync::Notify;
 
-/// A registration.
+/// The client's side of one session.
 pub(crate) struct Session {
     pub(crate) id: SessionId,
-    /// The shards that know of it.
+    /// The shards that know the session.
     joined: RwLock<BTreeSet<ShardId>>,
-    /// The shards whose recalls are followed.
+    /// The shards for which a recall loop runs.
     followed: Mutex<BTreeSet<ShardId>>,
     window: Mutex<Window>,
-    /// An operation has ended.
+    /// Notified when the window has room again.
     freed: Notify,
     ended: AtomicBool,
     segments: AtomicU64,
@@ -34,7 +36,7 @@ struct Window {
 }
 
 impl Window {
-    /// Everything below has been answered.
+    /// All sequences below this one have been answered.
     fn acked(&self) -> u64 {
         self.in_progress.first().copied().unwrap_or(self.next)
     }
@@ -47,7 +49,7 @@ pub(crate) struct Op {
 }
 
 impl Session {
-    /// One that shard 0 knows.
+    /// A session that shard 0 has just opened.
     pub(crate) fn new(id: SessionId) -> Arc<Session> {
         let window = Mutex::new(Window { next: 1, in_progress: BTreeSet::new() });
         let (ended, segments) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -82,7 +84,7 @@ impl Session {
         Some(Op { session: self.clone(), sequence })
     }
 
-    /// A name for an object with bytes of files of this slot, never given before.
+    /// Allocates a unique id for a segment of files in this slot.
     pub(crate) fn segment_id(&self, slot: SlotId) -> SegmentId {
         SegmentId::new(self.id, slot, self.segments.fetch_add(1, Ordering::Relaxed) + 1)
     }
@@ -95,12 +97,12 @@ impl Session {
         self.joined.write().unwrap_or_else(PoisonError::into_inner).insert(shard);
     }
 
-    /// Whether a shard's recalls are to be followed from now on, and were not.
+    /// Returns true once per shard while the session lives. The caller then starts the recall loop.
     pub(crate) fn follows(&self, shard: ShardId) -> bool {
         !self.has_ended() && self.followed.lock().unwrap_or_else(PoisonError::into_inner).insert(shard)
     }
 
-    /// A server does not know it any more.
+    /// Marks the session as ended, so that the next change opens a new one.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
     }
@@ -119,7 +121,7 @@ impl Op {
         OpId { session: self.session.id, sequence: self.sequence }
     }
 
-    /// Every reply of the session below this has arrived.
+    /// All replies with a sequence below this one have arrived.
     pub(crate) fn acked(&self) -> u64 {
         self.session.lock().acked()
     }
@@ -132,16 +134,16 @@ impl Drop for Op {
         window.in_progress.remove(&self.sequence);
         let room = window.acked() - before;
         drop(window);
-        // As many as there is room for: hundreds may wait, and each would look in vain.
+        // Wake only as many waiters as there is room for: hundreds may be waiting.
         (0..room).for_each(|_| self.session.freed.notify_one());
     }
 }
 
-/// The live session.
+/// Holds the session in use, if there is one.
 #[derive(Default)]
 pub(crate) struct Sessions {
     live: RwLock<Option<Arc<Session>>>,
-    /// Held while one is opened or joins a shard, so that many operations open one session.
+    /// Held while a session is opened or joins a shard, so that concurrent calls open only one.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
 
@@ -183,7 +185,7 @@ mod tests {
             ops.push(session.begin(soon).await.unwrap());
         }
         assert!(session.begin(soon).await.is_err());
-        // A later one that ends does not help: the span counts, not the number.
+        // Finishing a later operation makes no room: the limit is on the span, not the count.
         ops.pop();
         assert!(session.begin(soon).await.is_err());
         let waiting = tokio::spawn({
@@ -203,7 +205,7 @@ mod tests {
             let session = session.clone();
             tokio::spawn(async move {
                 let op = session.begin(deadline).await.unwrap();
-                // Not in the order in which they began.
+                // Finish out of order.
                 tokio::time::sleep(Duration::from_millis(n % 7)).await;
                 drop(op);
             })

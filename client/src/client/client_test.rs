@@ -1,4 +1,4 @@
-//! The barriers between names and bytes: what a metadata server is asked, and in which order.
+//! Tests which requests a client sends to a mock server, and in which order.
 
 use super::*;
 use std::collections::HashMap;
@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use crate::file::testing::{self, attr};
 
 const DIRECTORY: InodeId = InodeId(50);
-/// What becomes of any directory that is made.
+/// The inode of every directory that a test creates.
 const DELEGATED: InodeId = InodeId(60);
 const WRITE: OpenMode = OpenMode {
     read: true,
@@ -31,7 +31,7 @@ const WRITE: OpenMode = OpenMode {
     staged: false,
 };
 
-/// A server with one flat directory; it keeps files as the double of the file half does.
+/// A server with one flat directory. It stores content in the mock of the `file` tests.
 #[derive(Default)]
 struct Fake {
     files: testing::FakeServer,
@@ -40,9 +40,9 @@ struct Fake {
     log: Mutex<Vec<String>>,
     /// An unlink waits for this long.
     unlink_time: Mutex<Duration>,
-    /// Others want this directory, in every answer about it.
+    /// Every poll recalls the delegation of this directory.
     wanted: Mutex<Option<InodeId>>,
-    /// Why what is delivered of a delegated directory is not taken.
+    /// The error with which deliveries fail.
     refuses: Mutex<Option<FsError>>,
 }
 
@@ -111,7 +111,7 @@ impl Fake {
         })
     }
 
-    /// Names are there when it is answered.
+    /// Applies a delivery after a delay.
     async fn deliver(&self, delivery: Delivery) -> Result<Reply, FsError> {
         tokio::time::sleep(Duration::from_millis(100)).await;
         self.note(format!("deliver{}", if delivery.last { " the last" } else { "" }));
@@ -145,7 +145,7 @@ impl Fake {
                 Response::Reply(self.change(envelope.command).await?)
             }
             Request::File(FileRequest::PollRecalls(_)) => {
-                // Sooner than changes are told by themselves.
+                // Shorter than the delay before an automatic delivery.
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 let delegations = self.wanted.lock().unwrap().iter().copied().collect();
                 Response::Recalled(Recalled { attachment: 1, delegations, ..Recalled::default() })
@@ -231,7 +231,7 @@ async fn a_rename_or_link_comes_after_the_bytes_of_its_source() {
     assert_eq!(setup.fake.drain(), ["commit 100", "rename renamed None"], "clean files cost nothing");
 }
 
-/// A commit after it would drop it: it vouches for the content.
+/// A later commit of content would clear the capabilities.
 #[tokio::test]
 async fn capabilities_are_set_after_the_bytes_that_they_vouch_for() {
     let setup = setup().await;
@@ -302,7 +302,7 @@ async fn an_open_waits_for_an_unlink_that_gives_its_inode_up() {
     assert_eq!(setup.fake.drain(), ["unlink file Some(100)", "open 100"]);
 }
 
-/// Others ask for it again and again until it is theirs.
+/// The server repeats the recall until the delegation is returned.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_are_there_while_their_directory_is_given_back() {
     let setup = setup().await;
@@ -331,7 +331,7 @@ async fn a_name_that_is_lost_is_told_to_everybody_who_syncs_it() {
     assert_eq!(client.sync_directory(DELEGATED).await, Ok(()), "once");
 }
 
-/// The first delivery is not taken while the second one waits.
+/// The first delivery fails while the second one is queued.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_there_that_was_made_after_what_is_lost() {
     let setup = setup().await;

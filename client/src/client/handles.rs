@@ -1,6 +1,6 @@
-//! Open files as front ends see them: opened, read, written, made safe, copied.
+//! Calls on open files: open, read, write, sync and copy.
 //!
-//! Not here: names and attributes (`client.rs`), and what becomes of the bytes (`file/`).
+//! Not here: names and attributes (`client.rs`), buffering and storing bytes (`file/`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::meta::past;
 
 /// Bytes that one copy step moves.
 const COPY_STEP_BYTES: u64 = 1 << 20;
-/// Files share what is at least so long: that takes a log entry, and moving fewer bytes takes less.
+/// The shortest range that is cloned. A clone costs a log entry, so copying less is faster.
 const CLONE_BYTES_MIN: u64 = 1 << 20;
 
 impl Client {
-    /// Opens a regular file; what is committed by then is seen.
+    /// Opens a regular file. Reads see everything that was committed before the open.
     pub async fn open(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
         match past::is_past(inode) {
             true if mode.write => return Err(FsError::user(Errno::EROFS)),
@@ -40,7 +40,7 @@ impl Client {
         self.0.files.has_local_cache()
     }
 
-    /// The folder of these copies.
+    /// The folder of the local cache.
     pub fn local_cache_folder(&self) -> Option<&Path> {
         self.0.files.local_cache_folder()
     }
@@ -50,12 +50,13 @@ impl Client {
         self.0.files.has_handles(inode)
     }
 
-    /// Bytes that the object store has taken from this client.
+    /// The bytes that this client has uploaded to the object store.
     pub fn stored_bytes(&self) -> u64 {
         self.0.files.stored_bytes()
     }
 
-    /// The whole content of an open file on a local disk, if it is there and the file has no changes that are not committed.
+    /// The complete local copy of an open file, if there is one and the file has no uncommitted
+    /// changes.
     pub fn local_copy(&self, handle: HandleId) -> Option<Arc<LocalCopy>> {
         self.0.files.local_copy(handle)
     }
@@ -65,8 +66,9 @@ impl Client {
         self.0.files.read(handle, offset, length).await
     }
 
-    /// Writes all of `data`; at the end of the file if the handle appends. Done without waiting while there is buffer
-    /// memory. `kill_privileges`: clear suid and sgid as for a write by another than root.
+    /// Writes all of `data`, at the end of the file if the handle appends. Does not wait while
+    /// buffer memory is free. `kill_privileges` clears suid and sgid, as an unprivileged write
+    /// does.
     pub async fn write(
         &self,
         handle: HandleId,
@@ -77,7 +79,7 @@ impl Client {
         self.0.files.write(handle, offset, data, kill_privileges).await
     }
 
-    /// The same without waiting; `None` if it would have to wait, and then nothing has been written.
+    /// Like [`Client::write`], but writes nothing and returns `None` if it would have to wait.
     pub fn try_write(
         &self,
         handle: HandleId,
@@ -88,7 +90,7 @@ impl Client {
         self.0.files.try_write(handle, offset, data, kill_privileges)
     }
 
-    /// What close() does: commits what was written. Costs nothing for a file that is clean or only read.
+    /// Commits the written bytes, for `close`. Costs nothing for a file that is clean or only read.
     pub async fn flush(&self, handle: HandleId) -> Result<(), FsError> {
         self.0.files.flush(handle).await
     }
@@ -99,12 +101,14 @@ impl Client {
         self.0.namespace.sync(self.0.files.inode(handle)?).await
     }
 
-    /// Forgets a handle. What is left to commit is committed; failures go to the log, since nobody is left to be told.
+    /// Releases a handle and commits any remaining changes. Failures are only logged, because the
+    /// program has already closed the file.
     pub async fn release(&self, handle: HandleId) {
         self.0.files.release(handle).await;
     }
 
-    /// `mode`: the FALLOC_FL bits of Linux: none, KEEP_SIZE, PUNCH_HOLE with KEEP_SIZE, ZERO_RANGE. EOPNOTSUPP for others.
+    /// Allocates, punches or zeroes a range. `mode` holds Linux's FALLOC_FL bits: none, KEEP_SIZE,
+    /// PUNCH_HOLE with KEEP_SIZE, or ZERO_RANGE. EOPNOTSUPP for others.
     pub async fn fallocate(&self, handle: HandleId, mode: i32, offset: u64, length: u64) -> Result<(), FsError> {
         self.0.files.fallocate(handle, mode, offset, length).await
     }
@@ -114,7 +118,8 @@ impl Client {
         self.0.files.seek(handle, offset, to).await
     }
 
-    /// Copies up to `length` bytes from one open file to another; the bytes copied, fewer only at the end of the source.
+    /// Copies up to `length` bytes between open files. Returns the number copied, which is smaller
+    /// only at the end of the source.
     pub async fn copy_range(
         &self,
         from: HandleId,
@@ -144,7 +149,7 @@ impl Client {
         Ok(copied)
     }
 
-    /// The same without moving a byte, if the files can share them.
+    /// Copies a range by sharing its segments. `None` if the two files cannot share them.
     async fn clone_range(
         &self,
         (from, from_offset): (HandleId, u64),

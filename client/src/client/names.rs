@@ -1,22 +1,25 @@
-//! Which inode a name had when it was last seen: a hint, so that unlink need not ask, the log can tell a file's path, and a rename of a
-//! directory need not wait for files elsewhere.
+//! Hints about the inode that each recently used name referred to.
 //!
-//! Invariants: only sent as `unheld`, which the metadata server compares with the truth; what is not known may lie anywhere.
+//! With them, unlink needs no lookup, log lines can show a file's path, and the rename of a
+//! directory need not wait for files outside it.
+//!
+//! Invariants: a hint is sent only as `unheld`, which the server verifies. An inode without a hint
+//! may be below any directory.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pando_types::{Attr, FileKind, FileName, InodeId};
 
-/// Names remembered: a directory tree that is listed and then removed, at about 140 bytes each.
+/// Names per table, at about 140 bytes each: enough for a tree that is listed and then removed.
 const NAMES_MAX: usize = 32 << 10;
-/// Directories above a file that its path tells of.
+/// The most components in a logged path.
 const DEPTH_MAX: usize = 64;
 
 type Name = (InodeId, FileName);
 type Target = (InodeId, FileKind);
 
-/// Recently seen names: a young generation, and an old one that is dropped as a whole.
+/// Recently seen names, in a young table and an old table that is dropped as a whole.
 pub(crate) struct Names(Mutex<[Generation; 2]>);
 
 #[derive(Default)]
@@ -67,33 +70,35 @@ impl Names {
         self.lock().iter_mut().find_map(|generation| generation.remove(name))
     }
 
-    /// A name was seen to lead to this inode.
+    /// Records the inode that a name refers to.
     pub(crate) fn saw(&self, parent: InodeId, name: &FileName, attr: &Attr) {
         self.insert((parent, name.clone()), (attr.inode, attr.kind));
     }
 
-    /// The inode that a file's name had.
+    /// The inode that a name last referred to, unless it was a directory.
     pub(crate) fn hint(&self, parent: InodeId, name: &FileName) -> Option<InodeId> {
         let name = (parent, name.clone());
         let (inode, kind) = self.lock().iter().find_map(|generation| generation.targets.get(&name).copied())?;
         (kind != FileKind::Directory).then_some(inode)
     }
 
-    /// A name is about to change.
+    /// Removes the hint for a name that is about to change.
     pub(crate) fn forget(&self, parent: InodeId, name: &FileName) {
         self.remove(&(parent, name.clone()));
     }
 
-    /// A name has moved.
+    /// Moves a hint after a rename.
     pub(crate) fn moved(&self, from: (InodeId, &FileName), to: (InodeId, &FileName)) {
         if let Some(inode) = self.remove(&(from.0, from.1.clone())) {
             self.insert((to.0, to.1.clone()), inode);
         }
     }
 
-    /// Tells of inodes whether they lie below a directory, for all that is known: false only if their path leads elsewhere.
+    /// Returns a test of whether an inode may be below a directory. The test is false only if all
+    /// known paths of the inode reach the root without passing that directory.
     pub(crate) fn may_be_below(&self, directory: InodeId) -> impl Fn(InodeId) -> bool {
-        // A file has several names, and a directory that another client has moved is remembered where it was.
+        // An inode can have several parents: hard links, or the old parent of a directory that
+        // another client has moved.
         move |inode| {
             let (mut seen, mut next) = (HashSet::new(), vec![inode]);
             while let Some(at) = next.pop() {
@@ -110,7 +115,8 @@ impl Names {
         }
     }
 
-    /// The path at which an inode was last seen, as far up as it is known. Looks through all names: for what goes wrong.
+    /// The last known path of an inode, possibly partial. Scans all hints, so use it only for
+    /// errors.
     pub(crate) fn path(&self, inode: InodeId) -> String {
         let (mut path, mut at) = (String::new(), inode);
         for _ in 0..DEPTH_MAX {

@@ -1,8 +1,11 @@
-//! One delegated directory: what was made below it, and what its shard has not been told yet.
+//! One delegated directory: its cached tree, and the changes not yet delivered to its shard.
 //!
-//! Changes take effect here first and are delivered in order, many at once, a moment later; at once when somebody waits. Not here: which
-//! call is answered here and which by the shard (`namespace.rs`). Invariants: of what was shown, a crash loses only the end; nothing is
-//! changed here once the directory is being given back, or when its shard has not been heard for too long.
+//! Changes take effect locally first. They are delivered in order and in batches, after a short
+//! delay or as soon as a caller waits for them.
+//!
+//! Invariants: a crash loses only the latest changes, never one in the middle. No name or attribute
+//! changes locally once the delegation is recalled, or while its shard has been silent for too
+//! long.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -25,27 +28,29 @@ use crate::detached::detached;
 use crate::file::Committed;
 use crate::meta::Meta;
 
-/// Changes gather for this long unless somebody waits: long beside an fsync, short beside what a crash may cost.
+/// How long changes are batched unless a caller waits. It is longer than a server's fsync, and
+/// short enough that a crash loses little.
 const LINGER: Duration = Duration::from_millis(5);
-/// Changes that wait to be delivered; whoever makes more waits.
+/// The most undelivered changes. A caller that makes more waits for a delivery.
 const OUTBOX_MAX: usize = 8 * CHANGES_PER_DELIVERY_MAX;
-/// Names known below one directory; beyond, the oldest directories are left to the shard. About 300 bytes each.
+/// The most names cached per delegation, at about 300 bytes each. The oldest directories are
+/// evicted.
 const NAMES_MAX: usize = 64 << 10;
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
 
-/// See the module.
+/// The delegation of the directory `root` and everything created below it.
 pub(crate) struct Delegation {
     pub(crate) root: InodeId,
-    /// To which it is delegated: when that has ended, others may have the directory.
+    /// The session that holds the delegation. The delegation ends with it.
     pub(crate) session: SessionId,
     state: Mutex<State>,
-    /// Held while changes are on their way.
+    /// Held while a request is in progress, so that deliveries stay in order.
     sending: tokio::sync::Mutex<()>,
-    /// Somebody waits for what is in the outbox.
+    /// The number of live [`ExpediteGuard`]s.
     hurried: AtomicUsize,
     hurry: Notify,
     begun: BootInstant,
-    /// When the shard was last heard, in milliseconds since `begun`: a question that it has answered was sent then.
+    /// When the last answered poll was sent, in milliseconds since `begun`.
     heard: AtomicU64,
     lost: Arc<Lost>,
 }
@@ -54,29 +59,30 @@ struct State {
     phase: Phase,
     tree: Tree,
     ids: Range<u64>,
-    /// The shard's time at a moment before this one, so that nothing is done here later than the shard is told.
+    /// A time of the shard and when it arrived. Estimates from it lag slightly, so a local change
+    /// is never dated later than its delivery.
     clock: (Timestamp, BootInstant),
     outbox: VecDeque<Outgoing>,
-    /// Attributes that were set and are not told yet, with the number of the change: a commit that was made before them does not know
-    /// them.
+    /// Undelivered attribute changes with their change numbers. They are applied again on top of
+    /// the result of an earlier commit.
     sets: HashMap<InodeId, Vec<(u64, Timestamp, AttrChange)>>,
-    /// Changes so far, and how many of them the shard has answered.
+    /// The number of changes so far. `answered_count` of them were answered or have failed.
     made: u64,
     told: u64,
-    /// A task waits to send.
+    /// Whether a task is waiting to start the next delivery.
     lingering: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Nothing was made here yet, and nothing is known but that it was empty.
+    /// No inode ids are reserved yet, and no call is answered locally.
     New,
     Open,
-    /// It is being given back.
+    /// The delegation is recalled. Only commits are still accepted.
     Ending,
-    /// The shard is being told so, with the last changes.
+    /// The last delivery, which returns the delegation, is in progress.
     Leaving,
-    /// It is the shard's.
+    /// The delegation is returned or lost.
     Ended,
 }
 
@@ -85,20 +91,20 @@ struct Outgoing {
     answer: Option<oneshot::Sender<Committed>>,
 }
 
-/// What a call came to.
+/// The outcome of trying a change locally.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Local<T> {
     Done(T),
-    /// Ids must be reserved first.
+    /// Inode ids must be reserved first.
     NeedsIds,
-    /// Too much waits to be delivered.
+    /// The outbox is full and must be delivered first.
     Full,
-    /// The shard is to be asked, after it has been told everything.
+    /// The caller must deliver the outbox and then send the change to the shard.
     Remote,
 }
 
 impl Delegation {
-    /// A directory that was just made, by a call that began then.
+    /// The delegation of a new directory, whose create request was sent at `begun`.
     pub(crate) fn new(attr: Attr, session: SessionId, begun: BootInstant, lost: Arc<Lost>) -> Delegation {
         let state = State {
             phase: Phase::New,
@@ -128,35 +134,35 @@ impl Delegation {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The state, if calls may be answered from it.
+    /// Locks the state, if calls may be answered from it.
     fn open(&self) -> Option<MutexGuard<'_, State>> {
         let state = self.lock();
         let since = self.begun.elapsed().saturating_sub(Duration::from_millis(self.heard.load(Ordering::Acquire)));
         (state.phase == Phase::Open && since < TTL).then_some(state)
     }
 
-    /// Whether calls are answered from here, and nobody else is let in.
+    /// Whether calls are answered locally, while the shard keeps other clients out.
     pub(crate) fn is_open(&self) -> bool {
         self.open().is_some()
     }
 
-    /// The shard has answered a question that was sent then.
+    /// Records that the shard answered a poll sent at `sent`.
     pub(crate) fn hear(&self, sent: BootInstant) {
         let at = sent.saturating_duration_since(self.begun).as_millis() as u64;
         self.heard.fetch_max(at, Ordering::AcqRel);
     }
 
-    /// What a name means, if that is known here.
+    /// Looks a name up locally. `None` if the shard must be asked.
     pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<Found> {
         self.open()?.tree.lookup(parent, name)
     }
 
-    /// Attributes of an inode that was made here.
+    /// The cached attributes of an inode.
     pub(crate) fn attr(&self, inode: InodeId) -> Option<Attr> {
         self.open()?.tree.attr(inode).cloned()
     }
 
-    /// A page of a directory; attributes that are not known here are left out.
+    /// A page of a cached directory. Entries lack the attributes that are not cached.
     pub(crate) fn page(
         &self,
         directory: InodeId,
@@ -167,7 +173,7 @@ impl Delegation {
         self.open()?.tree.page(directory, after, plus, limit)
     }
 
-    /// Makes a name and an inode. EEXIST, EMLINK.
+    /// Creates a name and an inode locally. EEXIST, EMLINK.
     pub(crate) fn create(&self, create: &Create) -> Result<Local<Attr>, Errno> {
         if self.lock().phase == Phase::New {
             return Ok(Local::NeedsIds);
@@ -192,7 +198,7 @@ impl Delegation {
         Ok(Local::Done(attr))
     }
 
-    /// Changes attributes of an inode that was made here.
+    /// Changes the attributes of a cached inode locally.
     pub(crate) fn set(&self, inode: InodeId, change: &AttrChange) -> Local<Attr> {
         let Some(mut state) = self.open() else { return Local::Remote };
         if state.outbox.len() >= OUTBOX_MAX {
@@ -209,7 +215,7 @@ impl Delegation {
         Local::Done(attr)
     }
 
-    /// Has a commit delivered after all that came before it; gives it back if the directory is given back already.
+    /// Queues a commit behind the earlier changes. Returns it if the delegation accepts no commits.
     pub(crate) fn commit(&self, commit: Commit) -> Result<oneshot::Receiver<Committed>, Commit> {
         let mut state = self.lock();
         if matches!(state.phase, Phase::New | Phase::Leaving | Phase::Ended) {
@@ -221,7 +227,7 @@ impl Delegation {
         Ok(answer)
     }
 
-    /// Asks for more ids; false if the directory is not delegated any more.
+    /// Reserves more inode ids. Returns false if that fails or the delegation has ended.
     pub(crate) async fn reserve(&self, meta: &Meta) -> bool {
         let _turn = Wait::Metadata.during(self.sending.lock()).await;
         if !self.lock().ids.is_empty() {
@@ -244,7 +250,7 @@ impl Delegation {
         }
     }
 
-    /// Sends what has gathered some time from now; to be called after each change.
+    /// Schedules a delivery after [`DELIVERY_DELAY`]. Call it after each change.
     pub(crate) fn linger(self: &Arc<Self>, meta: &Meta) {
         let idle = !std::mem::replace(&mut self.lock().lingering, true);
         if idle {
@@ -258,7 +264,8 @@ impl Delegation {
         }
     }
 
-    /// While this lives, no commit lingers; names do, since the commit that is to come takes them along.
+    /// While the guard lives, commits are delivered without delay. Names still wait, because the
+    /// expected commit will carry them along.
     pub(crate) fn hurry(self: &Arc<Self>) -> Hurry {
         self.hurried.fetch_add(1, Ordering::AcqRel);
         if self.is_awaited() {
@@ -267,31 +274,31 @@ impl Delegation {
         Hurry(self.clone())
     }
 
-    /// Whether a commit that is made now is to be sent at once.
+    /// Whether a new commit must be delivered without delay.
     pub(crate) fn is_hurried(&self) -> bool {
         self.hurried.load(Ordering::Acquire) > 0
     }
 
-    /// Somebody waits for a commit that has not been sent.
+    /// Whether a caller waits for a commit that is still in the outbox.
     fn is_awaited(&self) -> bool {
         self.is_hurried() && self.lock().outbox.iter().rev().any(|out| out.answer.is_some())
     }
 
-    /// Tells the shard everything that was made here before this call. What is lost is for those who sync it ([`Lost`]).
+    /// Delivers all changes made before this call. Failures are recorded in [`LostChanges`].
     pub(crate) async fn tell(self: &Arc<Self>, meta: &Meta) {
         if !self.is_told() {
-            // A caller that goes away must not leave a delivery in the air.
+            // The delivery must finish even if the caller is dropped.
             let (own, meta) = (self.clone(), meta.clone());
             detached(async move { own.send(&meta).await }).await;
         }
     }
 
-    /// Whether the shard knows everything that was done here.
+    /// Whether no change is waiting for the shard's answer.
     pub(crate) fn is_told(&self) -> bool {
         self.lock().is_told()
     }
 
-    /// Sends what there is now, in order.
+    /// Sends batches until all changes made so far are answered.
     async fn send(&self, meta: &Meta) {
         let wanted = self.lock().made;
         while self.lock().told < wanted {
@@ -300,7 +307,8 @@ impl Delegation {
         }
     }
 
-    /// One delivery; the last one, if the directory is given back and nothing is left after it. Needs the turn. Tells whether it was.
+    /// Sends one batch; the caller holds `sending`. With `ending`, the batch that empties the
+    /// outbox also returns the delegation. Returns whether this batch did so.
     async fn send_some(&self, meta: &Meta, ending: bool) -> bool {
         let (batch, last) = {
             let mut state = self.lock();
@@ -340,7 +348,7 @@ impl Delegation {
         last
     }
 
-    /// What waits is lost with what was to come before it: nothing must be there that was made later.
+    /// Fails all queued changes, because no change may be applied after an earlier one was lost.
     fn give_up(&self, state: &mut State, error: &FsError) {
         let rest = std::mem::take(&mut state.outbox);
         self.lost.note(rest.iter().flat_map(|out| concerned(&out.delivered.change)).flatten(), error);
@@ -348,7 +356,7 @@ impl Delegation {
         state.lose(rest.into_iter().map(|out| out.answer).collect(), error);
     }
 
-    /// The session has ended.
+    /// Ends the delegation because its session has ended.
     pub(crate) fn expire(&self) {
         let mut state = self.lock();
         if !matches!(state.phase, Phase::Leaving | Phase::Ended) {
@@ -356,7 +364,7 @@ impl Delegation {
         }
     }
 
-    /// No more calls are answered here. False if that has begun before.
+    /// Stops answering calls locally. Returns false if that had already stopped.
     pub(crate) fn close(&self) -> bool {
         let mut state = self.lock();
         let first = matches!(state.phase, Phase::New | Phase::Open);
@@ -366,24 +374,24 @@ impl Delegation {
         first
     }
 
-    /// Tells the shard everything, and that others may have the directory. Tells which inodes were known here.
+    /// Delivers all changes and gives the delegation back. Returns the inodes that were cached.
     pub(crate) async fn end(&self, meta: &Meta) -> Vec<InodeId> {
         let _turn = Wait::Metadata.during(self.sending.lock()).await;
         while !self.send_some(meta, true).await {}
         self.lock().tree.forget(self.root)
     }
 
-    /// Nothing can be done here any more.
     pub(crate) fn has_ended(&self) -> bool {
         self.lock().phase == Phase::Ended
     }
 
-    /// Changes that were made here so far.
+    /// The number of local changes so far.
     pub(crate) fn made(&self) -> u64 {
         self.lock().made
     }
 
-    /// The shard has told these attributes, after `made` changes; a later one may not be in them.
+    /// Caches attributes that were requested after `change_count` changes. Invalidates them instead
+    /// if there has been another change since.
     pub(crate) fn learn_attr(&self, attr: &Attr, made: u64) {
         let mut state = self.lock();
         match state.made == made {
@@ -392,23 +400,23 @@ impl Delegation {
         }
     }
 
-    /// The shard has committed a file, which is so since `made` changes.
+    /// Caches the result of a commit that the shard applied after `change_count` changes.
     pub(crate) fn committed(&self, made: u64, attr: &Attr) {
         self.lock().committed(made, attr);
     }
 
-    /// Changes what is known after the shard has done something that was not done here.
+    /// Updates the cached tree for a change that was sent directly to the shard.
     pub(crate) fn learn<T>(&self, change: impl FnOnce(&mut Tree) -> T) -> T {
         change(&mut self.lock().tree)
     }
 
-    /// Leaves everything to the shard, if that knows it. Tells which inodes that were.
+    /// Evicts the whole tree if all changes are delivered. Returns the evicted inodes.
     pub(crate) fn leave(&self) -> Vec<InodeId> {
         let mut state = self.lock();
         if state.is_told() { state.tree.forget(self.root) } else { Vec::new() }
     }
 
-    /// If very many names are known: leaves the oldest directories to the shard. Tells which inodes that were.
+    /// Evicts the oldest directories if too many names are cached. Returns the evicted inodes.
     pub(crate) fn shrink(&self) -> Vec<InodeId> {
         let mut state = self.lock();
         if state.tree.len() <= NAMES_MAX || !state.is_told() {
@@ -416,7 +424,7 @@ impl Delegation {
         }
         let mut left = Vec::new();
         while state.tree.len() > NAMES_MAX / 2 {
-            // One huge directory: all of it.
+            // If only the root is left, evict the root.
             let oldest = state.tree.oldest(self.root).unwrap_or(self.root);
             left.extend(state.tree.forget(oldest));
         }
@@ -425,7 +433,7 @@ impl Delegation {
 }
 
 impl State {
-    /// The shard's time now, as far as it is known here: its own clock when the directory was made, and what has passed since.
+    /// Estimates the shard's time: the directory's creation time plus the time elapsed since.
     fn now(&self) -> Timestamp {
         let (then, at) = self.clock;
         crate::clock::corrected(then.plus(at.elapsed()))
@@ -440,7 +448,7 @@ impl State {
         self.told == self.made
     }
 
-    /// As many changes as one delivery holds.
+    /// Takes as many changes from the outbox as fit into one delivery.
     fn take(&mut self) -> Vec<Outgoing> {
         let mut bytes = 0;
         let fits = |out: &Outgoing| {
@@ -452,7 +460,7 @@ impl State {
         self.outbox.drain(..count).collect()
     }
 
-    /// Fails if the change is lost and nobody has been told.
+    /// Handles the reply to one change. Fails if it was refused and no caller waits for the reply.
     fn hear(&mut self, number: u64, answer: Option<oneshot::Sender<Committed>>, reply: Reply) -> Result<(), Errno> {
         match (answer, reply) {
             (Some(answer), Reply::Committed(results)) => {
@@ -461,7 +469,8 @@ impl State {
             }
             (Some(answer), Reply::Refused(errno)) => drop(answer.send(Err(FsError::user(errno)))),
             (_, Reply::Refused(errno)) => {
-                // Only where others were let in, since this client did not give the directory back in time.
+                // This happens only if the shard revoked a delegation that was not returned in
+                // time.
                 tracing::error!(%errno, "a name or attribute that was set here was refused by its shard, and is lost");
                 return Err(errno);
             }
@@ -470,7 +479,7 @@ impl State {
         Ok(())
     }
 
-    /// A file is so since this change; what was set after it comes on top.
+    /// Caches the attributes as of change `number`, then applies the later attribute changes again.
     fn committed(&mut self, number: u64, attr: &Attr) {
         self.tree.told(attr);
         for (_, time, change) in self.sets.get(&attr.inode).into_iter().flatten().filter(|(set, _, _)| *set > number) {
@@ -487,7 +496,7 @@ impl State {
     }
 }
 
-/// See [`Delegation::hurry`].
+/// See [`Delegation::expedite`].
 pub(crate) struct Hurry(Arc<Delegation>);
 
 impl Drop for Hurry {

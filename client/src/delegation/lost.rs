@@ -1,4 +1,5 @@
-//! Changes that were made in delegated directories and never reached their shard: whoever syncs what they concern is told, once.
+//! Delegated changes that their shard never applied. The next sync of an affected inode reports the
+//! error, once.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,11 +7,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use pando_types::delegation::LocalChange;
 use pando_types::{FsError, InodeId};
 
-/// Inodes that are remembered: several times what one directory leaves undelivered. Those told by a sync of everything make room; further
-/// ones are only in the log.
+/// The most inodes recorded: several times the size of one outbox. When the table is full, errors
+/// that a flush has reported are dropped. Further losses are only logged.
 const INODES_MAX: usize = 64 << 10;
 
-/// See the module. By inode: why, and whether who syncs everything knows it.
+/// For each affected inode: the error, and whether a flush of all delegations has reported it.
 #[derive(Default)]
 pub(crate) struct Lost(Mutex<HashMap<InodeId, (FsError, bool)>>);
 
@@ -19,7 +20,7 @@ impl Lost {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What concerns these inodes is lost.
+    /// Records that changes to these inodes are lost.
     pub(super) fn note(&self, inodes: impl IntoIterator<Item = InodeId>, error: &FsError) {
         let mut lost = self.lock();
         let mut is_swept = false;
@@ -33,12 +34,12 @@ impl Lost {
         }
     }
 
-    /// Fails if something of this inode is lost that nobody has been told of.
+    /// Returns and removes the error recorded for an inode.
     pub(crate) fn tell(&self, inode: InodeId) -> Result<(), FsError> {
         self.lock().remove(&inode).map_or(Ok(()), |(error, _)| Err(error))
     }
 
-    /// The same of all. Fails if anything is lost that no earlier sync of everything has told of.
+    /// Fails if a change was lost since the last call. The errors stay recorded for their inodes.
     pub(super) fn tell_all(&self) -> Result<(), FsError> {
         let mut told = Ok(());
         for (error, known) in self.lock().values_mut().filter(|(_, known)| !known) {
@@ -48,7 +49,8 @@ impl Lost {
     }
 }
 
-/// Whose fsync has to vouch for a change: the inode's, and that of the directory with its name. A commit tells who waits for it.
+/// The inodes whose fsync must report the loss of a change: the inode and, for a new name, its
+/// parent. A commit has none, because its caller receives the error.
 pub(super) fn concerned(change: &LocalChange) -> [Option<InodeId>; 2] {
     match change {
         LocalChange::Create { create, inode } => [Some(*inode), Some(create.parent)],

@@ -1,8 +1,10 @@
-//! What is known of everything that was made below a delegated directory: all names of its directories, attributes of its inodes.
+//! The cached names and attributes below a delegated directory.
 //!
-//! Pure. Attributes are foreseen as the engine will have them, so that a program sees no difference when the changes have been
-//! delivered. Invariants: a directory that is in here is known with all of its names; an inode that is in here has one name, no
-//! extended attributes, and nobody else has changed it.
+//! Pure. Attributes are computed exactly as the engine will compute them, so that a program sees no
+//! difference after the delivery.
+//!
+//! Invariants: a cached directory has all of its names cached. A cached inode has one name and no
+//! extended attributes, and no other client has changed it.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -20,26 +22,26 @@ const SYMLINK_MODE: u32 = 0o777;
 
 type Names = BTreeMap<FileName, (InodeId, FileKind)>;
 
-/// See the module.
+/// The cached part of one delegation's tree.
 #[derive(Debug, Default)]
 pub(crate) struct Tree {
     directories: HashMap<InodeId, Names>,
     inodes: HashMap<InodeId, Attr>,
-    /// Inodes that the shard has changed in ways, or at a time, that are not known.
+    /// Inodes whose attributes must be fetched again, because the shard has changed them.
     stale: HashSet<InodeId>,
     /// Directories, oldest first; some may be gone.
     order: VecDeque<InodeId>,
     names: usize,
 }
 
-/// What a name means.
+/// The result of a lookup in a cached directory.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// Nothing.
+    /// The name does not exist.
     Absent,
-    /// An inode of the tree.
+    /// The name exists and its attributes are cached.
     Known(Attr),
-    /// One of this kind, of which nothing else is known.
+    /// The name exists, but its attributes must be fetched.
     Named(InodeId, FileKind),
 }
 
@@ -59,28 +61,29 @@ impl Tree {
         self.inodes.insert(attr.inode, attr);
     }
 
-    /// Names that are known.
+    /// The number of cached names.
     pub(crate) fn len(&self) -> usize {
         self.names
     }
 
-    /// Whether all names of this directory are known.
+    /// Whether a directory is cached, with all of its names.
     pub(crate) fn has_directory(&self, inode: InodeId) -> bool {
         self.directories.contains_key(&inode)
     }
 
-    /// Attributes of an inode of the tree, unless they must be asked for.
+    /// The cached attributes of an inode, unless they are stale.
     pub(crate) fn attr(&self, inode: InodeId) -> Option<&Attr> {
         self.inodes.get(&inode).filter(|_| !self.stale.contains(&inode))
     }
 
-    /// What a name means; `None` if the directory is not known.
+    /// Looks a name up. `None` if the directory is not cached.
     pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<Found> {
         let Some((inode, kind)) = self.directories.get(&parent)?.get(name) else { return Some(Found::Absent) };
         Some(self.attr(*inode).map_or(Found::Named(*inode, *kind), |attr| Found::Known(attr.clone())))
     }
 
-    /// Makes a name and an inode in a known directory, as the engine's create does where there are no ACLs. EEXIST, EMLINK.
+    /// Creates a name and an inode in a cached directory, as the engine does without ACLs. EEXIST,
+    /// EMLINK.
     pub(crate) fn create(&mut self, create: &Create, inode: InodeId, now: Timestamp) -> Result<Attr, Errno> {
         let kind = create.node.kind();
         let is_dir = kind == FileKind::Directory;
@@ -103,23 +106,23 @@ impl Tree {
         Ok(attr)
     }
 
-    /// Changes attributes of an inode of the tree.
+    /// Changes the attributes of a cached inode. `None` if the shard must be asked.
     pub(crate) fn set(&mut self, inode: InodeId, change: &AttrChange, now: Timestamp) -> Option<Attr> {
-        // Linux has no mode for symbolic links; the shard says so.
+        // Linux cannot change the mode of a symbolic link. Leave the error to the shard.
         let has_mode = |attr: &&mut Attr| attr.kind != FileKind::Symlink || change.mode.is_none();
         let attr = self.inodes.get_mut(&inode).filter(has_mode)?;
         set(attr, change, now);
         if self.stale.contains(&inode) { None } else { Some(attr.clone()) }
     }
 
-    /// The shard changes this inode's attributes, or has told some that are outdated: they must be asked for.
+    /// Marks an inode's attributes as stale.
     pub(crate) fn outdated(&mut self, inode: InodeId) {
         if self.inodes.contains_key(&inode) {
             self.stale.insert(inode);
         }
     }
 
-    /// The shard has told these attributes.
+    /// Stores attributes that the shard returned.
     pub(crate) fn told(&mut self, attr: &Attr) {
         if let Some(known) = self.inodes.get_mut(&attr.inode) {
             known.clone_from(attr);
@@ -127,7 +130,7 @@ impl Tree {
         }
     }
 
-    /// A page of a known directory; attributes that are not known are left out.
+    /// A page of a cached directory. Entries lack the attributes that are not cached.
     pub(crate) fn page(
         &self,
         directory: InodeId,
@@ -145,11 +148,11 @@ impl Tree {
 
     fn entry(&self, name: &FileName, inode: InodeId, kind: FileKind, plus: bool) -> DirectoryEntry {
         let attr = if plus { self.attr(inode).cloned() } else { None };
-        // One that gets extended attributes is not known here any more.
+        // A cached inode has no extended attributes: setting one evicts it.
         DirectoryEntry { name: name.clone(), inode, kind, is_plain: attr.is_some(), attr }
     }
 
-    /// The shard has made a name of a known directory mean another inode, or nothing.
+    /// Records that the shard has set a name to an inode, or removed it.
     pub(crate) fn point(&mut self, parent: InodeId, name: &FileName, to: Option<(InodeId, FileKind)>) {
         let (Some(names), Some(attr)) = (self.directories.get_mut(&parent), self.inodes.get_mut(&parent)) else {
             return;
@@ -166,8 +169,7 @@ impl Tree {
         self.stale.insert(parent);
     }
 
-    /// An inode may be changed by others, or in ways that are not foreseen: it is not of the tree any more, nor is what lies below
-    /// it. Tells which inodes have left.
+    /// Evicts an inode and everything below it. Returns the evicted inodes.
     pub(crate) fn forget(&mut self, inode: InodeId) -> Vec<InodeId> {
         let mut left = Vec::new();
         let mut next = vec![inode];
@@ -184,7 +186,7 @@ impl Tree {
         left
     }
 
-    /// The oldest directory but `root`: nobody is likely to make more names in it.
+    /// Takes the oldest directory other than `root`, which is the least likely to get new names.
     pub(crate) fn oldest(&mut self, root: InodeId) -> Option<InodeId> {
         while let Some(inode) = self.order.pop_front() {
             if inode != root && self.directories.contains_key(&inode) {
@@ -225,7 +227,7 @@ fn new_attr(create: &Create, inode: InodeId, parent: &Attr, now: Timestamp) -> A
     }
 }
 
-/// The names of a directory have changed.
+/// Updates a directory's attributes after a change of its entries.
 fn touch(directory: &mut Attr, entries: i64, subdirectories: i32, now: Timestamp) {
     directory.size = directory.size.saturating_add_signed(entries);
     directory.nlink = directory.nlink.saturating_add_signed(subdirectories);
@@ -233,7 +235,7 @@ fn touch(directory: &mut Attr, entries: i64, subdirectories: i32, now: Timestamp
     directory.version += 1;
 }
 
-/// As the engine's setattr does where there are no ACLs.
+/// Applies a change as the engine's setattr does without ACLs.
 fn set(attr: &mut Attr, change: &AttrChange, now: Timestamp) {
     let before = attr.clone();
     let chown = change.uid.is_some() || change.gid.is_some();

@@ -1,4 +1,4 @@
-//! Which locks are decided about here, against a shard that keeps a list of what it was asked.
+//! Tests which locks are granted locally, against a mock shard that records its requests.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,7 @@ use crate::{Client, ClientConfig, RetryPolicy};
 const FILE: InodeId = InodeId(70);
 const SESSION: SessionId = SessionId(4);
 
-/// A shard that answers as told.
+/// A shard with scripted replies.
 #[derive(Default)]
 struct Shard {
     map: Mutex<Option<ShardMap>>,
@@ -91,7 +91,7 @@ async fn a_file_that_nobody_else_locks_is_asked_for_once() {
         locks.release(FILE, Lock { end: LAST_BYTE, ..byte(2, 0) }).await.unwrap();
     }
     assert_eq!(*lock(&s.shard.asked), [LockChange::Take(byte(1, 0))]);
-    // Somebody else wants it: they are told what is held, and from then on the shard is asked.
+    // After a recall, the client hands its locks back and asks the shard for each further one.
     s.shard.recalled.notify_one();
     while lock(&s.shard.asked).len() < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;

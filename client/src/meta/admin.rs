@@ -1,6 +1,6 @@
-//! What operators and mounts ask of the whole cluster: its map, its state, its health.
+//! Calls about the whole cluster: its map, state and health, and an operator's changes.
 //!
-//! Not here: files (`meta.rs`). What every shard knows a part of is asked of all and put together here.
+//! Not here: calls about files. Figures that are spread over shards are added up here.
 
 use std::time::{Duration, Instant};
 
@@ -31,14 +31,14 @@ impl Meta {
         self.ask(ROOT_SLOT, ReadMountInfo).await
     }
 
-    /// The shard map, fresh from a server.
+    /// Fetches the shard map from a server, and routes by it from then on.
     pub async fn shard_map(&self) -> Result<ShardMap, FsError> {
         let map = self.ask(ROOT_SLOT, ReadShardMap).await?;
         self.0.router.adopt(map.clone());
         Ok(map)
     }
 
-    /// The state of the server that leads the root's shard.
+    /// The status reported by the leader of shard 0.
     pub async fn status(&self) -> Result<Status, FsError> {
         self.ask(ROOT_SLOT, ReadStatus).await
     }
@@ -52,13 +52,13 @@ impl Meta {
         }
     }
 
-    /// The sessions that have segments on disks of their clients, and where.
+    /// The sessions that have segments on their clients' staging disks, with each disk's location.
     pub async fn staged(&self) -> Result<Vec<(SessionId, String)>, FsError> {
         self.ask(ROOT_SLOT, ListStaged).await
     }
 
-    /// Tells where the segments of a session are that are not in the store; `None`: all are, or are given up.
-    /// EPERM for another client's session, unless this is an administrator.
+    /// Records the location of a session's staged segments. `None` means that all are stored or
+    /// abandoned. EPERM for another client's session, unless the caller is an administrator.
     pub async fn stage(&self, session: SessionId, place: Option<String>) -> Result<(), FsError> {
         done(self.change(ROOT_SLOT, Command::Stage { session, place }).await?)
     }
@@ -73,7 +73,7 @@ impl Meta {
         done(self.change(ROOT_SLOT, Command::ReportStaged { session, place, is_stored }).await?)
     }
 
-    /// Changes what a node is for.
+    /// Changes a node's membership, for example to drain it.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), FsError> {
         self.ask(ROOT_SLOT, ChangeNode { node, change }).await
     }
@@ -83,7 +83,7 @@ impl Meta {
         self.ask(ROOT_SLOT, TransferShard { shard, to }).await
     }
 
-    /// Sums over the file system.
+    /// The inodes and bytes of the whole file system.
     pub async fn totals(&self) -> Result<Totals, FsError> {
         let deadline = Instant::now() + self.0.policy.deadline;
         let asked =
@@ -96,7 +96,7 @@ impl Meta {
         Ok(sum)
     }
 
-    /// What only snapshots hold: inodes that were deleted, and stored bytes that files have lost.
+    /// The deleted inodes and the stored bytes that only snapshots still hold.
     pub async fn kept(&self) -> Result<Totals, FsError> {
         let mut sum = Totals::default();
         for (shard, slot) in self.shards_now().await? {
@@ -111,22 +111,23 @@ impl Meta {
         self.ask(ROOT_SLOT, ListSchedules).await
     }
 
-    /// Has the cluster make snapshots of a directory, which has one already, or end that (`keep` is 0).
+    /// Sets a snapshot schedule for a directory that already has a snapshot. A schedule whose
+    /// `keep` is 0 is removed.
     pub async fn schedule(&self, schedule: Schedule) -> Result<(), FsError> {
         done(self.change(ROOT_SLOT, Command::SetSchedule(schedule)).await?)
     }
 
-    /// Where the cluster's nodes listen, with commas between: what [`Meta::connect`] takes.
+    /// The comma-separated addresses of all nodes, as [`Meta::connect`] takes them.
     pub fn addresses(&self) -> String {
         self.0.router.addresses()
     }
 
-    /// Has a shard hand half of what it has to a new one: the map in which that is written.
+    /// Splits a shard in two. Returns the map that records the split.
     pub async fn split_shard(&self, shard: ShardId) -> Result<ShardMap, FsError> {
         self.ask(ROOT_SLOT, SplitShard { shard }).await
     }
 
-    /// Has the names of a directory, given by its path, spread over shards; it begins in a moment.
+    /// Requests that the directory at `path` be fragmented. The work runs in the background.
     pub async fn fragment(&self, path: &str) -> Result<(), FsError> {
         let mut directory = InodeId::ROOT;
         for name in path.split('/').filter(|name| !name.is_empty()) {
@@ -139,13 +140,15 @@ impl Meta {
         self.ask(directory.slot(), FragmentDirectory { directory }).await
     }
 
-    /// Has a shard's leader move a replica from one node to another.
+    /// Asks a shard's leader to move a replica from one node to another.
     pub async fn move_replica(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), FsError> {
         self.ask(ROOT_SLOT, MoveReplica { shard, from, to }).await
     }
 
-    /// Checks the whole state, and that what shards say of each other agrees; may take `time_max`, longer than other calls.
-    /// If links between shards keep changing, the two sums of links differ and no problem says so.
+    /// Checks every shard and the links between shards. May take up to `time_max`.
+    ///
+    /// If links between shards keep changing, the report's two link sums differ, but this is not
+    /// listed as a problem.
     pub async fn fsck(&self, time_max: Duration) -> Result<FsckReport, FsError> {
         let deadline = Instant::now() + time_max;
         let (began, mut rounds) = (Instant::now(), LinkRounds::default());
@@ -211,11 +214,12 @@ impl Meta {
 
 impl Inner {
     async fn call_long<R: Ask>(&self, slot: SlotId, request: R, deadline: Instant) -> Result<R::Answer, FsError> {
-        // A short call finds the leader first: a long one would wait on a paused node to the end.
+        // Find the leader with a short call: a long one would wait on a paused node until its
+        // deadline.
         let probe = ReadTotals { shard: self.router.shard(slot) };
         match self.call(slot, probe, deadline.min(Instant::now() + self.policy.deadline)).await {
             Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
-            // Damage and refusals are for the long call to tell.
+            // The long call reports damage and refusals itself.
             Ok(_) | Err(_) => {}
         }
         let left = deadline.saturating_duration_since(Instant::now());

@@ -1,8 +1,10 @@
-//! Trees are cloned: what there was in a snapshot is made again, and no byte is stored again.
+//! Clones trees from a snapshot. The copies share the stored bytes of the originals.
 //!
-//! Files are made by the thousand with one command, in the slot of those that they are copies of, where alone they can share their bytes. Not here:
-//! giving the copy its name once it is whole. Invariants: nothing that was there before is touched; memory does not grow with the number of
-//! files, but with that of directories on their way, and of files with several names.
+//! One command clones up to a page of files. A copy is created in the slot of its original, because
+//! only files of one slot can share segments.
+//!
+//! Invariants: existing files are not changed, except for the links of [`Others::Joined`]. Memory
+//! grows only with the number of pending directories and of hard-linked files.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,52 +22,55 @@ use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, Generation,
 
 use super::{Meta, unexpected};
 
-/// Directories that are filled at once.
+/// The most directories that are filled concurrently.
 const DIRECTORIES_MAX: usize = 16;
-/// Names that are moved, or directories made, at once.
+/// The most concurrent requests for the names of one page.
 const NAMES_MAX: usize = 16;
 
-/// What a clone has made so far.
+/// Counts the copies that a clone has created so far.
 #[derive(Debug, Default)]
 pub struct CloneProgress {
-    /// Whatever is no directory.
+    /// Entries other than directories.
     pub files: AtomicU64,
     /// Directories.
     pub directories: AtomicU64,
 }
 
-/// Files with several names, of which some are not copied.
+/// How a clone treats hard-linked files, which may also have names outside the cloned trees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Others {
-    /// Copies are links of each other alone.
+    /// The copies are linked only to each other.
     Apart,
-    /// If such a file is still what it was, it gets its lost names again.
+    /// If the live original is unchanged, the new names are linked to it.
     Joined,
 }
 
-/// New names, and the files that they will be copies of.
+/// Pairs of a new name and the original inode.
 type Copies = Vec<(FileName, InodeId)>;
 
-/// A clone on its way.
+/// A clone in progress.
 struct Cloning<'m> {
     meta: &'m Meta,
-    /// What is cloned; numbers of files below it are made after its own.
+    /// Any inode in the source snapshot. It identifies the snapshot for other inode numbers.
     source: InodeId,
     generation: Generation,
-    /// Nobody else uses it.
+    /// The target directory, which only this clone uses.
     scratch: InodeId,
     others: Others,
-    /// Directories in it where files are made that share their bytes with others of a slot, and then go to their places.
+    /// A temporary directory in `scratch` for each slot. A file whose target directory is in
+    /// another slot is cloned here and then renamed.
     near: tokio::sync::Mutex<HashMap<SlotId, InodeId>>,
-    /// Files with several names, and where these shall be.
+    /// Hard-linked originals, with the parent and name of each link to create.
     linked: Mutex<BTreeMap<InodeId, Vec<(InodeId, FileName)>>>,
     progress: &'m CloneProgress,
 }
 
 impl Meta {
-    /// Makes copies of files and directories that are in a snapshot, under new names in `scratch`, with everything below them, all attributes, and
-    /// links between files of the copies. `scratch`: a directory that nobody else uses, and that can be removed when this has failed. EINVAL if one
-    /// is in no snapshot.
+    /// Copies files and directory trees from a snapshot to new names in `scratch`, with all
+    /// attributes and with the hard links among them.
+    ///
+    /// Nothing else may use the directory `scratch`; the caller removes it after a failure. EINVAL
+    /// if a source is not in a snapshot.
     pub async fn clone_trees(
         &self,
         sources: Vec<(InodeId, FileName)>,
@@ -81,7 +86,7 @@ impl Meta {
         cloning.tidy().await
     }
 
-    /// Gives a copy its name in another directory, in place of what has that now.
+    /// Renames a finished copy to its final name, replacing any existing entry.
     pub async fn replace(
         &self,
         (parent, name): (InodeId, FileName),
@@ -91,10 +96,10 @@ impl Meta {
         self.rename(rename).await.map(|_| ())
     }
 
-    /// Gives a file or directory everything that can be set of another: owner, permissions, times and extended attributes.
+    /// Copies owner, permissions, times and extended attributes from one inode to another.
     pub async fn copy_attributes(&self, from: InodeId, to: InodeId) -> Result<(), FsError> {
         let names = self.listxattr(from).await?;
-        // New directories get ACLs from those above.
+        // Remove the ACLs that a new directory inherited from its parent.
         for name in self.listxattr(to).await?.iter().filter(|name| !names.contains(name)) {
             self.removexattr(to, name).await?;
         }
@@ -122,9 +127,9 @@ impl Cloning<'_> {
         }
     }
 
-    /// The first names: their directories, which are still empty.
+    /// Clones the top-level entries. Returns (source, copy) for the directories left to fill.
     async fn tops(&self, mut sources: Vec<(InodeId, FileName)>) -> Result<Vec<(InodeId, InodeId)>, FsError> {
-        // As in a directory that is listed.
+        // Use the same order as a directory listing.
         sources.sort_by(|one, other| one.1.cmp(&other.1));
         let entries = stream::iter(sources).map(|(inode, name)| async move {
             let attr = self.meta.getattr(inode).await?;
@@ -138,7 +143,7 @@ impl Cloning<'_> {
         Ok(directories)
     }
 
-    /// Makes an empty directory for what was in another one, near to it.
+    /// Creates the empty copy of a directory, in the slot of the original.
     async fn directory(&self, parent: InodeId, name: &FileName, source: InodeId) -> Result<InodeId, FsError> {
         let (_, original) = self.meta.origin(source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
         let made = self.create_near(parent, name, original.slot()).await?;
@@ -155,13 +160,13 @@ impl Cloning<'_> {
         }
     }
 
-    /// Makes what was in one directory in another: the directories below, which are still empty.
+    /// Clones a directory's entries. Returns (source, copy) for the subdirectories left to fill.
     async fn fill(&self, source: InodeId, copy: InodeId) -> Result<Vec<(InodeId, InodeId)>, FsError> {
         let (mut below, mut after) = (Vec::new(), None);
         loop {
             let mut page = self.meta.readdir(source, after.take(), true, DIR_ENTRIES_PER_PAGE_MAX as u32).await?;
             after = page.entries.last().map(|entry| entry.name.clone());
-            // The copy may be made below what is copied.
+            // Skip the scratch directory, which may be inside the source.
             let is_meant =
                 |entry: &DirectoryEntry| self.meta.origin(entry.inode).is_none_or(|(_, of)| of != self.scratch);
             page.entries.retain(is_meant);
@@ -170,12 +175,12 @@ impl Cloning<'_> {
                 break;
             }
         }
-        // Not earlier: it changes with each new name.
+        // Do this last, because each new name changes the directory's times.
         self.meta.copy_attributes(source, copy).await?;
         Ok(below)
     }
 
-    /// Makes some of what was in a directory in another: the directories below, which are still empty.
+    /// Clones one page of entries. Returns (source, copy) for the subdirectories left to fill.
     async fn entries(&self, copy: InodeId, entries: Vec<DirectoryEntry>) -> Result<Vec<(InodeId, InodeId)>, FsError> {
         let (directories, files): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|entry| entry.kind == FileKind::Directory);
@@ -187,7 +192,7 @@ impl Cloning<'_> {
         made.buffered(NAMES_MAX).try_collect().await
     }
 
-    /// What can be made at once. Files with several names are left for later.
+    /// Groups files into one batch per slot. Sets hard-linked files aside in `linked`.
     fn by_slot(&self, parent: InodeId, files: Vec<DirectoryEntry>) -> Vec<Copies> {
         let mut by_slot: BTreeMap<SlotId, Copies> = BTreeMap::new();
         for entry in files {
@@ -202,11 +207,11 @@ impl Cloning<'_> {
         by_slot.into_values().collect()
     }
 
-    /// Makes the files that had several names, which are links of each other again.
+    /// Creates the hard-linked files and their links.
     async fn link(&self) -> Result<(), FsError> {
         let linked = std::mem::take(&mut *self.linked.lock().unwrap_or_else(PoisonError::into_inner));
         for (original, mut places) in linked {
-            // Adding a name is no change of the copy that anybody shall see.
+            // The parents already have their final times, which are restored after each new name.
             let first = match self.others {
                 Others::Joined if self.is_still_there(original).await? => original,
                 _ => {
@@ -227,7 +232,7 @@ impl Cloning<'_> {
         Ok(())
     }
 
-    /// Whether a file has a name now, and is what it was.
+    /// Whether the live file still has a name and is unchanged since the snapshot.
     async fn is_still_there(&self, original: InodeId) -> Result<bool, FsError> {
         let now = match self.meta.getattr(original).await {
             Ok(now) if now.nlink > 0 => now,
@@ -245,11 +250,11 @@ impl Cloning<'_> {
         self.meta.setattr(before.inode, change, None).await.map(|_| ())
     }
 
-    /// Makes files, which are copies of some of one slot, in a directory of any.
+    /// Clones files of one slot into a directory of any slot.
     async fn files(&self, parent: InodeId, files: Copies) -> Result<(), FsError> {
         let Some(slot) = files.first().map(|(_, original)| original.slot()) else { return Ok(()) };
         let count = files.len() as u64;
-        // One with many names may be spread over shards by now.
+        // Even a parent in the right slot is unusable if it has been fragmented meanwhile.
         if slot != parent.slot() || !self.some(parent, files.clone()).await? {
             let near = self.near(slot).await?;
             let passing = |original: InodeId| FileName::new(format!("{original}").as_bytes());
@@ -283,7 +288,6 @@ impl Cloning<'_> {
         Ok(near)
     }
 
-    /// Removes what stood in for other directories.
     async fn tidy(self) -> Result<(), FsError> {
         for slot in self.near.into_inner().into_keys() {
             self.meta.rmdir(self.scratch, &near_name(slot)?).await?;
@@ -291,7 +295,7 @@ impl Cloning<'_> {
         Ok(())
     }
 
-    /// Makes files in a directory of their slot; false if that has its names elsewhere.
+    /// Clones files into a directory of their own slot. Returns false if it is fragmented.
     fn some(&self, parent: InodeId, mut files: Copies) -> BoxFuture<'_, Result<bool, FsError>> {
         Box::pin(async move {
             let clone = CloneFiles { parent, generation: self.generation, files: files.clone() };
@@ -312,7 +316,7 @@ impl Cloning<'_> {
         })
     }
 
-    /// The same of one that is too much for one command.
+    /// Clones a file that is too large for one command, range by range.
     async fn piece_by_piece(&self, parent: InodeId, name: &FileName, original: InodeId) -> Result<(), FsError> {
         let source = self.meta.beside(self.source, original)?;
         let create = Create { parent, name: name.clone(), node: NewNode::File, mode: 0o600, umask: 0, uid: 0, gid: 0 };
@@ -337,7 +341,8 @@ impl Cloning<'_> {
         }
         loop {
             let last = page.extents.last().map_or(attr.size, |extent| extent.end());
-            // Where bytes lie in the inode, each extent goes by itself: the bytes between them are there already.
+            // Clone extents that overlap the inline bytes one by one, to keep the bytes between
+            // them.
             let mut ranges: Vec<(u64, u64)> = Vec::new();
             for extent in page.extents.iter().take_while(|extent| extent.offset < inline) {
                 ranges.push((extent.offset, extent.end().min(attr.size)));
@@ -364,7 +369,7 @@ fn near_name(slot: SlotId) -> Result<FileName, FsError> {
     Ok(FileName::new(format!("near-{slot}").as_bytes())?)
 }
 
-/// What a copy has of a file: all that can be set.
+/// The change that copies all settable attributes.
 fn all_of(attr: &Attr) -> AttrChange {
     AttrChange {
         mode: Some(attr.mode),

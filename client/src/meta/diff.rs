@@ -1,7 +1,9 @@
-//! What has changed in a directory between a snapshot and a later one, or now.
+//! Compares a directory in a snapshot with a later snapshot or with the live tree.
 //!
-//! The servers tell in which directories something was changed, from what they had to keep for the snapshot; only these and those above them are
-//! listed and compared, so that the time goes with the changes. Invariants: what is in both and the same is not told; nothing is told twice.
+//! The servers derive the changed directories from the history that they keep for the snapshot.
+//! Only those and their ancestors are listed, so the time depends on the amount of change.
+//!
+//! Invariants: an unchanged entry is not reported. No difference is reported twice.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -13,62 +15,65 @@ use pando_types::{Attr, Errno, FileKind, FileName, FsError, Generation, InodeId,
 
 use super::Meta;
 
-/// Questions for parents that are asked at once.
+/// The most concurrent requests for parent directories.
 const PARENTS_MAX: usize = 32;
-/// Names that are there on one side alone and are kept to find renamed files, at about 200 bytes each. Beyond that they are told as they are.
+/// The most unmatched entries kept to detect renames, at about 200 bytes each. Beyond this, files
+/// are reported as added or removed.
 const HELD_MAX: usize = 1 << 20;
-/// Times that one begins anew because shards were split meanwhile.
+/// The most attempts to list the changed directories while the shard map keeps changing.
 const REPEATS_MAX: usize = 3;
 
-/// Something that differs. Paths are relative to the directory that is compared.
+/// One entry that differs. Paths are relative to the compared directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
-    /// Where it is; of what is no more, where it was.
+    /// The new path, or the old path of a removed entry.
     pub path: Vec<u8>,
-    /// What it is.
+    /// The entry's file type.
     pub kind: FileKind,
-    /// How it differs.
+    /// How the entry differs.
     pub change: Change,
 }
 
-/// See [`Difference`].
+/// The kind of a [`Difference`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// It was not there before.
+    /// The entry exists only on the later side.
     Added,
-    /// It is not there any more.
+    /// The entry exists only on the earlier side.
     Removed,
-    /// Its content or attributes. Another file of its name counts as the same if size, time and permissions are the same: copies keep these.
+    /// The content or attributes differ. A different inode under the same name counts as unchanged
+    /// if size, time and permissions are equal, because copies preserve these.
     Changed,
-    /// It was called this before.
+    /// The entry was renamed from this path.
     RenamedFrom(Vec<u8>),
 }
 
-/// How much is told.
+/// How much a diff reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
-    /// Every file and directory, and what was renamed.
+    /// Every file and directory, with renames detected.
     All,
-    /// Of a tree that is there on one side alone its top, nothing of names that have moved, and what is needed to restore a directory's times.
+    /// Only the top of an added or removed tree. Renames are not detected. A directory whose time
+    /// differs is reported, so that the time can be restored.
     Tops,
 }
 
-/// Who hears of it.
+/// The callback that receives each difference.
 pub type Tell<'a> = dyn FnMut(Difference) + Send + 'a;
 
-/// A name that is there on one side alone.
+/// An entry whose name exists on one side only.
 struct Lone {
     path: Vec<u8>,
     entry: DirectoryEntry,
-    /// It was looked for on the other side, and is there somewhere.
+    /// The inode exists on the other side too, at a path not yet known.
     is_elsewhere: bool,
-    /// What is in it is among these names.
+    /// The directory's own entries have been added to the unmatched entries.
     is_open: bool,
 }
 
 type Lones = BTreeMap<InodeId, Lone>;
 
-/// Directories to be compared, and what they are called on both sides.
+/// Two directories to compare, with their paths.
 struct Pair {
     before: InodeId,
     after: InodeId,
@@ -85,20 +90,20 @@ enum Side {
 struct Comparison<'m, 'a> {
     meta: &'m Meta,
     detail: Detail,
-    /// The compared directory on both sides; numbers of others are made after theirs.
+    /// The compared directory on each side. It identifies the side's snapshot.
     tops: (InodeId, InodeId),
     changed: HashSet<InodeId>,
     pairs: Vec<Pair>,
     removed: Lones,
     added: Lones,
-    /// Directories that were told of: what lies above them may be compared later.
+    /// Directories already reported. A later comparison of their parents must skip them.
     told: HashSet<InodeId>,
     tell: &'m mut Tell<'a>,
 }
 
 impl Meta {
-    /// Tells how a directory `after`, which is one of now or in a later snapshot, differs from what it was `before`, in a snapshot. EINVAL if
-    /// they are not the same directory, or in the wrong order.
+    /// Reports how the directory `after` (live, or in a later snapshot) differs from `before` (in a
+    /// snapshot). EINVAL if they are not the same directory, or are in the wrong order.
     pub async fn diff(
         &self,
         before: InodeId,
@@ -130,7 +135,7 @@ impl Meta {
         Ok(differ)
     }
 
-    /// The directories in which something was changed, and all above them.
+    /// The changed directories and all their ancestors.
     async fn changed(&self, top: InodeId, between: (Generation, Generation)) -> Result<HashSet<InodeId>, FsError> {
         let mut next = self.changed_themselves(between).await?;
         let mut all = HashSet::new();
@@ -139,7 +144,7 @@ impl Meta {
             let parents = stream::iter(std::mem::take(&mut next)).map(|directory| async move {
                 match self.parent(self.beside(top, directory)?).await {
                     Ok(parent) => Ok(self.origin(parent.inode).map(|(_, parent)| parent)),
-                    // It is not in the snapshot's directory, where alone everything is kept.
+                    // The directory is outside the snapshot, so its history is incomplete.
                     Err(error) if matches!(error.errno, Errno::ENOENT | Errno::ENOTDIR) => Ok(None),
                     Err(error) => Err(error),
                 }
@@ -181,7 +186,9 @@ impl Comparison<'_, '_> {
                 self.let_go().await?;
             }
             self.find_renamed().await?;
-            // First what is certainly new or gone: names that have moved may lie in it. Then what was replaced, what came from elsewhere, or went.
+            // First expand directories that are certainly added or removed, since they may hold
+            // renamed entries. Then pair replaced directories. Last, expand those that moved into
+            // or out of the compared tree.
             if self.pairs.is_empty()
                 && !self.open(Side::After, false).await?
                 && !self.open(Side::Before, false).await?
@@ -200,7 +207,7 @@ impl Comparison<'_, '_> {
         (self.tell)(Difference { path, kind, change });
     }
 
-    /// Compares the names of a directory, in their order.
+    /// Compares the entries of two directories in name order.
     async fn compare(&mut self, pair: Pair) -> Result<(), FsError> {
         let (mut before, mut after) = (Names::of(self.meta, pair.before), Names::of(self.meta, pair.after));
         loop {
@@ -231,7 +238,7 @@ impl Comparison<'_, '_> {
             self.alone(Side::After, path, new);
             return Ok(());
         }
-        // It may have been found when what is above it was looked into by itself.
+        // An earlier expansion of the parent may have recorded this entry as unmatched.
         forget(&mut self.removed, original, &old_path);
         forget(&mut self.added, other, &path);
         let has_changed = !is_same || !is_dir || self.changed.contains(&original);
@@ -255,7 +262,7 @@ impl Comparison<'_, '_> {
         let lone = Lone { path, entry, is_elsewhere: false, is_open: false };
         let known = self.lones(side).remove(&original).filter(|known| known.path != lone.path);
         self.lones(side).insert(original, lone);
-        // A file with several names that are all there on one side alone.
+        // The file has several unmatched hard links. Only one is kept to detect a rename.
         if let Some(known) = known {
             self.tell(known.path, kind, side.change());
         }
@@ -269,13 +276,13 @@ impl Comparison<'_, '_> {
         self.meta.origin(inode).map_or(inode, |(_, original)| original)
     }
 
-    /// What is there on both sides under different names.
+    /// Reports the inodes that are unmatched on both sides as renamed.
     async fn find_renamed(&mut self) -> Result<(), FsError> {
         let both = self.removed.iter().filter(|(id, _)| self.added.contains_key(id));
         let (directories, files): (Vec<_>, Vec<_>) =
             both.map(|(id, lone)| (*id, lone.entry.kind)).partition(|(_, kind)| *kind == FileKind::Directory);
         self.told.extend(directories.iter().map(|(id, _)| *id));
-        // What is in a directory that has moved has moved with it.
+        // Directories go first: the files inside a renamed directory were not renamed themselves.
         for (id, _) in if directories.is_empty() { files } else { directories } {
             let (Some(old), Some(new)) = (self.removed.remove(&id), self.added.remove(&id)) else { continue };
             let kind = new.entry.kind;
@@ -293,7 +300,7 @@ impl Comparison<'_, '_> {
         Ok(())
     }
 
-    /// Has directories be compared that have the name of another one; false if there was none.
+    /// Queues different directories with the same path for comparison. Returns whether any exist.
     async fn pair_namesakes(&mut self) -> Result<bool, FsError> {
         let by_path: BTreeMap<Vec<u8>, InodeId> =
             self.directories(Side::After).map(|(id, lone)| (lone.path.clone(), *id)).collect();
@@ -315,8 +322,11 @@ impl Comparison<'_, '_> {
         lones.iter().filter(|(_, lone)| lone.entry.kind == FileKind::Directory && !lone.is_open)
     }
 
-    /// Looks into directories that are there on one side alone, and tells of them; false if there was none. `all`: also into those that are somewhere
-    /// on the other side, of which it is told later: their other name may be found.
+    /// Reports one side's unmatched directories, and records their entries as unmatched. Returns
+    /// whether any was expanded.
+    ///
+    /// With `all`, directories that exist elsewhere on the other side are expanded too. They are
+    /// reported later, because their other path may still be found.
     async fn open(&mut self, side: Side, all: bool) -> Result<bool, FsError> {
         let namesakes: HashSet<&[u8]> = self.directories(side.other()).map(|(_, lone)| &lone.path[..]).collect();
         let is_meant = |lone: &Lone| all || !lone.is_elsewhere && !namesakes.contains(&lone.path[..]);
@@ -359,12 +369,13 @@ impl Comparison<'_, '_> {
         }
     }
 
-    /// Whether two files or directories of one kind differ; `is_same`: they are one. What is changed in a directory is told by itself.
+    /// Whether two entries of one kind differ, ignoring a directory's children. `is_same`: both are
+    /// the same inode.
     async fn differ(&self, old: &DirectoryEntry, new: &DirectoryEntry, is_same: bool) -> Result<bool, FsError> {
         let (Some(before), Some(after)) = (&old.attr, &new.attr) else { return Ok(false) };
         let own = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
         let content = |attr: &Attr| match (old.kind, is_same) {
-            // It changes with each name in it.
+            // A directory's time changes with its entries, which are reported separately.
             (FileKind::Directory, _) if self.detail == Detail::All => (0, Timestamp(0)),
             (FileKind::Directory, _) => (0, attr.mtime),
             (_, true) => (attr.version, attr.mtime),
@@ -373,12 +384,12 @@ impl Comparison<'_, '_> {
         if own(before) != own(after) || content(before) != content(after) {
             return Ok(true);
         }
-        // Whatever is done to a file changes this, but so does a further name of it.
+        // An equal ctime proves that nothing changed. A new ctime may come from a mere hard link.
         let is_untouched = is_same && before.ctime == after.ctime || old.is_plain && new.is_plain;
         Ok(!is_untouched && self.meta.have_other_xattrs(old.inode, new.inode).await?)
     }
 
-    /// Keeps memory bounded.
+    /// Reports unmatched files early if there are too many to keep.
     async fn let_go(&mut self) -> Result<(), FsError> {
         if self.removed.len() + self.added.len() > HELD_MAX {
             self.find_renamed().await?;
@@ -402,13 +413,13 @@ impl Side {
         if self == Side::Before { Side::After } else { Side::Before }
     }
 
-    /// What happened to what is there on this side alone.
+    /// The change for an entry that exists only on this side.
     fn change(self) -> Change {
         if self == Side::Before { Change::Removed } else { Change::Added }
     }
 }
 
-/// A name that is on both sides is none that is alone.
+/// Removes an entry that turned out to exist on both sides.
 fn forget(lones: &mut Lones, inode: InodeId, path: &[u8]) {
     if lones.get(&inode).is_some_and(|lone| lone.path == path) {
         lones.remove(&inode);
@@ -422,7 +433,7 @@ fn join(directory: &[u8], name: &FileName) -> Vec<u8> {
     }
 }
 
-/// The names of a directory, a page at a time; none if it is gone.
+/// Reads a directory's entries page by page. A removed directory has no entries.
 struct Names<'m> {
     meta: &'m Meta,
     directory: InodeId,

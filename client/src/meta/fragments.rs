@@ -14,19 +14,19 @@ use pando_types::{Attr, Command, FileName, Fragments, FsError, InodeId, Reply, S
 
 use super::Meta;
 
-/// Maps remembered, at 200 bytes each; with one more, all are forgotten and told again.
+/// The most cached maps, at 200 bytes each. A full cache is cleared.
 const MAPS_MAX: usize = 4096;
-/// Answers that a name lives elsewhere, before one gives up: a rename has two names, each of which may move once.
+/// The most attempts while a name keeps moving to a fragment. Each name normally moves only once.
 const MOVES_MAX: usize = 16;
-/// Entries asked of each fragment beyond its even share, so that few listings end a page early for one of them.
+/// Entries requested from each fragment beyond its even share, so that few pages end early.
 const SLACK: u32 = 8;
 
-/// The maps that are known.
+/// The cached fragment maps, by directory.
 #[derive(Default)]
 pub(super) struct Maps(RwLock<HashMap<InodeId, Fragments>>);
 
 impl Maps {
-    /// Where a name of a directory is to be asked for.
+    /// The fragment that holds a name, or the directory itself.
     pub(super) fn home(&self, directory: InodeId, name: &FileName) -> InodeId {
         let maps = self.0.read().unwrap_or_else(PoisonError::into_inner);
         maps.get(&directory).map_or(directory, |map| map.home(directory, name))
@@ -37,13 +37,13 @@ impl Maps {
         self.0.read().unwrap_or_else(PoisonError::into_inner).contains_key(&directory)
     }
 
-    /// The map of a directory that has no names of its own any more.
+    /// The map of a directory whose names have all moved to fragments.
     pub(super) fn complete(&self, directory: InodeId) -> Option<Fragments> {
         let maps = self.0.read().unwrap_or_else(PoisonError::into_inner);
         maps.get(&directory).filter(|map| map.moved == Cut::End).cloned()
     }
 
-    /// Remembers a map, unless a newer one is known.
+    /// Caches a map, unless a newer one is cached.
     pub(super) fn learn(&self, directory: InodeId, map: Fragments) {
         let mut maps = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if maps.get(&directory).is_some_and(|known| known.moved >= map.moved) {
@@ -55,13 +55,13 @@ impl Maps {
         maps.insert(directory, map);
     }
 
-    /// Forgets some.
+    /// Removes the maps of the matching directories.
     pub(super) fn forget(&self, is_meant: impl Fn(InodeId) -> bool) {
         let mut maps = self.0.write().unwrap_or_else(PoisonError::into_inner);
         maps.retain(|directory, _| !is_meant(*directory));
     }
 
-    /// Has a change of names name their homes; the slot that it is sent to.
+    /// Replaces a command's parent directories by their fragments. Returns the slot to send it to.
     fn direct(&self, command: &mut Command) -> SlotId {
         command.route_to_fragments(|directory, name| self.home(directory, name));
         command.facts().home.first().map_or(SlotId(0), |inode| inode.slot())
@@ -69,7 +69,7 @@ impl Maps {
 }
 
 impl Meta {
-    /// Carries out a change of names where they live.
+    /// Sends a change of names to the fragments that hold them.
     pub(super) async fn change_names(&self, command: Command) -> Result<Reply, FsError> {
         for _ in 0..MOVES_MAX {
             let mut sent = command.clone();
@@ -82,7 +82,7 @@ impl Meta {
         Err(FsError::unavailable("a name moved again and again while it was changed"))
     }
 
-    /// What a name means: an answer to a lookup.
+    /// Looks a name up in the fragment that holds it.
     pub(super) async fn look_up(&self, parent: InodeId, name: &FileName) -> Result<InodeRef, FsError> {
         for _ in 0..MOVES_MAX {
             let home = self.0.maps.home(parent, name);
@@ -94,7 +94,8 @@ impl Meta {
         Err(FsError::unavailable("a name moved again and again while it was looked up"))
     }
 
-    /// The attributes of a fragmented directory: entries and subdirectories added up, and the newest times.
+    /// The attributes of a fragmented directory: the sums of entries and subdirectories, and the
+    /// newest times.
     pub(super) async fn sum(&self, directory: InodeId, map: Fragments, own: Attr) -> Result<Attr, FsError> {
         let mut sum = own;
         let parts = map.parts.clone();
@@ -112,7 +113,7 @@ impl Meta {
         Ok(sum)
     }
 
-    /// A page of a directory, wherever its names are.
+    /// A page of a directory, fragmented or not.
     pub(super) async fn page(
         &self,
         inode: InodeId,
@@ -129,7 +130,7 @@ impl Meta {
         self.merged(map, Some(own), after.as_ref(), plus, limit).await
     }
 
-    /// A page of a fragmented directory, which has told its own part of it, if it has one.
+    /// Lists all fragments and merges their pages with `own`, the page of the directory itself.
     async fn merged(
         &self,
         map: Fragments,
@@ -148,15 +149,15 @@ impl Meta {
     }
 }
 
-/// The names of all pages, in order, up to where each of them reaches. Of two entries with one name the later page's counts:
-/// it was asked for later.
+/// Merges pages in name order, up to the lowest last name of an unfinished page. If a name is in
+/// two pages, the later page wins, because it was requested later.
 fn merge(pages: Vec<DirectoryPage>, limit: usize) -> DirectoryPage {
     let unfinished = pages.iter().filter(|page| !page.end).filter_map(|page| page.entries.last());
     let reach = unfinished.map(|last| last.name.clone()).min();
     let mut end = reach.is_none();
     let mut entries: Vec<DirectoryEntry> = pages.into_iter().rev().flat_map(|page| page.entries).collect();
     entries.retain(|entry| reach.as_ref().is_none_or(|reach| entry.name <= *reach));
-    // Stable: what is equal stays in the order of the pages, the latest first.
+    // The sort is stable, so the entry of the latest page stays first among equal names.
     entries.sort_by(|a, b| a.name.cmp(&b.name));
     entries.dedup_by(|later, first| later.name == first.name);
     if entries.len() > limit {

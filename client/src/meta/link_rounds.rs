@@ -1,13 +1,13 @@
-//! Tells damaged links between shards from links that change during a check.
+//! Distinguishes damaged links between shards from links that change during fsck.
 //!
 //! Pure. Shards are checked one after the other, so their sums differ whenever a link changes in
-//! between. Such a difference comes and goes; damage gives the same difference again and again.
+//! between. Such a difference varies between rounds; damage gives the same difference every time.
 
 use std::time::Duration;
 
 use pando_types::request::Links;
 
-/// Between two rounds.
+/// The pause between two rounds.
 pub(super) const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// Longer than a cross-shard change stays half done after a change of leader.
 const DAMAGE_AGE_MIN: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ pub(super) enum Verdict {
     Equal,
     Repeat,
     Damaged,
-    /// Nothing can be said while the links change this fast.
+    /// The links change too fast for a verdict.
     Changing,
 }
 

@@ -17,11 +17,11 @@ use crate::boot_clock::BootInstant;
 use crate::session::Session;
 
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
-/// What is kept is dropped so long before others may count on it.
+/// Caches are dropped this long before the leader may assume that they are.
 const MARGIN: Duration = Duration::from_millis(200);
-/// Wait before a shard that could not be asked is asked again.
+/// The wait after a failed poll.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The same where it does not know the session.
+/// The wait after a poll of a shard that does not know the session.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Who has directories that are delegated to this client.
@@ -78,7 +78,7 @@ fn follow(inner: Weak<Inner>, session: Arc<Session>, shard: ShardId) -> BoxFutur
                         trusted = false;
                         own.lose(shard);
                     }
-                    // A shard that the session has not joined yet knows nothing of it.
+                    // The session may not have joined this shard yet.
                     let is_unknown = error.kind == ErrorKind::Stale;
                     tokio::time::sleep(if is_unknown { UNKNOWN_PAUSE } else { PAUSE }).await;
                 }

@@ -1,4 +1,4 @@
-//! Locks of programs: what a file's shard is asked about them.
+//! Calls about file locks (flock, fcntl). Not here: the locks that a client grants locally.
 
 use pando_types::locks::{Lock, LockChange};
 use pando_types::request::{FindBlocker, KeepAlive, PollLockRecalls};
@@ -7,7 +7,7 @@ use pando_types::{Command, FsError, InodeId, Reply, SessionId, ShardId};
 use super::Meta;
 
 impl Meta {
-    /// The session that this client's locks are of.
+    /// The id of the live session, which owns this client's file locks and delegations.
     pub(crate) fn session(&self) -> Option<SessionId> {
         self.0.sessions.live().map(|session| session.id)
     }
@@ -21,7 +21,8 @@ impl Meta {
         self.change(inode.slot(), Command::Lock { inode, change }).await
     }
 
-    /// What is in the way of a lock. `wait`: after it has gone, or a while; `detect`: EDEADLK instead, if it never would.
+    /// The lock that conflicts with `wanted`, if any. With `wait`, the server answers after that
+    /// lock is released or a timeout has passed. With `detect`, a deadlock fails with EDEADLK.
     pub(crate) async fn blocker(
         &self,
         inode: InodeId,
@@ -32,13 +33,13 @@ impl Meta {
         self.ask(inode.slot(), FindBlocker { inode, wanted, wait, detect }).await
     }
 
-    /// The files of a shard whose locks others want to know: answered when there are some, or after a while. `one` is any of them.
+    /// Polls a shard for the files whose locks it recalls. `one` is any inode of that shard.
     pub(crate) async fn lock_recalls(&self, shard: ShardId, one: InodeId) -> Result<Vec<InodeId>, FsError> {
         let session = self.live()?;
         self.ask(one.slot(), PollLockRecalls { shard, session }).await
     }
 
-    /// Whether an inode's shard still knows the session, as it does from now on for a session's time.
+    /// Renews the session at an inode's shard. Fails as stale if the session has ended there.
     pub(crate) async fn keep_session(&self, inode: InodeId) -> Result<(), FsError> {
         let (shard, session) = (self.shard(inode), self.live()?);
         self.ask(inode.slot(), KeepAlive { shard, session }).await

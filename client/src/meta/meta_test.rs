@@ -1,4 +1,4 @@
-//! The metadata half against a server that misbehaves as told.
+//! Tests of retries and sessions against a mock server with scripted failures.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -20,20 +20,20 @@ use pando_types::shard_map::ShardMap;
 
 use super::*;
 
-/// What the server does with one change.
+/// How the mock server treats one change.
 #[derive(Debug, Clone)]
 enum Act {
-    /// Carries it out and answers.
+    /// Applies the change and answers.
     Answer,
-    /// Carries it out, and the answer is lost.
+    /// Applies the change and never answers.
     LoseAnswer,
-    /// Answers this instead.
+    /// Answers with this error.
     Fail(ErrorKind),
-    /// Carries nothing out and says that the session is gone.
+    /// Ends all sessions and does not apply the change.
     Forget,
 }
 
-/// A server with a script of what happens to changes, and the engine's rules for op ids.
+/// A server that follows a script, and deduplicates op ids as the engine does.
 struct Fake {
     script: Mutex<Vec<Act>>,
     state: Mutex<State>,
@@ -220,7 +220,7 @@ async fn an_outcome_that_cannot_be_known_is_an_error() {
     let error = s.meta.create(create("x")).await.unwrap_err();
     assert_eq!((error.kind, error.errno), (ErrorKind::Unavailable, Errno::EIO));
     assert_eq!(s.fake.state.lock().unwrap().effects, 1, "not made again under another op id");
-    // Setting a mode twice is setting it once.
+    // A setattr is repeatable, so it is sent again in the new session.
     s.meta.setattr(InodeId::ROOT, AttrChange::default(), None).await.unwrap();
 }
 

@@ -20,55 +20,57 @@ use pando_types::{Attr, Errno, FileKind, FileName, FsError, Generation, InodeId,
 use super::snapshot_access::SnapshotAncestor;
 use super::{Meta, ROOT_SLOT};
 
-/// The directory of snapshots.
+/// The name of the virtual directory that lists a directory's snapshots.
 pub(crate) const SNAPSHOTS: &[u8] = b".snap";
-/// In slots that servers give to no directory.
+/// Marks a snapshot inode number. Servers never use the slots that have this bit.
 const MARK: u64 = 1 << 62;
 const WHICH_BITS: u32 = 14;
 /// Servers give directories slots up to 1024.
 const SLOT_BITS: u32 = 11;
 const SEQUENCE_BITS: u32 = 62 - WHICH_BITS - SLOT_BITS;
 
-/// The snapshots that were looked into.
+/// Gives an index to each snapshot that this client has visited.
 #[derive(Default)]
 pub(super) struct Past(RwLock<Seen>);
 
 #[derive(Default)]
 struct Seen {
-    /// The first has number 1. 0 stands for the directory of snapshots.
+    /// Element 0 has index 1. Index 0 stands for `.snap` directories.
     all: Vec<Known>,
-    /// Where the search for a number that can be given anew goes on: the oldest ones come first.
+    /// Where the search for a reusable index continues, so that the oldest is reused first.
     next: usize,
 }
 
 struct Known {
     snapshot: Snapshot,
-    /// Inodes in it that the front end knows. It may be told of one before it has said that it knows it.
+    /// The number of the snapshot's inodes that the front end references. Signed, because a release
+    /// may be reported before its reference.
     held: i64,
-    /// Cache of [`Meta::snapshot_ancestors`].
+    /// The cached result of `Meta::snapshot_ancestors`.
     ancestors: Option<Arc<[SnapshotAncestor]>>,
 }
 
-/// What such a number means.
+/// A decoded snapshot inode number.
 #[derive(Debug, PartialEq, Eq)]
 enum Meaning {
-    /// The snapshots of a directory.
+    /// The `.snap` of this directory.
     Snapshots(InodeId),
-    /// A file or directory as it was, seen from the directory in whose `.snap` the snapshot was found: Linux knows a directory by one name.
+    /// An inode in a snapshot. The snapshot's `directory` is the one through whose `.snap` it was
+    /// reached: Linux allows a directory only one path, so each path needs its own numbers.
     File(Snapshot, InodeId),
 }
 
-/// Whether an inode is of a snapshot, or a directory of snapshots.
+/// Whether an inode is in a snapshot or is a `.snap` directory.
 pub(crate) fn is_past(inode: InodeId) -> bool {
     inode.0 >> 62 == 1
 }
 
-/// Whether it is a directory of snapshots.
+/// Whether an inode is a `.snap` directory.
 pub(crate) fn are_snapshots(inode: InodeId) -> bool {
     inode.0 >> (62 - WHICH_BITS) == 1 << WHICH_BITS
 }
 
-/// The directory whose snapshots are in this one.
+/// For a `.snap` directory, the directory that it belongs to.
 pub(crate) fn of_snapshots(inode: InodeId) -> Option<InodeId> {
     are_snapshots(inode).then(|| unpacked(inode))
 }
@@ -91,7 +93,8 @@ fn unpacked(inode: InodeId) -> InodeId {
 }
 
 impl Past {
-    /// The number of a snapshot, and whether it was another one's before. ENFILE if inodes of so many are known.
+    /// The index of a snapshot, and whether it was just taken over from another snapshot. ENFILE if
+    /// all indexes are referenced.
     fn which(&self, snapshot: Snapshot) -> Result<(u64, bool), FsError> {
         let known =
             |seen: &Seen| seen.all.iter().position(|of| of.snapshot == snapshot).map(|at| (at as u64 + 1, false));
@@ -121,7 +124,7 @@ impl Past {
         }
     }
 
-    /// Runs `visit` on a snapshot's entry, unless its number has gone to another snapshot.
+    /// Runs `visit` on a snapshot's entry, unless its index has been reused for another snapshot.
     fn with_known<T>(&self, number: InodeId, snapshot: Snapshot, visit: impl FnOnce(&mut Known) -> T) -> Option<T> {
         let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
         seen.all.get_mut(which(number).checked_sub(1)? as usize).filter(|known| known.snapshot == snapshot).map(visit)
@@ -135,7 +138,7 @@ impl Past {
     }
 }
 
-/// What a server has told of a snapshot, with the numbers of here.
+/// Translates the server's inode ids in an answer to snapshot inode numbers.
 fn told(which: u64, answer: Response) -> Result<Response, FsError> {
     let number = |inode: InodeId| packed(which, inode);
     let attr = |attr: Attr| Ok::<_, FsError>(Attr { inode: number(attr.inode)?, ..attr });
@@ -171,7 +174,8 @@ fn told(which: u64, answer: Response) -> Result<Response, FsError> {
 }
 
 impl Meta {
-    /// Which inode a number of this client means that is in a snapshot, and as it was at the end of which generation; `None` for any other.
+    /// Decodes a snapshot inode number into (generation, server inode). `None` for a live inode or
+    /// a `.snap` directory.
     pub(super) fn origin(&self, number: InodeId) -> Option<(Generation, InodeId)> {
         match is_past(number).then(|| self.0.past.meaning(number)) {
             Some(Ok(Meaning::File(seen, inode))) => Some((seen.generation, inode)),
@@ -179,12 +183,13 @@ impl Meta {
         }
     }
 
-    /// The number of another inode in the same snapshot.
+    /// The number of the server inode `inode` in the snapshot that `number` belongs to.
     pub(super) fn beside(&self, number: InodeId, inode: InodeId) -> Result<InodeId, FsError> {
         packed(which(number), inode)
     }
 
-    /// What a path below a directory leads to, `.snap` and what is in it included. Symbolic links are not followed.
+    /// Resolves a path below a directory. The path may include `.snap`. Symbolic links are not
+    /// followed.
     pub async fn resolve(&self, mut directory: InodeId, path: &[&[u8]]) -> Result<InodeId, FsError> {
         for name in path {
             let found = match *name {
@@ -197,14 +202,14 @@ impl Meta {
     }
 }
 
-/// Whether a change would change a snapshot.
+/// Whether a command would modify a snapshot.
 pub(super) fn is_refused(command: &Command) -> bool {
     let facts = command.facts();
     facts.home.iter().chain(facts.other_inode).any(is_past)
 }
 
 impl Meta {
-    /// A read of a file that is in a snapshot, or of a directory of snapshots.
+    /// Reads an inode in a snapshot, or a `.snap` directory.
     pub(super) fn read_past(&self, number: InodeId, query: Query) -> BoxFuture<'_, Result<Response, FsError>> {
         // Boxed, because it runs further queries.
         Box::pin(async move {
@@ -218,12 +223,12 @@ impl Meta {
         })
     }
 
-    /// See [`crate::Client::generation`].
+    /// The generation of the snapshot that an inode is in; 0 for any other inode.
     pub(crate) fn generation(&self, inode: InodeId) -> u64 {
         self.origin(inode).map_or(0, |(generation, _)| generation.0)
     }
 
-    /// The attributes of a directory's `.snap`. In a snapshot there is none.
+    /// The attributes of a directory's `.snap`. ENOENT for a directory inside a snapshot.
     pub(crate) async fn snapshots_of(&self, directory: InodeId) -> Result<Attr, FsError> {
         if is_past(directory) {
             return Err(FsError::user(Errno::ENOENT));
@@ -275,7 +280,7 @@ impl Meta {
         }
     }
 
-    /// The number of the directory that a snapshot shows.
+    /// The inode number of `.snap/NAME` for a snapshot.
     fn number(&self, seen: Snapshot) -> Result<InodeId, FsError> {
         let (which, was_others) = self.0.past.which(seen)?;
         if was_others {
@@ -284,19 +289,21 @@ impl Meta {
         packed(which, seen.directory)
     }
 
-    /// A front end knows an inode from now on, or not any more: numbers of snapshots of which none is known are given to others.
+    /// Records that a front end starts or stops referencing an inode. The numbers of a snapshot
+    /// without references may be reused.
     pub(crate) fn hold(&self, inode: InodeId, is_known: bool) {
         if is_past(inode) {
             self.0.past.hold(inode, if is_known { 1 } else { -1 });
         }
     }
 
-    /// The snapshots that were made of these directories, or of all if none is named, by directory and name.
+    /// The snapshots of these directories, ordered by directory and name. An empty list means all.
     pub async fn snapshots_of_directories(&self, of: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
         self.ask(ROOT_SLOT, ListSnapshots { of }).await
     }
 
-    /// Those of the `wanted` snapshots that show a directory, by name: its own, and those of the directories in which it was then.
+    /// The `wanted` snapshots that contain a directory, in name order: its own, and those of its
+    /// ancestors that contained it at the time.
     async fn snapshots(
         &self,
         directory: InodeId,
@@ -309,7 +316,7 @@ impl Meta {
         let all = self.snapshots_of_directories(of).await?;
         let mut shown: Vec<NamedSnapshot> = Vec::new();
         for snapshot in all.into_iter().filter(wanted) {
-            // Those of nearer directories come first.
+            // If names are equal, the snapshot of the nearer directory comes first and wins.
             let is_new = shown.iter().all(|known| known.name != snapshot.name);
             if is_new && self.was_in(directory, &snapshot).await? {
                 shown.push(snapshot);
@@ -319,7 +326,7 @@ impl Meta {
         Ok(shown)
     }
 
-    /// See [`crate::Client::snapshot_created`].
+    /// For the inode of `.snap/NAME`, when the snapshot was created. ENODATA for any other inode.
     pub(crate) async fn snapshot_created(&self, inode: InodeId) -> Result<Timestamp, FsError> {
         let absent = || FsError::user(Errno::ENODATA);
         let seen = match is_past(inode).then(|| self.0.past.meaning(inode)).transpose()? {
@@ -347,7 +354,7 @@ impl Meta {
         Ok(ancestors)
     }
 
-    /// Whether a directory was in a snapshot's when that was made.
+    /// Whether a directory was inside the snapshot's directory when the snapshot was created.
     async fn was_in(&self, directory: InodeId, snapshot: &NamedSnapshot) -> Result<bool, FsError> {
         let (top, generation, mut at) = (snapshot.snapshot.directory, snapshot.snapshot.generation, directory);
         while at != top {

@@ -1,4 +1,5 @@
-//! Trees are removed by number and name, so that nobody can lead whoever removes one to another place meanwhile.
+//! Removes directory trees. It works by inode and name, not by path, so a concurrent rename or
+//! symbolic link cannot redirect the removal.
 
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -7,11 +8,12 @@ use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
 use super::Meta;
 
-/// Files of one directory that go at once.
+/// The most files of one directory that are unlinked concurrently.
 const FILES_MAX: usize = 16;
 
 impl Meta {
-    /// Removes a name, and everything below it. ENOTEMPTY if a directory there has snapshots. One that is gone is fine.
+    /// Removes a name and everything below it. Succeeds if the name does not exist. ENOTEMPTY if a
+    /// directory in the tree has snapshots.
     pub async fn remove_tree(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
         match self.lookup(parent, name).await {
             Ok(found) => self.remove_found(parent, name, found.inode, found.kind).await,
@@ -33,7 +35,7 @@ impl Meta {
                     self.empty(inode).await?;
                     self.rmdir(parent, name).await
                 }
-                // This client has nothing open.
+                // Callers have no files open, so the server need not keep an orphan for them.
                 _ => self.unlink(parent, name, Some(inode)).await.map(|_| ()),
             };
             removed.or_else(|error| if error.errno == Errno::ENOENT { Ok(()) } else { Err(error) })

@@ -1,4 +1,7 @@
-//! Of which cluster a mount is: a server that starts without its disk founds another, which is empty, at the address of the old one.
+//! Chooses the cluster when the configured addresses belong to different ones.
+//!
+//! This happens when a server starts without its disk: it founds a new, empty cluster at its old
+//! address.
 
 use std::time::Duration;
 
@@ -9,11 +12,12 @@ use pando_types::{FsError, Generation};
 
 use super::Inner;
 
-/// Those that do not answer within this are not waited for: a mount begins without them.
+/// Seeds that do not answer within this time are ignored.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(500);
 
 impl Inner {
-    /// The map to go by: the one that the first server has told, unless others of those that were named know better.
+    /// Asks all seeds for their maps, and chooses between those and `first`, the first map
+    /// received.
     pub(super) async fn choose(&self, first: ShardMap) -> Result<ShardMap, FsError> {
         let seeds = self.router.seeds();
         if seeds.len() < 2 {
@@ -21,7 +25,7 @@ impl Inner {
         }
         let asked = seeds.iter().map(|seed| async move {
             let mut message = self.message(ReadShardMap);
-            // To another cluster this one's generations say nothing.
+            // Another cluster must not receive this cluster's generation.
             (message.cluster, message.generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
             let answer = self.router.pool().call(seed, &message, ANSWER_TIME_MAX).await.ok()?;
             Some((seed.as_str(), answer.answer_to::<ReadShardMap>().ok()?))
@@ -31,7 +35,7 @@ impl Inner {
     }
 }
 
-/// A cluster that still names the server of another one has lost it to that.
+/// Chooses the cluster whose map still lists the other cluster's servers: it is the original one.
 pub(crate) fn choose(first: ShardMap, told: &[(&str, ShardMap)]) -> Result<ShardMap, FsError> {
     let names = |map: &ShardMap, address: &str| map.nodes.iter().any(|node| node.address == address);
     let mut chosen = first;

@@ -10,7 +10,7 @@ use super::Meta;
 /// A directory above another one in a snapshot, with its permissions at that time.
 #[derive(Debug, Clone)]
 pub struct SnapshotAncestor {
-    /// Its number in the live tree.
+    /// Its inode id in the live tree.
     pub inode: InodeId,
     uid: u32,
     gid: u32,
@@ -37,8 +37,8 @@ impl SnapshotAncestor {
 }
 
 impl Meta {
-    /// Makes a snapshot for a user. The user of this process counts as root: it holds the
-    /// credentials, and in a cluster of one ordinary user nobody else does.
+    /// Creates a snapshot that counts against the limit of `uid`. The user of this process counts
+    /// as root: it holds the credentials, and may be the cluster's only administrator.
     pub(crate) async fn create_snapshot(&self, directory: InodeId, name: FileName, uid: u32) -> Result<(), FsError> {
         let command = if uid == 0 || uid == nix::unistd::geteuid().as_raw() {
             Command::CreateSnapshot { directory, name }
