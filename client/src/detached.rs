@@ -24,7 +24,7 @@ impl<T: Send + 'static> Future for Detached<T> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
         // Take the future out, so that `drop` does not spawn it after a panic.
-        let mut work = self.0.take().expect("it is not polled after its end");
+        let mut work = self.0.take().expect("a finished future is not polled");
         let polled = work.as_mut().poll(context);
         if polled.is_pending() {
             self.0 = Some(work);
@@ -48,17 +48,17 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn what_is_dropped_goes_on() {
+    async fn dropped_future_runs_to_completion() {
         assert_eq!(detached(async { 1 }).await, 1);
-        let (go, gone) = oneshot::channel::<()>();
+        let (resume, resumed) = oneshot::channel::<()>();
         let (done, is_done) = oneshot::channel();
         let mut work = detached(async move {
-            gone.await.unwrap();
+            resumed.await.unwrap();
             done.send(2).unwrap();
         });
         assert!(tokio::time::timeout(Duration::from_millis(10), &mut work).await.is_err());
         drop(work);
-        go.send(()).unwrap();
+        resume.send(()).unwrap();
         assert_eq!(is_done.await, Ok(2));
     }
 }

@@ -28,7 +28,7 @@ mod state;
 mod write;
 
 pub(crate) use metadata::{Committed, Metadata};
-pub use open_files::BUFFER_BYTES_MIN;
+pub use open_files::{BUFFER_BYTES_MIN, Usage};
 pub(crate) use open_files::{Buffers, Files};
 pub(crate) use state::pending::without_privileges;
 

@@ -11,28 +11,28 @@
 //! that client sees them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dashmap::DashMap;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use pando_metaclient::{BootInstant, Meta};
 use pando_metrics::Wait;
 use pando_types::limits::{LOCKS_PER_FILE_MAX, SESSION_TTL_MS};
 use pando_types::locks::{Lock, LockChange, LockReply, Owner, Table, Waits};
-use pando_types::{Errno, ErrorKind, FsError, InodeId, Reply, SessionId, ShardId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use crate::boot_clock::BootInstant;
 use crate::file::Files;
-use crate::meta::Meta;
 use crate::namespace::Namespace;
 
 /// A shard that answered within this time has not ended the session. The margin is for clock drift.
-const TRUST: Duration = Duration::from_millis(SESSION_TTL_MS / 10 * 9);
+const CONFIRMATION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS / 10 * 9);
 /// A file without locks is handed back after this time. Other clients then need no recall, and do
 /// not wait if this client dies.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 /// With more files than this, those without locks are handed back at once.
 const FILES_MAX: usize = 16 << 10;
 /// Files that are handed back at the same time.
@@ -41,22 +41,23 @@ const HAND_BACK_MAX: usize = 64;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The most concurrent waits at shards, well below a connection's request limit. Further waiters
 /// try again after [`WAIT_PAUSE`].
-const WAITS_ASKED_MAX: usize = 256;
+const REMOTE_WAITS_MAX: usize = 256;
 const WAIT_PAUSE: Duration = Duration::from_millis(100);
 /// The least time between two sweeps for idle files, because a sweep visits every file.
 const SWEEP_PAUSE: Duration = Duration::from_millis(500);
 /// The wait after a failed poll.
-const ASK_PAUSE: Duration = Duration::from_millis(100);
+const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 /// The file locks of one client.
 pub struct Locks {
     meta: Meta,
     namespace: Namespace,
-    open: Arc<Files>,
-    files: DashMap<InodeId, Arc<File>>,
-    shards: Mutex<HashMap<ShardId, Heard>>,
-    waits: Mutex<Waits>,
-    asked_to_wait: Semaphore,
+    open_files: Arc<Files>,
+    files: DashMap<InodeId, Arc<LockedFile>>,
+    shards: Mutex<HashMap<ShardId, ShardPoll>>,
+    /// Which owners wait for which, to detect deadlocks.
+    pub(crate) waits: Mutex<Waits>,
+    remote_waits: Semaphore,
 }
 
 /// The outcome of trying to take a lock.
@@ -73,25 +74,25 @@ pub enum Locking {
 }
 
 /// The polling state of a shard that has files whose home is this client.
-struct Heard {
+struct ShardPoll {
     /// When the last answered request was sent.
     at: Option<BootInstant>,
     /// Whether a task polls the shard for recalls.
-    asked: bool,
+    is_polling: bool,
 }
 
 /// A file that this client's programs lock.
 #[derive(Default)]
-struct File {
-    state: Mutex<State>,
+struct LockedFile {
+    state: Mutex<FileLockState>,
     /// Held while a request about the file's locks is in progress.
-    asking: tokio::sync::Mutex<()>,
+    requesting: tokio::sync::Mutex<()>,
     /// Notified when a lock is released, downgraded or handed back.
     changed: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct FileLockState {
     /// The locks of this client's programs. The session in them is always [`SessionId::LEADER`].
     table: Table,
     /// The session that holds the locks.
@@ -101,9 +102,9 @@ struct State {
     used: Option<BootInstant>,
 }
 
-impl State {
+impl FileLockState {
     /// Switches to a session. The locks of an earlier session are lost.
-    fn adopt(&mut self, session: SessionId) {
+    fn set_session(&mut self, session: SessionId) {
         if self.session.replace(session).is_some_and(|old| old != session) {
             self.lose();
         }
@@ -111,7 +112,7 @@ impl State {
 
     /// Makes this client the file's home. `locks` are the existing locks, if the shard had them.
     fn begin(&mut self, session: SessionId, locks: Option<Vec<Lock>>) {
-        self.adopt(session);
+        self.set_session(session);
         if let Some(locks) = locks {
             let own = locks.into_iter().map(|lock| lock.of(SessionId::LEADER)).collect();
             self.table = Table::of(own).unwrap_or_default();
@@ -122,20 +123,18 @@ impl State {
     fn lose(&mut self) {
         self.home = false;
         if !std::mem::take(&mut self.table).is_empty() {
-            tracing::warn!(
-                "locks of programs were lost: the metadata servers had not heard of this client for too long"
-            );
+            tracing::warn!("file locks were lost: this client's session expired at the metadata servers");
         }
     }
 }
 
-impl File {
-    fn with<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
-        look(&mut lock(&self.state))
+impl LockedFile {
+    fn with<T>(&self, visit: impl FnOnce(&mut FileLockState) -> T) -> T {
+        visit(&mut self.state.lock())
     }
 
     /// Releases a range locally. Returns false if the shard must release it.
-    fn release_here(&self, range: &Lock) -> bool {
+    fn release_locally(&self, range: &Lock) -> bool {
         let (done, any) = self.with(|state| match state.home {
             true => (true, state.table.release(range)),
             false => (!state.table.has(range), false),
@@ -147,35 +146,36 @@ impl File {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Calls fail with the errno that the system call should report. Callers identify a lock owner by
 /// its id; its session is always [`SessionId::LEADER`].
 impl Locks {
-    pub(crate) fn new(meta: Meta, namespace: Namespace, open: Arc<Files>) -> Arc<Locks> {
+    pub(crate) fn new(meta: Meta, namespace: Namespace, open_files: Arc<Files>) -> Arc<Locks> {
         let (files, shards, waits) = (DashMap::new(), Mutex::default(), Mutex::default());
-        let asked_to_wait = Semaphore::new(WAITS_ASKED_MAX);
-        Arc::new(Locks { meta, namespace, open, files, shards, waits, asked_to_wait })
+        let remote_waits = Semaphore::new(REMOTE_WAITS_MAX);
+        Arc::new(Locks { meta, namespace, open_files, files, shards, waits, remote_waits })
     }
 
     /// Takes a lock unless another one conflicts. ENOLCK.
     pub async fn take(self: &Arc<Self>, inode: InodeId, wanted: Lock) -> Result<Locking, FsError> {
         let file = self.file(inode);
-        if let Some(result) = self.take_here(inode, &file, wanted, false) {
+        if let Some(result) = self.take_locally(inode, &file, wanted, false) {
             return result;
         }
-        let result = self.take_there(inode, &file, wanted).await;
-        self.tidy(inode, &file);
+        let result = self.take_at_shard(inode, &file, wanted).await;
+        self.remove_if_unused(inode, &file);
         result
     }
 
-    async fn take_there(self: &Arc<Self>, inode: InodeId, file: &File, wanted: Lock) -> Result<Locking, FsError> {
-        let _asking = file.asking.lock().await;
+    async fn take_at_shard(
+        self: &Arc<Self>,
+        inode: InodeId,
+        file: &LockedFile,
+        wanted: Lock,
+    ) -> Result<Locking, FsError> {
+        let _requesting = file.requesting.lock().await;
         let mut anew = false;
         loop {
-            if let Some(result) = self.take_here(inode, file, wanted, anew) {
+            if let Some(result) = self.take_locally(inode, file, wanted, anew) {
                 return result;
             }
             if file.with(|state| state.home) {
@@ -183,36 +183,35 @@ impl Locks {
                 continue;
             }
             if file.with(|state| state.table.converts(&wanted)) {
-                self.release_there(inode, file, wanted).await?;
+                self.release_at_shard(inode, file, wanted).await?;
             }
             let sent = BootInstant::now();
-            let reply = self.ask(inode, file, wanted).await?;
+            let reply = self.request_lock(inode, file, wanted).await?;
             anew = true;
             match reply {
                 LockReply::Home { session, locks } => {
                     // Fetch other clients' writes before any local program can get a lock.
-                    self.open.refresh(inode).await?;
+                    self.open_files.refresh(inode).await?;
                     file.with(|state| state.begin(session, locks));
-                    self.attend(self.meta.shard(inode), Some(sent));
+                    self.watch_shard(self.meta.shard(inode), Some(sent));
                 }
                 LockReply::Taken(session) => {
                     file.with(|state| {
-                        state.adopt(session);
+                        state.set_session(session);
                         state.table.take(wanted);
                     });
-                    return self.open.refresh(inode).await.map(|()| Locking::Held { anew });
+                    return self.open_files.refresh(inode).await.map(|()| Locking::Held { anew });
                 }
-                LockReply::Blocked(blocker) => return Ok(Locking::Blocked(self.named(blocker))),
-                LockReply::Held(_) => return Err(FsError::bug("a lock was answered with who has the file")),
+                LockReply::Blocked(blocker) => return Ok(Locking::Blocked(self.to_local(blocker))),
+                LockReply::Held(_) => return Err(FsError::bug("the shard did not recall the file's locks")),
             }
         }
     }
 
-    async fn ask(&self, inode: InodeId, file: &File, wanted: Lock) -> Result<LockReply, FsError> {
+    async fn request_lock(&self, inode: InodeId, file: &LockedFile, wanted: Lock) -> Result<LockReply, FsError> {
         self.namespace.sync(inode).await?;
-        match self.meta.change_lock(inode, LockChange::Take(wanted)).await {
-            Ok(Reply::Lock(reply)) => Ok(reply),
-            Ok(other) => Err(FsError::bug(format!("a lock was answered with {other:?}"))),
+        match self.meta.take_lock(inode, wanted).await {
+            Ok(reply) => Ok(reply),
             Err(error) => {
                 if error.kind != ErrorKind::User {
                     // The shard may have granted it. Record it, so that closing the file releases
@@ -225,10 +224,16 @@ impl Locks {
     }
 
     /// Tries to take a lock locally. `None` if the shard must be asked.
-    fn take_here(&self, inode: InodeId, file: &File, wanted: Lock, anew: bool) -> Option<Result<Locking, FsError>> {
-        let trusted = self.is_trusted(inode);
+    fn take_locally(
+        &self,
+        inode: InodeId,
+        file: &LockedFile,
+        wanted: Lock,
+        anew: bool,
+    ) -> Option<Result<Locking, FsError>> {
+        let confirmed = self.is_confirmed(inode);
         file.with(|state| {
-            if !state.home || !trusted || state.session != self.meta.session() {
+            if !state.home || !confirmed || state.session != self.meta.session() {
                 return None;
             }
             state.used = Some(BootInstant::now());
@@ -243,9 +248,9 @@ impl Locks {
             if state.table.locks().len() + 2 > LOCKS_PER_FILE_MAX {
                 return Some(Err(FsError::user(Errno::ENOLCK)));
             }
-            let weaker = state.table.has(&wanted) && !wanted.exclusive;
+            let is_downgrade = state.table.has(&wanted) && !wanted.exclusive;
             state.table.take(wanted);
-            if weaker {
+            if is_downgrade {
                 file.changed.notify_waiters();
             }
             Some(Ok(Locking::Held { anew }))
@@ -255,18 +260,18 @@ impl Locks {
     /// Releases an owner's locks of one flavour in a range.
     pub async fn release(&self, inode: InodeId, range: Lock) -> Result<(), FsError> {
         let Some(file) = self.files.get(&inode).map(|file| file.clone()) else { return Ok(()) };
-        if !file.release_here(&range) {
-            let _asking = file.asking.lock().await;
-            if !file.release_here(&range) {
-                self.release_there(inode, &file, range).await?;
+        if !file.release_locally(&range) {
+            let _requesting = file.requesting.lock().await;
+            if !file.release_locally(&range) {
+                self.release_at_shard(inode, &file, range).await?;
             }
         }
-        self.tidy(inode, &file);
+        self.remove_if_unused(inode, &file);
         Ok(())
     }
 
-    async fn release_there(&self, inode: InodeId, file: &File, range: Lock) -> Result<(), FsError> {
-        self.settle(inode).await;
+    async fn release_at_shard(&self, inode: InodeId, file: &LockedFile, range: Lock) -> Result<(), FsError> {
+        self.commit_writes(inode).await;
         match self.meta.change_lock(inode, LockChange::Release(range)).await {
             Err(error) if error.errno != Errno::ENOENT => return Err(error),
             _ => file.with(|state| state.table.release(&range)),
@@ -277,9 +282,9 @@ impl Locks {
 
     /// Commits the file, so that the next lock holder sees the writes. A failure is reported by the
     /// next close or fsync.
-    async fn settle(&self, inode: InodeId) {
-        if let Err(error) = self.open.commit_inode(inode).await {
-            tracing::debug!(%inode, %error, "bytes that were written under a lock are not committed");
+    async fn commit_writes(&self, inode: InodeId) {
+        if let Err(error) = self.open_files.commit_inode(inode).await {
+            tracing::debug!(%inode, %error, "cannot commit bytes written under a file lock");
         }
     }
 
@@ -289,25 +294,25 @@ impl Locks {
         let file = self.file(inode);
         let blocker = loop {
             match file.with(|state| state.home.then(|| state.table.blocker(&wanted))) {
-                Some(blocker) if self.is_trusted(inode) => break blocker,
+                Some(blocker) if self.is_confirmed(inode) => break blocker,
                 Some(_) => {
-                    let _asking = file.asking.lock().await;
+                    let _requesting = file.requesting.lock().await;
                     self.confirm(inode, &file).await?;
                 }
                 None => {
                     self.namespace.sync(inode).await?;
-                    break self.meta.blocker(inode, wanted, false, false).await?.map(|blocker| self.named(blocker));
+                    break self.meta.blocker(inode, wanted, false, false).await?.map(|blocker| self.to_local(blocker));
                 }
             }
         };
-        self.tidy(inode, &file);
+        self.remove_if_unused(inode, &file);
         Ok(blocker)
     }
 
     /// Waits until it is worth trying `wanted` again after `blocker` conflicted with it. Safe to
     /// cancel. With `detect`, fails with EDEADLK if the blocker's owner waits for this owner.
     pub async fn wait(&self, inode: InodeId, wanted: Lock, blocker: Lock, detect: bool) -> Result<(), FsError> {
-        let begin = |blockers| detect.then(|| Waiting::begin(&self.waits, wanted.owner, blockers)).transpose();
+        let begin = |blockers| detect.then(|| WaitGuard::begin(&self.waits, wanted.owner, blockers)).transpose();
         let known = self.files.get(&inode).map(|file| file.clone()).filter(|file| file.with(|state| state.home));
         if let Some(file) = known {
             let changed = file.changed.notified();
@@ -322,8 +327,8 @@ impl Locks {
             return Ok(());
         }
         let _waiting = begin(BTreeSet::from([blocker.owner]))?;
-        match self.asked_to_wait.try_acquire() {
-            Ok(_asked) => Wait::FileLock.during(self.meta.blocker(inode, wanted, true, detect)).await.map(|_| ()),
+        match self.remote_waits.try_acquire() {
+            Ok(_permit) => Wait::FileLock.during(self.meta.blocker(inode, wanted, true, detect)).await.map(|_| ()),
             Err(_) => {
                 Wait::FileLock.during(tokio::time::sleep(WAIT_PAUSE)).await;
                 Ok(())
@@ -331,13 +336,13 @@ impl Locks {
         }
     }
 
-    fn file(&self, inode: InodeId) -> Arc<File> {
+    fn file(&self, inode: InodeId) -> Arc<LockedFile> {
         self.files.entry(inode).or_default().clone()
     }
 
     /// Removes a file that has no state left, unless another call is using it.
-    fn tidy(&self, inode: InodeId, file: &Arc<File>) {
-        let is_idle = |file: &File| file.with(|state| !state.home && state.table.is_empty());
+    fn remove_if_unused(&self, inode: InodeId, file: &Arc<LockedFile>) {
+        let is_idle = |file: &LockedFile| file.with(|state| !state.home && state.table.is_empty());
         if is_idle(file) {
             // The two references are the table's and the caller's.
             self.files.remove_if(&inode, |_, file| Arc::strong_count(file) <= 2 && is_idle(file));
@@ -345,40 +350,41 @@ impl Locks {
     }
 
     /// Converts a shard's lock for local callers: hides the own session and other clients' pids.
-    fn named(&self, held: Lock) -> Lock {
+    fn to_local(&self, held: Lock) -> Lock {
         match self.meta.session() == Some(held.owner.session) {
             true => held.of(SessionId::LEADER),
             false => Lock { pid: 0, ..held },
         }
     }
 
-    fn is_trusted(&self, inode: InodeId) -> bool {
-        lock(&self.shards)
+    fn is_confirmed(&self, inode: InodeId) -> bool {
+        self.shards
+            .lock()
             .get(&self.meta.shard(inode))
             .and_then(|shard| shard.at)
-            .is_some_and(|at| at.elapsed() < TRUST)
+            .is_some_and(|at| at.elapsed() < CONFIRMATION_TTL)
     }
 
     /// Records that a shard answered a request sent at `sent`, and starts polling it for recalls.
-    fn attend(self: &Arc<Self>, shard: ShardId, sent: Option<BootInstant>) {
-        let mut shards = lock(&self.shards);
-        let heard = shards.entry(shard).or_insert(Heard { at: None, asked: false });
-        heard.at = heard.at.max(sent);
-        if !std::mem::replace(&mut heard.asked, true) {
-            tokio::spawn(tend(Arc::downgrade(self), shard));
+    fn watch_shard(self: &Arc<Self>, shard: ShardId, sent: Option<BootInstant>) {
+        let mut shards = self.shards.lock();
+        let poll = shards.entry(shard).or_insert(ShardPoll { at: None, is_polling: false });
+        poll.at = poll.at.max(sent);
+        if !std::mem::replace(&mut poll.is_polling, true) {
+            tokio::spawn(poll_recalls(Arc::downgrade(self), shard));
         }
     }
 
     /// After a shard's long silence, checks that this client is still the file's home.
-    async fn confirm(self: &Arc<Self>, inode: InodeId, file: &File) -> Result<(), FsError> {
+    async fn confirm(self: &Arc<Self>, inode: InodeId, file: &LockedFile) -> Result<(), FsError> {
         let sent = BootInstant::now();
-        let known = self.meta.keep_session(inode).await;
+        let known = self.meta.renew_session(inode).await;
         match known {
             Ok(()) if file.with(|state| state.session == self.meta.session()) => {
-                self.attend(self.meta.shard(inode), Some(sent));
+                self.watch_shard(self.meta.shard(inode), Some(sent));
             }
             Err(error) if error.kind != ErrorKind::Stale => return Err(error),
-            _ => file.with(State::lose),
+            _ => file.with(FileLockState::lose),
         }
         Ok(())
     }
@@ -386,42 +392,43 @@ impl Locks {
     /// Hands a file's locks back to its shard.
     async fn hand_back(&self, inode: InodeId) {
         let file = self.file(inode);
-        let asking = file.asking.lock().await;
+        let requesting = file.requesting.lock().await;
         let was_home = file.with(|state| std::mem::take(&mut state.home));
-        self.settle(inode).await;
+        self.commit_writes(inode).await;
         let locks = file.with(|state| state.table.locks().to_vec());
         match self.meta.change_lock(inode, LockChange::HandBack(locks)).await {
-            Err(error) if error.errno == Errno::ESTALE && was_home => file.with(State::lose),
-            Err(error) => tracing::debug!(%inode, %error, "locks of a file were not handed back"),
+            Err(error) if error.errno == Errno::ESTALE && was_home => file.with(FileLockState::lose),
+            Err(error) => tracing::debug!(%inode, %error, "cannot hand back a file's locks"),
             Ok(_) => {}
         }
         file.changed.notify_waiters();
-        drop(asking);
-        self.tidy(inode, &file);
+        drop(requesting);
+        self.remove_if_unused(inode, &file);
     }
 
     /// Hands back a shard's idle files. Returns one of its remaining files, or `None` if there is
     /// none and polling stops.
     async fn sweep(self: &Arc<Self>, shard: ShardId) -> Option<InodeId> {
         let session = self.meta.session();
-        for (_, (_, file)) in self.homes() {
+        for (_, (_, file)) in self.home_files() {
             file.with(|state| {
                 if state.session != session {
                     state.lose()
                 }
             });
         }
-        let patience = if self.files.len() > FILES_MAX { Duration::ZERO } else { IDLE };
-        let is_idle = |state: &State| state.table.is_empty() && state.used.is_none_or(|at| at.elapsed() >= patience);
-        let idle = self.homes().filter(|(of, file)| *of == shard && file.1.with(|state| is_idle(state)));
+        let idle_time = if self.files.len() > FILES_MAX { Duration::ZERO } else { IDLE_TIME_MAX };
+        let is_idle =
+            |state: &FileLockState| state.table.is_empty() && state.used.is_none_or(|at| at.elapsed() >= idle_time);
+        let idle = self.home_files().filter(|(of, file)| *of == shard && file.1.with(|state| is_idle(state)));
         let idle: Vec<InodeId> = idle.map(|(_, (inode, _))| inode).collect();
         stream::iter(idle).for_each_concurrent(HAND_BACK_MAX, |inode| self.hand_back(inode)).await;
-        let left: HashMap<ShardId, InodeId> = self.homes().map(|(of, (inode, _))| (of, inode)).collect();
+        let left: HashMap<ShardId, InodeId> = self.home_files().map(|(of, (inode, _))| (of, inode)).collect();
         // A split may have moved files to a shard that is not polled yet.
-        left.keys().filter(|other| **other != shard).for_each(|other| self.attend(*other, None));
-        let mut shards = lock(&self.shards);
+        left.keys().filter(|other| **other != shard).for_each(|other| self.watch_shard(*other, None));
+        let mut shards = self.shards.lock();
         // Check again under the mutex, which a call takes after it becomes a file's home.
-        let one = self.homes().find(|(of, _)| *of == shard).map(|(_, (inode, _))| inode);
+        let one = self.home_files().find(|(of, _)| *of == shard).map(|(_, (inode, _))| inode);
         if one.is_none() {
             shards.remove(&shard);
         }
@@ -429,31 +436,31 @@ impl Locks {
     }
 
     /// The files whose home is this client, with their shards.
-    fn homes(&self) -> impl Iterator<Item = (ShardId, (InodeId, Arc<File>))> {
+    fn home_files(&self) -> impl Iterator<Item = (ShardId, (InodeId, Arc<LockedFile>))> {
         let all = self.files.iter().filter(|entry| entry.value().with(|state| state.home));
         all.map(|entry| (self.meta.shard(*entry.key()), (*entry.key(), entry.value().clone())))
     }
 }
 
 /// Registers a wait for deadlock detection until it is dropped.
-struct Waiting<'a>(&'a Mutex<Waits>, u64);
+struct WaitGuard<'a>(&'a Mutex<Waits>, u64);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaitGuard<'a> {
     /// Fails with EDEADLK if the wait would close a cycle.
-    fn begin(waits: &'a Mutex<Waits>, waiter: Owner, blockers: BTreeSet<Owner>) -> Result<Waiting<'a>, FsError> {
-        let number = lock(waits).begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
-        Ok(Waiting(waits, number))
+    fn begin(waits: &'a Mutex<Waits>, waiter: Owner, blockers: BTreeSet<Owner>) -> Result<WaitGuard<'a>, FsError> {
+        let number = waits.lock().begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
+        Ok(WaitGuard(waits, number))
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        lock(self.0).end(self.1);
+        self.0.lock().end(self.1);
     }
 }
 
 /// Polls a shard for lock recalls while this client is the home of any of its files.
-fn tend(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
+fn poll_recalls(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut swept: Option<(BootInstant, InodeId)> = None;
         loop {
@@ -465,22 +472,18 @@ fn tend(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
             let sent = BootInstant::now();
             match own.meta.lock_recalls(shard, one).await {
                 Ok(files) => {
-                    own.attend(shard, Some(sent));
+                    own.watch_shard(shard, Some(sent));
                     for inode in files {
                         let own = own.clone();
                         tokio::spawn(async move { own.hand_back(inode).await });
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(%shard, %error, "a shard could not be asked who wants a file's locks");
+                    tracing::debug!(%shard, %error, "cannot poll a shard for lock recalls");
                     drop(own);
-                    tokio::time::sleep(ASK_PAUSE).await;
+                    tokio::time::sleep(POLL_PAUSE).await;
                 }
             }
         }
     })
 }
-
-#[cfg(test)]
-#[path = "locks/locks_test.rs"]
-mod tests;

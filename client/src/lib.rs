@@ -3,25 +3,17 @@
 //! Not here: calls to nodes (`metaclient`), kernel interfaces (`vfs`), servers. Invariant: a path
 //! that a release exported keeps compiling.
 
-mod boot_clock;
 mod cache;
 pub mod checkpoint;
 pub mod client;
-mod clock;
-mod delegation;
 mod detached;
 mod file;
+mod file_locks;
 mod folder_lock;
-mod lease;
-pub mod locks;
 mod memory;
-pub mod meta;
 mod namespace;
 mod range_set;
-pub mod report;
-mod retry;
-mod router;
-mod session;
+mod recalls;
 
 pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{Client, ClientConfig, Space, Usage};
@@ -29,16 +21,15 @@ pub use file::BUFFER_BYTES_MIN;
 pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
 pub use file::segments::Unstored;
 pub use file::segments::staging::Staging;
-pub use lease::{Keeper, Moment};
-pub use locks::{Locking, Locks};
+pub use file_locks::{Locking, Locks};
 pub use memory::is_limited;
 pub use memory::jobs::Jobs;
 pub use memory::pressure::Level;
 pub use meta::clone::{CloneProgress, Others};
 pub use meta::diff::{Change, Detail, Difference};
-pub use meta::snapshot_access::SnapshotAncestor;
 pub use meta::{Meta, Renamed, Unlinked};
-pub use pando_rpc::{CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
+pub use pando_metaclient::{CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
+pub use pando_metaclient::{Moment, RetryPolicy, SnapshotAncestor, meta, report};
 pub use pando_types::ErrorKind;
 pub use pando_types::command::AttrChange;
 pub use pando_types::comparison::Comparison;
@@ -48,4 +39,9 @@ pub use pando_types::pando_attributes;
 pub use pando_types::request::{NodeChange, NodeStatus, Replica, Status};
 pub use pando_types::shard_map::Shard;
 pub use pando_types::{FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Schedule, ShardId, Timestamp};
-pub use retry::RetryPolicy;
+pub use recalls::Keeper;
+
+/// File locks (flock, fcntl).
+pub mod locks {
+    pub use crate::file_locks::{Locking, Locks};
+}

@@ -9,7 +9,7 @@ use nix::time::{ClockId, clock_gettime};
 
 /// A reading of `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BootInstant(Duration);
+pub struct BootInstant(Duration);
 
 impl BootInstant {
     pub fn now() -> BootInstant {

@@ -3,11 +3,11 @@
 //! The reference time is global to the process, like the clock that it corrects. Not here: timeouts
 //! and leases, which use monotonic clocks.
 
-use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pando_types::Timestamp;
 use pando_types::limits::CLOCK_SKEW_MAX_MS;
+use parking_lot::RwLock;
 
 /// The time in an answer that took longer than this is too old to serve as a reference.
 const ANSWER_AGE_MAX: Duration = Duration::from_millis(CLOCK_SKEW_MAX_MS / 4);
@@ -20,28 +20,28 @@ pub(crate) fn observe(time: Option<Timestamp>, sent: Instant) {
     let Some(time) = time else { return };
     let arrived = Instant::now();
     if arrived - sent <= ANSWER_AGE_MAX {
-        *REFERENCE.write().unwrap_or_else(PoisonError::into_inner) = Some((time, arrived));
+        *REFERENCE.write() = Some((time, arrived));
     }
 }
 
 fn cluster_time() -> Option<Timestamp> {
-    REFERENCE.read().unwrap_or_else(PoisonError::into_inner).map(|(time, at)| time.plus(at.elapsed()))
+    REFERENCE.read().map(|(time, at)| time.plus(at.elapsed()))
 }
 
 /// The machine's time, or the cluster's if the two disagree.
-pub(crate) fn now() -> Timestamp {
+pub fn now() -> Timestamp {
     let wall = Timestamp(0).plus(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
     cluster_time().filter(|time| !time.agrees_with(wall)).unwrap_or(wall)
 }
 
 /// Returns an estimate of a shard's time, or the cluster's time if the two are far apart.
-pub(crate) fn corrected(estimate: Timestamp) -> Timestamp {
+pub fn corrected(estimate: Timestamp) -> Timestamp {
     cluster_time().filter(|time| time.is_far_after(estimate) || estimate.is_far_after(*time)).unwrap_or(estimate)
 }
 
 /// The time of the later of two changes. A time in the future was stamped by a wrong clock that has
 /// been corrected since, so it counts as the earlier one.
-pub(crate) fn later(a: Timestamp, b: Timestamp) -> Timestamp {
+pub fn later(a: Timestamp, b: Timestamp) -> Timestamp {
     let now = now();
     std::cmp::max_by_key(a, b, |time| (!time.is_far_after(now), *time))
 }

@@ -8,13 +8,13 @@
 //! Invariants: a lease is invalid if its shard has not answered for [`DELEGATION_TTL_MS`]. A lease
 //! is ignored if a recall arrived while its request was in progress.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use pando_types::limits::{DELEGATION_TTL_MS, LEASE_MS};
 use pando_types::{InodeId, ShardId};
+use parking_lot::Mutex;
 
 use crate::boot_clock::BootInstant;
 
@@ -24,15 +24,6 @@ const LEASES_MAX: usize = 256 << 10;
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
-
-/// A front end that keeps names and attributes: a kernel behind a mount.
-pub trait Keeper: Send + Sync {
-    /// What was kept under leases on these directories is outdated. Returns when nobody is answered from it any more, and does not wait
-    /// for requests in progress.
-    fn drop_kept(&self, directories: &[InodeId]);
-    /// The same for everything.
-    fn drop_all(&self);
-}
 
 /// A logical time that orders requests against the arrival of leases.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,58 +41,58 @@ impl Moment {
 
 /// The table of leases, by directory.
 #[derive(Default)]
-pub(crate) struct Leases {
+pub struct HeldLeases {
     clock: AtomicU64,
-    recalls: AtomicU64,
-    held: DashMap<InodeId, Held>,
+    recall_count: AtomicU64,
+    held: DashMap<InodeId, HeldLease>,
     swept: Mutex<Option<Instant>>,
     /// For each shard, when the last answered poll was sent.
-    heard: DashMap<ShardId, BootInstant>,
-    keeper: OnceLock<Arc<dyn Keeper>>,
+    confirmed: DashMap<ShardId, BootInstant>,
+    enabled: AtomicBool,
 }
 
-struct Held {
+struct HeldLease {
     since: Moment,
     renewed: Instant,
 }
 
-impl Leases {
-    /// Who keeps what; without one no lease is asked for. The first call counts.
-    pub(crate) fn attach(&self, keeper: Arc<dyn Keeper>) {
-        let _ = self.keeper.set(keeper);
+impl HeldLeases {
+    /// Makes the recall loops ask for leases.
+    pub(crate) fn enable(&self) {
+        self.enabled.store(true, Ordering::Release);
     }
 
     /// Whether this client asks for leases.
-    pub(crate) fn are_wanted(&self) -> bool {
-        self.keeper.get().is_some()
+    pub(crate) fn are_enabled(&self) -> bool {
+        self.enabled.load(Ordering::Acquire)
     }
 
     /// The current moment. Read it before sending a request whose answer is to be cached.
-    pub(crate) fn now(&self) -> Moment {
+    pub fn now(&self) -> Moment {
         Moment(self.clock.load(Ordering::Acquire))
     }
 
     /// Returns a moment later than all that were read so far.
-    pub(crate) fn advance(&self) -> Moment {
+    pub fn advance(&self) -> Moment {
         Moment(self.clock.fetch_add(1, Ordering::AcqRel)).next()
     }
 
-    /// Read this before sending a request, and pass it to [`Leases::accept`] with the answer.
-    pub(crate) fn recalls(&self) -> u64 {
-        self.recalls.load(Ordering::Acquire)
+    /// Read this before sending a request, and pass it to [`HeldLeases::accept`] with the answer.
+    pub(crate) fn recall_count(&self) -> u64 {
+        self.recall_count.load(Ordering::Acquire)
     }
 
     /// Records the leases that came with an answer.
-    pub(crate) fn accept(&self, leases: &[InodeId], recalls: u64) {
+    pub(crate) fn accept(&self, leases: &[InodeId], recall_count: u64) {
         let now = Instant::now();
         for directory in leases {
             if self.held.contains_key(directory) || self.has_room(now) {
                 let mut held =
-                    self.held.entry(*directory).or_insert_with(|| Held { since: self.advance(), renewed: now });
+                    self.held.entry(*directory).or_insert_with(|| HeldLease { since: self.advance(), renewed: now });
                 held.renewed = now;
             }
             // Check after the insert: a recall that this check misses removes the lease itself.
-            if self.recalls() != recalls {
+            if self.recall_count() != recall_count {
                 self.held.remove(directory);
             }
         }
@@ -111,7 +102,7 @@ impl Leases {
         if self.held.len() < LEASES_MAX {
             return true;
         }
-        let mut swept = self.swept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut swept = self.swept.lock();
         if swept.is_some_and(|at| now < at + SWEEP_PAUSE) {
             return false;
         }
@@ -124,120 +115,97 @@ impl Leases {
     /// Whether an answer about a directory may be cached, if its request was sent after `since`.
     pub(crate) fn covers(&self, directory: InodeId, shard: ShardId, since: Moment) -> bool {
         let held = self.held.get(&directory).is_some_and(|held| held.since <= since && held.renewed.elapsed() < LEASE);
-        held && self.heard.get(&shard).is_some_and(|heard| heard.elapsed() < TTL)
+        held && self.confirmed.get(&shard).is_some_and(|confirmed| confirmed.elapsed() < TTL)
     }
 
     /// Records that a shard answered a poll sent at `sent`, so its leases are still valid.
-    pub(crate) fn hear(&self, shard: ShardId, sent: BootInstant) {
-        self.heard.insert(shard, sent);
+    pub(crate) fn confirm(&self, shard: ShardId, sent: BootInstant) {
+        self.confirmed.insert(shard, sent);
     }
 
     /// Removes the leases on directories that other clients may now change.
-    pub(crate) fn drop_kept(&self, directories: &[InodeId]) {
+    pub fn remove(&self, directories: &[InodeId]) {
         if directories.is_empty() {
             return;
         }
-        self.recalls.fetch_add(1, Ordering::AcqRel);
+        self.recall_count.fetch_add(1, Ordering::AcqRel);
         for directory in directories {
             self.held.remove(directory);
-        }
-        if let Some(keeper) = self.keeper.get() {
-            keeper.drop_kept(directories);
         }
     }
 
     /// Removes all leases that a shard granted.
-    pub(crate) fn lose(&self, shard: ShardId, shard_of: impl Fn(InodeId) -> ShardId) {
-        self.heard.remove(&shard);
-        self.recalls.fetch_add(1, Ordering::AcqRel);
+    pub(crate) fn remove_shard(&self, shard: ShardId, shard_of: impl Fn(InodeId) -> ShardId) {
+        self.confirmed.remove(&shard);
+        self.recall_count.fetch_add(1, Ordering::AcqRel);
         self.held.retain(|directory, _| shard_of(*directory) != shard);
-        // Not only its own: what it had may have come from another shard, and gone to a third.
-        if let Some(keeper) = self.keeper.get() {
-            keeper.drop_all();
-        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Mutex;
 
     const DIR: InodeId = InodeId(7);
     const SHARD: ShardId = ShardId(0);
 
-    fn leased() -> Leases {
-        let leases = Leases::default();
-        leases.hear(SHARD, BootInstant::now());
-        leases.accept(&[DIR], leases.recalls());
+    fn leased() -> HeldLeases {
+        let leases = HeldLeases::default();
+        leases.confirm(SHARD, BootInstant::now());
+        leases.accept(&[DIR], leases.recall_count());
         leases
     }
 
     #[test]
-    fn only_what_was_asked_under_a_lease_is_kept() {
-        let leases = Leases::default();
+    fn lease_covers_only_later_requests() {
+        let leases = HeldLeases::default();
         let before = leases.now();
-        leases.hear(SHARD, BootInstant::now());
-        leases.accept(&[DIR], leases.recalls());
-        assert!(!leases.covers(DIR, SHARD, before), "it may have changed before the lease was given");
+        leases.confirm(SHARD, BootInstant::now());
+        leases.accept(&[DIR], leases.recall_count());
+        assert!(!leases.covers(DIR, SHARD, before), "the request is older than the lease");
         let since = leases.now();
         assert!(leases.covers(DIR, SHARD, since) && !leases.covers(InodeId(8), SHARD, since));
-        leases.accept(&[DIR], leases.recalls());
-        assert!(leases.covers(DIR, SHARD, since), "a renewal interrupts nothing");
-        leases.drop_kept(&[DIR]);
+        leases.accept(&[DIR], leases.recall_count());
+        assert!(leases.covers(DIR, SHARD, since), "a renewal keeps the lease");
+        leases.remove(&[DIR]);
         assert!(!leases.covers(DIR, SHARD, since));
     }
 
     #[test]
-    fn a_lease_that_is_overtaken_by_its_recall_is_not_taken() {
+    fn lease_that_arrives_after_its_recall_is_ignored() {
         let leases = leased();
-        let sent = leases.recalls();
-        leases.drop_kept(&[DIR]);
+        let sent = leases.recall_count();
+        leases.remove(&[DIR]);
         leases.accept(&[DIR], sent);
         assert!(!leases.covers(DIR, SHARD, leases.now()));
     }
 
     #[test]
-    fn nothing_is_kept_of_a_shard_that_is_silent() {
+    fn leases_of_a_silent_shard_are_invalid() {
         let leases = leased();
-        leases.hear(SHARD, BootInstant::now().checked_sub(TTL).expect("the machine has run for some seconds"));
+        leases.confirm(SHARD, BootInstant::now().checked_sub(TTL).expect("the machine has run for some seconds"));
         assert!(!leases.covers(DIR, SHARD, leases.now()));
-    }
-
-    #[derive(Default)]
-    struct Kernel(Mutex<Vec<Vec<InodeId>>>);
-
-    impl Keeper for Kernel {
-        fn drop_kept(&self, directories: &[InodeId]) {
-            self.0.lock().unwrap().push(directories.to_vec());
-        }
-
-        fn drop_all(&self) {
-            self.0.lock().unwrap().push(Vec::new());
-        }
     }
 
     #[test]
-    fn whoever_keeps_something_is_told() {
-        let (leases, kernel) = (leased(), Arc::new(Kernel::default()));
-        leases.attach(kernel.clone());
-        leases.drop_kept(&[DIR]);
-        leases.accept(&[DIR], leases.recalls());
-        leases.lose(SHARD, |_| SHARD);
+    fn removing_a_shard_removes_its_leases() {
+        let leases = leased();
+        leases.remove_shard(SHARD, |_| SHARD);
         assert!(!leases.covers(DIR, SHARD, leases.now()));
-        assert_eq!(*kernel.0.lock().unwrap(), [vec![DIR], vec![]]);
+        leases.confirm(SHARD, BootInstant::now());
+        assert!(!leases.covers(DIR, SHARD, leases.now()), "a later answer does not restore them");
     }
 
     #[test]
     fn full_table_renews_its_leases_and_is_not_swept_for_every_answer() {
-        let (leases, renewed) = (Leases::default(), Instant::now());
+        let (leases, renewed) = (HeldLeases::default(), Instant::now());
         for inode in 0..LEASES_MAX as u64 {
-            leases.held.insert(InodeId(inode), Held { since: Moment::FIRST, renewed });
+            leases.held.insert(InodeId(inode), HeldLease { since: Moment::FIRST, renewed });
         }
-        leases.accept(&[DIR], leases.recalls());
+        leases.accept(&[DIR], leases.recall_count());
         assert!(leases.held.get(&DIR).unwrap().renewed > renewed);
         assert!(!leases.has_room(renewed + LEASE - SWEEP_PAUSE / 2));
-        assert!(!leases.has_room(renewed + LEASE), "they have run out, but no sweep is due");
+        assert!(!leases.has_room(renewed + LEASE), "the leases have expired, but no sweep is due");
         assert!(leases.has_room(renewed + LEASE + SWEEP_PAUSE));
     }
 }

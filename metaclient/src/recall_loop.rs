@@ -1,8 +1,11 @@
-//! Following what shards recall: one question after the other, each answered when there is something, or after a second.
+//! Polls each shard for recalls. A poll is answered when there is a recall, or after a second.
 //!
-//! Every shard that knows the session is listened to, so that a new leader soon knows that nothing is kept from before it. Not here: what
-//! a recall means (`lease.rs`, `delegation.rs`). Invariant: the next question is sent only after what was recalled is dropped, and says
-//! so.
+//! Every shard that knows the session is polled, so that a new leader soon learns that the client
+//! has dropped the leases of earlier leaders. Not here: acting on a recall (`recall_handler.rs`).
+//!
+//! Invariant: a poll confirms a recall only after the recalled leases are dropped.
+
+pub(crate) mod keep_alive;
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -10,10 +13,10 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use pando_types::limits::DELEGATION_TTL_MS;
 use pando_types::request::{Listener, PollRecalls, Recalled};
-use pando_types::{ErrorKind, FsError, InodeId, SessionId, ShardId};
+use pando_types::{ErrorKind, FsError, InodeId, ShardId};
 
-use super::Inner;
 use crate::boot_clock::BootInstant;
+use crate::connection::ClusterConnection;
 use crate::session::Session;
 
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
@@ -24,99 +27,94 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The wait after a poll of a shard that does not know the session.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Who has directories that are delegated to this client.
-pub(crate) trait Delegated: Send + Sync {
-    /// A shard has answered a question of this session that was sent then.
-    fn heard(&self, session: SessionId, shard: ShardId, sent: BootInstant);
-    /// Others want these.
-    fn wanted(self: Arc<Self>, directories: Vec<InodeId>);
-}
-
-impl Inner {
-    /// Listens to a shard from now on, as long as the session lives.
-    pub(super) fn listen(self: &Arc<Inner>, session: &Arc<Session>, shard: ShardId) {
-        if session.follows(shard) {
-            tokio::spawn(follow(Arc::downgrade(self), session.clone(), shard));
-        }
-    }
-
-    async fn ask(
-        &self,
-        session: &Session,
-        shard: ShardId,
-        (listener, open): (Listener, Vec<InodeId>),
-        until: Instant,
-    ) -> Result<Recalled, FsError> {
-        let slot = self.router.shards().into_iter().find(|(of, _)| *of == shard).map(|(_, slot)| slot);
-        let slot = slot.ok_or_else(|| FsError::unavailable("the shard has no slots"))?;
-        let request = PollRecalls { shard, session: session.id, listener, open };
-        self.call(slot, request, until).await
+/// Starts polling a shard for as long as the session lives, unless a loop is running already.
+pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<Session>, shard: ShardId) {
+    if session.start_polling(shard) {
+        let recalls = RecallLoop { session: session.clone(), shard, listener: Listener::default(), open: Vec::new() };
+        tokio::spawn(recalls.run(Arc::downgrade(connection)));
     }
 }
 
-fn follow(inner: Weak<Inner>, session: Arc<Session>, shard: ShardId) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let (mut said, mut open) = (Listener::default(), Vec::new());
-        let (mut heard, mut trusted) = (BootInstant::now(), true);
-        loop {
-            let Some(own) = inner.upgrade() else { return };
-            if session.has_ended() {
-                return own.lose(shard);
-            }
-            said.keeps = own.leases.are_wanted() && session.has_joined(shard);
-            let (sent, epoch) = (BootInstant::now(), own.router.epoch());
-            let until = Instant::now() + if trusted { (TTL - MARGIN).saturating_sub(heard.elapsed()) } else { TTL };
-            let asked = tokio::time::timeout_at(until.into(), own.ask(&session, shard, (said, open.clone()), until));
-            match asked.await.unwrap_or_else(|_| Err(FsError::unavailable("no answer in time"))) {
-                Ok(recalled) => {
-                    (heard, trusted) = (sent, true);
-                    open = own.take((session.id, shard), sent, &mut said, recalled);
+/// The polls of one session at one shard.
+struct RecallLoop {
+    session: Arc<Session>,
+    shard: ShardId,
+    /// The recalls that the next poll confirms.
+    listener: Listener,
+    /// The unlinked files of the last answer that this client has open.
+    open: Vec<InodeId>,
+}
+
+impl RecallLoop {
+    /// Boxed because it starts the loops of other shards.
+    fn run(mut self, connection: Weak<ClusterConnection>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut confirmed, mut has_leases) = (BootInstant::now(), true);
+            while let Some(connection) = connection.upgrade() {
+                if self.session.has_ended() {
+                    return self.drop_leases(&connection);
                 }
-                Err(error) => {
-                    tracing::debug!(%shard, %error, "a shard could not be asked for recalls");
-                    if trusted && heard.elapsed() >= TTL - MARGIN {
-                        trusted = false;
-                        own.lose(shard);
+                self.listener.keeps = connection.leases.are_enabled() && self.session.has_joined(self.shard);
+                let (sent, epoch) = (BootInstant::now(), connection.router.epoch());
+                let timeout = if has_leases { (TTL - MARGIN).saturating_sub(confirmed.elapsed()) } else { TTL };
+                match self.poll(&connection, Instant::now() + timeout).await {
+                    Ok(recalled) => {
+                        (confirmed, has_leases) = (sent, true);
+                        self.apply(&connection, sent, recalled);
                     }
-                    // The session may not have joined this shard yet.
-                    let is_unknown = error.kind == ErrorKind::Stale;
-                    tokio::time::sleep(if is_unknown { UNKNOWN_PAUSE } else { PAUSE }).await;
+                    Err(error) => {
+                        tracing::debug!(shard = %self.shard, %error, "cannot poll a shard for recalls");
+                        if has_leases && confirmed.elapsed() >= TTL - MARGIN {
+                            has_leases = false;
+                            self.drop_leases(&connection);
+                        }
+                        // The session may not have joined this shard yet.
+                        let is_unknown = error.kind == ErrorKind::Stale;
+                        tokio::time::sleep(if is_unknown { UNKNOWN_PAUSE } else { PAUSE }).await;
+                    }
+                }
+                // A split may have created a shard that knows the session and must be polled.
+                if connection.router.epoch() != epoch {
+                    keep_alive::renew_all(&connection, &self.session).await;
                 }
             }
-            if own.router.epoch() != epoch {
-                own.greet(&session).await;
-            }
-        }
-    })
-}
-
-impl Inner {
-    /// Does what is wanted. Tells which of the files that are asked about are open.
-    fn take(
-        &self,
-        (session, shard): (SessionId, ShardId),
-        sent: BootInstant,
-        said: &mut Listener,
-        recalled: Recalled,
-    ) -> Vec<InodeId> {
-        if recalled.attachment != said.attachment {
-            self.lose(shard);
-            (said.attachment, said.dropped) = (recalled.attachment, 0);
-        } else {
-            self.leases.drop_kept(&recalled.leases);
-            said.dropped = recalled.number;
-        }
-        self.leases.hear(shard, sent);
-        if let Some(delegated) = self.delegated.get().and_then(Weak::upgrade) {
-            delegated.heard(session, shard, sent);
-            delegated.wanted(recalled.delegations);
-        }
-        let opener = self.opener.get().and_then(Weak::upgrade);
-        let is_open = |inode: &InodeId| opener.as_ref().is_some_and(|opener| opener.is_open(*inode));
-        recalled.nameless.into_iter().filter(is_open).collect()
+        })
     }
 
-    fn lose(&self, shard: ShardId) {
-        self.leases.lose(shard, |inode| self.router.shard(inode.slot()));
+    async fn poll(&self, connection: &ClusterConnection, deadline: Instant) -> Result<Recalled, FsError> {
+        let routed = connection.router.shards().into_iter().find(|(shard, _)| *shard == self.shard);
+        let (shard, slot) = routed.ok_or_else(|| FsError::unavailable("the shard has no slots"))?;
+        let request = PollRecalls { shard, session: self.session.id, listener: self.listener, open: self.open.clone() };
+        let answer = tokio::time::timeout_at(deadline.into(), connection.call(slot, request, deadline)).await;
+        answer.unwrap_or_else(|_| Err(FsError::unavailable("no answer in time")))
+    }
+
+    /// Acts on the answer to a poll sent at `sent`, and prepares the next poll.
+    fn apply(&mut self, connection: &ClusterConnection, sent: BootInstant, recalled: Recalled) {
+        if recalled.attachment != self.listener.attachment {
+            self.drop_leases(connection);
+            (self.listener.attachment, self.listener.dropped) = (recalled.attachment, 0);
+        } else {
+            connection.leases.remove(&recalled.leases);
+            if let Some(handler) = connection.recall_handler.current() {
+                handler.leases_recalled(&recalled.leases);
+            }
+            self.listener.dropped = recalled.number;
+        }
+        connection.leases.confirm(self.shard, sent);
+        self.open.clear();
+        if let Some(handler) = connection.recall_handler.current() {
+            handler.shard_answered(self.session.id, self.shard, sent);
+            handler.clone().delegations_recalled(recalled.delegations);
+            self.open.extend(recalled.nameless.into_iter().filter(|inode| handler.is_open(*inode)));
+        }
+    }
+
+    /// Drops all leases of the shard, and the answers cached under them.
+    fn drop_leases(&self, connection: &ClusterConnection) {
+        connection.leases.remove_shard(self.shard, |inode| connection.router.shard(inode.slot()));
+        if let Some(handler) = connection.recall_handler.current() {
+            handler.leases_lost();
+        }
     }
 }

@@ -17,7 +17,7 @@ use pando_types::request::{Ask, ReadClusterReport, ReadShardMap, RequestMessage}
 use pando_types::shard_map::ShardMap;
 use tokio::time::{Instant, timeout_at};
 
-use crate::meta::seeds;
+use crate::cluster_choice;
 
 /// How long the first report may take. A slow report from an overloaded node is better than none.
 const FIRST_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -112,7 +112,7 @@ fn best(
     let of_named = reports.iter().filter(|(address, _)| named.contains(address));
     let maps: Vec<_> = of_named.map(|(address, report)| (address.as_str(), report.shard_map.clone())).collect();
     let Some((_, first)) = maps.first() else { return Ok(None) };
-    let cluster = seeds::choose(first.clone(), &maps).map_err(|e| ReportError::Unreachable(e.detail))?.cluster;
+    let cluster = cluster_choice::choose(first.clone(), &maps).map_err(|e| ReportError::Unreachable(e.detail))?.cluster;
     reports.retain(|(_, report)| report.shard_map.cluster == cluster);
     reports.sort_by_key(|(_, report)| report.reporter);
     reports.dedup_by_key(|(_, report)| report.reporter);

@@ -16,7 +16,7 @@ use pando_rpc::RpcError;
 use pando_types::request::{RequestMessage, Response};
 use pando_types::{ErrorKind, FsError, Reply, SlotId};
 
-use crate::lease::Leases;
+use crate::leases::HeldLeases;
 use crate::router::Router;
 
 /// How long and how often to try.
@@ -50,39 +50,39 @@ const REDIRECTS_AT_ONCE: u32 = 3;
 
 /// Why a call has no answer.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CallFailure {
     /// The session has ended. `may_be_applied`: an earlier attempt may have taken effect.
-    Stale { perhaps_done: bool, error: FsError },
+    Stale { may_be_applied: bool, error: FsError },
     /// Any other error. The caller must not retry.
     Error(FsError),
 }
 
-impl From<Failure> for FsError {
-    fn from(failure: Failure) -> FsError {
+impl From<CallFailure> for FsError {
+    fn from(failure: CallFailure) -> FsError {
         match failure {
-            Failure::Stale { error, .. } | Failure::Error(error) => error,
+            CallFailure::Stale { error, .. } | CallFailure::Error(error) => error,
         }
     }
 }
 
 /// The next step after an attempt.
-enum Next {
-    Return(Result<Response, Failure>),
+enum NextStep {
+    Return(Result<Response, CallFailure>),
     Again,
     After(Duration, String),
 }
 
 /// Sends a request to the leader of the slot's shard until it is answered or `deadline` has passed.
 pub(crate) fn call<'a>(
-    (router, leases): (&'a Router, &'a Leases),
+    (router, leases): (&'a Router, &'a HeldLeases),
     slot: SlotId,
     message: &'a mut RequestMessage,
     policy: &'a RetryPolicy,
     deadline: Instant,
-) -> BoxFuture<'a, Result<Response, Failure>> {
+) -> BoxFuture<'a, Result<Response, CallFailure>> {
     Box::pin(Wait::Metadata.during(async move {
         note_op_id(&message.request);
-        let mut tries = Tries { perhaps_done: false, failed: 0, redirects: 0, strangers: BTreeSet::new() };
+        let mut attempts = Attempts { may_be_applied: false, failed: 0, redirects: 0, foreign_servers: BTreeSet::new() };
         loop {
             let address = router.address(slot);
             message.cluster = router.cluster();
@@ -90,29 +90,29 @@ pub(crate) fn call<'a>(
             message.generation = router.generation();
             let sent = Instant::now();
             let left = deadline.saturating_duration_since(sent);
-            let recalls = leases.recalls();
+            let recall_count = leases.recall_count();
             let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
                 Ok(answer) => {
-                    router.saw(answer.generation);
+                    router.observe_generation(answer.generation);
                     crate::clock::observe(answer.time, sent);
-                    leases.accept(&answer.leases, recalls);
-                    router.reached(&address);
-                    tries.judge(router, slot, &address, answer.result, policy)
+                    leases.accept(&answer.leases, recall_count);
+                    router.mark_reachable(&address);
+                    attempts.after_answer(router, slot, &address, answer.result, policy)
                 }
-                Err(error) => tries.not_answered(router, slot, &address, error, policy),
+                Err(error) => attempts.after_rpc_error(router, slot, &address, error, policy),
             };
             if let Some(kind) = request_kind(&message.request) {
                 CLIENT.metadata_calls.add(kind, sent.elapsed());
-                CLIENT.metadata_retries.inc_by(u64::from(matches!(next, Next::After(..))));
+                CLIENT.metadata_retries.inc_by(u64::from(matches!(next, NextStep::After(..))));
             }
             message.request.mark_as_retry();
             match next {
-                Next::Return(result) => return result,
-                Next::Again => {}
-                Next::After(wait, reason) => {
+                NextStep::Return(result) => return result,
+                NextStep::Again => {}
+                NextStep::After(wait, reason) => {
                     if Instant::now() + wait >= deadline {
-                        return Err(Failure::Error(FsError::unavailable(format!(
-                            "no answer from the metadata server at {address} in time ({reason}); `pando status` tells which nodes are alive"
+                        return Err(CallFailure::Error(FsError::unavailable(format!(
+                            "no answer from the metadata server at {address} in time ({reason}); `pando status` shows which nodes are alive"
                         ))));
                     }
                     tokio::time::sleep(wait).await;
@@ -123,83 +123,85 @@ pub(crate) fn call<'a>(
 }
 
 /// The history of one call's attempts.
-struct Tries {
-    perhaps_done: bool,
+struct Attempts {
+    may_be_applied: bool,
     failed: u32,
     redirects: u32,
     /// Addresses of servers that turned out to belong to another cluster.
-    strangers: BTreeSet<String>,
+    foreign_servers: BTreeSet<String>,
 }
 
-impl Tries {
-    fn judge(
+impl Attempts {
+    fn after_answer(
         &mut self,
         router: &Router,
         slot: SlotId,
         address: &str,
         result: Result<Response, FsError>,
         policy: &RetryPolicy,
-    ) -> Next {
+    ) -> NextStep {
         let error = match result {
             Ok(Response::Reply(Reply::Stale)) => FsError::stale("the session of this client has ended"),
-            Ok(response) => return Next::Return(Ok(response)),
+            Ok(response) => return NextStep::Return(Ok(response)),
             Err(error) => error,
         };
         match error.kind {
-            ErrorKind::OtherCluster if self.is_not_alone(router, address) => {
-                router.lost(slot, address, &error.detail);
-                Next::After(self.backoff(policy), error.detail)
+            ErrorKind::OtherCluster if self.note_foreign_server(router, address) => {
+                router.mark_unreachable(slot, address, &error.detail);
+                NextStep::After(self.backoff(policy), error.detail)
             }
             ErrorKind::User | ErrorKind::Corrupt | ErrorKind::Bug | ErrorKind::OtherCluster => {
-                Next::Return(Err(Failure::Error(error)))
+                NextStep::Return(Err(CallFailure::Error(error)))
             }
-            ErrorKind::Stale => Next::Return(Err(Failure::Stale { perhaps_done: self.perhaps_done, error })),
-            ErrorKind::Throttled(after_ms) => Next::After(Duration::from_millis(after_ms.max(1)), error.detail),
+            ErrorKind::Stale => {
+                NextStep::Return(Err(CallFailure::Stale { may_be_applied: self.may_be_applied, error }))
+            }
+            ErrorKind::Throttled(after_ms) => NextStep::After(Duration::from_millis(after_ms.max(1)), error.detail),
             ErrorKind::Redirect(map) => {
                 router.adopt(*map);
                 self.redirects += 1;
                 if self.redirects <= REDIRECTS_AT_ONCE && router.address(slot) != address {
-                    return Next::Again;
+                    return NextStep::Again;
                 }
                 // This server does not know the leader. Another one may.
-                router.unavailable(slot, address);
-                Next::After(self.backoff(policy), error.detail)
+                router.try_next_server(slot, address);
+                NextStep::After(self.backoff(policy), error.detail)
             }
             ErrorKind::Unavailable => {
-                self.perhaps_done = true;
-                router.unavailable(slot, address);
-                Next::After(self.backoff(policy), error.detail)
+                self.may_be_applied = true;
+                router.try_next_server(slot, address);
+                NextStep::After(self.backoff(policy), error.detail)
             }
         }
     }
 
-    fn not_answered(
+    fn after_rpc_error(
         &mut self,
         router: &Router,
         slot: SlotId,
         address: &str,
         error: RpcError,
         policy: &RetryPolicy,
-    ) -> Next {
-        self.perhaps_done |= !matches!(error, RpcError::Connect { .. } | RpcError::Untrusted { .. });
+    ) -> NextStep {
+        self.may_be_applied |= !matches!(error, RpcError::Connect { .. } | RpcError::Untrusted { .. });
         let untrusted = matches!(error, RpcError::Untrusted { .. });
         let error = FsError::from(error);
         // Retrying does not fix a bad certificate. But a client that was accepted before keeps
         // looking for a node that accepts it.
-        if untrusted && router.is_all(self.failed as usize + 1) {
-            return Next::Return(Err(Failure::Error(error)));
+        if untrusted && router.has_tried_all_seeds(self.failed as usize + 1) {
+            return NextStep::Return(Err(CallFailure::Error(error)));
         }
         if error.kind != ErrorKind::Unavailable {
-            return Next::Return(Err(Failure::Error(error)));
+            return NextStep::Return(Err(CallFailure::Error(error)));
         }
-        router.lost(slot, address, &error.detail);
-        Next::After(self.backoff(policy), error.detail)
+        router.mark_unreachable(slot, address, &error.detail);
+        NextStep::After(self.backoff(policy), error.detail)
     }
 
     /// Records a server of another cluster. Returns whether any other server is left to try.
-    fn is_not_alone(&mut self, router: &Router, address: &str) -> bool {
-        self.strangers.insert(address.to_owned());
-        self.strangers.len() < router.known()
+    fn note_foreign_server(&mut self, router: &Router, address: &str) -> bool {
+        self.foreign_servers.insert(address.to_owned());
+        self.foreign_servers.len() < router.server_count()
     }
 
     /// Exponential backoff, scaled to a random 50 to 100 %, so that clients do not retry together.

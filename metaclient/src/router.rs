@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{PoisonError, RwLock};
 
 use dashmap::DashSet;
 use pando_rpc::Pool;
 use pando_types::epoch::{Generation, MapEpoch};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{NodeId, ShardId, SlotId};
+use parking_lot::RwLock;
 
 /// The routing state of a client.
 pub(crate) struct Router {
@@ -20,14 +20,14 @@ pub(crate) struct Router {
     seeds: Vec<String>,
     /// The index of the current seed, modulo their number.
     seed: AtomicUsize,
-    table: RwLock<Table>,
+    table: RwLock<RoutingTable>,
     generation: AtomicU64,
     /// The servers whose last attempt failed, so that each outage of a server is logged once.
-    silent: DashSet<String>,
+    unreachable: DashSet<String>,
 }
 
 #[derive(Default)]
-struct Table {
+struct RoutingTable {
     map: Option<ShardMap>,
     /// The server to try for each shard whose leader in the map failed or is unknown.
     choice: HashMap<ShardId, Choice>,
@@ -51,7 +51,7 @@ impl Router {
             seed: AtomicUsize::new(0),
             table: RwLock::default(),
             generation: AtomicU64::new(Generation::FIRST.0),
-            silent: DashSet::new(),
+            unreachable: DashSet::new(),
         }
     }
 
@@ -64,14 +64,14 @@ impl Router {
     }
 
     /// The number of distinct addresses among the seeds and in the map.
-    pub(crate) fn known(&self) -> usize {
+    pub(crate) fn server_count(&self) -> usize {
         let mut all: BTreeSet<String> = self.seeds.iter().cloned().collect();
         self.read(|table| all.extend(table.map.iter().flat_map(|map| &map.nodes).map(|node| node.address.clone())));
         all.len()
     }
 
     /// Whether no server has ever sent a map, and `failed` attempts have covered all seeds.
-    pub(crate) fn is_all(&self, failed: usize) -> bool {
+    pub(crate) fn has_tried_all_seeds(&self, failed: usize) -> bool {
         self.read(|t| t.map.is_none()) && failed >= self.seeds.len()
     }
 
@@ -91,7 +91,7 @@ impl Router {
     }
 
     /// Records the generation that an answer carried.
-    pub(crate) fn saw(&self, generation: Generation) {
+    pub(crate) fn observe_generation(&self, generation: Generation) {
         self.generation.fetch_max(generation.0, Ordering::Relaxed);
     }
 
@@ -140,7 +140,7 @@ impl Router {
             tracing::warn!(problem, "ignoring a shard map from a server");
             return false;
         }
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         if table.map.as_ref().is_some_and(|m| m.epoch > map.epoch || m.cluster != map.cluster) {
             return false;
         }
@@ -149,37 +149,38 @@ impl Router {
             let known = table.map.as_ref().and_then(|known| leader_of(known, shard.id));
             shard.leader = known.filter(|leader| shard.replicas.contains(leader));
         }
-        let same = table.map.as_ref().is_some_and(|m| m.epoch == map.epoch);
-        let Table { choice, failed, .. } = &mut *table;
-        let still = |id: ShardId| same && failed.contains_key(&id) && failed.get(&id).copied() == leader_of(&map, id);
-        choice.retain(|id, _| still(*id));
+        let is_same_epoch = table.map.as_ref().is_some_and(|m| m.epoch == map.epoch);
+        let RoutingTable { choice, failed, .. } = &mut *table;
+        let names_failed_leader =
+            |id: ShardId| is_same_epoch && failed.contains_key(&id) && failed.get(&id).copied() == leader_of(&map, id);
+        choice.retain(|id, _| names_failed_leader(*id));
         failed.retain(|id, _| choice.contains_key(id));
         table.map = Some(map);
         true
     }
 
     /// Records that a server answered, and logs the end of its outage.
-    pub(crate) fn reached(&self, address: &str) {
-        if self.silent.contains(address) && self.silent.remove(address).is_some() {
+    pub(crate) fn mark_reachable(&self, address: &str) {
+        if self.unreachable.contains(address) && self.unreachable.remove(address).is_some() {
             tracing::warn!(address, "the metadata server answers again");
         }
     }
 
     /// Logs that a server cannot be reached, and moves on to the next one.
-    pub(crate) fn lost(&self, slot: SlotId, address: &str, reason: &str) {
-        if self.silent.insert(address.to_owned()) {
+    pub(crate) fn mark_unreachable(&self, slot: SlotId, address: &str, reason: &str) {
+        if self.unreachable.insert(address.to_owned()) {
             tracing::warn!(address, reason, "the metadata server does not answer; retrying, with the others too");
         }
-        self.unavailable(slot, address);
+        self.try_next_server(slot, address);
     }
 
     /// Moves on after `address` failed for a slot: to the shard's next replica, then to a seed,
     /// then to the first replica again.
-    pub(crate) fn unavailable(&self, slot: SlotId, address: &str) {
+    pub(crate) fn try_next_server(&self, slot: SlotId, address: &str) {
         if self.address(slot) != address {
             return; // another request has moved on already
         }
-        let mut guard = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.table.write();
         let table = &mut *guard;
         let Some(shard) = table.map.as_ref().and_then(|m| m.shard_of(slot)) else {
             self.seed.fetch_add(1, Ordering::Relaxed);
@@ -190,8 +191,10 @@ impl Router {
         }
         let next = match table.choice.get(&shard.id).copied() {
             Some(Choice::Seed) => shard.replicas.first().copied(),
-            Some(Choice::Replica(now)) => after(&shard.replicas, now),
-            None => shard.leader.map_or(shard.replicas.get(1).copied(), |now| after(&shard.replicas, now)),
+            Some(Choice::Replica(current)) => next_replica(&shard.replicas, current),
+            None => {
+                shard.leader.map_or(shard.replicas.get(1).copied(), |current| next_replica(&shard.replicas, current))
+            }
         };
         if let (None, Some(leader)) = (table.choice.get(&shard.id), shard.leader) {
             table.failed.insert(shard.id, leader);
@@ -199,8 +202,8 @@ impl Router {
         table.choice.insert(shard.id, next.map_or(Choice::Seed, Choice::Replica));
     }
 
-    fn read<T>(&self, look: impl FnOnce(&Table) -> T) -> T {
-        look(&self.table.read().unwrap_or_else(PoisonError::into_inner))
+    fn read<T>(&self, visit: impl FnOnce(&RoutingTable) -> T) -> T {
+        visit(&self.table.read())
     }
 }
 
@@ -209,8 +212,8 @@ fn leader_of(map: &ShardMap, shard: ShardId) -> Option<NodeId> {
 }
 
 /// The replica after this one, if it is not the last.
-fn after(replicas: &[NodeId], now: NodeId) -> Option<NodeId> {
-    let at = replicas.iter().position(|n| *n == now)?;
+fn next_replica(replicas: &[NodeId], current: NodeId) -> Option<NodeId> {
+    let at = replicas.iter().position(|n| *n == current)?;
     replicas.get(at + 1).copied()
 }
 
@@ -240,18 +243,18 @@ mod tests {
         let mut asked = Vec::new();
         for _ in 0..5 {
             let address = router.address(slot);
-            router.unavailable(slot, &address);
+            router.try_next_server(slot, &address);
             asked.push(address);
         }
         assert_eq!(asked, ["a:1", "b:1", "c:1", "seed:1", "a:1"]);
     }
 
     #[test]
-    fn one_failure_seen_by_many_requests_moves_on_once() {
+    fn failure_seen_by_many_requests_skips_one_server() {
         let router = Router::new(["seed:1"], Pool::new());
         router.adopt(three_replicas());
         for _ in 0..3 {
-            router.unavailable(SlotId(0), "a:1");
+            router.try_next_server(SlotId(0), "a:1");
         }
         assert_eq!(router.address(SlotId(0)), "b:1");
     }
@@ -262,35 +265,35 @@ mod tests {
         let mut asked = Vec::new();
         for _ in 0..3 {
             let address = router.address(SlotId(0));
-            router.unavailable(SlotId(0), &address);
+            router.try_next_server(SlotId(0), &address);
             asked.push(address);
         }
         assert_eq!(asked, ["a:1", "b:1", "a:1"]);
-        assert!(!router.is_all(1) && router.is_all(2) && router.known() == 2);
+        assert!(!router.has_tried_all_seeds(1) && router.has_tried_all_seeds(2) && router.server_count() == 2);
         router.adopt(three_replicas());
-        assert!(!router.is_all(9), "it was let in once");
+        assert!(!router.has_tried_all_seeds(9), "a server has accepted this client");
     }
 
     /// An outdated server keeps naming the dead leader. The client must still try the others.
     #[test]
-    fn a_leader_that_failed_is_not_asked_again_because_somebody_still_names_it() {
+    fn outdated_map_does_not_restore_a_failed_leader() {
         let router = Router::new(["seed:1"], Pool::new());
         let led_by = |leader| three_replicas().led_by(ShardId(0), Some(NodeId(leader)));
         assert!(router.adopt(led_by(3)));
         let mut asked = Vec::new();
         for _ in 0..4 {
             let address = router.address(SlotId(0));
-            router.unavailable(SlotId(0), &address);
+            router.try_next_server(SlotId(0), &address);
             router.adopt(led_by(3));
             asked.push(address);
         }
         assert_eq!(asked, ["c:1", "seed:1", "a:1", "b:1"]);
         router.adopt(led_by(2));
-        assert_eq!(router.address(SlotId(0)), "b:1", "another leader is news");
+        assert_eq!(router.address(SlotId(0)), "b:1", "a new leader is used");
     }
 
     #[test]
-    fn who_leads_a_shard_is_not_forgotten_because_another_server_does_not_know() {
+    fn map_without_a_leader_keeps_the_known_leader() {
         let router = Router::new(["seed:1"], Pool::new());
         router.adopt(three_replicas().led_by(ShardId(0), Some(NodeId(3))));
         router.adopt(three_replicas().led_by(ShardId(0), None));
@@ -299,11 +302,11 @@ mod tests {
         moved.epoch = MapEpoch(7);
         moved.shards[0].replicas.pop();
         router.adopt(moved);
-        assert_eq!(router.address(SlotId(0)), "a:1", "it has no replica any more");
+        assert_eq!(router.address(SlotId(0)), "a:1", "the old leader has no replica");
     }
 
     #[test]
-    fn the_map_never_goes_back() {
+    fn older_foreign_and_invalid_maps_are_ignored() {
         let router = Router::new(["seed:1"], Pool::new());
         let mut new = three_replicas();
         new.epoch = MapEpoch(5);

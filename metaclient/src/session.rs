@@ -8,12 +8,13 @@
 //! shard found stale is never used again, so no shard registers it a second time.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 
 use pando_types::limits::SESSION_WINDOW_OPS;
 use pando_types::{FsError, OpId, SegmentId, SessionId, ShardId, SlotId};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 /// The client's side of one session.
@@ -22,7 +23,7 @@ pub(crate) struct Session {
     /// The shards that know the session.
     joined: RwLock<BTreeSet<ShardId>>,
     /// The shards for which a recall loop runs.
-    followed: Mutex<BTreeSet<ShardId>>,
+    polled: Mutex<BTreeSet<ShardId>>,
     window: Mutex<Window>,
     /// Notified when the window has room again.
     freed: Notify,
@@ -43,7 +44,7 @@ impl Window {
 }
 
 /// An operation in progress; dropping it acknowledges its reply.
-pub(crate) struct Op {
+pub(crate) struct PendingOp {
     session: Arc<Session>,
     sequence: u64,
 }
@@ -54,12 +55,12 @@ impl Session {
         let window = Mutex::new(Window { next: 1, in_progress: BTreeSet::new() });
         let (ended, segments) = (AtomicBool::new(false), AtomicU64::new(0));
         let joined = RwLock::new(BTreeSet::from([ShardId(0)]));
-        let followed = Mutex::default();
-        Arc::new(Session { id, joined, followed, window, freed: Notify::new(), ended, segments })
+        let polled = Mutex::default();
+        Arc::new(Session { id, joined, polled, window, freed: Notify::new(), ended, segments })
     }
 
     /// Takes the next op id; waits, until `deadline` at most, while the window is full.
-    pub(crate) async fn begin(self: &Arc<Self>, deadline: Instant) -> Result<Op, FsError> {
+    pub(crate) async fn begin(self: &Arc<Self>, deadline: Instant) -> Result<PendingOp, FsError> {
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);
@@ -73,7 +74,7 @@ impl Session {
         }
     }
 
-    fn try_begin(self: &Arc<Self>) -> Option<Op> {
+    fn try_begin(self: &Arc<Self>) -> Option<PendingOp> {
         let mut window = self.lock();
         let sequence = window.next;
         if sequence - window.acked() >= SESSION_WINDOW_OPS {
@@ -81,7 +82,7 @@ impl Session {
         }
         window.next += 1;
         window.in_progress.insert(sequence);
-        Some(Op { session: self.clone(), sequence })
+        Some(PendingOp { session: self.clone(), sequence })
     }
 
     /// Allocates a unique id for a segment of files in this slot.
@@ -90,16 +91,16 @@ impl Session {
     }
 
     pub(crate) fn has_joined(&self, shard: ShardId) -> bool {
-        self.joined.read().unwrap_or_else(PoisonError::into_inner).contains(&shard)
+        self.joined.read().contains(&shard)
     }
 
-    pub(crate) fn joined(&self, shard: ShardId) {
-        self.joined.write().unwrap_or_else(PoisonError::into_inner).insert(shard);
+    pub(crate) fn mark_joined(&self, shard: ShardId) {
+        self.joined.write().insert(shard);
     }
 
     /// Returns true once per shard while the session lives. The caller then starts the recall loop.
-    pub(crate) fn follows(&self, shard: ShardId) -> bool {
-        !self.has_ended() && self.followed.lock().unwrap_or_else(PoisonError::into_inner).insert(shard)
+    pub(crate) fn start_polling(&self, shard: ShardId) -> bool {
+        !self.has_ended() && self.polled.lock().insert(shard)
     }
 
     /// Marks the session as ended, so that the next change opens a new one.
@@ -111,12 +112,12 @@ impl Session {
         self.ended.load(Ordering::Acquire)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Window> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Window> {
+        self.window.lock()
     }
 }
 
-impl Op {
+impl PendingOp {
     pub(crate) fn id(&self) -> OpId {
         OpId { session: self.session.id, sequence: self.sequence }
     }
@@ -127,7 +128,7 @@ impl Op {
     }
 }
 
-impl Drop for Op {
+impl Drop for PendingOp {
     fn drop(&mut self) {
         let mut window = self.session.lock();
         let before = window.acked();
@@ -141,20 +142,20 @@ impl Drop for Op {
 
 /// Holds the session in use, if there is one.
 #[derive(Default)]
-pub(crate) struct Sessions {
+pub(crate) struct CurrentSession {
     live: RwLock<Option<Arc<Session>>>,
     /// Held while a session is opened or joins a shard, so that concurrent calls open only one.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
 
-impl Sessions {
+impl CurrentSession {
     pub(crate) fn live(&self) -> Option<Arc<Session>> {
-        let live = self.live.read().unwrap_or_else(PoisonError::into_inner);
+        let live = self.live.read();
         live.as_ref().filter(|s| !s.has_ended()).cloned()
     }
 
-    pub(crate) fn opened(&self, session: Arc<Session>) {
-        *self.live.write().unwrap_or_else(PoisonError::into_inner) = Some(session);
+    pub(crate) fn replace(&self, session: Arc<Session>) {
+        *self.live.write() = Some(session);
     }
 }
 
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn all_who_wait_have_their_turn() {
+    async fn every_waiter_gets_an_op_id() {
         let session = Session::new(SessionId(4));
         let deadline = Instant::now() + Duration::from_secs(20);
         let operations = (0..5 * SESSION_WINDOW_OPS).map(|n| {

@@ -1,21 +1,19 @@
-//! Whom a new snapshot is charged to, and the permissions that protected a directory in a snapshot.
+//! The permissions that protected a directory when a snapshot was created.
 //!
-//! Not here: the limits (engine), and who the caller is (the front end).
+//! Not here: identifying the caller (the front end).
 
-use pando_types::acl::{ACCESS_XATTR, Acl, EXECUTE};
-use pando_types::{Command, Errno, FileName, FsError, InodeId, XattrName};
-
-use super::Meta;
+use pando_types::InodeId;
+use pando_types::acl::{Acl, EXECUTE};
 
 /// A directory above another one in a snapshot, with its permissions at that time.
 #[derive(Debug, Clone)]
 pub struct SnapshotAncestor {
     /// Its inode id in the live tree.
     pub inode: InodeId,
-    uid: u32,
-    gid: u32,
-    mode: u32,
-    acl: Option<Acl>,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) mode: u32,
+    pub(crate) acl: Option<Acl>,
 }
 
 impl SnapshotAncestor {
@@ -33,34 +31,5 @@ impl SnapshotAncestor {
             None => 0,
         };
         self.mode >> shift & EXECUTE != 0
-    }
-}
-
-impl Meta {
-    /// Creates a snapshot that counts against the limit of `uid`. The user of this process counts
-    /// as root: it holds the credentials, and may be the cluster's only administrator.
-    pub(crate) async fn create_snapshot(&self, directory: InodeId, name: FileName, uid: u32) -> Result<(), FsError> {
-        let command = if uid == 0 || uid == nix::unistd::geteuid().as_raw() {
-            Command::CreateSnapshot { directory, name }
-        } else {
-            Command::CreateUserSnapshot { directory, name, uid }
-        };
-        self.change_snapshots(command).await
-    }
-
-    /// The ancestors of a directory in a snapshot, nearest first, up to and including `top`.
-    pub(super) async fn read_ancestors(&self, mut at: InodeId, top: InodeId) -> Result<Vec<SnapshotAncestor>, FsError> {
-        let live = |number| self.origin(number).map(|(_, inode)| inode).ok_or(Errno::ESTALE);
-        let mut ancestors = Vec::new();
-        while ![top, InodeId::ROOT].contains(&live(at)?) {
-            let attr = self.parent(at).await?;
-            at = attr.inode;
-            let acl = match self.getxattr(at, &XattrName::new(ACCESS_XATTR)?).await {
-                Err(error) if error.errno == Errno::ENODATA => None,
-                value => Acl::decode(&value?)?,
-            };
-            ancestors.push(SnapshotAncestor { inode: live(at)?, uid: attr.uid, gid: attr.gid, mode: attr.mode, acl });
-        }
-        Ok(ancestors)
     }
 }

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 use pando_types::command::CloneRange;
 use pando_types::{Attr, Errno, ErrorKind, FsError, InodeId};
 
 use crate::cache::local::LocalCopy;
 use crate::client::Client;
 use crate::file::handle::{HandleId, OpenMode, Opened, SeekTo};
-use crate::meta::past;
 
 /// Bytes that one copy step moves.
 const COPY_STEP_BYTES: u64 = 1 << 20;
@@ -22,48 +22,48 @@ const CLONE_BYTES_MIN: u64 = 1 << 20;
 impl Client {
     /// Opens a regular file. Reads see everything that was committed before the open.
     pub async fn open(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
-        match past::is_past(inode) {
+        match is_snapshot_inode(inode) {
             true if mode.write => return Err(FsError::user(Errno::EROFS)),
             true => {}
-            false => self.0.meta.join(inode).await?,
+            false => self.meta().join(inode).await?,
         }
-        self.0.files.open(inode, mode).await
+        self.shared.files.open(&self.namespace, inode, mode).await
     }
 
     /// The attributes of an open file as its reads see it. Asks no server.
     pub fn handle_attr(&self, handle: HandleId) -> Result<Attr, FsError> {
-        self.0.files.attr(handle)
+        self.shared.files.attr(handle)
     }
 
     /// Whether files that are read may have copies on a local disk.
     pub fn has_local_cache(&self) -> bool {
-        self.0.files.has_local_cache()
+        self.shared.files.has_local_cache()
     }
 
     /// The folder of the local cache.
     pub fn local_cache_folder(&self) -> Option<&Path> {
-        self.0.files.local_cache_folder()
+        self.shared.files.local_cache_folder()
     }
 
     /// Whether this client has the file open.
     pub fn is_open(&self, inode: InodeId) -> bool {
-        self.0.files.has_handles(inode)
+        self.shared.files.has_handles(inode)
     }
 
     /// The bytes that this client has uploaded to the object store.
     pub fn stored_bytes(&self) -> u64 {
-        self.0.files.stored_bytes()
+        self.shared.files.stored_bytes()
     }
 
     /// The complete local copy of an open file, if there is one and the file has no uncommitted
     /// changes.
     pub fn local_copy(&self, handle: HandleId) -> Option<Arc<LocalCopy>> {
-        self.0.files.local_copy(handle)
+        self.shared.files.local_copy(handle)
     }
 
     /// Up to `length` bytes from `offset`, at most 8 MiB at a time; fewer only at the end of the file.
     pub async fn read(&self, handle: HandleId, offset: u64, length: usize) -> Result<Bytes, FsError> {
-        self.0.files.read(handle, offset, length).await
+        self.shared.files.read(handle, offset, length).await
     }
 
     /// Writes all of `data`, at the end of the file if the handle appends. Does not wait while
@@ -76,7 +76,7 @@ impl Client {
         data: &[u8],
         kill_privileges: bool,
     ) -> Result<usize, FsError> {
-        self.0.files.write(handle, offset, data, kill_privileges).await
+        self.shared.files.write(handle, offset, data, kill_privileges).await
     }
 
     /// Like [`Client::write`], but writes nothing and returns `None` if it would have to wait.
@@ -87,35 +87,35 @@ impl Client {
         data: &[u8],
         kill_privileges: bool,
     ) -> Option<Result<usize, FsError>> {
-        self.0.files.try_write(handle, offset, data, kill_privileges)
+        self.shared.files.try_write(handle, offset, data, kill_privileges)
     }
 
     /// Commits the written bytes, for `close`. Costs nothing for a file that is clean or only read.
     pub async fn flush(&self, handle: HandleId) -> Result<(), FsError> {
-        self.0.files.flush(handle).await
+        self.shared.files.flush(handle).await
     }
 
     /// Commits the file, whichever handle wrote it, with its name and attributes.
     pub async fn fsync(&self, handle: HandleId) -> Result<(), FsError> {
-        self.0.files.fsync(handle).await?;
-        self.0.namespace.sync(self.0.files.inode(handle)?).await
+        self.shared.files.fsync(handle).await?;
+        self.namespace.sync(self.shared.files.inode(handle)?).await
     }
 
     /// Releases a handle and commits any remaining changes. Failures are only logged, because the
     /// program has already closed the file.
     pub async fn release(&self, handle: HandleId) {
-        self.0.files.release(handle).await;
+        self.shared.files.release(handle).await;
     }
 
     /// Allocates, punches or zeroes a range. `mode` holds Linux's FALLOC_FL bits: none, KEEP_SIZE,
     /// PUNCH_HOLE with KEEP_SIZE, or ZERO_RANGE. EOPNOTSUPP for others.
     pub async fn fallocate(&self, handle: HandleId, mode: i32, offset: u64, length: u64) -> Result<(), FsError> {
-        self.0.files.fallocate(handle, mode, offset, length).await
+        self.shared.files.fallocate(handle, mode, offset, length).await
     }
 
     /// The next data or hole at or after `offset`. ENXIO at or beyond the end.
     pub async fn seek(&self, handle: HandleId, offset: u64, to: SeekTo) -> Result<u64, FsError> {
-        self.0.files.seek(handle, offset, to).await
+        self.shared.files.seek(handle, offset, to).await
     }
 
     /// Copies up to `length` bytes between open files. Returns the number copied, which is smaller
@@ -156,15 +156,15 @@ impl Client {
         (to, to_offset): (HandleId, u64),
         length: u64,
     ) -> Result<Option<u64>, FsError> {
-        let Some((from, to)) = self.0.files.clonable(from, to) else { return Ok(None) };
-        self.0.files.commit_inode(from).await?;
+        let Some((from, to)) = self.shared.files.clonable(from, to) else { return Ok(None) };
+        self.shared.files.commit_inode(from).await?;
         let length = length.min(self.getattr(from).await?.size.saturating_sub(from_offset));
         if length < CLONE_BYTES_MIN {
             return Ok(None);
         }
-        match self.0.namespace.clone_range(CloneRange { from, from_offset, to, to_offset, length }).await {
+        match self.namespace.clone_range(CloneRange { from, from_offset, to, to_offset, length }).await {
             Ok(attr) => {
-                self.0.files.overlay(&attr);
+                self.shared.files.overlay(&attr);
                 Ok(Some(length))
             }
             Err(error) if error.kind == ErrorKind::User => Ok(None),

@@ -85,7 +85,7 @@ impl Files {
     /// file.
     fn close_later(self: &Arc<Self>, file: &Arc<OpenFile>) -> bool {
         let inode = file.inode;
-        let is_private = self.async_close && !file.is_failing() && self.metadata.own(inode).is_some();
+        let is_private = self.async_close && !file.is_failing() && self.metadata.delegated_attr(inode).is_some();
         if !is_private || !file.with(|state| !state.lost && is_small(state)) {
             return false;
         }
@@ -194,7 +194,7 @@ impl Files {
 
     /// Commits all changes that were made to the file before this call.
     pub(crate) async fn commit(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
-        let _hurry = self.metadata.hurry(file.inode);
+        let _expedite = self.metadata.expedite(file.inode);
         self.commit_batched(file).await
     }
 

@@ -61,7 +61,7 @@ impl Setup {
     }
 
     async fn open(&self, inode: u64, mode: OpenMode) -> HandleId {
-        self.files.open(InodeId(inode), mode).await.unwrap().handle
+        self.files.open_for_test(InodeId(inode), mode).await.unwrap().handle
     }
 
     async fn write(&self, handle: HandleId, offset: usize, data: &[u8]) {
@@ -86,7 +86,7 @@ impl Setup {
             Buffers { bytes: 16 * MIB as u64, ..Buffers::default() },
             false,
         );
-        let opened = other.open(InodeId(inode), READ).await.unwrap();
+        let opened = other.open_for_test(InodeId(inode), READ).await.unwrap();
         let data = read_all(&other, opened.handle).await;
         other.release(opened.handle).await;
         data
@@ -359,7 +359,7 @@ async fn inline_commit_keeps_concurrent_writes_of_another_client() {
         Buffers { bytes: 64 * MIB as u64, ..Buffers::default() },
         false,
     );
-    let theirs = other.open(InodeId(1), READ_WRITE).await.unwrap().handle;
+    let theirs = other.open_for_test(InodeId(1), READ_WRITE).await.unwrap().handle;
     setup.write(handle, 0, b"ours").await;
     other.write(theirs, 10, b"theirs", false).await.unwrap();
     setup.files.fsync(handle).await.unwrap();
@@ -475,7 +475,7 @@ async fn small_files_are_read_from_the_local_disk_the_second_time() {
     let reader = Files::start(setup.server.clone(), setup.store.clone(), buffers, false);
     let read = async || {
         for (n, data) in data.iter().enumerate() {
-            let handle = reader.open(InodeId(n as u64), READ).await.unwrap().handle;
+            let handle = reader.open_for_test(InodeId(n as u64), READ).await.unwrap().handle;
             assert!(read_all(&reader, handle).await == *data, "file {n}");
             reader.release(handle).await;
         }
@@ -615,7 +615,7 @@ async fn remote_change_is_not_mistaken_for_a_local_commit() {
     setup.files.set_pending(InodeId(1), &none, size, Some(handle)).await.unwrap();
     let config = Buffers { bytes: 16 * MIB as u64, ..Buffers::default() };
     let other = Files::start(setup.server.clone(), setup.store.clone(), config, false);
-    let theirs = other.open(InodeId(1), READ_WRITE).await.unwrap().handle;
+    let theirs = other.open_for_test(InodeId(1), READ_WRITE).await.unwrap().handle;
     other.fallocate(theirs, 3, 0, MIB as u64).await.unwrap();
     other.fsync(theirs).await.unwrap();
     data[..MIB].fill(0);
@@ -684,7 +684,7 @@ async fn read_refetches_the_map_after_a_remote_rewrite() {
         Buffers { bytes: 64 * MIB as u64, ..Buffers::default() },
         false,
     );
-    let writing = other.open(InodeId(1), OpenMode { truncate: true, ..READ_WRITE }).await.unwrap().handle;
+    let writing = other.open_for_test(InodeId(1), OpenMode { truncate: true, ..READ_WRITE }).await.unwrap().handle;
     other.write(writing, 0, &[2; 2 * MIB], false).await.unwrap();
     other.flush(writing).await.unwrap();
     for segment in old {
@@ -713,7 +713,7 @@ async fn remote_truncation_during_prefetch_gives_a_correct_prefix() {
     read.extend_from_slice(&setup.files.read(reading, MIB as u64, MIB).await.unwrap());
     let config = Buffers { bytes: 64 * MIB as u64, ..Buffers::default() };
     let other = Files::start(setup.server.clone(), setup.store.clone(), config, false);
-    let writing = other.open(InodeId(1), READ_WRITE).await.unwrap().handle;
+    let writing = other.open_for_test(InodeId(1), READ_WRITE).await.unwrap().handle;
     other.set_pending(InodeId(1), &AttrChange::default(), Some(20 * MIB as u64), Some(writing)).await.unwrap();
     other.flush(writing).await.unwrap();
     for segment in old.difference(&setup.server.segments_of(InodeId(1))) {
@@ -829,15 +829,15 @@ async fn concurrent_writers_of_one_file_each_keep_their_ranges() {
 async fn pages_of_the_kernel_are_kept_while_the_version_is_unchanged() {
     let setup = setup(64 * MIB).await;
     setup.server.create(InodeId(1));
-    let first = setup.files.open(InodeId(1), READ).await.unwrap();
+    let first = setup.files.open_for_test(InodeId(1), READ).await.unwrap();
     assert!(!first.keep_cache);
-    assert!(setup.files.open(InodeId(1), READ).await.unwrap().keep_cache);
+    assert!(setup.files.open_for_test(InodeId(1), READ).await.unwrap().keep_cache);
     let writing = setup.open(1, OpenMode { direct: true, ..READ_WRITE }).await;
     setup.write(writing, 0, b"x").await;
-    assert!(!setup.files.open(InodeId(1), READ).await.unwrap().keep_cache);
+    assert!(!setup.files.open_for_test(InodeId(1), READ).await.unwrap().keep_cache);
     setup.close(writing).await.unwrap();
-    assert!(!setup.files.open(InodeId(1), READ).await.unwrap().keep_cache);
-    assert!(setup.files.open(InodeId(1), READ).await.unwrap().keep_cache);
+    assert!(!setup.files.open_for_test(InodeId(1), READ).await.unwrap().keep_cache);
+    assert!(setup.files.open_for_test(InodeId(1), READ).await.unwrap().keep_cache);
 }
 
 #[tokio::test]
@@ -854,7 +854,7 @@ async fn invalid_handles_and_arguments_are_refused() {
         assert_eq!(refused.errno, Errno::EOPNOTSUPP, "{mode:#x}");
     }
     assert_eq!(setup.files.seek(handle, 0, SeekTo::Data).await.unwrap_err().errno, Errno::ENXIO);
-    assert_eq!(setup.files.open(InodeId(404), READ).await.unwrap_err().errno, Errno::ENOENT);
+    assert_eq!(setup.files.open_for_test(InodeId(404), READ).await.unwrap_err().errno, Errno::ENOENT);
     setup.files.release(handle).await;
     setup.files.release(reading).await;
     assert_eq!(setup.files.table.len(), 0, "a failed open leaves nothing");

@@ -33,7 +33,7 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     fn shard(&self, inode: InodeId) -> ShardId;
     /// The attributes of an inode that was created in a delegated directory. Other clients cannot
     /// see it before the delegation is recalled.
-    fn own(&self, _inode: InodeId) -> Option<Attr> {
+    fn delegated_attr(&self, _inode: InodeId) -> Option<Attr> {
         None
     }
     /// The last known path of the inode, for messages.
@@ -41,7 +41,7 @@ pub(crate) trait Metadata: Send + Sync + 'static {
         format!("inode {inode}")
     }
     /// While the returned guard lives, commits of the inode are sent without a delay for batching.
-    fn hurry(&self, _inode: InodeId) -> Option<Box<dyn Send>> {
+    fn expedite(&self, _inode: InodeId) -> Option<Box<dyn Send>> {
         None
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use pando_metaclient::clock::now;
 use pando_segments::Store;
 use pando_types::{Attr, Errno, FileKind, FsError, InodeId, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -16,8 +17,6 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::cache::local::DiskCache;
 use crate::cache::recent::Recent;
-use crate::client::Usage;
-use crate::clock::now;
 use crate::file::commit::inline_mover::InlineMover;
 use crate::file::commit::packer::Packer;
 use crate::file::commit::writeback;
@@ -35,7 +34,6 @@ use crate::file::{metrics, orphans, reclaim, segments};
 use crate::memory::budget::Budget;
 use crate::memory::host::SampleLog;
 use crate::memory::pressure::{Level, MemorySignals};
-use crate::meta::Opener;
 
 /// The smallest memory budget: a full block each for a writer and a reader, and enough beside them
 /// to make progress.
@@ -67,6 +65,17 @@ pub(crate) struct Buffers {
     pub(crate) local: Option<Arc<DiskCache>>,
     /// The disk that holds segments until they are uploaded.
     pub(crate) staging: Option<StagingDisk>,
+}
+
+/// The resources that a client uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    /// Bytes of file data in buffers.
+    pub buffer_bytes: u64,
+    /// The highest value of `buffer_bytes` so far.
+    pub buffer_bytes_peak: u64,
+    /// Inodes that are open.
+    pub open_files: usize,
 }
 
 /// All open files of a client.
@@ -149,11 +158,18 @@ impl Files {
         files
     }
 
-    pub(crate) async fn open(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
+    ///
+    /// The request goes through `metadata`, which acts for the calling user.
+    pub(crate) async fn open(
+        &self,
+        metadata: &dyn Metadata,
+        inode: InodeId,
+        mode: OpenMode,
+    ) -> Result<Opened, FsError> {
         self.table.enter(inode).await;
         // The guard undoes the count if the open fails or is cancelled.
         let guard = OpenGuard { files: self, inode: Some(inode) };
-        let file = match self.metadata.own(inode) {
+        let file = match metadata.delegated_attr(inode) {
             // No other client has changed the file, and the servers may not know it yet. The first
             // read fetches its content map.
             Some(attr) => {
@@ -161,7 +177,7 @@ impl Files {
                 self.table.file(inode, || self.new_file(attr, false)).0
             }
             None => {
-                let page = self.metadata.content(inode, 0).await?;
+                let page = metadata.content(inode, 0).await?;
                 check_kind(page.attr.kind)?;
                 let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
                 file.with(|state| state.insert_page(0, &page));
@@ -176,7 +192,7 @@ impl Files {
 
     /// Makes the latest commits of other clients visible in an open file.
     pub(crate) async fn refresh(&self, inode: InodeId) -> Result<(), FsError> {
-        if let Some(file) = self.table.find(inode).filter(|_| self.metadata.own(inode).is_none()) {
+        if let Some(file) = self.table.find(inode).filter(|_| self.metadata.delegated_attr(inode).is_none()) {
             let page = self.metadata.content(inode, 0).await?;
             file.with(|state| state.insert_page(0, &page));
         }
@@ -345,10 +361,9 @@ impl Files {
     pub(super) fn handle(&self, id: HandleId) -> Result<Arc<FileHandle>, FsError> {
         self.handles.get(&id).map(|h| h.clone()).ok_or_else(|| FsError::user(Errno::EBADF))
     }
-}
 
-impl Opener for Files {
-    fn is_open(&self, inode: InodeId) -> bool {
+    /// Whether an inode is open or is being opened.
+    pub(crate) fn is_open(&self, inode: InodeId) -> bool {
         self.table.is_open(inode)
     }
 }

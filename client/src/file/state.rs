@@ -200,7 +200,8 @@ impl FileState {
         if attr.version > self.attr.version && attr.version != self.content.version() {
             self.content.forget(attr.version);
         }
-        if attr.version > self.attr.version || crate::clock::later(self.attr.ctime, attr.ctime) == attr.ctime {
+        if attr.version > self.attr.version || pando_metaclient::clock::later(self.attr.ctime, attr.ctime) == attr.ctime
+        {
             let before = std::mem::replace(&mut self.attr, attr.clone()).size;
             self.follow_size(before);
         }

@@ -14,6 +14,8 @@ use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, INLINE_B
 use pando_types::request::Content;
 use pando_types::{Attr, Errno, Extent, FileKind, FsError, InodeId, SegmentId, SessionId, ShardId, Timestamp};
 
+use crate::file::Files;
+use crate::file::handle::{OpenMode, Opened};
 use crate::file::metadata::{Committed, Metadata};
 
 /// Xorshift: the same seed gives the same test.
@@ -291,4 +293,11 @@ pub(crate) async fn store(directory: &std::path::Path) -> (Store, Faults) {
 /// A server that several clients can share.
 pub(crate) fn server() -> Arc<FakeServer> {
     Arc::default()
+}
+
+impl Files {
+    /// Opens an inode through the same metadata that the background work uses.
+    pub(crate) async fn open_for_test(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
+        self.open(&*self.metadata, inode, mode).await
+    }
 }

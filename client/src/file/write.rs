@@ -13,10 +13,10 @@ mod upload;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pando_metaclient::clock::now;
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Errno, FsError};
 
-use crate::clock::now;
 use crate::file::Files;
 use crate::file::handle::{FileHandle, HandleId};
 use crate::file::metrics::count;

@@ -9,24 +9,22 @@
 //! because the shard may have revoked the delegation.
 
 mod directory;
-mod lost;
+mod lost_changes;
 mod tree;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use dashmap::DashMap;
+use pando_metaclient::{BootInstant, Meta};
 use pando_types::delegation::Delivery;
 use pando_types::{Attr, FsError, InodeId, SessionId, ShardId};
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::boot_clock::BootInstant;
-use crate::file::Files;
-use crate::meta::Meta;
-use crate::meta::listen::Delegated;
-pub(crate) use directory::{Delegation, Local};
-use lost::Lost;
-pub(crate) use tree::Found;
+pub(crate) use directory::{Delegation, LocalOutcome};
+use lost_changes::LostChanges;
+pub(crate) use tree::CachedLookup;
 
 /// The most delegations of one client. Further directories are created without one.
 const DIRECTORIES_MAX: usize = 1024;
@@ -35,44 +33,34 @@ const INODES_MAX: usize = 128 << 10;
 
 /// All delegations of a client.
 pub(crate) struct Delegations {
+    /// Acts for no user: one delivery may hold the changes of several.
     meta: Meta,
     /// The delegation that caches each inode.
-    homes: DashMap<InodeId, Arc<Delegation>>,
+    by_inode: DashMap<InodeId, Arc<Delegation>>,
     /// The length of `by_inode`, whose own `len` would lock every part of the map.
-    known: AtomicUsize,
+    inode_count: AtomicUsize,
     roots: Mutex<BTreeMap<InodeId, Arc<Delegation>>>,
-    /// Closed files that are not committed yet.
-    files: OnceLock<Weak<Files>>,
-    pub(crate) lost: Arc<Lost>,
+    pub(crate) lost: Arc<LostChanges>,
 }
 
 impl Delegations {
-    pub(crate) fn new(meta: Meta) -> Arc<Delegations> {
-        let delegations = Arc::new(Delegations {
+    pub(crate) fn new(meta: Meta) -> Delegations {
+        Delegations {
             meta,
-            homes: DashMap::new(),
-            known: AtomicUsize::new(0),
+            by_inode: DashMap::new(),
+            inode_count: AtomicUsize::new(0),
             roots: Mutex::default(),
-            files: OnceLock::new(),
             lost: Arc::default(),
-        });
-        let own: Weak<Delegations> = Arc::downgrade(&delegations);
-        delegations.meta.delegate_to(own);
-        delegations
-    }
-
-    /// Whose closed files belong to a directory that is given back.
-    pub(crate) fn attach(&self, files: &Arc<Files>) {
-        self.files.get_or_init(|| Arc::downgrade(files));
+        }
     }
 
     fn roots(&self) -> MutexGuard<'_, BTreeMap<InodeId, Arc<Delegation>>> {
-        self.roots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.roots.lock()
     }
 
     /// The delegation that caches an inode.
     pub(crate) fn of(&self, inode: InodeId) -> Option<Arc<Delegation>> {
-        self.homes.get(&inode).map(|home| home.clone())
+        self.by_inode.get(&inode).map(|delegation| delegation.clone())
     }
 
     /// Whether the client may ask for another delegation.
@@ -81,27 +69,27 @@ impl Delegations {
     }
 
     /// Adds the delegation of a new directory, whose create request was sent at `begun`.
-    pub(crate) fn begin(self: &Arc<Self>, attr: Attr, begun: BootInstant) {
+    pub(crate) fn begin(&self, attr: Attr, begun: BootInstant) {
         let root = attr.inode;
         let Some(session) = self.meta.session() else { return };
-        let delegation = Arc::new(Delegation::new(attr, session, begun, self.lost.clone()));
-        self.enter(root, &delegation);
+        let delegation = Arc::new(Delegation::new(self.meta.clone(), attr, session, begun, self.lost.clone()));
+        self.index(root, &delegation);
         self.roots().insert(root, delegation);
-        self.meta.listen(self.meta.shard(root));
+        self.meta.start_recall_loop(self.meta.shard(root));
     }
 
     /// Records an inode created in a delegation, and evicts others if the cache is too large.
-    pub(crate) fn made(&self, inode: InodeId, home: &Arc<Delegation>) {
-        self.enter(inode, home);
-        self.leave(home.shrink());
-        if self.known.load(Ordering::Relaxed) > INODES_MAX {
+    pub(crate) fn record_created(&self, inode: InodeId, delegation: &Arc<Delegation>) {
+        self.index(inode, delegation);
+        self.unindex(delegation.shrink());
+        if self.inode_count.load(Ordering::Relaxed) > INODES_MAX {
             self.shrink();
         }
     }
 
-    fn enter(&self, inode: InodeId, home: &Arc<Delegation>) {
-        if self.homes.insert(inode, home.clone()).is_none() {
-            self.known.fetch_add(1, Ordering::Relaxed);
+    fn index(&self, inode: InodeId, delegation: &Arc<Delegation>) {
+        if self.by_inode.insert(inode, delegation.clone()).is_none() {
+            self.inode_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -109,76 +97,63 @@ impl Delegations {
     fn shrink(&self) {
         let all: Vec<_> = self.roots().values().cloned().collect();
         for delegation in all {
-            if self.known.load(Ordering::Relaxed) <= INODES_MAX / 2 {
+            if self.inode_count.load(Ordering::Relaxed) <= INODES_MAX / 2 {
                 return;
             }
-            self.leave(delegation.leave());
+            self.unindex(delegation.evict_all());
         }
     }
 
     /// Removes evicted inodes from the index, so that calls about them go to the shard.
-    pub(crate) fn leave(&self, inodes: Vec<InodeId>) {
+    pub(crate) fn unindex(&self, inodes: Vec<InodeId>) {
         for inode in inodes {
-            if self.homes.remove(&inode).is_some() {
-                self.known.fetch_sub(1, Ordering::Relaxed);
+            if self.by_inode.remove(&inode).is_some() {
+                self.inode_count.fetch_sub(1, Ordering::Relaxed);
             }
         }
     }
 
     /// Delivers the pending changes of all delegations.
-    pub(crate) async fn tell_all(&self) {
-        let all: Vec<_> = self.roots().values().filter(|delegation| !delegation.is_told()).cloned().collect();
-        futures::future::join_all(all.iter().map(|delegation| delegation.tell(&self.meta))).await;
+    pub(crate) async fn deliver_all(&self) {
+        let all: Vec<_> = self.roots().values().filter(|delegation| !delegation.is_delivered()).cloned().collect();
+        futures::future::join_all(all.iter().map(|delegation| delegation.deliver())).await;
     }
 
     /// Delivers all pending changes. Fails if a change was lost that no earlier flush has reported.
     pub(crate) async fn flush_all(&self) -> Result<(), FsError> {
         let all: Vec<_> = self.roots().values().cloned().collect();
         let flushed = all.iter().map(|delegation| async move {
-            let _hurry = delegation.hurry();
-            delegation.tell(&self.meta).await;
+            let _expedite = delegation.expedite();
+            delegation.deliver().await;
         });
         futures::future::join_all(flushed).await;
-        self.lost.tell_all()
+        self.lost.report_all()
     }
 
-    /// Others want these.
-    fn give_back(self: &Arc<Self>, directories: Vec<InodeId>) {
-        for directory in directories {
-            let delegation = self.roots().get(&directory).cloned();
-            let own = self.clone();
-            match delegation {
-                Some(delegation) if delegation.close() => drop(tokio::spawn(async move { own.end(delegation).await })),
-                Some(delegation) if !delegation.has_ended() => {}
-                _ => drop(tokio::spawn(async move { own.disown(directory).await })),
-            }
-        }
+    /// The delegation whose top directory is `root`.
+    pub(crate) fn with_root(&self, root: InodeId) -> Option<Arc<Delegation>> {
+        self.roots().get(&root).cloned()
     }
 
-    async fn end(&self, delegation: Arc<Delegation>) {
-        let _hurry = delegation.hurry();
-        if let Some(files) = self.files.get().and_then(Weak::upgrade) {
-            // What cannot be stored now follows by way of the shard. The failure is in the log.
-            let _ = files.commit_closed().await;
-        }
-        self.meta.leases().drop_kept(&[delegation.root]);
-        let left = delegation.end(&self.meta).await;
-        self.leave(left);
-        self.leave(vec![delegation.root]);
+    /// Delivers the last changes of a recalled delegation and gives it back.
+    pub(crate) async fn give_back(&self, delegation: &Delegation) {
+        let evicted = delegation.give_back().await;
+        self.unindex(evicted);
+        self.unindex(vec![delegation.root]);
         self.roots().remove(&delegation.root);
     }
 
-    /// Returns a delegation for which this client has no state.
-    async fn disown(&self, directory: InodeId) {
-        let nothing = Delivery { directory, changes: Vec::new(), last: true };
-        if let Err(error) = self.meta.deliver(nothing).await {
-            tracing::debug!(%directory, %error, "a directory was not given back; its shard takes it");
+    /// Gives back a delegation for which this client has no state.
+    pub(crate) async fn give_back_unknown(&self, directory: InodeId) {
+        let empty = Delivery { directory, changes: Vec::new(), last: true };
+        if let Err(error) = self.meta.deliver(empty).await {
+            tracing::debug!(%directory, %error, "cannot return a delegation; its shard will revoke it");
         }
-        self.forget_ended();
     }
 
-    /// Drops what is known of directories whose shard has refused, or not taken, what was done in them.
-    fn forget_ended(&self) {
+    /// Removes the delegations that were lost. Calls `invalidate` with their top directories
+    /// before it evicts their inodes.
+    pub(crate) fn remove_ended(&self, invalidate: impl FnOnce(&[InodeId])) {
         let mut ended = Vec::new();
         self.roots().retain(|_, delegation| {
             let keep = !delegation.has_ended();
@@ -187,28 +162,23 @@ impl Delegations {
             }
             keep
         });
-        self.meta.leases().drop_kept(&ended.iter().map(|delegation| delegation.root).collect::<Vec<_>>());
+        invalidate(&ended.iter().map(|delegation| delegation.root).collect::<Vec<_>>());
         for delegation in ended {
-            self.leave(delegation.learn(|tree| tree.forget(delegation.root)));
-            self.leave(vec![delegation.root]);
+            self.unindex(delegation.update_tree(|tree| tree.evict(delegation.root)));
+            self.unindex(vec![delegation.root]);
         }
     }
-}
 
-impl Delegated for Delegations {
-    fn heard(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
+    /// Renews a shard's delegations after it answered a poll that `session` sent at `sent`. Ends
+    /// those of earlier sessions.
+    pub(crate) fn confirm(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
         let (roots, live) = (self.roots(), self.meta.session());
         for delegation in roots.values().filter(|delegation| self.meta.shard(delegation.root) == shard) {
             match live == Some(delegation.session) {
-                true if delegation.session == session => delegation.hear(sent),
+                true if delegation.session == session => delegation.confirm(sent),
                 true => {}
                 false => delegation.expire(),
             }
         }
-    }
-
-    fn wanted(self: Arc<Self>, directories: Vec<InodeId>) {
-        self.forget_ended();
-        self.give_back(directories);
     }
 }

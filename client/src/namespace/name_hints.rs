@@ -7,9 +7,9 @@
 //! may be below any directory.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pando_types::{Attr, FileKind, FileName, InodeId};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Names per table, at about 140 bytes each: enough for a tree that is listed and then removed.
 const NAMES_MAX: usize = 32 << 10;
@@ -20,16 +20,16 @@ type Name = (InodeId, FileName);
 type Target = (InodeId, FileKind);
 
 /// Recently seen names, in a young table and an old table that is dropped as a whole.
-pub(crate) struct Names(Mutex<[Generation; 2]>);
+pub(crate) struct NameHints(Mutex<[HintTable; 2]>);
 
 #[derive(Default)]
-struct Generation {
+struct HintTable {
     targets: HashMap<Name, Target>,
     /// For each (inode, parent): how many names of `targets` connect them.
     parents: BTreeMap<(InodeId, InodeId), u32>,
 }
 
-impl Generation {
+impl HintTable {
     fn remove(&mut self, name: &Name) -> Option<Target> {
         let target = self.targets.remove(name)?;
         let link = (target.0, name.0);
@@ -44,13 +44,13 @@ impl Generation {
     }
 }
 
-impl Names {
-    pub(crate) fn new() -> Names {
-        Names(Mutex::default())
+impl NameHints {
+    pub(crate) fn new() -> NameHints {
+        NameHints(Mutex::default())
     }
 
-    fn lock(&self) -> MutexGuard<'_, [Generation; 2]> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, [HintTable; 2]> {
+        self.0.lock()
     }
 
     fn insert(&self, name: Name, target: Target) {
@@ -67,18 +67,18 @@ impl Names {
     }
 
     fn remove(&self, name: &Name) -> Option<Target> {
-        self.lock().iter_mut().find_map(|generation| generation.remove(name))
+        self.lock().iter_mut().find_map(|table| table.remove(name))
     }
 
     /// Records the inode that a name refers to.
-    pub(crate) fn saw(&self, parent: InodeId, name: &FileName, attr: &Attr) {
+    pub(crate) fn record(&self, parent: InodeId, name: &FileName, attr: &Attr) {
         self.insert((parent, name.clone()), (attr.inode, attr.kind));
     }
 
     /// The inode that a name last referred to, unless it was a directory.
     pub(crate) fn hint(&self, parent: InodeId, name: &FileName) -> Option<InodeId> {
         let name = (parent, name.clone());
-        let (inode, kind) = self.lock().iter().find_map(|generation| generation.targets.get(&name).copied())?;
+        let (inode, kind) = self.lock().iter().find_map(|table| table.targets.get(&name).copied())?;
         (kind != FileKind::Directory).then_some(inode)
     }
 
@@ -88,7 +88,7 @@ impl Names {
     }
 
     /// Moves a hint after a rename.
-    pub(crate) fn moved(&self, from: (InodeId, &FileName), to: (InodeId, &FileName)) {
+    pub(crate) fn rename(&self, from: (InodeId, &FileName), to: (InodeId, &FileName)) {
         if let Some(inode) = self.remove(&(from.0, from.1.clone())) {
             self.insert((to.0, to.1.clone()), inode);
         }
@@ -106,7 +106,7 @@ impl Names {
                     continue;
                 }
                 let before = next.len();
-                next.extend(self.lock().iter().flat_map(|generation| generation.parents(at)));
+                next.extend(self.lock().iter().flat_map(|table| table.parents(at)));
                 if at == directory || next.len() == before && at != InodeId::ROOT {
                     return true;
                 }
@@ -123,8 +123,8 @@ impl Names {
             if at == InodeId::ROOT {
                 return path;
             }
-            let generations = self.lock();
-            let mut all = generations.iter().flat_map(|generation| &generation.targets);
+            let tables = self.lock();
+            let mut all = tables.iter().flat_map(|table| &table.targets);
             let Some(((parent, name), _)) = all.find(|(_, (found, _))| *found == at) else { break };
             (path, at) = (format!("/{name}{path}"), *parent);
         }
@@ -139,22 +139,22 @@ mod tests {
 
     #[test]
     fn parents_follow_links_moves_and_eviction() {
-        let (names, [one, two, file]) = (Names::new(), [10, 11, 12].map(InodeId));
+        let (names, [one, two, file]) = (NameHints::new(), [10, 11, 12].map(InodeId));
         let [a, b] = [b"a", b"b"].map(|name| FileName::new(name).unwrap());
         for (parent, name, inode) in
             [(InodeId::ROOT, &a, one), (InodeId::ROOT, &b, two), (one, &a, file), (one, &b, file)]
         {
-            names.saw(parent, name, &attr(inode));
+            names.record(parent, name, &attr(inode));
         }
         let below = || [one, two].map(|directory| names.may_be_below(directory)(file));
         assert_eq!(below(), [true, false]);
-        names.moved((one, &a), (two, &a));
+        names.rename((one, &a), (two, &a));
         assert_eq!(below(), [true, true]);
         names.forget(one, &b);
         assert_eq!((below(), names.path(file)), ([false, true], "/b/a".into()));
         for other in 100..100 + 2 * NAMES_MAX as u64 {
-            names.saw(InodeId(other), &a, &attr(InodeId(99)));
+            names.record(InodeId(other), &a, &attr(InodeId(99)));
         }
-        assert_eq!(below(), [true, true], "a forgotten file may lie anywhere");
+        assert_eq!(below(), [true, true], "a file without a hint may be anywhere");
     }
 }

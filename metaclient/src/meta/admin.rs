@@ -8,19 +8,17 @@ use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
 use pando_types::comparison::Comparison;
 use pando_types::request::{
-    Answer, Ask, ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport, ListSchedules,
-    ListStaged, MountInfo, MoveReplica, NodeChange, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus,
-    ReadTotals, RunFsck, SplitShard, Status, Totals, TransferShard,
+    ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport, ListSchedules, ListStaged,
+    MountInfo, MoveReplica, NodeChange, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus, ReadTotals,
+    RunFsck, SplitShard, Status, Totals, TransferShard,
 };
 use pando_types::shard_map::ShardMap;
-use pando_types::{
-    Command, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId,
-};
+use pando_types::{Command, Errno, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId};
 
-use super::link_rounds::{LinkRounds, ROUND_PAUSE, Verdict};
-use super::{Inner, Meta, ROOT_SLOT, done};
+use super::Meta;
+use crate::connection::ROOT_SLOT;
+use crate::link_rounds::{LinkRounds, LinkVerdict, ROUND_PAUSE};
 use crate::report::{self, ClusterReport, ReportError};
-use crate::retry::{self, RetryPolicy};
 
 /// Shards that are compared at once: each keeps one core of its nodes busy.
 const COMPARISONS_IN_PARALLEL: usize = 4;
@@ -28,24 +26,24 @@ const COMPARISONS_IN_PARALLEL: usize = 4;
 impl Meta {
     /// How the cluster's data is stored.
     pub async fn mount_info(&self) -> Result<MountInfo, FsError> {
-        self.ask(ROOT_SLOT, ReadMountInfo).await
+        self.calls.ask(ROOT_SLOT, ReadMountInfo).await
     }
 
     /// Fetches the shard map from a server, and routes by it from then on.
     pub async fn shard_map(&self) -> Result<ShardMap, FsError> {
-        let map = self.ask(ROOT_SLOT, ReadShardMap).await?;
-        self.0.router.adopt(map.clone());
+        let map = self.calls.ask(ROOT_SLOT, ReadShardMap).await?;
+        self.connection().router.adopt(map.clone());
         Ok(map)
     }
 
     /// The status reported by the leader of shard 0.
     pub async fn status(&self) -> Result<Status, FsError> {
-        self.ask(ROOT_SLOT, ReadStatus).await
+        self.calls.ask(ROOT_SLOT, ReadStatus).await
     }
 
     /// See [`report::ask`].
     pub async fn report(&self) -> Result<ClusterReport, ReportError> {
-        let router = &self.0.router;
+        let router = &self.connection().router;
         match report::ask(router.pool(), &router.seeds().join(",")).await {
             Ok(report) => Ok(report),
             Err(_) => report::ask(router.pool(), &router.addresses()).await,
@@ -54,40 +52,40 @@ impl Meta {
 
     /// The sessions that have segments on their clients' staging disks, with each disk's location.
     pub async fn staged(&self) -> Result<Vec<(SessionId, String)>, FsError> {
-        self.ask(ROOT_SLOT, ListStaged).await
+        self.calls.ask(ROOT_SLOT, ListStaged).await
     }
 
     /// Records the location of a session's staged segments. `None` means that all are stored or
     /// abandoned. EPERM for another client's session, unless the caller is an administrator.
     pub async fn stage(&self, session: SessionId, place: Option<String>) -> Result<(), FsError> {
-        done(self.change(ROOT_SLOT, Command::Stage { session, place }).await?)
+        self.calls.change(ROOT_SLOT, Command::Stage { session, place }).await
     }
 
     /// See [`Command::ReportStaged`].
-    pub(crate) async fn report_staged(
-        &self,
-        session: SessionId,
-        place: String,
-        is_stored: bool,
-    ) -> Result<(), FsError> {
-        done(self.change(ROOT_SLOT, Command::ReportStaged { session, place, is_stored }).await?)
+    #[doc(hidden)]
+    pub async fn report_staged(&self, session: SessionId, place: String, is_stored: bool) -> Result<(), FsError> {
+        self.calls.change(ROOT_SLOT, Command::ReportStaged { session, place, is_stored }).await
     }
 
     /// Changes a node's membership, for example to drain it.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), FsError> {
-        self.ask(ROOT_SLOT, ChangeNode { node, change }).await
+        self.calls.ask(ROOT_SLOT, ChangeNode { node, change }).await
     }
 
     /// Asks the leader of a shard to hand leadership to another node.
     pub async fn transfer_shard(&self, shard: ShardId, to: NodeId) -> Result<(), FsError> {
-        self.ask(ROOT_SLOT, TransferShard { shard, to }).await
+        self.calls.ask(ROOT_SLOT, TransferShard { shard, to }).await
     }
 
     /// The inodes and bytes of the whole file system.
     pub async fn totals(&self) -> Result<Totals, FsError> {
-        let deadline = Instant::now() + self.0.policy.deadline;
-        let asked =
-            self.0.router.shards().into_iter().map(|(shard, slot)| self.0.call(slot, ReadTotals { shard }, deadline));
+        let deadline = self.connection().deadline();
+        let asked = self
+            .connection()
+            .router
+            .shards()
+            .into_iter()
+            .map(|(shard, slot)| self.connection().call(slot, ReadTotals { shard }, deadline));
         let mut sum = Totals::default();
         for answer in join_all(asked).await {
             let totals = answer?;
@@ -99,8 +97,8 @@ impl Meta {
     /// The deleted inodes and the stored bytes that only snapshots still hold.
     pub async fn kept(&self) -> Result<Totals, FsError> {
         let mut sum = Totals::default();
-        for (shard, slot) in self.shards_now().await? {
-            let kept = self.ask(slot, ReadSnapshotTotals { shard }).await?;
+        for (shard, slot) in self.current_shards().await? {
+            let kept = self.calls.ask(slot, ReadSnapshotTotals { shard }).await?;
             (sum.inodes, sum.bytes) = (sum.inodes + kept.inodes, sum.bytes + kept.bytes);
         }
         Ok(sum)
@@ -108,23 +106,23 @@ impl Meta {
 
     /// The schedules of snapshots, by directory and name.
     pub async fn schedules(&self) -> Result<Vec<Schedule>, FsError> {
-        self.ask(ROOT_SLOT, ListSchedules).await
+        self.calls.ask(ROOT_SLOT, ListSchedules).await
     }
 
     /// Sets a snapshot schedule for a directory that already has a snapshot. A schedule whose
     /// `keep` is 0 is removed.
     pub async fn schedule(&self, schedule: Schedule) -> Result<(), FsError> {
-        done(self.change(ROOT_SLOT, Command::SetSchedule(schedule)).await?)
+        self.calls.change(ROOT_SLOT, Command::SetSchedule(schedule)).await
     }
 
     /// The comma-separated addresses of all nodes, as [`Meta::connect`] takes them.
     pub fn addresses(&self) -> String {
-        self.0.router.addresses()
+        self.connection().router.addresses()
     }
 
     /// Splits a shard in two. Returns the map that records the split.
     pub async fn split_shard(&self, shard: ShardId) -> Result<ShardMap, FsError> {
-        self.ask(ROOT_SLOT, SplitShard { shard }).await
+        self.calls.ask(ROOT_SLOT, SplitShard { shard }).await
     }
 
     /// Requests that the directory at `path` be fragmented. The work runs in the background.
@@ -137,12 +135,12 @@ impl Meta {
             }
             directory = found.inode;
         }
-        self.ask(directory.slot(), FragmentDirectory { directory }).await
+        self.calls.ask(directory.slot(), FragmentDirectory { directory }).await
     }
 
     /// Asks a shard's leader to move a replica from one node to another.
     pub async fn move_replica(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), FsError> {
-        self.ask(ROOT_SLOT, MoveReplica { shard, from, to }).await
+        self.calls.ask(ROOT_SLOT, MoveReplica { shard, from, to }).await
     }
 
     /// Checks every shard and the links between shards. May take up to `time_max`.
@@ -156,9 +154,9 @@ impl Meta {
             let mut report = self.fsck_shards(deadline).await?;
             let (names, links) = (report.names_of_others, report.links_from_others);
             match rounds.judge(names, links, began.elapsed()) {
-                Verdict::Repeat => tokio::time::sleep(ROUND_PAUSE).await,
-                Verdict::Equal | Verdict::Changing => return Ok(report),
-                Verdict::Damaged => {
+                LinkVerdict::Repeat => tokio::time::sleep(ROUND_PAUSE).await,
+                LinkVerdict::Equal | LinkVerdict::Changing => return Ok(report),
+                LinkVerdict::Damaged => {
                     report.problems.push(format!(
                         "{} names point to inodes of other shards, and do not match the {} links that those record",
                         names.count, links.count
@@ -172,15 +170,16 @@ impl Meta {
     /// Compares the replicas of every shard; may take `time_max`.
     pub async fn compare_replicas(&self, time_max: Duration) -> Result<Vec<Comparison>, FsError> {
         let deadline = Instant::now() + time_max;
-        let compared = futures::stream::iter(self.shards_now().await?)
-            .map(|(shard, slot)| async move { self.0.call_long(slot, CompareReplicas { shard }, deadline).await });
+        let compared = futures::stream::iter(self.current_shards().await?).map(|(shard, slot)| async move {
+            self.connection().call_long(slot, CompareReplicas { shard }, deadline).await
+        });
         compared.buffered(COMPARISONS_IN_PARALLEL).try_collect().await
     }
 
     async fn fsck_shards(&self, deadline: Instant) -> Result<FsckReport, FsError> {
         let mut sum = FsckReport::default();
-        for (shard, slot) in self.shards_now().await? {
-            let found = self.0.call_long(slot, RunFsck { shard }, deadline).await?;
+        for (shard, slot) in self.current_shards().await? {
+            let found = self.connection().call_long(slot, RunFsck { shard }, deadline).await?;
             sum.inodes += found.inodes;
             sum.problems.extend(found.problems);
             sum.orphans += found.orphans;
@@ -195,8 +194,8 @@ impl Meta {
     pub async fn collect(&self, time_max: Duration) -> Result<Collected, FsError> {
         let deadline = Instant::now() + time_max;
         let mut sum = Collected::default();
-        for (shard, slot) in self.shards_now().await? {
-            let found = self.0.call_long(slot, CollectGarbage { shard }, deadline).await?;
+        for (shard, slot) in self.current_shards().await? {
+            let found = self.connection().call_long(slot, CollectGarbage { shard }, deadline).await?;
             sum.orphans += found.orphans;
             sum.dead_segments += found.dead_segments;
             sum.leaked_segments += found.leaked_segments;
@@ -206,27 +205,8 @@ impl Meta {
     }
 
     /// The shards of the newest map.
-    pub(super) async fn shards_now(&self) -> Result<Vec<(ShardId, SlotId)>, FsError> {
+    pub(super) async fn current_shards(&self) -> Result<Vec<(ShardId, SlotId)>, FsError> {
         self.shard_map().await?;
-        Ok(self.0.router.shards())
-    }
-}
-
-impl Inner {
-    async fn call_long<R: Ask>(&self, slot: SlotId, request: R, deadline: Instant) -> Result<R::Answer, FsError> {
-        // Find the leader with a short call: a long one would wait on a paused node until its
-        // deadline.
-        let probe = ReadTotals { shard: self.router.shard(slot) };
-        match self.call(slot, probe, deadline.min(Instant::now() + self.policy.deadline)).await {
-            Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
-            // The long call reports damage and refusals itself.
-            Ok(_) | Err(_) => {}
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let policy = RetryPolicy { attempt: left, deadline: left, ..self.policy };
-        let mut message = self.message(request);
-        R::Answer::from_response(
-            retry::call((&self.router, &self.leases), slot, &mut message, &policy, deadline).await?,
-        )
+        Ok(self.connection().router.shards())
     }
 }

@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
@@ -18,9 +17,11 @@ use pando_types::command::{
 };
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::DirectoryEntry;
-use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, Generation, InodeId, Reply, SlotId};
+use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, Generation, InodeId, SlotId};
+use parking_lot::Mutex;
 
-use super::{Meta, unexpected};
+use super::Meta;
+use crate::reply::CloneOutcome;
 
 /// The most directories that are filled concurrently.
 const DIRECTORIES_MAX: usize = 16;
@@ -49,7 +50,7 @@ pub enum Others {
 type Copies = Vec<(FileName, InodeId)>;
 
 /// A clone in progress.
-struct Cloning<'m> {
+struct TreeClone<'m> {
     meta: &'m Meta,
     /// Any inode in the source snapshot. It identifies the snapshot for other inode numbers.
     source: InodeId,
@@ -59,7 +60,7 @@ struct Cloning<'m> {
     others: Others,
     /// A temporary directory in `scratch` for each slot. A file whose target directory is in
     /// another slot is cloned here and then renamed.
-    near: tokio::sync::Mutex<HashMap<SlotId, InodeId>>,
+    temporary: tokio::sync::Mutex<HashMap<SlotId, InodeId>>,
     /// Hard-linked originals, with the parent and name of each link to create.
     linked: Mutex<BTreeMap<InodeId, Vec<(InodeId, FileName)>>>,
     progress: &'m CloneProgress,
@@ -79,11 +80,12 @@ impl Meta {
         progress: &CloneProgress,
     ) -> Result<(), FsError> {
         let Some((source, _)) = sources.first() else { return Ok(()) };
-        let (generation, _) = self.origin(*source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
-        let (near, linked) = (tokio::sync::Mutex::default(), Mutex::default());
-        let cloning = Cloning { meta: self, source: *source, generation, scratch, others, near, linked, progress };
-        cloning.trees(sources).await?;
-        cloning.tidy().await
+        let (generation, _) = self.decode_snapshot_inode(*source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
+        let (temporary, linked) = (tokio::sync::Mutex::default(), Mutex::default());
+        let cloning =
+            TreeClone { meta: self, source: *source, generation, scratch, others, temporary, linked, progress };
+        cloning.clone_all(sources).await?;
+        cloning.remove_temporary_directories().await
     }
 
     /// Renames a finished copy to its final name, replacing any existing entry.
@@ -107,28 +109,28 @@ impl Meta {
             let value = self.getxattr(from, &name).await?;
             self.setxattr(to, &name, value, XattrMode::Any).await?;
         }
-        self.setattr(to, all_of(&self.getattr(from).await?), None).await.map(|_| ())
+        self.setattr(to, settable_attrs(&self.getattr(from).await?), None).await.map(|_| ())
     }
 }
 
-impl Cloning<'_> {
-    async fn trees(&self, sources: Vec<(InodeId, FileName)>) -> Result<(), FsError> {
-        let (mut left, mut filling) = (self.tops(sources).await?, FuturesUnordered::new());
+impl TreeClone<'_> {
+    async fn clone_all(&self, sources: Vec<(InodeId, FileName)>) -> Result<(), FsError> {
+        let (mut pending, mut filling) = (self.clone_top_level(sources).await?, FuturesUnordered::new());
         loop {
             while filling.len() < DIRECTORIES_MAX
-                && let Some((source, copy)) = left.pop()
+                && let Some((source, copy)) = pending.pop()
             {
                 filling.push(self.fill(source, copy));
             }
             match filling.next().await {
-                Some(below) => left.extend(below?),
-                None => return self.link().await,
+                Some(subdirectories) => pending.extend(subdirectories?),
+                None => return self.create_hard_links().await,
             }
         }
     }
 
     /// Clones the top-level entries. Returns (source, copy) for the directories left to fill.
-    async fn tops(&self, mut sources: Vec<(InodeId, FileName)>) -> Result<Vec<(InodeId, InodeId)>, FsError> {
+    async fn clone_top_level(&self, mut sources: Vec<(InodeId, FileName)>) -> Result<Vec<(InodeId, InodeId)>, FsError> {
         // Use the same order as a directory listing.
         sources.sort_by(|one, other| one.1.cmp(&other.1));
         let entries = stream::iter(sources).map(|(inode, name)| async move {
@@ -138,67 +140,70 @@ impl Cloning<'_> {
         let mut entries = entries.buffered(NAMES_MAX).try_chunks(DIR_ENTRIES_PER_PAGE_MAX);
         let mut directories = Vec::new();
         while let Some(page) = entries.next().await {
-            directories.extend(self.entries(self.scratch, page.map_err(|error| error.1)?).await?);
+            directories.extend(self.clone_entries(self.scratch, page.map_err(|error| error.1)?).await?);
         }
         Ok(directories)
     }
 
     /// Creates the empty copy of a directory, in the slot of the original.
-    async fn directory(&self, parent: InodeId, name: &FileName, source: InodeId) -> Result<InodeId, FsError> {
-        let (_, original) = self.meta.origin(source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
-        let made = self.create_near(parent, name, original.slot()).await?;
+    async fn create_directory(&self, parent: InodeId, name: &FileName, source: InodeId) -> Result<InodeId, FsError> {
+        let (_, original) = self.meta.decode_snapshot_inode(source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
+        let created = self.create_near(parent, name, original.slot()).await?;
         self.progress.directories.fetch_add(1, Ordering::Relaxed);
-        Ok(made)
+        Ok(created)
     }
 
     async fn create_near(&self, parent: InodeId, name: &FileName, slot: SlotId) -> Result<InodeId, FsError> {
         let node = NewNode::Directory { slot };
         let create = Create { parent, name: name.clone(), node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
-        match self.meta.change_names(Command::CreateNear(create)).await? {
-            Reply::Inode(attr) => Ok(attr.inode),
-            other => Err(unexpected(&other)),
-        }
+        Ok(self.meta.change_names::<Attr>(Command::CreateNear(create)).await?.inode)
     }
 
     /// Clones a directory's entries. Returns (source, copy) for the subdirectories left to fill.
     async fn fill(&self, source: InodeId, copy: InodeId) -> Result<Vec<(InodeId, InodeId)>, FsError> {
-        let (mut below, mut after) = (Vec::new(), None);
+        let (mut subdirectories, mut after) = (Vec::new(), None);
         loop {
             let mut page = self.meta.readdir(source, after.take(), true, DIR_ENTRIES_PER_PAGE_MAX as u32).await?;
             after = page.entries.last().map(|entry| entry.name.clone());
             // Skip the scratch directory, which may be inside the source.
-            let is_meant =
-                |entry: &DirectoryEntry| self.meta.origin(entry.inode).is_none_or(|(_, of)| of != self.scratch);
-            page.entries.retain(is_meant);
-            below.extend(self.entries(copy, page.entries).await?);
+            let is_outside_scratch = |entry: &DirectoryEntry| {
+                self.meta.decode_snapshot_inode(entry.inode).is_none_or(|(_, of)| of != self.scratch)
+            };
+            page.entries.retain(is_outside_scratch);
+            subdirectories.extend(self.clone_entries(copy, page.entries).await?);
             if page.end {
                 break;
             }
         }
         // Do this last, because each new name changes the directory's times.
         self.meta.copy_attributes(source, copy).await?;
-        Ok(below)
+        Ok(subdirectories)
     }
 
     /// Clones one page of entries. Returns (source, copy) for the subdirectories left to fill.
-    async fn entries(&self, copy: InodeId, entries: Vec<DirectoryEntry>) -> Result<Vec<(InodeId, InodeId)>, FsError> {
+    async fn clone_entries(
+        &self,
+        copy: InodeId,
+        entries: Vec<DirectoryEntry>,
+    ) -> Result<Vec<(InodeId, InodeId)>, FsError> {
         let (directories, files): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|entry| entry.kind == FileKind::Directory);
-        for files in self.by_slot(copy, files) {
-            self.files(copy, files).await?;
+        for files in self.group_by_slot(copy, files) {
+            self.clone_files(copy, files).await?;
         }
-        let made = stream::iter(directories)
-            .map(|entry| async move { Ok((entry.inode, self.directory(copy, &entry.name, entry.inode).await?)) });
-        made.buffered(NAMES_MAX).try_collect().await
+        let created = stream::iter(directories).map(|entry| async move {
+            Ok((entry.inode, self.create_directory(copy, &entry.name, entry.inode).await?))
+        });
+        created.buffered(NAMES_MAX).try_collect().await
     }
 
     /// Groups files into one batch per slot. Sets hard-linked files aside in `linked`.
-    fn by_slot(&self, parent: InodeId, files: Vec<DirectoryEntry>) -> Vec<Copies> {
+    fn group_by_slot(&self, parent: InodeId, files: Vec<DirectoryEntry>) -> Vec<Copies> {
         let mut by_slot: BTreeMap<SlotId, Copies> = BTreeMap::new();
         for entry in files {
-            let Some((_, original)) = self.meta.origin(entry.inode) else { continue };
+            let Some((_, original)) = self.meta.decode_snapshot_inode(entry.inode) else { continue };
             if entry.attr.is_some_and(|attr| attr.nlink > 1) {
-                let mut linked = self.linked.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut linked = self.linked.lock();
                 linked.entry(original).or_default().push((parent, entry.name));
             } else {
                 by_slot.entry(original.slot()).or_default().push((entry.name, original));
@@ -208,24 +213,24 @@ impl Cloning<'_> {
     }
 
     /// Creates the hard-linked files and their links.
-    async fn link(&self) -> Result<(), FsError> {
-        let linked = std::mem::take(&mut *self.linked.lock().unwrap_or_else(PoisonError::into_inner));
-        for (original, mut places) in linked {
+    async fn create_hard_links(&self) -> Result<(), FsError> {
+        let linked = std::mem::take(&mut *self.linked.lock());
+        for (original, mut links) in linked {
             // The parents already have their final times, which are restored after each new name.
             let first = match self.others {
-                Others::Joined if self.is_still_there(original).await? => original,
+                Others::Joined if self.is_unchanged(original).await? => original,
                 _ => {
-                    let Some((parent, name)) = places.pop() else { continue };
+                    let Some((parent, name)) = links.pop() else { continue };
                     let before = self.meta.getattr(parent).await?;
-                    self.files(parent, vec![(name.clone(), original)]).await?;
-                    self.keep_times(&before).await?;
+                    self.clone_files(parent, vec![(name.clone(), original)]).await?;
+                    self.restore_mtime(&before).await?;
                     self.meta.lookup(parent, &name).await?.inode
                 }
             };
-            for (parent, name) in places {
+            for (parent, name) in links {
                 let before = self.meta.getattr(parent).await?;
                 self.meta.link(first, parent, &name).await?;
-                self.keep_times(&before).await?;
+                self.restore_mtime(&before).await?;
                 self.progress.files.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -233,43 +238,44 @@ impl Cloning<'_> {
     }
 
     /// Whether the live file still has a name and is unchanged since the snapshot.
-    async fn is_still_there(&self, original: InodeId) -> Result<bool, FsError> {
-        let now = match self.meta.getattr(original).await {
-            Ok(now) if now.nlink > 0 => now,
+    async fn is_unchanged(&self, original: InodeId) -> Result<bool, FsError> {
+        let live = match self.meta.getattr(original).await {
+            Ok(live) if live.nlink > 0 => live,
             Ok(_) => return Ok(false),
             Err(error) if error.errno == Errno::ENOENT => return Ok(false),
             Err(error) => return Err(error),
         };
-        let then = self.meta.getattr(self.meta.beside(self.source, original)?).await?;
-        let seen = |attr: &Attr| (attr.version, attr.mtime, attr.mode, attr.uid, attr.gid);
-        Ok(seen(&then) == seen(&now) && !self.meta.have_other_xattrs(then.inode, original).await?)
+        let original_attr = self.meta.getattr(self.meta.in_same_snapshot(self.source, original)?).await?;
+        let compared = |attr: &Attr| (attr.version, attr.mtime, attr.mode, attr.uid, attr.gid);
+        Ok(compared(&original_attr) == compared(&live)
+            && !self.meta.xattrs_differ(original_attr.inode, original).await?)
     }
 
-    async fn keep_times(&self, before: &Attr) -> Result<(), FsError> {
+    async fn restore_mtime(&self, before: &Attr) -> Result<(), FsError> {
         let change = AttrChange { mtime: Some(SetTime::At(before.mtime)), ..AttrChange::default() };
         self.meta.setattr(before.inode, change, None).await.map(|_| ())
     }
 
     /// Clones files of one slot into a directory of any slot.
-    async fn files(&self, parent: InodeId, files: Copies) -> Result<(), FsError> {
+    async fn clone_files(&self, parent: InodeId, files: Copies) -> Result<(), FsError> {
         let Some(slot) = files.first().map(|(_, original)| original.slot()) else { return Ok(()) };
         let count = files.len() as u64;
         // Even a parent in the right slot is unusable if it has been fragmented meanwhile.
-        if slot != parent.slot() || !self.some(parent, files.clone()).await? {
-            let near = self.near(slot).await?;
-            let passing = |original: InodeId| FileName::new(format!("{original}").as_bytes());
+        if slot != parent.slot() || !self.clone_batch(parent, files.clone()).await? {
+            let temporary = self.temporary_directory(slot).await?;
+            let temporary_name = |original: InodeId| FileName::new(format!("{original}").as_bytes());
             let mut copies = Copies::new();
             for (_, original) in &files {
-                copies.push((passing(*original)?, *original));
+                copies.push((temporary_name(*original)?, *original));
             }
             copies.sort();
-            if !self.some(near, copies).await? {
-                return Err(FsError::unavailable("a directory that nobody else uses was spread over shards"));
+            if !self.clone_batch(temporary, copies).await? {
+                return Err(FsError::unavailable("the clone's temporary directory was fragmented"));
             }
             let moved = stream::iter(files).map(|(new_name, original)| async move {
-                let (name, new_parent) = (passing(original)?, parent);
+                let (name, new_parent) = (temporary_name(original)?, parent);
                 let mode = RenameMode::NoReplace;
-                let rename = Rename { parent: near, name, new_parent, new_name, mode, unheld: None };
+                let rename = Rename { parent: temporary, name, new_parent, new_name, mode, unheld: None };
                 self.meta.rename(rename).await.map(|_| ())
             });
             moved.buffer_unordered(NAMES_MAX).try_collect::<()>().await?;
@@ -278,47 +284,45 @@ impl Cloning<'_> {
         Ok(())
     }
 
-    async fn near(&self, slot: SlotId) -> Result<InodeId, FsError> {
-        let mut known = self.near.lock().await;
-        if let Some(near) = known.get(&slot) {
-            return Ok(*near);
+    async fn temporary_directory(&self, slot: SlotId) -> Result<InodeId, FsError> {
+        let mut known = self.temporary.lock().await;
+        if let Some(temporary) = known.get(&slot) {
+            return Ok(*temporary);
         }
-        let near = self.create_near(self.scratch, &near_name(slot)?, slot).await?;
-        known.insert(slot, near);
-        Ok(near)
+        let temporary = self.create_near(self.scratch, &temporary_directory_name(slot)?, slot).await?;
+        known.insert(slot, temporary);
+        Ok(temporary)
     }
 
-    async fn tidy(self) -> Result<(), FsError> {
-        for slot in self.near.into_inner().into_keys() {
-            self.meta.rmdir(self.scratch, &near_name(slot)?).await?;
+    async fn remove_temporary_directories(self) -> Result<(), FsError> {
+        for slot in self.temporary.into_inner().into_keys() {
+            self.meta.rmdir(self.scratch, &temporary_directory_name(slot)?).await?;
         }
         Ok(())
     }
 
     /// Clones files into a directory of their own slot. Returns false if it is fragmented.
-    fn some(&self, parent: InodeId, mut files: Copies) -> BoxFuture<'_, Result<bool, FsError>> {
+    fn clone_batch(&self, parent: InodeId, mut files: Copies) -> BoxFuture<'_, Result<bool, FsError>> {
         Box::pin(async move {
             let clone = CloneFiles { parent, generation: self.generation, files: files.clone() };
-            match self.meta.change(parent.slot(), Command::CloneFiles(clone)).await {
-                Ok(Reply::Cloned(_)) => Ok(true),
-                Ok(Reply::Fragmented(..)) => Ok(false),
-                Ok(other) => Err(unexpected(&other)),
+            match self.meta.calls.change::<CloneOutcome>(parent.slot(), Command::CloneFiles(clone)).await {
+                Ok(outcome) => Ok(outcome == CloneOutcome::Cloned),
                 Err(error) if error.errno != Errno::E2BIG => Err(error),
                 Err(_) if files.len() > 1 => {
                     let rest = files.split_off(files.len() / 2);
-                    Ok(self.some(parent, files).await? && self.some(parent, rest).await?)
+                    Ok(self.clone_batch(parent, files).await? && self.clone_batch(parent, rest).await?)
                 }
                 Err(_) => {
                     let (name, original) = files.remove(0);
-                    self.piece_by_piece(parent, &name, original).await.map(|()| true)
+                    self.clone_by_ranges(parent, &name, original).await.map(|()| true)
                 }
             }
         })
     }
 
     /// Clones a file that is too large for one command, range by range.
-    async fn piece_by_piece(&self, parent: InodeId, name: &FileName, original: InodeId) -> Result<(), FsError> {
-        let source = self.meta.beside(self.source, original)?;
+    async fn clone_by_ranges(&self, parent: InodeId, name: &FileName, original: InodeId) -> Result<(), FsError> {
+        let source = self.meta.in_same_snapshot(self.source, original)?;
         let create = Create { parent, name: name.clone(), node: NewNode::File, mode: 0o600, umask: 0, uid: 0, gid: 0 };
         let copy = self.meta.create(create).await?.inode;
         let (mut page, mut offset) = (self.meta.content(source, 0).await?, 0);
@@ -365,12 +369,12 @@ impl Cloning<'_> {
     }
 }
 
-fn near_name(slot: SlotId) -> Result<FileName, FsError> {
+fn temporary_directory_name(slot: SlotId) -> Result<FileName, FsError> {
     Ok(FileName::new(format!("near-{slot}").as_bytes())?)
 }
 
 /// The change that copies all settable attributes.
-fn all_of(attr: &Attr) -> AttrChange {
+fn settable_attrs(attr: &Attr) -> AttrChange {
     AttrChange {
         mode: Some(attr.mode),
         uid: Some(attr.uid),

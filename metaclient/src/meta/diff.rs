@@ -19,9 +19,9 @@ use super::Meta;
 const PARENTS_MAX: usize = 32;
 /// The most unmatched entries kept to detect renames, at about 200 bytes each. Beyond this, files
 /// are reported as added or removed.
-const HELD_MAX: usize = 1 << 20;
+const UNMATCHED_MAX: usize = 1 << 20;
 /// The most attempts to list the changed directories while the shard map keeps changing.
-const REPEATS_MAX: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 
 /// One entry that differs. Paths are relative to the compared directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,19 +62,19 @@ pub enum Detail {
 pub type Tell<'a> = dyn FnMut(Difference) + Send + 'a;
 
 /// An entry whose name exists on one side only.
-struct Lone {
+struct Unmatched {
     path: Vec<u8>,
     entry: DirectoryEntry,
     /// The inode exists on the other side too, at a path not yet known.
     is_elsewhere: bool,
     /// The directory's own entries have been added to the unmatched entries.
-    is_open: bool,
+    is_expanded: bool,
 }
 
-type Lones = BTreeMap<InodeId, Lone>;
+type UnmatchedEntries = BTreeMap<InodeId, Unmatched>;
 
 /// Two directories to compare, with their paths.
-struct Pair {
+struct DirectoryPair {
     before: InodeId,
     after: InodeId,
     old_path: Vec<u8>,
@@ -87,18 +87,18 @@ enum Side {
     After,
 }
 
-struct Comparison<'m, 'a> {
+struct TreeDiff<'m, 'a> {
     meta: &'m Meta,
     detail: Detail,
     /// The compared directory on each side. It identifies the side's snapshot.
     tops: (InodeId, InodeId),
     changed: HashSet<InodeId>,
-    pairs: Vec<Pair>,
-    removed: Lones,
-    added: Lones,
+    pairs: Vec<DirectoryPair>,
+    removed: UnmatchedEntries,
+    added: UnmatchedEntries,
     /// Directories already reported. A later comparison of their parents must skip them.
-    told: HashSet<InodeId>,
-    tell: &'m mut Tell<'a>,
+    reported: HashSet<InodeId>,
+    report: &'m mut Tell<'a>,
 }
 
 impl Meta {
@@ -109,22 +109,24 @@ impl Meta {
         before: InodeId,
         after: InodeId,
         detail: Detail,
-        tell: &mut Tell<'_>,
+        report: &mut Tell<'_>,
     ) -> Result<(), FsError> {
         let invalid = || FsError::user(Errno::EINVAL);
-        let (from, original) = self.origin(before).ok_or_else(invalid)?;
-        let (to, same) = self.origin(after).unwrap_or((Generation(u64::MAX), after));
+        let (from, original) = self.decode_snapshot_inode(before).ok_or_else(invalid)?;
+        let (to, same) = self.decode_snapshot_inode(after).unwrap_or((Generation(u64::MAX), after));
         if same != original || to < from {
             return Err(invalid());
         }
-        let changed = self.changed(before, (from, to)).await?;
-        let pairs = vec![Pair { before, after, old_path: Vec::new(), path: Vec::new() }];
-        let (removed, added, told) = Default::default();
-        Comparison { meta: self, detail, tops: (before, after), changed, pairs, removed, added, told, tell }.run().await
+        let changed = self.changed_with_ancestors(before, (from, to)).await?;
+        let pairs = vec![DirectoryPair { before, after, old_path: Vec::new(), path: Vec::new() }];
+        let (removed, added, reported) = Default::default();
+        TreeDiff { meta: self, detail, tops: (before, after), changed, pairs, removed, added, reported, report }
+            .run()
+            .await
     }
 
     /// Whether the extended attributes of two files differ.
-    pub(super) async fn have_other_xattrs(&self, one: InodeId, other: InodeId) -> Result<bool, FsError> {
+    pub(super) async fn xattrs_differ(&self, one: InodeId, other: InodeId) -> Result<bool, FsError> {
         let (mut before, mut after) = (self.listxattr(one).await?, self.listxattr(other).await?);
         before.sort();
         after.sort();
@@ -136,14 +138,18 @@ impl Meta {
     }
 
     /// The changed directories and all their ancestors.
-    async fn changed(&self, top: InodeId, between: (Generation, Generation)) -> Result<HashSet<InodeId>, FsError> {
-        let mut next = self.changed_themselves(between).await?;
+    async fn changed_with_ancestors(
+        &self,
+        top: InodeId,
+        between: (Generation, Generation),
+    ) -> Result<HashSet<InodeId>, FsError> {
+        let mut next = self.changed_directories(between).await?;
         let mut all = HashSet::new();
         while !next.is_empty() {
             next.retain(|directory| all.insert(*directory) && *directory != InodeId::ROOT);
             let parents = stream::iter(std::mem::take(&mut next)).map(|directory| async move {
-                match self.parent(self.beside(top, directory)?).await {
-                    Ok(parent) => Ok(self.origin(parent.inode).map(|(_, parent)| parent)),
+                match self.parent(self.in_same_snapshot(top, directory)?).await {
+                    Ok(parent) => Ok(self.decode_snapshot_inode(parent.inode).map(|(_, parent)| parent)),
                     // The directory is outside the snapshot, so its history is incomplete.
                     Err(error) if matches!(error.errno, Errno::ENOENT | Errno::ENOTDIR) => Ok(None),
                     Err(error) => Err(error),
@@ -155,17 +161,18 @@ impl Meta {
         Ok(all)
     }
 
-    async fn changed_themselves(&self, (from, to): (Generation, Generation)) -> Result<Vec<InodeId>, FsError> {
-        for _ in 0..REPEATS_MAX {
-            let (shards, epoch, mut found) = (self.shards_now().await?, self.0.router.epoch(), HashSet::new());
+    async fn changed_directories(&self, (from, to): (Generation, Generation)) -> Result<Vec<InodeId>, FsError> {
+        for _ in 0..ATTEMPTS_MAX {
+            let (shards, epoch, mut found) =
+                (self.current_shards().await?, self.connection().router.epoch(), HashSet::new());
             for (shard, slot) in shards {
-                let mut behind = None;
+                let mut cursor = None;
                 loop {
                     let ChangesPage { directories, cursor: next } =
-                        self.ask(slot, ListChanges { shard, from, to, cursor: behind }).await?;
+                        self.calls.ask(slot, ListChanges { shard, from, to, cursor }).await?;
                     found.extend(directories);
-                    behind = next;
-                    if behind.is_none() {
+                    cursor = next;
+                    if cursor.is_none() {
                         break;
                     }
                 }
@@ -174,42 +181,43 @@ impl Meta {
                 return Ok(found.into_iter().collect());
             }
         }
-        Err(FsError::unavailable("shards are being split again and again"))
+        Err(FsError::unavailable("the shard map kept changing during the diff"))
     }
 }
 
-impl Comparison<'_, '_> {
+impl TreeDiff<'_, '_> {
     async fn run(mut self) -> Result<(), FsError> {
         loop {
             while let Some(pair) = self.pairs.pop() {
                 self.compare(pair).await?;
-                self.let_go().await?;
+                self.limit_memory().await?;
             }
             self.find_renamed().await?;
             // First expand directories that are certainly added or removed, since they may hold
             // renamed entries. Then pair replaced directories. Last, expand those that moved into
             // or out of the compared tree.
             if self.pairs.is_empty()
-                && !self.open(Side::After, false).await?
-                && !self.open(Side::Before, false).await?
-                && !self.pair_namesakes().await?
-                && !self.open(Side::After, true).await?
-                && !self.open(Side::Before, true).await?
+                && !self.expand(Side::After, false).await?
+                && !self.expand(Side::Before, false).await?
+                && !self.pair_by_path().await?
+                && !self.expand(Side::After, true).await?
+                && !self.expand(Side::Before, true).await?
             {
                 break;
             }
         }
-        self.tell_rest(|_| true);
+        self.report_unmatched(|_| true);
         Ok(())
     }
 
-    fn tell(&mut self, path: Vec<u8>, kind: FileKind, change: Change) {
-        (self.tell)(Difference { path, kind, change });
+    fn report(&mut self, path: Vec<u8>, kind: FileKind, change: Change) {
+        (self.report)(Difference { path, kind, change });
     }
 
     /// Compares the entries of two directories in name order.
-    async fn compare(&mut self, pair: Pair) -> Result<(), FsError> {
-        let (mut before, mut after) = (Names::of(self.meta, pair.before), Names::of(self.meta, pair.after));
+    async fn compare(&mut self, pair: DirectoryPair) -> Result<(), FsError> {
+        let (mut before, mut after) =
+            (DirectoryReader::of(self.meta, pair.before), DirectoryReader::of(self.meta, pair.after));
         loop {
             let order = match (before.peek().await?, after.peek().await?) {
                 (None, None) => return Ok(()),
@@ -220,106 +228,113 @@ impl Comparison<'_, '_> {
             let old = if order.is_le() { before.take() } else { None };
             let new = if order.is_ge() { after.take() } else { None };
             match (old, new) {
-                (Some(old), Some(new)) => self.both(&pair, old, new).await?,
-                (Some(old), None) => self.alone(Side::Before, join(&pair.old_path, &old.name), old),
-                (None, Some(new)) => self.alone(Side::After, join(&pair.path, &new.name), new),
+                (Some(old), Some(new)) => self.compare_entries(&pair, old, new).await?,
+                (Some(old), None) => self.add_unmatched(Side::Before, join(&pair.old_path, &old.name), old),
+                (None, Some(new)) => self.add_unmatched(Side::After, join(&pair.path, &new.name), new),
                 (None, None) => return Ok(()),
             }
         }
     }
 
-    async fn both(&mut self, pair: &Pair, old: DirectoryEntry, new: DirectoryEntry) -> Result<(), FsError> {
+    async fn compare_entries(
+        &mut self,
+        pair: &DirectoryPair,
+        old: DirectoryEntry,
+        new: DirectoryEntry,
+    ) -> Result<(), FsError> {
         let (old_path, path) = (join(&pair.old_path, &old.name), join(&pair.path, &new.name));
         let is_dir = old.kind == FileKind::Directory;
         let (original, other) = (self.original(old.inode), self.original(new.inode));
         let is_same = original == other;
         if old.kind != new.kind || is_dir && !is_same && self.detail == Detail::All {
-            self.alone(Side::Before, old_path, old);
-            self.alone(Side::After, path, new);
+            self.add_unmatched(Side::Before, old_path, old);
+            self.add_unmatched(Side::After, path, new);
             return Ok(());
         }
         // An earlier expansion of the parent may have recorded this entry as unmatched.
-        forget(&mut self.removed, original, &old_path);
-        forget(&mut self.added, other, &path);
+        remove_unmatched(&mut self.removed, original, &old_path);
+        remove_unmatched(&mut self.added, other, &path);
         let has_changed = !is_same || !is_dir || self.changed.contains(&original);
         if has_changed && self.differ(&old, &new, is_same).await? {
-            self.tell(path.clone(), new.kind, Change::Changed);
+            self.report(path.clone(), new.kind, Change::Changed);
         }
         if is_dir && has_changed {
-            self.pairs.push(Pair { before: old.inode, after: new.inode, old_path, path });
+            self.pairs.push(DirectoryPair { before: old.inode, after: new.inode, old_path, path });
         }
         Ok(())
     }
 
-    fn alone(&mut self, side: Side, path: Vec<u8>, entry: DirectoryEntry) {
+    fn add_unmatched(&mut self, side: Side, path: Vec<u8>, entry: DirectoryEntry) {
         let (original, kind) = (self.original(entry.inode), entry.kind);
         if self.detail == Detail::Tops {
-            return self.tell(path, kind, side.change());
+            return self.report(path, kind, side.change());
         }
-        if self.told.contains(&original) {
+        if self.reported.contains(&original) {
             return;
         }
-        let lone = Lone { path, entry, is_elsewhere: false, is_open: false };
-        let known = self.lones(side).remove(&original).filter(|known| known.path != lone.path);
-        self.lones(side).insert(original, lone);
+        let unmatched = Unmatched { path, entry, is_elsewhere: false, is_expanded: false };
+        let known = self.unmatched_entries(side).remove(&original).filter(|known| known.path != unmatched.path);
+        self.unmatched_entries(side).insert(original, unmatched);
         // The file has several unmatched hard links. Only one is kept to detect a rename.
         if let Some(known) = known {
-            self.tell(known.path, kind, side.change());
+            self.report(known.path, kind, side.change());
         }
     }
 
-    fn lones(&mut self, side: Side) -> &mut Lones {
+    fn unmatched_entries(&mut self, side: Side) -> &mut UnmatchedEntries {
         if side == Side::Before { &mut self.removed } else { &mut self.added }
     }
 
     fn original(&self, inode: InodeId) -> InodeId {
-        self.meta.origin(inode).map_or(inode, |(_, original)| original)
+        self.meta.decode_snapshot_inode(inode).map_or(inode, |(_, original)| original)
     }
 
     /// Reports the inodes that are unmatched on both sides as renamed.
     async fn find_renamed(&mut self) -> Result<(), FsError> {
         let both = self.removed.iter().filter(|(id, _)| self.added.contains_key(id));
         let (directories, files): (Vec<_>, Vec<_>) =
-            both.map(|(id, lone)| (*id, lone.entry.kind)).partition(|(_, kind)| *kind == FileKind::Directory);
-        self.told.extend(directories.iter().map(|(id, _)| *id));
+            both.map(|(id, unmatched)| (*id, unmatched.entry.kind)).partition(|(_, kind)| *kind == FileKind::Directory);
+        self.reported.extend(directories.iter().map(|(id, _)| *id));
         // Directories go first: the files inside a renamed directory were not renamed themselves.
         for (id, _) in if directories.is_empty() { files } else { directories } {
             let (Some(old), Some(new)) = (self.removed.remove(&id), self.added.remove(&id)) else { continue };
             let kind = new.entry.kind;
             if old.path != new.path {
-                self.tell(new.path.clone(), kind, Change::RenamedFrom(old.path.clone()));
+                self.report(new.path.clone(), kind, Change::RenamedFrom(old.path.clone()));
             }
             if self.differ(&old.entry, &new.entry, true).await? {
-                self.tell(new.path.clone(), kind, Change::Changed);
+                self.report(new.path.clone(), kind, Change::Changed);
             }
             if kind == FileKind::Directory && self.changed.contains(&id) {
                 let (before, after) = (old.entry.inode, new.entry.inode);
-                self.pairs.push(Pair { before, after, old_path: old.path, path: new.path });
+                self.pairs.push(DirectoryPair { before, after, old_path: old.path, path: new.path });
             }
         }
         Ok(())
     }
 
     /// Queues different directories with the same path for comparison. Returns whether any exist.
-    async fn pair_namesakes(&mut self) -> Result<bool, FsError> {
+    async fn pair_by_path(&mut self) -> Result<bool, FsError> {
         let by_path: BTreeMap<Vec<u8>, InodeId> =
-            self.directories(Side::After).map(|(id, lone)| (lone.path.clone(), *id)).collect();
+            self.directories(Side::After).map(|(id, unmatched)| (unmatched.path.clone(), *id)).collect();
         let old = self.directories(Side::Before);
-        let both: Vec<_> = old.filter_map(|(id, lone)| Some((*id, *by_path.get(&lone.path)?))).collect();
+        let both: Vec<_> = old.filter_map(|(id, unmatched)| Some((*id, *by_path.get(&unmatched.path)?))).collect();
         for (old, new) in &both {
             let (Some(old), Some(new)) = (self.removed.remove(old), self.added.remove(new)) else { continue };
             if self.differ(&old.entry, &new.entry, false).await? {
-                self.tell(new.path.clone(), new.entry.kind, Change::Changed);
+                self.report(new.path.clone(), new.entry.kind, Change::Changed);
             }
             let (before, after) = (old.entry.inode, new.entry.inode);
-            self.pairs.push(Pair { before, after, old_path: old.path, path: new.path });
+            self.pairs.push(DirectoryPair { before, after, old_path: old.path, path: new.path });
         }
         Ok(!both.is_empty())
     }
 
-    fn directories(&self, side: Side) -> impl Iterator<Item = (&InodeId, &Lone)> {
-        let lones = if side == Side::Before { &self.removed } else { &self.added };
-        lones.iter().filter(|(_, lone)| lone.entry.kind == FileKind::Directory && !lone.is_open)
+    fn directories(&self, side: Side) -> impl Iterator<Item = (&InodeId, &Unmatched)> {
+        let unmatched_entries = if side == Side::Before { &self.removed } else { &self.added };
+        unmatched_entries
+            .iter()
+            .filter(|(_, unmatched)| unmatched.entry.kind == FileKind::Directory && !unmatched.is_expanded)
     }
 
     /// Reports one side's unmatched directories, and records their entries as unmatched. Returns
@@ -327,41 +342,47 @@ impl Comparison<'_, '_> {
     ///
     /// With `all`, directories that exist elsewhere on the other side are expanded too. They are
     /// reported later, because their other path may still be found.
-    async fn open(&mut self, side: Side, all: bool) -> Result<bool, FsError> {
-        let namesakes: HashSet<&[u8]> = self.directories(side.other()).map(|(_, lone)| &lone.path[..]).collect();
-        let is_meant = |lone: &Lone| all || !lone.is_elsewhere && !namesakes.contains(&lone.path[..]);
+    async fn expand(&mut self, side: Side, all: bool) -> Result<bool, FsError> {
+        let other_paths: HashSet<&[u8]> =
+            self.directories(side.other()).map(|(_, unmatched)| &unmatched.path[..]).collect();
+        let is_selected =
+            |unmatched: &Unmatched| all || !unmatched.is_elsewhere && !other_paths.contains(&unmatched.path[..]);
         let directories: Vec<InodeId> =
-            self.directories(side).filter(|(_, lone)| is_meant(lone)).map(|(id, _)| *id).collect();
-        let mut opened = false;
+            self.directories(side).filter(|(_, unmatched)| is_selected(unmatched)).map(|(id, _)| *id).collect();
+        let mut expanded = false;
         for id in directories {
             let is_elsewhere = all || self.exists(side, id).await?;
-            let Some(mut lone) = self.lones(side).remove(&id) else { continue };
-            let (path, inode) = (lone.path.clone(), lone.entry.inode);
+            let Some(mut unmatched) = self.unmatched_entries(side).remove(&id) else { continue };
+            let (path, inode) = (unmatched.path.clone(), unmatched.entry.inode);
             if is_elsewhere {
-                (lone.is_elsewhere, lone.is_open) = (true, all);
-                self.lones(side).insert(id, lone);
+                (unmatched.is_elsewhere, unmatched.is_expanded) = (true, all);
+                self.unmatched_entries(side).insert(id, unmatched);
             } else {
-                self.told.insert(id);
-                self.tell(path.clone(), FileKind::Directory, side.change());
+                self.reported.insert(id);
+                self.report(path.clone(), FileKind::Directory, side.change());
             }
             if is_elsewhere && !all {
                 continue;
             }
-            opened = true;
-            let mut names = Names::of(self.meta, inode);
+            expanded = true;
+            let mut names = DirectoryReader::of(self.meta, inode);
             while names.peek().await?.is_some() {
                 let Some(entry) = names.take() else { break };
-                self.alone(side, join(&path, &entry.name), entry);
-                self.let_go().await?;
+                self.add_unmatched(side, join(&path, &entry.name), entry);
+                self.limit_memory().await?;
             }
         }
-        Ok(opened)
+        Ok(expanded)
     }
 
     /// Whether an inode of one side is also on the other.
     async fn exists(&self, side: Side, original: InodeId) -> Result<bool, FsError> {
-        let there = if side == Side::Before { self.tops.1 } else { self.tops.0 };
-        let inode = if self.meta.origin(there).is_some() { self.meta.beside(there, original)? } else { original };
+        let other_top = if side == Side::Before { self.tops.1 } else { self.tops.0 };
+        let inode = if self.meta.decode_snapshot_inode(other_top).is_some() {
+            self.meta.in_same_snapshot(other_top, original)?
+        } else {
+            original
+        };
         match self.meta.getattr(inode).await {
             Ok(_) => Ok(true),
             Err(error) if error.errno == Errno::ENOENT => Ok(false),
@@ -373,7 +394,7 @@ impl Comparison<'_, '_> {
     /// the same inode.
     async fn differ(&self, old: &DirectoryEntry, new: &DirectoryEntry, is_same: bool) -> Result<bool, FsError> {
         let (Some(before), Some(after)) = (&old.attr, &new.attr) else { return Ok(false) };
-        let own = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
+        let permissions = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
         let content = |attr: &Attr| match (old.kind, is_same) {
             // A directory's time changes with its entries, which are reported separately.
             (FileKind::Directory, _) if self.detail == Detail::All => (0, Timestamp(0)),
@@ -381,29 +402,30 @@ impl Comparison<'_, '_> {
             (_, true) => (attr.version, attr.mtime),
             (_, false) => (attr.size, attr.mtime),
         };
-        if own(before) != own(after) || content(before) != content(after) {
+        if permissions(before) != permissions(after) || content(before) != content(after) {
             return Ok(true);
         }
         // An equal ctime proves that nothing changed. A new ctime may come from a mere hard link.
         let is_untouched = is_same && before.ctime == after.ctime || old.is_plain && new.is_plain;
-        Ok(!is_untouched && self.meta.have_other_xattrs(old.inode, new.inode).await?)
+        Ok(!is_untouched && self.meta.xattrs_differ(old.inode, new.inode).await?)
     }
 
     /// Reports unmatched files early if there are too many to keep.
-    async fn let_go(&mut self) -> Result<(), FsError> {
-        if self.removed.len() + self.added.len() > HELD_MAX {
+    async fn limit_memory(&mut self) -> Result<(), FsError> {
+        if self.removed.len() + self.added.len() > UNMATCHED_MAX {
             self.find_renamed().await?;
-            self.tell_rest(|lone| lone.entry.kind != FileKind::Directory);
+            self.report_unmatched(|unmatched| unmatched.entry.kind != FileKind::Directory);
         }
         Ok(())
     }
 
-    fn tell_rest(&mut self, is_meant: impl Fn(&Lone) -> bool) {
+    fn report_unmatched(&mut self, is_selected: impl Fn(&Unmatched) -> bool) {
         for side in [Side::Before, Side::After] {
-            let (rest, kept): (Lones, Lones) =
-                std::mem::take(self.lones(side)).into_iter().partition(|(_, lone)| is_meant(lone));
-            *self.lones(side) = kept;
-            rest.into_values().for_each(|lone| self.tell(lone.path, lone.entry.kind, side.change()));
+            let (rest, kept): (UnmatchedEntries, UnmatchedEntries) = std::mem::take(self.unmatched_entries(side))
+                .into_iter()
+                .partition(|(_, unmatched)| is_selected(unmatched));
+            *self.unmatched_entries(side) = kept;
+            rest.into_values().for_each(|unmatched| self.report(unmatched.path, unmatched.entry.kind, side.change()));
         }
     }
 }
@@ -420,9 +442,9 @@ impl Side {
 }
 
 /// Removes an entry that turned out to exist on both sides.
-fn forget(lones: &mut Lones, inode: InodeId, path: &[u8]) {
-    if lones.get(&inode).is_some_and(|lone| lone.path == path) {
-        lones.remove(&inode);
+fn remove_unmatched(unmatched_entries: &mut UnmatchedEntries, inode: InodeId, path: &[u8]) {
+    if unmatched_entries.get(&inode).is_some_and(|unmatched| unmatched.path == path) {
+        unmatched_entries.remove(&inode);
     }
 }
 
@@ -434,7 +456,7 @@ fn join(directory: &[u8], name: &FileName) -> Vec<u8> {
 }
 
 /// Reads a directory's entries page by page. A removed directory has no entries.
-struct Names<'m> {
+struct DirectoryReader<'m> {
     meta: &'m Meta,
     directory: InodeId,
     page: VecDeque<DirectoryEntry>,
@@ -442,9 +464,9 @@ struct Names<'m> {
     end: bool,
 }
 
-impl Names<'_> {
-    fn of(meta: &Meta, directory: InodeId) -> Names<'_> {
-        Names { meta, directory, page: VecDeque::new(), after: None, end: false }
+impl DirectoryReader<'_> {
+    fn of(meta: &Meta, directory: InodeId) -> DirectoryReader<'_> {
+        DirectoryReader { meta, directory, page: VecDeque::new(), after: None, end: false }
     }
 
     async fn peek(&mut self) -> Result<Option<&DirectoryEntry>, FsError> {

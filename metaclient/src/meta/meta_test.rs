@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use pando_rpc::{Access, Handler, Server};
 use pando_types::attr::FileKind;
@@ -11,18 +12,19 @@ use pando_types::caller::Caller;
 use pando_types::command::NewNode;
 use pando_types::epoch::{Generation, MapEpoch};
 use pando_types::request::{
-    ApplyChange, FileRequest, GetAttr, InodeQuery, InodeRead, Partial, Query, Request, Response, ResponseMessage,
-    StatusRequest,
+    ApplyChange, FileRequest, GetAttr, InodeQuery, InodeRead, Partial, Query, Request, RequestMessage, Response,
+    ResponseMessage, StatusRequest,
 };
-use pando_types::{ErrorKind, NodeId, Timestamp};
+use pando_types::{Envelope, ErrorKind, NodeId, OpId, Reply, SessionId, SlotId, Timestamp};
 
 use pando_types::shard_map::ShardMap;
 
 use super::*;
+use crate::retry;
 
 /// How the mock server treats one change.
 #[derive(Debug, Clone)]
-enum Act {
+enum Action {
     /// Applies the change and answers.
     Answer,
     /// Applies the change and never answers.
@@ -30,19 +32,19 @@ enum Act {
     /// Answers with this error.
     Fail(ErrorKind),
     /// Ends all sessions and does not apply the change.
-    Forget,
+    EndSessions,
 }
 
 /// A server that follows a script, and deduplicates op ids as the engine does.
-struct Fake {
-    script: Mutex<Vec<Act>>,
-    state: Mutex<State>,
+struct MockServer {
+    script: Mutex<Vec<Action>>,
+    state: Mutex<MockState>,
     sessions_opened: AtomicUsize,
     map: Mutex<Option<ShardMap>>,
 }
 
 #[derive(Default)]
-struct State {
+struct MockState {
     seen: Vec<OpId>,
     epochs: Vec<MapEpoch>,
     replies: HashMap<OpId, Reply>,
@@ -50,19 +52,19 @@ struct State {
     live: Vec<SessionId>,
 }
 
-impl Fake {
+impl MockServer {
     fn change(&self, epoch: MapEpoch, envelope: Envelope) -> Option<Result<Response, FsError>> {
-        let act = {
+        let action = {
             let mut script = self.script.lock().unwrap();
-            if script.is_empty() { Act::Answer } else { script.remove(0) }
+            if script.is_empty() { Action::Answer } else { script.remove(0) }
         };
         let mut state = self.state.lock().unwrap();
         state.seen.push(envelope.op);
         state.epochs.push(epoch);
-        if let Act::Forget = act {
+        if let Action::EndSessions = action {
             state.live.clear();
         }
-        if let Act::Fail(kind) = act {
+        if let Action::Fail(kind) = action {
             return Some(Err(FsError { kind, errno: Errno::EIO, detail: "as scripted".into() }));
         }
         if !state.live.contains(&envelope.op.session) {
@@ -75,14 +77,14 @@ impl Fake {
             state.replies.insert(envelope.op, reply.clone());
             reply
         });
-        match act {
-            Act::LoseAnswer => None,
+        match action {
+            Action::LoseAnswer => None,
             _ => Some(Ok(Response::Reply(reply))),
         }
     }
 }
 
-impl Handler for Fake {
+impl Handler for MockServer {
     fn handle(&self, _: Caller, message: RequestMessage) -> impl Future<Output = ResponseMessage> + Send {
         let result = match message.request {
             Request::Status(StatusRequest::ReadShardMap(_)) => {
@@ -129,7 +131,7 @@ fn file(inode: u64) -> Attr {
 }
 
 struct Setup {
-    fake: Arc<Fake>,
+    mock: Arc<MockServer>,
     server: Server,
     meta: Meta,
 }
@@ -138,22 +140,22 @@ fn quick() -> RetryPolicy {
     RetryPolicy { deadline: Duration::from_secs(3), attempt: Duration::from_millis(200), ..RetryPolicy::default() }
 }
 
-async fn serve(script: &[Act]) -> (Arc<Fake>, Server) {
-    let fake = Arc::new(Fake {
+async fn serve(script: &[Action]) -> (Arc<MockServer>, Server) {
+    let mock = Arc::new(MockServer {
         script: Mutex::new(script.to_vec()),
         state: Mutex::default(),
         sessions_opened: AtomicUsize::new(0),
         map: Mutex::new(None),
     });
-    let server = Server::bind("127.0.0.1:0", Access::Loopback, fake.clone()).await.unwrap();
-    *fake.map.lock().unwrap() = Some(ShardMap::single(NodeId(1), server.address().to_string()));
-    (fake, server)
+    let server = Server::bind("127.0.0.1:0", Access::Loopback, mock.clone()).await.unwrap();
+    *mock.map.lock().unwrap() = Some(ShardMap::single(NodeId(1), server.address().to_string()));
+    (mock, server)
 }
 
-async fn setup(script: &[Act]) -> Setup {
-    let (fake, server) = serve(script).await;
+async fn setup(script: &[Action]) -> Setup {
+    let (mock, server) = serve(script).await;
     let meta = Meta::connect(&server.address().to_string(), quick()).await.unwrap();
-    Setup { fake, server, meta }
+    Setup { mock, server, meta }
 }
 
 fn create(name: &str) -> Create {
@@ -169,14 +171,18 @@ fn create(name: &str) -> Create {
 }
 
 #[tokio::test]
-async fn what_can_pass_is_retried_with_the_same_op_id() {
-    let script =
-        [Act::Fail(ErrorKind::Throttled(30)), Act::Fail(ErrorKind::Unavailable), Act::LoseAnswer, Act::LoseAnswer];
+async fn transient_failures_are_retried_with_the_same_op_id() {
+    let script = [
+        Action::Fail(ErrorKind::Throttled(30)),
+        Action::Fail(ErrorKind::Unavailable),
+        Action::LoseAnswer,
+        Action::LoseAnswer,
+    ];
     let s = setup(&script).await;
     let began = Instant::now();
     s.meta.create(create("x")).await.unwrap();
-    assert!(began.elapsed() >= Duration::from_millis(30), "waits as long as it was told to");
-    let state = s.fake.state.lock().unwrap();
+    assert!(began.elapsed() >= Duration::from_millis(30), "the throttle delay is kept");
+    let state = s.mock.state.lock().unwrap();
     assert_eq!(state.seen.len(), 5);
     assert!(state.seen.iter().all(|op| *op == state.seen[0]), "{:?}", state.seen);
     assert_eq!(state.effects, 1, "a lost answer must not make it happen twice");
@@ -184,9 +190,9 @@ async fn what_can_pass_is_retried_with_the_same_op_id() {
 
 #[tokio::test]
 async fn a_refusal_is_not_retried() {
-    let s = setup(&[Act::Fail(ErrorKind::Corrupt)]).await;
+    let s = setup(&[Action::Fail(ErrorKind::Corrupt)]).await;
     assert_eq!(s.meta.create(create("x")).await.unwrap_err().kind, ErrorKind::Corrupt);
-    assert_eq!(s.fake.state.lock().unwrap().seen.len(), 1);
+    assert_eq!(s.mock.state.lock().unwrap().seen.len(), 1);
 }
 
 #[tokio::test]
@@ -194,32 +200,32 @@ async fn a_redirect_is_followed_with_the_new_epoch() {
     let (new, new_server) = serve(&[]).await;
     let mut map = new.map.lock().unwrap().clone().unwrap();
     map.epoch = MapEpoch(9);
-    let s = setup(&[Act::Fail(ErrorKind::Redirect(Box::new(map)))]).await;
+    let s = setup(&[Action::Fail(ErrorKind::Redirect(Box::new(map)))]).await;
     // The session was opened with the old server, and its shard moves with its sessions.
     new.state.lock().unwrap().live.push(SessionId(1));
     s.meta.create(create("x")).await.unwrap();
     assert_eq!(new.state.lock().unwrap().epochs, [MapEpoch(9)]);
-    assert_eq!(new.state.lock().unwrap().seen, s.fake.state.lock().unwrap().seen);
+    assert_eq!(new.state.lock().unwrap().seen, s.mock.state.lock().unwrap().seen);
     drop(new_server);
 }
 
 #[tokio::test]
 async fn a_stale_session_is_replaced_and_the_change_made() {
-    let s = setup(&[Act::Answer, Act::Forget]).await;
+    let s = setup(&[Action::Answer, Action::EndSessions]).await;
     s.meta.create(create("x")).await.unwrap();
     let first = s.meta.segment_id(InodeId::ROOT).await.unwrap();
     s.meta.create(create("y")).await.unwrap();
-    assert_eq!(s.fake.sessions_opened.load(Ordering::Relaxed), 2);
-    assert_eq!(s.fake.state.lock().unwrap().effects, 2);
+    assert_eq!(s.mock.sessions_opened.load(Ordering::Relaxed), 2);
+    assert_eq!(s.mock.state.lock().unwrap().effects, 2);
     assert_ne!(s.meta.segment_id(InodeId::ROOT).await.unwrap().session, first.session);
 }
 
 #[tokio::test]
-async fn an_outcome_that_cannot_be_known_is_an_error() {
-    let s = setup(&[Act::LoseAnswer, Act::Forget, Act::LoseAnswer, Act::Forget]).await;
+async fn unknown_outcome_is_an_error_unless_the_change_is_repeatable() {
+    let s = setup(&[Action::LoseAnswer, Action::EndSessions, Action::LoseAnswer, Action::EndSessions]).await;
     let error = s.meta.create(create("x")).await.unwrap_err();
     assert_eq!((error.kind, error.errno), (ErrorKind::Unavailable, Errno::EIO));
-    assert_eq!(s.fake.state.lock().unwrap().effects, 1, "not made again under another op id");
+    assert_eq!(s.mock.state.lock().unwrap().effects, 1, "not made again under another op id");
     // A setattr is repeatable, so it is sent again in the new session.
     s.meta.setattr(InodeId::ROOT, AttrChange::default(), None).await.unwrap();
 }
@@ -228,7 +234,7 @@ async fn an_outcome_that_cannot_be_known_is_an_error() {
 async fn segments_of_an_ended_session_are_not_committed() {
     let s = setup(&[]).await;
     let id = s.meta.segment_id(InodeId::ROOT).await.unwrap();
-    s.fake.script.lock().unwrap().push(Act::Forget);
+    s.mock.script.lock().unwrap().push(Action::EndSessions);
     s.meta.create(create("x")).await.unwrap();
     let file = pando_types::command::FileCommit {
         inode: InodeId(5),
@@ -244,7 +250,7 @@ async fn segments_of_an_ended_session_are_not_committed() {
     let segments = vec![pando_types::command::NewSegment { id, length: 1 }];
     let error = s.meta.commit(Commit { files: vec![file], segments }).await.unwrap_err();
     assert_eq!(error.errno, Errno::EIO);
-    assert_eq!(s.fake.state.lock().unwrap().effects, 1);
+    assert_eq!(s.mock.state.lock().unwrap().effects, 1);
 }
 
 #[tokio::test]
@@ -252,14 +258,15 @@ async fn an_outage_ends_in_eio_within_the_deadline() {
     let s = setup(&[]).await;
     s.server.shutdown().await;
     let policy = RetryPolicy { deadline: Duration::from_millis(300), ..quick() };
-    let inner = &s.meta.0;
+    let connection = s.meta.connection();
     let began = Instant::now();
-    let mut message = inner.message(GetAttr.of(InodeId(3)));
+    let mut message = connection.message(GetAttr.of(InodeId(3)));
     let deadline = Instant::now() + policy.deadline;
-    let error: FsError = retry::call((&inner.router, &inner.leases), SlotId(0), &mut message, &policy, deadline)
-        .await
-        .unwrap_err()
-        .into();
+    let error: FsError =
+        retry::call((&connection.router, &connection.leases), SlotId(0), &mut message, &policy, deadline)
+            .await
+            .unwrap_err()
+            .into();
     assert_eq!(error.errno, Errno::EIO);
     assert!(began.elapsed() < Duration::from_secs(2));
 }
@@ -268,7 +275,7 @@ async fn an_outage_ends_in_eio_within_the_deadline() {
 async fn the_generation_is_learned_from_answers() {
     let s = setup(&[]).await;
     s.meta.getattr(InodeId(3)).await.unwrap();
-    assert_eq!(s.meta.0.router.generation(), Generation(7));
+    assert_eq!(s.meta.connection().router.generation(), Generation(7));
 }
 
 #[tokio::test]
@@ -279,7 +286,7 @@ async fn many_changes_at_once_stay_in_the_window() {
         async move { meta.create(create(&format!("{n}"))).await.unwrap() }
     });
     futures::future::join_all(calls).await;
-    let state = s.fake.state.lock().unwrap();
+    let state = s.mock.state.lock().unwrap();
     assert_eq!(state.effects, 3000);
-    assert_eq!(s.fake.sessions_opened.load(Ordering::Relaxed), 1, "many first operations open one session");
+    assert_eq!(s.mock.sessions_opened.load(Ordering::Relaxed), 1, "many first operations open one session");
 }

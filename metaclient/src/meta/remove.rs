@@ -16,13 +16,13 @@ impl Meta {
     /// directory in the tree has snapshots.
     pub async fn remove_tree(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
         match self.lookup(parent, name).await {
-            Ok(found) => self.remove_found(parent, name, found.inode, found.kind).await,
+            Ok(found) => self.remove_entry(parent, name, found.inode, found.kind).await,
             Err(error) if error.errno == Errno::ENOENT => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    fn remove_found<'a>(
+    fn remove_entry<'a>(
         &'a self,
         parent: InodeId,
         name: &'a FileName,
@@ -32,7 +32,7 @@ impl Meta {
         Box::pin(async move {
             let removed = match kind {
                 FileKind::Directory => {
-                    self.empty(inode).await?;
+                    self.remove_children(inode).await?;
                     self.rmdir(parent, name).await
                 }
                 // Callers have no files open, so the server need not keep an orphan for them.
@@ -42,7 +42,7 @@ impl Meta {
         })
     }
 
-    async fn empty(&self, directory: InodeId) -> Result<(), FsError> {
+    async fn remove_children(&self, directory: InodeId) -> Result<(), FsError> {
         loop {
             let page = self.readdir(directory, None, false, DIR_ENTRIES_PER_PAGE_MAX as u32).await?;
             if page.entries.is_empty() {
@@ -51,10 +51,10 @@ impl Meta {
             let (directories, files): (Vec<_>, Vec<_>) =
                 page.entries.into_iter().partition(|entry| entry.kind == FileKind::Directory);
             let files = stream::iter(files)
-                .map(|entry| async move { self.remove_found(directory, &entry.name, entry.inode, entry.kind).await });
+                .map(|entry| async move { self.remove_entry(directory, &entry.name, entry.inode, entry.kind).await });
             files.buffer_unordered(FILES_MAX).try_collect::<()>().await?;
             for entry in &directories {
-                self.remove_found(directory, &entry.name, entry.inode, entry.kind).await?;
+                self.remove_entry(directory, &entry.name, entry.inode, entry.kind).await?;
             }
         }
     }

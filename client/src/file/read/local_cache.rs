@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 use pando_types::SegmentId;
 use parking_lot::MutexGuard;
 
@@ -19,7 +20,6 @@ use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
 use crate::memory::budget::Purpose;
 use crate::memory::pressure::Level;
-use crate::meta::past::is_past;
 
 /// The copy of an open file in the local cache.
 pub(crate) enum CachedCopy {
@@ -48,7 +48,7 @@ impl Files {
     /// the file has uncommitted changes.
     pub(super) fn cache_key(&self, file: &OpenFile) -> Option<ContentId> {
         // Inode numbers in snapshots are only valid in this process, but the cache outlives it.
-        self.local.as_ref().filter(|_| !is_past(file.inode)).and_then(|_| committed(file))
+        self.local.as_ref().filter(|_| !is_snapshot_inode(file.inode)).and_then(|_| committed(file))
     }
 
     /// Reads whole pages, if they are cached and intact.

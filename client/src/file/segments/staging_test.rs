@@ -74,7 +74,7 @@ impl Setup {
 }
 
 async fn write(files: &Arc<Files>, data: &[u8]) -> Result<(), FsError> {
-    let handle = files.open(FILE, STAGED).await?.handle;
+    let handle = files.open_for_test(FILE, STAGED).await?.handle;
     for (at, part) in data.chunks(MIB).enumerate() {
         files.write(handle, (at * MIB) as u64, part, false).await?;
     }
@@ -84,7 +84,7 @@ async fn write(files: &Arc<Files>, data: &[u8]) -> Result<(), FsError> {
 }
 
 async fn read(files: &Arc<Files>) -> Result<Vec<u8>, FsError> {
-    let (handle, mut data) = (files.open(FILE, STAGED).await?.handle, Vec::new());
+    let (handle, mut data) = (files.open_for_test(FILE, STAGED).await?.handle, Vec::new());
     let read = loop {
         match files.read(handle, data.len() as u64, MIB).await {
             Ok(part) if part.is_empty() => break Ok(data),
@@ -194,7 +194,7 @@ async fn blocks_are_spilled_where_memory_is_short_and_stored_before_the_close() 
     let setup = setup().await;
     let (staging_client, data) = (setup.staging_client().await, Random::new(4).bytes(128 * MIB));
     setup.faults.inject(Operation::Put, Fault::Slow(Duration::from_secs(1)), u32::MAX);
-    let handle = staging_client.open(FILE, OpenMode { staged: false, ..STAGED }).await.unwrap().handle;
+    let handle = staging_client.open_for_test(FILE, OpenMode { staged: false, ..STAGED }).await.unwrap().handle;
     for (at, part) in data.chunks(MIB).enumerate() {
         staging_client.write(handle, (at * MIB) as u64, part, false).await.unwrap();
     }

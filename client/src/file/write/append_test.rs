@@ -17,7 +17,7 @@ impl Setup {
 }
 
 async fn open(files: &Arc<Files>, mode: OpenMode) -> HandleId {
-    files.open(InodeId(1), mode).await.unwrap().handle
+    files.open_for_test(InodeId(1), mode).await.unwrap().handle
 }
 
 async fn append(files: &Arc<Files>, handle: HandleId, data: &[u8]) {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use pando_metaclient::clock::now;
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Errno, FsError};
 
-use crate::clock::now;
 use crate::file::Files;
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;

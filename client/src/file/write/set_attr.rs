@@ -5,11 +5,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use pando_metaclient::clock::now;
 use pando_types::command::AttrChange;
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Attr, Errno, FsError, InodeId};
 
-use crate::clock::now;
 use crate::file::Files;
 use crate::file::handle::{FileHandle, HandleId};
 use crate::file::open_file::OpenFile;

@@ -11,8 +11,8 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use pando_types::attr::{MODE_BITS, MODE_SETGID};
 use pando_types::command::{AttrChange, Create, NewNode, SetTime};
-use pando_types::limits::SUBDIRECTORIES_MAX;
-use pando_types::request::{DirectoryEntry, DirectoryPage};
+use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, SUBDIRECTORIES_MAX};
+use pando_types::request::{DirectoryEntry, DirectoryPage, ReadDir};
 use pando_types::{Attr, Errno, FileKind, FileName, InodeId, Timestamp};
 
 use crate::file::without_privileges;
@@ -24,7 +24,7 @@ type Names = BTreeMap<FileName, (InodeId, FileKind)>;
 
 /// The cached part of one delegation's tree.
 #[derive(Debug, Default)]
-pub(crate) struct Tree {
+pub(crate) struct DelegatedTree {
     directories: HashMap<InodeId, Names>,
     inodes: HashMap<InodeId, Attr>,
     /// Inodes whose attributes must be fetched again, because the shard has changed them.
@@ -36,19 +36,19 @@ pub(crate) struct Tree {
 
 /// The result of a lookup in a cached directory.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum CachedLookup {
     /// The name does not exist.
     Absent,
     /// The name exists and its attributes are cached.
-    Known(Attr),
+    Cached(Attr),
     /// The name exists, but its attributes must be fetched.
-    Named(InodeId, FileKind),
+    NameOnly(InodeId, FileKind),
 }
 
-impl Tree {
+impl DelegatedTree {
     /// An empty directory.
-    pub(crate) fn new(root: Attr) -> Tree {
-        let mut tree = Tree::default();
+    pub(crate) fn new(root: Attr) -> DelegatedTree {
+        let mut tree = DelegatedTree::default();
         tree.insert(root);
         tree
     }
@@ -77,9 +77,9 @@ impl Tree {
     }
 
     /// Looks a name up. `None` if the directory is not cached.
-    pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<Found> {
-        let Some((inode, kind)) = self.directories.get(&parent)?.get(name) else { return Some(Found::Absent) };
-        Some(self.attr(*inode).map_or(Found::Named(*inode, *kind), |attr| Found::Known(attr.clone())))
+    pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<CachedLookup> {
+        let Some((inode, kind)) = self.directories.get(&parent)?.get(name) else { return Some(CachedLookup::Absent) };
+        Some(self.attr(*inode).map_or(CachedLookup::NameOnly(*inode, *kind), |attr| CachedLookup::Cached(attr.clone())))
     }
 
     /// Creates a name and an inode in a cached directory, as the engine does without ACLs. EEXIST,
@@ -116,33 +116,28 @@ impl Tree {
     }
 
     /// Marks an inode's attributes as stale.
-    pub(crate) fn outdated(&mut self, inode: InodeId) {
+    pub(crate) fn invalidate_attr(&mut self, inode: InodeId) {
         if self.inodes.contains_key(&inode) {
             self.stale.insert(inode);
         }
     }
 
     /// Stores attributes that the shard returned.
-    pub(crate) fn told(&mut self, attr: &Attr) {
-        if let Some(known) = self.inodes.get_mut(&attr.inode) {
-            known.clone_from(attr);
+    pub(crate) fn update_attr(&mut self, attr: &Attr) {
+        if let Some(cached) = self.inodes.get_mut(&attr.inode) {
+            cached.clone_from(attr);
             self.stale.remove(&attr.inode);
         }
     }
 
     /// A page of a cached directory. Entries lack the attributes that are not cached.
-    pub(crate) fn page(
-        &self,
-        directory: InodeId,
-        after: Option<&FileName>,
-        plus: bool,
-        limit: usize,
-    ) -> Option<DirectoryPage> {
+    pub(crate) fn page(&self, directory: InodeId, request: &ReadDir) -> Option<DirectoryPage> {
         let names = self.directories.get(&directory)?;
-        let from = after.map_or(Unbounded, Excluded);
+        let limit = (request.limit as usize).clamp(1, DIR_ENTRIES_PER_PAGE_MAX);
+        let from = request.after.as_ref().map_or(Unbounded, Excluded);
         let mut rest = names.range::<FileName, _>((from, Unbounded));
         let taken = rest.by_ref().take(limit);
-        let entries = taken.map(|(name, (inode, kind))| self.entry(name, *inode, *kind, plus)).collect();
+        let entries = taken.map(|(name, (inode, kind))| self.entry(name, *inode, *kind, request.plus)).collect();
         Some(DirectoryPage { entries, end: rest.next().is_none() })
     }
 
@@ -153,7 +148,7 @@ impl Tree {
     }
 
     /// Records that the shard has set a name to an inode, or removed it.
-    pub(crate) fn point(&mut self, parent: InodeId, name: &FileName, to: Option<(InodeId, FileKind)>) {
+    pub(crate) fn set_entry(&mut self, parent: InodeId, name: &FileName, to: Option<(InodeId, FileKind)>) {
         let (Some(names), Some(attr)) = (self.directories.get_mut(&parent), self.inodes.get_mut(&parent)) else {
             return;
         };
@@ -170,8 +165,8 @@ impl Tree {
     }
 
     /// Evicts an inode and everything below it. Returns the evicted inodes.
-    pub(crate) fn forget(&mut self, inode: InodeId) -> Vec<InodeId> {
-        let mut left = Vec::new();
+    pub(crate) fn evict(&mut self, inode: InodeId) -> Vec<InodeId> {
+        let mut evicted = Vec::new();
         let mut next = vec![inode];
         while let Some(inode) = next.pop() {
             if let Some(names) = self.directories.remove(&inode) {
@@ -180,10 +175,10 @@ impl Tree {
             }
             if self.inodes.remove(&inode).is_some() {
                 self.stale.remove(&inode);
-                left.push(inode);
+                evicted.push(inode);
             }
         }
-        left
+        evicted
     }
 
     /// Takes the oldest directory other than `root`, which is the least likely to get new names.
@@ -239,14 +234,14 @@ fn touch(directory: &mut Attr, entries: i64, subdirectories: i32, now: Timestamp
 fn set(attr: &mut Attr, change: &AttrChange, now: Timestamp) {
     let before = attr.clone();
     let chown = change.uid.is_some() || change.gid.is_some();
-    let kills = match attr.kind {
+    let clears_privileges = match attr.kind {
         FileKind::File => chown || change.kill_privileges,
         FileKind::Directory => false,
         _ => chown,
     };
     attr.uid = change.uid.unwrap_or(attr.uid);
     attr.gid = change.gid.unwrap_or(attr.gid);
-    attr.mode = if kills { without_privileges(attr.mode) } else { attr.mode };
+    attr.mode = if clears_privileges { without_privileges(attr.mode) } else { attr.mode };
     attr.mode = change.mode.map_or(attr.mode, |mode| mode & MODE_BITS);
     let at = |set: Option<SetTime>, old: Timestamp| match set {
         None => old,
@@ -255,8 +250,8 @@ fn set(attr: &mut Attr, change: &AttrChange, now: Timestamp) {
     };
     attr.atime = at(change.atime, attr.atime);
     attr.mtime = at(change.mtime, attr.mtime);
-    let asked = chown || change.mode.is_some() || change.atime.is_some() || change.mtime.is_some();
-    if asked || *attr != before {
+    let is_explicit = chown || change.mode.is_some() || change.atime.is_some() || change.mtime.is_some();
+    if is_explicit || *attr != before {
         attr.ctime = now;
     }
 }
@@ -273,8 +268,8 @@ mod tests {
         FileName::new(text.as_bytes()).unwrap()
     }
 
-    fn tree() -> Tree {
-        Tree::new(Attr { kind: FileKind::Directory, nlink: 2, mode: 0o2755, gid: 9, ..testing::attr(ROOT) })
+    fn tree() -> DelegatedTree {
+        DelegatedTree::new(Attr { kind: FileKind::Directory, nlink: 2, mode: 0o2755, gid: 9, ..testing::attr(ROOT) })
     }
 
     fn create(parent: InodeId, text: &str, node: NewNode) -> Create {
@@ -286,14 +281,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_is_seen_and_nothing_else() {
+    fn lookup_finds_exactly_the_created_names() {
         let mut tree = tree();
         let sub = tree.create(&create(ROOT, "sub", directory()), InodeId(11), NOW).unwrap();
-        assert_eq!((sub.mode, sub.gid, sub.nlink), (0o2644, 9, 2), "sgid is handed down");
+        assert_eq!((sub.mode, sub.gid, sub.nlink), (0o2644, 9, 2), "sgid is inherited");
         let file = tree.create(&create(sub.inode, "file", NewNode::File), InodeId(12), NOW).unwrap();
         assert_eq!(tree.create(&create(sub.inode, "file", NewNode::File), InodeId(13), NOW), Err(Errno::EEXIST));
-        assert_eq!(tree.lookup(sub.inode, &name("file")), Some(Found::Known(file)));
-        assert_eq!(tree.lookup(sub.inode, &name("other")), Some(Found::Absent));
+        assert_eq!(tree.lookup(sub.inode, &name("file")), Some(CachedLookup::Cached(file)));
+        assert_eq!(tree.lookup(sub.inode, &name("other")), Some(CachedLookup::Absent));
         assert_eq!(tree.lookup(InodeId(99), &name("other")), None);
         let root = tree.attr(ROOT).unwrap();
         assert_eq!((root.size, root.nlink, root.mtime), (1, 3, NOW));
@@ -301,44 +296,44 @@ mod tests {
     }
 
     #[test]
-    fn what_the_shard_does_is_taken_over_and_its_time_asked_for() {
+    fn change_at_the_shard_updates_names_and_invalidates_the_parent() {
         let mut tree = tree();
         let file = tree.create(&create(ROOT, "a", NewNode::File), InodeId(11), NOW).unwrap();
-        tree.point(ROOT, &name("b"), Some((file.inode, FileKind::File)));
-        tree.point(ROOT, &name("a"), None);
-        assert_eq!(tree.lookup(ROOT, &name("a")), Some(Found::Absent));
+        tree.set_entry(ROOT, &name("b"), Some((file.inode, FileKind::File)));
+        tree.set_entry(ROOT, &name("a"), None);
+        assert_eq!(tree.lookup(ROOT, &name("a")), Some(CachedLookup::Absent));
         assert_eq!((tree.attr(ROOT), tree.len()), (None, 1));
-        let told = Attr { mtime: Timestamp(700), ..tree.inodes[&ROOT].clone() };
-        assert_eq!(told.size, 1);
-        tree.told(&told);
-        assert_eq!(tree.attr(ROOT), Some(&told));
+        let fetched = Attr { mtime: Timestamp(700), ..tree.inodes[&ROOT].clone() };
+        assert_eq!(fetched.size, 1);
+        tree.update_attr(&fetched);
+        assert_eq!(tree.attr(ROOT), Some(&fetched));
     }
 
     #[test]
-    fn a_directory_leaves_with_all_that_lies_below_it() {
+    fn evicting_a_directory_evicts_its_descendants() {
         let mut tree = tree();
         tree.create(&create(ROOT, "sub", directory()), InodeId(11), NOW).unwrap();
         tree.create(&create(InodeId(11), "deep", directory()), InodeId(12), NOW).unwrap();
         tree.create(&create(InodeId(12), "file", NewNode::File), InodeId(13), NOW).unwrap();
-        let mut left = tree.forget(InodeId(11));
-        left.sort();
-        assert_eq!(left, [InodeId(11), InodeId(12), InodeId(13)]);
+        let mut evicted = tree.evict(InodeId(11));
+        evicted.sort();
+        assert_eq!(evicted, [InodeId(11), InodeId(12), InodeId(13)]);
         assert_eq!((tree.len(), tree.has_directory(ROOT)), (1, true));
-        assert_eq!(tree.lookup(ROOT, &name("sub")), Some(Found::Named(InodeId(11), FileKind::Directory)));
+        assert_eq!(tree.lookup(ROOT, &name("sub")), Some(CachedLookup::NameOnly(InodeId(11), FileKind::Directory)));
         assert_eq!(tree.oldest(ROOT), None);
     }
 
     #[test]
-    fn a_page_goes_on_after_a_name() {
+    fn listing_continues_after_a_name() {
         let mut tree = tree();
         for (at, text) in ["c", "a", "b"].into_iter().enumerate() {
             tree.create(&create(ROOT, text, NewNode::File), InodeId(20 + at as u64), NOW).unwrap();
         }
-        let first = tree.page(ROOT, None, true, 2).unwrap();
+        let first = tree.page(ROOT, &ReadDir { after: None, plus: true, limit: 2 }).unwrap();
         let names: Vec<_> = first.entries.iter().map(|entry| entry.name.to_string()).collect();
         assert_eq!((names, first.end), (vec!["a".to_string(), "b".into()], false));
         assert!(first.entries[0].attr.is_some());
-        let rest = tree.page(ROOT, Some(&name("b")), false, 2).unwrap();
+        let rest = tree.page(ROOT, &ReadDir { after: Some(name("b")), plus: false, limit: 2 }).unwrap();
         assert_eq!((rest.entries.len(), rest.end, rest.entries[0].attr.is_none()), (1, true, true));
     }
 }

@@ -2,36 +2,38 @@
 
 use std::collections::VecDeque;
 
+use pando_metaclient::RetryPolicy;
 use pando_rpc::{Access, Handler, Server};
 use pando_segments::{Store, StoreConfig};
 use pando_types::caller::Caller;
-use pando_types::locks::{Flavour, LAST_BYTE};
+use pando_types::locks::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
 use pando_types::request::{
     ApplyChange, FileRequest, Request, RequestMessage, Response, ResponseMessage, StatusRequest,
 };
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, NodeId};
+use pando_types::{Command, NodeId, Reply, SessionId};
 use tempfile::TempDir;
+use tokio::sync::Notify;
 
 use super::*;
-use crate::{Client, ClientConfig, RetryPolicy};
+use crate::file_locks::Locking;
 
 const FILE: InodeId = InodeId(70);
 const SESSION: SessionId = SessionId(4);
 
 /// A shard with scripted replies.
 #[derive(Default)]
-struct Shard {
+struct MockShard {
     map: Mutex<Option<ShardMap>>,
     replies: Mutex<VecDeque<LockReply>>,
-    asked: Mutex<Vec<LockChange>>,
+    requests: Mutex<Vec<LockChange>>,
     recalled: Notify,
 }
 
-impl Handler for Shard {
+impl Handler for MockShard {
     async fn handle(&self, _: Caller, message: RequestMessage) -> ResponseMessage {
         let answer = match message.request {
-            Request::Status(StatusRequest::ReadShardMap(_)) => Response::ShardMap(lock(&self.map).clone().unwrap()),
+            Request::Status(StatusRequest::ReadShardMap(_)) => Response::ShardMap(self.map.lock().clone().unwrap()),
             Request::File(FileRequest::OpenSession(_)) => Response::Session(SESSION),
             Request::File(FileRequest::PollLockRecalls(_)) => {
                 let recalled = tokio::time::timeout(Duration::from_secs(1), self.recalled.notified()).await;
@@ -40,8 +42,8 @@ impl Handler for Shard {
             Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => match envelope.command {
                 Command::Lock { change, .. } => {
                     let is_take = matches!(change, LockChange::Take(_));
-                    lock(&self.asked).push(change);
-                    let reply = if is_take { lock(&self.replies).pop_front() } else { None };
+                    self.requests.lock().push(change);
+                    let reply = if is_take { self.replies.lock().pop_front() } else { None };
                     Response::Reply(reply.map_or(Reply::Done, Reply::Lock))
                 }
                 _ => Response::Done,
@@ -53,16 +55,16 @@ impl Handler for Shard {
 }
 
 struct Setup {
-    shard: Arc<Shard>,
+    shard: Arc<MockShard>,
     client: Client,
     _server: Server,
     _store: TempDir,
 }
 
 async fn setup(replies: Vec<LockReply>) -> Setup {
-    let shard = Arc::new(Shard { replies: Mutex::new(replies.into()), ..Shard::default() });
+    let shard = Arc::new(MockShard { replies: Mutex::new(replies.into()), ..MockShard::default() });
     let server = Server::bind("127.0.0.1:0", Access::Loopback, shard.clone()).await.unwrap();
-    *lock(&shard.map) = Some(ShardMap::single(NodeId(1), server.address().to_string()));
+    *shard.map.lock() = Some(ShardMap::single(NodeId(1), server.address().to_string()));
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
     let store = Store::open(&StoreConfig { url, s3_endpoint: None, cluster: "c".into() }).await.unwrap();
@@ -80,7 +82,7 @@ fn byte(id: u64, at: u64) -> Lock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_nobody_else_locks_is_asked_for_once() {
+async fn locks_are_granted_locally_until_a_recall() {
     let s = setup(vec![home(), LockReply::Taken(SESSION)]).await;
     let locks = s.client.locks();
     assert_eq!(locks.take(FILE, byte(1, 0)).await, Ok(Locking::Held { anew: true }));
@@ -90,20 +92,20 @@ async fn a_file_that_nobody_else_locks_is_asked_for_once() {
         assert_eq!(locks.blocker(FILE, byte(1, at)).await, Ok(Some(byte(2, at))));
         locks.release(FILE, Lock { end: LAST_BYTE, ..byte(2, 0) }).await.unwrap();
     }
-    assert_eq!(*lock(&s.shard.asked), [LockChange::Take(byte(1, 0))]);
+    assert_eq!(*s.shard.requests.lock(), [LockChange::Take(byte(1, 0))]);
     // After a recall, the client hands its locks back and asks the shard for each further one.
     s.shard.recalled.notify_one();
-    while lock(&s.shard.asked).len() < 2 {
+    while s.shard.requests.lock().len() < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(locks.take(FILE, byte(1, 5)).await, Ok(Locking::Held { anew: true }));
     locks.release(FILE, byte(1, 0)).await.unwrap();
     let (back, third) = (LockChange::HandBack(vec![byte(1, 0)]), LockChange::Take(byte(1, 5)));
-    assert_eq!(lock(&s.shard.asked)[1..], [back, third, LockChange::Release(byte(1, 0))]);
+    assert_eq!(s.shard.requests.lock()[1..], [back, third, LockChange::Release(byte(1, 0))]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_for_a_waiter_is_told_and_others_are_woken() {
+async fn deadlock_is_refused_and_release_wakes_the_waiter() {
     let s = setup(vec![home()]).await;
     let locks = s.client.locks().clone();
     for id in [1, 2] {
@@ -114,9 +116,9 @@ async fn who_waits_for_a_waiter_is_told_and_others_are_woken() {
         async move { locks.wait(FILE, byte(1, 2), byte(2, 2), true).await }
     });
     let is_waiting = || {
-        let mut waits = lock(&locks.waits);
-        let circle = waits.begin(byte(2, 0).owner, [byte(1, 0).owner].into());
-        circle.map(|number| waits.end(number)).is_none()
+        let mut waits = locks.waits.lock();
+        let cycle = waits.begin(byte(2, 0).owner, [byte(1, 0).owner].into());
+        cycle.map(|number| waits.end(number)).is_none()
     };
     while !is_waiting() {
         tokio::time::sleep(Duration::from_millis(1)).await;

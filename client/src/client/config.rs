@@ -1,0 +1,59 @@
+//! The settings of a client, and the local resources that they describe.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use pando_metaclient::{Local, RetryPolicy, Tls};
+use pando_types::FsError;
+
+use crate::cache::local::{DiskCache, LocalCache};
+use crate::file::segments::staging::Staging;
+use crate::file::{BUFFER_BYTES_MIN, Buffers};
+use crate::memory::host::{HostSampler, SampleLog};
+use crate::memory::pressure::{self};
+
+/// Settings of a client.
+#[derive(Debug, Clone, Default)]
+pub struct ClientConfig {
+    /// The most bytes of file data in buffers; at least [`BUFFER_BYTES_MIN`]. Fewer are used under
+    /// memory pressure. `None` derives it from the memory of the host and of the control group.
+    pub memory_max: Option<u64>,
+    /// Keeps copies of the files that are read on a local disk.
+    pub local_cache: Option<LocalCache>,
+    /// Keeps segments on a local disk until the store has them. Used when memory is short or
+    /// `OpenMode::staged` is set.
+    pub staging: Option<Staging>,
+    /// A file that records the host's memory figures and the resulting limits twice a second.
+    pub memory_log: Option<PathBuf>,
+    /// How metadata calls are retried.
+    pub retry: RetryPolicy,
+    /// A metadata server in this process, which needs no connection.
+    pub local: Option<Local>,
+    /// Certificates, if the servers require them.
+    pub tls: Option<Tls>,
+    /// A file that stores this client's session id. The session of a previous process that used the
+    /// file is ended first. Only one process may use the file at a time.
+    pub session_file: Option<PathBuf>,
+    /// Turns delegations off: every new name reaches the servers before its call returns.
+    pub sync_names: bool,
+    /// In a delegated directory, `close` of a small file does not wait for the commit.
+    pub async_close: bool,
+}
+
+pub(super) fn open_cache(config: &LocalCache, cluster: &str) -> Result<Arc<DiskCache>, FsError> {
+    DiskCache::open(config, cluster).map_err(|error| {
+        let folder = config.folder.display();
+        FsError::unavailable(format!("the local cache {folder} cannot be used: {error}"))
+    })
+}
+
+pub(super) fn buffers(config: &ClientConfig) -> Buffers {
+    let by_host = || pressure::buffer_bytes(&HostSampler::limits(), BUFFER_BYTES_MIN);
+    let bytes = config.memory_max.unwrap_or_else(by_host).max(BUFFER_BYTES_MIN);
+    let sample_log = config.memory_log.as_ref().and_then(|path| {
+        let failed =
+            |error: &std::io::Error| tracing::warn!(path = %path.display(), %error, "cannot create the memory log");
+        SampleLog::create(path).inspect_err(failed).ok()
+    });
+    Buffers { bytes, sample_log, ..Buffers::default() }
+}

@@ -1,0 +1,98 @@
+//! What the client does when a shard recalls a client lease or a delegation.
+//!
+//! Not here: polling the shards (`metaclient`). Invariant: before a delegation is given back, its
+//! closed files are committed and the front end has dropped what it cached under it.
+
+use std::sync::{Arc, OnceLock};
+
+use pando_metaclient::{BootInstant, RecallHandler};
+use pando_types::{InodeId, SessionId, ShardId};
+
+use crate::file::Files;
+use crate::namespace::Namespace;
+use crate::namespace::delegation::Delegation;
+
+/// A front end that caches names and attributes, such as the kernel behind a mount.
+pub trait Keeper: Send + Sync {
+    /// Invalidates everything cached under the leases on these directories. Returns once no new
+    /// request can be answered from it. Must not wait for requests in progress.
+    fn drop_kept(&self, directories: &[InodeId]);
+    /// Invalidates the whole cache, under the same rules.
+    fn drop_all(&self);
+}
+
+/// Applies recalls to the delegations, the open files and the front end's cache.
+pub(crate) struct ClientRecalls {
+    namespace: Namespace,
+    files: Arc<Files>,
+    /// Empty until a front end, which is built on the finished client, calls `Client::keep`.
+    keeper: OnceLock<Arc<dyn Keeper>>,
+}
+
+impl ClientRecalls {
+    pub(crate) fn new(namespace: Namespace, files: Arc<Files>) -> ClientRecalls {
+        ClientRecalls { namespace, files, keeper: OnceLock::new() }
+    }
+
+    /// Sets the front end's cache. Later calls have no effect.
+    pub(crate) fn set_keeper(&self, keeper: Arc<dyn Keeper>) {
+        let _ = self.keeper.set(keeper);
+    }
+
+    async fn give_back(self: Arc<Self>, delegation: Arc<Delegation>) {
+        let _expedite = delegation.expedite();
+        // A failed commit is logged, and is later retried directly at the shard.
+        let _ = self.files.commit_closed().await;
+        self.invalidate(&[delegation.root]);
+        self.namespace.delegations().give_back(&delegation).await;
+    }
+
+    async fn give_back_unknown(self: Arc<Self>, directory: InodeId) {
+        self.namespace.delegations().give_back_unknown(directory).await;
+        self.remove_ended_delegations();
+    }
+
+    fn remove_ended_delegations(&self) {
+        self.namespace.delegations().remove_ended(|roots| self.invalidate(roots));
+    }
+
+    /// Drops the leases on directories whose delegations end, and the answers cached under them.
+    fn invalidate(&self, directories: &[InodeId]) {
+        self.namespace.meta().leases().remove(directories);
+        self.leases_recalled(directories);
+    }
+}
+
+impl RecallHandler for ClientRecalls {
+    fn leases_recalled(&self, directories: &[InodeId]) {
+        if let Some(keeper) = self.keeper.get().filter(|_| !directories.is_empty()) {
+            keeper.drop_kept(directories);
+        }
+    }
+
+    fn leases_lost(&self) {
+        if let Some(keeper) = self.keeper.get() {
+            keeper.drop_all();
+        }
+    }
+
+    fn shard_answered(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
+        self.namespace.delegations().confirm(session, shard, sent);
+        self.remove_ended_delegations();
+    }
+
+    fn delegations_recalled(self: Arc<Self>, directories: Vec<InodeId>) {
+        for directory in directories {
+            match self.namespace.delegations().with_root(directory) {
+                Some(delegation) if delegation.begin_recall() => drop(tokio::spawn(self.clone().give_back(delegation))),
+                // The shard repeats a recall until the delegation is back.
+                Some(delegation) if !delegation.has_ended() => {}
+                _ => drop(tokio::spawn(self.clone().give_back_unknown(directory))),
+            }
+        }
+    }
+
+    fn is_open(&self, inode: InodeId) -> bool {
+        self.files.is_open(inode)
+    }
+}

@@ -1,0 +1,171 @@
+//! Sends reads and changes for one user, and opens, joins and closes the session that they need.
+//!
+//! Not here: the verbs (`meta.rs`), retries within one session (`retry.rs`).
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use pando_types::caller::User;
+use pando_types::request::{
+    Answer, ApplyChange, Ask, CloseSession, JoinSession, OpenSession, Request, RequestMessage, Response,
+};
+use pando_types::{Command, Envelope, Errno, FsError, OpId, Reply, SessionId, ShardId, SlotId};
+
+use crate::connection::{ClusterConnection, ROOT_SLOT};
+use crate::previous_session::SessionFile;
+use crate::recall_loop::{self, keep_alive};
+use crate::reply::FromReply;
+use crate::retry::CallFailure;
+use crate::session::Session;
+use crate::snapshot_inodes::changes_snapshot;
+
+/// The time allowed for closing a session. A shard that misses the request lets the session expire.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// A connection together with the user that its reads and changes carry.
+#[derive(Clone)]
+pub(crate) struct Calls {
+    pub(crate) connection: Arc<ClusterConnection>,
+    pub(crate) user: Option<User>,
+}
+
+impl Calls {
+    /// Sends a request to the leader of the slot's shard.
+    pub(crate) async fn ask<R: Ask>(&self, slot: SlotId, request: R) -> Result<R::Answer, FsError> {
+        R::Answer::from_response(self.send(slot, request.into()).await?)
+    }
+
+    /// The untyped form of [`Calls::ask`].
+    pub(crate) async fn send(&self, slot: SlotId, request: Request) -> Result<Response, FsError> {
+        self.join_in_background(slot);
+        Ok(self.connection.send(slot, &mut self.message(request), self.connection.deadline()).await?)
+    }
+
+    fn message(&self, request: impl Into<Request>) -> RequestMessage {
+        RequestMessage { user: self.user.clone(), ..self.connection.message(request) }
+    }
+
+    /// Applies a change at most once, and converts its reply.
+    pub(crate) async fn change<T: FromReply>(&self, slot: SlotId, command: Command) -> Result<T, FsError> {
+        T::from_reply(self.apply(slot, command).await?)
+    }
+
+    /// Sends a change until it ends. Every attempt has the same op id. The change is sent again in
+    /// a new session only if it is repeatable or cannot have been applied.
+    async fn apply(&self, slot: SlotId, command: Command) -> Result<Reply, FsError> {
+        if changes_snapshot(&command) {
+            return Err(FsError::user(Errno::EROFS));
+        }
+        let deadline = self.connection.deadline();
+        let mut message = self.message(ApplyChange::first_try(Envelope {
+            op: OpId { session: SessionId::LEADER, sequence: 0 },
+            acked: 0,
+            command,
+        }));
+        loop {
+            let session = self.session(slot, deadline).await?;
+            let op = session.begin(deadline).await?;
+            message.session = session.id;
+            let envelope = &mut message.request.change_mut().expect("the message was made of a change").envelope;
+            let facts = envelope.command.facts();
+            if facts.has_foreign_segment(session.id) {
+                return Err(FsError::unavailable("the session that stored these bytes has ended"));
+            }
+            let repeatable = facts.repeatable;
+            envelope.op = op.id();
+            envelope.acked = op.acked();
+            match self.connection.send(slot, &mut message, deadline).await {
+                Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),
+                Ok(response) => return Reply::from_response(response),
+                Err(CallFailure::Error(error)) => return Err(error),
+                Err(CallFailure::Stale { may_be_applied, error }) => {
+                    session.end();
+                    if may_be_applied && !repeatable {
+                        return Err(FsError::unavailable(format!("a change may or may not have been made: {error}")));
+                    }
+                    if Instant::now() >= deadline {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the live session, after opening it and joining the slot's shard if necessary.
+    pub(crate) async fn session(&self, slot: SlotId, deadline: Instant) -> Result<Arc<Session>, FsError> {
+        let shard = self.connection.router.shard(slot);
+        if let Some(session) = self.connection.sessions.live().filter(|session| session.has_joined(shard)) {
+            return Ok(session);
+        }
+        let opening = tokio::time::timeout_at(deadline.into(), self.connection.sessions.opening.lock()).await;
+        let _opening =
+            opening.map_err(|_| FsError::unavailable("timed out waiting for a session with the metadata server"))?;
+        let session = match self.connection.sessions.live() {
+            Some(session) => session,
+            None => self.open_session(deadline).await?,
+        };
+        if !session.has_joined(shard) {
+            self.connection.call(slot, JoinSession { shard, session: session.id }, deadline).await?;
+            session.mark_joined(shard);
+            recall_loop::start(&self.connection, &session, shard);
+        }
+        Ok(session)
+    }
+
+    async fn open_session(&self, deadline: Instant) -> Result<Arc<Session>, FsError> {
+        let connection = &self.connection;
+        let file = connection.session_file.lock().clone();
+        let client_key = file.as_ref().map_or(0, |file| file.client_key);
+        let session = Session::new(connection.call(ROOT_SLOT, OpenSession { client_key }, deadline).await?);
+        if let Some(file) = file {
+            file.write(session.id);
+        }
+        connection.sessions.replace(session.clone());
+        recall_loop::start(connection, &session, ShardId(0));
+        keep_alive::start(connection, session.clone());
+        Ok(session)
+    }
+
+    /// Joins the slot's shard if leases are enabled: a shard grants them only to known sessions.
+    fn join_in_background(&self, slot: SlotId) {
+        let ClusterConnection { router, leases, sessions, .. } = &*self.connection;
+        let shard = router.shard(slot);
+        let must_join = leases.are_enabled() && sessions.live().is_none_or(|session| !session.has_joined(shard));
+        if must_join && sessions.opening.try_lock().is_ok() {
+            let calls = self.clone();
+            tokio::spawn(async move {
+                if let Err(error) = calls.session(slot, calls.connection.deadline()).await {
+                    tracing::debug!(%shard, %error, "cannot join a shard; its answers are not cached");
+                }
+            });
+        }
+    }
+
+    /// Ends the session that the file names, and records all further sessions there.
+    pub(crate) async fn use_session_file(&self, path: &Path) {
+        let (file, previous) = SessionFile::open(path);
+        if let Some(previous) = previous {
+            self.close_at_shards(previous, |_| true).await;
+        }
+        *self.connection.session_file.lock() = Some(file);
+    }
+
+    /// Ends the live session, if there is one.
+    pub(crate) async fn close_session(&self) {
+        let Some(session) = self.connection.sessions.live() else { return };
+        session.end();
+        self.close_at_shards(session.id, |shard| session.has_joined(shard)).await;
+    }
+
+    async fn close_at_shards(&self, session: SessionId, includes: impl Fn(ShardId) -> bool) {
+        let deadline = Instant::now() + CLOSE_TIME_MAX;
+        let shards = self.connection.router.shards().into_iter().filter(|(shard, _)| includes(*shard));
+        let requests =
+            shards.map(|(shard, slot)| self.connection.call(slot, CloseSession { shard, session }, deadline));
+        for error in join_all(requests).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, %session, "cannot close a session at a shard; it will expire there");
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The state that all handles of one cluster connection share, and calls that need no session.
+//!
+//! Not here: opening the session and sending changes (`calls.rs`).
+
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use pando_rpc::Pool;
+use pando_types::request::{Answer, Ask, ReadShardMap, ReadTotals, Request, RequestMessage, Response};
+use pando_types::{ErrorKind, FsError, SessionId, SlotId};
+use parking_lot::Mutex;
+
+use crate::cluster_choice;
+use crate::fragments::FragmentMaps;
+use crate::leases::HeldLeases;
+use crate::previous_session::SessionFile;
+use crate::recall_handler::RegisteredHandler;
+use crate::retry::{self, CallFailure, RetryPolicy};
+use crate::router::Router;
+use crate::session::CurrentSession;
+use crate::snapshot_inodes::SnapshotInodes;
+
+/// The slot that routes a request to shard 0.
+pub(crate) const ROOT_SLOT: SlotId = SlotId(0);
+/// Connecting fails sooner than a later call, so that a wrong address is reported quickly.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+
+pub(crate) struct ClusterConnection {
+    pub(crate) router: Router,
+    pub(crate) policy: RetryPolicy,
+    pub(crate) sessions: CurrentSession,
+    pub(crate) session_file: Mutex<Option<SessionFile>>,
+    pub(crate) leases: HeldLeases,
+    pub(crate) recall_handler: RegisteredHandler,
+    pub(crate) fragments: FragmentMaps,
+    pub(crate) snapshots: SnapshotInodes,
+}
+
+impl ClusterConnection {
+    /// Fetches the shard map from the comma-separated `addresses`.
+    pub(crate) async fn open(pool: Pool, addresses: &str, policy: RetryPolicy) -> Result<ClusterConnection, FsError> {
+        let connection = ClusterConnection {
+            router: Router::new(addresses.split(','), pool),
+            policy,
+            sessions: CurrentSession::default(),
+            session_file: Mutex::default(),
+            leases: HeldLeases::default(),
+            recall_handler: RegisteredHandler::default(),
+            fragments: FragmentMaps::default(),
+            snapshots: SnapshotInodes::default(),
+        };
+        let deadline = Instant::now() + policy.deadline.min(CONNECT_TIME_MAX);
+        let map = connection.call(ROOT_SLOT, ReadShardMap, deadline).await?;
+        connection.router.adopt(cluster_choice::ask_seeds(&connection.router, map).await?);
+        Ok(connection)
+    }
+
+    /// The deadline of a call that starts now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.policy.deadline
+    }
+
+    /// Wraps a request that the client makes for no particular user.
+    pub(crate) fn message(&self, request: impl Into<Request>) -> RequestMessage {
+        RequestMessage {
+            cluster: self.router.cluster(),
+            epoch: self.router.epoch(),
+            generation: self.router.generation(),
+            session: self.sessions.live().map_or(SessionId::LEADER, |session| session.id),
+            user: None,
+            request: request.into(),
+        }
+    }
+
+    /// Sends a message to the leader of the slot's shard, with retries.
+    pub(crate) fn send<'a>(
+        &'a self,
+        slot: SlotId,
+        message: &'a mut RequestMessage,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Response, CallFailure>> {
+        retry::call((&self.router, &self.leases), slot, message, &self.policy, deadline)
+    }
+
+    /// Sends a request for no particular user, and returns its typed answer.
+    pub(crate) async fn call<R: Ask>(&self, slot: SlotId, request: R, deadline: Instant) -> Result<R::Answer, FsError> {
+        R::Answer::from_response(self.send(slot, &mut self.message(request), deadline).await?)
+    }
+
+    /// Like [`ClusterConnection::call`], but a single attempt may last until `deadline`.
+    pub(crate) async fn call_long<R: Ask>(
+        &self,
+        slot: SlotId,
+        request: R,
+        deadline: Instant,
+    ) -> Result<R::Answer, FsError> {
+        // Find the leader with a short call: a long one would wait on a paused node until its
+        // deadline.
+        let probe = ReadTotals { shard: self.router.shard(slot) };
+        match self.call(slot, probe, deadline.min(self.deadline())).await {
+            Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+            // The long call reports damage and refusals itself.
+            Ok(_) | Err(_) => {}
+        }
+        let left = deadline.saturating_duration_since(Instant::now());
+        let policy = RetryPolicy { attempt: left, deadline: left, ..self.policy };
+        let mut message = self.message(request);
+        R::Answer::from_response(
+            retry::call((&self.router, &self.leases), slot, &mut message, &policy, deadline).await?,
+        )
+    }
+}

@@ -1,0 +1,32 @@
+//! Calls to the metadata servers: routing, retries, the session, client leases and snapshot inodes.
+//!
+//! Start at [`Meta`]. Not here: file content, delegations and caches (`client`).
+
+mod boot_clock;
+mod calls;
+pub mod clock;
+mod cluster_choice;
+mod connection;
+mod fragments;
+mod leases;
+mod link_rounds;
+pub mod meta;
+mod previous_session;
+mod recall_handler;
+mod recall_loop;
+mod reply;
+pub mod report;
+mod retry;
+mod router;
+mod session;
+mod snapshot_access;
+pub mod snapshot_inodes;
+
+pub use boot_clock::BootInstant;
+pub use leases::{HeldLeases, Moment};
+pub use meta::Meta;
+pub use pando_rpc::{CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
+pub use recall_handler::{RecallHandler, RecallRegistration};
+pub use reply::{Renamed, Unlinked};
+pub use retry::RetryPolicy;
+pub use snapshot_access::SnapshotAncestor;
