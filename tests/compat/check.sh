@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks that the program PANDO opens the data of each release and accepts its verbs and flags.
+# Checks that the program PANDO opens the data of each release and has its whole interface.
 #
 # usage: check.sh PANDO [VERSION...]
 set -euo pipefail
@@ -42,12 +42,13 @@ mount_release() {
 # Runs a command under a label and a time limit.
 step() {
   printf '%s: ' "$1"
-  timeout 120 "${@:2}"
+  timeout --signal INT --kill-after 20 120 "${@:2}"
 }
 
 check_release() {
   local release=$here/$1 name
   step "$1 flags" python3 "$here/flags.py" "$pando" "$release/flags.tsv"
+  [ -f "$release/data.tar.zst" ] || return 0
   mount_release "$1"
   step "$1 tree" python3 "$here/manifest.py" "$work/mnt" "$release/tree.jsonl"
   for name in first second; do
@@ -61,6 +62,10 @@ check_release() {
 }
 
 [ $# -gt 0 ] || set -- "$here"/[0-9]*/
+interfaces=()
 for version in "$@"; do
-  check_release "$(basename "$version")"
+  version=$(basename "$version")
+  check_release "$version"
+  interfaces+=("$here/$version/interface.tsv")
 done
+step interface python3 "$here/interface.py" "$pando" "${interfaces[@]}"
