@@ -25,7 +25,7 @@ fn wrong(history: &[Event]) {
 }
 
 #[test]
-fn a_read_of_the_past_is_refused() {
+fn stale_read_is_not_linearizable() {
     let create = event(1, 2, Call::Create(0, 7), Answer::Done);
     right(&[create, event(3, 4, Call::Look(0), Answer::Is(7))]);
     wrong(&[create, event(3, 4, Call::Look(0), Answer::Refused)]);
@@ -36,7 +36,7 @@ fn a_read_of_the_past_is_refused() {
 }
 
 #[test]
-fn a_change_that_takes_effect_twice_is_refused() {
+fn change_applied_twice_is_not_linearizable() {
     let twice = |ended: Option<(u64, Answer)>| {
         let create = Event { begun: 1, ended, call: Call::Create(0, 7) };
         [create, event(3, 4, Call::Unlink(0), Answer::Done), event(5, 6, Call::Look(0), Answer::Is(7))]
@@ -46,7 +46,7 @@ fn a_change_that_takes_effect_twice_is_refused() {
 }
 
 #[test]
-fn a_lost_change_is_refused_and_one_without_answer_may_come_late_or_never() {
+fn acknowledged_change_must_apply_and_unanswered_change_may() {
     let (gone, there) = (event(3, 4, Call::Look(0), Answer::Refused), event(5, 6, Call::Look(0), Answer::Is(7)));
     wrong(&[event(1, 2, Call::Create(0, 7), Answer::Done), gone]);
     let create = unknown(1, Call::Create(0, 7));
@@ -57,7 +57,7 @@ fn a_lost_change_is_refused_and_one_without_answer_may_come_late_or_never() {
 }
 
 #[test]
-fn a_rename_is_one_moment() {
+fn rename_must_be_atomic() {
     let (create, rename) =
         (event(1, 2, Call::Create(0, 7), Answer::Done), event(3, 10, Call::Rename(0, 1), Answer::Done));
     let (old, new) = (Call::Look(0), Call::Look(1));
@@ -68,7 +68,7 @@ fn a_rename_is_one_moment() {
 }
 
 #[test]
-fn two_names_of_one_file_both_stay() {
+fn rename_between_links_of_one_file_keeps_both_names() {
     let begin = [
         event(1, 2, Call::Create(0, 7), Answer::Done),
         event(3, 4, Call::Link(7, 1), Answer::Done),
@@ -123,7 +123,7 @@ fn has_order(left: &[Event], names: Names) -> bool {
 
 proptest! {
     #[test]
-    fn it_agrees_with_every_order_tried(history in prop::collection::vec(any_event(), 0..7)) {
+    fn checker_agrees_with_brute_force(history in prop::collection::vec(any_event(), 0..7)) {
         prop_assert_eq!(check(&history).is_ok(), has_order(&history, Names::default()));
     }
 }

@@ -75,7 +75,7 @@ fn race(mounts: &[&Path; 2], name: &str, count: usize, length: impl Fn(usize) ->
 
 /// Scenario G13.
 #[test]
-fn what_several_mounts_append_to_a_file_is_all_kept_whole_and_in_order() {
+fn appends_from_two_mounts_are_kept_whole_and_in_order() {
     if plain_dir().is_some() {
         return;
     }
@@ -95,7 +95,7 @@ fn what_several_mounts_append_to_a_file_is_all_kept_whole_and_in_order() {
 }
 
 #[test]
-fn an_append_after_another_mount_has_truncated_or_overwritten_goes_to_the_end_and_leaves_the_rest() {
+fn append_after_remote_truncate_goes_to_the_new_end() {
     if plain_dir().is_some() {
         return;
     }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::faults::one_sentence;
 
 #[test]
-fn end_of_a_certificate_is_announced_until_it_is_renewed() {
+fn certificate_expiry_is_announced_until_renewal() {
     if plain_dir().is_some() {
         return;
     }
@@ -44,7 +44,7 @@ fn end_of_a_certificate_is_announced_until_it_is_renewed() {
 }
 
 #[test]
-fn cert_refuses_files_that_are_too_large_or_no_certificates() {
+fn cert_refuses_oversized_and_invalid_files() {
     let folder = scratch();
     let cert = |arguments: &[&str]| {
         let mut command = std::process::Command::new(binary());

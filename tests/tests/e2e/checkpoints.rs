@@ -23,7 +23,7 @@ fn checkpoint(verb: &str, path: &Path, arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn a_checkpoint_appears_at_once_is_checked_and_goes_when_it_is_old() {
+fn checkpoint_is_published_atomically_verified_and_pruned() {
     if plain_dir().is_some() {
         return;
     }
@@ -66,7 +66,7 @@ fn a_checkpoint_appears_at_once_is_checked_and_goes_when_it_is_old() {
 
 /// Names in new directories reach the servers a moment later, so a rank is done only when they have.
 #[test]
-fn what_a_rank_has_written_is_there_though_its_machine_dies_right_after() {
+fn files_of_a_done_rank_survive_a_crash_of_its_mount() {
     if plain_dir().is_some() {
         return;
     }
@@ -88,7 +88,7 @@ fn what_a_rank_has_written_is_there_though_its_machine_dies_right_after() {
 }
 
 #[test]
-fn a_job_that_is_started_again_writes_its_checkpoint_anew() {
+fn restarted_job_begins_a_new_checkpoint_attempt() {
     if plain_dir().is_some() {
         return;
     }
@@ -124,7 +124,7 @@ fn a_job_that_is_started_again_writes_its_checkpoint_anew() {
 
 /// Operators of Kubernetes tell a whole pod its rank, and torchrun starts the workers again within it.
 #[test]
-fn a_worker_that_is_started_again_in_its_pod_writes_its_checkpoint_anew() {
+fn worker_restarted_in_its_pod_begins_a_new_checkpoint_attempt() {
     if plain_dir().is_some() {
         return;
     }
@@ -140,7 +140,7 @@ fn a_worker_that_is_started_again_in_its_pod_writes_its_checkpoint_anew() {
 }
 
 #[test]
-fn what_was_warmed_lies_on_the_local_disk() {
+fn warm_fills_the_local_cache() {
     if plain_dir().is_some() {
         return;
     }

@@ -52,7 +52,7 @@ fn wait_problem(cluster: &Cluster, words: &str) {
 }
 
 #[test]
-fn leader_with_a_wrong_clock_stamps_the_clusters_time_and_status_tells() {
+fn leader_with_a_wrong_clock_stamps_cluster_time_and_is_reported() {
     let mut cluster = Cluster::start(3);
     cluster.kill(1);
     let (clock, ()) = FakeClock::start(&mut cluster, FUTURE, |cluster| cluster.start_node(1));

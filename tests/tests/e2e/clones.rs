@@ -76,7 +76,7 @@ fn plant(root: &Path) {
 }
 
 #[test]
-fn a_clone_is_the_same_and_a_tree_of_its_own() {
+fn clone_equals_its_source_and_is_independent_of_it() {
     if plain_dir().is_some() {
         return;
     }
@@ -137,7 +137,7 @@ fn a_clone_is_the_same_and_a_tree_of_its_own() {
 }
 
 #[test]
-fn what_a_killed_clone_leaves_goes_with_the_next() {
+fn next_clone_removes_the_leftovers_of_a_killed_clone() {
     if plain_dir().is_some() {
         return;
     }
@@ -168,7 +168,7 @@ fn what_a_killed_clone_leaves_goes_with_the_next() {
 }
 
 #[test]
-fn what_has_changed_since_a_snapshot_is_told() {
+fn snapshot_diff_lists_added_removed_changed_and_renamed_paths() {
     if plain_dir().is_some() {
         return;
     }
@@ -241,7 +241,7 @@ fn what_has_changed_since_a_snapshot_is_told() {
 }
 
 #[test]
-fn a_directory_becomes_what_it_was() {
+fn snapshot_restore_undoes_random_changes() {
     if plain_dir().is_some() {
         return;
     }
@@ -295,7 +295,7 @@ fn a_directory_becomes_what_it_was() {
 }
 
 #[test]
-fn restored_files_are_links_of_each_other_again() {
+fn snapshot_restore_keeps_hard_links() {
     if plain_dir().is_some() {
         return;
     }
@@ -326,7 +326,7 @@ fn restored_files_are_links_of_each_other_again() {
 }
 
 #[test]
-fn a_schedule_goes_on_whoever_leads() {
+fn snapshot_schedule_survives_leader_changes() {
     if plain_dir().is_some() {
         return;
     }
@@ -360,7 +360,7 @@ fn a_schedule_goes_on_whoever_leads() {
 }
 
 #[test]
-fn what_was_deleted_comes_back_from_the_trash() {
+fn trash_restores_deleted_files_and_directories() {
     if plain_dir().is_some() {
         return;
     }
@@ -395,7 +395,7 @@ fn what_was_deleted_comes_back_from_the_trash() {
 }
 
 #[test]
-fn clones_and_restored_directories_are_whole_while_leaders_die() {
+fn clone_and_restore_are_complete_while_leaders_are_killed() {
     if plain_dir().is_some() {
         return;
     }

@@ -249,7 +249,7 @@ fn two_mounts_that_change_the_same_few_directories_agree() {
 }
 
 #[test]
-fn two_mounts_that_mostly_look_at_many_directories_agree() {
+fn two_mounts_that_mostly_read_many_directories_agree() {
     agree(&[], true);
 }
 
@@ -260,7 +260,7 @@ fn mounts_without_caches_agree() {
 
 /// Linux cannot note within a rename that what is renamed had moved before.
 #[test]
-fn a_directory_that_another_mount_has_moved_can_be_moved_on() {
+fn directory_renamed_by_another_mount_can_be_renamed_again() {
     if plain_dir().is_some() {
         return;
     }
@@ -292,7 +292,7 @@ fn looks(directory: &Path, count: u32) -> Duration {
 
 /// A request takes at least ten times as long as an answer of the kernel's own.
 #[test]
-fn what_nobody_else_changes_is_answered_by_the_kernel() {
+fn lookups_in_an_unchanged_directory_need_no_server() {
     if plain_dir().is_some() {
         return;
     }
@@ -317,7 +317,7 @@ fn what_nobody_else_changes_is_answered_by_the_kernel() {
 }
 
 #[test]
-fn a_mount_that_does_not_answer_holds_nobody_up_for_long() {
+fn paused_mount_delays_a_writer_only_until_its_lease_expires() {
     if plain_dir().is_some() {
         return;
     }

@@ -29,7 +29,7 @@ fn seed() -> u64 {
 }
 
 #[test]
-fn what_was_acknowledged_survives_thirty_kills() {
+fn acknowledged_changes_survive_repeated_kills() {
     let seed = seed();
     let mut random = Random::new(seed);
     // Names without an fsync are relied on here.
@@ -69,13 +69,13 @@ fn what_was_acknowledged_survives_thirty_kills() {
 }
 
 #[test]
-fn what_was_closed_in_a_new_directory_survives_kills() {
+fn closed_files_in_a_new_directory_survive_kills() {
     kill_in_new_directories(Options::default(), true);
 }
 
 /// Closed files are sent later: a crash takes the end of them, and nothing that was synced.
 #[test]
-fn with_async_close_a_crash_takes_only_the_end_of_what_was_made_in_a_new_directory() {
+fn crash_with_async_close_loses_only_the_latest_unsynced_files() {
     kill_in_new_directories(Options { args: vec!["--async-close".into()], ..Options::default() }, false);
 }
 

@@ -46,7 +46,7 @@ fn shown(path: &Path) -> [i128; 9] {
 
 /// Names go to the servers by themselves some milliseconds later: too late here.
 #[test]
-fn fsync_makes_the_name_of_an_empty_file_safe() {
+fn fsync_makes_the_name_of_an_empty_file_durable() {
     if plain_dir().is_some() {
         return;
     }
@@ -66,7 +66,7 @@ fn fsync_makes_the_name_of_an_empty_file_safe() {
 }
 
 #[test]
-fn what_was_closed_early_is_stored_when_the_store_is_back_and_fsync_tells_the_truth_until_then() {
+fn directory_fsync_after_async_close_fails_until_the_store_is_back() {
     if plain_dir().is_some() {
         return;
     }
@@ -86,7 +86,7 @@ fn what_was_closed_early_is_stored_when_the_store_is_back_and_fsync_tells_the_tr
 }
 
 #[test]
-fn attributes_are_the_same_before_and_after_others_have_looked() {
+fn attributes_are_unchanged_by_the_recall_of_a_delegation() {
     if plain_dir().is_some() {
         return;
     }
@@ -109,7 +109,7 @@ fn attributes_are_the_same_before_and_after_others_have_looked() {
 }
 
 #[test]
-fn who_looks_into_a_new_directory_sees_all_of_it_at_once() {
+fn other_mount_sees_all_of_a_delegated_directory_at_once() {
     if plain_dir().is_some() {
         return;
     }
@@ -134,7 +134,7 @@ fn who_looks_into_a_new_directory_sees_all_of_it_at_once() {
 
 /// What was synced is there, and nobody waits for the dead for long.
 #[test]
-fn a_new_directory_outlives_the_mount_that_made_it() {
+fn synced_delegated_directory_survives_a_crash_of_its_mount() {
     if plain_dir().is_some() {
         return;
     }
@@ -149,7 +149,7 @@ fn a_new_directory_outlives_the_mount_that_made_it() {
 
 /// A mount that sleeps holds nobody up; when it wakes, it goes on with what is there.
 #[test]
-fn a_new_directory_of_a_mount_that_sleeps_is_taken_back() {
+fn delegation_of_a_paused_mount_is_revoked() {
     if plain_dir().is_some() {
         return;
     }
@@ -171,7 +171,7 @@ fn a_new_directory_of_a_mount_that_sleeps_is_taken_back() {
 
 /// The server is killed while names are on their way to it: it gets them when it is back.
 #[test]
-fn a_server_that_comes_back_is_told_what_was_made_meanwhile() {
+fn delegated_changes_reach_a_restarted_server() {
     if plain_dir().is_some() {
         return;
     }
@@ -195,7 +195,7 @@ fn a_server_that_comes_back_is_told_what_was_made_meanwhile() {
 
 /// With `--async-close` they are committed later; whoever looks meanwhile must not notice.
 #[test]
-fn a_file_that_was_closed_is_whole_for_its_own_mount_at_every_moment() {
+fn file_after_async_close_is_always_complete_on_its_own_mount() {
     let place = Pando::up_with(Options { args: vec!["--async-close".into()], ..Options::default() });
     let (made, done) = (AtomicU64::new(0), AtomicBool::new(false));
     let name = |number: u64| place.path(format!("{}/{number}", number % 7));
@@ -238,7 +238,7 @@ fn a_file_that_was_closed_is_whole_for_its_own_mount_at_every_moment() {
 
 /// The name and the bytes of a file are safe with one entry of the log, which is what a file costs who makes one after the other.
 #[test]
-fn a_file_that_is_synced_costs_one_log_entry() {
+fn create_write_and_fsync_cost_one_log_entry() {
     const FILES: u64 = 100;
     if plain_dir().is_some() {
         return;
@@ -259,7 +259,7 @@ fn a_file_that_is_synced_costs_one_log_entry() {
 
 /// What was closed is nowhere but in the mount's memory.
 #[test]
-fn a_mount_stays_while_what_was_closed_in_it_cannot_be_stored() {
+fn umount_is_refused_while_closed_files_cannot_be_stored() {
     if plain_dir().is_some() {
         return;
     }
@@ -284,7 +284,7 @@ fn a_mount_stays_while_what_was_closed_in_it_cannot_be_stored() {
 
 /// Its session ends meanwhile, and with it what was its own.
 #[test]
-fn a_mount_that_was_away_for_long_sees_what_others_have_made_in_its_directories() {
+fn mount_whose_session_expired_sees_changes_in_its_delegated_directory() {
     if plain_dir().is_some() {
         return;
     }

@@ -77,7 +77,7 @@ fn snapshot_delete_takes_several_names_or_all_of_one_directory() {
 }
 
 #[test]
-fn one_file_is_singular() {
+fn messages_use_the_singular_for_one_file() {
     let pando = Pando::up();
     let top = pando.mount();
     fs::create_dir(top.join("a")).unwrap();

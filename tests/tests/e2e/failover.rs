@@ -96,7 +96,7 @@ fn work(dir: &Path, stop: &AtomicBool) -> Told {
 }
 
 #[test]
-fn leaders_die_and_pause_and_programs_see_neither_errors_nor_losses() {
+fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
     if plain_dir().is_some() {
         return;
     }
@@ -138,7 +138,7 @@ fn leaders_die_and_pause_and_programs_see_neither_errors_nor_losses() {
 }
 
 #[test]
-fn nodes_join_by_token_and_nothing_else_gets_in() {
+fn join_needs_the_token_and_a_matching_configuration() {
     if plain_dir().is_some() {
         return;
     }
@@ -188,7 +188,7 @@ fn nodes_join_by_token_and_nothing_else_gets_in() {
 }
 
 #[test]
-fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
+fn drained_node_can_be_removed_and_lost_node_replaced() {
     if plain_dir().is_some() {
         return;
     }
@@ -237,7 +237,7 @@ fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
 
 /// Its data is on a disk that is not there when it starts: it founds another cluster, which is empty.
 #[test]
-fn a_first_node_without_its_disk_is_not_taken_for_the_cluster() {
+fn mounts_ignore_a_first_node_that_lost_its_disk() {
     if plain_dir().is_some() {
         return;
     }

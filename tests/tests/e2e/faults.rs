@@ -68,7 +68,7 @@ fn is_segment(path: &Path) -> bool {
 }
 
 #[test]
-fn a_damaged_segment_is_an_error_for_its_file_alone() {
+fn damaged_segment_fails_only_reads_of_its_file() {
     if plain_dir().is_some() {
         return;
     }
@@ -118,7 +118,7 @@ fn a_damaged_segment_is_an_error_for_its_file_alone() {
 }
 
 #[test]
-fn data_in_use_is_refused() {
+fn data_directory_in_use_is_refused() {
     if plain_dir().is_some() {
         return;
     }
@@ -131,7 +131,7 @@ fn data_in_use_is_refused() {
 }
 
 #[test]
-fn a_mount_point_must_be_an_empty_directory() {
+fn mount_point_must_be_an_empty_directory() {
     if plain_dir().is_some() {
         return;
     }
@@ -184,7 +184,7 @@ fn unknown_settings_are_refused() {
 }
 
 #[test]
-fn data_of_another_version_is_refused_and_left_alone() {
+fn data_of_another_version_is_refused_and_unchanged() {
     if plain_dir().is_some() {
         return;
     }
@@ -213,7 +213,7 @@ fn find(folder: &Path, name: &str) -> Option<PathBuf> {
 }
 
 #[test]
-fn a_folder_that_is_not_pandos_is_left_alone() {
+fn foreign_data_directory_is_refused_and_unchanged() {
     if plain_dir().is_some() {
         return;
     }
@@ -226,7 +226,7 @@ fn a_folder_that_is_not_pandos_is_left_alone() {
 }
 
 #[test]
-fn a_missing_object_store_is_refused() {
+fn missing_object_store_is_refused() {
     if plain_dir().is_some() {
         return;
     }
@@ -245,7 +245,7 @@ fn a_missing_object_store_is_refused() {
 }
 
 #[test]
-fn an_unreachable_s3_store_is_told() {
+fn unreachable_s3_store_is_reported() {
     if plain_dir().is_some() {
         return;
     }
@@ -262,7 +262,7 @@ fn an_unreachable_s3_store_is_told() {
 }
 
 #[test]
-fn an_s3_endpoint_alone_does_not_mean_the_local_disk() {
+fn s3_endpoint_without_a_bucket_is_refused() {
     if plain_dir().is_some() {
         return;
     }
@@ -311,7 +311,7 @@ fn fill(pando: &Pando) -> (Vec<(PathBuf, u64)>, io::Error) {
 }
 
 #[test]
-fn a_full_disk_is_told_and_nothing_acknowledged_is_lost() {
+fn full_disk_fails_writes_and_loses_no_acknowledged_file() {
     if plain_dir().is_some() || !sys::is_root() {
         return;
     }
@@ -345,7 +345,7 @@ fn a_full_disk_is_told_and_nothing_acknowledged_is_lost() {
 }
 
 #[test]
-fn a_disk_that_is_full_at_the_first_start_is_told() {
+fn full_disk_at_the_first_start_is_reported() {
     if plain_dir().is_some() || !sys::is_root() {
         return;
     }
@@ -358,7 +358,7 @@ fn a_disk_that_is_full_at_the_first_start_is_told() {
 }
 
 #[test]
-fn a_killed_mount_does_not_hang_its_users() {
+fn killed_mount_does_not_hang_its_users() {
     if plain_dir().is_some() {
         return;
     }

@@ -102,7 +102,7 @@ fn listed(dir: &Path) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_directory_for_everybody_is_spread_over_shards_while_programs_work_in_it() {
+fn directory_is_fragmented_under_load_without_visible_change() {
     if plain_dir().is_some() {
         return;
     }

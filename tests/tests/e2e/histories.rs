@@ -375,7 +375,7 @@ fn round(cluster: &mut Cluster, round: usize, fault: Fault, seed: u64) {
 }
 
 #[test]
-fn what_clients_see_while_nodes_die_pause_and_are_cut_off_is_linearizable() {
+fn history_is_linearizable_under_kills_pauses_and_partitions() {
     if plain_dir().is_some() {
         return;
     }

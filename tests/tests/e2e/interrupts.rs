@@ -117,7 +117,7 @@ fn ctrl_c_ends_lookups_and_listings_with_and_without_a_handler() {
 }
 
 #[test]
-fn requests_that_were_given_up_leave_no_handle_lock_or_stale_name() {
+fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
     if plain_dir().is_some() {
         return;
     }

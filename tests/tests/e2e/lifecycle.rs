@@ -45,7 +45,7 @@ fn make_everything(dir: &Path) {
 }
 
 #[test]
-fn everything_is_there_after_a_restart() {
+fn tree_is_unchanged_after_a_restart() {
     let mut pando = Pando::up();
     make_everything(pando.mount());
     let before = tree::read(pando.mount(), Detail::All);
@@ -84,7 +84,7 @@ fn write_until_stopped(dir: &Path, closed: &Mutex<BTreeMap<PathBuf, (u64, usize)
 }
 
 #[test]
-fn sigterm_while_writing_loses_nothing_that_was_closed() {
+fn sigterm_while_writing_loses_no_closed_file() {
     for signal in [libc::SIGTERM, libc::SIGINT] {
         let mut pando = Pando::up();
         let dir = pando.path("load");
@@ -127,7 +127,7 @@ fn umount(dir: &Path) -> Output {
 }
 
 #[test]
-fn the_umount_verb_ends_the_process_and_loses_nothing() {
+fn umount_ends_the_process_and_loses_nothing() {
     if plain_dir().is_some() {
         return;
     }
@@ -144,7 +144,7 @@ fn the_umount_verb_ends_the_process_and_loses_nothing() {
 }
 
 #[test]
-fn a_dead_mount_point_is_freed() {
+fn dead_mount_point_is_freed() {
     if plain_dir().is_some() {
         return;
     }
@@ -167,7 +167,7 @@ fn a_dead_mount_point_is_freed() {
 }
 
 #[test]
-fn a_daemon_returns_when_the_mount_answers() {
+fn daemon_returns_when_the_mount_answers() {
     if plain_dir().is_some() {
         return;
     }
@@ -200,7 +200,7 @@ fn scopeguard(action: impl FnMut()) -> impl Drop {
 }
 
 #[test]
-fn status_fsck_and_gc_speak_json() {
+fn fsck_and_gc_print_json_with_and_without_a_running_server() {
     if plain_dir().is_some() {
         return;
     }
@@ -218,7 +218,7 @@ fn status_fsck_and_gc_speak_json() {
 }
 
 #[test]
-fn what_is_removed_leaves_the_store() {
+fn gc_deletes_the_segments_of_removed_files() {
     if plain_dir().is_some() {
         return;
     }
@@ -241,7 +241,7 @@ fn what_is_removed_leaves_the_store() {
 
 /// Nothing is lost with it, and nobody waits for the servers.
 #[test]
-fn a_mount_whose_server_is_dead_can_be_unmounted_soon() {
+fn umount_does_not_wait_long_for_a_dead_server() {
     if plain_dir().is_some() {
         return;
     }

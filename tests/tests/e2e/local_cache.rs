@@ -59,7 +59,7 @@ pub fn open_by_copy(wired: &Wired, path: &Path) -> File {
 }
 
 #[test]
-fn a_copy_that_rots_on_the_local_disk_is_never_returned_as_data() {
+fn corrupt_local_copy_is_never_returned_as_data() {
     if plain_dir().is_some() {
         return;
     }
@@ -88,7 +88,7 @@ fn a_copy_that_rots_on_the_local_disk_is_never_returned_as_data() {
 }
 
 #[test]
-fn what_was_read_once_is_read_from_the_local_disk_and_is_always_right() {
+fn local_copy_is_read_by_passthrough_and_is_never_stale_at_open() {
     if plain_dir().is_some() || skipped_without_passthrough() {
         return;
     }

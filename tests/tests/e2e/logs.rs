@@ -76,7 +76,7 @@ fn sighup_reopens_the_log_of_a_mount_and_leaves_it_mounted() {
 }
 
 #[test]
-fn fail_over_costs_one_line_in_the_log_of_a_mount() {
+fn failover_costs_one_line_in_the_log_of_a_mount() {
     if plain_dir().is_some() {
         return;
     }

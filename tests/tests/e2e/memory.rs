@@ -61,7 +61,7 @@ impl Drop for Group {
 
 /// 64 writers and 64 readers at once over a store with 50 ms latency and 10 MB/s.
 #[test]
-fn a_mount_with_little_memory_and_a_slow_store_serves_everybody() {
+fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
     if plain_dir().is_some() {
         return;
     }
@@ -159,7 +159,7 @@ fn save_and_load(path: &Path, mib: u64) -> Duration {
 /// In a group of 512 MiB, a neighbour takes 300 of them for some seconds again and again. `PANDO_CHECKPOINT_MIB=8192` saves as much,
 /// `PANDO_GROUP_MIB=256` does it in a smaller group, `PANDO_MEMORY_RECORD=FILE` keeps what the mount recorded.
 #[test]
-fn a_checkpoint_is_saved_and_loaded_while_a_neighbour_takes_memory_in_waves() {
+fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
     if plain_dir().is_some() {
         return;
     }
@@ -191,7 +191,7 @@ fn a_checkpoint_is_saved_and_loaded_while_a_neighbour_takes_memory_in_waves() {
 
 /// Each inode that the kernel remembers takes memory of the mount as well: with 64 MiB for buffers, 65,536 of them are enough.
 #[test]
-fn read_ahead_starts_lower_in_a_group_with_a_limit() {
+fn read_ahead_starts_lower_in_a_cgroup_with_a_limit() {
     let Some(group) = Group::new(2048 * MIB).filter(|_| plain_dir().is_none()) else {
         println!("skipped: it takes a mount and a control group");
         return;
@@ -205,12 +205,12 @@ fn read_ahead_starts_lower_in_a_group_with_a_limit() {
 }
 
 #[test]
-fn inodes_that_nobody_uses_are_given_back() {
+fn idle_inodes_are_evicted() {
     idle_inodes_are_given_back(Command::new(binary()));
 }
 
 #[test]
-fn without_prune_idle_inodes_are_given_back_by_name() {
+fn without_prune_idle_inodes_are_evicted_by_name() {
     idle_inodes_are_given_back(crate::old_kernels::pando_without("prune"));
 }
 

@@ -192,7 +192,7 @@ fn umount_waits_for_the_right_process_in_another_pid_namespace() {
 }
 
 #[test]
-fn umount_takes_a_mount_of_0_1_0_and_waits_for_no_stranger() {
+fn umount_of_a_0_1_0_mount_does_not_wait_for_an_unrelated_process() {
     script(
         r#"
         mount -i -t fuse.pando -o fd=7,rootmode=40000,user_id=0,group_id=0 pando@1 mnt 7<> /dev/fuse
@@ -214,7 +214,7 @@ fn busy_mount_does_not_list_the_umount_itself() {
 }
 
 #[test]
-fn hints_can_be_pasted() {
+fn commands_in_hints_are_quoted_for_the_shell() {
     script(
         r#"
         pando up --data "it's data" 'my $mnt' --daemon > said

@@ -126,7 +126,7 @@ fn without_direct_io_mmap_followers_of_a_cached_writer_read_no_zeros() {
 }
 
 #[test]
-fn without_direct_io_mmap_a_lock_brings_the_other_mounts_writes() {
+fn without_direct_io_mmap_a_lock_makes_remote_writes_visible() {
     if plain_dir().is_some() {
         return;
     }

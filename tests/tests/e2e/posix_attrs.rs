@@ -120,7 +120,7 @@ fn times_are_set_to_the_nanosecond() {
 }
 
 #[test]
-fn a_time_that_was_set_survives_the_close_of_a_dirty_file() {
+fn explicit_mtime_survives_the_close_of_a_dirty_file() {
     let place = Place::new("times_dirty");
     for length in [10usize, 100_000, 5 << 20] {
         let path = place.path("file");
@@ -138,7 +138,7 @@ fn a_time_that_was_set_survives_the_close_of_a_dirty_file() {
 }
 
 #[test]
-fn changes_move_mtime_and_ctime() {
+fn changes_update_mtime_and_ctime() {
     let place = Place::new("times_move");
     let (dir, file) = (place.path("dir"), place.path("dir/file"));
     fs::create_dir(&dir).unwrap();
@@ -218,7 +218,7 @@ fn extended_attributes_are_kept() {
 }
 
 #[test]
-fn file_capabilities_are_kept_and_a_write_takes_them_away() {
+fn file_capabilities_are_kept_and_a_write_clears_them() {
     if !sys::is_root() {
         return;
     }
@@ -238,7 +238,7 @@ fn file_capabilities_are_kept_and_a_write_takes_them_away() {
 }
 
 #[test]
-fn acls_give_and_take_rights() {
+fn acls_grant_and_deny_access_and_are_inherited() {
     if !sys::is_root() {
         return;
     }
@@ -272,7 +272,7 @@ fn acls_give_and_take_rights() {
 }
 
 #[test]
-fn another_user_is_held_to_the_bits() {
+fn permission_bits_are_enforced_for_other_users() {
     if !sys::is_root() {
         return;
     }
@@ -314,7 +314,7 @@ fn another_user_is_held_to_the_bits() {
 }
 
 #[test]
-fn sgid_directories_hand_down_their_group() {
+fn new_files_inherit_the_group_of_a_setgid_directory() {
     if !sys::is_root() {
         return;
     }

@@ -17,7 +17,7 @@ fn rw() -> OpenOptions {
 }
 
 #[test]
-fn open_flags_mean_what_they_say() {
+fn open_flags_give_the_posix_errors() {
     let place = Place::new("open_flags");
     let file = place.path("file");
     refused(File::open(&file), libc::ENOENT);
@@ -57,7 +57,7 @@ fn o_trunc_empties_and_the_size_is_seen_at_once() {
 }
 
 #[test]
-fn appends_from_many_handles_are_all_there() {
+fn appends_from_many_handles_are_all_kept() {
     let place = Place::new("append");
     let path = place.path("log");
     std::thread::scope(|scope| {
@@ -103,7 +103,7 @@ fn o_direct_is_accepted() {
 }
 
 #[test]
-fn random_writes_read_back_like_memory() {
+fn random_writes_and_truncations_match_a_model() {
     let place = Place::new("random_writes");
     for (name, span, most) in [("inline", 4_000, 700), ("packed", 200_000, 9_000), ("large", 12 << 20, 1 << 20)] {
         let path = place.path(name);
@@ -143,7 +143,7 @@ fn random_writes_read_back_like_memory() {
 }
 
 #[test]
-fn what_is_written_is_seen_before_close() {
+fn writes_are_visible_on_the_same_mount_before_close() {
     let place = Place::new("before_close");
     let path = place.path("file");
     let mut writer = File::create(&path).unwrap();
@@ -164,7 +164,7 @@ fn what_is_written_is_seen_before_close() {
 }
 
 #[test]
-fn fsync_of_files_and_directories() {
+fn fsync_of_files_and_directories_succeeds() {
     let place = Place::new("fsync");
     let file = File::create(place.path("file")).unwrap();
     file.write_all_at(&seeded(1, 100_000), 0).unwrap();
@@ -180,7 +180,7 @@ fn fsync_of_files_and_directories() {
 }
 
 #[test]
-fn the_block_size_makes_programs_write_large() {
+fn block_size_is_one_mebibyte() {
     let place = Place::new("blksize");
     fs::write(place.path("file"), seeded(1, 1 << 20)).unwrap();
     let meta = fs::metadata(place.path("file")).unwrap();
@@ -195,7 +195,7 @@ fn the_block_size_makes_programs_write_large() {
 }
 
 #[test]
-fn an_ioctl_that_is_not_for_files_is_refused() {
+fn terminal_ioctl_on_a_file_gives_enotty() {
     let place = Place::new("ioctl");
     let file = File::create(place.path("file")).unwrap();
     // SAFETY: termios is plain data of the size TCGETS writes.
@@ -207,7 +207,7 @@ fn an_ioctl_that_is_not_for_files_is_refused() {
 }
 
 #[test]
-fn a_mapping_reads_the_file() {
+fn mapping_reads_the_file() {
     let place = Place::new("mmap_read");
     for (name, length) in [("inline", 2_000usize), ("large", 6 << 20)] {
         let path = place.path(name);
@@ -221,7 +221,7 @@ fn a_mapping_reads_the_file() {
 }
 
 #[test]
-fn a_private_mapping_changes_nothing() {
+fn private_mapping_changes_nothing() {
     let place = Place::new("mmap_private");
     let path = place.path("file");
     fs::write(&path, seeded(6, 100_000)).unwrap();
@@ -233,7 +233,7 @@ fn a_private_mapping_changes_nothing() {
 }
 
 #[test]
-fn a_shared_mapping_writes_the_file() {
+fn shared_mapping_writes_the_file() {
     let place = Place::new("mmap_shared");
     let path = place.path("file");
     let length = 3 << 20;
@@ -284,7 +284,7 @@ fn many_writers_fill_one_file_at_their_own_offsets() {
 }
 
 #[test]
-fn renaming_an_open_dirty_file_takes_its_bytes_along() {
+fn rename_of_an_open_dirty_file_keeps_its_bytes() {
     let place = Place::new("rename_dirty");
     for length in [1_000usize, 200_000, 6 << 20] {
         let (temporary, name) = (place.path(".tmp"), place.path("published"));
@@ -301,7 +301,7 @@ fn renaming_an_open_dirty_file_takes_its_bytes_along() {
 }
 
 #[test]
-fn an_unlinked_open_file_lives_until_it_is_closed() {
+fn unlinked_open_file_lives_until_it_is_closed() {
     let place = Place::new("unlinked_open");
     for length in [500usize, 100_000, 5 << 20] {
         let path = place.path("file");
@@ -327,7 +327,7 @@ fn an_unlinked_open_file_lives_until_it_is_closed() {
 }
 
 #[test]
-fn a_file_replaced_by_rename_stays_readable_where_it_is_open() {
+fn rename_over_an_open_file_keeps_it_readable() {
     let place = Place::new("replaced_open");
     let (old, new) = (place.path("old"), place.path("new"));
     fs::write(&old, seeded(1, 50_000)).unwrap();
@@ -357,7 +357,7 @@ fn handles_opened_before_an_overwrite_see_the_new_bytes() {
 
 /// The kernel refuses it only after the file system has carried out the truncation that comes with the open.
 #[test]
-fn a_running_program_cannot_be_emptied() {
+fn running_program_cannot_be_truncated() {
     let place = Place::new("running");
     let program = place.path("sleep");
     fs::copy("/bin/sleep", &program).unwrap();

@@ -143,7 +143,7 @@ fn fcntl_locks_are_by_range() {
 
 /// Both cover the whole file, and FUSE does not tell them apart.
 #[test]
-fn a_program_that_takes_flock_and_fcntl_does_not_block_itself() {
+fn program_that_takes_flock_and_fcntl_does_not_block_itself() {
     everywhere("both", |a, b| {
         a.does("flock(EX|NB)", "None");
         a.does("lockf(EX|NB, 0, 0)", "None");
@@ -157,7 +157,7 @@ fn a_program_that_takes_flock_and_fcntl_does_not_block_itself() {
 }
 
 #[test]
-fn a_waiting_lock_is_granted_when_the_holder_ends() {
+fn waiting_lock_is_granted_when_the_holder_ends() {
     for lock in ["flock(EX)", "lockf(EX, 0, 0)"] {
         everywhere(&format!("waiting_{}", &lock[..5]), |a, b| {
             a.does(lock, "None");
@@ -181,7 +181,7 @@ fn a_waiting_lock_is_granted_when_the_holder_ends() {
 }
 
 #[test]
-fn a_deadlock_is_told_to_one_of_those_who_wait() {
+fn deadlock_gives_edeadlk_to_one_waiter() {
     everywhere("deadlock", |a, b| {
         a.does("lockf(EX, 0, 1)", "None");
         b.does("lockf(EX, 1, 1)", "None");
@@ -208,7 +208,7 @@ fn a_deadlock_is_told_to_one_of_those_who_wait() {
 
 /// `flock -w` waits in the system call until its timer sends a signal.
 #[test]
-fn a_signal_ends_a_wait() {
+fn signal_interrupts_a_lock_wait() {
     let waits = |holder: &Path, waiter: &Path| {
         let mut a = Other::open(holder);
         a.does("flock(EX)", "None");
@@ -230,7 +230,7 @@ fn a_signal_ends_a_wait() {
 }
 
 #[test]
-fn the_locks_of_a_mount_that_was_killed_end_with_its_session() {
+fn locks_of_a_killed_mount_end_with_its_session() {
     let Some((mut wired, [a, b])) = two_mounts() else { return };
     let (mut a, mut b) = (Other::open(&a), Other::open(&b));
     a.does("flock(EX)", "None");
@@ -256,7 +256,7 @@ for i in range(200):
 ";
 
 #[test]
-fn what_is_written_under_a_lock_is_seen_by_the_next_holder() {
+fn writes_under_a_lock_are_visible_to_the_next_holder() {
     let Some((_wired, paths)) = two_mounts() else { return };
     std::thread::scope(|scope| {
         for path in [&paths[0], &paths[1], &paths[0]] {

@@ -25,7 +25,7 @@ fn names(dir: &Path) -> BTreeSet<OsString> {
 }
 
 #[test]
-fn rename_replaces_by_the_rules() {
+fn rename_replaces_its_target_as_posix_requires() {
     let place = Place::new("rename");
     let (a, b) = (place.path("a"), place.path("b"));
     fs::write(&a, b"a").unwrap();
@@ -62,7 +62,7 @@ fn rename_replaces_by_the_rules() {
 }
 
 #[test]
-fn rename_noreplace_and_exchange() {
+fn rename_supports_noreplace_and_exchange() {
     let place = Place::new("rename2");
     let (a, b, dir) = (place.path("a"), place.path("b"), place.path("dir"));
     fs::write(&a, b"a").unwrap();
@@ -82,7 +82,7 @@ fn rename_noreplace_and_exchange() {
 }
 
 #[test]
-fn hard_links_share_everything() {
+fn hard_links_share_inode_and_content() {
     let place = Place::new("link");
     let (a, b) = (place.path("a"), place.path("b"));
     fs::write(&a, b"one").unwrap();
@@ -142,7 +142,7 @@ fn symbolic_links_hold_any_text() {
 }
 
 #[test]
-fn directories_come_and_go() {
+fn mkdir_and_rmdir_keep_link_counts_and_give_the_posix_errors() {
     let place = Place::new("mkdir");
     let dir = place.path("dir");
     fs::create_dir(&dir).unwrap();
@@ -172,7 +172,7 @@ fn directories_come_and_go() {
 }
 
 #[test]
-fn special_files_exist() {
+fn fifos_sockets_and_devices_can_be_created() {
     let place = Place::new("mknod");
     let fifo = place.path("fifo");
     sys::mknod(&fifo, libc::S_IFIFO | 0o644, 0).unwrap();
@@ -232,7 +232,7 @@ fn names_may_have_any_bytes() {
 }
 
 #[test]
-fn trees_may_be_deeper_than_a_path_is_long() {
+fn trees_may_be_deeper_than_path_max() {
     let place = Place::new("deep");
     let script = "import os, sys\nos.chdir(sys.argv[1])\nfor i in range(60):\n  os.mkdir('d' * 200); os.chdir('d' * 200)\n\
                   open('bottom', 'w').write('reached')\nassert open('bottom').read() == 'reached'\n\
@@ -243,7 +243,7 @@ fn trees_may_be_deeper_than_a_path_is_long() {
 }
 
 #[test]
-fn a_large_directory_lists_every_name_once() {
+fn large_directory_lists_every_name_once() {
     let place = Place::new("readdir");
     let wanted: BTreeSet<OsString> = (0..5000).map(|i| OsString::from(format!("entry-{i:05}"))).collect();
     for (index, name) in wanted.iter().enumerate() {
@@ -266,7 +266,7 @@ fn a_large_directory_lists_every_name_once() {
 }
 
 #[test]
-fn a_listing_is_right_while_names_come_and_go() {
+fn listing_has_every_stable_name_during_concurrent_changes() {
     let place = Place::new("readdir_changing");
     let stable: BTreeSet<OsString> = (0..3000).map(|i| OsString::from(format!("stable-{i:05}"))).collect();
     for name in &stable {
@@ -330,7 +330,7 @@ impl Drop for Stream {
 }
 
 #[test]
-fn a_stream_has_dots_and_can_be_rewound_and_resumed() {
+fn directory_stream_has_dot_entries_and_can_rewind_and_seek() {
     let place = Place::new("dir_stream");
     let dir = place.path("dir");
     fs::create_dir(&dir).unwrap();
@@ -369,7 +369,7 @@ fn a_stream_has_dots_and_can_be_rewound_and_resumed() {
 }
 
 #[test]
-fn a_removed_directory_is_empty_where_it_is_open() {
+fn removed_open_directory_is_empty() {
     let place = Place::new("removed_open");
     let dir = place.path("dir");
     fs::create_dir(&dir).unwrap();
@@ -384,7 +384,7 @@ fn a_removed_directory_is_empty_where_it_is_open() {
 }
 
 #[test]
-fn absent_names_are_told_again_and_again_and_appear_when_made() {
+fn name_cached_as_absent_appears_when_created() {
     let place = Place::new("absent");
     for round in 0..50 {
         let path = place.path(&format!("name-{round}"));
@@ -400,7 +400,7 @@ fn absent_names_are_told_again_and_again_and_appear_when_made() {
 
 /// The answer to another's look at the directory, begun before a change, must not be remembered after it.
 #[test]
-fn a_directory_shows_a_change_at_once_however_many_others_change_it() {
+fn directory_mtime_is_current_during_concurrent_changes() {
     let place = Place::new("busy");
     let time = |path: &Path| fs::metadata(path).map(|m| ((m.mtime(), m.mtime_nsec()), (m.ctime(), m.ctime_nsec())));
     let (place, time) = (&place, &time);
@@ -420,7 +420,7 @@ fn a_directory_shows_a_change_at_once_however_many_others_change_it() {
 
 /// Trackers, references of git and settings are replaced while others read them.
 #[test]
-fn a_name_that_is_replaced_again_and_again_always_means_a_file() {
+fn name_replaced_by_rename_never_disappears() {
     let place = Place::new("replaced");
     let latest = place.path("latest");
     fs::write(&latest, "0").unwrap();

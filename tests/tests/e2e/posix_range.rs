@@ -15,7 +15,7 @@ fn create(place: &Place, name: &str) -> File {
 }
 
 #[test]
-fn a_sparse_file_reads_zeros_and_takes_no_room() {
+fn sparse_file_reads_zeros_and_takes_no_space() {
     let place = Place::new("sparse");
     let file = create(&place, "file");
     let far = 1u64 << 40;
@@ -36,7 +36,7 @@ fn a_sparse_file_reads_zeros_and_takes_no_room() {
 }
 
 #[test]
-fn truncation_goes_both_ways() {
+fn truncate_shrinks_and_extends_a_file() {
     let place = Place::new("truncate");
     for (name, length) in [("inline", 3_000usize), ("packed", 90_000), ("large", 9 * MIB)] {
         let path = place.path(name);
@@ -119,7 +119,7 @@ fn punched_and_zeroed_ranges_read_zeros() {
 }
 
 #[test]
-fn a_punched_file_gives_room_back() {
+fn punched_hole_frees_blocks() {
     let place = Place::new("punch_room");
     let file = create(&place, "file");
     file.write_all_at(&seeded(3, 8 * MIB), 0).unwrap();
@@ -133,7 +133,7 @@ fn a_punched_file_gives_room_back() {
 }
 
 #[test]
-fn holes_and_data_are_found() {
+fn seek_finds_holes_and_data() {
     let place = Place::new("seek_hole");
     let file = create(&place, "file");
     file.write_all_at(&seeded(4, MIB), 0).unwrap();
@@ -166,7 +166,7 @@ fn holes_and_data_are_found() {
 }
 
 #[test]
-fn copy_file_range_copies() {
+fn copy_file_range_copies_between_and_within_files() {
     let place = Place::new("copy_range");
     for length in [2_000usize, 150_000, 7 * MIB] {
         fs::write(place.path("from"), seeded(6, length)).unwrap();
@@ -199,7 +199,7 @@ fn copy_file_range_copies() {
 }
 
 #[test]
-fn growing_over_a_hole_and_cutting_inside_a_segment_leave_no_old_bytes() {
+fn truncate_inside_a_segment_then_extend_exposes_no_old_bytes() {
     let place = Place::new("no_old_bytes");
     let path = place.path("file");
     fs::write(&path, seeded(1, 3 * MIB)).unwrap();
@@ -215,7 +215,7 @@ fn growing_over_a_hole_and_cutting_inside_a_segment_leave_no_old_bytes() {
 }
 
 #[test]
-fn small_files_grow_out_of_their_inode_and_back() {
+fn small_files_grow_and_shrink_across_the_inline_limit() {
     let place = Place::new("inline_edges");
     for length in [0usize, 1, 4095, 4096, 4097, 8192, 65_535, 65_536, 65_537] {
         let path = place.path(&format!("of_{length}"));

@@ -65,7 +65,7 @@ fn repository(scratch: &Path) -> PathBuf {
 }
 
 #[test]
-fn git_clones_checks_and_collects() {
+fn git_clone_fsck_and_gc_work() {
     let place = Place::new("git");
     let scratch = scratch();
     let bare = repository(scratch.path());
@@ -157,7 +157,7 @@ else:
 }
 
 #[test]
-fn tar_takes_small_files_in_and_out() {
+fn tar_extracts_and_archives_small_files() {
     let place = Place::new("tar");
     tar_agrees(&place.dir, scratch().path(), 2000);
 }
@@ -184,7 +184,7 @@ pub fn tar_agrees(dir: &Path, scratch: &Path, files: usize) {
 }
 
 #[test]
-fn rsync_moves_nothing_the_second_time() {
+fn second_rsync_transfers_nothing() {
     if !installed("rsync") {
         eprintln!("rsync is not installed, this test says nothing");
         return;
@@ -214,7 +214,7 @@ fn rsync_moves_nothing_the_second_time() {
 }
 
 #[test]
-fn a_python_environment_works_on_the_mount() {
+fn python_environment_works_on_the_mount() {
     let place = Place::new("venv");
     let venv = place.path("venv");
     let with_pip = run(command("python3", &[&"-c", &"import ensurepip"]), LIMIT).status.success();
@@ -269,7 +269,7 @@ fn cargo_builds_with_its_target_on_the_mount() {
 }
 
 #[test]
-fn a_large_file_is_written_copied_and_read_back() {
+fn large_file_is_written_copied_and_read_back() {
     let place = Place::new("large");
     large_agrees(&place.dir, 256 << 20);
 }

@@ -49,7 +49,7 @@ fn flip_middle(file: &Path) {
 }
 
 #[test]
-fn a_node_with_a_damaged_or_lost_log_or_state_says_so_and_is_rebuilt() {
+fn node_with_a_damaged_or_lost_log_or_state_reports_it_and_is_rebuilt() {
     let mut cluster = Cluster::start(3);
     write_files(&cluster.mount().join("d"));
     let data = cluster.data(0);
@@ -77,7 +77,7 @@ fn a_node_with_a_damaged_or_lost_log_or_state_says_so_and_is_rebuilt() {
 }
 
 #[test]
-fn a_flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
+fn flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
     // Small files lie in the state; these fill the middle of its table.
@@ -105,7 +105,7 @@ fn a_flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
 }
 
 #[test]
-fn a_lone_node_with_a_flipped_bit_refuses_until_the_loss_is_accepted() {
+fn single_node_with_a_damaged_log_starts_only_with_accept_loss() {
     let mut cluster = Cluster::start(1);
     write_files(&cluster.mount().join("d"));
     cluster.kill(0);
@@ -123,7 +123,7 @@ fn a_lone_node_with_a_flipped_bit_refuses_until_the_loss_is_accepted() {
 }
 
 #[test]
-fn a_lone_node_without_its_log_refuses_and_can_go_on_from_its_state() {
+fn single_node_without_its_log_starts_from_its_state_with_accept_loss() {
     let mut cluster = Cluster::start(1);
     write_files(&cluster.mount().join("d"));
     cluster.stop(0);
@@ -137,7 +137,7 @@ fn a_lone_node_without_its_log_refuses_and_can_go_on_from_its_state() {
 }
 
 #[test]
-fn a_drained_founder_starts_with_its_founding_configuration_and_gets_its_replica_back() {
+fn drained_founder_starts_with_its_founding_configuration_and_gets_its_replica_back() {
     let mut cluster = Cluster::start(1);
     write_files(&cluster.mount().join("d"));
     for _ in 0..3 {
@@ -157,7 +157,7 @@ fn a_drained_founder_starts_with_its_founding_configuration_and_gets_its_replica
 }
 
 #[test]
-fn a_transfer_to_the_leader_changes_nothing() {
+fn transfer_to_the_leader_changes_nothing() {
     let mut cluster = Cluster::start(1);
     assert!(must(&cluster, &["shard", "transfer", "0", "1"]).contains("node 1 leads shard 0 already"));
     write_files(&cluster.mount().join("d"));

@@ -57,7 +57,7 @@ impl Drop for Until<'_> {
 }
 
 #[test]
-fn a_rolling_restart_is_not_seen_by_git_tar_and_checkpoints_and_all_is_there_after_a_power_cut() {
+fn rolling_restart_and_power_loss_do_not_disturb_git_tar_and_checkpoints() {
     if plain_dir().is_some() {
         return;
     }

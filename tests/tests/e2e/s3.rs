@@ -92,7 +92,7 @@ impl Drop for Server {
 }
 
 #[test]
-fn the_same_programs_work_over_s3() {
+fn tar_sqlite_and_large_files_work_over_s3() {
     if plain_dir().is_some() {
         return;
     }
@@ -121,7 +121,7 @@ fn the_same_programs_work_over_s3() {
 }
 
 #[test]
-fn wrong_s3_credentials_are_told() {
+fn wrong_s3_credentials_and_bucket_are_reported() {
     if plain_dir().is_some() {
         return;
     }
@@ -146,7 +146,7 @@ fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 #[test]
-fn a_store_that_fails_is_told_and_the_old_content_stays() {
+fn store_outage_gives_eio_and_keeps_the_old_content() {
     if plain_dir().is_some() {
         return;
     }
@@ -182,7 +182,7 @@ fn a_store_that_fails_is_told_and_the_old_content_stays() {
 }
 
 #[test]
-fn a_short_outage_of_the_store_is_ridden_out() {
+fn write_survives_a_short_store_outage() {
     if plain_dir().is_some() {
         return;
     }

@@ -113,7 +113,7 @@ pub fn split(cluster: &Cluster, shard: usize) {
 }
 
 #[test]
-fn shards_split_and_die_under_load_and_changes_across_them_are_whole() {
+fn cross_shard_changes_are_atomic_during_splits_and_leader_failures() {
     if plain_dir().is_some() {
         return;
     }
@@ -260,7 +260,7 @@ fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
 /// Who sees that a file has left its old directory sees it in the new one, at once and in another shard; and who sees it in
 /// the new one does not see it in the old one any more.
 #[test]
-fn a_rename_across_shards_is_seen_at_one_moment() {
+fn cross_shard_rename_is_atomic_for_readers() {
     const FILES: usize = 60;
     if plain_dir().is_some() {
         return;
@@ -338,7 +338,7 @@ fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> 
 }
 
 #[test]
-fn a_cluster_with_nodes_to_spare_splits_by_itself_once() {
+fn cluster_with_spare_nodes_splits_once_automatically() {
     if plain_dir().is_some() {
         return;
     }

@@ -26,7 +26,7 @@ fn seen(root: &Path) -> BTreeMap<std::path::PathBuf, tree::Node> {
 }
 
 #[test]
-fn a_snapshot_shows_what_there_was_and_lets_go_of_it() {
+fn snapshot_is_immutable_and_its_deletion_frees_space() {
     if plain_dir().is_some() {
         return;
     }
@@ -114,7 +114,7 @@ fn a_snapshot_shows_what_there_was_and_lets_go_of_it() {
 /// Tokens wander from directory to directory, each of which is of another shard than the next; each has a number in its file, which grows, and
 /// is written to a second place afterwards.
 #[test]
-fn a_snapshot_of_several_shards_has_all_of_a_change_and_what_came_before_it() {
+fn snapshot_across_shards_is_atomic_and_causally_consistent() {
     if plain_dir().is_some() {
         return;
     }
@@ -180,7 +180,7 @@ fn a_snapshot_of_several_shards_has_all_of_a_change_and_what_came_before_it() {
 }
 
 #[test]
-fn a_program_reads_on_in_a_snapshot_while_files_change() {
+fn open_snapshot_file_is_unaffected_by_an_overwrite() {
     if plain_dir().is_some() {
         return;
     }
@@ -198,7 +198,7 @@ fn a_program_reads_on_in_a_snapshot_while_files_change() {
 
 /// A database in WAL mode whose program is at work, and a repository that git has just changed.
 #[test]
-fn a_database_and_a_repository_are_whole_in_a_snapshot() {
+fn sqlite_database_and_git_repository_are_consistent_in_a_snapshot() {
     if plain_dir().is_some() {
         return;
     }
@@ -241,7 +241,7 @@ print(git('-C', '.snap/now/repo', '-c', 'safe.directory=*', 'log', '--oneline').
 
 /// Programs that know nothing of snapshots are at work, and each snapshot is a moment at which they could have lost power, but with nothing lost.
 #[test]
-fn a_repository_is_whole_in_snapshots_that_are_taken_while_git_and_cargo_work() {
+fn git_repository_is_consistent_in_snapshots_taken_under_load() {
     if plain_dir().is_some() {
         return;
     }

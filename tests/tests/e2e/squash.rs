@@ -49,7 +49,7 @@ fn acts_as_1000(mount: &Path, user: u32) {
 }
 
 #[test]
-fn root_counts_as_the_user_it_is_squashed_to() {
+fn root_squash_gives_root_the_rights_of_the_squash_user() {
     if plain_dir().is_some() {
         return;
     }
@@ -70,7 +70,7 @@ fn root_counts_as_the_user_it_is_squashed_to() {
 }
 
 #[test]
-fn everybody_counts_as_the_user_they_are_squashed_to() {
+fn all_squash_gives_every_user_the_rights_of_the_squash_user() {
     if plain_dir().is_some() {
         return;
     }

@@ -21,7 +21,7 @@ fn flush(path: &Path) -> Output {
 }
 
 #[test]
-fn what_is_staged_outlives_its_mount_and_reaches_the_store() {
+fn staged_bytes_survive_a_mount_crash_and_reach_the_store() {
     if plain_dir().is_some() {
         return;
     }
@@ -53,7 +53,7 @@ fn what_is_staged_outlives_its_mount_and_reaches_the_store() {
 }
 
 #[test]
-fn only_a_disk_that_is_lost_can_be_given_up_and_what_was_on_it_is_told() {
+fn give_up_needs_a_dead_mount_and_flush_reports_the_lost_bytes() {
     if plain_dir().is_some() {
         return;
     }
@@ -88,7 +88,7 @@ fn only_a_disk_that_is_lost_can_be_given_up_and_what_was_on_it_is_told() {
 }
 
 #[test]
-fn an_unmount_tells_what_is_on_the_local_disk_alone() {
+fn umount_reports_bytes_that_are_only_staged() {
     if plain_dir().is_some() {
         return;
     }
@@ -103,7 +103,7 @@ fn an_unmount_tells_what_is_on_the_local_disk_alone() {
 }
 
 #[test]
-fn a_local_disk_that_is_full_costs_time_and_nothing_else() {
+fn full_staging_and_cache_disk_causes_no_error() {
     if plain_dir().is_some() {
         return;
     }

@@ -107,7 +107,7 @@ fn status_of_a_cut_off_node_blames_the_network() {
 }
 
 #[test]
-fn drain_waits_and_removed_nodes_say_that_they_are() {
+fn drain_waits_and_removed_nodes_report_their_removal() {
     if plain_dir().is_some() {
         return;
     }

@@ -10,7 +10,7 @@ use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
 use crate::faults::one_sentence;
 
 #[test]
-fn certificates_say_who_may_do_what_and_are_replaced_under_a_mount() {
+fn certificate_roles_are_enforced_and_renewal_needs_no_remount() {
     if plain_dir().is_some() {
         return;
     }

@@ -25,7 +25,7 @@ fn find(folder: &Path, name: &str) -> Vec<PathBuf> {
 
 /// Scenario G15: a file is made under a path that another mount has just moved, replaced or removed. It is refused, or found.
 #[test]
-fn a_file_made_in_a_directory_that_another_mount_moves_can_be_found() {
+fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
     if plain_dir().is_some() {
         return;
     }
@@ -113,7 +113,7 @@ impl Drop for Ballast {
 }
 
 #[test]
-fn an_object_store_that_was_full_takes_files_again_once_there_is_room() {
+fn full_object_store_accepts_files_after_space_is_freed() {
     if plain_dir().is_some() || !sys::is_root() {
         return;
     }
@@ -138,7 +138,7 @@ fn an_object_store_that_was_full_takes_files_again_once_there_is_room() {
 
 /// A server that cannot write its log could delete nothing either.
 #[test]
-fn on_a_disk_that_is_nearly_full_files_can_be_read_and_deleted() {
+fn nearly_full_disk_allows_reading_and_deleting() {
     if plain_dir().is_some() || !sys::is_root() {
         return;
     }
@@ -173,7 +173,7 @@ fn on_a_disk_that_is_nearly_full_files_can_be_read_and_deleted() {
 }
 
 #[test]
-fn a_server_whose_disk_had_no_room_at_all_goes_on_once_there_is_some() {
+fn server_with_a_full_disk_resumes_after_space_is_freed() {
     if plain_dir().is_some() || !sys::is_root() {
         return;
     }
@@ -193,7 +193,7 @@ fn a_server_whose_disk_had_no_room_at_all_goes_on_once_there_is_some() {
 }
 
 #[test]
-fn a_node_whose_disk_was_full_takes_part_again_once_there_is_room() {
+fn node_with_a_full_disk_rejoins_after_space_is_freed() {
     if plain_dir().is_some() || !sys::is_root() {
         return;
     }
@@ -238,7 +238,7 @@ fn a_node_whose_disk_was_full_takes_part_again_once_there_is_room() {
 }
 
 #[test]
-fn a_replica_that_began_with_an_image_gives_no_inode_out_again() {
+fn replica_built_from_an_image_reuses_no_inode_id() {
     if plain_dir().is_some() {
         return;
     }

@@ -169,7 +169,7 @@ impl Drop for Wired {
 }
 
 #[test]
-fn a_mount_does_not_go_on_in_another_cluster_that_got_its_servers_address() {
+fn mount_refuses_another_cluster_at_its_server_address() {
     if plain_dir().is_some() {
         return;
     }
@@ -187,7 +187,7 @@ fn a_mount_does_not_go_on_in_another_cluster_that_got_its_servers_address() {
 }
 
 #[test]
-fn what_one_mount_closed_another_sees_on_open() {
+fn open_sees_a_file_closed_on_another_mount() {
     if plain_dir().is_some() {
         return;
     }
@@ -217,7 +217,7 @@ fn what_one_mount_closed_another_sees_on_open() {
 }
 
 #[test]
-fn a_copy_shares_the_stored_bytes() {
+fn copy_shares_the_stored_bytes() {
     if plain_dir().is_some() {
         return;
     }
@@ -276,7 +276,7 @@ fn disjoint_ranges_from_two_mounts_are_all_kept() {
 }
 
 #[test]
-fn a_server_that_comes_back_is_waited_for() {
+fn operations_wait_for_a_restarting_server() {
     if plain_dir().is_some() {
         return;
     }
@@ -330,7 +330,7 @@ fn changes_of_a_small_file_by_two_mounts_are_all_kept() {
 }
 
 #[test]
-fn a_mount_without_a_server_is_refused() {
+fn mount_without_a_server_is_refused() {
     if plain_dir().is_some() {
         return;
     }
@@ -353,7 +353,7 @@ fn a_mount_without_a_server_is_refused() {
 
 /// What mount(8) calls for a line of /etc/fstab; it looks for the program in the system's folders alone.
 #[test]
-fn the_call_of_mount_8_mounts_with_its_options() {
+fn mount_helper_applies_its_options() {
     if plain_dir().is_some() {
         return;
     }
@@ -381,7 +381,7 @@ fn the_call_of_mount_8_mounts_with_its_options() {
 
 /// One mount sees a directory, as its root, and nothing above it; what it does there all others see.
 #[test]
-fn a_directory_is_mounted_alone() {
+fn subdirectory_can_be_mounted_as_the_root() {
     if plain_dir().is_some() {
         return;
     }

@@ -59,91 +59,91 @@ fn drains_returning_replicas_and_lost_disks_lose_nothing() {
 }
 
 #[test]
-fn a_voter_that_lost_its_log_elects_nobody() {
+fn voter_that_lost_its_log_does_not_elect_a_stale_leader() {
     many("a_voter_that_lost_its_log", 6);
 }
 
 #[test]
-fn two_directories_renamed_into_each_other() {
+fn only_one_of_two_directories_is_renamed_into_the_other() {
     many("renames_into_each_other", 24);
 }
 
 #[test]
-fn rmdir_against_create() {
+fn only_one_of_concurrent_rmdir_and_create_succeeds() {
     many("rmdir_against_create", 24);
 }
 
 #[test]
-fn split_against_rename() {
+fn renames_during_a_split_lose_nothing() {
     many("split_against_rename", 12);
 }
 
 #[test]
-fn rename_over_a_hard_link_to_itself() {
+fn rename_over_a_hard_link_to_itself_keeps_both_names() {
     many("rename_over_a_link_to_itself", 12);
 }
 
 #[test]
-fn create_in_a_directory_that_moves() {
+fn file_created_in_a_moving_directory_stays_reachable() {
     many("create_in_a_directory_that_moves", 24);
 }
 
 #[test]
-fn a_retry_after_failover_of_each_verb() {
+fn retry_after_failover_gets_the_first_reply_for_each_command() {
     many("retried_after_failover", 4);
 }
 
 #[test]
-fn inode_counters_after_an_image_was_installed() {
+fn inode_ids_are_not_reused_after_an_image_is_installed() {
     many("inode_counter_after_an_image", 4);
 }
 
 #[test]
-fn a_read_that_fails_for_a_moment_ends_no_replica() {
+fn transient_read_error_stops_no_replica() {
     many("a_disk_that_cannot_read_for_a_moment", 4);
 }
 
 #[test]
-fn a_cluster_whose_disks_are_nearly_full_still_deletes() {
+fn cluster_whose_disks_are_nearly_full_still_deletes() {
     many("disks_that_get_short_of_room", 8);
 }
 
 #[test]
-fn disks_that_were_full_and_are_freed() {
+fn cluster_recovers_after_full_disks_are_freed() {
     many("full_disks_that_are_freed", 8);
 }
 
 #[test]
-fn a_node_that_was_away_while_its_shard_was_split() {
+fn node_that_missed_a_split_catches_up() {
     many("split_while_a_node_is_away", 4);
 }
 
 #[test]
-fn a_single_node_that_is_replaced() {
+fn single_node_can_be_drained_and_replaced() {
     many("a_single_node_that_is_replaced", 8);
 }
 
 #[test]
-fn replicas_that_come_back_after_a_split() {
+fn replicas_that_return_after_a_split_stay_consistent() {
     many("replicas_that_come_back", 4);
 }
 
 #[test]
-fn create_against_a_rename_to_the_same_name() {
+fn only_one_of_concurrent_create_and_rename_gets_the_name() {
     many("create_against_rename", 24);
 }
 
 #[test]
-fn a_snapshot_is_a_cut_through_all_shards() {
+fn snapshot_is_a_consistent_cut_through_all_shards() {
     many("a_cut_through_a_chain", 40);
 }
 
 #[test]
-fn a_snapshot_with_a_shard_that_cannot_be_reached() {
+fn snapshot_fails_cleanly_while_a_shard_is_unreachable() {
     many("a_shard_that_cannot_be_reached", 4);
 }
 
 #[test]
-fn reads_at_a_leader_that_is_cut_off() {
+fn partitioned_leader_serves_no_stale_read() {
     many("reads_at_a_leader_that_is_cut_off", 8);
 }

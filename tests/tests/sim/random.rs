@@ -79,7 +79,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, _flags: 
 }
 
 #[test]
-fn the_systems_random_bytes_are_those_of_the_seed() {
+fn getrandom_is_determined_by_the_seed() {
     use std::hash::{BuildHasher, RandomState};
     let draw = |seed| {
         std::thread::spawn(move || {
