@@ -1,8 +1,8 @@
-//! File content that is known from a seed, so that a test need not keep what it wrote.
+//! File content generated from a seed, so that a test need not keep the bytes that it wrote.
 //!
-//! Invariant: the same seed gives the same bytes, and two seeds differ within the first eight bytes.
+//! Invariant: the same seed gives the same bytes, and two seeds differ in the first eight bytes.
 
-/// `length` bytes that follow from `seed` alone.
+/// Generates `length` bytes from `seed`.
 pub fn seeded(seed: u64, length: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(length + 8);
     let mut random = Random::new(seed);
@@ -20,7 +20,7 @@ pub struct Random(u64);
 impl Random {
     /// Starts a sequence.
     pub fn new(seed: u64) -> Random {
-        // splitmix64: neighbouring seeds give unlike sequences, and the state is never zero.
+        // splitmix64: adjacent seeds give unrelated sequences, and the state is never zero.
         let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -51,7 +51,7 @@ pub fn digest(bytes: &[u8]) -> u64 {
     hash
 }
 
-/// Where two byte strings first differ, in words fit for a panic; `None` if they are equal.
+/// Describes the first difference between two byte strings; `None` if they are equal.
 pub fn difference(got: &[u8], want: &[u8]) -> Option<String> {
     if got == want {
         return None;

@@ -1,6 +1,6 @@
-//! Several `pando server` processes that form one cluster, and mounts of it, under a test's control.
+//! A test cluster of `pando server` processes, and mounts of it.
 //!
-//! Invariant: however a test ends, no process and no mount stays.
+//! Invariant: no process and no mount outlives the test, even if the test fails.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use crate::pando::{DEADLINE, binary, run, scratch, start_ready, text, wait_for};
 use crate::port::Port;
 use crate::sys;
 
-/// A number that an environment variable may set.
+/// The number in an environment variable, or `otherwise` if it is not set.
 pub fn number(variable: &str, otherwise: usize) -> usize {
     std::env::var(variable).ok().and_then(|n| n.parse().ok()).unwrap_or(otherwise)
 }
@@ -24,43 +24,46 @@ pub fn number(variable: &str, otherwise: usize) -> usize {
 /// A server process of the cluster, running or not.
 struct Member {
     address: String,
-    /// None on a network of their own.
+    /// `None` if the node has its own network namespace.
     _port: Option<Port>,
     child: Option<Child>,
     starts: u32,
 }
 
-/// See the module. Nodes are counted from 0 here; node ids from 1.
+/// A running test cluster. Its methods take node indexes, which start at 0; node ids start at 1.
 pub struct Cluster {
-    /// Each node on a host of its own, and one more host for everybody else; without it all are on the loopback interface.
+    /// One host for each node, and one for mounts and verbs. `None`: all use the loopback
+    /// interface.
     net: Option<Net>,
     members: Vec<Member>,
     mounts: Vec<(PathBuf, Child)>,
     tls: bool,
-    /// Further environment variables for the programs that are started from now on.
+    /// Extra environment variables for the processes that are started later.
     pub envs: Vec<(&'static str, String)>,
     root: PathBuf,
-    // Last, so that it is removed after all processes have gone.
+    // The last field, so that the folder is removed after all processes have ended.
     _scratch: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// A cluster of so many nodes, each of which has its replica.
+    /// Starts a cluster and waits until it is healthy.
     pub fn start(nodes: usize) -> Cluster {
         Cluster::begin(nodes, None, false, "")
     }
 
-    /// The same with TLS: mounts show what is in the folder `client`, verbs what is in `admin`.
+    /// Starts a cluster with TLS. Mounts use the certificates in the folder `client`, and verbs use
+    /// those in `admin`.
     pub fn start_with_tls(nodes: usize) -> Cluster {
         Cluster::begin(nodes, None, true, "")
     }
 
-    /// The same with these further lines in each node's configuration.
+    /// Starts a cluster with extra `lines` in the configuration of each node.
     pub fn start_with(nodes: usize, lines: &str) -> Cluster {
         Cluster::begin(nodes, None, false, lines)
     }
 
-    /// The same on a network of their own, whose links can be cut ([`Cluster::net`]), or why that cannot be made here.
+    /// Starts a cluster on a private network whose links can be cut (see [`Cluster::net`]). Fails
+    /// if this machine cannot create such a network.
     pub fn start_on_net(nodes: usize) -> Result<Cluster, String> {
         Ok(Cluster::begin(nodes, Some(Net::new(nodes + 1)?), false, ""))
     }
@@ -83,7 +86,7 @@ impl Cluster {
         cluster
     }
 
-    /// A further node with these further lines of configuration; its place in the list.
+    /// Adds a node with extra `lines` in its configuration, and returns its index.
     pub fn add(&mut self, lines: &str) -> usize {
         let at = self.members.len();
         let port = self.net.is_none().then(Port::free);
@@ -111,7 +114,7 @@ impl Cluster {
         at
     }
 
-    /// `pando cert`, in the folder that everything of this cluster lies in; the cluster's own CA is `ca`.
+    /// Runs `pando cert` in the cluster's folder, where the cluster's CA is in `ca`.
     pub fn cert(&self, args: &[&str]) {
         let mut command = Command::new(binary());
         command.arg("cert").args(args).current_dir(&self.root);
@@ -119,17 +122,17 @@ impl Cluster {
         assert!(output.status.success(), "pando cert {args:?}: {}", text(&output));
     }
 
-    /// The certificates in one of its folders.
+    /// The certificate files in a subfolder of the cluster's folder.
     pub fn certificates(&self, folder: &str) -> TlsFiles {
         TlsFiles::in_folder(&self.root.join(folder))
     }
 
-    /// What connects the nodes, if it is more than the loopback interface.
+    /// The private network, unless the cluster uses the loopback interface.
     pub fn net(&self) -> Option<&Net> {
         self.net.as_ref()
     }
 
-    /// Does something where mounts and verbs run, which reach every node; threads that it starts stay there.
+    /// Runs `work` on the host of mounts and verbs. Threads that it starts stay on that host.
     pub fn outside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         match &self.net {
             Some(net) => net.on(net.hosts() - 1, work),
@@ -137,14 +140,15 @@ impl Cluster {
         }
     }
 
-    /// A command of `pando` outside that shows the certificates in one of its folders, if there are any.
+    /// A `pando` command for the host of mounts and verbs, with the certificates of the given
+    /// folder.
     pub fn command(&self, certificates: Option<&str>) -> Command {
         let mut command = self.program(None);
         command.envs(certificates.map(|folder| ("PANDO_TLS", folder)));
         command
     }
 
-    /// The program, to be run as that node, or outside.
+    /// A `pando` command for the host of `node`, or for the host of mounts and verbs.
     fn program(&self, node: Option<usize>) -> Command {
         let mut command = Command::new(binary());
         command.current_dir(&self.root).envs(self.envs.clone());
@@ -154,7 +158,7 @@ impl Cluster {
         command
     }
 
-    /// The cluster's token.
+    /// The path of the cluster's token file.
     pub fn token(&self) -> PathBuf {
         self.data(0).join("TOKEN")
     }
@@ -164,39 +168,39 @@ impl Cluster {
         self.root.join(format!("data-{node}"))
     }
 
-    /// A node's configuration.
+    /// The path of a node's configuration file.
     pub fn config(&self, node: usize) -> PathBuf {
         self.root.join(format!("server-{node}.toml"))
     }
 
-    /// Where a node listens.
+    /// The listen address of a node.
     pub fn address(&self, node: usize) -> &str {
         &self.members[node].address
     }
 
-    /// A node's process, while it runs.
+    /// The process id of a node, if it runs.
     pub fn pid(&self, node: usize) -> Option<u32> {
         self.members[node].child.as_ref().map(Child::id)
     }
 
-    /// How many nodes were ever added.
+    /// The number of nodes that were ever added.
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether there are none.
+    /// Whether no node was added.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub fn start_node(&mut self, node: usize) {
         if let Err(problem) = self.try_start_node(node) {
             panic!("node {node}: {problem}");
         }
     }
 
-    /// Starts a node; if it ends before it is ready, what it said.
+    /// Starts a node. If it exits before it is ready, the error contains its output.
     pub fn try_start_node(&mut self, node: usize) -> Result<(), String> {
         let (config, root, mut command) = (self.config(node), self.root.clone(), self.program(Some(node)));
         let member = &mut self.members[node];
@@ -208,7 +212,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// `kill -9`.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) {
         if let Some(mut child) = self.members[node].child.take() {
             child.kill().expect("own child");
@@ -216,7 +220,7 @@ impl Cluster {
         }
     }
 
-    /// SIGTERM, and a clean end.
+    /// Stops a node with SIGTERM and asserts a clean exit.
     pub fn stop(&mut self, node: usize) {
         if let Some(mut child) = self.members[node].child.take() {
             sys::signal(child.id(), libc::SIGTERM).expect("own child");
@@ -225,12 +229,12 @@ impl Cluster {
         }
     }
 
-    /// Stops a node's clock and all it does, as a long pause of its machine would.
+    /// Pauses a node with SIGSTOP, like a long pause of its machine.
     pub fn pause(&self, node: usize) {
         self.signal(node, libc::SIGSTOP);
     }
 
-    /// It goes on as if nothing had been.
+    /// Resumes a paused node.
     pub fn resume(&self, node: usize) {
         self.signal(node, libc::SIGCONT);
     }
@@ -240,7 +244,7 @@ impl Cluster {
         sys::signal(child.id(), signal).expect("own child");
     }
 
-    /// A new mount of the cluster, which knows all of its nodes.
+    /// Starts a mount that knows the addresses of all nodes, and returns its mount point.
     pub fn mount(&mut self) -> PathBuf {
         let at = self.mounts.len();
         let dir = self.root.join(format!("mnt-{at}"));
@@ -252,18 +256,18 @@ impl Cluster {
         dir
     }
 
-    /// Where all nodes listen, with commas between.
+    /// The addresses of all nodes, separated by commas.
     pub fn addresses(&self) -> String {
         let addresses: Vec<&str> = self.members.iter().map(|m| m.address.as_str()).collect();
         addresses.join(",")
     }
 
-    /// Runs a verb on the cluster, by the first node that runs.
+    /// Runs a verb against the first running node.
     pub fn verb(&self, args: &[&str]) -> Output {
         self.verb_with(self.tls.then_some("admin"), args)
     }
 
-    /// The same, with the certificates in another folder or without.
+    /// Runs a verb with the certificates of the given folder, or without certificates.
     pub fn verb_with(&self, certificates: Option<&str>, args: &[&str]) -> Output {
         let up = self.members.iter().find(|m| m.child.is_some()).expect("a running node");
         let mut command = self.command(certificates);
@@ -271,7 +275,7 @@ impl Cluster {
         run(command, DEADLINE)
     }
 
-    /// The answer of `pando status`; none while the cluster has no leader.
+    /// The JSON of `pando status`; `None` while the cluster has no leader.
     pub fn status(&self) -> Option<Value> {
         let output = self.verb(&["status", "--json"]);
         output.status.success().then(|| serde_json::from_slice(&output.stdout).expect("one JSON value"))
@@ -283,7 +287,7 @@ impl Cluster {
         usize::try_from(status["leader"].as_u64().expect("a node id")).expect("small") - 1
     }
 
-    /// Waits until nothing is wrong; fails the test with what is.
+    /// Waits until the health is `ok`. After the deadline, fails the test with the last status.
     pub fn wait_healthy(&self) {
         let start = Instant::now();
         loop {
@@ -309,13 +313,13 @@ impl Cluster {
         self.shard_list().iter().map(members).collect()
     }
 
-    /// The node that leads each shard; none while one has no leader.
+    /// The leader of each shard; `None` while a shard has no leader.
     pub fn leaders(&self) -> Option<Vec<usize>> {
         let leader = |shard: &Value| shard["leader"].as_u64().map(|id| usize::try_from(id).expect("small") - 1);
         self.shard_list().iter().map(leader).collect()
     }
 
-    /// What is asked of each shard per second; none while the figure of one is not known.
+    /// The operations per second of each shard; `None` while a shard has not measured them.
     pub fn loads(&self) -> Option<Vec<u64>> {
         self.shard_list().iter().map(|shard| shard["ops_per_second"].as_u64()).collect()
     }
@@ -326,30 +330,30 @@ impl Cluster {
         serde_json::from_slice(&output.stdout).expect("one JSON value")
     }
 
-    /// Checks the state; fails the test with what fsck found.
+    /// Runs `pando fsck` and fails the test if it finds a problem.
     pub fn fsck(&self) {
         let output = self.verb(&["fsck"]);
         assert!(output.status.success(), "pando fsck: {}", text(&output));
     }
 
-    /// How many replicas a running node has, asked itself.
+    /// The number of replicas that a running node reports.
     pub fn held(&self, node: usize) -> Option<usize> {
         self.ask(&self.members[node].address).map(|replicas| replicas.len())
     }
 
-    /// What a node has logged since its last start.
+    /// The log of a node since its last start.
     pub fn log(&self, node: usize) -> String {
         let file = self.root.join(format!("node-{node}-{}.err", self.members[node].starts));
         fs::read_to_string(file).expect("own folder")
     }
 
-    /// What each running node knows of the replicas, for messages.
+    /// The replicas that each running node reports, for failure messages.
     fn views(&self) -> String {
         let running = self.members.iter().enumerate().filter(|(_, member)| member.child.is_some());
         running.map(|(at, member)| format!("node {}: {:?}\n", at + 1, self.ask(&member.address))).collect()
     }
 
-    /// A node's replicas, asked itself.
+    /// Asks a node for its replicas, from the host of mounts and verbs.
     fn ask(&self, address: &str) -> Option<Vec<Replica>> {
         let tls = self.tls.then(|| Tls::read(&self.certificates("admin")).expect("own files"));
         self.outside(|| ask(address, tls))
@@ -374,7 +378,7 @@ impl Drop for Cluster {
                 tail.iter().rev().for_each(|line| eprintln!("{line}"));
             }
         }
-        // Mounts first: their last words still reach a server.
+        // Mounts stop first, so that their last requests still reach a server.
         for (dir, child) in &mut self.mounts {
             end(child);
             while sys::is_mounted(dir) && sys::detach(dir).is_ok() {}
@@ -396,7 +400,7 @@ fn end(child: &mut Child) {
     let _ = child.wait();
 }
 
-/// A node's replicas, asked itself.
+/// Asks the node at `address` for its replicas.
 fn ask(address: &str, tls: Option<Tls>) -> Option<Vec<Replica>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let message = RequestMessage::unrouted(ListReplicas);

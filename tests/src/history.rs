@@ -1,56 +1,58 @@
-//! Histories of names, and whether they are linearizable: whether each call can have taken effect at one moment between its begin
-//! and its end, so that all answers are those of one file system that was asked one thing after the other.
+//! Checks that a history of calls on names is linearizable: each call takes effect at one instant
+//! between its start and its end, and all answers are those of a sequential file system.
 //!
-//! After Wing and Gong, with Lowe's memory of what was tried. A file is told by the number that its creator gave it, so that a
-//! create whose answer was lost can be recognized later.
-//! Not here: who makes such a history. Invariant: a history that is refused has no order; one that is accepted has one.
+//! The algorithm is Wing and Gong's, with Lowe's cache of visited states. A file is identified by a
+//! number that its creator chose, so that a create whose answer was lost can be recognized later.
+//! Invariant: a history is accepted only if it has a valid order.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
-/// Names of one history.
+/// The maximum number of names in one history.
 pub const NAMES_MAX: usize = 8;
-/// What a file is told by; never 0.
+/// The number that identifies a file; never 0.
 pub type File = u32;
-/// More than this many ways to begin are not looked at: the history is too long, or too much of it is unknown.
+/// The search gives up after this many states: the history is too long, or too many answers are
+/// missing.
 const STATES_MAX: usize = 3_000_000;
 
-/// What was asked. Names are numbers below [`NAMES_MAX`]; the two of one call differ.
+/// A call. Names are numbers below [`NAMES_MAX`]; the two names of one call differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
-    /// Which file a name means.
+    /// Looks up a name.
     Look(usize),
-    /// A new file; refused if the name exists.
+    /// Creates a file; refused if the name exists.
     Create(usize, File),
-    /// The name goes; refused if there is none.
+    /// Removes a name; refused if it does not exist.
     Unlink(usize),
-    /// The first name becomes the second and replaces it; two names of one file both stay.
+    /// Renames the first name over the second. If both are links of one file, both stay.
     Rename(usize, usize),
-    /// Both exist and change places.
+    /// Exchanges two names; refused unless both exist.
     Exchange(usize, usize),
-    /// A further name of a file that has one.
+    /// Adds a name to a file that still has a name.
     Link(File, usize),
 }
 
-/// What was answered.
+/// The answer to a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// It was done.
+    /// The change was applied.
     Done,
-    /// The name means this file.
+    /// The lookup found this file.
     Is(File),
-    /// It could not be done, as the call says.
+    /// The call failed because a name was missing or existed already.
     Refused,
 }
 
-/// A call from its begin to its end, which are two moments of one clock that never shows the same twice.
+/// A call with its start and end. All events use one clock that never returns a time twice.
 #[derive(Debug, Clone, Copy)]
 pub struct Event {
-    /// Before it was asked.
+    /// The time just before the call was sent.
     pub begun: u64,
-    /// After it was answered, and how; a call that nobody saw end may take effect at any later time, or never.
+    /// The time just after the answer, and the answer. A call without an answer may take effect at
+    /// any later time, or never.
     pub ended: Option<(u64, Answer)>,
-    /// What was asked.
+    /// The call that was sent.
     pub call: Call,
 }
 
@@ -60,10 +62,10 @@ impl Event {
     }
 }
 
-/// What each name means; 0 is nothing.
+/// The file of each name; 0 if the name does not exist.
 type Names = [File; NAMES_MAX];
 
-/// The file system that every history is measured by.
+/// Applies a call to the sequential reference model.
 fn apply(names: &mut Names, call: Call) -> Answer {
     let is_there = |name: usize| names[name] != 0;
     let possible = match call {
@@ -88,7 +90,7 @@ fn apply(names: &mut Names, call: Call) -> Answer {
     Answer::Done
 }
 
-/// Which events have had their moment, and what they left.
+/// A state of the search: the events that are already ordered, and the names after them.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Reached {
     done: Vec<u64>,
@@ -100,20 +102,21 @@ impl Reached {
         self.done[event / 64] >> (event % 64) & 1 == 1
     }
 
-    /// The state after a further event; none if it was answered otherwise.
+    /// The state after one more event; `None` if the model gives a different answer.
     fn after(&self, at: usize, event: &Event) -> Option<Reached> {
         let mut next = self.clone();
         let answer = apply(&mut next.names, event.call);
         next.done[at / 64] |= 1 << (at % 64);
         match event.ended {
             Some((_, told)) => (told == answer).then_some(next),
-            // Without an effect it can as well come last, when nobody looks any more.
+            // An unanswered call without an effect need not be ordered here: it can come last.
             None => (next.names != self.names).then_some(next),
         }
     }
 }
 
-/// Looks for an order; if there is none, says where the longest one ends. All names are free at first.
+/// Searches for a valid order, starting with no names. If there is none, the error describes the
+/// end of the longest valid prefix.
 pub fn check(history: &[Event]) -> Result<(), String> {
     let mut events = history.to_vec();
     events.sort_by_key(|event| event.begun);
@@ -122,7 +125,7 @@ pub fn check(history: &[Event]) -> Result<(), String> {
     let (mut longest, mut furthest) = (0, first);
     while let Some(reached) = todo.pop() {
         let open = || events.iter().enumerate().filter(|(at, _)| !reached.has(*at));
-        // Whatever began after this has come after it.
+        // An event that began after this time cannot be the next one.
         let first_end = open().map(|(_, event)| event.end()).min().unwrap_or(u64::MAX);
         if first_end == u64::MAX {
             return Ok(());
@@ -132,7 +135,7 @@ pub fn check(history: &[Event]) -> Result<(), String> {
             (longest, furthest) = (length, reached.clone());
         }
         let mut next: Vec<_> = open().take_while(|(_, event)| event.begun < first_end).collect();
-        // The last is tried first: the one that ended first, and what is unknown only when nothing else fits.
+        // `todo` is a stack, so the earliest end is tried first and unanswered calls last.
         next.sort_by_key(|(_, event)| Reverse(event.end()));
         let fitting = next.into_iter().filter_map(|(at, event)| reached.after(at, event));
         todo.extend(fitting.filter(|next| seen.insert(next.clone())));

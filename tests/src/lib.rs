@@ -1,7 +1,7 @@
-//! What the end-to-end tests and the benches share: a `pando` process under control, system calls that std lacks,
-//! and file content that can be told from its seed.
+//! Support for the end-to-end tests and the benches: `pando` processes, system calls that std
+//! lacks, and file content generated from a seed.
 //!
-//! Not here: tests. Nothing in this package is part of the product.
+//! Nothing in this package is part of the product.
 
 pub mod bytes;
 pub mod cluster;

@@ -1,8 +1,8 @@
-//! A network of a test's own: hosts on one switch, each in a network namespace, and links between them that can be cut in either
-//! direction.
+//! A private network for a test: hosts on one switch, each in a network namespace, with links that
+//! can be cut in either direction.
 //!
-//! Needs root, `ip` and `nft`. Invariants: nothing of it is seen outside, and nothing stays: the namespaces have no names, only
-//! descriptors of this process, so that the kernel takes them away with their last user, however the test ends.
+//! It needs root, `ip` and `nft`. Invariant: the network is invisible outside and never outlives
+//! the test. Its namespaces have no names, so the kernel removes them with their last user.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -13,7 +13,7 @@ use std::thread;
 
 use crate::{sys, tools};
 
-/// See the module.
+/// The network namespaces of the switch and of the hosts.
 #[derive(Debug)]
 pub struct Net {
     switch: File,
@@ -21,7 +21,7 @@ pub struct Net {
 }
 
 impl Net {
-    /// So many hosts, or why there can be none here.
+    /// Creates a network, or says why this machine cannot.
     pub fn new(hosts: usize) -> Result<Net, String> {
         if !sys::is_root() {
             return Err("network namespaces need root".into());
@@ -47,7 +47,7 @@ impl Net {
         Ok(net)
     }
 
-    /// How many there are.
+    /// The number of hosts.
     pub fn hosts(&self) -> usize {
         self.hosts.len()
     }
@@ -57,12 +57,12 @@ impl Net {
         format!("10.7.0.{}", host + 1)
     }
 
-    /// The command will run on that host.
+    /// Makes `command` run on the given host.
     pub fn place(&self, host: usize, command: &mut Command) {
         place(&self.hosts[host], command);
     }
 
-    /// Does something on that host; threads that it starts stay there.
+    /// Runs `work` on the given host. Threads that it starts stay on that host.
     pub fn on<T: Send>(&self, host: usize, work: impl FnOnce() -> T + Send) -> T {
         thread::scope(|scope| {
             let worker = scope.spawn(|| {
@@ -73,14 +73,14 @@ impl Net {
         })
     }
 
-    /// What `from` sends does not reach `to` any more.
+    /// Drops all packets from `from` to `to`.
     pub fn cut(&self, from: usize, to: usize) {
         let rule =
             format!("add rule bridge cuts cuts ip saddr {} ip daddr {} drop\n", self.address(from), self.address(to));
         told(&self.switch, &["nft", "-f", "-"], &rule).expect("the chain is there");
     }
 
-    /// Every link works again.
+    /// Restores every link.
     pub fn heal(&self) {
         told(&self.switch, &["nft", "-f", "-"], "flush chain bridge cuts cuts\n").expect("the chain is there");
     }
@@ -88,11 +88,11 @@ impl Net {
 
 fn place(namespace: &File, command: &mut Command) {
     let namespace = namespace.as_raw_fd();
-    // SAFETY: setns is a system call that touches no memory of ours; the descriptor is open until the command has started.
+    // SAFETY: setns touches no memory, and the descriptor is open until the command has started.
     unsafe { command.pre_exec(move || sys::enter_net(namespace)) };
 }
 
-/// Has a program do what it is told on stdin.
+/// Runs a program in a namespace, with `input` on its stdin.
 fn told(namespace: &File, program: &[&str], orders: &str) -> Result<(), String> {
     let failed = |why: String| format!("{}: {why}, told to:\n{orders}", program[0]);
     let mut command = Command::new(program[0]);

@@ -1,11 +1,12 @@
-//! One `pando up` under a test's control: its own data, mount point and logs in a temporary folder.
+//! One `pando up` process for a test, with data, mount point and logs in a temporary folder.
 //!
-//! With `PANDO_E2E_DIR=DIR` there is no process: tests that only need a file system get a folder in DIR instead, which
-//! shows whether a test asks what an ordinary file system does.
-//! Invariant: however a test ends, nothing stays mounted and no process stays. Drop kills by process id and detaches the
-//! mount. A process that has served one start for longer than [`PATIENCE`] is killed, since nobody can be waited for by a system call
-//! that it never answers. If the test process itself is killed, the kernel kills the child (see `spawn`), and the next
-//! run takes the dead mount away.
+//! With `PANDO_E2E_DIR=DIR` no process is started. Tests that only need a file system then use a
+//! folder in DIR, which shows whether an ordinary file system passes them.
+//!
+//! Invariant: no mount and no process outlives the test. Drop kills the process by its id and
+//! detaches the mount. A process that runs longer than [`PATIENCE`] is killed, because a system
+//! call on a hung mount has no timeout. If the test process is killed, the kernel kills the child
+//! (see `spawn`), and the next run detaches the dead mount.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -21,15 +22,15 @@ use crate::{spawn, sys};
 /// How long a start, a stop or one verb may take before the test fails.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long one start may serve a test before it counts as hung and is killed.
+/// How long a process may run before it counts as hung and is killed.
 pub const PATIENCE: Duration = Duration::from_secs(240);
 
-/// The folder that stands in for a mount, if one is asked for.
+/// The ordinary folder that replaces the mount, if `PANDO_E2E_DIR` is set.
 pub fn plain_dir() -> Option<PathBuf> {
     std::env::var_os("PANDO_E2E_DIR").map(PathBuf::from)
 }
 
-/// The built `pando`: `PANDO_BIN`, or the one in the target folder that this test was built into.
+/// The `pando` program: `PANDO_BIN`, or the one in the target folder of this test.
 pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("PANDO_BIN") {
         return path.into();
@@ -46,7 +47,7 @@ pub fn binary() -> PathBuf {
 
 const PREFIX: &str = "pando-e2e-";
 
-/// A folder of its own that other users may enter; inside it everything of one test lies.
+/// Creates a temporary folder that other users may enter.
 pub fn scratch() -> tempfile::TempDir {
     use std::os::unix::fs::PermissionsExt;
     static SWEPT: Once = Once::new();
@@ -58,7 +59,7 @@ pub fn scratch() -> tempfile::TempDir {
     folder
 }
 
-/// Takes away what runs that were killed have left: only folders of ours whose process is gone.
+/// Removes the scratch folders and mounts of test processes that were killed.
 fn sweep(base: &Path) {
     for entry in fs::read_dir(base).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -74,7 +75,7 @@ fn sweep(base: &Path) {
     }
 }
 
-/// Waits until `done` says so, or fails the test after `limit`.
+/// Polls `done` until it returns a value. Fails the test after `limit`.
 pub fn wait_for<T>(what: &str, limit: Duration, mut done: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
@@ -86,7 +87,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut done: impl FnMut() -> Option
     }
 }
 
-/// Waits for a child's end; after `limit` it is killed and the test fails.
+/// Waits for a child to exit. After `limit`, kills it and fails the test.
 pub fn wait_exit(child: &mut Child, what: &str, limit: Duration) -> ExitStatus {
     let start = Instant::now();
     loop {
@@ -102,7 +103,8 @@ pub fn wait_exit(child: &mut Child, what: &str, limit: Duration) -> ExitStatus {
     }
 }
 
-/// Starts a verb that serves and waits for the word `ready` on its stdout; if it ends before, what it said.
+/// Starts a server or mount and waits for the word `ready` on its stdout. If it exits first, the
+/// error contains its output.
 pub fn start_ready(mut command: Command, out: &Path, err: &Path) -> Result<Child, String> {
     command.stdin(Stdio::null());
     command.stdout(File::create(out).expect("own folder")).stderr(File::create(err).expect("own folder"));
@@ -126,19 +128,20 @@ pub fn start_ready(mut command: Command, out: &Path, err: &Path) -> Result<Child
 /// Settings of a [`Pando`] before its first start.
 #[derive(Debug, Default, Clone)]
 pub struct Options {
-    /// Further arguments of `pando up`.
+    /// Extra arguments of `pando up`.
     pub args: Vec<OsString>,
-    /// Further environment variables.
+    /// Extra environment variables.
     pub envs: Vec<(String, String)>,
-    /// Data folder instead of one in the scratch folder.
+    /// The data folder; by default it is in the scratch folder.
     pub data: Option<PathBuf>,
-    /// Instead of [`PATIENCE`].
+    /// Overrides [`PATIENCE`].
     pub patience: Option<Duration>,
-    /// Scratch folder's parent instead of the system's temporary folder.
+    /// The parent of the scratch folder; by default the system's temporary folder.
     pub base: Option<PathBuf>,
 }
 
-/// Kills a process that nobody stops; dropped before its process is waited for, so that the id is still that process.
+/// Kills a process after a timeout. Drop it before waiting for the process, because the process id
+/// may be reused after the wait.
 #[derive(Debug)]
 struct Watchdog(Option<(mpsc::Sender<()>, thread::JoinHandle<()>)>);
 
@@ -164,7 +167,7 @@ impl Drop for Watchdog {
     }
 }
 
-/// A running, stopped or killed `pando up`; see the module.
+/// A running, stopped or killed `pando up`.
 #[derive(Debug)]
 pub struct Pando {
     child: Option<Child>,
@@ -174,17 +177,17 @@ pub struct Pando {
     mount: PathBuf,
     starts: u32,
     plain: bool,
-    // Last, so that it is removed after the mount is gone.
+    // The last field, so that the folder is removed after the mount is gone.
     scratch: tempfile::TempDir,
 }
 
 impl Pando {
-    /// A fresh one, mounted.
+    /// Starts `pando up` with an empty data folder.
     pub fn up() -> Pando {
         Pando::up_with(Options::default())
     }
 
-    /// A fresh one with options, mounted.
+    /// Starts `pando up` with the given options.
     pub fn up_with(options: Options) -> Pando {
         let mut pando = Pando::prepare(options);
         pando.start();
@@ -192,7 +195,7 @@ impl Pando {
         pando
     }
 
-    /// `PANDO_SHARDS=n` runs every test that does not look at shards itself with so many.
+    /// Splits shards until there are as many as `PANDO_SHARDS` says.
     fn split(&self) {
         if self.plain {
             return;
@@ -211,7 +214,7 @@ impl Pando {
         }
     }
 
-    /// Folders only, nothing started.
+    /// Creates the folders without starting a process.
     pub fn prepare(options: Options) -> Pando {
         let scratch = match &options.base {
             Some(base) => tempfile::Builder::new().prefix("pando-").tempdir_in(base).expect("a temporary folder"),
@@ -225,7 +228,7 @@ impl Pando {
         Pando { child: None, watchdog: None, options, data, mount, starts: 0, plain, scratch }
     }
 
-    /// One mount for all tests that only need names of their own in it; it ends with its last user.
+    /// The mount shared by all tests that only need a folder. It stops when its last user ends.
     pub fn shared() -> Arc<Pando> {
         static SHARED: Mutex<Weak<Pando>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -236,7 +239,7 @@ impl Pando {
         })
     }
 
-    /// No process, only a folder: see the module.
+    /// Whether an ordinary folder replaces the mount (see [`plain_dir`]).
     pub fn is_plain(&self) -> bool {
         self.plain
     }
@@ -256,12 +259,12 @@ impl Pando {
         &self.data
     }
 
-    /// Where this instance's things lie, mount point and data included.
+    /// The scratch folder, which contains the mount point, the data and the logs.
     pub fn folder(&self) -> &Path {
         self.scratch.path()
     }
 
-    /// Process id, while it runs.
+    /// The process id, if the process runs.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
@@ -271,7 +274,7 @@ impl Pando {
         &mut self.options
     }
 
-    /// The command that starts it, arguments included.
+    /// The `pando up` command with all arguments.
     pub fn command(&self) -> Command {
         let mut command = Command::new(binary());
         command.arg("up").arg("--data").arg(&self.data).args(&self.options.args).arg(&self.mount);
@@ -282,14 +285,14 @@ impl Pando {
         command
     }
 
-    /// Starts it and waits for the word `ready`.
+    /// Starts the process and waits until it is ready.
     pub fn start(&mut self) {
         if let Err(problem) = self.try_start() {
             panic!("pando up: {problem}");
         }
     }
 
-    /// Starts it; if it ends before it is ready, what it said.
+    /// Starts the process. If it exits before it is ready, the error contains its output.
     pub fn try_start(&mut self) -> Result<(), String> {
         if self.plain {
             return Ok(());
@@ -302,7 +305,7 @@ impl Pando {
         Ok(())
     }
 
-    /// Starts it and kills it after `delay`, ready or not.
+    /// Starts the process and kills it after `delay`, whether it is ready or not.
     pub fn start_then_kill(&mut self, delay: Duration) {
         if self.plain {
             return;
@@ -321,13 +324,13 @@ impl Pando {
         self.scratch.path().join(format!("{stream}-{}.log", self.starts))
     }
 
-    /// What the latest start has printed so far, both streams.
+    /// The stdout and stderr of the latest start.
     pub fn log(&self) -> String {
         let read = |stream| String::from_utf8_lossy(&fs::read(self.log_path(stream)).unwrap_or_default()).into_owned();
         read("out") + &read("err")
     }
 
-    /// `kill -9`, and the end of it. The mount point stays as the crash left it.
+    /// Kills the process with SIGKILL. The dead mount stays.
     pub fn kill(&mut self) {
         self.watchdog = None;
         if let Some(mut child) = self.child.take() {
@@ -336,7 +339,7 @@ impl Pando {
         }
     }
 
-    /// SIGTERM, and a clean end.
+    /// Stops the process with SIGTERM and asserts a clean exit.
     pub fn stop(&mut self) {
         if let Some(status) = self.terminate() {
             assert!(status.success(), "SIGTERM: {status}\n{}", self.log());
@@ -344,7 +347,7 @@ impl Pando {
         }
     }
 
-    /// SIGTERM, and how it ended.
+    /// Stops the process with SIGTERM and returns its exit status.
     pub fn terminate(&mut self) -> Option<ExitStatus> {
         self.watchdog = None;
         let mut child = self.child.take()?;
@@ -352,14 +355,14 @@ impl Pando {
         Some(wait_exit(&mut child, "stop after SIGTERM", DEADLINE))
     }
 
-    /// Waits for an end that somebody else caused.
+    /// Waits for the process to exit, without sending a signal.
     pub fn wait_end(&mut self) -> Option<ExitStatus> {
         self.watchdog = None;
         let mut child = self.child.take()?;
         Some(wait_exit(&mut child, "the end of pando up", DEADLINE))
     }
 
-    /// Clean stop and start: every cache is cold.
+    /// Stops and starts the process, so that every cache is cold.
     pub fn restart(&mut self) {
         self.stop();
         self.start();
@@ -375,7 +378,7 @@ impl Pando {
         run(command, DEADLINE)
     }
 
-    /// A verb that must succeed, with `--json`: its output.
+    /// Runs a verb with `--json`, asserts success, and returns the parsed output.
     pub fn json(&self, verb: &str) -> serde_json::Value {
         let words: Vec<&str> = verb.split(' ').chain(["--json"]).collect();
         let output = self.verb(&words);
@@ -383,7 +386,7 @@ impl Pando {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("pando {verb} --json: {e}: {}", text(&output)))
     }
 
-    /// Checks the state; fails the test with what fsck found.
+    /// Runs `pando fsck` and fails the test if it finds a problem.
     pub fn fsck(&self) {
         if !self.plain {
             let output = self.verb(&["fsck"]);
@@ -415,7 +418,7 @@ impl Drop for Pando {
     }
 }
 
-/// Runs a command to its end with its output; kills it and fails the test after `limit`.
+/// Runs a command and returns its output. After `limit`, kills it and fails the test.
 pub fn run(mut command: Command, limit: Duration) -> Output {
     let what = format!("{command:?}");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -4,14 +4,15 @@ use std::net::SocketAddr;
 
 use tokio::net::TcpSocket;
 
-/// A port that no other program is given while this lives: a socket is bound to it and does not listen, beside which a server may.
+/// A reserved port. A socket is bound to it without listening, so the kernel assigns it to no other
+/// program, but a server can still listen on it.
 pub struct Port {
     _held: TcpSocket,
     address: SocketAddr,
 }
 
 impl Port {
-    /// One that is free.
+    /// Reserves a free port.
     pub fn free() -> Port {
         let held = TcpSocket::new_v4().expect("a socket");
         held.set_reuseaddr(true).expect("a new socket has all options");
@@ -25,7 +26,7 @@ impl Port {
         self.address.to_string()
     }
 
-    /// The number alone.
+    /// The port number.
     pub fn number(&self) -> u16 {
         self.address.port()
     }

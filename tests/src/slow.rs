@@ -1,4 +1,4 @@
-//! A way to a server that is long and narrow: every answer comes later, and all bytes share one rate.
+//! A TCP proxy that adds latency to each answer and limits the total bandwidth.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -7,22 +7,22 @@ use std::sync::{Arc, Mutex};
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
-/// Bytes that are passed on at a time.
+/// The maximum number of bytes that are forwarded at a time.
 const STEP_BYTES: usize = 32 << 10;
 
-/// Passes connections on to a local port, until the process ends.
+/// Forwards connections to a local port until the process ends.
 #[derive(Debug)]
 pub struct Way {
     port: u16,
     passed_bytes: AtomicU64,
     latency: Duration,
     bytes_per_second: u64,
-    /// When everything that was passed on so far has gone through.
+    /// The time at which the transfer of all accepted bytes is complete.
     free: Mutex<Instant>,
 }
 
 impl Way {
-    /// Opens a way to a local port.
+    /// Starts a proxy for a local port.
     pub fn open(port: u16, latency: Duration, bytes_per_second: u64) -> Arc<Way> {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let begin = listener.local_addr().expect("it is bound").port();
@@ -38,12 +38,12 @@ impl Way {
         opened
     }
 
-    /// The port at which it begins.
+    /// The port on which the proxy listens.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Bytes that went through so far, both ways.
+    /// The number of bytes forwarded so far, in both directions.
     pub fn passed_bytes(&self) -> u64 {
         self.passed_bytes.load(Ordering::Relaxed)
     }

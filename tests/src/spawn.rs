@@ -1,7 +1,8 @@
-//! Processes that die with the test run.
+//! Starts child processes that die with the test process.
 //!
-//! Invariant: every child is started by one thread that lives as long as the test process. The kernel ties the parent-death
-//! signal to the thread that forked, so a child started by a test's own thread would be told to stop when that test ends.
+//! Invariant: every child is started by one thread that lives as long as the test process. The
+//! kernel ties the parent-death signal to the thread that forked, so a child of a test's thread
+//! would get the signal when that test ends.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -11,7 +12,7 @@ use std::thread;
 
 type Job = (Command, mpsc::SyncSender<io::Result<Child>>);
 
-/// Starts `command` in a process group of its own; it gets `at_death` if this process dies, however that happens.
+/// Starts `command` in a new process group. It gets the signal `at_death` if this process dies.
 pub fn spawn(mut command: Command, at_death: libc::c_int) -> io::Result<Child> {
     static SPAWNER: OnceLock<Mutex<mpsc::Sender<Job>>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {

@@ -1,6 +1,6 @@
 //! System calls that std does not offer, with `io::Result`s.
 //!
-//! Invariant: nothing here interprets; a test sees what the kernel said.
+//! Invariant: results and errors of the kernel are passed on unchanged.
 
 use std::ffi::{CString, OsStr};
 use std::fs::File;
@@ -23,7 +23,7 @@ fn count(result: isize) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
-/// close(2), whose error std swallows.
+/// close(2), whose error std ignores.
 pub fn close(file: File) -> io::Result<()> {
     // SAFETY: the descriptor is ours and not used again.
     check(unsafe { libc::close(file.into_raw_fd()) })
@@ -105,17 +105,18 @@ pub fn setxattr(path: &Path, name: &str, value: &[u8], flags: libc::c_int) -> io
     check(unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), flags) })
 }
 
-/// lgetxattr(2) into a buffer of `room` bytes; with 0 the size alone is asked for. Returns what the call returned.
+/// lgetxattr(2) into a buffer of `capacity` bytes; 0 asks only for the size. Returns size and
+/// value.
 pub fn getxattr_into(path: &Path, name: &str, room: usize) -> io::Result<(usize, Vec<u8>)> {
     let (path, name) = (c(path), c(name));
     let mut buffer = vec![0u8; room];
-    // SAFETY: the buffer has `room` bytes.
+    // SAFETY: the buffer has `capacity` bytes.
     let got = count(unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), buffer.as_mut_ptr().cast(), room) })?;
     buffer.truncate(got.min(room));
     Ok((got, buffer))
 }
 
-/// lgetxattr(2) with room enough.
+/// lgetxattr(2) with a buffer for the largest value.
 pub fn getxattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
     getxattr_into(path, name, 1 << 16).map(|(_, value)| value)
 }
@@ -124,7 +125,7 @@ pub fn getxattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
 pub fn listxattr(path: &Path) -> io::Result<Vec<String>> {
     let path = c(path);
     let mut buffer = vec![0u8; 1 << 16];
-    // SAFETY: the buffer has the length told.
+    // SAFETY: the length is that of the buffer.
     let got = count(unsafe { libc::llistxattr(path.as_ptr(), buffer.as_mut_ptr().cast(), buffer.len()) })?;
     let mut names: Vec<String> = buffer[..got]
         .split(|byte| *byte == 0)
@@ -145,26 +146,26 @@ pub fn removexattr(path: &Path, name: &str) -> io::Result<()> {
 /// statvfs(3).
 pub fn statvfs(path: &Path) -> io::Result<libc::statvfs> {
     let path = c(path);
-    // SAFETY: statvfs is plain data, for which zeros are a value.
+    // SAFETY: statvfs is plain data, for which all zeros are valid.
     let mut out: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: string and structure live through the call.
     check(unsafe { libc::statvfs(path.as_ptr(), &raw mut out) })?;
     Ok(out)
 }
 
-/// The kernel drops the clean pages that it has of a file.
+/// Drops the clean pages of a file from the page cache.
 pub fn forget_pages(file: &File) {
     // SAFETY: the descriptor is open.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
-/// sync_file_range, syncfs and the like need a descriptor: syncfs(2).
+/// syncfs(2).
 pub fn syncfs(file: &File) -> io::Result<()> {
     // SAFETY: no memory is passed.
     check(unsafe { libc::syncfs(file.as_raw_fd()) })
 }
 
-/// Detaches whatever is mounted at `path`, also when its server is gone.
+/// Detaches the mount at `path`, even if its process is gone.
 pub fn detach(path: &Path) -> io::Result<()> {
     let path = c(path);
     // SAFETY: the string lives through the call.
@@ -179,7 +180,7 @@ pub fn tmpfs(path: &Path, bytes: u64, remount: bool) -> io::Result<()> {
     check(unsafe { libc::mount(kind.as_ptr(), path.as_ptr(), kind.as_ptr(), flags, options.as_ptr().cast()) })
 }
 
-/// Whether something is mounted at `path` (as spelled, symbolic links resolved by the caller).
+/// Whether `path` is a mount point. The caller must resolve symbolic links.
 pub fn is_mounted(path: &Path) -> bool {
     let table = std::fs::read("/proc/self/mounts").expect("Linux has a mount table");
     let wanted = path.as_os_str().as_bytes();
@@ -202,13 +203,13 @@ pub fn signal(pid: u32, signal: libc::c_int) -> io::Result<()> {
     check(unsafe { libc::kill(pid, signal) })
 }
 
-/// Sends a signal to a process and all that it has started, which are a group of their own.
+/// Sends a signal to the process group that `pid` leads.
 pub fn signal_group(pid: u32, signal: libc::c_int) -> io::Result<()> {
     // SAFETY: takes no pointers.
     check(unsafe { libc::killpg(pid as libc::pid_t, signal) })
 }
 
-/// A new network namespace with nothing in it; it lasts as long as somebody uses it.
+/// Creates an empty network namespace, which exists as long as it is in use.
 pub fn new_net() -> io::Result<File> {
     let make = || {
         // SAFETY: no memory is passed. It changes this thread alone, which ends here.
@@ -218,13 +219,13 @@ pub fn new_net() -> io::Result<File> {
     thread::spawn(make).join().expect("it only asks the kernel")
 }
 
-/// The calling thread, and what it starts, is in this network namespace from now on.
+/// Moves the calling thread into a network namespace. Its later children inherit the namespace.
 pub fn enter_net(namespace: RawFd) -> io::Result<()> {
     // SAFETY: no memory is passed.
     check(unsafe { libc::setns(namespace, libc::CLONE_NEWNET) })
 }
 
-/// Whether the tests run as root, which device nodes, chown and other users' eyes need.
+/// Whether the tests run as root, which they need for device nodes, chown and other users.
 pub fn is_root() -> bool {
     // SAFETY: always succeeds.
     unsafe { libc::geteuid() == 0 }
@@ -280,16 +281,16 @@ impl Mapping {
         unsafe { std::slice::from_raw_parts_mut(self.address.cast(), self.length) }
     }
 
-    /// msync(MS_SYNC) of all of it.
+    /// msync(MS_SYNC) of the whole mapping.
     pub fn sync(&self) -> io::Result<()> {
-        // SAFETY: exactly this mapping.
+        // SAFETY: address and length are those of this mapping.
         check(unsafe { libc::msync(self.address, self.length, libc::MS_SYNC) })
     }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: exactly this mapping, once.
+        // SAFETY: address and length are those of this mapping, which is unmapped only here.
         unsafe { libc::munmap(self.address, self.length) };
     }
 }

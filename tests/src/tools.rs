@@ -1,15 +1,15 @@
-//! Where the programs that tests run are: the tools that `./dev test` installs, else PATH.
+//! Finds the programs that tests run: among the tools that `./dev test` installs, then on PATH.
 
 use std::path::PathBuf;
 
-/// Where `./dev` keeps what it builds and installs.
+/// The folder in which `./dev` keeps builds and tools.
 pub fn cache_folder() -> Option<PathBuf> {
     let folder = |name| std::env::var_os(name).map(PathBuf::from);
     let base = folder("XDG_CACHE_HOME").or_else(|| folder("HOME").map(|home| home.join(".cache")));
     folder("PANDO_CACHE").or_else(|| base.map(|base| base.join("pando")))
 }
 
-/// The program, or a failed test that says how to get it.
+/// The path of a program. If it is missing, fails the test with advice.
 pub fn find(program: &str) -> PathBuf {
     let installed = cache_folder().map(|cache| cache.join("tools/bin").join(program)).filter(|path| path.is_file());
     installed

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use crate::bytes::{digest, seeded};
 use crate::sys;
 
-/// What one path is: everything that a copy which keeps all would keep.
+/// The properties of one path that an exact copy preserves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Mode with the file type.
     pub mode: u32,
     /// Owner and group.
     pub owner: (u32, u32),
-    /// Seconds and nanoseconds; of directories left out unless asked for.
+    /// Seconds and nanoseconds; `None` with [`Detail::Content`].
     pub mtime: Option<(i64, i64)>,
     /// Size and digest of a file's content, the target of a link, the number of a device.
     pub content: String,
@@ -23,16 +23,16 @@ pub struct Node {
     pub xattrs: Vec<(String, Vec<u8>)>,
 }
 
-/// Which parts are read.
+/// Selects the properties that are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
-    /// Kinds, permission of execution and content: what a copy by any program keeps.
+    /// File type, execute bit and content, which every copying program preserves.
     Content,
-    /// Everything of [`Node`].
+    /// All fields of [`Node`].
     All,
 }
 
-/// Every path below `root`, relative.
+/// Reads the tree below `root`. The keys are relative paths.
 pub fn read(root: &Path, detail: Detail) -> BTreeMap<PathBuf, Node> {
     let mut all = BTreeMap::new();
     let mut folders = vec![root.to_path_buf()];

@@ -1,4 +1,4 @@
-//! The checker against every order there is, and against histories that are known to be right or wrong.
+//! Tests the checker against brute force and against histories with a known result.
 
 use proptest::prelude::*;
 
@@ -31,7 +31,7 @@ fn stale_read_is_not_linearizable() {
     wrong(&[create, event(3, 4, Call::Look(0), Answer::Refused)]);
     let at_once = event(1, 5, Call::Create(0, 7), Answer::Done);
     right(&[at_once, event(2, 3, Call::Look(0), Answer::Refused), event(4, 6, Call::Look(0), Answer::Is(7))]);
-    // What one has seen, the next one sees.
+    // After one lookup has seen the file, every later lookup must see it.
     wrong(&[at_once, event(2, 3, Call::Look(0), Answer::Is(7)), event(4, 6, Call::Look(0), Answer::Refused)]);
 }
 
@@ -94,7 +94,7 @@ fn any_call() -> impl Strategy<Value = Call> {
 fn any_event() -> impl Strategy<Value = Event> {
     let answer = prop_oneof![Just(Answer::Done), Just(Answer::Refused), (1..3u32).prop_map(Answer::Is)];
     (any_call(), 0..10u64, 1..6u64, prop::option::weighted(0.8, answer)).prop_map(|(call, begun, length, answer)| {
-        // Begins are even and ends are odd: no two moments are one.
+        // Start times are even and end times are odd, so a start never equals an end.
         let fitting = |answer| match (call, answer) {
             (Call::Look(_), Answer::Done) => Answer::Refused,
             (Call::Look(_), answer) => answer,
@@ -106,7 +106,7 @@ fn any_event() -> impl Strategy<Value = Event> {
     })
 }
 
-/// Tries every order of what is left.
+/// Tries every order of the remaining events.
 fn has_order(left: &[Event], names: Names) -> bool {
     if left.iter().all(|event| event.ended.is_none()) {
         return true;
@@ -128,7 +128,7 @@ proptest! {
     }
 }
 
-/// A history as several callers make it of a file system that is right, some of whose answers are lost.
+/// Generates a linearizable history of concurrent calls, in which some answers are lost.
 fn made(seed: u64, events: u64) -> Vec<Event> {
     let (mut random, mut names) = (Random::new(seed), Names::default());
     let mut history = Vec::new();
@@ -142,7 +142,7 @@ fn made(seed: u64, events: u64) -> Vec<Event> {
             6 => Call::Rename(one, other),
             _ => Call::Link(names[other].max(1), one),
         };
-        // It takes effect at 100 n, and is seen from about four calls before to four calls after.
+        // Calls take effect 100 ticks apart. Each starts and ends within 400 ticks of its effect.
         let (moment, answer) = (1000 + 100 * n, apply(&mut names, call));
         let (begun, end) = (moment - random.below(400), moment + random.below(400));
         let lost = n % 40 == 39;
@@ -156,7 +156,7 @@ fn long_histories_are_decided() {
     for seed in 0..20 {
         let mut history = made(seed, 600);
         right(&history);
-        // One answer in the middle is of a file that had gone long before.
+        // Make one lookup in the middle return a file that was removed long before.
         let late = history.iter().skip(400).position(|event| matches!(event.ended, Some((_, Answer::Is(_)))));
         let late = &mut history[400 + late.expect("somebody looks")];
         late.ended = late.ended.map(|(end, _)| (end, Answer::Is(1)));

@@ -1,4 +1,4 @@
-//! What other local users may do without certificates, and a client certificate with them.
+//! The rights of other local users without TLS, and of a client certificate with TLS.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -42,7 +42,7 @@ impl Program {
     }
 }
 
-/// A user with a home folder, and a server there that ends with this value.
+/// A user with a home folder, and the user's server, which is killed on drop.
 struct User {
     uid: u32,
     program: Program,
@@ -156,7 +156,7 @@ fn client_refuses_another_users_server_at_a_known_address() {
         let mut user = User::new(uid);
         user.serve(&format!("--listen {}", port.address())).unwrap();
         let ask = || runtime.block_on(pool.call(&port.address(), &message, DEADLINE));
-        // The first call may still meet the connection to the previous server.
+        // The first call may still use the connection to the previous server.
         ask().or_else(|_| ask())
     };
     ask_server_of(ALICE).unwrap();

@@ -9,7 +9,8 @@ use pando_types::limits::SNAPSHOTS_PER_USER_MAX;
 use crate::access_roles::{ALICE, BOB, Program};
 use crate::wiring::Wired;
 
-/// Runs a script as a user: its output, or what it said if it failed. `$PANDO` is the program.
+/// Runs a script as a user. Returns its stdout, or all output as the error. `$PANDO` is the
+/// program.
 fn shell(directory: &Path, uid: u32, script: &str) -> Result<String, String> {
     let (program, mut command) = (Program::open(), Command::new("sh"));
     program.share(&mut command, uid);
@@ -108,7 +109,7 @@ fn snapshot_keeps_the_protection_of_a_closed_parent() {
     user(0, &prepare).unwrap();
     for directory in ["home/p", "open/moved", "group/p"] {
         let read = format!("cat {directory}/.snap/q/key");
-        // These come first, so that the kernel has cached all that it may.
+        // Permitted users read first, so that the kernel has cached as much as it can.
         for uid in [0, ALICE] {
             assert_eq!(user(uid, &read).unwrap(), "key\n");
         }

@@ -1,4 +1,5 @@
-//! Programs on two mounts append to one file: every record is kept, whole, and behind the earlier ones of its writer.
+//! Programs on two mounts append to one file. Every record is kept whole, and the records of each
+//! writer stay in order.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -11,7 +12,7 @@ use pando_tests::sys;
 
 use crate::same;
 
-/// `writer number length:`, then as many bytes as that says.
+/// A record: the header `writer number length:`, then `length` bytes.
 fn record(writer: usize, number: usize, length: usize) -> Vec<u8> {
     let mut record = format!("{writer} {number} {length}:").into_bytes();
     record.resize(record.len() + length, b'a' + writer as u8);
@@ -37,7 +38,7 @@ fn open(path: &Path) -> File {
     OpenOptions::new().append(true).create(true).open(path).unwrap()
 }
 
-/// Appends `count` records, each by one call; `length` and `pause` (fsync, or close and open again) go by the record's number.
+/// Appends `count` records with one call each. After some records it syncs or reopens the file.
 fn write(path: &Path, writer: usize, count: usize, length: impl Fn(usize) -> usize) {
     let mut file = open(path);
     for number in 0..count {
@@ -73,7 +74,6 @@ fn race(mounts: &[&Path; 2], name: &str, count: usize, length: impl Fn(usize) ->
     }
 }
 
-/// Scenario G13.
 #[test]
 fn appends_from_two_mounts_are_kept_whole_and_in_order() {
     if plain_dir().is_some() {
@@ -84,7 +84,7 @@ fn appends_from_two_mounts_are_kept_whole_and_in_order() {
     let mounts = [one.as_path(), other.as_path()];
     race(&mounts, "small", 30, |number| number % 50);
     race(&mounts, "log", 200, |number| 40 + number * 37 % 900);
-    // Larger than a request of the kernel, and than a block.
+    // Records larger than a kernel request and than a block.
     race(&mounts, "large", 6, |number| (number * 1_300_001) % 6_000_000);
     // In a directory that is delegated to the mount that made it.
     for mount in mounts {

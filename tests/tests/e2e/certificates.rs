@@ -1,4 +1,4 @@
-//! Certificates announce their end; `pando cert` shows them, and refuses files that are none.
+//! Warnings before certificates expire, `pando cert show`, and invalid certificate files.
 
 use std::fs;
 

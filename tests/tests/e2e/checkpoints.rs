@@ -51,7 +51,7 @@ fn checkpoint_is_published_atomically_verified_and_pruned() {
     assert!(checkpoint("verify", &two, &[]).status.success(), "what is read now is in caches");
     for (segment, _) in faults::segments_below(&wired.objects()) {
         match OpenOptions::new().write(true).open(segment) {
-            // One of the checkpoint that was removed.
+            // The segment belonged to the pruned checkpoint and was just collected.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             opened => opened.unwrap().write_all_at(b"damaged", 100_000).unwrap(),
         }
@@ -64,7 +64,7 @@ fn checkpoint_is_published_atomically_verified_and_pruned() {
     }
 }
 
-/// Names in new directories reach the servers a moment later, so a rank is done only when they have.
+/// Names in delegated directories reach the servers with a delay; `done` must wait for them.
 #[test]
 fn files_of_a_done_rank_survive_a_crash_of_its_mount() {
     if plain_dir().is_some() {
@@ -100,7 +100,7 @@ fn restarted_job_begins_a_new_checkpoint_attempt() {
         );
         let mut command = Command::new("sh");
         command.args(["-c", &script]).env("PANDO", binary()).env("STEP", &path);
-        // As mpirun starts them within a job of Slurm.
+        // The variables that mpirun sets inside a Slurm job.
         command.env("OMPI_COMM_WORLD_RANK", rank.to_string()).env("OMPI_COMM_WORLD_SIZE", "2");
         command.env("SLURM_PROCID", "0").env("SLURM_STEP_NUM_TASKS", "1");
         command
@@ -122,7 +122,7 @@ fn restarted_job_begins_a_new_checkpoint_attempt() {
     assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
 }
 
-/// Operators of Kubernetes tell a whole pod its rank, and torchrun starts the workers again within it.
+/// Kubernetes operators set the rank for a whole pod, and torchrun restarts workers inside the pod.
 #[test]
 fn worker_restarted_in_its_pod_begins_a_new_checkpoint_attempt() {
     if plain_dir().is_some() {

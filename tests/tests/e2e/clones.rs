@@ -1,4 +1,4 @@
-//! What is built on snapshots: copies that share their bytes, what has changed, directories put back, schedules, a trash.
+//! The verbs that are built on snapshots: clone, diff, restore, schedule and trash.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ fn done(args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// What a failing verb says.
+/// Runs a verb that must fail, and returns its stderr.
 #[track_caller]
 fn fails(args: &[&str]) -> String {
     let output = pando(args);
@@ -46,7 +46,7 @@ fn names(directory: &Path) -> BTreeSet<String> {
     fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// Everything below a directory.
+/// All paths below a directory.
 fn paths(directory: &Path) -> Vec<std::path::PathBuf> {
     let mut all: Vec<_> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     all.sort();
@@ -56,14 +56,14 @@ fn paths(directory: &Path) -> Vec<std::path::PathBuf> {
     all
 }
 
-/// A tree with all that a tree can have, some of it moved here from elsewhere.
+/// Creates `tree` with files of all sizes, links, attributes, and files moved in from `other`.
 fn plant(root: &Path) {
     fs::create_dir_all(root.join("tree/sub/deep")).unwrap();
     fs::create_dir_all(root.join("other")).unwrap();
     let tree = root.join("tree");
     fs::write(tree.join("large"), seeded(1, 9 << 20)).unwrap();
     (0..300).for_each(|n| fs::write(tree.join(format!("sub/{n}")), seeded(n, 100 + n as usize * 40)).unwrap());
-    // Files of another directory's shard.
+    // These files belong to the shard of another directory.
     (0..5).for_each(|n| fs::write(root.join(format!("other/{n}")), seeded(n, 2 << 20)).unwrap());
     (0..5).for_each(|n| fs::rename(root.join(format!("other/{n}")), tree.join(format!("sub/deep/moved-{n}"))).unwrap());
     fs::hard_link(tree.join("large"), tree.join("sub/deep/link")).unwrap();
@@ -111,7 +111,7 @@ fn clone_equals_its_source_and_is_independent_of_it() {
     done(&["clone", tree.join(".snap/s/sub/deep/moved-1").to_str().unwrap(), one.to_str().unwrap()]);
     crate::same(&fs::read(&one).unwrap(), &seeded(1, 2 << 20));
 
-    // What only looks like something that a killed clone has left.
+    // These names only resemble the leftovers of a killed clone, so they must stay.
     fs::create_dir(root.join(".clone-mine")).unwrap();
     fs::write(root.join(".clone-mine/file"), "mine").unwrap();
     symlink(root.join("other"), root.join(".clone-link")).unwrap();
@@ -155,7 +155,7 @@ fn next_clone_removes_the_leftovers_of_a_killed_clone() {
             cut_off += usize::from(names(root).iter().any(|name| name.starts_with(".clone-")));
         }
         if copy.exists() {
-            // It appears when it is whole, perhaps just before the process is killed.
+            // The copy appears only when it is complete, which may be just before the kill.
             tree::assert_same(&seen(&copy), &seen(&tree));
             fs::remove_dir_all(&copy).unwrap();
         }
@@ -193,7 +193,7 @@ fn snapshot_diff_lists_added_removed_changed_and_renamed_paths() {
     fs::rename(tree.join("sub/deep"), tree.join("new/below/deep")).unwrap();
     fs::write(tree.join("new/below/file"), "x").unwrap();
     fs::set_permissions(tree.join("sub/4"), PermissionsExt::from_mode(0o600)).unwrap();
-    // Replaced as editors do.
+    // Replace a file by rename, as editors do.
     fs::write(tree.join("sub/tmp"), "other").unwrap();
     fs::rename(tree.join("sub/tmp"), tree.join("sub/5")).unwrap();
     let expected = lines(&[
@@ -226,7 +226,7 @@ fn snapshot_diff_lists_added_removed_changed_and_renamed_paths() {
     fs::remove_file(tree.join("renamed/x")).unwrap();
     fs::rename(tree.join("renamed/y"), tree.join("renamed/yy")).unwrap();
     sys::setxattr(&tree.join("renamed"), "user.x", b"new", 0).unwrap();
-    // A further name is no change of the file.
+    // A new hard link does not count as a change of the file.
     fs::hard_link(tree.join("renamed/z"), tree.join("renamed/link")).unwrap();
     let expected = lines(&[
         "R p -> q/p/",
@@ -257,7 +257,7 @@ fn snapshot_restore_undoes_random_changes() {
             let all = paths(&tree);
             let mut any = || all[random.below(all.len() as u64) as usize].clone();
             let (one, other) = (any(), any());
-            // Some of it makes no sense, which is refused.
+            // Some of the random calls are invalid and fail.
             let _ = match step % 6 {
                 0 => fs::write(&one, format!("written in step {step}")),
                 1 => fs::rename(&one, &other),
@@ -349,7 +349,7 @@ fn snapshot_schedule_survives_leader_changes() {
     wait_for("old ones to go", DEADLINE, || (names(&tree.join(".snap")).len() <= 3).then_some(()));
     refused(fs::remove_dir(&tree), libc::ENOTEMPTY);
     done(&["snapshot", "schedule", &directory, "--end", "--name", "often"]);
-    // One may be on its way.
+    // One more snapshot may be in progress.
     sleep(Duration::from_secs(1));
     let left = names(&tree.join(".snap"));
     sleep(Duration::from_secs(3));
@@ -427,7 +427,7 @@ fn clone_and_restore_are_complete_while_leaders_are_killed() {
             cluster.kill(leader);
             sleep(Duration::from_millis(400));
             cluster.start_node(leader);
-            // Time for a new leader to hear of all clients, and to do something.
+            // Give the new leader time to hear from all clients and to make progress.
             sleep(Duration::from_secs(4));
         }
         working.join().unwrap();

@@ -1,7 +1,7 @@
-//! Several mounts of one tree agree, at once: what a program does on one of them is what the next call on another sees.
+//! Mounts of one tree are coherent: a change on one mount is visible to the next call on another.
 //!
-//! Random calls on two mounts, one after the other, compared with the same calls in an ordinary folder. `PANDO_SECONDS=N` goes on for so
-//! long instead of a few seconds, `PANDO_SEED=N` repeats a run.
+//! Random calls run one after the other on two mounts, and are compared with the same calls in an
+//! ordinary folder. `PANDO_SECONDS=N` sets the duration, and `PANDO_SEED=N` repeats a run.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -16,11 +16,11 @@ use pando_tests::sys;
 
 use crate::wiring::Wired;
 
-/// Directories of the wide tree: many, so that most are quiet, and what is told of them is kept.
+/// The number of directories in the wide tree. Most of them stay unchanged, so they are cached.
 const WIDE: u64 = 200;
 const FILES_OPEN: usize = 8;
 
-/// A call on some path, or two.
+/// A call on one or two paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Call {
     Stat,
@@ -63,7 +63,7 @@ const CALLS: [Call; 17] = [
     Xattr,
 ];
 
-/// What a program is told by a call.
+/// The result of a call as text, or its errno.
 type Told = Result<String, i32>;
 
 struct Step {
@@ -86,7 +86,7 @@ impl Step {
             }
         };
         let (path, other) = (path(), path());
-        // Looking is what most programs do most of the time, and what caches are for.
+        // Most calls are stats, as in real programs, so that the caches are used.
         let looks = random.below(if wide { 50 } else { 3 }) > 0;
         let call = if looks { Stat } else { CALLS[random.below(CALLS.len() as u64) as usize] };
         Step { call, path, other, number: random.below(1000) }
@@ -133,7 +133,8 @@ impl Step {
     }
 }
 
-/// A directory that another mount has moved and in which this one has a file open can be moved on only after a look at it (SEMANTICS.md).
+/// Renames, with one retry. If another mount has moved a directory in which this mount has an open
+/// file, the rename gives ESTALE until the path is looked up again (docs/semantics.md).
 fn renamed(path: &Path, other: &Path) -> io::Result<()> {
     match fs::rename(path, other) {
         Err(error) if error.raw_os_error() == Some(libc::ESTALE) => {
@@ -144,11 +145,11 @@ fn renamed(path: &Path, other: &Path) -> io::Result<()> {
     }
 }
 
-/// What stat tells, but for what no two file systems agree on.
+/// The result of stat, without the fields that differ between file systems.
 fn seen(found: &fs::Metadata) -> String {
     let (mode, links) = (found.mode(), if found.is_dir() { 0 } else { found.nlink() });
     let size = if found.is_dir() { 0 } else { found.size() };
-    // Times that were set; others are as late as the call was made.
+    // Only explicitly set times are compared; the others depend on when the call ran.
     let time = Some(found.mtime()).filter(|time| found.is_file() && *time <= 1000);
     format!("mode {mode:o}, {links} links, {size} bytes, {time:?}")
 }
@@ -184,7 +185,7 @@ impl Run {
         self.use_open(random, &step.path, at);
     }
 
-    /// Now and then opens a file, looks at one that is open, or closes one.
+    /// Sometimes opens a file, stats an open file, or closes one.
     fn use_open(&mut self, random: &mut Random, path: &str, at: usize) {
         let place = random.below(40) as usize;
         if place < self.open.len() {
@@ -193,7 +194,7 @@ impl Run {
                 let last = self.last[self.last.len().saturating_sub(12)..].join("\n");
                 panic!("the open file {path}: {error} after\n{last}")
             });
-            // Of a directory that is gone a mount shows what it has seen last, as SEMANTICS.md says.
+            // A removed directory keeps its last known attributes (docs/semantics.md).
             let is_gone = told.is_dir() && told.nlink() == 0;
             let expected = plain.metadata().unwrap();
             let (found, expected) =
@@ -258,7 +259,7 @@ fn mounts_without_caches_agree() {
     agree(&["--no-cache"], false);
 }
 
-/// Linux cannot note within a rename that what is renamed had moved before.
+/// During a rename, Linux cannot update its cache for a directory that has moved before.
 #[test]
 fn directory_renamed_by_another_mount_can_be_renamed_again() {
     if plain_dir().is_some() {
@@ -275,13 +276,13 @@ fn directory_renamed_by_another_mount_can_be_renamed_again() {
         fs::rename(here.join(at).join("moved"), here.join(next).join("moved")).unwrap();
         fs::rename(there.join(next).join("moved"), there.join(to).join("moved")).unwrap();
         assert_eq!(names(&here.join(to).join("moved")).unwrap(), r#"["in"]"#);
-        // Also to where it was before.
+        // Also rename it back to its previous parent.
         fs::rename(here.join(to).join("moved"), here.join(next).join("moved")).unwrap();
         fs::rename(there.join(next).join("moved"), there.join(to).join("moved")).unwrap();
     }
 }
 
-/// The time of so many looks at names of a quiet directory, some of them absent.
+/// The mean time of `count` lookups in a directory, half of them of absent names.
 fn looks(directory: &Path, count: u32) -> Duration {
     let begun = Instant::now();
     for n in 0..count {
@@ -290,7 +291,6 @@ fn looks(directory: &Path, count: u32) -> Duration {
     begun.elapsed() / count
 }
 
-/// A request takes at least ten times as long as an answer of the kernel's own.
 #[test]
 fn lookups_in_an_unchanged_directory_need_no_server() {
     if plain_dir().is_some() {
@@ -301,13 +301,13 @@ fn lookups_in_an_unchanged_directory_need_no_server() {
     fs::create_dir(&directory).unwrap();
     (0..10).for_each(|n| fs::write(directory.join(format!("f{n}")), "x").unwrap());
     let other = wired.mount(1).join("d");
-    // A directory that was just changed is left to who changes it for a second.
+    // For a second after a change, other mounts get no lease on the directory.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(3) {
         looks(&other, 20);
         std::thread::sleep(Duration::from_millis(50));
     }
-    // Without a server nothing can be asked; what was told may be used as long as it can be counted on.
+    // Without a server, only the cache can answer, which it may until the lease expires.
     wired.kill_server();
     println!("{:?} for each look", looks(&other, 20_000));
     wired.start_server();
@@ -331,7 +331,7 @@ fn paused_mount_delays_a_writer_only_until_its_lease_expires() {
     let held_up = begun.elapsed();
     wired.signal_mount(1, libc::SIGCONT);
     assert!(held_up < Duration::from_secs(7), "{held_up:?}");
-    // It drops what it kept when it notices how long it was away.
+    // The mount drops its cache when it notices that its leases have expired.
     let sees = || (fs::metadata(&there).unwrap().len() == 5).then_some(());
     wait_for("the mount that was stopped to see the change", Duration::from_secs(5), sees);
 }
@@ -356,7 +356,7 @@ fn moved_directory_is_found_while_another_program_waits_in_its_old_parent() {
     });
     wired.signal_mount(2, libc::SIGSTOP);
     let found = std::thread::scope(|scope| {
-        // It keeps `old` locked until the lease of the frozen mount has run out.
+        // This rename keeps `old` locked until the lease of the paused mount expires.
         scope.spawn(|| fs::rename(here.join("third/d"), here.join("old/d")).unwrap());
         std::thread::sleep(Duration::from_millis(300));
         fs::metadata(here.join("new/moved"))

@@ -1,8 +1,8 @@
-//! kill -9 at random points during a mixed load, over and over, and what was promised is there each time.
+//! Kills `pando up` at random times during a mixed load, and checks all acknowledged changes.
 //!
-//! The load (`load`) keeps its journal outside of the file system: for each name what the last acknowledged call left, and
-//! while a call is under way every state that a crash in the middle of it may leave. After each restart the folder must be
-//! in exactly one of them: an acknowledged file byte for byte, a file in flight old or new, never half-made.
+//! The load keeps a journal outside the file system. It holds the state of each name after the last
+//! acknowledged call, and every state that a crash during the current call may leave. After each
+//! restart the folder must be in one of these states: a file is old or new, never partly written.
 
 mod load;
 
@@ -20,7 +20,7 @@ use load::Writer;
 
 const KILLS: u32 = 32;
 
-/// A run's seed: PANDO_E2E_SEED repeats one.
+/// The seed of this run; set `PANDO_E2E_SEED` to repeat a run.
 fn seed() -> u64 {
     let given = std::env::var("PANDO_E2E_SEED").ok().and_then(|text| text.parse().ok());
     let seed = given.unwrap_or_else(|| u64::from(std::process::id()));
@@ -32,7 +32,7 @@ fn seed() -> u64 {
 fn acknowledged_changes_survive_repeated_kills() {
     let seed = seed();
     let mut random = Random::new(seed);
-    // Names without an fsync are relied on here.
+    // The load expects names to be durable without fsync.
     let mut pando = Pando::prepare(Options { args: vec!["--sync-names".into()], ..Options::default() });
     pando.start();
     let mut writers: Vec<Writer> =
@@ -51,7 +51,7 @@ fn acknowledged_changes_survive_repeated_kills() {
             pando.kill();
         });
         if round % 4 == 3 {
-            // A second crash while it recovers from the first.
+            // A second crash, during the recovery from the first.
             pando.start_then_kill(Duration::from_millis(random.below(200)));
         }
         pando.start();
@@ -73,7 +73,6 @@ fn closed_files_in_a_new_directory_survive_kills() {
     kill_in_new_directories(Options::default(), true);
 }
 
-/// Closed files are sent later: a crash takes the end of them, and nothing that was synced.
 #[test]
 fn crash_with_async_close_loses_only_the_latest_unsynced_files() {
     kill_in_new_directories(Options { args: vec!["--async-close".into()], ..Options::default() }, false);
@@ -101,16 +100,16 @@ fn kill_in_new_directories(options: Options, safe_when_closed: bool) {
     }
 }
 
-/// Files of a folder, by number, and how far they are promised.
+/// Numbered files that are created in order, and how many of them must be durable.
 #[derive(Default)]
 struct Made {
     stop: AtomicBool,
     safe_when_closed: bool,
-    /// Closed.
+    /// The last file that was closed.
     last: AtomicU64,
-    /// All up to here are there, this one with its bytes.
+    /// All files up to this one must exist, and this one must have its content.
     synced: AtomicU64,
-    /// All up to here are there with their bytes.
+    /// All files up to this one must exist with their content.
     whole: AtomicU64,
 }
 
@@ -162,13 +161,13 @@ impl Made {
     }
 }
 
-/// From nothing in the inode to more than fits there.
+/// File content with sizes below and above the limit for staying inline.
 fn content(number: u64) -> Vec<u8> {
     seeded(number, 1 + (number as usize * 977) % 9000)
 }
 
-/// After the sessions of the killed processes have ended: a collection leaves nothing for a second one, harms no file,
-/// and once everything is deleted the store is empty.
+/// Checks that, after the killed sessions have ended, one collection finds all garbage and harms no
+/// file, and that the store is empty after all files are deleted.
 fn collects_what_the_crashes_left(pando: &Pando, writers: &mut [Writer]) {
     let start = Instant::now();
     let mut collected = 0;
@@ -205,7 +204,7 @@ fn collects_what_the_crashes_left(pando: &Pando, writers: &mut [Writer]) {
     pando.fsck();
 }
 
-/// Segments that a collection deleted.
+/// The number of segments that a collection deleted.
 fn deleted(gc: &serde_json::Value) -> u64 {
     let count = |key: &str| gc[key].as_u64().unwrap_or_else(|| panic!("gc --json has no {key}: {gc}"));
     count("dead_segments") + count("leaked_segments")

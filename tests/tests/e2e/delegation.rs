@@ -1,4 +1,4 @@
-//! Directories that a mount has made and fills by itself, and others who look: they see all of it, whatever became of the mount.
+//! Delegated directories: other mounts see all their content, even if the holder dies or pauses.
 
 use std::fs;
 use std::io::Write;
@@ -15,7 +15,7 @@ use pando_tests::sys;
 use crate::same;
 use crate::wiring::Wired;
 
-/// A mount that does not answer is waited for so long, the looks of the system around it included.
+/// The longest wait for a mount that does not answer, including the time of the test's own calls.
 const TAKEN_BACK: Duration = Duration::from_secs(8);
 
 fn fill(folder: &Path, files: u64) {
@@ -35,7 +35,7 @@ fn check(folder: &Path, files: u64) {
     assert_eq!(fs::metadata(folder.join("link")).unwrap().permissions().mode() & 0o777, 0o604);
 }
 
-/// What stat tells that must be the same before and after the shard knows of it.
+/// The stat fields that must not change when the shard receives the delegated changes.
 fn shown(path: &Path) -> [i128; 9] {
     let meta = fs::symlink_metadata(path).unwrap();
     let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()].map(i128::from);
@@ -44,7 +44,7 @@ fn shown(path: &Path) -> [i128; 9] {
     [mode, uid, gid, meta.nlink().into(), meta.size().into(), modified, modified_nsec, changed, changed_nsec]
 }
 
-/// Names go to the servers by themselves some milliseconds later: too late here.
+/// Without fsync the name would be sent some milliseconds later, which is after the kill.
 #[test]
 fn fsync_makes_the_name_of_an_empty_file_durable() {
     if plain_dir().is_some() {
@@ -121,7 +121,7 @@ fn other_mount_sees_all_of_a_delegated_directory_at_once() {
         let start = Instant::now();
         check(&b.join(&name), 30);
         assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
-        // From now on both may change it.
+        // The delegation has ended, and both mounts may change the directory.
         fs::write(b.join(&name).join("theirs"), b"theirs").unwrap();
         same(&fs::read(a.join(&name).join("theirs")).unwrap(), b"theirs");
         fs::write(a.join(&name).join("ours"), b"ours").unwrap();
@@ -132,7 +132,7 @@ fn other_mount_sees_all_of_a_delegated_directory_at_once() {
     crate::refused(fs::remove_dir(b.join("full")), libc::ENOTEMPTY);
 }
 
-/// What was synced is there, and nobody waits for the dead for long.
+/// Other mounts also do not wait long for the dead mount.
 #[test]
 fn synced_delegated_directory_survives_a_crash_of_its_mount() {
     if plain_dir().is_some() {
@@ -147,7 +147,7 @@ fn synced_delegated_directory_survives_a_crash_of_its_mount() {
     assert!(start.elapsed() < TAKEN_BACK, "{:?}", start.elapsed());
 }
 
-/// A mount that sleeps holds nobody up; when it wakes, it goes on with what is there.
+/// When the mount resumes, it sees the changes that others have made.
 #[test]
 fn delegation_of_a_paused_mount_is_revoked() {
     if plain_dir().is_some() {
@@ -169,7 +169,6 @@ fn delegation_of_a_paused_mount_is_revoked() {
     same(&fs::read(b.join("deep/ours")).unwrap(), b"ours");
 }
 
-/// The server is killed while names are on their way to it: it gets them when it is back.
 #[test]
 fn delegated_changes_reach_a_restarted_server() {
     if plain_dir().is_some() {
@@ -193,7 +192,7 @@ fn delegated_changes_reach_a_restarted_server() {
     (0..200u64).for_each(|n| same(&fs::read(other.join(n.to_string())).unwrap(), &seeded(n, 900)));
 }
 
-/// With `--async-close` they are committed later; whoever looks meanwhile must not notice.
+/// The commit happens after the close, and concurrent readers must not notice that.
 #[test]
 fn file_after_async_close_is_always_complete_on_its_own_mount() {
     let place = Pando::up_with(Options { args: vec!["--async-close".into()], ..Options::default() });
@@ -236,7 +235,7 @@ fn file_after_async_close_is_always_complete_on_its_own_mount() {
     });
 }
 
-/// The name and the bytes of a file are safe with one entry of the log, which is what a file costs who makes one after the other.
+/// One log entry makes both the name and the content durable.
 #[test]
 fn create_write_and_fsync_cost_one_log_entry() {
     const FILES: u64 = 100;
@@ -257,7 +256,7 @@ fn create_write_and_fsync_cost_one_log_entry() {
     assert!(entries < FILES * 3 / 2, "{entries} log entries for {FILES} files");
 }
 
-/// What was closed is nowhere but in the mount's memory.
+/// The closed file exists only in the mount's memory.
 #[test]
 fn umount_is_refused_while_closed_files_cannot_be_stored() {
     if plain_dir().is_some() {
@@ -282,7 +281,7 @@ fn umount_is_refused_while_closed_files_cannot_be_stored() {
     same(&fs::read(wired.mount(1).join("new/file")).unwrap(), &seeded(1, 100_000));
 }
 
-/// Its session ends meanwhile, and with it what was its own.
+/// The delegation ends with the session.
 #[test]
 fn mount_whose_session_expired_sees_changes_in_its_delegated_directory() {
     if plain_dir().is_some() {

@@ -1,4 +1,4 @@
-//! `pando fsck` compares replicas, and `pando status` tells of those that differ.
+//! `pando fsck` compares replicas, and `pando status` reports those that differ.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +33,7 @@ fn problems(cluster: &Cluster) -> String {
     wait_for("the status", DEADLINE, || cluster.status())["problems"].to_string()
 }
 
-/// Changes the root's owner in a stopped node's state: valid in itself, but not what the log says.
+/// Changes the root's owner in a stopped node's state, which stays valid but contradicts the log.
 fn change_state(cluster: &Cluster, node: usize) {
     let kv = RocksKv::open(&cluster.data(node).join("state"), 1 << 20).unwrap();
     let key = inode::key(InodeId::ROOT);

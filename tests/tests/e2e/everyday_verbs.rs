@@ -1,4 +1,4 @@
-//! What the verbs for checkpoints, snapshots and caches accept and print in everyday use.
+//! Arguments and output of the verbs for checkpoints, snapshots and caches.
 
 use std::fs::{self, File};
 use std::path::Path;

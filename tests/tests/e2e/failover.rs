@@ -1,6 +1,6 @@
-//! Clusters of several nodes: they form, lose leaders, disks and whole nodes, and programs on a mount see nothing of it.
+//! Nodes join a cluster, and leaders, disks and nodes fail, without errors for programs on a mount.
 //!
-//! `PANDO_FAULTS=N` makes the fault test go N rounds instead of a few.
+//! `PANDO_FAULTS=N` sets the number of rounds of the fault test.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -17,7 +17,7 @@ use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
 
 use crate::same;
 
-/// What a program was told that it did.
+/// The effects of a program's acknowledged calls, and their timing.
 #[derive(Default)]
 struct Told {
     there: BTreeSet<String>,
@@ -26,7 +26,7 @@ struct Told {
     calls: u64,
 }
 
-/// A program that makes, renames, links and removes names of its own, until it is told to stop. An error fails the test.
+/// A thread that creates, renames, links and removes its own files. Any error fails the test.
 struct Program {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Told>,
@@ -41,7 +41,7 @@ impl Program {
         Program { stop, thread: thread::spawn(move || work(&at, &until)), dir }
     }
 
-    /// Ends it, and checks that all that it was told is true.
+    /// Stops the thread and checks that the directory reflects every acknowledged call.
     fn finish(self) -> Told {
         self.stop.store(true, Ordering::Relaxed);
         let told = self.thread.join().unwrap();
@@ -109,7 +109,7 @@ fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
         sleep(Duration::from_millis(500));
         let leader = cluster.leader();
         match round % 4 {
-            // A follower's end is not felt at all; a leader's is a pause.
+            // The death of a follower has no effect on programs; that of a leader is a pause.
             2 => {
                 let follower = (leader + 1) % nodes;
                 cluster.kill(follower);
@@ -146,7 +146,7 @@ fn join_needs_the_token_and_a_matching_configuration() {
     assert_eq!(cluster.replicas(), [1]);
     let refusal = |cluster: &mut Cluster, change: &dyn Fn(String) -> String| {
         let at = cluster.len();
-        // The same as a node that would be let in, but for one line.
+        // A valid configuration, of which `change` breaks one line.
         let good = format!(
             "data = {:?}\nlisten = \"127.0.0.1:0\"\njoin = [{:?}]\ntoken_file = {:?}\n",
             cluster.data(at),
@@ -198,7 +198,7 @@ fn drained_node_can_be_removed_and_lost_node_replaced() {
         fs::write(mount.join(format!("file-{n}")), seeded(n, 3000)).unwrap();
     }
     let fourth = cluster.add("");
-    // The founder, which leads: of all nodes the one that could take itself for the whole cluster.
+    // Drain the founder while it leads: only this node could mistake itself for the whole cluster.
     let founder = 0;
     let output = cluster.verb(&["shard", "transfer", "0", "1"]);
     assert!(output.status.success(), "{}", text(&output));
@@ -217,7 +217,7 @@ fn drained_node_can_be_removed_and_lost_node_replaced() {
     assert!(output.status.success(), "{}", text(&output));
     cluster.wait_healthy();
 
-    // The new node's disk is lost, and it with it: one that comes in its place gets the data from the others.
+    // The new node loses its disk and is removed. Its replacement gets the data from the others.
     cluster.kill(fourth);
     fs::remove_dir_all(cluster.data(fourth)).unwrap();
     let output = cluster.verb(&["node", "remove", &(fourth + 1).to_string()]);
@@ -235,7 +235,7 @@ fn drained_node_can_be_removed_and_lost_node_replaced() {
     cluster.fsck();
 }
 
-/// Its data is on a disk that is not there when it starts: it founds another cluster, which is empty.
+/// A first node that starts without its data founds a new, empty cluster.
 #[test]
 fn mounts_ignore_a_first_node_that_lost_its_disk() {
     if plain_dir().is_some() {

@@ -1,4 +1,4 @@
-//! Bad input and faults: a sentence, an exit code, and nothing else harmed.
+//! Bad input and faults give a one-line message and an exit code, and harm nothing else.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -15,7 +15,7 @@ use pando_tests::tree::{self, Detail};
 
 use crate::{refused, same};
 
-/// The output is one sentence for a person, on stderr, with this exit code.
+/// Asserts the exit code and that stderr has exactly one readable line. Returns that line.
 #[track_caller]
 pub fn one_sentence(output: &Output, code: i32) -> String {
     assert_eq!(output.status.code(), Some(code), "{}", text(output));
@@ -26,7 +26,7 @@ pub fn one_sentence(output: &Output, code: i32) -> String {
     lines[0].to_owned()
 }
 
-/// Runs `pando up` where it must be refused.
+/// Runs `pando up`, asserts that it fails, and returns its message.
 fn up_refused(pando: &Pando) -> String {
     let said = one_sentence(&run(pando.command(), DEADLINE), 1);
     assert!(!sys::is_mounted(pando.mount()), "mounted all the same");
@@ -44,7 +44,7 @@ pub fn segments(pando: &Pando) -> Vec<(PathBuf, u64)> {
     segments_below(&pando.data().join("objects"))
 }
 
-/// Every segment in a folder of the store, with its length; what a collection deletes meanwhile may be missing.
+/// The path and length of each segment below a folder. Skips segments that are deleted meanwhile.
 pub fn segments_below(folder: &Path) -> Vec<(PathBuf, u64)> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_path_buf()];
@@ -52,7 +52,7 @@ pub fn segments_below(folder: &Path) -> Vec<(PathBuf, u64)> {
         for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
             match entry.metadata() {
                 Ok(meta) if meta.is_dir() => folders.push(entry.path()),
-                // HH/SESSION-SEQUENCE; a temporary file of the store has a further part.
+                // Segments are named HH/SESSION-SEQUENCE; temporary files have a suffix.
                 Ok(meta) if is_segment(&entry.path()) => found.push((entry.path(), meta.len())),
                 _ => {}
             }
@@ -74,7 +74,7 @@ fn damaged_segment_fails_only_reads_of_its_file() {
     }
     let mut pando = Pando::up();
     fs::create_dir(pando.path("folder")).unwrap();
-    // Each closed on its own, so that each has its own segment; the damaged one is the largest.
+    // Each file is synced separately to get its own segment. The largest one will be damaged.
     let files = [("before", 300_000usize), ("folder/damaged", 2 << 20), ("after", 400_000), ("inline", 100)];
     for (name, length) in files {
         let mut file = File::create(pando.path(name)).unwrap();
@@ -95,7 +95,7 @@ fn damaged_segment_fails_only_reads_of_its_file() {
             same(&fs::read(pando.path(name)).unwrap(), &seeded(length as u64, length));
         }
     }
-    // The undamaged part is readable, the damage is always told, never wrong bytes.
+    // The intact part is readable. The damaged part gives an error, never wrong bytes.
     let open = File::open(pando.path("folder/damaged")).unwrap();
     let mut got = vec![0; 65_536];
     open.read_exact_at(&mut got, 0).unwrap();
@@ -105,7 +105,7 @@ fn damaged_segment_fails_only_reads_of_its_file() {
     let log = pando.log();
     let line = log.lines().find(|line| line.contains(name)).unwrap_or_else(|| panic!("no {name} in the log:\n{log}"));
     assert!(line.contains("/folder/damaged"), "the log line does not tell the file's path: {line}");
-    // A segment that is gone altogether is the same kind of damage.
+    // A missing segment is treated like a damaged one.
     fs::remove_file(&segment).unwrap();
     pando.restart();
     refused(fs::read(pando.path("folder/damaged")), libc::EIO);
@@ -236,7 +236,7 @@ fn missing_object_store_is_refused() {
     let (objects, aside) = (pando.data().join("objects"), pando.folder().join("aside"));
     fs::rename(&objects, &aside).unwrap();
     mentions(&up_refused(&pando), &["object store", "objects"]);
-    // Not made anew: that would hide the loss.
+    // The store must not be created again, which would hide the loss.
     assert!(!objects.exists() || fs::read_dir(&objects).unwrap().next().is_none());
     let _ = fs::remove_dir_all(&objects);
     fs::rename(&aside, &objects).unwrap();
@@ -272,7 +272,7 @@ fn s3_endpoint_without_a_bucket_is_refused() {
     mentions(&up_refused(&pando), &["--object-store s3://BUCKET"]);
 }
 
-/// A tmpfs of its own, unmounted when dropped.
+/// A tmpfs that is unmounted on drop.
 pub struct SmallDisk(pub PathBuf);
 
 impl SmallDisk {
@@ -293,7 +293,7 @@ pub fn is_full_or_failed(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EIO | libc::EDQUOT))
 }
 
-/// Writes 1 MiB files until one is refused; returns those that were closed, and the refusal.
+/// Writes 1 MiB files until a write fails. Returns the files that were closed, and the error.
 fn fill(pando: &Pando) -> (Vec<(PathBuf, u64)>, io::Error) {
     let mut kept = Vec::new();
     for index in 0..1000u64 {
@@ -331,7 +331,7 @@ fn full_disk_fails_writes_and_loses_no_acknowledged_file() {
         }
     };
     intact(&pando);
-    // Room on the disk and a restart: everything is there, and it can be written again.
+    // After a restart with more space, all files are intact and writes succeed.
     pando.terminate();
     let _ = sys::detach(pando.mount());
     sys::tmpfs(&disk.0, 400 << 20, true).unwrap();
@@ -372,7 +372,7 @@ fn killed_mount_does_not_hang_its_users() {
     std::thread::sleep(Duration::from_millis(100));
     pando.kill();
     wait_for("the user of a dead mount", Duration::from_secs(10), || reader.is_finished().then_some(()));
-    // The kernel says ECONNABORTED of a request that was on its way, ENOTCONN of those after it.
+    // A request in progress gets ECONNABORTED, and later requests get ENOTCONN.
     let error = reader.join().unwrap().unwrap_err().raw_os_error();
     assert!([Some(libc::ENOTCONN), Some(libc::ECONNABORTED)].contains(&error), "{error:?}");
 }

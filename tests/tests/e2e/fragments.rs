@@ -1,5 +1,6 @@
-//! One directory into which everybody creates: it is spread over shards meanwhile, and nobody sees more of that than inode numbers.
-//! Here an operator asks for it, so that it happens however fast the machine is.
+//! A directory is fragmented while many clients create in it; only inode numbers reveal that.
+//!
+//! The test asks for the fragmentation, so that it does not depend on the machine's speed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -19,22 +20,22 @@ use pando_types::{FileName, InodeId};
 use crate::refused;
 use crate::shards::split;
 
-/// Clients without a kernel between them and the servers, and callers of each.
+/// The number of library clients. Each has `CALLERS` concurrent tasks.
 const CLIENTS: usize = 4;
 const CALLERS: usize = 32;
-/// What a directory that is not spread by then never will be.
+/// The test fails if the directory is not fragmented after this many creates.
 const NAMES_MAX: usize = 120_000;
 
 fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).unwrap()
 }
 
-/// The slot of an inode, which says where its directory or fragment lies.
+/// The slot of an inode, which identifies its directory or fragment.
 fn slot(ino: u64) -> u64 {
     ino >> 44
 }
 
-/// Creates by many callers until the new inodes lie in several places; the names that were made.
+/// Creates files concurrently until one is created in a fragment. Returns all names.
 fn crowd(address: &str) -> BTreeSet<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
@@ -71,7 +72,7 @@ fn crowd(address: &str) -> BTreeSet<String> {
     })
 }
 
-/// A program that makes files, renames some and removes some until it is told to stop; the names that are left.
+/// Creates, renames and removes files until `stop` is set. Returns the remaining names.
 fn work(dir: &Path, prefix: &str, stop: &AtomicBool) -> BTreeSet<String> {
     let mut there = BTreeSet::new();
     for n in 0.. {
@@ -132,12 +133,12 @@ fn directory_is_fragmented_under_load_without_visible_change() {
     programs.into_iter().for_each(|program| expected.extend(program.join().unwrap()));
     for dir in &dirs {
         assert!(listed(dir) == expected, "what is listed is what was made");
-        // A mount may show what others made a second later.
+        // The size may include the changes of other mounts only a second later.
         let size = || (dir.metadata().unwrap().size() == expected.len() as u64).then_some(());
         wait_for("the directory's size", DEADLINE, size);
     }
 
-    // What is made there is as the directory says, wherever it lies.
+    // In every fragment, new directories inherit the group and the setgid bit.
     let [here, there] = &dirs;
     chown(here, None, Some(77)).unwrap();
     fs::set_permissions(here, Permissions::from_mode(0o2775)).unwrap();

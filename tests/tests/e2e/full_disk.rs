@@ -1,4 +1,4 @@
-//! A disk with data directory and store on it, which other programs fill; and what `df` shows.
+//! Other programs fill the disk of the data directory or of the store. Also the output of `df`.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -20,7 +20,7 @@ fn on_small_disk(test: impl FnOnce(&mut Pando, &SmallDisk)) {
     test(&mut Pando::up_with(Options { data: Some(disk.0.join("data")), ..Options::default() }), &disk);
 }
 
-/// Leaves no free byte.
+/// Fills the disk completely.
 fn fill(disk: &SmallDisk) {
     let mut file = File::options().create(true).append(true).open(disk.0.join("other")).unwrap();
     for length in [1 << 20, 4096] {

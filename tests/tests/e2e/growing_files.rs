@@ -47,7 +47,8 @@ fn follower_of_a_growing_file_reads_no_zeros() {
                     std::thread::sleep(Duration::from_millis(10));
                 }
             });
-            // Pages that are being read hold up the kernel between a new size and the last page.
+            // Concurrent reads delay the kernel between setting the size and updating the last
+            // page.
             scope.spawn(|| {
                 let file = File::open(path).unwrap();
                 while Instant::now() < end {

@@ -1,9 +1,9 @@
-//! Several clients change and read the same few names while nodes die, pause and are cut off from each other: what all of them
-//! saw is linearizable, across two shards.
+//! Clients change and read a few names in two shards while nodes are killed, paused and
+//! partitioned. The history of all calls must be linearizable.
 //!
-//! By the client library, since the kernel of a mount may remember a name for a second. `PANDO_FAULTS=N` makes N rounds instead of
-//! a few, `PANDO_NODES=N` on so many nodes, `PANDO_SEED=N` other calls, `PANDO_CUT=N` cuts links for
-//! so many seconds.
+//! The clients use the library, so that no kernel cache is involved. `PANDO_FAULTS` sets the number
+//! of rounds, `PANDO_NODES` the number of nodes, `PANDO_SEED` the seed, and `PANDO_CUT` the seconds
+//! for which links are cut.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use pando_types::{Errno, ErrorKind, FileName, FsError, Generation, InodeId, MapE
 
 use crate::shards::split;
 
-/// Names in two directories.
+/// The number of names, spread over two directories.
 const NAMES: u64 = 6;
-/// Callers at a time, beside the one that asks one node alone.
+/// The number of concurrent clients, not counting the reader that asks only one node.
 const CALLERS: u64 = 5;
-/// A leader that is cut off stops answering within this: its lease of a second, and what a busy machine adds.
+/// An isolated leader must stop answering within this time: its lease of a second, plus a margin.
 const NOTICED: Duration = Duration::from_secs(3);
 
-/// Where the names of one history are, and its clock.
+/// The directories and the logical clock of one history.
 #[derive(Clone)]
 struct Scene {
     addresses: String,
@@ -41,7 +41,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Two new directories, each of another shard.
+    /// Creates two directories in different shards.
     async fn new(addresses: String, round: usize) -> Scene {
         let meta = Meta::connect(&addresses, RetryPolicy::default()).await.unwrap();
         let mut dirs = Vec::new();
@@ -75,12 +75,12 @@ fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).unwrap()
 }
 
-/// The owner is what a file is told by.
+/// A create command. The owner's uid identifies the file in the history.
 fn new(parent: InodeId, name: FileName, node: NewNode, uid: File) -> Create {
     Create { parent, name, node, mode: 0o755, umask: 0, uid, gid: 0 }
 }
 
-/// A client, and the files that it has met.
+/// A client, and the inodes of the files that it has seen.
 struct Caller {
     scene: Scene,
     meta: Meta,
@@ -88,7 +88,7 @@ struct Caller {
 }
 
 impl Caller {
-    /// The answer; none if it is not known whether it was done.
+    /// Makes a call. Returns `None` if its result is unknown.
     async fn ask(&mut self, call: Call) -> Option<Answer> {
         let mode = if matches!(call, Call::Exchange(..)) { RenameMode::Exchange } else { RenameMode::Replace };
         let result = match call {
@@ -137,19 +137,19 @@ impl Caller {
             8 => Call::Unlink(one),
             9 | 10 => Call::Rename(one, other),
             11 => Call::Exchange(one, other),
-            // The newest file that is known.
+            // Link the newest known file.
             _ => self.met.keys().max().map_or(Call::Look(one), |file| Call::Link(*file, one)),
         }
     }
 
-    /// Asks, and takes note of it.
+    /// Makes a call and records its event.
     async fn note(&mut self, call: Call, events: &mut Vec<Event>) {
         let begun = self.scene.now();
         let answer = self.ask(call).await;
         events.push(Event { begun, ended: answer.map(|answer| (self.scene.now(), answer)), call });
     }
 
-    /// Works until the scene is over; what it saw, and its longest call.
+    /// Makes random calls until the round ends. Returns the events and the slowest call.
     async fn work(mut self, number: u64, seed: u64) -> (Vec<Event>, (Duration, String)) {
         let (mut random, mut events, mut longest) = (Random::new(seed + number), Vec::new(), Default::default());
         for n in 0.. {
@@ -165,7 +165,7 @@ impl Caller {
         (events, longest)
     }
 
-    /// Looks at every name once.
+    /// Looks up every name once.
     async fn look_at_all(mut self) -> Vec<Event> {
         let mut events = Vec::new();
         for number in 0..NAMES as usize {
@@ -175,13 +175,13 @@ impl Caller {
     }
 }
 
-/// Some give up soon, so that what they asked for may be done when they are not there any more; the others must see no error.
+/// Two clients give up early, so their calls may take effect later. The others must see no error.
 fn policy(number: u64) -> RetryPolicy {
     let usual = RetryPolicy::default();
     if number < 2 { RetryPolicy { deadline: Duration::from_millis(1200), ..usual } } else { usual }
 }
 
-/// Reads from one node alone, whoever leads; what it was told, and when.
+/// Reads from one node, whether it leads or not. Returns the events and the times of its answers.
 async fn insist(scene: Scene, address: String) -> (Vec<Event>, Vec<Instant>) {
     let (pool, mut epoch, mut events, mut answered) = (Pool::new(), MapEpoch(0), Vec::new(), Vec::new());
     for number in (0..NAMES as usize).cycle() {
@@ -204,7 +204,7 @@ async fn insist(scene: Scene, address: String) -> (Vec<Event>, Vec<Instant>) {
         let answer = match answer {
             Ok(Ok(Response::Located(Located::Inode(InodeRef::Here(attr))))) => Some(Answer::Is(attr.uid)),
             Ok(Err(FsError { kind: ErrorKind::User, errno: Errno::ENOENT, .. })) => Some(Answer::Refused),
-            // There is a file, whose attributes another shard knows.
+            // The file exists, but its attributes are in another shard.
             Ok(Ok(Response::Located(Located::Inode(InodeRef::Elsewhere(_))))) => None,
             Ok(Err(FsError { kind: ErrorKind::Redirect(map), .. })) => {
                 epoch = map.epoch;
@@ -222,26 +222,26 @@ async fn insist(scene: Scene, address: String) -> (Vec<Event>, Vec<Instant>) {
     (events, answered)
 }
 
-/// What may happen to a leader, or to a node beside it.
+/// A fault of a leader or of a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     Killed,
     Paused,
-    /// Neither it nor any other node hears the other.
+    /// The leader can neither send to other nodes nor receive from them.
     CutOff,
-    /// It hears no other node, and they hear it.
+    /// The leader can send to other nodes, but receives nothing.
     Deaf,
-    /// No other node hears it, and it hears them.
+    /// The leader receives from other nodes, but cannot send.
     Mute,
-    /// It and a node that leads nothing do not hear each other; all else works.
+    /// Only the link between the leader and one follower is cut.
     OneLinkLess,
-    /// A node that leads nothing is cut off.
+    /// A node that leads no shard is cut off.
     FollowerCutOff,
-    /// The leaders of the two shards do not hear each other; all else works.
+    /// Only the link between the leaders of the two shards is cut.
     LeadersApart,
 }
 
-/// In a short run only the first few.
+/// All faults; by default only the first `FAULTS_SHORT` are used.
 const FAULTS: [Fault; 8] = [
     Fault::CutOff,
     Fault::Killed,
@@ -253,7 +253,7 @@ const FAULTS: [Fault; 8] = [
     Fault::FollowerCutOff,
 ];
 const FAULTS_SHORT: usize = 4;
-/// Seconds for which links stay cut: long enough for another leader.
+/// The seconds for which links stay cut: long enough to elect another leader.
 const CUT: usize = 3;
 
 impl Fault {
@@ -261,12 +261,13 @@ impl Fault {
         !matches!(self, Fault::Killed | Fault::Paused)
     }
 
-    /// Whether the leader cannot know any more that it leads.
+    /// Whether the leader loses contact with its majority.
     fn isolates(self) -> bool {
         matches!(self, Fault::CutOff | Fault::Deaf | Fault::Mute)
     }
 
-    /// Begins, lasts, and ends. `leader` leads one shard and `other` the other; they may be one node.
+    /// Injects the fault, waits, and repairs it. `leader` and `other` lead the two shards, and may
+    /// be the same node.
     fn strike(self, cluster: &mut Cluster, leader: usize, other: usize) {
         let all: Vec<usize> = (0..cluster.len()).collect();
         let follower = *all.iter().find(|node| ![leader, other].contains(node)).unwrap();
@@ -291,7 +292,7 @@ impl Fault {
     }
 }
 
-/// Which messages are lost: those of a node to others, those of the others to it, or all.
+/// The direction in which a node's links are cut: to the other nodes, from them, or both.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Way {
     To,
@@ -299,7 +300,7 @@ enum Way {
     Both,
 }
 
-/// For a while.
+/// Cuts links for some seconds.
 fn cut(cluster: &Cluster, node: usize, others: &[usize], way: Way) {
     let net = cluster.net().unwrap();
     for other in others.iter().copied().filter(|other| *other != node) {
@@ -314,7 +315,7 @@ fn cut(cluster: &Cluster, node: usize, others: &[usize], way: Way) {
     net.heal();
 }
 
-/// Runs something of the client library where it reaches the nodes.
+/// Runs a future in a new thread on the host from which all nodes are reachable.
 fn outside<T: Send + 'static>(cluster: &Cluster, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work);
     cluster.outside(|| thread::spawn(run))
@@ -328,7 +329,7 @@ fn caller(cluster: &Cluster, scene: &Scene, number: u64, seed: u64) -> JoinHandl
     })
 }
 
-/// One fault amid calls, and the check of what was seen.
+/// Injects one fault while clients make calls, then checks the history.
 fn round(cluster: &mut Cluster, round: usize, fault: Fault, seed: u64) {
     let scene = outside(cluster, Scene::new(cluster.addresses(), round)).join().unwrap();
     let leaders = wait_for("leaders", DEADLINE, || cluster.leaders());

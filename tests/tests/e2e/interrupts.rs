@@ -91,7 +91,7 @@ fn without_servers_signals_end_programs_and_df_answers() {
     let mut undisturbed = waiting("trap : USR1; true > $0/b", wired.mount(0));
     sys::signal(undisturbed.id(), libc::SIGUSR1).unwrap();
     assert_eq!(end_with(libc::SIGTERM, &mut invisible).signal(), Some(libc::SIGTERM));
-    // The leases have run out by now.
+    // The leases have expired by now.
     let mut df = Command::new("df");
     df.arg(wired.mount(1)).uid(1000);
     let output = run(df, SOON);
@@ -147,7 +147,7 @@ fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
     }
     sys::signal(wired.server_pid(), libc::SIGCONT).unwrap();
     wait_for("the closed file", SOON, || (fs::read(there.join("written")).unwrap() == b"data\n").then_some(()));
-    // It follows the creation that was given up.
+    // This create waits for the interrupted create in the same directory.
     fs::write(here.join("dir/later"), b"").unwrap();
     wait_for("the same names", SOON, || {
         (here.join("dir/new").exists() == there.join("dir/new").exists()).then_some(())

@@ -1,4 +1,4 @@
-//! Starting, stopping, unmounting, and finding everything again.
+//! Starting, stopping and unmounting lose no data.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -18,7 +18,7 @@ use pando_tests::tree::{self, Detail};
 use crate::wiring::Wired;
 use crate::{refused, same};
 
-/// One of everything.
+/// Creates files of every type and size class, with links and attributes.
 fn make_everything(dir: &Path) {
     for (name, length) in [("empty", 0usize), ("inline", 4000), ("packed", 100_000), ("large", 21 << 20)] {
         fs::write(dir.join(name), seeded(length as u64, length)).unwrap();
@@ -50,7 +50,7 @@ fn tree_is_unchanged_after_a_restart() {
     make_everything(pando.mount());
     let before = tree::read(pando.mount(), Detail::All);
     assert!(before.len() > 300);
-    // Where other mounts of it look for it.
+    // The address must stay the same, because other mounts use it.
     let address = |pando: &Pando| {
         let said = text(&pando.verb(&["status"]));
         said.lines().find(|line| line.starts_with("address")).map(str::to_owned)
@@ -62,11 +62,11 @@ fn tree_is_unchanged_after_a_restart() {
         tree::assert_same(&tree::read(pando.mount(), Detail::All), &before);
         pando.fsck();
     }
-    // But for the case that another program has taken the port meanwhile.
+    // One change is tolerated: another program may have taken the port.
     assert!(addresses.windows(2).any(|pair| pair[0] == pair[1]), "{addresses:?}");
 }
 
-/// Writes files of several sizes until the mount goes, and tells which had been closed.
+/// Writes files of several sizes until the mount ends, and records the closed ones.
 fn write_until_stopped(dir: &Path, closed: &Mutex<BTreeMap<PathBuf, (u64, usize)>>, seed: u64) {
     for index in 0..if plain_dir().is_some() { 50 } else { u64::MAX } {
         let path = dir.join(format!("{seed}-{index}"));
@@ -90,7 +90,7 @@ fn sigterm_while_writing_loses_no_closed_file() {
         let dir = pando.path("load");
         fs::create_dir(&dir).unwrap();
         let closed = Mutex::new(BTreeMap::new());
-        // Kept open and dirty over the stop: what had been fsynced must be there.
+        // This file stays open during the stop. Its synced content must survive.
         let mut open = OpenOptions::new().read(true).write(true).create_new(true).open(pando.path("open")).unwrap();
         open.write_all(&seeded(1, 200_000)).unwrap();
         open.sync_all().unwrap();
@@ -148,7 +148,7 @@ fn dead_mount_point_is_freed() {
     if plain_dir().is_some() {
         return;
     }
-    // By the umount verb ...
+    // `pando umount` frees it.
     let mut pando = Pando::up();
     fs::write(pando.path("file"), b"kept").unwrap();
     pando.kill();
@@ -157,7 +157,7 @@ fn dead_mount_point_is_freed() {
     assert!(output.status.success(), "{}", text(&output));
     assert!(!sys::is_mounted(pando.mount()));
     assert_eq!(fs::read_dir(pando.mount()).unwrap().count(), 0);
-    // ... and by the next start.
+    // The next start frees it too.
     pando.start();
     pando.kill();
     pando.start();
@@ -184,7 +184,7 @@ fn daemon_returns_when_the_mount_answers() {
     assert!(status.to_string().contains("sessions"), "{status}");
     drop(stop);
     wait_for("the daemon's end", DEADLINE, || (!sys::is_mounted(pando.mount())).then_some(()));
-    // Its lock goes with it: the data can be used again.
+    // The daemon's exit releases the lock on the data directory.
     wait_for("the data to be free", DEADLINE, || pando.verb(&["fsck"]).status.success().then_some(()));
 }
 
@@ -229,7 +229,7 @@ fn gc_deletes_the_segments_of_removed_files() {
     tree::make_small_files(&dir, 200);
     let stored = crate::faults::segments(&pando).iter().map(|(_, length)| length).sum::<u64>();
     assert!(stored > 30 << 20, "{stored} bytes in the store");
-    // Overwritten, cut and removed: nothing refers to the old bytes any more.
+    // After the overwrite and the removal, nothing refers to the old bytes.
     fs::write(dir.join("large"), b"small now").unwrap();
     fs::remove_dir_all(&dir).unwrap();
     wait_for("an empty store", DEADLINE, || {
@@ -239,7 +239,7 @@ fn gc_deletes_the_segments_of_removed_files() {
     pando.fsck();
 }
 
-/// Nothing is lost with it, and nobody waits for the servers.
+/// The mount has no unsaved data, so it need not wait.
 #[test]
 fn umount_does_not_wait_long_for_a_dead_server() {
     if plain_dir().is_some() {
@@ -248,7 +248,7 @@ fn umount_does_not_wait_long_for_a_dead_server() {
     let mut wired = Wired::start(1);
     fs::write(wired.mount(0).join("file"), "x").unwrap();
     wired.kill_server();
-    // What the kernel knows of the root runs out.
+    // Let the kernel's cached attributes of the root expire.
     sleep(Duration::from_secs(4));
     let begun = Instant::now();
     let done = umount(wired.mount(0));

@@ -1,4 +1,4 @@
-//! Copies of files on a local disk: read by the kernel itself, and never anything but right.
+//! The local cache: the kernel reads copies by passthrough, and reads never return wrong bytes.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek};
@@ -14,7 +14,7 @@ use crate::wiring::Wired;
 
 pub const SIZE: usize = 20 << 20;
 
-/// The whole copies in a folder.
+/// The complete copies in a cache folder.
 fn copies(folder: &Path) -> Vec<PathBuf> {
     let clusters = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let files = clusters.flat_map(|cluster| fs::read_dir(cluster).unwrap().map(|entry| entry.unwrap().path()));
@@ -25,7 +25,7 @@ fn copies(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Returns when so many files have copies.
+/// Waits until exactly `count` files have copies.
 pub fn wait_for_copies(folder: &Path, count: usize) {
     wait_for("copies", Duration::from_secs(20), || (copies(folder).len() == count).then_some(()));
 }
@@ -40,7 +40,7 @@ pub fn skipped_without_passthrough() -> bool {
     is_older
 }
 
-/// A file that can be read while the mount's process is stopped: the kernel does it.
+/// Opens a file with passthrough, which is proved by a read while the mount's process is paused.
 pub fn open_by_copy(wired: &Wired, path: &Path) -> File {
     wait_for("the kernel reads the copy", Duration::from_secs(20), || {
         let mut file = File::open(path).unwrap();
@@ -52,7 +52,7 @@ pub fn open_by_copy(wired: &Wired, path: &Path) -> File {
         std::thread::spawn(move || send.send(reader.read_exact_at(&mut [0; 4096], SIZE as u64 / 2).is_ok()));
         let answered = receive.recv_timeout(Duration::from_millis(500)) == Ok(true);
         wired.signal_mount(0, libc::SIGCONT);
-        // Pages of an ordinary open are dropped by this, so that the next try tells the same.
+        // Drop cached pages, which would let the next attempt succeed without passthrough.
         sys::forget_pages(&file);
         answered.then_some(file)
     })
@@ -110,19 +110,19 @@ fn local_copy_is_read_by_passthrough_and_is_never_stale_at_open() {
         reader.read_to_end(&mut read).unwrap();
         assert!(read == content, "{} bytes", read.len());
     };
-    // What another mount writes is seen by the next open, also while others still read the earlier copy.
+    // The next open sees another mount's write, even while the old copy is still open.
     let second = seeded(2, SIZE - 5000);
     fs::write(&there, &second).unwrap();
     assert!(fs::read(&here).unwrap() == second);
     shows(reader, &first);
     assert!(fs::read(&here).unwrap() == second);
     shows(open_by_copy(&wired, &here), &second);
-    // Another process finds it again; on a mount for writing the client reads it.
+    // A restarted mount reuses the copy. A writable mount reads it without passthrough.
     wired.restart_mount(0, &cache);
     shows(open_by_copy(&wired, &here), &second);
     wired.restart_mount(0, &cache[..2]);
     assert!(fs::read(&here).unwrap() == second);
-    // One that is soon checked, at once.
+    // A small copy is verified quickly, so even the first read after a restart uses it.
     let small = wired.mount(0).join("small");
     fs::write(wired.mount(1).join("small"), seeded(4, 3 << 20)).unwrap();
     assert!(fs::read(&small).unwrap() == seeded(4, 3 << 20));

@@ -14,7 +14,7 @@ fn wait_line(log: &Path, words: &str) {
     wait_for(words, DEADLINE, || fs::read_to_string(log).ok()?.contains(words).then_some(()));
 }
 
-/// Does what logrotate does.
+/// Rotates a log as logrotate does.
 fn rotate(log: &Path, pid: u32) {
     wait_line(log, &format!("pando {VERSION} started: "));
     fs::rename(log, log.with_extension("1")).unwrap();

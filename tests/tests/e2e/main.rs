@@ -1,7 +1,8 @@
-//! End to end: real `pando` processes, real mounts, real programs. One binary, a module per area.
+//! End-to-end tests with real `pando` processes, mounts and programs; one module for each area.
 //!
-//! Each test asserts what a user would notice. Tests that only need a file system run against a plain folder too
-//! (`PANDO_E2E_DIR=DIR`), which shows that they ask what ext4 does. Needs root for device nodes, other users and mounts.
+//! Each test asserts something that a user would notice. Tests that only need a file system also
+//! run in an ordinary folder (`PANDO_E2E_DIR=DIR`), which shows that ext4 passes them. Device
+//! nodes, other users and mounts need root.
 
 #![allow(clippy::unwrap_used)]
 
@@ -66,7 +67,7 @@ use std::sync::Arc;
 
 use pando_tests::pando::Pando;
 
-/// A folder of the caller's own on the shared mount.
+/// A test's own directory on the shared mount.
 pub struct Place {
     pando: Arc<Pando>,
     pub dir: PathBuf,
@@ -84,7 +85,7 @@ impl Place {
         self.dir.join(name)
     }
 
-    /// Standing on an ordinary file system, not on Pando.
+    /// Whether the directory is on an ordinary file system instead of Pando.
     pub fn is_plain(&self) -> bool {
         self.pando.is_plain()
     }

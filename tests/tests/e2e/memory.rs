@@ -1,4 +1,4 @@
-//! A mount in a small control group: it never takes more than it may, and everything goes on.
+//! A mount in a small cgroup stays within its memory limit and keeps serving.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -22,11 +22,11 @@ const MIB: u64 = 1 << 20;
 const LIMIT_BYTES: u64 = 256 * MIB;
 const FILES: u64 = 64;
 
-/// A control group of this test; removed when dropped.
+/// A memory cgroup that is removed on drop.
 struct Group(PathBuf);
 
 impl Group {
-    /// None where this process may not make one.
+    /// Returns `None` if this process cannot create a cgroup.
     fn new(limit_bytes: u64) -> Option<Group> {
         let name = format!("pando-test-{}", std::process::id());
         let tops = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
@@ -38,7 +38,7 @@ impl Group {
         })
     }
 
-    /// A command that runs a program in it.
+    /// A command that runs a program in this cgroup.
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("sh");
         let enter = r#"echo $$ > "$0" && exec "$@""#;
@@ -101,21 +101,22 @@ fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
     let peak_bytes = memory(&wired, "VmHWM:");
     println!("{} MiB at most", peak_bytes / MIB);
     assert!(peak_bytes < LIMIT_BYTES);
-    // Each byte once to the store, and those that are read back once from it.
+    // Each byte should be uploaded once, and downloaded once if it is read.
     let (passed, needed) = (way.passed_bytes(), 3 * FILES * MIB);
     assert!(passed < needed * 3 / 2, "{} MiB went to the store and back for {}", passed / MIB, needed / MIB);
     let samples = samples(&record);
     assert!(samples.len() > 10 && samples.iter().all(|sample| sample[3] <= sample[2] && sample[2] <= LIMIT_BYTES / 4));
 }
 
-/// Bytes of memory of the first mount's process, by a line of proc(5): VmRSS now, VmHWM the most there ever were.
+/// A memory figure of the first mount from proc(5), in bytes: `VmRSS:` is current, `VmHWM:` is
+/// peak.
 fn memory(wired: &Wired, line: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", wired.mount_pid(0))).unwrap();
     let told = status.lines().find_map(|told| told.strip_prefix(line)?.trim().strip_suffix(" kB")?.parse().ok());
     told.map(|kib: u64| kib << 10).expect("Linux tells it")
 }
 
-/// A program that takes so many MiB in waves of a second or so; ended when dropped.
+/// A program that allocates and frees memory about once a second. It is killed on drop.
 struct Neighbour(Child);
 
 impl Neighbour {
@@ -129,19 +130,19 @@ impl Neighbour {
 
 impl Drop for Neighbour {
     fn drop(&mut self) {
-        // `sh` and its `dd`.
+        // The process group contains `sh` and its `dd`.
         let _ = (sys::signal_group(self.0.id(), libc::SIGKILL), self.0.wait());
     }
 }
 
-/// What `--memory-log` has recorded, without the heading.
+/// The rows of a `--memory-log` file, without the heading.
 fn samples(record: &Path) -> Vec<Vec<u64>> {
     let recorded = fs::read_to_string(record).unwrap();
     let numbers = |line: &str| line.split(' ').map(|number| number.parse().unwrap()).collect();
     recorded.lines().skip(1).map(numbers).collect()
 }
 
-/// Writes and reads a file of so many MiB; the time that it took.
+/// Writes and reads a file of `mib` MiB, and returns the time taken.
 fn save_and_load(path: &Path, mib: u64) -> Duration {
     let begun = Instant::now();
     let mut file = File::create(path).unwrap();
@@ -156,8 +157,9 @@ fn save_and_load(path: &Path, mib: u64) -> Duration {
     begun.elapsed()
 }
 
-/// In a group of 512 MiB, a neighbour takes 300 of them for some seconds again and again. `PANDO_CHECKPOINT_MIB=8192` saves as much,
-/// `PANDO_GROUP_MIB=256` does it in a smaller group, `PANDO_MEMORY_RECORD=FILE` keeps what the mount recorded.
+/// In a cgroup of 512 MiB, another program repeatedly allocates 300 MiB. `PANDO_CHECKPOINT_MIB` and
+/// `PANDO_GROUP_MIB` set the sizes of file and cgroup; `PANDO_MEMORY_RECORD=FILE` keeps the memory
+/// log.
 #[test]
 fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
     if plain_dir().is_some() {
@@ -174,12 +176,12 @@ fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
     let mut wired = Wired::start(0);
     wired.add_mount_by(group.command(binary()), &["--memory-log", record.to_str().unwrap()]);
     let alone = save_and_load(&wired.mount(0).join("alone"), mib);
-    // The mount needs the rest of a small group.
+    // Leave the mount at least 160 MiB.
     let waves = Neighbour::start(&group, (group_mib * 300 / 512).min(group_mib - 160));
     let squeezed = save_and_load(&wired.mount(0).join("squeezed"), mib);
     drop(waves);
     wait_for("smaller buffers", Duration::from_secs(30), || {
-        // Nine tenths of the group are in use, whatever the mount has kept by now.
+        // Fill the cgroup to 90 %, including the mount's current memory.
         let _rest = Neighbour::start(&group, group_mib * 9 / 10 - memory(&wired, "VmRSS:") / MIB);
         std::thread::sleep(Duration::from_millis(1200));
         samples(&record).last().is_some_and(|sample| sample[1] > 0 && sample[2] < LIMIT_BYTES / 2).then_some(())
@@ -189,7 +191,6 @@ fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
     assert!(memory(&wired, "VmHWM:") < LIMIT_BYTES);
 }
 
-/// Each inode that the kernel remembers takes memory of the mount as well: with 64 MiB for buffers, 65,536 of them are enough.
 #[test]
 fn read_ahead_starts_lower_in_a_cgroup_with_a_limit() {
     let Some(group) = Group::new(2048 * MIB).filter(|_| plain_dir().is_none()) else {

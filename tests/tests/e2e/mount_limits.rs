@@ -123,7 +123,7 @@ fn copies_that_the_kernel_refuses_are_read_through_the_page_cache() {
         return;
     }
     let folder = scratch();
-    // Two layers of overlays leave no room for passthrough.
+    // Two overlay layers reach the kernel's stacking limit, so it refuses passthrough.
     let script = "mount -t tmpfs none $0; cd $0; mkdir a b upper work one cache
         mount -t overlay -o lowerdir=a:b none one
         mount -t overlay -o lowerdir=one,upperdir=upper,workdir=work none cache";
@@ -159,10 +159,10 @@ fn file_handle_of_a_directory_opens_on_a_fresh_mount_of_a_subdirectory() {
     }
     let (wired, folder) = (Wired::start(1), scratch());
     fs::create_dir_all(wired.mount(0).join("top/a/b")).unwrap();
-    // struct file_handle: its room in bytes, its type, its content.
+    // struct file_handle: capacity in bytes, type, content.
     let (mut handle, mut mount_id) = ([128u32; 34], 0);
     let path = sys::c(wired.mount(0).join("top/a/b"));
-    // SAFETY: the buffers live through the call, and the handle has the room that it states.
+    // SAFETY: the buffers live through the call, and the handle has the capacity that it states.
     let named = unsafe {
         libc::syscall(
             libc::SYS_name_to_handle_at,

@@ -1,6 +1,6 @@
 //! Mounting and unmounting as an operator does: fstab, boot order, systemd, other namespaces.
 //!
-//! Scripts run in mount and PID namespaces of their own, which take all that they started along.
+//! Each script runs in its own mount and PID namespaces, so its mounts and processes end with it.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};

@@ -1,4 +1,4 @@
-//! Random bytes to the port of a live server: it goes on serving, and takes no more memory than before.
+//! A server that receives malformed requests keeps serving, with bounded memory.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -15,11 +15,11 @@ use pando_types::request::{ApplyChange, RequestMessage};
 use pando_types::shard_map::ClusterTag;
 use pando_types::{Command, Envelope, Generation, MapEpoch, OpId, SessionId, ShardId, codec};
 
-/// What a client of this program says first.
+/// The hello bytes of this protocol version.
 fn hello(cluster: &Cluster) -> [u8; 8] {
     let mut hello = [0; 8];
     let mut stream = TcpStream::connect(cluster.address(0)).unwrap();
-    // To another version the server tells its own.
+    // The server answers an unknown version with its own hello.
     stream.write_all(b"PANDO\0\xff\xff").unwrap();
     stream.read_exact(&mut hello).unwrap();
     assert_eq!(&hello[..6], b"PANDO\0");
@@ -27,7 +27,7 @@ fn hello(cluster: &Cluster) -> [u8; 8] {
     hello
 }
 
-/// A request with commands within commands, so deep that reading all of them would take more stack than there is.
+/// A request with nested commands, deep enough to overflow the stack of an unbounded decoder.
 fn nested(levels: usize) -> Vec<u8> {
     let request = |command| {
         let op = OpId { session: SessionId(1), sequence: 1 };
@@ -49,7 +49,7 @@ fn nested(levels: usize) -> Vec<u8> {
     [&inner[..head], &outer[head..outer.len() - 1].repeat(levels), &inner[head..]].concat()
 }
 
-/// Says something and reads whatever comes until the server ends it, or for a moment.
+/// Sends bytes, then reads until the server closes the connection or a short timeout passes.
 fn say(address: &str, parts: &[&[u8]]) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
@@ -81,12 +81,13 @@ fn random_bytes_to_the_port_of_a_server_do_no_harm() {
             scope.spawn(move || {
                 for round in 0..60 {
                     let noise = seeded(thread * 1000 + round, 1 + (round as usize * 977) % 40_000);
-                    // Nothing of ours; frames of any length; whole frames with a message that is none.
+                    // Three cases: no hello, a random frame length, and a frame with a random
+                    // message.
                     say(address, &[&noise]);
                     say(address, &[&hello, &noise]);
                     let length = (noise.len() as u32 + 9).to_le_bytes();
                     say(address, &[&hello, &length, &round.to_le_bytes(), &[1], &noise]);
-                    // The largest frame is claimed, and does not come.
+                    // Announce a frame of the maximum size, and send only its start.
                     say(address, &[&hello, &(8u32 << 20).to_le_bytes(), &noise]);
                 }
             });

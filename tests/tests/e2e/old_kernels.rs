@@ -1,4 +1,4 @@
-//! The fallbacks for kernels that lack a FUSE feature. `PANDO_FUSE_WITHOUT` takes it from any.
+//! The fallbacks for kernels that lack a FUSE feature, which `PANDO_FUSE_WITHOUT` simulates.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -44,7 +44,7 @@ fn asks_the_server_rarely(wired: &Wired, step: impl Fn(u64)) {
             .filter_map(|line| line.split_once("voluntary_ctxt_switches:\t")?.1.parse::<u64>().ok())
             .sum::<u64>()
     };
-    // Several tries: the server has work of its own at times.
+    // Try several times, because background work also wakes the server.
     wait_for("steps without the server", DEADLINE / 2, || {
         let before = wakeups();
         (0..STEPS).for_each(&step);
@@ -161,7 +161,7 @@ fn without_expire_only_directories_in_use_and_nested_mounts_survive_a_recall() {
         assert!(!here.join(name).exists());
         fs::write(there.join(name), b"").unwrap();
         assert!(here.join(name).exists());
-        // Built as `getcwd` builds it.
+        // The kernel builds this path in the same way as for `getcwd`.
         assert_eq!(fs::read_link(format!("/proc/self/fd/{}", in_use.as_raw_fd())).unwrap(), job);
     }
     sys::detach(&nested).expect("it is still mounted");

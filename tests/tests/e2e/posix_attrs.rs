@@ -1,4 +1,4 @@
-//! Attributes: modes, owners, times, extended attributes, ACLs, who may do what, statfs.
+//! Attributes: modes, owners, times, extended attributes, ACLs, permissions, statfs.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown, symlink};
@@ -21,7 +21,7 @@ fn chmod(path: &Path, mode: u32) -> std::io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// A program that must succeed; its output.
+/// Runs a program that must succeed, and returns its stdout.
 fn must(program: &str, args: &[&str], path: &Path) -> String {
     let mut command = Command::new(program);
     command.args(args).arg(path);
@@ -39,7 +39,7 @@ fn modes_are_kept_and_the_umask_is_applied() {
         chmod(&file, bits).unwrap();
         assert_eq!(mode(&file), bits);
     }
-    // 022 is the umask of the test run; asked of the kernel rather than set, since it is process-wide.
+    // Read the umask instead of setting it, because all threads of the process share it.
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let umask = status.lines().find_map(|line| line.strip_prefix("Umask:")).unwrap().trim();
     let umask = u32::from_str_radix(umask, 8).unwrap();
@@ -69,14 +69,14 @@ fn owners_are_kept_and_a_change_clears_suid() {
     lchown(place.path("link"), Some(5), Some(6)).unwrap();
     assert_eq!(fs::symlink_metadata(place.path("link")).unwrap().uid(), 5);
     assert_eq!(fs::metadata(&file).unwrap().uid(), 12);
-    // A write by another than root takes the privileges away.
+    // A write by a user other than root clears setuid and setgid.
     chown(&file, Some(NOBODY), Some(NOBODY)).unwrap();
     chmod(&file, 0o6777).unwrap();
     as_user(NOBODY, NOBODY, &[], || {
         OpenOptions::new().write(true).open(&file).unwrap().write_all_at(b"x", 0).unwrap();
     });
     assert_eq!(mode(&file), 0o777);
-    // So do the calls that change bytes without a write.
+    // copy_file_range and fallocate clear them too.
     let source = place.path("source");
     fs::write(&source, b"other").unwrap();
     chmod(&source, 0o644).unwrap();
@@ -131,7 +131,7 @@ fn explicit_mtime_survives_the_close_of_a_dirty_file() {
         drop(file);
         let meta = fs::metadata(&path).unwrap();
         assert_eq!((meta.mtime(), meta.mtime_nsec(), meta.len()), (2000, 2, length as u64));
-        // A write after that moves it again.
+        // A later write updates mtime again.
         OpenOptions::new().write(true).open(&path).unwrap().write_all_at(b"y", 0).unwrap();
         assert!(fs::metadata(&path).unwrap().mtime() > 1_600_000_000);
     }
@@ -211,7 +211,7 @@ fn extended_attributes_are_kept() {
     symlink("file", place.path("link")).unwrap();
     refused(sys::setxattr(&place.path("link"), "user.a", b"x", 0), libc::EPERM);
     refused(sys::getxattr(&file, "security.capability"), libc::ENODATA);
-    // Asked for at every write(): the answer must not change by asking.
+    // The kernel asks for this attribute at every write; the cached answer must stay the same.
     for _ in 0..100 {
         refused(sys::getxattr(&file, "security.capability"), libc::ENODATA);
     }
@@ -258,7 +258,7 @@ fn acls_grant_and_deny_access_and_are_inherited() {
     assert!(must("getfacl", &["-cpn"], &file).contains("mask::---"));
     must("setfacl", &["-b"], &file);
     assert!(!must("getfacl", &["-cpn"], &file).contains("65534"));
-    // A default ACL is handed down, and the umask does not apply under it.
+    // A default ACL is inherited, and it replaces the umask.
     let dir = place.path("dir");
     fs::create_dir(&dir).unwrap();
     must("setfacl", &["-d", "-m", "u:65534:rwx,g::rwx,o::---"], &dir);
@@ -306,7 +306,7 @@ fn permission_bits_are_enforced_for_other_users() {
     });
     chmod(&dir, 0o700).unwrap();
     as_user(NOBODY, NOBODY, &[], || refused(fs::metadata(dir.join("inside")), libc::EACCES));
-    // What another user makes is theirs.
+    // A new file belongs to its creator.
     chmod(&dir, 0o777).unwrap();
     as_user(NOBODY, 4321, &[], || fs::write(dir.join("theirs"), b"").unwrap());
     let meta = fs::metadata(dir.join("theirs")).unwrap();

@@ -87,7 +87,7 @@ fn appends_from_many_handles_are_all_kept() {
 fn o_direct_is_accepted() {
     let place = Place::new("o_direct");
     let path = place.path("file");
-    // Alignment as a local disk wants it, so that the same test runs on ext4.
+    // Align the buffer, so that the test also passes on ext4.
     let mut block = vec![0u8; 3 * 4096];
     let start = block.as_ptr().align_offset(4096);
     let aligned = &mut block[start..start + 8192];
@@ -158,7 +158,7 @@ fn writes_are_visible_on_the_same_mount_before_close() {
         reader.read_to_end(&mut got).unwrap();
         same(&got, &bytes);
     }
-    // A listing with attributes tells the same size.
+    // A listing with attributes gives the same size.
     let entry = fs::read_dir(&place.dir).unwrap().next().unwrap().unwrap();
     assert_eq!(entry.metadata().unwrap().len(), 100 + 5000 + 300_000 + (5 << 20));
 }
@@ -243,7 +243,7 @@ fn shared_mapping_writes_the_file() {
     map.bytes_mut().copy_from_slice(&seeded(7, length));
     map.sync().unwrap();
     same(&fs::read(&path).unwrap(), &seeded(7, length));
-    // A write by call is seen in the mapping, and the other way round.
+    // A write(2) is visible in the mapping, and a store to the mapping is visible to read(2).
     file.write_all_at(b"by write", 4096).unwrap();
     assert_eq!(&map.bytes()[4096..4104], b"by write");
     map.bytes_mut()[10] = b'!';
@@ -251,7 +251,7 @@ fn shared_mapping_writes_the_file() {
     let mut got = [0];
     file.read_exact_at(&mut got, 10).unwrap();
     assert_eq!(got, *b"!");
-    // Without msync: what was written is there after munmap and close.
+    // Without msync, the change is visible after munmap and close.
     map.bytes_mut()[length - 1] = b'?';
     drop(map);
     sys::close(file).unwrap();
@@ -355,7 +355,7 @@ fn handles_opened_before_an_overwrite_see_the_new_bytes() {
     assert_eq!(reader.read_at(&mut got, 250_000).unwrap(), 0);
 }
 
-/// The kernel refuses it only after the file system has carried out the truncation that comes with the open.
+/// The kernel's own check comes only after the file system has handled an open with O_TRUNC.
 #[test]
 fn running_program_cannot_be_truncated() {
     let place = Place::new("running");

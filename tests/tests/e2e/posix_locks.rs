@@ -13,7 +13,7 @@ use crate::Place;
 use crate::programs::python;
 use crate::wiring::Wired;
 
-/// Another process with the file open: one Python line in, one answer out.
+/// A Python process that has the file open. It evaluates each input line and prints the result.
 struct Other {
     child: Child,
     input: ChildStdin,
@@ -85,7 +85,7 @@ fn everywhere(name: &str, case: impl Fn(&mut Other, &mut Other)) {
     }
 }
 
-/// A file as two mounts see it.
+/// Starts two mounts, and returns the path of one file on each.
 fn two_mounts() -> Option<(Wired, [PathBuf; 2])> {
     if plain_dir().is_some() {
         return None;
@@ -109,7 +109,7 @@ fn flock_excludes_and_shares() {
         b.does("flock(EX|NB)", "None");
         a.does("flock(SH|NB)", "EAGAIN");
         b.does("f.close()", "None");
-        // Waiting: a last close is known on another mount a moment later.
+        // Use a blocking call: the last close reaches another mount with a delay.
         a.does("flock(EX)", "None");
     });
 }
@@ -141,7 +141,7 @@ fn fcntl_locks_are_by_range() {
     });
 }
 
-/// Both cover the whole file, and FUSE does not tell them apart.
+/// Both locks cover the whole file, so they look alike in FUSE requests.
 #[test]
 fn program_that_takes_flock_and_fcntl_does_not_block_itself() {
     everywhere("both", |a, b| {
@@ -244,7 +244,7 @@ fn locks_of_a_killed_mount_end_with_its_session() {
     assert!(begun.elapsed() < Duration::from_secs(45), "{:?}", begun.elapsed());
 }
 
-/// Nobody syncs or closes the file: the lock alone says that the next one may look.
+/// Increments a counter without sync or close: the unlock alone must make the write visible.
 const COUNT: &str = "
 import fcntl, os, sys
 f = os.open(sys.argv[1], os.O_RDWR)

@@ -46,11 +46,11 @@ fn rename_replaces_its_target_as_posix_requires() {
     fs::rename(&full, &empty).unwrap();
     assert_eq!(fs::read(empty.join("x")).unwrap(), b"x");
 
-    // Two names of one inode: nothing happens.
+    // A rename between two links of one inode does nothing.
     fs::hard_link(&b, &a).unwrap();
     fs::rename(&a, &b).unwrap();
     assert!(a.exists() && b.exists());
-    // A directory between two parents takes its tree and its link count along.
+    // Moving a directory moves its subtree and updates the link counts of both parents.
     let other = place.path("other");
     fs::create_dir(&other).unwrap();
     let links = |path: &Path| fs::metadata(path).unwrap().nlink();
@@ -99,7 +99,7 @@ fn hard_links_share_inode_and_content() {
     fs::remove_file(&a).unwrap();
     assert_eq!(fs::metadata(&b).unwrap().nlink(), 2);
     assert_eq!(fs::read(place.path("dir/c")).unwrap(), b"changed");
-    // A link of a symbolic link is to the link itself.
+    // A hard link to a symbolic link does not follow it.
     symlink("b", place.path("s")).unwrap();
     fs::hard_link(place.path("s"), place.path("s2")).unwrap();
     assert_eq!(fs::read_link(place.path("s2")).unwrap(), Path::new("b"));
@@ -135,7 +135,7 @@ fn symbolic_links_hold_any_text() {
     symlink("loop1", place.path("loop2")).unwrap();
     refused(File::open(place.path("loop1")), libc::ELOOP);
     refused(fs::read_link(place.path("file")), libc::EINVAL);
-    // The pattern of trainers: a new link renamed over the old.
+    // Training jobs update a link by renaming a new one over it.
     symlink("other", place.path("next")).unwrap();
     fs::rename(place.path("next"), place.path("link")).unwrap();
     assert_eq!(fs::read_link(place.path("link")).unwrap(), Path::new("other"));
@@ -163,7 +163,7 @@ fn mkdir_and_rmdir_keep_link_counts_and_give_the_posix_errors() {
     fs::remove_file(dir.join("file")).unwrap();
     fs::remove_dir(&dir).unwrap();
     refused(fs::remove_dir(&dir), libc::ENOENT);
-    // mkdir of what exists, by everyone at once: one makes it, the others are told.
+    // Of concurrent mkdirs of one name, exactly one succeeds.
     let made: usize = std::thread::scope(|scope| {
         let ranks: Vec<_> = (0..8).map(|_| scope.spawn(|| usize::from(fs::create_dir(&dir).is_ok()))).collect();
         ranks.into_iter().map(|rank| rank.join().unwrap()).sum()
@@ -290,7 +290,7 @@ fn listing_has_every_stable_name_during_concurrent_changes() {
         changer.join().unwrap();
     });
     assert_eq!(names(&place.dir).len(), 4000);
-    // rm -rf as programs do it: unlink what a listing under way has shown.
+    // Unlink during the listing, as `rm -rf` does.
     for entry in fs::read_dir(&place.dir).unwrap() {
         fs::remove_file(entry.unwrap().path()).unwrap();
     }
@@ -324,7 +324,7 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // SAFETY: open until here.
+        // SAFETY: the stream is open, and is closed only here.
         unsafe { libc::closedir(self.0) };
     }
 }
@@ -398,7 +398,7 @@ fn name_cached_as_absent_appears_when_created() {
     }
 }
 
-/// The answer to another's look at the directory, begun before a change, must not be remembered after it.
+/// The answer to a stat that began before a change must not be cached after the change.
 #[test]
 fn directory_mtime_is_current_during_concurrent_changes() {
     let place = Place::new("busy");
@@ -418,7 +418,7 @@ fn directory_mtime_is_current_during_concurrent_changes() {
     });
 }
 
-/// Trackers, references of git and settings are replaced while others read them.
+/// Checkpoint pointers, git references and settings are replaced while other programs read them.
 #[test]
 fn name_replaced_by_rename_never_disappears() {
     let place = Place::new("replaced");

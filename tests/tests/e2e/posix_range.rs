@@ -48,7 +48,7 @@ fn truncate_shrinks_and_extends_a_file() {
         want.resize(length, 0);
         same(&fs::read(&path).unwrap(), &want);
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
-        // While dirty: bytes cut off must not come back.
+        // Dirty bytes that are truncated must not reappear.
         file.write_all_at(&[7; 1000], length as u64).unwrap();
         file.set_len(length as u64 + 10).unwrap();
         file.set_len(length as u64 + 20).unwrap();
@@ -99,7 +99,7 @@ fn punched_and_zeroed_ranges_read_zeros() {
         let file = create(&place, name);
         file.write_all_at(&want, 0).unwrap();
         for (index, mode) in [punch, zero, punch].into_iter().enumerate() {
-            // Dirty the first time, stored the second and third.
+            // The range is dirty in the first round, and stored in the others.
             let (from, to) = (length / 10 * (2 * index + 1) + 3, length / 10 * (2 * index + 2));
             sys::fallocate(&file, mode, from as i64, (to - from) as i64).unwrap();
             want[from..to].fill(0);
@@ -154,7 +154,7 @@ fn seek_finds_holes_and_data() {
     look(&file);
     drop(file);
     look(&File::open(place.path("file")).unwrap());
-    // A file without holes ends with one; an inline file is data.
+    // The end of a file counts as a hole, and inline content counts as data.
     fs::write(place.path("small"), b"abc").unwrap();
     let small = File::open(place.path("small")).unwrap();
     assert_eq!(sys::seek(&small, 1, libc::SEEK_DATA).unwrap(), 1);
@@ -192,7 +192,7 @@ fn copy_file_range_copies_between_and_within_files() {
         one.read_exact_at(&mut got, 200_000).unwrap();
         same(&got, &seeded(7, 50_000));
         refused(sys::copy_file_range(&one, 0, &one, 10, 100), libc::EINVAL);
-        // What programs use it through.
+        // `fs::copy` uses copy_file_range too.
         assert_eq!(fs::copy(place.path("from"), place.path("copied")).unwrap(), length as u64);
         same(&fs::read(place.path("copied")).unwrap(), &seeded(6, length));
     }

@@ -1,4 +1,4 @@
-//! Real programs, each compared with the same done on the local file system.
+//! Real programs give the same results on the mount as on the local file system.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 /// Runs a program that must succeed.
 #[track_caller]
 pub fn must(mut command: Command) -> Output {
-    // What the user's own settings say must not decide a test.
+    // The user's git configuration must not affect the test.
     command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_CONFIG_COUNT", "1");
     command.env("GIT_CONFIG_KEY_0", "safe.directory").env("GIT_CONFIG_VALUE_0", "*");
     let what = format!("{command:?}");
@@ -26,14 +26,14 @@ pub fn must(mut command: Command) -> Output {
     output
 }
 
-/// A command from words.
+/// Builds a command from arguments of mixed types.
 pub fn command(program: &str, args: &[&dyn AsRef<OsStr>]) -> Command {
     let mut command = Command::new(program);
     command.args(args.iter().map(AsRef::as_ref));
     command
 }
 
-/// A Python script with paths as arguments; must succeed. Its output.
+/// Runs a Python script that must succeed, and returns its stdout.
 #[track_caller]
 pub fn python(script: &str, args: &[&Path]) -> String {
     let mut command = Command::new("python3");
@@ -46,7 +46,7 @@ fn installed(program: &str) -> bool {
     std::env::var_os("PATH").is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()))
 }
 
-/// A bare repository with this repository's history (or, in a bare source tree, one commit of it).
+/// Creates a bare clone of this repository or, without `.git`, of one commit of the source tree.
 fn repository(scratch: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let bare = scratch.join("bare.git");
@@ -76,7 +76,7 @@ fn git_clone_fsck_and_gc_work() {
     let status = |dir: &Path| must(command("git", &[&"-C", &dir, &"status", &"--porcelain"])).stdout;
     assert_eq!(String::from_utf8_lossy(&status(&here)), "");
     must(command("git", &[&"-C", &here, &"fsck", &"--full", &"--strict"]));
-    // Some history of its own: loose objects, then packed, a branch switched to and back.
+    // Add commits as loose objects, pack them, and check out the original commit.
     for round in 0..5u64 {
         fs::write(here.join(format!("new-{round}")), seeded(round, 20_000)).unwrap();
         must(command("git", &[&"-C", &here, &"add", &"."]));
@@ -95,7 +95,7 @@ fn git_clone_fsck_and_gc_work() {
     tree::assert_same(&work(&here), &work(&local));
 }
 
-/// Runs transactions in a journal mode; prints what the database holds.
+/// Runs transactions in a journal mode, and prints a hash of the database's rows.
 const SQLITE: &str = "
 import sqlite3, sys, hashlib
 path, mode, count = sys.argv[1], sys.argv[2], int(sys.argv[3])
@@ -117,7 +117,7 @@ for row in db.execute('select id, cast(v as blob) from t order by id'): h.update
 print(h.hexdigest())
 ";
 
-/// Rollback journal and write-ahead log on `dir`, compared with the same on the local disk.
+/// Compares SQLite in `dir` and on the local disk, with a rollback journal and with a WAL.
 pub fn sqlite_agrees(dir: &Path, local: &Path, transactions: u32) {
     let count = transactions.to_string();
     for mode in ["delete", "wal"] {
@@ -169,7 +169,7 @@ pub fn tar_agrees(dir: &Path, scratch: &Path, files: usize) {
     must(command("tar", &[&"-cf", &archive, &"-C", &scratch, &"tree"]));
     must(command("tar", &[&"-xf", &archive, &"-C", &dir]));
     let (here, want) = (tree::read(&dir.join("tree"), Detail::All), tree::read(&source, Detail::All));
-    // tar keeps whole seconds unless told otherwise.
+    // By default tar keeps only whole seconds.
     let whole_seconds = |mut nodes: std::collections::BTreeMap<PathBuf, tree::Node>| {
         nodes.values_mut().for_each(|node| node.mtime = node.mtime.map(|(seconds, _)| (seconds, 0)));
         nodes

@@ -14,7 +14,7 @@ fn write_files(dir: &Path) {
     fs::File::open(dir).unwrap().sync_all().unwrap();
 }
 
-/// The files that a new mount finds in a directory.
+/// The number of files that a new mount finds in a directory.
 fn count(cluster: &mut Cluster, dir: &str) -> usize {
     fs::read_dir(cluster.mount().join(dir)).unwrap().count()
 }
@@ -80,7 +80,7 @@ fn node_with_a_damaged_or_lost_log_or_state_reports_it_and_is_rebuilt() {
 fn flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
-    // Small files lie in the state; these fill the middle of its table.
+    // Inline files are stored in the state database; these fill the middle of its table file.
     for n in 0..FILES {
         let noise =
             (0..400).flat_map(|at| pando_types::hash::fnv1a(format!("{at} {n} noise").as_bytes()).to_le_bytes());
@@ -91,7 +91,7 @@ fn flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
     cluster.stop(follower);
     flip_middle(&newest(&cluster.data(follower).join("state"), "sst"));
     cluster.start_node(follower);
-    // A compaction may meet the block first; then the node is rebuilt by itself.
+    // If a compaction reads the damaged block first, the node is rebuilt automatically.
     wait_for("the damage is told", DEADLINE, || {
         let checked = cluster.verb(&["fsck"]);
         let is_named = !checked.status.success() && text(&checked).contains("cannot read its replica");

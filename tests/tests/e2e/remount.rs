@@ -15,7 +15,7 @@ use crate::{refused, same};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Calls it as mount(8) does.
+/// Runs `pando` as mount(8) does.
 fn helper(source: &str, dir: &Path, options: &str) -> Output {
     let mut command = Command::new(binary());
     command.arg(source).arg(dir).args(["-o", options]);

@@ -1,5 +1,5 @@
-//! Nodes are restarted one after the other while programs work on a mount: all of them end well, with the content that they
-//! should have.
+//! Nodes restart one after the other while programs work on a mount. All programs succeed and leave
+//! the right content.
 
 use std::fs;
 use std::path::Path;
@@ -12,8 +12,8 @@ use pando_tests::tree::{self, Detail};
 
 use crate::programs::{command, must, python};
 
-/// Saves a checkpoint as torch.save does (an uncompressed zip archive, a record for each tensor), by a temporary name, keeps the
-/// last two, and loads the latest.
+/// Saves a checkpoint as torch.save does (an uncompressed zip archive, a record for each tensor),
+/// by a temporary name, keeps the last two, and loads the latest.
 const CHECKPOINT: &str = "
 import hashlib, os, sys, zipfile
 folder, step = sys.argv[1], int(sys.argv[2])
@@ -37,7 +37,7 @@ for kept in range(max(step - 1, 0), step + 1):
             assert archive.read('archive/data/%d' % i) == tensor(kept, i), (kept, i)
 ";
 
-/// A repository with one commit of these files.
+/// Creates a bare repository with one commit of these files.
 fn repository(files: &Path, bare: &Path) {
     let identity: [&dyn AsRef<std::ffi::OsStr>; 4] = [&"-c", &"user.name=test", &"-c", &"user.email=test@invalid"];
     must(command("git", &[&"init", &"-q", &files]));
@@ -47,7 +47,7 @@ fn repository(files: &Path, bare: &Path) {
     fs::remove_dir_all(files.join(".git")).unwrap();
 }
 
-/// Ends the programs, also when the restarts fail.
+/// Sets the stop flag on drop, so that the programs also end if a restart fails.
 struct Until<'a>(&'a AtomicBool);
 
 impl Drop for Until<'_> {
@@ -77,7 +77,7 @@ fn rolling_restart_and_power_loss_do_not_disturb_git_tar_and_checkpoints() {
     };
 
     let stop = AtomicBool::new(false);
-    // Each as often as it takes until the last node is back, so that all of them meet every restart.
+    // Repeat each program until the last node is back, so that it runs during every restart.
     let again = |kind: &str, work: &dyn Fn(&Path, usize)| {
         let dir = mount.join(kind);
         fs::create_dir(&dir).unwrap();

@@ -1,4 +1,4 @@
-//! The same over a real S3 server, which the test starts; and what happens when that server fails.
+//! Programs on a mount whose store is a local S3 server, and failures of that server.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -19,7 +19,7 @@ use crate::{faults, programs, refused, same};
 const KEY: &str = "AKPANDOTESTKEY";
 pub const SECRET: &str = "very-secret-pando-test";
 
-/// An S3 server over a folder.
+/// An S3 server that stores its objects in a folder.
 pub struct Server {
     child: Option<Child>,
     port: Port,
@@ -53,12 +53,11 @@ impl Server {
         }
     }
 
-    /// Where it listens.
     pub fn port(&self) -> u16 {
         self.port.number()
     }
 
-    /// The environment of a process that may store here.
+    /// The environment variables with credentials for this server.
     pub fn envs(secret: &str) -> Vec<(String, String)> {
         s3_mock::variables(&[("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", secret)])
     }
@@ -72,7 +71,7 @@ impl Server {
         self.folder.path().join("bucket")
     }
 
-    /// Options of a `pando up` that stores here.
+    /// The options of a `pando up` that uses this server.
     fn options(&self, secret: &str) -> Options {
         let endpoint = self.endpoint();
         let args = ["--object-store", "s3://bucket", "--s3-endpoint", &endpoint].map(Into::into).to_vec();
@@ -138,7 +137,7 @@ fn wrong_s3_credentials_and_bucket_are_reported() {
     assert!(said.contains("absent"), "{said}");
 }
 
-/// Creates or replaces a file; what close said.
+/// Creates or replaces a file, and also reports an error of close.
 fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(bytes)?;
@@ -157,7 +156,7 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
     put(&paths[1], &seeded(1, 9 << 20)).unwrap();
     server.stop();
     std::thread::scope(|scope| {
-        // At close and at fsync, small and large, all at once since each waits for the retries.
+        // The three failing writes run concurrently, because each waits for all retries.
         scope.spawn(|| refused(put(&paths[0], &seeded(2, 100_000)), libc::EIO));
         scope.spawn(|| refused(put(&paths[1], &seeded(2, 9 << 20)), libc::EIO));
         scope.spawn(|| {
@@ -165,7 +164,7 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
             let written = file.write_all_at(&seeded(2, 50_000), 0);
             refused(written.and_then(|()| file.sync_all()), libc::EIO);
         });
-        // What needs no store goes on: small files and names.
+        // Inline files and renames do not need the store.
         let start = std::time::Instant::now();
         put(&pando.path("inline"), b"in the inode").unwrap();
         fs::rename(pando.path("inline"), pando.path("renamed")).unwrap();

@@ -65,12 +65,12 @@ fn bucket_without_an_identity_object_gets_one() {
     let server = Server::start();
     let mut pando = Pando::up_with(options(&server));
     let identity = server.bucket().join(pando.json("status")["cluster"].as_str().unwrap()).join("IDENTITY");
-    // As version 0.1.0 leaves a cluster.
+    // A cluster of version 0.1.0 has neither file.
     fs::remove_file(pando.data().join("meta/BUCKET")).unwrap();
     fs::remove_file(&identity).unwrap();
     pando.restart();
     fs::write(pando.path("file"), seeded(1, 100_000)).unwrap();
-    // Deleted by mistake: the segments show that it is the right bucket.
+    // If the identity is deleted by mistake, the segments still prove that the bucket is right.
     fs::remove_file(&identity).unwrap();
     pando.restart();
     same(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));

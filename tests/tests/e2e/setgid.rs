@@ -1,4 +1,4 @@
-//! Which changes by whom clear the setgid bit, as on Linux 6.2 and later.
+//! The changes and callers that clear the setgid bit, as on Linux 6.2 and later.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
@@ -17,7 +17,7 @@ fn writer(path: &Path) -> File {
     File::options().read(true).write(true).open(path).unwrap()
 }
 
-/// rw- for owner, group, mask and others.
+/// Sets an ACL with rw- for owner, group, mask and others.
 fn set_acl(path: &Path, kind: &str) {
     let entries = [0x01, 0x04, 0x10, 0x20].map(|tag| [tag, 0, 6, 0, 255, 255, 255, 255]).concat();
     sys::setxattr(path, &format!("system.posix_acl_{kind}"), &[vec![2, 0, 0, 0], entries].concat(), 0).unwrap();

@@ -1,7 +1,8 @@
-//! Clusters of several shards: split while programs work, changes across shards over the death of every leader, and nothing half
-//! done.
+//! Clusters with several shards: splits under load, and cross-shard changes that stay atomic when
+//! leaders fail.
 //!
-//! `PANDO_FAULTS=N` makes the fault test go N rounds instead of a few, `PANDO_NODES=N` on so many nodes.
+//! `PANDO_FAULTS` sets the number of rounds of the fault test, and `PANDO_NODES` the number of
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,10 +18,10 @@ use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
 use pando_types::{Errno, FileName, InodeId};
 
-/// Directories of a program, each directly below the root and so, for most, of another shard than the next.
+/// The number of directories of one workload. They are in the root, so they spread over the shards.
 const DIRS: usize = 6;
 
-/// A program that moves files and directories from directory to directory until it is told to stop. An error fails the test.
+/// A thread that moves files and directories between directories. Any error fails the test.
 struct Traveler {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<(BTreeSet<PathBuf>, Duration)>,
@@ -36,7 +37,8 @@ impl Traveler {
         Traveler { stop, thread: thread::spawn(move || travel(&of, &until)), dirs }
     }
 
-    /// Ends it, and checks that what is there is what it was told; how many steps it made, and the longest.
+    /// Stops the thread and checks that the directories reflect every acknowledged call. Returns
+    /// the number of remaining names and the time of the slowest step.
     fn finish(self) -> (usize, Duration) {
         self.stop.store(true, Ordering::Relaxed);
         let (there, longest) = self.thread.join().unwrap();
@@ -61,7 +63,7 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
         let step = || -> io::Result<Vec<PathBuf>> {
             let (file, moved) = (at(0).join(format!("file{n}")), at(1).join(format!("moved{n}")));
             match n % 5 {
-                // A file is moved, and has a further name in a third directory.
+                // Move a file, and link it into a third directory.
                 0 | 1 => {
                     fs::write(&file, n.to_string())?;
                     fs::rename(&file, &moved)?;
@@ -69,7 +71,7 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
                     fs::hard_link(&moved, &link)?;
                     Ok(vec![moved, link])
                 }
-                // Of two names the first goes.
+                // Link a file, and remove its first name.
                 2 => {
                     fs::write(&file, n.to_string())?;
                     let link = at(3).join(format!("link{n}"));
@@ -77,14 +79,14 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
                     fs::remove_file(&file)?;
                     Ok(vec![link])
                 }
-                // A file replaces another.
+                // Rename a file over another.
                 3 => {
                     fs::write(&file, n.to_string())?;
                     fs::write(&moved, "it is replaced")?;
                     fs::rename(&file, &moved)?;
                     Ok(vec![moved])
                 }
-                // A directory moves with what is in it, back and forth, and goes.
+                // Move a directory with its content, then remove both.
                 _ => {
                     let (dir, target) = (at(0).join(format!("dir{n}")), at(2).join(format!("dir{n}")));
                     fs::create_dir(&dir)?;
@@ -152,7 +154,7 @@ fn cross_shard_changes_are_atomic_during_splits_and_leader_failures() {
     println!("names left and longest step: {told:?}");
     cluster.fsck();
 
-    // What was decided in the logs is there after a power cut, too.
+    // All decided changes also survive a crash of every node.
     (0..nodes).for_each(|node| cluster.kill(node));
     (0..nodes).for_each(|node| cluster.start_node(node));
     cluster.wait_healthy();
@@ -171,7 +173,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("file"), n.to_string()).unwrap();
     }
-    // A node that is away while a shard is split makes it up, and one that is new to the shard gets its state from others.
+    // A node that is down during a split catches up. A new node gets the state from the others.
     let away = (cluster.leader() + 1) % 3;
     cluster.kill(away);
     let output = cluster.verb(&["shard", "split", "0"]);
@@ -198,7 +200,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
     refused(&["shard", "move", "1", "1", "7"], "node 7 is not there");
 
     let whole = (0..2).find(|shard| !cluster.shards()[*shard].contains(&4)).unwrap();
-    // One that has a replica of both, so that the nodes are as evenly used afterwards as before.
+    // Move from a node that has replicas of both shards, so that the cluster stays balanced.
     let shards = cluster.shards();
     let from = *shards[whole].iter().find(|node| shards[1 - whole].contains(node)).unwrap();
     let output = cluster.verb(&["shard", "move", &whole.to_string(), &from.to_string(), "4"]);
@@ -210,7 +212,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
     cluster.wait_healthy();
     assert!(cluster.shards()[whole].contains(&4), "what was asked for is not taken back");
 
-    // A node without a replica of shard 0 knows the map again when it comes back, and can lead what it has.
+    // A node without a replica of shard 0 learns the map after a restart, and can lead its shard.
     let outside = (1..=4).find(|node| !cluster.shards()[0].contains(node)).unwrap();
     let place = usize::try_from(outside).unwrap() - 1;
     cluster.kill(place);
@@ -227,7 +229,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
     cluster.fsck();
 }
 
-/// Two directories that are moved into each other at the same time, again and again: at most one may succeed.
+/// Of two concurrent renames of directories into each other, at most one may succeed.
 #[test]
 fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
     if plain_dir().is_some() {
@@ -257,8 +259,8 @@ fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
     cluster.fsck();
 }
 
-/// Who sees that a file has left its old directory sees it in the new one, at once and in another shard; and who sees it in
-/// the new one does not see it in the old one any more.
+/// A reader that misses the old name finds the new name, and one that finds the new name misses the
+/// old name.
 #[test]
 fn cross_shard_rename_is_atomic_for_readers() {
     const FILES: usize = 60;
@@ -297,8 +299,8 @@ fn cross_shard_rename_is_atomic_for_readers() {
     cluster.fsck();
 }
 
-/// Looks at the two names of a file one after the other, without a kernel's cache, as the files are moved; how often a file was
-/// met that had just been moved.
+/// Looks up the old and the new name of each file, without a kernel cache, while the files are
+/// renamed. Returns the number of renames that it checked.
 fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> u64 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -319,7 +321,7 @@ fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> 
                 let (old, new) =
                     ((dirs[at], format!("file{n}")), (dirs[(at + 1) % dirs.len()], format!("from{at}-{n}")));
                 let (first, second) = if newest_first { (new, old) } else { (old, new) };
-                // Until the first look says that it has been moved.
+                // Wait until the first lookup shows the rename.
                 while there(first.0, first.1.clone()).await != newest_first {
                     if stop.load(Ordering::Relaxed) {
                         return seen;

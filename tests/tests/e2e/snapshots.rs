@@ -1,4 +1,4 @@
-//! Snapshots through the mount: `.snap` in every directory, right for ever, on one shard and on several.
+//! Snapshots through `.snap` on a mount, with one shard and with several.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -111,8 +111,8 @@ fn snapshot_is_immutable_and_its_deletion_frees_space() {
     assert!(output.status.success(), "{}", text(&output));
 }
 
-/// Tokens wander from directory to directory, each of which is of another shard than the next; each has a number in its file, which grows, and
-/// is written to a second place afterwards.
+/// Token files move between directories of different shards. Each snapshot must contain every token
+/// exactly once.
 #[test]
 fn snapshot_across_shards_is_atomic_and_causally_consistent() {
     if plain_dir().is_some() {
@@ -133,7 +133,7 @@ fn snapshot_across_shards_is_atomic_and_causally_consistent() {
             let mut at = token;
             while !stop.load(Ordering::Relaxed) {
                 fs::rename(dir(&mount, at).join(&name), dir(&mount, at + 1).join(&name)).unwrap();
-                // Whoever sees the second name must see the first.
+                // A snapshot that has the second name must have the first.
                 fs::create_dir(dir(&mount, at).join(format!("first-{token}-{at}"))).unwrap();
                 fs::create_dir(dir(&mount, at + 3).join(format!("second-{token}-{at}"))).unwrap();
                 at += 1;
@@ -146,7 +146,7 @@ fn snapshot_across_shards_is_atomic_and_causally_consistent() {
         for round in 0..rounds {
             sleep(Duration::from_millis(100));
             let begun = Instant::now();
-            // While a dead leader's changes are taken over it may be refused.
+            // A snapshot may be refused while a new leader finishes the changes of a dead one.
             wait_for("a snapshot", DEADLINE, || {
                 let made = fs::create_dir(first.join(format!(".snap/{round}")));
                 let is_refused = made.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EAGAIN));
@@ -196,7 +196,7 @@ fn open_snapshot_file_is_unaffected_by_an_overwrite() {
     crate::same(&read, &content);
 }
 
-/// A database in WAL mode whose program is at work, and a repository that git has just changed.
+/// The database is open in WAL mode, and git has just changed the repository.
 #[test]
 fn sqlite_database_and_git_repository_are_consistent_in_a_snapshot() {
     if plain_dir().is_some() {
@@ -239,7 +239,7 @@ print(git('-C', '.snap/now/repo', '-c', 'safe.directory=*', 'log', '--oneline').
     assert!(told.contains("(500, 124750)\n5"), "{told}");
 }
 
-/// Programs that know nothing of snapshots are at work, and each snapshot is a moment at which they could have lost power, but with nothing lost.
+/// git and cargo do not know about the snapshots. Each snapshot must contain all earlier commits.
 #[test]
 fn git_repository_is_consistent_in_snapshots_taken_under_load() {
     if plain_dir().is_some() {
@@ -252,7 +252,7 @@ fn git_repository_is_consistent_in_snapshots_taken_under_load() {
     fs::write(repo.join("Cargo.toml"), "[package]\nname = \"small\"\nversion = \"0.1.0\"\nedition = \"2021\"\n")
         .unwrap();
     fs::write(repo.join(".gitignore"), "target\n").unwrap();
-    // Replaced at once, as editors do: a compiler that reads while the file is written over would find it empty.
+    // Replace the file by rename, or the compiler could read it while it is empty.
     let source = |n: usize| {
         fs::write(repo.join("main.new"), format!("fn main() {{ println!(\"{n}\"); }}\n")).unwrap();
         fs::rename(repo.join("main.new"), repo.join("src/main.rs")).unwrap();

@@ -1,4 +1,4 @@
-//! Callers that count as another user: they may do what that one may, and make what is his.
+//! Squashed callers have the rights of the squash user, who also owns their new files.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -8,7 +8,8 @@ use pando_tests::pando::plain_dir;
 
 use crate::wiring::Wired;
 
-/// What a shell script says, errors as well, run there as this user.
+/// Runs a shell script in a directory as a user. Returns the last part of each line of its stdout
+/// and stderr, joined by `|`.
 fn says(directory: &Path, user: u32, script: &str) -> String {
     let mut shell = Command::new("sh");
     shell.current_dir("/").env("D", directory).env("LC_ALL", "C").uid(user).gid(user);
@@ -17,7 +18,7 @@ fn says(directory: &Path, user: u32, script: &str) -> String {
     text.lines().map(|line| line.rsplit(": ").next().unwrap_or(line)).collect::<Vec<_>>().join("|")
 }
 
-/// As root, where nobody is squashed.
+/// The script that root runs on a mount without squashing.
 const PREPARE: &str = "mkdir own closed sticky && chown 1000:1000 own && chmod 1777 sticky && echo text >closed/file &&
     chmod 700 closed && echo text >private && chmod 600 private && echo text >sticky/roots && echo text >open &&
     cp private listed && chmod 600 listed && setfacl -m u:1000:r listed";
@@ -25,7 +26,7 @@ const PREPARE: &str = "mkdir own closed sticky && chown 1000:1000 own && chmod 1
 const REFUSED: &str = "Permission denied";
 const NOT_OWNER: &str = "Operation not permitted";
 
-/// What user 1000 may do, whoever acts as him.
+/// Asserts that `user` has exactly the rights of user 1000.
 fn acts_as_1000(mount: &Path, user: u32) {
     let says = |script: &str| says(mount, user, script);
     assert_eq!(says("cat open listed"), "text|text");
@@ -62,7 +63,7 @@ fn root_squash_gives_root_the_rights_of_the_squash_user() {
         root("touch own/f; chown 0 own/f; chmod 777 open; touch -c -d 2001-01-01 open"),
         [NOT_OWNER; 3].join("|")
     );
-    // Others count as themselves.
+    // Other users are not squashed.
     assert_eq!(
         says(wired.mount(1), 2000, "touch own/x; touch sticky/x && stat -c %u sticky/x"),
         format!("{REFUSED}|2000")

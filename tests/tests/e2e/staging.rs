@@ -1,4 +1,5 @@
-//! `--staging` and `--staged`: closed before the store has it, and never lost with the process.
+//! `--staging` and `--staged`: close returns before the upload, and a crash of the mount loses
+//! nothing.
 
 use std::fs;
 use std::path::Path;

@@ -21,7 +21,7 @@ fn pando(cluster: &Cluster, line: &str) -> Output {
     run(command, DEADLINE)
 }
 
-/// Asserts exit code, words and time. A busy machine gets further tries.
+/// Asserts exit code, output and duration. Retries, because the machine may be busy.
 #[track_caller]
 fn expect(cluster: &Cluster, line: &str, code: i32, words: &str, time_max: Duration) -> Output {
     let first = Instant::now();
@@ -115,7 +115,7 @@ fn drain_waits_and_removed_nodes_report_their_removal() {
     cluster.stop(2);
     expect(&cluster, "node remove 3 @1", 0, "removed", DEADLINE);
     wait_for("two voters", DEADLINE, || (!cluster.status()?["problems"].to_string().contains("moving")).then_some(()));
-    // A node whose peers are too slow to tell it starts.
+    // The node starts if its peers answer too slowly, so try several times.
     let refusal = (0..5).find_map(|_| cluster.try_start_node(2).inspect(|()| cluster.kill(2)).err());
     assert!(refusal.expect("a refusal to start").contains("node 3 was removed from this cluster"));
 

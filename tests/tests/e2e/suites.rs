@@ -1,4 +1,4 @@
-//! The suites of others: pjdfstest and fsx, from crates.io (`./dev test` installs them).
+//! Third-party test suites: pjdfstest and fsx, which `./dev test` installs from crates.io.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,7 +23,7 @@ fn expected() -> BTreeSet<String> {
     lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
 
-/// pjdfstest acts as nobody and as a user `tests`; nobody's group has two names in the world.
+/// pjdfstest acts as the users `nobody` and `tests`. The group of `nobody` depends on the system.
 fn config() -> String {
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
     let nogroup = if groups.lines().any(|line| line.starts_with("nogroup:")) { "nogroup" } else { "nobody" };
@@ -75,7 +75,6 @@ fn pjdfstest_fails_in_the_listed_cases_only() {
     pando.fsck();
 }
 
-/// What is documented is what is tested.
 #[test]
 fn semantics_lists_exactly_the_known_failures() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("SEMANTICS.md");
@@ -88,12 +87,12 @@ fn semantics_lists_exactly_the_known_failures() {
     assert_eq!(listed, expected(), "SEMANTICS.md lists the left, tests/tests/e2e/pjdfstest.expected the right");
 }
 
-/// Every operation that fsx knows, mapped reads and writes included (on by default); closing and syncing in between.
+/// Enables every operation of fsx. Mapped reads and writes are on by default.
 const FSX: &str = "flen = 400000\n[weights]\nclose_open = 0.3\ninvalidate = 0.2\nfsync = 0.1\nfdatasync = 0.1\n\
                    punch_hole = 1\nposix_fallocate = 1\ncopy_file_range = 1\nsendfile = 1\nposix_fadvise = 1\n";
 
-/// Runs of `operations` each, three at a time, every one with a file and a seed of its own. Short ones: fsx gets slower with every mapping
-/// that it keeps.
+/// Runs fsx `runs` times, three at a time, each with its own file and seed. The runs are short,
+/// because fsx gets slower with every mapping that it keeps.
 fn fsx(directory: &Path, runs: usize, operations: usize) {
     let first = number("PANDO_FSX_SEED", 0);
     let program = tools::find("fsx");
@@ -116,14 +115,13 @@ fn fsx(directory: &Path, runs: usize, operations: usize) {
     std::thread::scope(|scope| (0..3).for_each(|_| drop(scope.spawn(run_all))));
 }
 
-/// `PANDO_FSX_RUNS=N`: so many runs instead of thirty; `PANDO_FSX_SEED=N`: from this seed on.
+/// `PANDO_FSX_RUNS` sets the number of runs, and `PANDO_FSX_SEED` the first seed.
 #[test]
 fn fsx_finds_no_difference() {
     let place = Place::new("fsx");
     fsx(&place.path(""), number("PANDO_FSX_RUNS", 30), 2_000);
 }
 
-/// The same over a log that three nodes keep.
 #[test]
 fn fsx_finds_no_difference_on_three_nodes() {
     if plain_dir().is_some() {

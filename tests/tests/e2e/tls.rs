@@ -1,4 +1,5 @@
-//! A cluster with TLS: a certificate says who may do what, everybody else is told why not, and new ones need no restart.
+//! A cluster with TLS: certificates decide the rights, refusals give a reason, and renewal needs no
+//! restart.
 
 use std::fs;
 use std::thread;
@@ -40,7 +41,7 @@ fn certificate_roles_are_enforced_and_renewal_needs_no_remount() {
     let said = one_sentence(&run(server, DEADLINE), 1);
     assert!(said.contains("does not make this a node"), "{said}");
 
-    // Its certificate expires, as it seems to the mount; no node lets it in again before it has a new one.
+    // Give the mount an expired certificate. It cannot reconnect until the certificate is renewed.
     cluster.cert(&["client", "ca", "renewed"]);
     let [client, expired, renewed] = ["client", "expired", "renewed"].map(|folder| cluster.certificates(folder));
     let replace = |new: TlsFiles| {

@@ -1,5 +1,5 @@
-//! What others' systems are known to have got wrong, with real processes. Named cases of the simulation (`tests/tests/sim/cases.rs`)
-//! try the same with other timing.
+//! What others' systems are known to have got wrong, with real processes. Named cases of the
+//! simulation (`tests/tests/sim/cases.rs`) try the same with other timing.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ fn find(folder: &Path, name: &str) -> Vec<PathBuf> {
     entries.flat_map(|path| if path.ends_with(name) { vec![path] } else { find(&path, name) }).collect()
 }
 
-/// Scenario G15: a file is made under a path that another mount has just moved, replaced or removed. It is refused, or found.
+/// A file is created under a path that another mount has just moved, replaced or removed.
 #[test]
 fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
     if plain_dir().is_some() {
@@ -39,7 +39,7 @@ fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
         fs::write(here.join("active/seed"), "x").unwrap();
         wait_for("the seed in the other mount", DEADLINE, || there.join("active/seed").exists().then_some(()));
         assert!(here.join("active/seed").exists(), "and in the caches of this one");
-        // Below the root, where another shard may have it.
+        // The target is in the root, so it may belong to another shard.
         let away = other.join(format!("backup{round}"));
         match round % 3 {
             0 => fs::create_dir(&away).and_then(|()| fs::rename(there.join("active"), &away)).unwrap(),
@@ -76,7 +76,7 @@ fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
     cluster.fsck();
 }
 
-/// Writes a file and tells what went wrong, also at its close.
+/// Writes and syncs a file, and also reports an error of close.
 fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(content)?;
@@ -84,11 +84,11 @@ fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     sys::close(file)
 }
 
-/// Takes all room of a disk; dropped, it gives it back.
+/// A file that fills a disk. It is removed on drop.
 struct Ballast(PathBuf);
 
 impl Ballast {
-    /// Leaves so many bytes.
+    /// Fills the disk except for `left` bytes.
     fn but(left: u64, disk: &SmallDisk) -> Ballast {
         let (path, found) = (disk.0.join("ballast"), sys::statvfs(&disk.0).unwrap());
         let taken = (found.f_bavail * found.f_frsize).checked_sub(left).unwrap();
@@ -136,7 +136,7 @@ fn full_object_store_accepts_files_after_space_is_freed() {
     pando.fsck();
 }
 
-/// A server that cannot write its log could delete nothing either.
+/// The server must keep space for its log, or it could not delete files either.
 #[test]
 fn nearly_full_disk_allows_reading_and_deleting() {
     if plain_dir().is_some() || !sys::is_root() {
@@ -152,7 +152,7 @@ fn nearly_full_disk_allows_reading_and_deleting() {
     File::create(pando.path("new/first")).unwrap();
     let full = Ballast::but(45 << 20, &disk);
     std::thread::sleep(Duration::from_millis(300));
-    // The servers hear of these a moment after they were made: what was said to be there is there.
+    // These delegated creates reach the server later. Those that succeeded must not be lost.
     let made: Vec<_> =
         (0..50).map(|n| pando.path(format!("new/{n}"))).filter(|path| File::create(path).is_ok()).collect();
     for length in [0, 100, 1 << 20] {
@@ -183,7 +183,7 @@ fn server_with_a_full_disk_resumes_after_space_is_freed() {
     let files: Vec<_> = (0..2000).map(|n| pando.path(format!("file-{n}"))).collect();
     files.iter().for_each(|path| drop(File::create(path).unwrap()));
     let full = Ballast::new(&disk);
-    // More than fits into what the log's file has of its last page.
+    // The removals need more space than is left in the last page of the log file.
     let removing = std::thread::spawn(move || files.iter().try_for_each(fs::remove_file));
     wait_for("a log that cannot be written", DEADLINE, || pando.log().contains("has failed").then_some(()));
     drop(full);
@@ -212,7 +212,7 @@ fn node_with_a_full_disk_rejoins_after_space_is_freed() {
         fs::remove_file(disk.0.join("RESERVE")).unwrap();
         Ballast::new(&disk)
     });
-    // Whoever leads, programs see no error.
+    // Programs see no error, even if the leader changes.
     let mut made = 0;
     let problems = wait_for("a node whose disk is full", DEADLINE, || {
         for _ in 0..100 {
@@ -246,7 +246,8 @@ fn replica_built_from_an_image_reuses_no_inode_id() {
     let mount = cluster.mount();
     let dirs: Vec<PathBuf> = (0..8).map(|n| mount.join(format!("dir{n}"))).collect();
     dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
-    // What a shard had before it was split off is not in its log: whoever is new to it gets an image.
+    // The log of a new shard lacks the state from before the split, so a new replica needs an
+    // image.
     split(&cluster, 0);
     let mut inodes = BTreeSet::new();
     let mut make = |text: &str| {
@@ -265,7 +266,7 @@ fn replica_built_from_an_image_reuses_no_inode_id() {
     cluster.wait_healthy();
     let shards = cluster.shards();
     if !shards[1].contains(&4) {
-        // From one that has a replica of both, so that nodes are as evenly used afterwards as before.
+        // Move from a node that has replicas of both shards, so that the cluster stays balanced.
         let from = shards[1].iter().find(|node| shards[0].contains(node)).unwrap();
         let output = cluster.verb(&["shard", "move", "1", &from.to_string(), "4"]);
         assert!(output.status.success(), "{}", text(&output));

@@ -1,4 +1,5 @@
-//! The parts wired differently: a server of its own, two mounts of it, and the server gone for a while.
+//! One `pando server` with separate mounts: close-to-open consistency, server restarts, and mounts
+//! of subdirectories.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -14,7 +15,7 @@ use pando_tests::sys;
 
 use crate::{refused, same};
 
-/// `pando server` and mounts of it, all ended when dropped.
+/// One `pando server` and its mounts. All are stopped on drop.
 pub struct Wired {
     server: Option<Child>,
     mounts: Vec<(PathBuf, Child)>,
@@ -29,14 +30,15 @@ impl Wired {
         Wired::start_with(mounts, &[])
     }
 
-    /// With further arguments for `pando mount`.
+    /// Starts a server, and mounts with extra arguments.
     pub fn start_with(mounts: usize, arguments: &[&str]) -> Wired {
         let mut wired = Wired::server_over(None, Vec::new());
         (0..mounts).for_each(|_| wired.add_mount(arguments));
         wired
     }
 
-    /// A server alone, over a store as its configuration names it instead of a folder; all processes get these variables.
+    /// Starts a server without mounts. `store` replaces the configuration lines of the local object
+    /// store. All processes get the variables `envs`.
     pub fn server_over(store: Option<String>, envs: Vec<(String, String)>) -> Wired {
         let scratch = scratch();
         let port = Port::free();
@@ -51,12 +53,12 @@ impl Wired {
         wired
     }
 
-    /// Another one, with further arguments for `pando mount`.
+    /// Adds a mount with extra arguments.
     pub fn add_mount(&mut self, arguments: &[&str]) {
         self.add_mount_by(Command::new(binary()), arguments);
     }
 
-    /// The same with a command that runs what follows it as `pando` would.
+    /// Adds a mount through `command`, which must pass its further arguments to `pando`.
     pub fn add_mount_by(&mut self, mut command: Command, arguments: &[&str]) {
         let index = self.mounts.len();
         let dir = self.scratch.path().canonicalize().unwrap().join(format!("mnt-{index}"));
@@ -87,7 +89,6 @@ impl Wired {
         &self.mounts[index].0
     }
 
-    /// Where the server listens.
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -97,7 +98,7 @@ impl Wired {
         self.scratch.path().join("objects")
     }
 
-    /// One of the numbers that a mount tells `pando top`.
+    /// A metric of a mount, from `pando top`.
     pub fn number(&self, mount: usize, name: &str) -> u64 {
         let mut top = Command::new(binary());
         top.args(["--json", "top"]).arg(self.mount(mount));
@@ -105,7 +106,7 @@ impl Wired {
         numbers[name].as_u64().unwrap()
     }
 
-    /// Bytes in the object store.
+    /// The number of bytes in the object store.
     pub fn stored(&self) -> u64 {
         fn below(folder: &Path) -> u64 {
             let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
@@ -114,7 +115,6 @@ impl Wired {
         below(&self.objects())
     }
 
-    /// The process of a mount.
     pub fn mount_pid(&self, index: usize) -> u32 {
         self.mounts[index].1.id()
     }
@@ -123,7 +123,7 @@ impl Wired {
         self.server.as_ref().unwrap().id()
     }
 
-    /// What the first process of a mount has written to stderr.
+    /// The stderr of a mount's first process.
     pub fn mount_log(&self, index: usize) -> String {
         fs::read_to_string(self.scratch.path().join(format!("mount-{index}.err"))).unwrap()
     }
@@ -132,7 +132,7 @@ impl Wired {
         sys::signal(self.mounts[index].1.id(), signal).unwrap();
     }
 
-    /// Ends a mount as a user would, and starts one in its place.
+    /// Stops a mount with SIGTERM and mounts again at the same point.
     pub fn restart_mount(&mut self, index: usize, arguments: &[&str]) {
         let (dir, child) = &mut self.mounts[index];
         sys::signal(child.id(), libc::SIGTERM).unwrap();
@@ -195,19 +195,19 @@ fn open_sees_a_file_closed_on_another_mount() {
     let (a, b) = (wired.mount(0), wired.mount(1));
     for (round, length) in [100usize, 50_000, 6 << 20, 10].into_iter().enumerate() {
         let seed = round as u64;
-        // One name that is overwritten each time, read at once in the other mount.
+        // Overwrite one file and read it immediately on the other mount.
         fs::write(a.join("file"), seeded(seed, length)).unwrap();
         same(&fs::read(b.join("file")).unwrap(), &seeded(seed, length));
         fs::write(b.join("back"), seeded(seed + 100, length)).unwrap();
         same(&fs::read(a.join("back")).unwrap(), &seeded(seed + 100, length));
     }
-    // An overwrite under way shows nothing until it is closed.
+    // An overwrite is invisible to other mounts until the close.
     let mut file = OpenOptions::new().write(true).truncate(true).open(a.join("file")).unwrap();
     file.write_all(b"the new tracker").unwrap();
     same(&fs::read(b.join("file")).unwrap(), &seeded(3, 10));
     sys::close(file).unwrap();
     same(&fs::read(b.join("file")).unwrap(), b"the new tracker");
-    // Names as well, at once.
+    // Changes of names are visible immediately.
     fs::create_dir(a.join("dir")).unwrap();
     fs::rename(a.join("file"), a.join("dir/renamed")).unwrap();
     assert!(b.join("dir/renamed").exists() && !b.join("file").exists());
@@ -222,7 +222,7 @@ fn copy_shares_the_stored_bytes() {
         return;
     }
     let wired = Wired::start(2);
-    // Of one slot are the files below one directory of the root.
+    // All files below one top-level directory are in the same slot.
     let [here, there] = [0, 1].map(|mount| wired.mount(mount).join("job"));
     let (length, content) = (20usize << 20, seeded(1, 20 << 20));
     fs::create_dir(&here).unwrap();
@@ -234,7 +234,7 @@ fn copy_shares_the_stored_bytes() {
     assert!(run(copy, DEADLINE).status.success());
     assert!(wired.stored() - before < 1 << 20, "{} bytes more for a copy", wired.stored() - before);
     same(&fs::read(here.join("b/file")).unwrap(), &content);
-    // What is written to one is not seen in the other, and each outlives the other.
+    // A write to one file, or its removal, does not affect the other.
     let mut changed = content.clone();
     changed[5 << 20..6 << 20].fill(7);
     let file = OpenOptions::new().write(true).open(there.join("b/file")).unwrap();
@@ -305,7 +305,7 @@ fn operations_wait_for_a_restarting_server() {
     assert!(output.status.success(), "{}", text(&output));
 }
 
-/// A small file is replaced whole at each commit, but not what another mount has put into it.
+/// Each commit replaces a small file's whole content, but must keep the other mount's changes.
 #[test]
 fn changes_of_a_small_file_by_two_mounts_are_all_kept() {
     if plain_dir().is_some() {
@@ -341,7 +341,7 @@ fn mount_without_a_server_is_refused() {
     let said = crate::faults::one_sentence(&run(command, DEADLINE), 1);
     assert!(said.contains("127.0.0.1:9"), "{said}");
     assert!(!sys::is_mounted(&dir));
-    // A mount whose server is stopped for good still ends on SIGTERM.
+    // A mount whose server never returns still exits on SIGTERM.
     let mut wired = Wired::start(1);
     fs::write(wired.mount(0).join("file"), b"x").unwrap();
     wired.kill_server();
@@ -351,7 +351,7 @@ fn mount_without_a_server_is_refused() {
     assert!(!sys::is_mounted(dir), "still mounted");
 }
 
-/// What mount(8) calls for a line of /etc/fstab; it looks for the program in the system's folders alone.
+/// Runs `pando` directly with the arguments of mount(8), which only searches system folders.
 #[test]
 fn mount_helper_applies_its_options() {
     if plain_dir().is_some() {
@@ -379,7 +379,7 @@ fn mount_helper_applies_its_options() {
     assert!(!sys::is_mounted(&dir));
 }
 
-/// One mount sees a directory, as its root, and nothing above it; what it does there all others see.
+/// The mount sees nothing above the directory, and other mounts see its changes.
 #[test]
 fn subdirectory_can_be_mounted_as_the_root() {
     if plain_dir().is_some() {

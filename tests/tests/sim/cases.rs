@@ -1,4 +1,4 @@
-//! Small scenes with a name: two or three changes that meet, at moments drawn from the seed, mostly while a node crashes.
+//! Small named scenarios: a few concurrent changes at random times, mostly while a node crashes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::own::{OwnNames, create, directory, inode_of};
 use crate::world::{World, address, in_time};
 use crate::{ending, faults};
 
-/// Two shards and clients, before something meets.
+/// A cluster of three nodes with clients, as the start of a scenario.
 pub struct Scene {
     pub world: Arc<World>,
     pub ledger: Arc<Ledger>,
@@ -31,7 +31,7 @@ impl Scene {
         scene
     }
 
-    /// A directory of the root that lies in this shard.
+    /// Creates a top-level directory in the given shard.
     pub async fn directory_of(&mut self, shard: ShardId, prefix: &str) -> (InodeId, String) {
         for n in 0.. {
             let text = format!("{prefix}-{n}");
@@ -52,14 +52,14 @@ impl Scene {
         inode
     }
 
-    /// A directory in this one.
+    /// Creates the subdirectory `inner`.
     async fn inner(&mut self, parent: InodeId) -> InodeId {
         let inode = inode_of(&self.clients[0].change(directory(parent, "inner")).await);
         self.ledger.given_out(inode);
         inode
     }
 
-    /// Two changes at about the same time, while a node may crash.
+    /// Runs two changes at about the same time, while a node may crash.
     async fn meet(&mut self, first: Command, second: Command) -> (Reply, Reply) {
         let mut second_client = self.clients.pop().unwrap();
         let mut first_client = self.clients.pop().unwrap();
@@ -82,7 +82,7 @@ impl Scene {
         Duration::from_micros(self.world.random.below(15_000))
     }
 
-    /// Takes note of what a create was answered.
+    /// Records the reply to a create, and returns whether the create succeeded.
     fn made(&self, reply: &Reply) -> bool {
         let Reply::Inode(attr) = reply else { return false };
         self.ledger.given_out(attr.inode);
@@ -97,7 +97,7 @@ impl Scene {
     }
 }
 
-/// A node crashes amid what happens, two times of three, and comes back.
+/// In two runs of three, crashes a random node and restarts it.
 async fn crash_somebody(world: Arc<World>) {
     if world.random.one_in(3) {
         return;
@@ -119,12 +119,12 @@ fn is_renamed(reply: &Reply) -> bool {
     matches!(reply, Reply::Renamed { .. })
 }
 
-/// Each of two directories is moved into the other at once.
+/// Two directories are moved into each other concurrently.
 pub async fn renames_into_each_other(world: Arc<World>) {
     let mut scene = Scene::new(&world, 2, 2).await;
     let (a, a_name) = scene.directory_of(ShardId(0), "a").await;
     let (b, b_name) = scene.directory_of(ShardId(1), "b").await;
-    // Sometimes deeper, so that what lies above the target is of another shard than whoever decides.
+    // Sometimes use deeper targets, whose ancestors are outside the deciding shard.
     let (mut below_a, mut below_b) = (a, b);
     if world.random.one_in(2) {
         below_a = scene.inner(a).await;
@@ -139,7 +139,7 @@ pub async fn renames_into_each_other(world: Arc<World>) {
     scene.end().await;
 }
 
-/// A directory is removed while something is made in it.
+/// A directory is removed concurrently with a create in it.
 pub async fn rmdir_against_create(world: Arc<World>) {
     let mut scene = Scene::new(&world, 2, 2).await;
     let shard = ShardId(world.random.below(2) as u32);
@@ -155,7 +155,7 @@ pub async fn rmdir_against_create(world: Arc<World>) {
     scene.end().await;
 }
 
-/// Names move while their shard hands half of what it has to a new one, twice.
+/// Clients change names while two splits happen.
 pub async fn split_against_rename(world: Arc<World>) {
     let mut scene = Scene::new(&world, 1, 2).await;
     let ledger = scene.ledger.clone();
@@ -183,7 +183,7 @@ pub async fn split_against_rename(world: Arc<World>) {
     ending::check(&world, &ledger, clients).await;
 }
 
-/// A name is made where another shard is about to move one to: one of the two is refused.
+/// A create and a cross-shard rename compete for one name. One of them is refused.
 pub async fn create_against_rename(world: Arc<World>) {
     let mut scene = Scene::new(&world, 2, 2).await;
     let (here, _) = scene.directory_of(ShardId(0), "a").await;
@@ -202,7 +202,7 @@ pub async fn create_against_rename(world: Arc<World>) {
     scene.end().await;
 }
 
-/// A leader that the others do not reach any more, but clients do, does not tell what was.
+/// A leader that clients can reach, but other nodes cannot, gives no stale answer.
 pub async fn reads_at_a_leader_that_is_cut_off(world: Arc<World>) {
     let mut scene = Scene::new(&world, 1, 1).await;
     let (dir, _) = scene.directory_of(ShardId(0), "d").await;
@@ -211,7 +211,7 @@ pub async fn reads_at_a_leader_that_is_cut_off(world: Arc<World>) {
         world.net.cut(&address(old), &address(other));
         world.net.cut(&address(other), &address(old));
     }
-    // Answered by whoever leads by then; all of it is about the moment at which that one takes over.
+    // The new leader answers these creates. The critical time is just after its election.
     for n in 0..60 {
         let text = format!("f-{n}");
         let made = scene.file(dir, &text).await;
@@ -226,7 +226,7 @@ pub async fn reads_at_a_leader_that_is_cut_off(world: Arc<World>) {
     scene.end().await;
 }
 
-/// A file's name is moved over another name of the same file, in another shard: both stay.
+/// A file is renamed over one of its own links in another shard. Both names stay.
 pub async fn rename_over_a_link_to_itself(world: Arc<World>) {
     let mut scene = Scene::new(&world, 2, 2).await;
     let (here, _) = scene.directory_of(ShardId(0), "a").await;
@@ -243,8 +243,8 @@ pub async fn rename_over_a_link_to_itself(world: Arc<World>) {
     scene.end().await;
 }
 
-/// Something is made in a directory while that is moved to another shard's directory, or replaced by another one: where the
-/// directory is found, it is found.
+/// A file is created while its directory is moved to another shard or replaced. If the create
+/// succeeds, the file is reachable.
 pub async fn create_in_a_directory_that_moves(world: Arc<World>) {
     let mut scene = Scene::new(&world, 2, 2).await;
     let (a, a_name) = scene.directory_of(ShardId(0), "a").await;
@@ -268,7 +268,7 @@ pub async fn create_in_a_directory_that_moves(world: Arc<World>) {
     scene.end().await;
 }
 
-/// A replica that is new gets the state as an image, leads, and gives no inode out again.
+/// A new replica gets the state as an image, becomes leader, and reuses no inode id.
 pub async fn inode_counter_after_an_image(world: Arc<World>) {
     let mut scene = Scene::new(&world, 1, 1).await;
     let (dir, _) = scene.directory_of(ShardId(0), "d").await;
@@ -295,7 +295,7 @@ pub async fn inode_counter_after_an_image(world: Arc<World>) {
     scene.end().await;
 }
 
-/// A cluster of one node moves to another. The first may be switched off once it is said to be free.
+/// A cluster of one node moves to another node. The first may stop once it is reported as drained.
 pub async fn a_single_node_that_is_replaced(world: Arc<World>) {
     world.found(1, 2).await;
     let (ledger, mut client) = (Arc::new(Ledger::default()), Client::new(&world, 0).await);
@@ -326,8 +326,8 @@ pub async fn a_single_node_that_is_replaced(world: Arc<World>) {
     assert_eq!((world.leader(ShardId(0)).await, world.leader(ShardId(1)).await), (second, second));
 }
 
-/// Every node in turn hands its replicas over and gets some back, after its shard was split: who is new to a group does not
-/// carry out again what was before the split, beside the replica of the shard that has the slots since.
+/// After a split, each node in turn is drained and undrained. A new replica must not replay entries
+/// from before the split, because the other shard on the same node owns those slots.
 pub async fn replicas_that_come_back_after_a_split(world: Arc<World>) {
     world.found(4, 2).await;
     let (ledger, mut client) = (Arc::new(Ledger::default()), Client::new(&world, 0).await);
@@ -344,7 +344,7 @@ pub async fn replicas_that_come_back_after_a_split(world: Arc<World>) {
     ending::check(&world, &ledger, vec![(client, Some(own))]).await;
 }
 
-/// A node is away while its shard is split, and comes back when the log has gone on from there: it gets images, and a replica
+/// A node is down during a split, and returns after the log is purged. It gets images and a replica
 /// of the new shard.
 pub async fn split_while_a_node_is_away(world: Arc<World>) {
     let mut scene = Scene::new(&world, 1, 1).await;
@@ -370,7 +370,7 @@ fn transfer(to: NodeId) -> TransferShard {
     TransferShard { shard: ShardId(0), to }
 }
 
-/// Replicas that cannot read their state when they are to apply an entry wait until they can.
+/// A replica that cannot read its state while it applies an entry waits and tries again.
 pub async fn a_disk_that_cannot_read_for_a_moment(world: Arc<World>) {
     let mut scene = Scene::new(&world, 1, 1).await;
     let leader = world.leader(ShardId(0)).await;
@@ -389,7 +389,7 @@ pub async fn a_disk_that_cannot_read_for_a_moment(world: Arc<World>) {
     scene.end().await;
 }
 
-/// Once a majority could not go on without a disk that is nearly full, nothing more is made, and things are removed.
+/// When every majority includes a nearly full disk, creates are refused and removals succeed.
 pub async fn disks_that_get_short_of_room(world: Arc<World>) {
     let mut scene = Scene::new(&world, 1, 1).await;
     let rounds = [(0, false), (1, false), (2, true), (3, true), (1, false)];
@@ -401,7 +401,7 @@ pub async fn disks_that_get_short_of_room(world: Arc<World>) {
         for node in world.nodes() {
             world.set_disk(node, if node.0 <= short { Health::NearlyFull } else { Health::Well });
         }
-        // The nodes tell each other twice a second.
+        // Nodes exchange their disk state twice a second.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let made = scene.clients[0].change(create(InodeId::ROOT, &format!("new-{round}"), NewNode::File)).await;
         assert_eq!(made == Reply::Refused(Errno::ENOSPC), is_refused, "{short} disks are nearly full: {made:?}");
@@ -415,7 +415,7 @@ pub async fn disks_that_get_short_of_room(world: Arc<World>) {
     scene.end().await;
 }
 
-/// The disks of most nodes fill up and are freed. Nothing is lost, and whoever is started again takes part again.
+/// The disks of a majority fill up and are freed. Nothing is lost, and restarted nodes rejoin.
 pub async fn full_disks_that_are_freed(world: Arc<World>) {
     let mut scene = Scene::new(&world, 2, 1).await;
     let mut client = scene.clients.pop().unwrap();
@@ -434,7 +434,7 @@ pub async fn full_disks_that_are_freed(world: Arc<World>) {
     tokio::time::sleep(Duration::from_secs(world.random.between(1, 8))).await;
     assert!(!working.is_finished(), "a majority could not write");
     for node in full {
-        // It finds out when it has something to write: perhaps only once the others have elected.
+        // The node notices the full disk at its next write, perhaps only after an election.
         let says_so = async {
             loop {
                 let held = world.ask(&address(node), ListReplicas).await;
@@ -447,7 +447,7 @@ pub async fn full_disks_that_are_freed(world: Arc<World>) {
         };
         in_time(&format!("word of node {node} that its disk is full"), says_so).await;
         world.set_disk(node, Health::Well);
-        // An operator starts it again once there is room; by a kill, or by a stop that has no room to work.
+        // The operator restarts the node. It could not stop cleanly, so this is a crash.
         world.crash(node);
         world.start(node, None).await;
     }

@@ -1,7 +1,8 @@
-//! A client of the simulation: one session, operations one after the other, each repeated under its name until it is answered.
+//! A simulated client: one session with sequential operations, each retried until it is answered.
 //!
-//! Not the client library: that stands on sockets. The rules are the same: any replica may be asked, a redirect brings a newer
-//! map, an operation keeps its id over all tries, and a session joins each shard that it writes to.
+//! The client library needs sockets, so it is not used. This client follows the same rules: it may
+//! ask any replica, a redirect brings a newer map, an operation keeps its id in all retries, and
+//! the session joins each shard that it writes to.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,12 +27,12 @@ use crate::net::Wire;
 use crate::random::Random;
 use crate::world::{PATIENCE, World, address};
 
-/// Operations whose replies the servers must still know.
+/// The number of recent operations whose replies the servers must keep.
 const REMEMBERED: usize = 12;
 const TRY_TIMEOUT: Duration = Duration::from_secs(3);
 const LISTEN_PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// A simulated client with its session.
 pub struct Client {
     pub world: Arc<World>,
     pub random: Random,
@@ -39,13 +40,13 @@ pub struct Client {
     wire: Wire,
     _alive: watch::Sender<bool>,
     map: ShardMap,
-    /// The fragmented directories that it has met.
+    /// The fragment maps of the directories that the client knows to be fragmented.
     pub maps: BTreeMap<InodeId, Fragments>,
     session: SessionId,
-    /// Asks all servers what is wanted of it, as long as this lives. It keeps nothing.
+    /// The task that polls all servers for recalls. The client caches nothing.
     _listening: JoinSet<()>,
     joined: BTreeSet<ShardId>,
-    /// The latest that it has heard of.
+    /// The highest generation in any answer.
     generation: Generation,
     sequence: u64,
     answered: VecDeque<(Envelope, Reply)>,
@@ -82,14 +83,15 @@ impl Client {
         client
     }
 
-    /// Whether a node vouches for the session, in either way.
+    /// Whether a node confirms the session, by a keep-alive or by a poll for recalls.
     pub async fn is_kept_alive_at(&mut self, node: NodeId) -> bool {
         let (shard, session) = (ShardId(0), self.session);
         let kept = self.ask_node(node, KeepAlive { shard, session }).await.is_ok();
         kept || self.ask_node(node, PollLockRecalls { shard, session }).await.is_ok()
     }
 
-    /// Sends a change where it says and returns its reply; makes sure now and then that an earlier one is still answered as it was.
+    /// Sends a change without routing it to fragments, and returns the reply. Sometimes also checks
+    /// that a retry of an earlier change gets its original reply.
     pub async fn change_there(&mut self, command: Command) -> Reply {
         self.sequence += 1;
         let oldest = self.answered.front().map_or(self.sequence, |(envelope, _)| envelope.op.sequence);
@@ -97,10 +99,11 @@ impl Client {
         let envelope = Envelope { op, acked: oldest, command };
         let reply = self.carry_out(envelope.clone(), ApplyChange::first_try(envelope.clone())).await;
         self.world.note(&self.name, &(&envelope.command, &reply));
-        // Servers refuse that without a record: a client that has such an answer has sent the change once, and never again.
+        // Servers do not record these refusals. That is safe, because a client does not resend a
+        // change that was answered.
         let on_record = !matches!((&envelope.command, &reply), (Command::Create(_), Reply::Refused(Errno::EEXIST)))
             && reply != Reply::Refused(Errno::ENOSPC)
-            // A snapshot may be deleted by then.
+            // The snapshot may be deleted before the retry.
             && !matches!(envelope.command, Command::CreateSnapshot { .. });
         if on_record && reply.is_final() {
             self.answered.push_back((envelope, reply.clone()));
@@ -114,8 +117,8 @@ impl Client {
         reply
     }
 
-    /// Makes a change whose answer is lost, and whose leader crashes then; returns what a further try is answered. `carried_out`
-    /// is told the operation in between.
+    /// Sends a change, loses the answer, crashes the leader, and returns the reply to the retry.
+    /// Calls `check_applied` before the retry.
     pub async fn change_over_a_crash(&mut self, command: Command, carried_out: impl AsyncFn(OpId, ShardId)) -> Reply {
         self.sequence += 1;
         self.answered.clear();
@@ -143,8 +146,8 @@ impl Client {
         reply
     }
 
-    /// Waits until the leaders have stayed the same for two rounds of this client's listening. A new
-    /// leader holds changes back until it has heard the client, and a cut link stalls a round.
+    /// Waits until the leaders have not changed for two rounds of this client's polling. A new
+    /// leader delays changes until the client has polled it, and a cut link stalls a round.
     async fn wait_attached(&self) {
         let mut before = Vec::new();
         loop {
@@ -157,7 +160,7 @@ impl Client {
         }
     }
 
-    /// Sends an operation that was answered once more: it gets its first reply.
+    /// Resends a random answered operation, and asserts that it gets its original reply.
     async fn retry_one(&mut self) {
         let at = self.random.below(self.answered.len() as u64) as usize;
         let (envelope, first) = self.answered[at].clone();
@@ -165,7 +168,7 @@ impl Client {
         assert_eq!(again, first, "{}: {:?} was answered otherwise when it was sent again", self.name, envelope);
     }
 
-    /// Sends every operation that the servers must still know once more.
+    /// Resends every operation whose reply the servers must still have.
     pub async fn retry_all(&mut self) {
         for (envelope, first) in self.answered.clone() {
             let again = self.carry_out(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
@@ -201,7 +204,7 @@ impl Client {
         }
     }
 
-    /// A read of what is of this inode's shard; refusals are for the caller.
+    /// Sends a read to the shard of an inode. Returns the errno if the read is refused.
     pub async fn read<R: Ask>(&mut self, of: InodeId, request: R) -> Result<R::Answer, Errno> {
         let mut request = request.into();
         loop {
@@ -215,7 +218,7 @@ impl Client {
         }
     }
 
-    /// What a name means as this node tells, if it does.
+    /// Looks up a name at one node. The outer `None` means that the node gave no answer.
     pub async fn lookup_at(&mut self, node: NodeId, parent: InodeId, text: &str) -> Option<Option<InodeId>> {
         match self.ask_node(node, Lookup { name: name(text) }.of(parent)).await {
             Ok(Response::Located(Located::Inode(InodeRef::Here(attr)))) => Some(Some(attr.inode)),
@@ -225,7 +228,8 @@ impl Client {
         }
     }
 
-    /// Asks the replicas of a shard until one answers. A redirect is an answer if the shard is not `of`'s any more.
+    /// Asks the replicas of a shard until one answers. Returns a redirect only if the inode `of`
+    /// has moved to another shard.
     async fn ask(&mut self, shard: ShardId, of: Option<InodeId>, request: &mut Request) -> Result<Response, FsError> {
         let begun = Instant::now();
         let mut hint = self.map.shard(shard).and_then(|shard| shard.leader);
@@ -275,7 +279,7 @@ impl Client {
     }
 }
 
-/// A new leader lets changes through once it has heard the clients, or after some seconds.
+/// Polls for recalls. A new leader delays changes for some seconds unless all clients have polled.
 async fn listen(world: Arc<World>, wire: Wire, session: SessionId) {
     let ask = async |node: NodeId, epoch, request| {
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);

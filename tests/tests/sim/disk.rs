@@ -1,7 +1,7 @@
-//! A disk for a node's log that forgets what was not synced, and fails.
+//! A simulated disk for a node's log, which can fail and loses unsynced writes in a crash.
 //!
-//! Writes are readable at once and durable after a sync, which takes a while. A crash leaves what was synced and a random
-//! part of what came after, in order and batch by batch, as a write-ahead log does.
+//! Writes are readable immediately, and durable after a sync, which takes time. A crash keeps the
+//! synced batches and a random prefix of the others, as a write-ahead log does.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -15,19 +15,19 @@ use crate::random::Random;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// How the disk is.
+/// The condition of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
     Well,
-    /// There is little room left.
+    /// Little space is left.
     NearlyFull,
-    /// Nothing more can be written.
+    /// Writes fail.
     Full,
-    /// A sync fails.
+    /// Syncs fail.
     Failing,
 }
 
-/// See the module.
+/// The log disk of one simulated node.
 pub struct SimDisk {
     me: Weak<SimDisk>,
     random: Arc<Random>,
@@ -37,12 +37,12 @@ pub struct SimDisk {
 struct State {
     live: Map,
     durable: Map,
-    /// Written after `durable`.
+    /// The batches that are not yet in `durable`.
     unsynced: VecDeque<DiskBatch>,
     waiting: Vec<Synced>,
     syncing: bool,
     health: Health,
-    /// Its node has crashed: nothing that is left of it is heard or heeded.
+    /// The node has crashed: writes of its remaining tasks fail, and their syncs never complete.
     gone: bool,
 }
 
@@ -64,7 +64,7 @@ impl SimDisk {
         Arc::new_cyclic(|me| SimDisk { me: me.clone(), random, state: Mutex::new(state) })
     }
 
-    /// What the node finds when it starts again after a crash now.
+    /// Simulates a crash, and returns the disk that the restarted node finds.
     pub fn after_crash(&self) -> Arc<SimDisk> {
         let mut state = self.lock();
         state.gone = true;
@@ -82,7 +82,7 @@ impl SimDisk {
         self.lock().health = health;
     }
 
-    /// Whether a group's log begins after its first entry (the kind of that record is a promise of the log's format).
+    /// Whether a group's log has been purged. The log format fixes the kind byte of that record.
     pub fn has_purged(&self) -> bool {
         self.lock().live.keys().any(|key| key.get(4) == Some(&3))
     }
@@ -116,7 +116,7 @@ impl SimDisk {
                         None
                     }
                     Health::Full => Some(io::ErrorKind::StorageFull),
-                    // The kernel has dropped what it could not write; it is readable and never becomes durable.
+                    // As in Linux, failed writes stay readable but never become durable.
                     Health::Failing => {
                         state.unsynced.drain(..batches);
                         Some(io::ErrorKind::Other)

@@ -1,5 +1,5 @@
-//! What must be true when everybody has finished and all faults are over: every shard is sound, its replicas are the same
-//! to the byte, nothing is half done, and everything that clients were told is so.
+//! The checks at the end of a run: every shard passes fsck, its replicas are identical, no change
+//! is half done, and the state reflects every answer that a client got.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -20,7 +20,7 @@ use crate::own::OwnNames;
 use crate::shared;
 use crate::world::{PATIENCE, World};
 
-/// Checks everything; the digest of the run is complete afterwards.
+/// Runs all checks, and adds the final state to the digest of the run.
 pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Option<OwnNames>)>) {
     let mut clients = clients;
     for (client, own) in &mut clients {
@@ -39,7 +39,7 @@ pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Op
     assert_eq!(in_tree, inodes, "inodes that a walk from the root finds, and that there are");
 }
 
-/// Waits until no change of several shards is under way.
+/// Waits until no cross-shard change is in progress.
 async fn nothing_half_done(world: &Arc<World>, replicas: usize) {
     let begun = Instant::now();
     loop {
@@ -53,15 +53,15 @@ async fn nothing_half_done(world: &Arc<World>, replicas: usize) {
     }
 }
 
-/// Attempts that have locked something, changes that were decided and are not finished, directories whose names move, and files that
-/// clients are asked about because they have lost their names.
+/// Counts unfinished work: prepared attempts, decided but unfinished changes, directories whose
+/// names are moving to fragments, and orphans that wait to be reclaimed.
 fn half_done(world: &World, shard: ShardId, node: pando_types::NodeId) -> usize {
     let kv = world.kv(node);
     let view = kv.view();
     let mut found = read::free_orphans(&view, shard, usize::MAX).unwrap().len();
     for (prefix, decided) in [(keys::intent::prefix(shard), false), (keys::intent::decided_prefix(shard), true)] {
         let visit = &mut |_: &[u8], value: &[u8]| {
-            // An attempt that was given up is remembered for a while for those who may ask.
+            // An abort record is kept for a while, so that late shards get an answer.
             let given_up = decided && keys::intent::decode_decided(value).unwrap().op == Decided::GIVEN_UP;
             found += usize::from(!given_up);
             ControlFlow::Continue(())
@@ -77,7 +77,7 @@ fn half_done(world: &World, shard: ShardId, node: pando_types::NodeId) -> usize 
     found
 }
 
-/// Every shard by itself and all together; returns how many inodes have a name.
+/// Checks each shard and the links between shards. Returns the number of named inodes.
 async fn sound(world: &Arc<World>, replicas: usize) -> u64 {
     let map = world.settled(replicas).await;
     let (mut names, mut links, mut inodes) = (Links::default(), Links::default(), 0);
@@ -111,7 +111,7 @@ fn fnv(sum: u64, key: &[u8], value: &[u8]) -> u64 {
     fnv1a(&[&sum.to_be_bytes(), key, value].concat())
 }
 
-/// All records of a shard but what a node notes for itself.
+/// All records of a shard, except those that are local to a node.
 fn content(view: &impl View, shard: ShardId) -> Content {
     let mut records = Vec::new();
     for (from, to) in keys::of_owner(&read::slots(view, shard).unwrap(), shard) {

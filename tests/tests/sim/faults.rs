@@ -1,6 +1,7 @@
-//! Faults, drawn from the seed: crashes, full and failing disks, cuts of the network, leaders that change, splits, loss.
+//! Random faults: crashes, full and failing disks, partitions, leader transfers, splits, and lost
+//! messages.
 //!
-//! Never more at once than a majority bears for good: whatever is broken is mended after a while.
+//! Every fault is repaired after a while, so a majority is never lost permanently.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +18,10 @@ use crate::disk::Health;
 use crate::net::Rates;
 use crate::world::{World, address};
 
-/// Shards that splits may lead to.
+/// Splits stop at this number of shards.
 const SHARDS_MAX: usize = 4;
 
-/// Makes trouble for so long; [`mend`] afterwards.
+/// Injects random faults for the given time. Call [`repair_all`] afterwards.
 pub async fn trouble(world: &Arc<World>, time: Duration) {
     let (random, until) = (&world.random, Instant::now() + time);
     world.net.set(Rates { lost: random.below(30), repeated: random.below(30), late: random.below(60) });
@@ -45,7 +46,7 @@ pub async fn trouble(world: &Arc<World>, time: Duration) {
             10 => split(world, node).await,
             11 if nodes.len() > 3 => {
                 let change = if random.one_in(2) { NodeChange::Drain } else { NodeChange::Undrain };
-                // Only the leader of shard 0 takes it.
+                // Only the leader of shard 0 accepts this request.
                 for asked in &nodes {
                     let changed = world.ask(&address(*asked), ChangeNode { node, change }).await;
                     world.note(&"change", &(node, change, changed.is_ok()));
@@ -58,7 +59,7 @@ pub async fn trouble(world: &Arc<World>, time: Duration) {
     }
 }
 
-/// So many crashes, one after the other, each of which is over after some seconds.
+/// Crashes a random node and restarts it some seconds later, `count` times.
 pub async fn crashes(world: &Arc<World>, count: usize) {
     for _ in 0..count {
         tokio::time::sleep(Duration::from_millis(world.random.below(2000))).await;
@@ -91,7 +92,7 @@ async fn split(world: &World, node: NodeId) {
     }
 }
 
-/// A directory of the first level, or the root itself, is spread over the shards, if its leader can be found.
+/// Fragments the root or a top-level directory, if its leader is reachable.
 async fn fragment(world: &World) {
     let kv = world.kv(world.nodes()[0]);
     let Ok(page) = read::readdir(&kv.view(), &Slots::all(), InodeId::ROOT, None, false, 100) else { return };
@@ -106,7 +107,7 @@ async fn fragment(world: &World) {
     }
 }
 
-/// Starts what is down, mostly; a node whose disk has failed is started again once that is mended.
+/// Repairs most failed disks and restarts most stopped nodes. Sometimes heals the network.
 async fn repair(world: &Arc<World>) {
     for node in world.nodes() {
         if world.random.one_in(4) {
@@ -127,7 +128,7 @@ async fn repair(world: &Arc<World>) {
     }
 }
 
-/// All faults are over.
+/// Repairs all faults.
 pub async fn mend(world: &Arc<World>) {
     world.net.set(Rates::default());
     world.net.heal();
@@ -137,7 +138,7 @@ pub async fn mend(world: &Arc<World>) {
             world.crash(node);
         }
     }
-    // One that has no replica needs others to be up.
+    // Repeat, because a node without a replica can start only when others are up.
     while world.nodes().iter().any(|node| !world.is_up(*node)) {
         for node in world.nodes().into_iter().filter(|node| !world.is_up(*node)) {
             world.start(node, None).await;

@@ -1,4 +1,5 @@
-//! Fragmented directories as a client sees them: changes go where names live, reads are put together.
+//! The simulated client's handling of fragmented directories: it routes changes to fragments and
+//! merges reads.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,7 @@ impl Client {
         command
     }
 
-    /// What a name means.
+    /// The inode of a name, if the name exists.
     pub async fn lookup(&mut self, parent: InodeId, text: &str) -> Option<InodeId> {
         loop {
             let home = self.home(parent, &name(text));
@@ -57,7 +58,7 @@ impl Client {
         }
     }
 
-    /// Attributes; those of fragments are added as far as runs look at them.
+    /// The attributes of an inode. For a fragmented directory, only size and link count are summed.
     pub async fn getattr(&mut self, inode: InodeId) -> Result<Attr, Errno> {
         let Partial { own: mut sum, fragments } = self.read(inode, GetAttr.of(inode)).await?;
         for part in fragments.into_iter().flat_map(|map| map.parts) {
@@ -67,7 +68,7 @@ impl Client {
         Ok(sum)
     }
 
-    /// Every name in order.
+    /// Lists a directory, sorted by name.
     pub async fn list(&mut self, directory: InodeId) -> Result<Vec<DirectoryEntry>, Errno> {
         let list = |inode| ReadDir { after: None, plus: true, limit: 1000 }.of(inode);
         let Partial { own, fragments } = self.read(directory, list(directory)).await?;

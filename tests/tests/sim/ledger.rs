@@ -1,38 +1,38 @@
-//! What the clients were told, against which everything is checked: inodes that were given out, files that must be found, and
-//! for names that only one client changes, what they meant when.
+//! The record of all answers to clients, against which the state is checked: allocated inodes,
+//! files that must exist, and the history of each client's private names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 
 use pando_types::InodeId;
 
-/// A name of a client's own: which of its directories, which name.
+/// A private name of a client: the index of its directory, and the name.
 pub type Own = (usize, &'static str);
 
-/// See the module.
+/// The shared record of one run.
 #[derive(Default)]
 pub struct Ledger(Mutex<Told>);
 
-/// What was told.
+/// The content of the ledger.
 #[derive(Default)]
 pub struct Told {
-    /// Every inode that a create was answered with.
+    /// Every inode that a create returned.
     pub inodes: BTreeSet<InodeId>,
-    /// Files that nobody removes.
+    /// The files that must exist at the end.
     pub kept: BTreeSet<InodeId>,
-    /// Directories that everybody uses, some of which may be gone.
+    /// The directories that all clients use. Some may have been removed.
     pub shared: Vec<InodeId>,
-    /// By client: its directories, and what its names meant after each of its operations.
+    /// The history of the private names of each client.
     pub own: BTreeMap<u64, History>,
 }
 
-/// What the names of one client have meant.
+/// The history of one client's private names.
 #[derive(Default)]
 pub struct History {
     pub directories: Vec<InodeId>,
-    /// After each operation that has been answered; the last one may be of an operation under way.
+    /// The names after each operation. The last operation may still be in progress.
     pub states: Vec<BTreeMap<Own, InodeId>>,
-    /// Operations that have been answered.
+    /// The number of answered operations.
     pub answered: usize,
 }
 
@@ -41,7 +41,7 @@ impl Ledger {
         self.0.lock().unwrap()
     }
 
-    /// An inode that was never given out before.
+    /// Records a new inode, and asserts that its id was not used before.
     pub fn given_out(&self, inode: InodeId) {
         assert!(self.told().inodes.insert(inode), "inode {inode} was given out twice");
     }

@@ -1,12 +1,13 @@
-//! A cluster in one thread and in its own time: several nodes of the server's own code on simulated disks, network and
-//! clocks. One seed is one run, and the same seed twice gives the same digest of everything that happened.
+//! Simulates a cluster in one thread and in virtual time: the real server code runs on simulated
+//! disks, network and clocks. The same seed always gives the same digest of all events.
 //!
-//! docs/design/2026-12-01-simulation.md says what is real and what is not. Each run is a process of its own, so that nothing
-//! of an earlier one is left in it:
+//! docs/internals/simulation.md says which parts are real. Each run is a separate process, so that
+//! earlier runs cannot affect it.
+//!
+//! `PANDO_SEEDS=1000` sets the number of seeds of each test. This command traces one run:
 //!
 //! ```text
-//! PANDO_SEEDS=1000 cargo nextest run -p pando-tests -E 'binary(sim)'      more seeds than the tests run by themselves
-//! PANDO_SEED=7 PANDO_SIM_TRACE=1 cargo nextest run -p pando-tests -E 'binary(sim)' --no-capture one_run    one, step by step
+//! PANDO_SEED=7 PANDO_SIM_TRACE=1 cargo nextest run -E 'binary(sim)' --no-capture one_run
 //! ```
 
 #![allow(clippy::unwrap_used)]
@@ -31,7 +32,7 @@ mod world;
 
 use runs::{Run, many};
 
-/// What a seed that fails is run with, and what every other test runs its seeds with.
+/// Runs the scenario and seed that the environment names. The other tests start it once per seed.
 #[test]
 fn one_run() {
     let run = Run::of_environment().unwrap_or(Run { scenario: "storm".into(), seed: 1 });

@@ -11,7 +11,7 @@ use crate::faults;
 use crate::own::OwnNames;
 use crate::world::{World, in_time};
 
-/// Grows a cluster of one to four, drains two nodes in turn and wipes one, each amid other faults.
+/// Grows a cluster from one node to four, drains two nodes and wipes one, during other faults.
 pub async fn rounds(world: &Arc<World>) {
     let random = &world.random;
     tokio::time::sleep(Duration::from_secs(random.below(6))).await;
@@ -47,7 +47,7 @@ async fn in_place(world: &World) {
     in_time("replicas are where the map says", wait).await;
 }
 
-/// Two of three acknowledge changes; one of them loses its disk, and the other one goes down.
+/// Two of three nodes acknowledge changes. Then one of them loses its disk, and the other crashes.
 pub async fn a_voter_that_lost_its_log(world: Arc<World>) {
     let mut scene = Scene::new(&world, world.random.between(1, 2) as usize, 1).await;
     let leader = world.leader(ShardId(0)).await;

@@ -1,8 +1,9 @@
-//! A network between nodes and clients that loses, delays and reorders messages, and can be cut. It repeats those between the
-//! replicas of a group alone: all others expect what a connection promises, that a message comes once or not at all.
+//! A simulated network that loses, delays and reorders messages, and can be partitioned. It
+//! duplicates only Raft messages, because other requests rely on a connection to deliver them at
+//! most once.
 //!
-//! Every message is encoded and decoded as on the wire. Whoever is asked works on when the answer is not awaited any more; a
-//! crash ends what a node was about to answer.
+//! Every message is encoded and decoded as on the wire. A handler keeps running after its caller
+//! has timed out, but a crash of its node aborts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,17 +21,17 @@ use tokio::time::Instant;
 
 use crate::random::Random;
 
-/// Of a thousand messages, how many meet which fate.
+/// Fault rates per thousand messages.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rates {
     pub lost: u64,
-    /// Delivered once more, later.
+    /// Delivered a second time, later.
     pub repeated: u64,
-    /// Later by up to a second, and so overtaken by others.
+    /// Delayed by up to a second, so that other messages overtake it.
     pub late: u64,
 }
 
-/// See the module.
+/// The network of one run.
 pub struct Net {
     random: Random,
     began: Instant,
@@ -41,21 +42,21 @@ pub struct Net {
 #[derive(Default)]
 struct State {
     up: BTreeMap<String, Endpoint>,
-    /// Addresses between which nothing passes, in this direction.
+    /// The pairs (from, to) of addresses whose messages are dropped.
     cut: BTreeSet<(String, String)>,
     rates: Rates,
 }
 
 type Answer = Result<ResponseMessage, RpcError>;
 
-/// Who listens at an address.
+/// The node that listens at an address.
 #[derive(Clone)]
 struct Endpoint {
     service: Arc<Service>,
     alive: watch::Receiver<bool>,
 }
 
-/// The network as one address sees it.
+/// The transport of one sender.
 #[derive(Clone)]
 pub struct Wire {
     net: Arc<Net>,
@@ -85,7 +86,7 @@ impl Net {
         self.lock().rates = rates;
     }
 
-    /// From now on nothing gets from the one to the other.
+    /// Drops all later messages from `from` to `to`.
     pub fn cut(&self, from: &str, to: &str) {
         self.lock().cut.insert((from.to_owned(), to.to_owned()));
     }
@@ -94,7 +95,7 @@ impl Net {
         self.lock().cut.clear();
     }
 
-    /// For a person who reads one run.
+    /// Prints a message if `PANDO_SIM_TRACE` is set.
     fn trace(&self, from: &str, to: &str, what: &str, request: &Request) {
         if self.traced
             && !matches!(
@@ -114,7 +115,7 @@ impl Net {
         self.lock().cut.contains(&(from.to_owned(), to.to_owned()))
     }
 
-    /// Waits as long as a message takes; false if it does not arrive.
+    /// Waits for the latency of a message. Returns false if the message is lost.
     async fn travel(&self, from: &str, to: &str) -> bool {
         let rates = self.lock().rates;
         let micros = self.random.between(100, 1500);
@@ -125,7 +126,7 @@ impl Net {
         !lost && !self.is_cut(from, to)
     }
 
-    /// The answer, if it arrives.
+    /// Delivers a request and its answer. Returns `None` if either is lost.
     async fn exchange(self: Arc<Net>, from: String, to: String, body: Vec<u8>) -> Option<Answer> {
         let repeated = self.random.below(1000) < self.lock().rates.repeated;
         if !self.travel(&from, &to).await {
@@ -183,7 +184,7 @@ impl Transport for Wire {
         let body = codec::encode(request);
         let (net, from, to) = (self.net.clone(), self.from.clone(), address.to_owned());
         Box::pin(async move {
-            // On a task of its own: whoever gives up waiting does not take the message back.
+            // Use a separate task, so that a timeout of the caller does not cancel the message.
             let exchange = tokio::spawn(net.exchange(from, to, body));
             let late = || RpcError::TimedOut { address: address.to_owned(), waited_ms: timeout.as_millis() as u64 };
             if !*self.alive.borrow() {

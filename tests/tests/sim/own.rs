@@ -1,5 +1,5 @@
-//! Names that one client alone changes, so that it knows what each operation must be answered and what must be there: in
-//! three directories, which may be of different shards.
+//! A workload on names that only one client changes, so that a model predicts every reply. The
+//! names are in three directories, which may be in different shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::ledger::{Ledger, Own};
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// See the module.
+/// The private names of one client, and their model.
 pub struct OwnNames {
     number: u64,
     directories: Vec<InodeId>,
@@ -67,13 +67,13 @@ impl OwnNames {
         (client.random.below(3) as usize, *client.random.pick(&NAMES))
     }
 
-    /// Mostly one that means something.
+    /// Picks a random name, mostly an existing one.
     fn some(&self, client: &Client) -> Own {
         let known: Vec<Own> = self.names.keys().copied().collect();
         if known.is_empty() || client.random.one_in(5) { self.any(client) } else { *client.random.pick(&known) }
     }
 
-    /// One operation, which must be answered as the names are.
+    /// Runs one random operation and compares its reply with the model.
     pub async fn step(&mut self, client: &mut Client) {
         let (command, after) = self.draw(client);
         let expected = self.foresee(&command, after);
@@ -90,7 +90,7 @@ impl OwnNames {
         history.answered = history.states.len() - 1;
     }
 
-    /// A command with the names it is about.
+    /// Generates a random command, with its source and target names.
     fn draw(&self, client: &Client) -> (Command, (Own, Own)) {
         let (from, to) =
             (self.some(client), if client.random.one_in(3) { self.some(client) } else { self.any(client) });
@@ -129,7 +129,7 @@ impl OwnNames {
         (command, (from, to))
     }
 
-    /// The state after the command, or why it is refused. What it makes has inode 0 until the reply is there.
+    /// Predicts the state after the command, or its errno. A new inode has id 0 until the reply.
     fn foresee(&self, command: &Command, (from, to): (Own, Own)) -> Result<State, Errno> {
         let mut next = State { names: self.names.clone(), nodes: self.nodes.clone() };
         let kind = |inode: &InodeId| self.nodes[inode].kind;
@@ -203,7 +203,7 @@ impl OwnNames {
         (self.names, self.nodes) = (next.names, next.nodes);
     }
 
-    /// Everything is there, and nothing else.
+    /// Asserts that the directories match the model exactly.
     pub async fn verify(&self, client: &mut Client) {
         for (at, directory) in self.directories.iter().enumerate() {
             let entries = client.list(*directory).await.expect("it is there");
@@ -226,7 +226,7 @@ impl OwnNames {
     }
 }
 
-/// What a client's names mean.
+/// The model of a client's names and inodes.
 struct State {
     names: BTreeMap<Own, InodeId>,
     nodes: BTreeMap<InodeId, Thing>,
@@ -253,7 +253,7 @@ impl State {
                 self.names.insert(to, source);
                 return Ok(());
             }
-            // Two names of one file both stay.
+            // A rename between two links of one file does nothing.
             (_, Some(target)) if target == source => return Ok(()),
             (_, Some(target)) => match (is_dir(source), is_dir(target)) {
                 (true, false) => return Err(Errno::ENOTDIR),
@@ -281,7 +281,8 @@ pub fn commit(inode: InodeId, bytes: Vec<u8>) -> Command {
     Command::Commit(Commit { files: vec![file], segments: Vec::new() })
 }
 
-/// Looks at names of other clients for as long as it is let: each means what it meant at some moment of the look-up.
+/// Looks up a private name of a random client. The result must have been true at some time during
+/// the lookup.
 pub async fn watch_others(client: &mut Client, ledger: &Ledger) {
     let clients: Vec<u64> = ledger.told().own.keys().copied().collect();
     let (number, at, text) =

@@ -1,10 +1,9 @@
-//! Everything random of a run comes from its seed: streams of numbers for the simulation, and the bytes that the system
-//! would give to whatever asks it.
+//! Derives all randomness of a run from its seed, including the random bytes of the system.
 //!
-//! The program's own libraries ask the system: the election timeouts of the consensus library, the order in which the
-//! runtime wakes those who watch one value, the keys of hash maps. So the C library's `getrandom` is taken over for this
-//! test program, as the standard library allows for ("a weak symbol allows interposition"). Invariant: in a thread that has
-//! called [`seed_system`] the bytes are a function of that seed and the calls before.
+//! Libraries ask the system for randomness: for Raft's election timeouts, the runtime's wake order,
+//! and the keys of hash maps. So this test program replaces the C library's `getrandom`, which the
+//! standard library permits. Invariant: in a thread that has called [`seed_system`], the bytes
+//! depend only on that seed and on the earlier calls.
 
 use std::cell::Cell;
 use std::sync::Mutex;
@@ -15,7 +14,7 @@ use libc::{c_uint, c_void, size_t, ssize_t};
 pub struct Random(Mutex<u64>);
 
 impl Random {
-    /// The stream of this name for this seed.
+    /// Creates the stream for a seed and a name.
     pub fn new(seed: u64, name: &str) -> Random {
         let name = name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -29,12 +28,12 @@ impl Random {
         mix(*state)
     }
 
-    /// Less than `n`, which is not 0.
+    /// A number below `n`, which must not be 0.
     pub fn below(&self, n: u64) -> u64 {
         self.next() % n
     }
 
-    /// From `low` to `high`, both included.
+    /// A number from `low` to `high`, both included.
     pub fn between(&self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
@@ -58,21 +57,21 @@ thread_local! {
     static SYSTEM: Cell<u64> = const { Cell::new(0) };
 }
 
-/// From now on the system gives this thread bytes from this seed.
+/// Seeds `getrandom` for the calling thread.
 pub fn seed_system(seed: u64) {
     SYSTEM.set(mix(seed ^ 0x5eed));
 }
 
-/// In place of the C library's.
+/// Replaces the C library's function.
 ///
 /// # Safety
-/// As of getrandom(2): `buffer` must have room for `length` bytes.
+/// `buffer` must be writable for `length` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, _flags: c_uint) -> ssize_t {
     for at in 0..length {
         let state = SYSTEM.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
         SYSTEM.set(state);
-        // SAFETY: within the caller's buffer.
+        // SAFETY: `at` is inside the caller's buffer.
         unsafe { buffer.cast::<u8>().add(at).write((mix(state) >> 24) as u8) };
     }
     length as ssize_t
@@ -85,7 +84,7 @@ fn getrandom_is_determined_by_the_seed() {
         std::thread::spawn(move || {
             seed_system(seed);
             let mut bytes = [0; 16];
-            // SAFETY: the buffer is as long as said.
+            // SAFETY: the buffer has 16 bytes.
             assert_eq!(unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), 16, 0) }, 16);
             (bytes, RandomState::new().hash_one(7))
         })

@@ -1,4 +1,4 @@
-//! Runs: a scenario and a seed, each in a process of its own, several at once.
+//! Runs a scenario with many seeds, each in a separate process, several at a time.
 
 use std::fmt;
 use std::process::{Command, Output};
@@ -14,17 +14,17 @@ use crate::{cases, maintenance, snapshots, storm, verbs};
 const SCENARIO: &str = "PANDO_SIM";
 const SEED: &str = "PANDO_SEED";
 const SEEDS: &str = "PANDO_SEEDS";
-/// The test that runs what the environment says.
+/// The test that a child process runs.
 const TEST: &str = "one_run";
 
-/// See the module.
+/// One scenario with one seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
     pub scenario: String,
     pub seed: u64,
 }
 
-/// What happened, as one number.
+/// A hash of all events of a run.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Digest(String);
 
@@ -41,20 +41,20 @@ impl Run {
         Some(Run { scenario: std::env::var(SCENARIO).unwrap_or_else(|_| "storm".into()), seed })
     }
 
-    /// Runs it in this process.
+    /// Executes the run in this process.
     pub fn here(&self) -> Digest {
-        // Whatever panics, in whichever task, ends the run.
+        // A panic in any task ends the run.
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             before(panic);
             std::process::exit(1);
         }));
         let (seed, scenario) = (self.seed, self.scenario.clone());
-        // A thread that has asked the system for nothing yet.
+        // A new thread has no cached random keys yet.
         std::thread::spawn(move || live(seed, &scenario)).join().unwrap()
     }
 
-    /// Runs it in a process of its own.
+    /// Executes the run in a child process.
     pub fn as_process(&self) -> Digest {
         let Output { status, stdout, stderr } = Command::new(std::env::current_exe().unwrap())
             .args([TEST, "--exact", "--nocapture"])
@@ -73,7 +73,7 @@ impl Run {
     }
 }
 
-/// Runs the scenario with so many seeds (or `PANDO_SEEDS`), or with `PANDO_SEED` alone.
+/// Runs the scenario with the seeds 1 to `seeds` (or `PANDO_SEEDS`), or only with `PANDO_SEED`.
 pub fn many(scenario: &str, seeds: u64) {
     let seeds = std::env::var(SEEDS).map_or(seeds, |seeds| seeds.parse().expect("PANDO_SEEDS is a number"));
     let one = std::env::var(SEED).ok().map(|seed| seed.parse().expect("PANDO_SEED is a number"));

@@ -1,5 +1,6 @@
-//! Directories that all clients change at once, and move into each other. Nobody can foresee the replies; but every file that
-//! was made is in the tree in the end, under as many names as it has links, and the tree is one.
+//! A workload on directories that all clients change concurrently and move into each other. Replies
+//! are unpredictable, but in the end the directories form one tree, and every created file has as
+//! many names as its link count says.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +12,11 @@ use crate::ledger::Ledger;
 use crate::own::{create, directory, inode_of};
 
 const NAMES: [&str; 4] = ["w", "x", "y", "z"];
-/// What such an operation may be refused with.
+/// The errors that an operation of this workload may return.
 const REFUSALS: [Errno; 7] =
     [Errno::ENOENT, Errno::EEXIST, Errno::ENOTDIR, Errno::ENOTEMPTY, Errno::EINVAL, Errno::EPERM, Errno::EISDIR];
 
-/// Makes the directories with which it begins.
+/// Creates the initial shared directories.
 pub async fn found(client: &mut Client, ledger: &Ledger) {
     for n in 0..4 {
         let made = inode_of(&client.change(directory(InodeId::ROOT, &format!("shared-{n}"))).await);
@@ -24,7 +25,7 @@ pub async fn found(client: &mut Client, ledger: &Ledger) {
     }
 }
 
-/// One operation.
+/// Runs one random operation.
 pub async fn step(client: &mut Client, ledger: &Ledger) {
     let command = draw(client, ledger);
     let reply = client.change(command.clone()).await;
@@ -46,7 +47,7 @@ pub async fn step(client: &mut Client, ledger: &Ledger) {
 
 fn draw(client: &Client, ledger: &Ledger) -> Command {
     let told = ledger.told();
-    // Mostly the first ones, so that they meet.
+    // Prefer the first directories, so that operations conflict.
     let any = || match client.random.one_in(3) {
         true => *client.random.pick(&told.shared),
         false => told.shared[client.random.below(told.shared.len().min(6) as u64) as usize],
@@ -62,7 +63,7 @@ fn draw(client: &Client, ledger: &Ledger) -> Command {
             Command::Link { inode: *client.random.pick(&kept), parent, name: name(text) }
         }
         8 => {
-            // One of the first directories into another.
+            // Move one of the initial directories into another directory.
             let n = client.random.below(4);
             let (parent, name) = (InodeId::ROOT, name(&format!("shared-{n}")));
             let mode = RenameMode::NoReplace;

@@ -1,4 +1,5 @@
-//! Snapshots are cuts: with a name everything is in them that could be seen when it was made, and nothing that came after they were answered for.
+//! Snapshots are consistent cuts. With each name, a snapshot contains all names that were visible
+//! when that name was created. It contains nothing that began after the snapshot's reply.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,12 +18,12 @@ use crate::own::create;
 use crate::world::{World, in_time};
 use crate::{ending, faults};
 
-/// Names in a chain, each in a directory of another shard than the one before.
+/// The length of the chain of names. Each name is in a different shard than the previous one.
 const LINKS: usize = 60;
-/// Those who make them in turn, each after it has seen the last.
+/// The number of clients that take turns to create a name after seeing the previous one.
 const MAKERS: usize = 3;
 
-/// A snapshot, and how many links there were when it was asked for, and when it was answered.
+/// A snapshot, with the length of the chain at its request and at its reply.
 struct Taken {
     text: String,
     generation: Generation,
@@ -34,7 +35,7 @@ async fn take(client: &mut Client, text: &str) -> Option<Generation> {
     match client.change(Command::CreateSnapshot { directory: InodeId::ROOT, name: name(text) }).await {
         Reply::Snapshot(generation) => Some(generation),
         Reply::Refused(Errno::EAGAIN) => None,
-        // Its answer was lost, and the next try was given up.
+        // The first answer was lost, and the retry was aborted.
         Reply::Refused(Errno::EEXIST) => None,
         other => panic!("{other:?}"),
     }
@@ -59,7 +60,7 @@ async fn links(client: &mut Client, directory: InodeId, generation: Generation) 
     }
 }
 
-/// Snapshots while a chain of names goes from shard to shard, and messages are late, lost or overtaken, and nodes crash.
+/// Takes snapshots while a chain of names grows across shards, with network faults and crashes.
 pub async fn a_cut_through_a_chain(world: Arc<World>) {
     let shards = world.random.between(2, 3) as usize;
     let mut scene = Scene::new(&world, shards, MAKERS as u64 + 1).await;
@@ -133,7 +134,7 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
     ending::check(&world, &scene.ledger, clients).await;
 }
 
-/// All replicas of a shard are away when a snapshot is asked for: soon there is none, and nothing of it is left when they are back.
+/// While all replicas of a shard are down, a snapshot fails quickly and leaves nothing behind.
 pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
     world.found(6, 2).await;
     let replicas = |map: &pando_types::shard_map::ShardMap, shard| map.shard(ShardId(shard)).unwrap().replicas.clone();

@@ -1,4 +1,4 @@
-//! Clients at work on names of their own and on shared ones, while everything that can fail does.
+//! Clients change private and shared names during random faults of all kinds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +14,20 @@ const STEPS: u64 = 60;
 
 /// A run with faults of all kinds.
 pub async fn storm(world: Arc<World>) {
-    // With more nodes than replicas of a shard these move.
+    // With more than three nodes, replicas also move.
     let nodes = if world.random.one_in(3) { world.random.between(4, 5) } else { 3 };
     world.found(nodes, world.random.between(1, 3) as usize).await;
     let time = Duration::from_secs(world.random.between(8, 16));
     work_during(&world, Duration::ZERO, faults::trouble(&world, time)).await;
 }
 
-/// A run in which a lone founder gets company, and replicas leave, return and lose their disks.
+/// A run in which nodes join a single founder, and replicas leave, return and lose their disks.
 pub async fn maintenance(world: Arc<World>) {
     world.found(1, 1).await;
     work_during(&world, Duration::from_millis(800), maintenance::rounds(&world)).await;
 }
 
-/// Clients work, with a `pause` between their steps, while `trouble` runs; then all is checked.
+/// Runs the clients during `trouble`, with a `pause` between steps, then runs the final checks.
 async fn work_during(world: &Arc<World>, pause: Duration, trouble: impl Future<Output = ()>) {
     let ledger = Arc::new(Ledger::default());
     let mut clients = Vec::new();

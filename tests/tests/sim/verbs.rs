@@ -1,5 +1,5 @@
-//! Every verb, once within a shard and once over two: its answer is lost, its leader crashes, and the further try gets the one
-//! reply that the first had, from whoever leads then.
+//! Each command, within one shard and across two, loses its answer and its leader. The retry gets
+//! the original reply from the new leader.
 
 use std::sync::Arc;
 
@@ -13,7 +13,6 @@ use crate::client::name;
 use crate::own::{commit, create, directory, inode_of};
 use crate::world::World;
 
-/// The whole run.
 pub async fn retried_after_failover(world: Arc<World>) {
     let mut scene = Scene::new(&world, 2, 1).await;
     let (here, _) = scene.directory_of(ShardId(0), "here").await;
@@ -62,7 +61,7 @@ fn is_inode(reply: &Reply, inode: InodeId, links: u32) {
     assert!(matches!(reply, Reply::Inode(attr) if (attr.inode, attr.nlink) == (inode, links)), "{reply:?}");
 }
 
-/// What the change's second try is answered, after its first one was carried out and lost its answer and its leader.
+/// Applies a change, loses its answer and its leader, and returns the reply to the retry.
 async fn once(scene: &mut Scene, command: Command) -> Reply {
     let world = scene.world.clone();
     let carried_out = async |op: OpId, shard: ShardId| {

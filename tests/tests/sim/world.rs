@@ -1,6 +1,6 @@
-//! A cluster of simulated nodes: started, crashed, brought back, and what must be true of it in the end.
+//! A simulated cluster, whose nodes can be started, crashed and restarted.
 //!
-//! Nodes are the server's own (`pando_metaserver::Node`) on a disk, a store, a network and a clock of the simulation.
+//! The nodes run the code of `pando_metaserver` on a simulated disk, store, network and clock.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -27,11 +27,11 @@ use crate::disk::{Health, SimDisk};
 use crate::net::{Net, Wire};
 use crate::random::Random;
 
-/// Far longer than anything takes in a healthy cluster.
+/// Far longer than any operation takes in a healthy cluster.
 pub const PATIENCE: Duration = Duration::from_secs(300);
 const OPERATOR: &str = "operator";
 
-/// See the module.
+/// The nodes, network and event digest of one run.
 pub struct World {
     pub seed: u64,
     pub net: Arc<Net>,
@@ -46,11 +46,11 @@ pub struct World {
     _operates: watch::Sender<bool>,
 }
 
-/// What survives a crash of a node, and the node while it runs.
+/// The storage of a node, which survives a crash, and the node itself while it runs.
 struct Machine {
     kv: Arc<AnyKv>,
     disk: Arc<SimDisk>,
-    /// How far its wall clock is off, in milliseconds.
+    /// The offset of its wall clock, in milliseconds.
     skew: i64,
     starts: u32,
     up: Option<Up>,
@@ -61,7 +61,7 @@ struct Up {
     alive: watch::Sender<bool>,
 }
 
-/// What has happened so far, as one number, and for who wants to read it.
+/// The hash and the number of all events so far.
 #[derive(Default)]
 struct History {
     digest: u64,
@@ -84,7 +84,7 @@ impl World {
     pub fn new(seed: u64, dir: &Path, store: Store) -> Arc<World> {
         let random = Random::new(seed, "world");
         let (net, (alive, operates)) = (Net::new(seed), watch::channel(true));
-        // Often enough that replicas which were away need an image.
+        // Flush so often that a replica that was down needs an image.
         let options = Options { flush_entries: random.between(20, 120), ..Options::default() };
         Arc::new(World {
             seed,
@@ -105,7 +105,7 @@ impl World {
         self.machines.lock().unwrap()
     }
 
-    /// Takes note of what happened.
+    /// Adds an event to the digest, and prints it if `PANDO_SIM_TRACE` is set.
     pub fn note(&self, who: &dyn std::fmt::Display, what: &dyn Debug) {
         let line = format!("{:.6} {who} {what:?}", self.began.elapsed().as_secs_f64());
         let mut history = self.history.lock().unwrap();
@@ -116,12 +116,12 @@ impl World {
         history.lines += 1;
     }
 
-    /// The number that stands for everything that happened.
+    /// The hash of all events so far.
     pub fn digest(&self) -> u64 {
         self.history.lock().unwrap().digest
     }
 
-    /// How many things have happened, and how long that took in the world's time.
+    /// The number of events and the elapsed virtual time.
     pub fn length(&self) -> (u64, Duration) {
         (self.history.lock().unwrap().lines, self.began.elapsed())
     }
@@ -135,7 +135,7 @@ impl World {
         self.machines().get(&node).is_some_and(|machine| machine.up.is_some())
     }
 
-    /// Starts so many nodes as one cluster of three replicas, if there are so many, and of this many shards.
+    /// Starts a cluster with the given numbers of nodes and shards, and up to three replicas.
     pub async fn found(self: &Arc<World>, nodes: u64, shards: usize) {
         self.add(NodeId(1));
         self.start(NodeId(1), None).await;
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// One node more.
+    /// Adds a node to the cluster.
     pub async fn join(self: &Arc<World>) -> NodeId {
         let (labels, object_store) = (Labels::default(), String::new());
         let next = NodeId(self.nodes().len() as u64 + 1);
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// Has a shard hand half of what it has to a new one.
+    /// Splits a shard in two.
     pub async fn split(&self, shard: ShardId) {
         self.ask_leader(ShardId(0), SplitShard { shard }).await;
         self.note(&"split", &shard);
@@ -179,7 +179,7 @@ impl World {
         self.machines().insert(node, machine);
     }
 
-    /// Starts a node that is not up. False: it has no replica and nobody tells it the map.
+    /// Starts a stopped node. Returns false if it has no replica and cannot get the shard map.
     pub async fn start(self: &Arc<World>, node: NodeId, joined: Option<ShardMap>) -> bool {
         let (alive, lives) = watch::channel(true);
         let service = Arc::new(Service::default());
@@ -231,7 +231,7 @@ impl World {
         self.dir.join(format!("images-{node}-{start}"))
     }
 
-    /// Ends a node without a word: what was not synced is lost, or part of it.
+    /// Crashes a node. Some or all of its unsynced writes are lost.
     pub fn crash(&self, node: NodeId) {
         self.note(&"crash", &node);
         self.net.close(&address(node));
@@ -262,7 +262,7 @@ impl World {
         self.note(&"stop", &node);
         let up = self.machines().get_mut(&node).unwrap().up.take();
         if let Some(Up { node: running, alive }) = up {
-            // One whose disk has failed cannot stop in order.
+            // A node with a failed disk cannot stop cleanly.
             let stopped = running.shutdown().await;
             self.net.close(&address(node));
             alive.send_replace(false);
@@ -272,7 +272,7 @@ impl World {
         }
     }
 
-    /// The node's disk is not as it should be any more, or again.
+    /// Breaks or repairs a node's disk.
     pub fn set_disk(&self, node: NodeId, health: Health) {
         self.note(&"disk", &(node, health));
         let machines = self.machines();
@@ -281,7 +281,7 @@ impl World {
         mem(&machines[&node].kv).fail_after(full.then_some(0));
     }
 
-    /// So many views of a node's state to come cannot be read.
+    /// Makes reads fail in the next `views` views of a node's state.
     pub fn fail_reads(&self, node: NodeId, views: u64) {
         mem(&self.machines()[&node].kv).fail_reads(views);
     }
@@ -290,7 +290,7 @@ impl World {
         self.machines()[&node].disk.is_well()
     }
 
-    /// What was applied so far survives a crash, as the store may decide by itself.
+    /// Makes the applied state durable, as a background flush of the database does.
     pub fn flush_by_itself(&self, node: NodeId) {
         use pando_engine::Kv;
         let _ = self.machines()[&node].kv.flush();
@@ -333,7 +333,7 @@ impl World {
         }
     }
 
-    /// Who leads a shard, as soon as somebody does.
+    /// Waits until a shard has a leader, and returns it.
     pub async fn leader(&self, shard: ShardId) -> NodeId {
         let begun = Instant::now();
         loop {
@@ -347,7 +347,7 @@ impl World {
         }
     }
 
-    /// Whether a node's log begins after its first entry.
+    /// Whether a node has purged the start of a log.
     pub fn has_purged(&self, node: NodeId) -> bool {
         self.machines()[&node].disk.has_purged()
     }
@@ -363,7 +363,8 @@ impl World {
         found
     }
 
-    /// Waits until every shard has so many replicas, which work, follow one leader and are equally far.
+    /// Waits until every shard has `replicas` working replicas with the same leader and applied
+    /// index.
     pub async fn settled(&self, replicas: usize) -> ShardMap {
         let mut before = Vec::new();
         let begun = Instant::now();
@@ -392,7 +393,7 @@ impl World {
     }
 }
 
-/// Runs until it is done, for [`PATIENCE`] at most.
+/// Awaits `work`, and fails the run after [`PATIENCE`].
 pub async fn in_time<T>(what: &str, work: impl Future<Output = T>) -> T {
     match tokio::time::timeout(PATIENCE, work).await {
         Ok(done) => done,

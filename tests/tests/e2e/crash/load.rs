@@ -1,7 +1,8 @@
-//! One writer of the crash test: random calls in a folder of its own, and the journal of what they promised.
+//! One writer of the crash test: random calls in its own folder, and a journal of their effects.
 //!
-//! Invariant: `known` is what the last acknowledged call left; `pending` holds every other state that the call under way
-//! may leave. A call that fails ends the round with `pending` as it is, since its effect may or may not have arrived.
+//! Invariant: `known` is the state after the last acknowledged call, and `pending` holds every
+//! other state that the current call may leave. A failed call ends the round and keeps `pending`,
+//! because it may or may not have taken effect.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -14,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pando_tests::bytes::{Random, difference, seeded};
 use pando_tests::sys;
 
-/// What one name is.
+/// The content and mode of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct State {
     bytes: Arc<Vec<u8>>,
@@ -27,7 +28,7 @@ impl State {
     }
 }
 
-/// Names and what they are; `None`: the name is absent.
+/// The new state of some names; `None` if a name is removed.
 type Change = BTreeMap<String, Option<State>>;
 
 const NAMES: u64 = 14;
@@ -35,7 +36,7 @@ const NAMES: u64 = 14;
 pub struct Writer {
     folder: PathBuf,
     random: Random,
-    /// This one's files are large: they stream out while they are written.
+    /// Whether the files are so large that they are uploaded while they are written.
     large: bool,
     content: u64,
     known: BTreeMap<String, State>,
@@ -60,7 +61,7 @@ impl Writer {
         fs::create_dir(&self.folder).unwrap();
     }
 
-    /// Calls until one is refused because the process behind the mount is gone.
+    /// Makes calls until one fails because the mount's process is gone.
     pub fn run_until_refused(&mut self, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             match self.step() {
@@ -90,7 +91,7 @@ impl Writer {
         }
     }
 
-    /// New content; two of them never look alike.
+    /// Generates content that differs from all earlier content.
     fn fresh(&mut self) -> Vec<u8> {
         self.content += 1;
         let length = match self.random.below(if self.large { 3 } else { 10 }) {
@@ -106,7 +107,7 @@ impl Writer {
         self.pending = changes;
     }
 
-    /// The call returned: this is the state now.
+    /// Records that the current call has succeeded.
     fn acknowledge(&mut self, change: Change) {
         self.pending.clear();
         for (name, state) in change {
@@ -123,7 +124,7 @@ impl Writer {
         let new = State { bytes: Arc::new(bytes), mode: known.as_ref().map_or(0o644, |known| known.mode) };
         let mut changes = vec![Change::from([(name.clone(), Some(new.clone()))])];
         if known.is_none() {
-            // The name is made before its content: an ordinary program sees that too.
+            // The name is created before the content is written, as on any file system.
             changes.push(Change::from([(name.clone(), Some(new.with(Vec::new())))]));
         }
         self.begin(changes);
@@ -143,7 +144,7 @@ impl Writer {
         sys::close(file)
     }
 
-    /// A temporary name, renamed over the final one without fsync, while open or after close.
+    /// Writes a temporary file and renames it to `name` without fsync, before or after the close.
     fn publish(&mut self, name: String, known: Option<State>) -> io::Result<()> {
         let temporary = format!("{name}.tmp");
         let new = State { bytes: Arc::new(self.fresh()), mode: 0o644 };
@@ -238,7 +239,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Compares the folder with the journal, and goes on from what it found.
+    /// Compares the folder with the journal, then takes the folder's state as the known state.
     pub fn verify(&mut self, when: &str) {
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(&self.folder).unwrap_or_else(|e| panic!("{when}: {}: {e}", self.folder.display())) {
