@@ -84,7 +84,12 @@ class Recorder:
     def run(self, words: str) -> subprocess.CompletedProcess[str]:
         command = [str(self.pando), *words.split()]
         return subprocess.run(
-            command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, env=self.env
+            command,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            env=self.env,
+            check=False,
         )
 
     def record_json(self, words: str, output: str, errors: str) -> Any:

@@ -11,7 +11,7 @@ pub mod pando;
 pub mod port;
 #[path = "../../segments/tests/s3/mock.rs"]
 pub mod s3_mock;
-pub mod slow;
+pub mod slow_proxy;
 pub mod spawn;
 pub mod sys;
 pub mod tools;

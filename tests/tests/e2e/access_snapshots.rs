@@ -7,7 +7,7 @@ use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
 use pando_types::limits::SNAPSHOTS_PER_USER_MAX;
 
 use crate::access_roles::{ALICE, BOB, Program};
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// Runs a script as a user. Returns its stdout, or all output as the error. `$PANDO` is the
 /// program.

@@ -15,7 +15,7 @@ use pando_tests::{sys, tree};
 
 use crate::refused;
 use crate::shards::split;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 fn pando(args: &[&str]) -> Output {
     let mut command = Command::new(binary());

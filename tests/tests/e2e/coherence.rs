@@ -14,7 +14,7 @@ use pando_tests::bytes::Random;
 use pando_tests::pando::{plain_dir, wait_for};
 use pando_tests::sys;
 
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// The number of directories in the wide tree. Most of them stay unchanged, so they are cached.
 const WIDE: u64 = 200;

@@ -13,7 +13,7 @@ use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, text,
 use pando_tests::sys;
 
 use crate::same;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// The longest wait for a mount that does not answer, including the time of the test's own calls.
 const TAKEN_BACK: Duration = Duration::from_secs(8);

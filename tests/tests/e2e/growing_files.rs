@@ -10,7 +10,7 @@ use pando_tests::pando::{plain_dir, scratch};
 use pando_tests::sys::{self, Mapping};
 
 use crate::same;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 const LOAD_TIME: Duration = Duration::from_secs(3);
 

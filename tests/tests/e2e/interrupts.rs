@@ -11,7 +11,7 @@ use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
 use pando_tests::{spawn, sys};
 
 use crate::faults::segments_below;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// Well below the 30 s for which a mount waits for its servers.
 const SOON: Duration = Duration::from_secs(15);

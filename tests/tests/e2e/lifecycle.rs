@@ -15,7 +15,7 @@ use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, text,
 use pando_tests::sys::{self, time};
 use pando_tests::tree::{self, Detail};
 
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 use crate::{refused, same};
 
 /// Creates files of every type and size class, with links and attributes.

@@ -10,7 +10,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{plain_dir, scratch, wait_for};
 use pando_tests::sys;
 
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 pub const SIZE: usize = 20 << 20;
 

@@ -5,7 +5,7 @@ use std::fs;
 use pando_tests::pando::plain_dir;
 
 use crate::programs::python;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 const PRELUDE: &str = "
 import fcntl, os, signal, struct, sys, threading, time

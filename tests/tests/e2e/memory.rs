@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::number;
 use pando_tests::pando::{binary, plain_dir, scratch, wait_for};
-use pando_tests::slow::Way;
+use pando_tests::slow_proxy::Way;
 use pando_tests::{spawn, sys};
 
 use crate::s3::{SECRET, Server};
 use crate::same;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 const MIB: u64 = 1 << 20;
 const LIMIT_BYTES: u64 = 256 * MIB;

@@ -12,7 +12,7 @@ use pando_tests::sys;
 
 use crate::local_cache::wait_for_copies;
 use crate::old_kernels::copies_use_the_page_cache;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// Runs a script in `folder`, in mount and PID namespaces that end with it. Returns its output.
 fn isolated(folder: &Path, script: &str) -> String {

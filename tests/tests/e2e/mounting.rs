@@ -10,7 +10,7 @@ use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
 use pando_tests::port::Port;
 use pando_tests::sys;
 
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 const PRELUDE: &str = r#"
 set -eu

@@ -13,7 +13,7 @@ use pando_tests::sys::{self, Mapping};
 
 use crate::local_cache::wait_for_copies;
 use crate::same;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 pub fn pando_without(features: &str) -> Command {
     let mut command = Command::new(binary());

@@ -11,7 +11,7 @@ use pando_tests::{spawn, sys};
 
 use crate::Place;
 use crate::programs::python;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// A Python process that has the file open. It evaluates each input line and prints the result.
 struct Other {

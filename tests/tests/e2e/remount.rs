@@ -10,7 +10,7 @@ use pando_tests::pando::{binary, plain_dir, run, scratch, text, wait_for};
 use pando_tests::sys;
 
 use crate::local_cache::{SIZE, open_by_copy, skipped_without_passthrough, wait_for_copies};
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 use crate::{refused, same};
 
 const DEADLINE: Duration = Duration::from_secs(30);

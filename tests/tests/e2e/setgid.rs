@@ -8,7 +8,7 @@ use pando_tests::pando::plain_dir;
 use pando_tests::sys::{self, as_user};
 
 use crate::Place;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 const USER: u32 = 1201;
 const GROUP: u32 = 1202;

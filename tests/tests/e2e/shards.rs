@@ -5,8 +5,9 @@
 //! nodes.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +17,10 @@ use std::time::{Duration, Instant};
 use pando_client::{Meta, RetryPolicy};
 use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
+use pando_tests::sys;
 use pando_types::{Errno, FileName, InodeId};
+
+use crate::same;
 
 /// The number of directories of one workload. They are in the root, so they spread over the shards.
 const DIRS: usize = 6;
@@ -358,5 +362,108 @@ fn cluster_with_spare_nodes_splits_once_automatically() {
         fs::rename(mount.join(format!("dir{n}")), mount.join(format!("moved{n}"))).unwrap();
     }
     assert_eq!(cluster.shards().len(), 2, "no more than there are nodes for");
+    cluster.fsck();
+}
+
+/// Every path below a folder that ends with this name.
+fn find(folder: &Path, name: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.flat_map(|path| if path.ends_with(name) { vec![path] } else { find(&path, name) }).collect()
+}
+
+/// A file is created under a path that another mount has just moved, replaced or removed.
+#[test]
+fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(1);
+    split(&cluster, 0);
+    let (one, other) = (cluster.mount(), cluster.mount());
+    let mut made = 0;
+    for round in 0..12 {
+        let (here, there) = (one.join(format!("round{round}")), other.join(format!("round{round}")));
+        fs::create_dir_all(here.join("active")).unwrap();
+        fs::write(here.join("active/seed"), "x").unwrap();
+        wait_for("the seed in the other mount", DEADLINE, || there.join("active/seed").exists().then_some(()));
+        assert!(here.join("active/seed").exists(), "and in the caches of this one");
+        // The target is in the root, so it may belong to another shard.
+        let away = other.join(format!("backup{round}"));
+        match round % 3 {
+            0 => fs::create_dir(&away).and_then(|()| fs::rename(there.join("active"), &away)).unwrap(),
+            1 => {
+                fs::rename(there.join("active"), &away).unwrap();
+                fs::create_dir(there.join("active")).unwrap();
+            }
+            _ => {
+                fs::remove_dir_all(there.join("active")).unwrap();
+                fs::create_dir(there.join("active")).unwrap();
+            }
+        }
+        let file = format!("file{round}");
+        let result = File::create_new(here.join("active").join(&file)).and_then(|mut to| {
+            to.write_all(b"payload")?;
+            sys::close(to)
+        });
+        let found = || [find(&one, &file), find(&other, &file)];
+        match result {
+            Ok(()) => {
+                made += 1;
+                let each = wait_for("the file that was made", Duration::from_secs(3), || {
+                    Some(found()).filter(|found| found.iter().all(|paths| paths.len() == 1))
+                });
+                each.iter().for_each(|paths| same(&fs::read(&paths[0]).unwrap(), b"payload"));
+            }
+            Err(error) => {
+                assert!(matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle), "{error}");
+                assert_eq!(found(), [Vec::<PathBuf>::new(), Vec::new()], "refused, and there all the same");
+            }
+        }
+    }
+    assert!(made > 0, "a directory that was moved can be written to");
+    cluster.fsck();
+}
+
+#[test]
+fn replica_built_from_an_image_reuses_no_inode_id() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let mount = cluster.mount();
+    let dirs: Vec<PathBuf> = (0..8).map(|n| mount.join(format!("dir{n}"))).collect();
+    dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
+    // The log of a new shard lacks the state from before the split, so a new replica needs an
+    // image.
+    split(&cluster, 0);
+    let mut inodes = BTreeSet::new();
+    let mut make = |text: &str| {
+        for dir in &dirs {
+            for n in 0..20 {
+                let file = File::create_new(dir.join(format!("{text}{n}"))).unwrap();
+                assert!(inodes.insert(file.metadata().unwrap().ino()), "an inode was given out twice");
+            }
+        }
+    };
+    make("before");
+    let new = cluster.add("");
+    wait_for("a replica on the new node", DEADLINE, || {
+        cluster.shards().iter().any(|members| members.contains(&4)).then_some(())
+    });
+    cluster.wait_healthy();
+    let shards = cluster.shards();
+    if !shards[1].contains(&4) {
+        // Move from a node that has replicas of both shards, so that the cluster stays balanced.
+        let from = shards[1].iter().find(|node| shards[0].contains(node)).unwrap();
+        let output = cluster.verb(&["shard", "move", "1", &from.to_string(), "4"]);
+        assert!(output.status.success(), "{}", text(&output));
+        wait_for("a replica of the new shard", DEADLINE, || cluster.shards()[1].contains(&4).then_some(()));
+        cluster.wait_healthy();
+    }
+    wait_for("the new node leads", DEADLINE, || {
+        cluster.verb(&["shard", "transfer", "1", "4"]);
+        (cluster.leaders()?[1] == new).then_some(())
+    });
+    make("after");
     cluster.fsck();
 }

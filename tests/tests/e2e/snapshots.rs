@@ -18,7 +18,7 @@ use pando_tests::{sys, tree};
 use crate::programs::must;
 use crate::refused;
 use crate::shards::split;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// Names, attributes and content below a directory.
 fn seen(root: &Path) -> BTreeMap<std::path::PathBuf, tree::Node> {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use pando_tests::pando::plain_dir;
 
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 /// Runs a shell script in a directory as a user. Returns the last part of each line of its stdout
 /// and stderr, joined by `|`.

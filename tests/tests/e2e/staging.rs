@@ -9,7 +9,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
 
 use crate::faults::SmallDisk;
-use crate::wiring::Wired;
+use crate::single_server::Wired;
 
 fn pando(verb: &str, argument: &str) -> Output {
     let mut command = Command::new(binary());

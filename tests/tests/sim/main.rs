@@ -12,22 +12,22 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod cases;
 mod client;
 mod disk;
-mod ending;
 mod faults;
+mod final_checks;
 mod fragments;
 mod ledger;
 mod maintenance;
 mod net;
-mod own;
+mod private_names;
 mod random;
+mod random_faults;
+mod retries;
 mod runs;
-mod shared;
+mod scenarios;
+mod shared_names;
 mod snapshots;
-mod storm;
-mod verbs;
 mod world;
 
 use runs::{Run, many};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use pando_types::request::{ChangeNode, NodeChange};
 use pando_types::{NodeId, ShardId};
 
-use crate::cases::Scene;
 use crate::faults;
-use crate::own::OwnNames;
+use crate::private_names::OwnNames;
+use crate::scenarios::Scene;
 use crate::world::{World, in_time};
 
 /// Grows a cluster from one node to four, drains two nodes and wipes one, during other faults.

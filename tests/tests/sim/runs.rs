@@ -9,7 +9,7 @@ use pando_segments::{Store, StoreConfig};
 
 use crate::random::seed_system;
 use crate::world::World;
-use crate::{cases, maintenance, snapshots, storm, verbs};
+use crate::{maintenance, random_faults, retries, scenarios, snapshots};
 
 const SCENARIO: &str = "PANDO_SIM";
 const SEED: &str = "PANDO_SEED";
@@ -112,26 +112,26 @@ fn live(seed: u64, scenario: &str) -> Digest {
 
 async fn play(scenario: &str, world: Arc<World>) {
     match scenario {
-        "storm" => storm::storm(world).await,
-        "maintenance" => storm::maintenance(world).await,
+        "storm" => random_faults::storm(world).await,
+        "maintenance" => random_faults::maintenance(world).await,
         "a_voter_that_lost_its_log" => maintenance::a_voter_that_lost_its_log(world).await,
-        "renames_into_each_other" => cases::renames_into_each_other(world).await,
-        "rmdir_against_create" => cases::rmdir_against_create(world).await,
-        "split_against_rename" => cases::split_against_rename(world).await,
-        "rename_over_a_link_to_itself" => cases::rename_over_a_link_to_itself(world).await,
-        "create_in_a_directory_that_moves" => cases::create_in_a_directory_that_moves(world).await,
-        "inode_counter_after_an_image" => cases::inode_counter_after_an_image(world).await,
-        "split_while_a_node_is_away" => cases::split_while_a_node_is_away(world).await,
-        "a_single_node_that_is_replaced" => cases::a_single_node_that_is_replaced(world).await,
-        "replicas_that_come_back" => cases::replicas_that_come_back_after_a_split(world).await,
-        "create_against_rename" => cases::create_against_rename(world).await,
-        "reads_at_a_leader_that_is_cut_off" => cases::reads_at_a_leader_that_is_cut_off(world).await,
-        "a_disk_that_cannot_read_for_a_moment" => cases::a_disk_that_cannot_read_for_a_moment(world).await,
-        "disks_that_get_short_of_room" => cases::disks_that_get_short_of_room(world).await,
-        "full_disks_that_are_freed" => cases::full_disks_that_are_freed(world).await,
+        "renames_into_each_other" => scenarios::renames_into_each_other(world).await,
+        "rmdir_against_create" => scenarios::rmdir_against_create(world).await,
+        "split_against_rename" => scenarios::split_against_rename(world).await,
+        "rename_over_a_link_to_itself" => scenarios::rename_over_a_link_to_itself(world).await,
+        "create_in_a_directory_that_moves" => scenarios::create_in_a_directory_that_moves(world).await,
+        "inode_counter_after_an_image" => scenarios::inode_counter_after_an_image(world).await,
+        "split_while_a_node_is_away" => scenarios::split_while_a_node_is_away(world).await,
+        "a_single_node_that_is_replaced" => scenarios::a_single_node_that_is_replaced(world).await,
+        "replicas_that_come_back" => scenarios::replicas_that_come_back_after_a_split(world).await,
+        "create_against_rename" => scenarios::create_against_rename(world).await,
+        "reads_at_a_leader_that_is_cut_off" => scenarios::reads_at_a_leader_that_is_cut_off(world).await,
+        "a_disk_that_cannot_read_for_a_moment" => scenarios::a_disk_that_cannot_read_for_a_moment(world).await,
+        "disks_that_get_short_of_room" => scenarios::disks_that_get_short_of_room(world).await,
+        "full_disks_that_are_freed" => scenarios::full_disks_that_are_freed(world).await,
         "a_cut_through_a_chain" => snapshots::a_cut_through_a_chain(world).await,
         "a_shard_that_cannot_be_reached" => snapshots::a_shard_that_cannot_be_reached(world).await,
-        "retried_after_failover" => verbs::retried_after_failover(world).await,
+        "retried_after_failover" => retries::retried_after_failover(world).await,
         other => panic!("there is no scenario {other}"),
     }
 }

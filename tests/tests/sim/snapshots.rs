@@ -11,12 +11,12 @@ use pando_types::request::{InodeQuery, ListSnapshots, MoveReplica, Partial, Read
 use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId};
 use tokio::time::Instant;
 
-use crate::cases::Scene;
 use crate::client::{Client, name};
 use crate::net::Rates;
-use crate::own::create;
+use crate::private_names::create;
+use crate::scenarios::Scene;
 use crate::world::{World, in_time};
-use crate::{ending, faults};
+use crate::{faults, final_checks};
 
 /// The length of the chain of names. Each name is in a different shard than the previous one.
 const LINKS: usize = 60;
@@ -131,7 +131,7 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
         assert!((*at_least..=*at_most).contains(&count), "{text}: {at_least} <= {count} <= {at_most}");
     }
     let clients = makers.into_iter().chain([taker]).map(|client| (client, None)).collect();
-    ending::check(&world, &scene.ledger, clients).await;
+    final_checks::check(&world, &scene.ledger, clients).await;
 }
 
 /// While all replicas of a shard are down, a snapshot fails quickly and leaves nothing behind.
@@ -162,5 +162,5 @@ pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
     }
     world.settled(3).await;
     assert!(take(&mut client, "one").await.is_some());
-    ending::check(&world, &Arc::default(), vec![(client, None), (other, None)]).await;
+    final_checks::check(&world, &Arc::default(), vec![(client, None), (other, None)]).await;
 }

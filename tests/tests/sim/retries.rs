@@ -8,9 +8,9 @@ use pando_engine::{Kv, View};
 use pando_types::command::{AttrChange, NewNode, Rename, RenameMode, XattrMode};
 use pando_types::{Command, InodeId, OpId, Reply, ShardId, XattrName};
 
-use crate::cases::{Scene, rename};
 use crate::client::name;
-use crate::own::{commit, create, directory, inode_of};
+use crate::private_names::{commit, create, directory, inode_of};
+use crate::scenarios::{Scene, rename};
 use crate::world::World;
 
 pub async fn retried_after_failover(world: Arc<World>) {

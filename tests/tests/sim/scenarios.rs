@@ -10,9 +10,9 @@ use pando_types::{Command, Errno, InodeId, NodeId, Reply, ShardId};
 use crate::client::{Client, name};
 use crate::disk::Health;
 use crate::ledger::Ledger;
-use crate::own::{OwnNames, create, directory, inode_of};
+use crate::private_names::{OwnNames, create, directory, inode_of};
 use crate::world::{World, address, in_time};
-use crate::{ending, faults};
+use crate::{faults, final_checks};
 
 /// A cluster of three nodes with clients, as the start of a scenario.
 pub struct Scene {
@@ -93,7 +93,7 @@ impl Scene {
     pub async fn end(self) {
         faults::mend(&self.world).await;
         let clients = self.clients.into_iter().map(|client| (client, None)).collect();
-        ending::check(&self.world, &self.ledger, clients).await;
+        final_checks::check(&self.world, &self.ledger, clients).await;
     }
 }
 
@@ -180,7 +180,7 @@ pub async fn split_against_rename(world: Arc<World>) {
         clients.push(in_time("renames", client).await.unwrap());
     }
     faults::mend(&world).await;
-    ending::check(&world, &ledger, clients).await;
+    final_checks::check(&world, &ledger, clients).await;
 }
 
 /// A create and a cross-shard rename compete for one name. One of them is refused.
@@ -341,7 +341,7 @@ pub async fn replicas_that_come_back_after_a_split(world: Arc<World>) {
             world.settled(3).await;
         }
     }
-    ending::check(&world, &ledger, vec![(client, Some(own))]).await;
+    final_checks::check(&world, &ledger, vec![(client, Some(own))]).await;
 }
 
 /// A node is down during a split, and returns after the log is purged. It gets images and a replica
@@ -453,5 +453,5 @@ pub async fn full_disks_that_are_freed(world: Arc<World>) {
     }
     let done = in_time("work after the disks were freed", working).await.unwrap();
     world.settled(3).await;
-    ending::check(&world, &scene.ledger, vec![done]).await;
+    final_checks::check(&world, &scene.ledger, vec![done]).await;
 }

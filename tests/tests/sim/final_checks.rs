@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::ledger::Ledger;
-use crate::own::OwnNames;
-use crate::shared;
+use crate::private_names::OwnNames;
+use crate::shared_names;
 use crate::world::{PATIENCE, World};
 
 /// Runs all checks, and adds the final state to the digest of the run.
@@ -30,11 +30,11 @@ pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Op
         }
     }
     let (first, _) = &mut clients[0];
-    shared::walk(first, ledger).await;
+    shared_names::walk(first, ledger).await;
     let replicas = world.nodes().len().min(3);
     nothing_half_done(world, replicas).await;
     // Counted only now: a listing does not show fragments before the first names move to them.
-    let in_tree = shared::walk(first, ledger).await;
+    let in_tree = shared_names::walk(first, ledger).await;
     let inodes = sound(world, replicas).await;
     assert_eq!(in_tree, inodes, "inodes that a walk from the root finds, and that there are");
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::client::Client;
 use crate::ledger::Ledger;
-use crate::own::{self, OwnNames};
+use crate::private_names::{self, OwnNames};
 use crate::world::{World, in_time};
-use crate::{ending, faults, maintenance, shared};
+use crate::{faults, final_checks, maintenance, shared_names};
 
 const CLIENTS: u64 = 3;
 const STEPS: u64 = 60;
@@ -34,7 +34,7 @@ async fn work_during(world: &Arc<World>, pause: Duration, trouble: impl Future<O
     for number in 0..CLIENTS {
         let mut client = Client::new(world, number).await;
         if number == 0 {
-            shared::found(&mut client, &ledger).await;
+            shared_names::found(&mut client, &ledger).await;
         }
         let own = OwnNames::new(&mut client, number, &ledger).await;
         clients.push((client, own));
@@ -50,7 +50,7 @@ async fn work_during(world: &Arc<World>, pause: Duration, trouble: impl Future<O
         done.push((client, Some(own)));
     }
     watching.abort();
-    ending::check(world, &ledger, done).await;
+    final_checks::check(world, &ledger, done).await;
 }
 
 async fn work(mut client: Client, mut own: OwnNames, ledger: Arc<Ledger>, pause: Duration) -> (Client, OwnNames) {
@@ -58,7 +58,7 @@ async fn work(mut client: Client, mut own: OwnNames, ledger: Arc<Ledger>, pause:
         tokio::time::sleep(pause).await;
         match client.random.one_in(2) {
             true => own.step(&mut client).await,
-            false => shared::step(&mut client, &ledger).await,
+            false => shared_names::step(&mut client, &ledger).await,
         }
     }
     (client, own)
@@ -66,7 +66,7 @@ async fn work(mut client: Client, mut own: OwnNames, ledger: Arc<Ledger>, pause:
 
 async fn watch(mut client: Client, ledger: Arc<Ledger>) {
     loop {
-        own::watch_others(&mut client, &ledger).await;
+        private_names::watch_others(&mut client, &ledger).await;
         tokio::time::sleep(Duration::from_millis(client.random.below(100))).await;
     }
 }

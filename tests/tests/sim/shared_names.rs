@@ -9,7 +9,7 @@ use pando_types::{Command, Errno, FileKind, InodeId, Reply};
 
 use crate::client::{Client, name};
 use crate::ledger::Ledger;
-use crate::own::{create, directory, inode_of};
+use crate::private_names::{create, directory, inode_of};
 
 const NAMES: [&str; 4] = ["w", "x", "y", "z"];
 /// The errors that an operation of this workload may return.
