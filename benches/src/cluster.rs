@@ -1,9 +1,8 @@
-//! Three nodes in one process, each log fsynced: Raft alone over RocksDB logs, and the whole metadata path, by the same
-//! number of callers in the same run. What the second leaves of the first is the cost of everything above consensus.
+//! Compares Raft alone with the whole metadata path, on one and on three nodes in this process.
 //!
-//! Callers ask for one change at a time, or for [`TOGETHER`] at once: Raft alone gets those as one entry, the whole path makes its
-//! own entries of what arrives.
-//! Not here: mounts. Loopback TCP between the nodes in both cases.
+//! The difference is the cost of everything above consensus. Both use loopback TCP and fsync each
+//! log. Callers send one change at a time, or [`TOGETHER`] at once. Raft alone gets these as one
+//! entry, while the whole path batches by itself. Not here: mounts.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,15 +25,15 @@ use pando_types::request::{PeerRequest, RaftMessage, Request, RequestMessage, Re
 use pando_types::{FileName, FsError, InodeId, NodeId, ShardId, SlotId};
 use tokio::runtime::Runtime;
 
-use crate::options::Options;
+use crate::options::{Options, PANDO};
 use crate::report::Results;
-use crate::targets::PANDO;
 
-/// Callers at a time.
+/// The numbers of concurrent callers.
 pub const WRITERS: [usize; 3] = [1, 16, 256];
 /// Changes that a caller asks for at once.
 pub const TOGETHER: [usize; 2] = [1, 64];
-/// Clients behind the callers: one alone may have no more than `SESSION_WINDOW_OPS` changes under way.
+/// The callers share this many clients, because one client has at most `SESSION_WINDOW_OPS` changes
+/// in progress.
 const CLIENTS: usize = 8;
 /// Bytes of a change that is proposed to Raft alone: about a create with its envelope.
 const PAYLOAD_BYTES: usize = 200;
@@ -59,7 +58,7 @@ fn load(nodes: u64, writers: usize, together: usize) -> String {
     format!("{nodes} nodes, {writers} callers{at_once}")
 }
 
-/// Every load that both sides are measured by.
+/// All pairs of (callers, changes at once).
 pub fn loads() -> impl Iterator<Item = (usize, usize)> {
     TOGETHER.into_iter().flat_map(|together| WRITERS.map(|writers| (writers, together)))
 }
@@ -76,7 +75,7 @@ pub fn measure(results: &mut Results, options: &Options, work: &Path) -> Result<
     Ok(())
 }
 
-/// Runs so many callers for a while; returns calls per second.
+/// Runs `writers` callers for `time`. Returns calls per second.
 pub async fn rate<F>(writers: usize, time: Duration, call: impl Fn(u64) -> F + Send + Sync + 'static) -> Result<f64>
 where
     F: Future<Output = Result<()>> + Send + 'static,
@@ -100,7 +99,7 @@ where
     Ok(next.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64())
 }
 
-/// Puts each change of each payload into RocksDB, without a WAL of its own, as the engine does with what it makes of a command.
+/// A state machine that writes each change to RocksDB without a WAL, as the engine does.
 struct Puts {
     kv: RocksKv,
     mark: Option<Vec<u8>>,
@@ -150,7 +149,7 @@ impl Machine for Puts {
     }
 }
 
-/// Takes Raft's messages from the wire.
+/// Passes incoming Raft messages to a host.
 #[derive(Default)]
 struct Receiver(OnceLock<Arc<Host>>);
 
@@ -166,7 +165,7 @@ impl Handler for Receiver {
     }
 }
 
-/// Puts them on it.
+/// Sends Raft messages over TCP.
 #[derive(Default)]
 struct Wire(Arc<Pool>);
 
@@ -213,7 +212,7 @@ async fn raft_alone(results: &mut Results, folder: &Path, nodes: u64, time: Dura
         let call = move |_| {
             let (leader, payload) = (leader.clone(), payload.clone());
             async move {
-                // As a client would: what is not confirmed is asked again.
+                // Retry an unconfirmed proposal, as a client does.
                 loop {
                     match leader.propose(payload.clone()).await {
                         Ok(_) => return Ok(()),
@@ -240,7 +239,7 @@ async fn whole(results: &mut Results, folder: &Path, nodes: u64, time: Duration)
     for (writers, together) in loads() {
         let slot = NewNode::Directory { slot: SlotId(0) };
         let directory = create(&running.clients[0], InodeId::ROOT, &format!("d{writers}x{together}"), slot).await?;
-        // A single client where one is enough, as a mount is.
+        // One client is enough for single changes, and resembles a mount.
         let clients = running.clients[..if together == 1 { 1 } else { CLIENTS }].to_vec();
         let call = move |n: u64| {
             let client = clients[n as usize % clients.len()].clone();
@@ -265,7 +264,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// So many nodes, each with its replica.
+    /// Starts a cluster in which every node has a replica.
     pub async fn start(folder: &Path, nodes: u64, clients: usize) -> Result<Running> {
         std::fs::create_dir(folder.join("objects"))?;
         let mut running = Running { servers: Vec::new(), clients: Vec::new() };
@@ -291,7 +290,7 @@ impl Running {
         self.servers[0].address().to_string()
     }
 
-    /// Waits until nothing is wrong, and there are so many replicas and shards.
+    /// Waits until the cluster is healthy with these numbers of replicas and shards.
     pub async fn settle(&self, replicas: u64, shards: usize) -> Result<()> {
         let start = Instant::now();
         loop {

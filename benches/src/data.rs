@@ -1,6 +1,6 @@
-//! Bytes through a mount of this process: how far reading ahead hides what a store takes to answer, and how fast small pieces are taken.
+//! Measures read-ahead against a slow store, and small writes, through a mount in this process.
 //!
-//! Not here: the same load on other file systems (`load.rs`).
+//! Not here: comparisons with other file systems (`load.rs`).
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -19,21 +19,20 @@ use tokio::runtime::Runtime;
 use tokio::task::spawn_blocking;
 
 use crate::cluster::Running;
-use crate::options::Options;
+use crate::options::{LOCAL, Options, PANDO};
 use crate::report::Results;
-use crate::targets::{LOCAL, PANDO};
 
 /// One program reads a file from its beginning to its end.
 pub const AHEAD: &str = "read, 1 ms to the store";
-/// What Linux makes of the same store with its own read-ahead of 128 KiB: the next piece is on its way while one is used.
+/// The baseline: the same store read as with Linux's own read-ahead of 128 KiB.
 pub const PIECES: &str = "128 KiB pieces, two at a time, 1 ms to the store";
-/// Python's buffers between the program and the kernel included.
+/// Includes Python's own buffering.
 pub const PYTHON: &str = "write of 1,000 bytes each, Python";
 const LATENCY: Duration = Duration::from_millis(1);
 const PIECE_BYTES: u64 = 128 << 10;
 const FILE_MIB: usize = 1024;
 const PROGRAM_TIME_MAX: Duration = Duration::from_secs(60);
-/// Prints the MB per second that it writes into the file that is named; what the close takes is not counted.
+/// Writes to the named file and prints the rate in MB/s, without the time of the close.
 const PROGRAM: &str = "
 import sys, time
 piece, count = b'x' * 1000, int(sys.argv[2])
@@ -102,7 +101,7 @@ fn write(path: &Path, mib: usize) -> Result<()> {
 /// How fast Python writes small pieces into a file.
 fn small_writes(path: &Path, mib: usize) -> Result<f64> {
     let mut python = Command::new("python3");
-    // Less than the buffers hold.
+    // The total fits in the client's buffers.
     python.args(["-c", PROGRAM]).arg(path).arg((mib * 256).to_string());
     let output = run(python, PROGRAM_TIME_MAX);
     String::from_utf8_lossy(&output.stdout).trim().parse().with_context(|| text(&output))
@@ -118,7 +117,7 @@ fn read(path: &Path, mib: usize) -> Result<f64> {
     Ok(mib as f64 / start.elapsed().as_secs_f64())
 }
 
-/// The rate at which the store gives so many MiB of its segments in pieces.
+/// The rate at which `mib` of the store's segments are read in pieces, in MiB/s.
 async fn pieces(store: &Store, mib: usize) -> Result<f64> {
     let segments: Vec<_> = store.list().try_collect().await?;
     let of = |(id, bytes, _)| (0..bytes / PIECE_BYTES).map(move |n| (id, n * PIECE_BYTES..(n + 1) * PIECE_BYTES));

@@ -1,11 +1,10 @@
-//! The engine alone, on RocksDB, in one thread: what the log and the network leave of this is the rest of the system's.
+//! Measures the engine alone, on RocksDB, in one thread: without log and network.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-
 use pando_engine::kv::rocks::RocksKv;
 use pando_engine::{Engine, Kv, read};
 use pando_types::attr::Timestamp;
@@ -13,9 +12,8 @@ use pando_types::command::{Command, Create, Envelope, LogEntry, NewNode, Reply};
 use pando_types::epoch::Generation;
 use pando_types::{FileName, InodeId, OpId, SessionId, ShardId};
 
-use crate::options::Options;
+use crate::options::{Options, PANDO};
 use crate::report::Results;
-use crate::targets::PANDO;
 
 pub const CREATE: &str = "engine: create, entries of 64";
 const LOOKUP: &str = "engine: lookup";
@@ -41,7 +39,7 @@ pub fn measure(results: &mut Results, options: &Options, work: &Path) -> Result<
     let view = engine.kv().view();
     let start = Instant::now();
     for index in 0..total {
-        // A stride that is prime to the count visits every name in an order that no cache likes.
+        // A stride that is prime to the count visits every name in a cache-unfriendly order.
         let index = index * 7919 % total;
         read::lookup(&view, engine.slots(), InodeId::ROOT, &name(index))?;
     }
@@ -66,7 +64,7 @@ fn open_session(engine: &mut Engine<RocksKv>) -> Result<SessionId> {
 fn create(session: SessionId, index: u64, name: FileName) -> Envelope {
     let (mode, umask, uid, gid) = (0o644, 0o022, 1000, 1000);
     let create = Create { parent: InodeId::ROOT, name, node: NewNode::File, mode, umask, uid, gid };
-    // As a client with a full window does: the sequence begins at 1, everything before this entry has been answered.
+    // Sequences begin at 1, and all operations of earlier entries are acknowledged.
     let sequence = index + 1;
     let acked = sequence - index % BATCH as u64;
     Envelope { op: OpId { session, sequence }, acked, command: Command::Create(create) }

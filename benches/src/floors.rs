@@ -1,18 +1,18 @@
-//! The least that a version must reach, and whether it does.
+//! The minimum results that a version must reach.
 //!
-//! A floor is a multiple of what JuiceFS over Redis makes in the same run, or a figure of its own.
+//! A floor is an absolute figure, or a multiple of another result of the same run.
 
 use serde_json::{Value, json};
 
+use crate::options::{JUICEFS, PANDO};
 use crate::report::Results;
-use crate::targets::{JUICEFS, PANDO};
 use crate::{cluster, data, growth, snapshots};
 
-/// One floor and what came.
+/// One floor with its measured result.
 #[derive(Debug)]
 pub struct Floor {
     metric: String,
-    /// In words.
+    /// The floor as the table shows it.
     wanted: String,
     least: Option<f64>,
     got: Option<f64>,
@@ -42,18 +42,18 @@ const RELATIVE: [(&str, f64); 6] = [
 /// Metric and figure.
 const ABSOLUTE: [(&str, f64); 2] = [(crate::engine::CREATE, 100_000.0), (data::PYTHON, 1000.0)];
 
-/// Share of the bare groups' rate.
+/// The whole metadata path must reach this share of the rate of Raft alone.
 const REPLICATED_SHARE: f64 = 0.5;
-/// What a reader must make of what Linux's own read-ahead would.
+/// Sequential reads must be this many times as fast as with Linux's own read-ahead.
 const AHEAD_TIMES: f64 = 10.0;
-/// What creates in one directory must reach of those in many.
+/// Creates in one directory must reach this share of the rate in many directories.
 const SHARED_SHARE: f64 = 0.5;
-/// A server's memory does not grow with its inodes: with few of them it needs this much of what it needs with many.
+/// A server's memory with few inodes must be at least this share of its memory with many.
 const MEMORY_SHARE: f64 = 0.8;
 
-/// A snapshot takes as long for a million files as for ten, but for the noise.
+/// Snapshots of a million files must reach this share of the rate for ten files.
 const SNAPSHOT_SHARE: f64 = 0.8;
-/// What creates must reach while there is a snapshot.
+/// Creates below a snapshot must reach this share of the rate without one.
 const CREATES_SHARE: f64 = 0.95;
 
 pub fn check(results: &Results) -> Vec<Floor> {
@@ -69,7 +69,6 @@ pub fn check(results: &Results) -> Vec<Floor> {
         least: Some(least),
         got: results.median(metric, PANDO),
     });
-    // Of what consensus alone makes on as many nodes, half must be left for the whole metadata path.
     let replicated = cluster::loads().map(|(writers, together)| {
         let alone = cluster::raft_metric(cluster::NODES, writers, together);
         share(results, cluster::create_metric(cluster::NODES, writers, together), REPLICATED_SHARE, &alone)

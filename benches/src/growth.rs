@@ -1,5 +1,5 @@
-//! What must not depend on how much there is, or on where it is: a server's memory with few and with many inodes, and creates in one
-//! directory that all clients share beside those in directories of their own, over several shards.
+//! Measures scaling: a server's memory with few and with many inodes, and creates in one shared
+//! directory against creates in private directories, over several shards.
 //!
 //! Not here: mounts.
 
@@ -18,13 +18,12 @@ use pando_types::{FileName, InodeId, ShardId, SlotId};
 use tokio::runtime::Runtime;
 
 use crate::cluster::{NODES, Running, create, rate};
-use crate::options::Options;
+use crate::options::{Options, PANDO};
 use crate::report::Results;
-use crate::targets::PANDO;
 
-/// Inodes of the first look at a server's memory ...
+/// The number of inodes at the first measurement of memory.
 pub const FEW: u64 = 1_000_000;
-/// ... and of the second.
+/// The number of inodes at the second measurement.
 pub const MANY: u64 = 5_000_000;
 /// Creates of callers with a directory each.
 pub const PRIVATE: &str = "create in private directories, 4 shards";
@@ -33,12 +32,13 @@ pub const SHARED: &str = "create in one directory, 4 shards";
 const CALLERS: usize = 64;
 /// Each measurement of creates takes about this long, divided by the scale.
 const TIME: Duration = Duration::from_secs(6);
-/// Files of one directory, while inodes are made.
+/// The number of files in each directory.
 const FILES: u64 = 20_000;
-/// The work after which memory is read: these look-ups of any files, and so many new directories full of files.
+/// Before memory is read, the server does this many random lookups and fills [`DIRECTORIES`] new
+/// directories.
 const LOOKUPS: u64 = 200_000;
 const DIRECTORIES: u64 = 5;
-/// The server's budget for blocks of its state: little, so that it is used up with few inodes, too.
+/// The server's block cache. It is small, so that [`FEW`] inodes already fill it.
 const CACHE_BYTES: usize = 64 << 20;
 
 /// The metric of a server's start.
@@ -68,7 +68,7 @@ async fn creates(results: &mut Results, folder: &Path, time: Duration) -> Result
         own.push(directory(&running.clients[0], &format!("private-{n}")).await?);
     }
     let shared = directory(&running.clients[0], "shared").await?;
-    // Twice each, so that neither has the younger state.
+    // The order A B B A cancels the effect of a growing state.
     for (metric, directories) in
         [(PRIVATE, own.clone()), (SHARED, vec![shared]), (SHARED, vec![shared]), (PRIVATE, own)]
     {
@@ -87,8 +87,8 @@ async fn directory(client: &Meta, name: &str) -> Result<InodeId> {
     create(client, InodeId::ROOT, name, NewNode::Directory { slot: SlotId(0) }).await
 }
 
-/// Of a server in a process of its own, started with so many inodes: how long that takes, and the most memory that it has had after
-/// the same work.
+/// Measures the start time and the peak memory of a server process with [`FEW`] and [`MANY`]
+/// inodes.
 pub fn memory(results: &mut Results, options: &Options) -> Result<()> {
     let (runtime, scale) = (Runtime::new()?, options.scale as u64);
     let mut cluster = Cluster::start_with(1, &format!("cache_bytes = {CACHE_BYTES}\n"));
@@ -116,7 +116,7 @@ fn name(n: u64) -> String {
     format!("a-name-of-usual-length-{n:06}.jpg")
 }
 
-/// Makes directories full of files until there are so many.
+/// Adds directories of [`FILES`] files until there are `wanted`.
 async fn grow(meta: &Meta, directories: &mut Vec<InodeId>, wanted: u64) -> Result<()> {
     while (directories.len() as u64) < wanted {
         let directory = directory(meta, &format!("dir-{}", directories.len())).await?;
@@ -140,7 +140,7 @@ async fn grow(meta: &Meta, directories: &mut Vec<InodeId>, wanted: u64) -> Resul
     Ok(())
 }
 
-/// Looks files up in an order that no cache likes.
+/// Looks files up in random order.
 async fn look_up(meta: &Meta, directories: &[InodeId]) -> Result<()> {
     let directories = Arc::new(directories.to_vec());
     let callers = (0..CALLERS as u64).map(|caller| {
@@ -160,7 +160,7 @@ async fn look_up(meta: &Meta, directories: &[InodeId]) -> Result<()> {
     Ok(())
 }
 
-/// The most that a process has had in memory.
+/// The peak resident memory of a process.
 fn peak_mib(pid: u32) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("a process has memory")?;

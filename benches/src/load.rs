@@ -10,26 +10,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-
 use pando_tests::bytes::seeded;
 use pando_tests::pando::{run as run_program, text};
 use pando_tests::tree::make_small_files;
 
+use crate::options::Phase;
 use crate::targets::Target;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
-    /// Create, stat, open, unlink; 1 and 8 threads, each in a folder of its own.
-    Names,
-    /// tar -x of small files, rm -rf of them.
-    Tar,
-    /// Create, write 4 KiB, fsync, close; 1 and 8 threads.
-    Fsync,
-    /// 1 GiB written with fsync, read cold.
-    Stream,
-}
-
-/// What is made once for all targets.
+/// The input data that all targets share.
 pub struct Inputs {
     archive: PathBuf,
     files: usize,
@@ -53,9 +41,9 @@ impl Inputs {
     }
 }
 
-/// Lets what the last measurement left behind reach the disk.
+/// Writes the previous measurement's dirty pages to disk.
 pub fn settle() {
-    // SAFETY: takes nothing.
+    // SAFETY: sync has no arguments.
     unsafe { libc::sync() };
     thread::sleep(Duration::from_millis(100));
 }
@@ -119,7 +107,7 @@ fn folders(target: &Path, threads: usize) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// What is done with one name.
+/// An operation on one path.
 type Call = dyn Fn(&Path) -> std::io::Result<()> + Sync;
 
 fn named(what: &str, threads: usize) -> String {

@@ -20,7 +20,7 @@ pub fn facts(disk: &Path) -> Result<Value> {
         "cpu": field("/proc/cpuinfo", "model name"),
         "cores": std::thread::available_parallelism().map_or(0, usize::from),
         "memory": field("/proc/meminfo", "MemTotal"),
-        // The number alone: what follows it may name a host.
+        // Keep only the version number, because the suffix may name a host.
         "kernel": kernel.trim().split('-').next(),
         "file_system": file_system(disk),
         "fsync_us_median": fsync_us(disk)?,
@@ -28,7 +28,7 @@ pub fn facts(disk: &Path) -> Result<Value> {
     }))
 }
 
-/// One line of it.
+/// The facts as one line.
 pub fn line(facts: &Value) -> String {
     format!(
         "{}, {} cores, {}, Linux {}, {}, an fsync takes {} us, a fixed loop {} ms",
@@ -42,7 +42,7 @@ pub fn line(facts: &Value) -> String {
     )
 }
 
-/// The type of the file system that the work folder is on: of all mounts above it the longest.
+/// The type of the file system that holds `path`.
 fn file_system(path: &Path) -> String {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_path_buf());
     let table = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -70,7 +70,7 @@ fn fsync_us(disk: &Path) -> Result<u64> {
     Ok(samples[samples.len() / 2])
 }
 
-/// Milliseconds of a fixed amount of computing: whether the machine was busy with something else.
+/// The time of a fixed computation. It shows whether the machine is busy with other work.
 fn cpu_loop_ms() -> u64 {
     let start = Instant::now();
     let mut random = pando_tests::bytes::Random::new(1);

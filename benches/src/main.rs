@@ -1,11 +1,11 @@
-//! `pando-benches` (`./dev bench`): Pando beside the local file system and, where they are installed, JuiceFS over Redis
-//! with fsync always, by the same load in one run. A table for people, JSON with the machine's facts for comparison.
+//! `pando-benches` (`./dev bench`): runs the same load on Pando, on the local file system and, if
+//! installed, on JuiceFS over Redis. Prints a table and writes JSON with the machine's facts.
 //!
-//! Not here: judging a change by one run on a noisy machine; look at min and max, and at the ratios.
-//! Invariants: targets are measured in turn within each repetition, so that a slow minute hits them all; whatever is
-//! started is ended by its process id and its mount freed, also after Ctrl-C or a panic.
+//! Invariants: targets alternate within each repetition, so that a slow minute affects them all.
+//! Every process is ended and every mount is freed, also after Ctrl-C or a panic.
 
 mod cluster;
+mod compare;
 mod data;
 mod engine;
 mod floors;
@@ -20,9 +20,8 @@ mod targets;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, bail};
-
-use load::{Inputs, Phase};
-use options::Options;
+use load::Inputs;
+use options::{Options, Phase};
 use report::Results;
 use targets::Target;
 
@@ -52,6 +51,9 @@ fn main() -> Result<()> {
     let mut results = Results::default();
     let facts = machine::facts(work.path())?;
     println!("{}", machine::line(&facts));
+    if let Some(other) = &options.against {
+        return compare::run(other, &options, work.path(), &INTERRUPTED);
+    }
     if options.wants("engine") {
         for _ in 0..options.repetitions {
             engine::measure(&mut results, &options, work.path())?;
@@ -86,6 +88,7 @@ fn main() -> Result<()> {
     report::print(&results);
     let floors = floors::check(&results);
     floors::print(&floors);
+    let floors: Vec<_> = floors.iter().map(floors::Floor::json).collect();
     let path = report::save(&results, &floors, &facts, &options)?;
     println!("\nwritten to {}", path.display());
     Ok(())

@@ -4,13 +4,27 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 
-use crate::load::Phase;
-use crate::targets::{JUICEFS, LOCAL, PANDO};
+pub const PANDO: &str = "pando";
+pub const LOCAL: &str = "local";
+pub const JUICEFS: &str = "juicefs";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// Create, stat, open, unlink; 1 and 8 threads, each in a folder of its own.
+    Names,
+    /// tar -x of small files, rm -rf of them.
+    Tar,
+    /// Create, write 4 KiB, fsync, close; 1 and 8 threads.
+    Fsync,
+    /// 1 GiB written with fsync, read cold.
+    Stream,
+}
 
 pub const HELP: &str = "usage: ./dev bench [options]
   --dir DIR     where everything is stored, on the disk to be measured (default: /var/tmp)
   --reps N      repetitions of each measurement; the median counts (default: 3)
   --scale N     divide all counts and sizes by N, for a short look (default: 1)
+  --against DIR compare with the `pando` and `pando-benches` in DIR, in --reps alternating pairs
   --only LIST   some of: engine,cluster,shared,data,snapshots,memory,names,tar,fsync,stream (default: all)
   --on LIST     some of: pando,local,juicefs (default: all that are there)
   --json FILE   where the results go (default: benches/results/TIME.json)
@@ -24,20 +38,29 @@ pub struct Options {
     pub scale: usize,
     pub only: Vec<String>,
     pub on: Vec<String>,
+    pub against: Option<PathBuf>,
     pub json: Option<PathBuf>,
 }
 
 impl Options {
     /// `None`: help was asked for.
     pub fn parse(mut args: impl Iterator<Item = String>) -> Result<Option<Options>> {
-        let mut options =
-            Options { dir: "/var/tmp".into(), repetitions: 3, scale: 1, only: Vec::new(), on: Vec::new(), json: None };
+        let mut options = Options {
+            dir: "/var/tmp".into(),
+            repetitions: 3,
+            scale: 1,
+            only: Vec::new(),
+            on: Vec::new(),
+            against: None,
+            json: None,
+        };
         while let Some(arg) = args.next() {
             let mut value = || args.next().with_context(|| format!("{arg} needs a value"));
             match arg.as_str() {
                 "-h" | "--help" => return Ok(None),
                 "--dir" => options.dir = value()?.into(),
                 "--json" => options.json = Some(value()?.into()),
+                "--against" => options.against = Some(value()?.into()),
                 "--reps" => options.repetitions = value()?.parse().context("--reps needs a number")?,
                 "--scale" => options.scale = value()?.parse().context("--scale needs a number")?,
                 "--only" => options.only = value()?.split(',').map(str::to_owned).collect(),

@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::floors::Floor;
-use crate::options::Options;
-use crate::targets::{JUICEFS, LOCAL, PANDO};
+use crate::options::{JUICEFS, LOCAL, Options, PANDO};
 
 /// Samples of one metric on one target.
 #[derive(Debug)]
@@ -21,7 +20,6 @@ pub struct Row {
 }
 
 impl Row {
-    /// The middle sample; of an even number the mean of the middle two.
     pub fn median(&self) -> f64 {
         let mut sorted = self.samples.clone();
         sorted.sort_by(f64::total_cmp);
@@ -29,16 +27,20 @@ impl Row {
         if sorted.len() % 2 == 1 { sorted[middle] } else { f64::midpoint(sorted[middle - 1], sorted[middle]) }
     }
 
-    fn range(&self) -> (f64, f64) {
+    pub fn range(&self) -> (f64, f64) {
         self.samples.iter().fold((f64::MAX, f64::MIN), |(low, high), sample| (low.min(*sample), high.max(*sample)))
     }
 }
 
-/// All samples, in the order the metrics first came.
+/// All samples, in the order in which the metrics were first added.
 #[derive(Debug, Default)]
 pub struct Results(Vec<Row>);
 
 impl Results {
+    pub fn rows(&self) -> &[Row] {
+        &self.0
+    }
+
     pub fn add(&mut self, metric: &str, unit: &'static str, target: &'static str, sample: f64) {
         match self.0.iter_mut().find(|row| row.metric == metric && row.target == target) {
             Some(row) => row.samples.push(sample),
@@ -95,7 +97,7 @@ fn show(value: f64) -> String {
 }
 
 /// Writes the JSON file.
-pub fn save(results: &Results, floors: &[Floor], machine: &Value, options: &Options) -> Result<PathBuf> {
+pub fn save(results: &Results, floors: &[Value], machine: &Value, options: &Options) -> Result<PathBuf> {
     let rows: Vec<Value> = results
         .0
         .iter()
@@ -103,9 +105,7 @@ pub fn save(results: &Results, floors: &[Floor], machine: &Value, options: &Opti
             json!({"metric": row.metric, "unit": row.unit, "target": row.target, "median": row.median(), "samples": row.samples})
         })
         .collect();
-    let floors: Vec<Value> = floors.iter().map(Floor::json).collect();
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock stands before 1970")?.as_secs();
-    let time = utc(seconds);
+    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let whole = json!({
         "time": time,
         "version": env!("CARGO_PKG_VERSION"),
@@ -126,33 +126,9 @@ pub fn save(results: &Results, floors: &[Floor], machine: &Value, options: &Opti
     Ok(path)
 }
 
-/// `2026-01-31T12:00:00Z` from seconds since 1970.
-fn utc(seconds: u64) -> String {
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
-    // Civil date from a day count: years of 365.2425 days from March on, so that the leap day comes last.
-    let shifted = days + 719_468;
-    let (era, day) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day_of_year = day - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day_of_month = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    let year = year_of_era + era * 400 + u64::from(month <= 2);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}Z")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dates_are_civil() {
-        assert_eq!(utc(0), "1970-01-01T00:00:00Z");
-        assert_eq!(utc(951_782_400), "2000-02-29T00:00:00Z");
-        assert_eq!(utc(1_772_323_199), "2026-02-28T23:59:59Z");
-        assert_eq!(utc(1_772_323_200), "2026-03-01T00:00:00Z");
-    }
 
     #[test]
     fn a_median_is_the_middle() {

@@ -1,5 +1,5 @@
-//! Snapshots on three nodes: made of a directory with few files and of one with very many, which must take the same; and creates while there
-//! is one, beside those without any.
+//! Measures snapshots on three nodes: of few files against many files, and creates with a snapshot
+//! against creates without one.
 //!
 //! Not here: mounts.
 
@@ -15,21 +15,20 @@ use pando_types::{FileName, InodeId};
 use tokio::runtime::Runtime;
 
 use crate::cluster::{NODES, Running, create, rate};
-use crate::options::Options;
+use crate::options::{Options, PANDO};
 use crate::report::Results;
-use crate::targets::PANDO;
 
-/// Snapshots per second of a directory with few files ...
+/// Snapshots per second of a directory with few files.
 pub const SMALL: &str = "snapshots of 10 files";
-/// ... and with many.
+/// Snapshots per second of a directory with many files.
 pub const LARGE: &str = "snapshots of 1 M files";
-/// Creates where there is no snapshot ...
+/// Creates in a directory without a snapshot.
 pub const WITHOUT: &str = "create, no snapshot";
-/// ... and after one was made.
+/// Creates in a directory with a snapshot.
 pub const WITH: &str = "create, after a snapshot";
 /// Files that are cloned.
 pub const CLONED: &str = "clone, files";
-/// The large directory has so many copies of one with so many files.
+/// The large directory holds this many clones of a directory with [`FILES`] files.
 const COPIES: usize = 200;
 const FILES: usize = 5000;
 const SNAPSHOTS: usize = 20;
@@ -69,7 +68,7 @@ async fn snapshots(results: &mut Results, folder: &Path, scale: usize) -> Result
         results.add(metric, "1/s", PANDO, 1.0 / took[SNAPSHOTS / 2].as_secs_f64());
     }
 
-    // Each twice, so that neither has the younger state.
+    // The order A B B A cancels the effect of a growing state.
     for (round, metric) in [WITHOUT, WITH, WITH, WITHOUT].into_iter().enumerate() {
         let directory = make(&client, &format!("creates-{round}"), 100).await?;
         if metric == WITH {
@@ -86,7 +85,7 @@ async fn snapshots(results: &mut Results, folder: &Path, scale: usize) -> Result
     running.stop().await
 }
 
-/// A directory with so many files.
+/// Creates a directory with `files` files.
 async fn make(client: &Client, text: &str, files: usize) -> Result<InodeId> {
     let slot = InodeId::ROOT.slot();
     let directory = create(client.meta(), InodeId::ROOT, text, NewNode::Directory { slot }).await?;
@@ -96,7 +95,7 @@ async fn make(client: &Client, text: &str, files: usize) -> Result<InodeId> {
     Ok(directory)
 }
 
-/// As `mkdir` in its `.snap`: the directory as it was.
+/// Creates a snapshot by `mkdir` in `.snap`, and returns its root.
 async fn snapshot(client: &Client, directory: InodeId, text: &str) -> Result<InodeId> {
     let parent = client.lookup(directory, &FileName::new(b".snap")?).await?.inode;
     let (name, node) = (FileName::new(text.as_bytes())?, NewNode::Directory { slot: directory.slot() });

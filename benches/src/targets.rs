@@ -9,25 +9,20 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-
 use pando_tests::pando::{self, Pando};
 use pando_tests::{spawn, sys, tools};
 
-use crate::options::Options;
-
-pub const PANDO: &str = "pando";
-pub const LOCAL: &str = "local";
-pub const JUICEFS: &str = "juicefs";
+use crate::options::{JUICEFS, LOCAL, Options, PANDO};
 
 pub trait Target {
     fn name(&self) -> &'static str;
-    /// An empty folder on it.
+    /// An empty folder on the file system.
     fn folder(&self) -> &Path;
     /// After this nothing is cached, neither in the client nor in the kernel.
     fn make_cold(&mut self) -> Result<()>;
 }
 
-/// All that can be measured here and is wanted.
+/// Starts all requested targets that are installed.
 pub fn all(work: &Path, options: &Options) -> Result<Vec<Box<dyn Target>>> {
     let mut targets: Vec<Box<dyn Target>> = Vec::new();
     if options.measures(PANDO) {
@@ -46,7 +41,7 @@ pub fn all(work: &Path, options: &Options) -> Result<Vec<Box<dyn Target>>> {
 }
 
 fn drop_page_cache() -> Result<()> {
-    // SAFETY: takes nothing.
+    // SAFETY: sync has no arguments.
     unsafe { libc::sync() };
     fs::write("/proc/sys/vm/drop_caches", "3").context("cold figures need root (to write /proc/sys/vm/drop_caches)")
 }
@@ -107,7 +102,8 @@ impl Target for Running {
     }
 }
 
-/// JuiceFS: metadata in a Redis of its own that syncs its log before each answer, data in a folder of the same disk.
+/// JuiceFS: metadata in a Redis of its own that syncs its log before each answer, data in a folder
+/// of the same disk.
 struct JuiceFs {
     program: PathBuf,
     root: PathBuf,
@@ -201,11 +197,12 @@ fn background(mut command: Command, log: &Path) -> Result<Child> {
     spawn::spawn(command, libc::SIGTERM).with_context(|| format!("cannot start {what}"))
 }
 
-/// SIGTERM to the child's process group, SIGKILL after ten seconds; the group is the child's own (see `spawn`).
+/// SIGTERM to the child's process group, SIGKILL after ten seconds; the group is the child's own
+/// (see `spawn`).
 fn end(child: &mut Child) {
     let group = -libc::pid_t::try_from(child.id()).expect("a process id fits");
     for (signal, patience) in [(libc::SIGTERM, Duration::from_secs(10)), (libc::SIGKILL, Duration::from_secs(10))] {
-        // SAFETY: takes no memory.
+        // SAFETY: kill takes no pointers.
         unsafe { libc::kill(group, signal) };
         if until("the end of a process", patience, || matches!(child.try_wait(), Ok(Some(_)))).is_ok() {
             return;
