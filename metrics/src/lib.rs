@@ -8,10 +8,12 @@ mod operation;
 mod page;
 mod series;
 mod slow_log;
+mod timings;
 mod wait;
 
 pub use operation::Operation;
 pub use page::{CONTENT_TYPE, Page};
-pub use series::{CLIENT, SERVER, STORE, Timings, request_kind};
+pub use series::{CLIENT, SERVER, STORE, request_kind};
 pub use slow_log::{log_slower_than, slow_operations};
+pub use timings::Timings;
 pub use wait::{Wait, note_op_id};

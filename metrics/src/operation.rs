@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use pando_types::OpId;
 
+use crate::slow_log;
+use crate::timings::Timings;
 use crate::wait::{NAMES, NOTE, Wait};
-use crate::{Timings, slow_log};
 
 /// An operation under way; it ends when this is dropped.
 pub struct Operation {

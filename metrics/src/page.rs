@@ -7,7 +7,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use crate::Timings;
+use crate::timings::Timings;
 
 /// Collects metrics for one scrape. Every name gets the prefix `pando_`.
 pub struct Page(Registry);

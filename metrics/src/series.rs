@@ -4,16 +4,11 @@
 
 use pando_types::request::{Query, Request};
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::histogram::Histogram;
 
-use crate::Page;
-
-/// Upper bounds of the buckets: from an answer out of memory to a call's deadline.
-const BUCKETS_SECONDS: [f64; 9] = [0.0001, 0.0005, 0.002, 0.01, 0.05, 0.25, 1.0, 5.0, 30.0];
+use crate::page::Page;
+use crate::timings::Timings;
 
 /// The series of all clients in this process.
 pub static CLIENT: LazyLock<ClientSeries> = LazyLock::new(ClientSeries::default);
@@ -21,22 +16,6 @@ pub static CLIENT: LazyLock<ClientSeries> = LazyLock::new(ClientSeries::default)
 pub static SERVER: LazyLock<ServerSeries> = LazyLock::new(ServerSeries::default);
 /// The series of this process's calls to the object store.
 pub static STORE: LazyLock<StoreSeries> = LazyLock::new(StoreSeries::default);
-
-/// A histogram of durations for each kind of operation.
-pub struct Timings(pub(crate) Family<[(&'static str, &'static str); 1], Histogram>);
-
-impl Default for Timings {
-    fn default() -> Timings {
-        Timings(Family::new_with_constructor(|| Histogram::new(BUCKETS_SECONDS)))
-    }
-}
-
-impl Timings {
-    /// Counts one operation.
-    pub fn add(&self, kind: &'static str, time: Duration) {
-        self.0.get_or_create(&[("operation", kind)]).observe(time.as_secs_f64());
-    }
-}
 
 /// See [`ClientSeries::add_to`] for the meaning of each field.
 #[derive(Default)]

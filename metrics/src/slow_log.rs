@@ -2,11 +2,12 @@
 //!
 //! Invariant: an outage, in which every operation is slow, cannot flood the log.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use pando_types::limits::SLOW_LINES_PER_MINUTE_MAX;
+use parking_lot::Mutex;
 
 static THRESHOLD: OnceLock<Duration> = OnceLock::new();
 static COUNT: AtomicU64 = AtomicU64::new(0);
@@ -27,7 +28,7 @@ pub(crate) fn report(time: Duration, line: impl FnOnce() -> String) {
         return;
     }
     COUNT.fetch_add(1, Ordering::Relaxed);
-    let admitted = MINUTE.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now());
+    let admitted = MINUTE.lock().admit(Instant::now());
     match admitted {
         None => {}
         Some(0) => tracing::warn!("{}", line()),

@@ -20,7 +20,7 @@ pub enum Wait {
     Store,
     /// A commit that another task carries out: store, then metadata.
     SharedCommit,
-    /// Room in the client's buffers.
+    /// Free space in the client's buffers.
     Memory,
     /// The disk of the local cache.
     LocalCache,
@@ -53,7 +53,7 @@ pub(crate) const NAMES: [&str; Wait::Other as usize + 1] = [
     "other",
 ];
 
-/// What one poll has to tell.
+/// The notes that marked futures leave during one poll.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Note {
     pub wait: Option<Wait>,

@@ -1,10 +1,10 @@
-//! Drives a machine for the consensus library: batches of entries in, replies out, flushes and images.
+//! Drives a state machine for openraft: applies batches of entries, flushes, and installs images.
 //!
-//! Not here: what decides when to flush (group/compact.rs), how images travel (image.rs).
+//! Not here: when to flush (group/compact.rs), and sending images (transport/image_transfer.rs).
 //!
 //! Invariants:
-//! - the mark kept here is the machine's own: both change under one lock;
-//! - [`Durable`] is raised only after the machine has flushed that much.
+//! - the mark kept here equals the machine's mark, because both change under one lock;
+//! - [`Durable`] is raised only after the machine has flushed up to that index.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,18 +14,17 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::Snapshot;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
-use crate::group::Alive;
-use crate::image::{ImageData, Snapshotted, SpooledImage};
+use crate::image::{Image, ImageData, SpooledImage};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, BATCH_INLINE_BYTES_MAX};
 use crate::log::Durable;
 use crate::machine::{Machine, MachineError};
 use crate::mark::Mark;
-use crate::raft_types::{Entry, EntryPayload, ImageMeta, LogId, StoredMembership, Types};
+use crate::raft_types::{EntryPayload, ImageMeta, LogId, RaftEntry, StoredMembership, Types};
+use crate::tasks::{Alive, off_workers};
 
-/// When the machine is flushed for the log's sake.
+/// The amount of applied log after which the machine is flushed, so that the log can be purged.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FlushPolicy {
     pub entries: u64,
@@ -33,7 +32,7 @@ pub(crate) struct FlushPolicy {
 }
 
 /// A machine and its position.
-struct Inside {
+struct MachineState {
     machine: Option<Box<dyn Machine>>,
     mark: Mark,
     entries_since_flush: u64,
@@ -41,27 +40,31 @@ struct Inside {
 }
 
 impl FlushPolicy {
-    fn is_due(&self, inside: &Inside) -> bool {
-        inside.entries_since_flush >= self.entries || inside.bytes_since_flush >= self.bytes
+    fn is_due(&self, state: &MachineState) -> bool {
+        state.entries_since_flush >= self.entries || state.bytes_since_flush >= self.bytes
     }
 }
 
 /// A group's machine, shared by its applier, its flushes and its images.
-pub(crate) struct State {
-    inside: Mutex<Inside>,
+pub(crate) struct SharedMachine {
+    state: Mutex<MachineState>,
     applied_next: AtomicU64,
     durable: Durable,
     policy: FlushPolicy,
     ends_batch: fn(&[u8]) -> bool,
     /// Wakes the task that flushes and purges.
     pub flush_due: Notify,
-    /// Set when the group has started: from then on images are of the machine as it is.
+    /// Set when the group has started. No image is offered before that.
     running: AtomicBool,
 }
 
-impl State {
-    /// Takes a machine, makes what it contains durable and reads its position.
-    pub fn open(mut machine: Box<dyn Machine>, durable: Durable, policy: FlushPolicy) -> Result<State, MachineError> {
+impl SharedMachine {
+    /// Flushes the machine and reads its position.
+    pub fn open(
+        mut machine: Box<dyn Machine>,
+        durable: Durable,
+        policy: FlushPolicy,
+    ) -> Result<SharedMachine, MachineError> {
         let mark = match machine.applied() {
             None => Mark::default(),
             Some(bytes) => {
@@ -70,10 +73,15 @@ impl State {
             }
         };
         durable.raise(mark.next_index());
-        Ok(State {
+        Ok(SharedMachine {
             ends_batch: machine.ends_batch(),
             applied_next: AtomicU64::new(mark.next_index()),
-            inside: Mutex::new(Inside { machine: Some(machine), mark, entries_since_flush: 0, bytes_since_flush: 0 }),
+            state: Mutex::new(MachineState {
+                machine: Some(machine),
+                mark,
+                entries_since_flush: 0,
+                bytes_since_flush: 0,
+            }),
             durable,
             policy,
             flush_due: Notify::new(),
@@ -81,14 +89,14 @@ impl State {
         })
     }
 
-    /// From now on images are made of the machine as it is.
+    /// Allows images of the machine to be made.
     pub fn set_running(&self) {
         self.running.store(true, Ordering::Release);
     }
 
     /// The last applied entry.
     pub fn applied(&self) -> Option<LogId> {
-        self.inside().ok().and_then(|inside| inside.mark.applied)
+        self.state().ok().and_then(|state| state.mark.applied)
     }
 
     /// Index of the first entry that is not applied.
@@ -103,13 +111,13 @@ impl State {
 
     /// Flushes everything applied so far and returns its position. May take long.
     pub fn flush(&self) -> Result<Mark, MachineError> {
-        let mut inside = self.inside()?;
-        let mark = inside.mark.clone();
-        (inside.entries_since_flush, inside.bytes_since_flush) = (0, 0);
-        match machine(&mut inside)?.flusher() {
-            None => machine(&mut inside)?.flush()?,
+        let mut state = self.state()?;
+        let mark = state.mark.clone();
+        (state.entries_since_flush, state.bytes_since_flush) = (0, 0);
+        match machine(&mut state)?.flusher() {
+            None => machine(&mut state)?.flush()?,
             Some(flush) => {
-                drop(inside);
+                drop(state);
                 flush()?;
             }
         }
@@ -117,41 +125,41 @@ impl State {
         Ok(mark)
     }
 
-    /// Flushes and gives the machine up. Later calls do nothing.
+    /// Flushes and drops the machine. Later calls do nothing.
     pub fn close(&self) -> Result<(), MachineError> {
-        let Some(mut machine) = self.inside()?.machine.take() else { return Ok(()) };
+        let Some(mut machine) = self.state()?.machine.take() else { return Ok(()) };
         machine.flush()
     }
 
     /// Replaces the state by a spooled image, durably.
     pub fn install(&self, mark: Mark, image: &SpooledImage) -> Result<(), MachineError> {
-        let mut inside = self.inside()?;
+        let mut state = self.state()?;
         let mut chunks = image.chunks()?;
-        let machine = machine(&mut inside)?;
+        let machine = machine(&mut state)?;
         machine.read_image(&mark.encode(), &mut chunks)?;
         machine.flush()?;
         self.durable.raise(mark.next_index());
         self.applied_next.store(mark.next_index(), Ordering::Release);
-        inside.mark = mark;
+        state.mark = mark;
         Ok(())
     }
 
     fn apply(&self, batch: &Batch) -> Result<Vec<Bytes>, MachineError> {
-        let mut inside = self.inside()?;
-        let mut mark = inside.mark.clone();
+        let mut state = self.state()?;
+        let mut mark = state.mark.clone();
         for entry in &batch.positions {
             mark.advance(entry);
         }
-        let replies = machine(&mut inside)?.apply(&mark.encode(), &batch.payloads)?;
+        let replies = machine(&mut state)?.apply(&mark.encode(), &batch.payloads)?;
         if replies.len() != batch.payloads.len() {
             let counts = format!("{} replies to {} payloads", replies.len(), batch.payloads.len());
             return Err(MachineError::new(counts));
         }
         self.applied_next.store(mark.next_index(), Ordering::Release);
-        inside.mark = mark;
-        inside.entries_since_flush += batch.positions.len() as u64;
-        inside.bytes_since_flush += batch.bytes as u64;
-        if self.policy.is_due(&inside) {
+        state.mark = mark;
+        state.entries_since_flush += batch.positions.len() as u64;
+        state.bytes_since_flush += batch.bytes as u64;
+        if self.policy.is_due(&state) {
             self.flush_due.notify_one();
         }
         Ok(replies)
@@ -159,55 +167,48 @@ impl State {
 
     /// Whether so much has been applied since the last flush that the log should be purged.
     pub fn is_flush_due(&self) -> bool {
-        self.inside().is_ok_and(|inside| self.policy.is_due(&inside))
+        self.state().is_ok_and(|state| self.policy.is_due(&state))
     }
 
-    fn image(&self) -> Result<Option<Snapshotted>, MachineError> {
-        let mut inside = self.inside()?;
-        if inside.mark.applied.is_none() || !self.running.load(Ordering::Acquire) {
+    fn image(&self) -> Result<Option<Image>, MachineError> {
+        let mut state = self.state()?;
+        if state.mark.applied.is_none() || !self.running.load(Ordering::Acquire) {
             return Ok(None);
         }
-        let meta = inside.mark.meta();
-        let source = machine(&mut inside)?.write_image()?;
+        let meta = state.mark.meta();
+        let source = machine(&mut state)?.write_image()?;
         Ok(Some(Snapshot { meta, snapshot: ImageData::Source(source) }))
     }
 
-    fn inside(&self) -> Result<MutexGuard<'_, Inside>, MachineError> {
+    fn state(&self) -> Result<MutexGuard<'_, MachineState>, MachineError> {
         let panicked = || MachineError::new("it panicked in an earlier call");
-        match self.inside.try_lock() {
-            Ok(inside) => Ok(inside),
+        match self.state.try_lock() {
+            Ok(state) => Ok(state),
             Err(TryLockError::Poisoned(_)) => Err(panicked()),
-            // A flush or an installation holds it, for long perhaps.
-            Err(TryLockError::WouldBlock) => off_workers(|| self.inside.lock().map_err(|_| panicked())),
+            // A flush or an image installation holds the lock, possibly for a long time.
+            Err(TryLockError::WouldBlock) => off_workers(|| self.state.lock().map_err(|_| panicked())),
         }
     }
 }
 
-fn machine<'a>(inside: &'a mut MutexGuard<'_, Inside>) -> Result<&'a mut Box<dyn Machine>, MachineError> {
-    inside.machine.as_mut().ok_or_else(|| MachineError::new("the group has been shut down"))
-}
-
-/// Runs work that may block for a while without holding up the runtime's other tasks.
-pub(crate) fn off_workers<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
+fn machine<'a>(state: &'a mut MutexGuard<'_, MachineState>) -> Result<&'a mut Box<dyn Machine>, MachineError> {
+    state.machine.as_mut().ok_or_else(|| MachineError::new("the group has been shut down"))
 }
 
 /// Entries gathered for one call of the machine.
 #[derive(Default)]
 struct Batch {
     /// The entries, with their payloads taken out.
-    positions: Vec<Entry>,
+    positions: Vec<RaftEntry>,
     payloads: Vec<Bytes>,
     bytes: usize,
-    /// Who waits, and for which reply; `None` is the empty reply of an entry without payload.
+    /// Each waiting proposer with the index of its reply. An entry without payload has no index,
+    /// and gets an empty reply.
     waiting: Vec<(Option<usize>, ApplyResponder<Types>)>,
 }
 
 impl Batch {
-    fn push(&mut self, mut entry: Entry, waiter: Option<ApplyResponder<Types>>) {
+    fn push(&mut self, mut entry: RaftEntry, waiter: Option<ApplyResponder<Types>>) {
         let mut reply = None;
         if let EntryPayload::Normal(payload) = &mut entry.payload {
             let payload = std::mem::take(&mut payload.0);
@@ -226,12 +227,12 @@ impl Batch {
 
 /// The state machine as the consensus library sees it.
 pub(crate) struct Applier {
-    state: Arc<State>,
+    state: Arc<SharedMachine>,
     alive: Alive,
 }
 
 impl Applier {
-    pub fn new(state: Arc<State>, alive: Alive) -> Applier {
+    pub fn new(state: Arc<SharedMachine>, alive: Alive) -> Applier {
         Applier { state, alive }
     }
 
@@ -247,11 +248,11 @@ impl Applier {
 
 impl RaftStateMachine<Types> for Applier {
     type SnapshotData = ImageData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = FlushJob;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let inside = self.state.inside().map_err(io::Error::other)?;
-        Ok((inside.mark.applied, inside.mark.membership.clone()))
+        let state = self.state.state().map_err(io::Error::other)?;
+        Ok((state.mark.applied, state.mark.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -269,8 +270,8 @@ impl RaftStateMachine<Types> for Applier {
         if batch.positions.is_empty() { Ok(()) } else { self.apply_batch(batch) }
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { state: self.state.clone(), _alive: self.alive.clone() }
+    async fn get_snapshot_builder(&mut self) -> FlushJob {
+        FlushJob { state: self.state.clone(), _alive: self.alive.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &ImageMeta, image: ImageData) -> io::Result<()> {
@@ -284,21 +285,21 @@ impl RaftStateMachine<Types> for Applier {
         })
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshotted>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Image>> {
         self.state.image().map_err(io::Error::other)
     }
 }
 
-/// "Building a snapshot" is a flush: the state itself is what an image is read from.
-pub(crate) struct Builder {
-    state: Arc<State>,
+/// For openraft's "build a snapshot", a flush is enough: images are read from the state itself.
+pub(crate) struct FlushJob {
+    state: Arc<SharedMachine>,
     _alive: Alive,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
+impl RaftSnapshotBuilder<Types> for FlushJob {
     type SnapshotData = ImageData;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshotted> {
+    async fn build_snapshot(&mut self) -> io::Result<Image> {
         let mark = off_workers(|| self.state.flush()).map_err(io::Error::other)?;
         Ok(Snapshot { meta: mark.meta(), snapshot: ImageData::Flushed })
     }

@@ -1,4 +1,4 @@
-//! What can go wrong, from the caller's side. Each message says what to do next.
+//! The errors of this crate.
 
 use std::time::Duration;
 
@@ -11,23 +11,13 @@ use crate::machine::MachineError;
 pub enum RaftError {
     /// The log's directory or database could not be opened or read.
     #[error("raft log in {dir}: {detail}")]
-    Log {
-        /// The log's directory.
-        dir: String,
-        /// What the storage said.
-        detail: String,
-    },
+    Log { dir: String, detail: String },
     /// Log or state lacks changes that this node has confirmed: its replicas must not vote.
     #[error("{0}")]
     Damaged(String),
     /// The machine failed while the group was started or stopped.
     #[error("state of shard {group}: {source}")]
-    Machine {
-        /// The group's shard.
-        group: ShardId,
-        /// What the machine said.
-        source: MachineError,
-    },
+    Machine { group: ShardId, source: MachineError },
     /// The group is already started on this host.
     #[error("shard {0} is already started on this node")]
     AlreadyStarted(ShardId),
@@ -42,36 +32,16 @@ pub enum RaftError {
     Message(String),
     /// No leader was elected in time.
     #[error("no leader of shard {group} within {waited:?}; a majority of its replicas must be up")]
-    NoLeader {
-        /// The group's shard.
-        group: ShardId,
-        /// How long was waited.
-        waited: Duration,
-    },
+    NoLeader { group: ShardId, waited: Duration },
     /// A change of the members was refused.
     #[error("members of shard {group} not changed: {detail}")]
-    Members {
-        /// The group's shard.
-        group: ShardId,
-        /// Why.
-        detail: String,
-    },
+    Members { group: ShardId, detail: String },
     /// Leadership cannot be handed over.
     #[error("node {to} has no vote in shard {group}, or the voters are changing; try again later")]
-    NoVoter {
-        /// The group's shard.
-        group: ShardId,
-        /// The node that was to lead.
-        to: NodeId,
-    },
+    NoVoter { group: ShardId, to: NodeId },
     /// The replica has stopped because of an error; restart the server.
     #[error("replica of shard {group} has stopped: {detail}")]
-    Stopped {
-        /// The group's shard.
-        group: ShardId,
-        /// The first cause.
-        detail: String,
-    },
+    Stopped { group: ShardId, detail: String },
 }
 
 /// Why a proposal or a read fence was not granted.
@@ -83,18 +53,13 @@ pub enum ProposeError {
         /// The leader as far as known here.
         leader: Option<NodeId>,
     },
-    /// No majority confirmed in time, or leadership was lost. Whether the proposal takes effect is unknown: retry with
-    /// the same op id.
+    /// No majority confirmed in time, or leadership was lost. Whether the proposal takes effect is
+    /// unknown: retry with the same op id.
     #[error("no majority confirmed, retry: {0}")]
     Unavailable(String),
     /// The payload can never be proposed. Nothing was proposed.
     #[error("a log entry of {bytes} bytes is above the limit of {limit}")]
-    TooLarge {
-        /// Size of the payload.
-        bytes: usize,
-        /// Largest payload.
-        limit: usize,
-    },
+    TooLarge { bytes: usize, limit: usize },
     /// This replica has stopped because of an error; it needs a restart.
     #[error("this replica has stopped: {0}")]
     Fatal(String),

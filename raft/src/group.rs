@@ -1,7 +1,7 @@
 //! One replica of one Raft group: propose, read fence, members, messages of the others, shutdown.
 //!
-//! Starting is in `group/start.rs`, the read fence in `group/fence.rs`, flushing and purging in `group/compact.rs`.
-//! Members and their changes are in `group/members.rs`.
+//! Starting is in `group/start.rs`, the read fence in `group/fence.rs`, flushing and purging in
+//! `group/compact.rs`. Members and their changes are in `group/members.rs`.
 //!
 //! Invariants:
 //! - a reply is the machine's reply to that payload, given after a majority has the entry on disk;
@@ -24,51 +24,42 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError};
 use openraft::{BasicNode, Instant as _};
 use pando_types::{NodeId, RaftId, ShardId, codec};
+pub(crate) use start::GroupParts;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 
-use crate::applier::{State, off_workers};
+use crate::applier::SharedMachine;
 use crate::error::{ProposeError, RaftError};
-use crate::host::Options;
-use crate::image::{ImageMessage, Receiver};
 use crate::limits::{PAYLOAD_BYTES_MAX, SHUTDOWN_TIMEOUT};
 use crate::log::LogDb;
+use crate::options::RaftOptions;
 use crate::raft_types::{Metrics, MetricsWatch, Payload, Types};
 use crate::suspension::Suspensions;
-use crate::transport::{Answer, Consensus, Envelope, Message};
-pub(crate) use start::Parts;
-
-/// Held by everything that runs for a group; the group's shutdown waits until all are gone.
-#[derive(Clone)]
-pub(crate) struct Alive(#[allow(dead_code)] mpsc::Sender<()>);
-
-impl Alive {
-    pub fn new() -> (Alive, mpsc::Receiver<()>) {
-        let (tx, rx) = mpsc::channel(1);
-        (Alive(tx), rx)
-    }
-}
+use crate::tasks::off_workers;
+use crate::transport::image_transfer::{ImageMessage, Receiver};
+use crate::transport::{AddressedMessage, Answer, Consensus, Message};
 
 /// A replica of a group on this node. Clones are the same replica.
 #[derive(Clone)]
-pub struct Group(Arc<Inner>);
+pub struct Group(Arc<GroupState>);
 
-struct Inner {
+struct GroupState {
     group: ShardId,
     id: RaftId,
     suspensions: Suspensions,
-    options: Options,
+    options: RaftOptions,
     raft: Consensus,
     metrics: MetricsWatch,
-    state: Arc<State>,
+    state: Arc<SharedMachine>,
     log: Arc<LogDb>,
     images: Receiver,
-    /// Until then this replica gives no vote: it may have promised its leader one before it restarted.
+    /// The replica does not vote until this time: before its restart it may have granted a leader
+    /// lease.
     silent_until: Instant,
     /// Leader lease reads are off for this term: leadership is being handed over.
     transfer_term: AtomicU64,
     closing: watch::Sender<bool>,
-    /// Ends when nothing runs for the group any more.
+    /// Closes when the group's last task has ended.
     ended: Mutex<mpsc::Receiver<()>>,
 }
 
@@ -89,10 +80,11 @@ impl Group {
         self.0.id
     }
 
-    /// Founds the group with these voters and their addresses. Does nothing if the group has been founded before.
+    /// Founds the group with these voters and their addresses. Does nothing if the group has been
+    /// founded before.
     ///
-    /// To be called on one node of the group; a group of one has its leader when this returns. Errors: this node is not
-    /// among the members, or the replica has stopped.
+    /// To be called on one node of the group; a group of one has its leader when this returns.
+    /// Errors: this node is not among the members, or the replica has stopped.
     pub fn initialize(&self, members: BTreeMap<NodeId, String>) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let alone = members.len() == 1;
@@ -113,17 +105,19 @@ impl Group {
 
     /// Replicates one payload and returns the machine's reply.
     ///
-    /// Many may be under way at once; they take effect in the order in which this was first polled. Waits at most
-    /// [`Options::propose_timeout`], and no longer than this leader can know that it leads. Not cancelled by dropping the future.
+    /// Concurrent proposals take effect in the order of their first poll. The wait ends after
+    /// [`RaftOptions::propose_timeout`], or when the leader lease expires. Dropping the future does
+    /// not cancel the proposal.
     pub fn propose(&self, payload: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
         Box::pin(async move {
             if payload.len() > PAYLOAD_BYTES_MAX {
                 return Err(ProposeError::TooLarge { bytes: payload.len(), limit: PAYLOAD_BYTES_MAX });
             }
             let wait = self.0.options.propose_timeout;
-            // Unconstrained: the runtime's fairness must not let a later proposal overtake this one.
+            // Unconstrained: the runtime's fairness must not let a later proposal overtake this
+            // one.
             let write = tokio::task::unconstrained(self.0.raft.client_write(Payload(payload)));
-            match self.unless_alone(write, wait).await {
+            match self.unless_majority_lost(write, wait).await {
                 Err(alone) => Err(alone),
                 Ok(Ok(response)) => Ok(response.data),
                 Ok(Err(openraft::errors::RaftError::Fatal(e))) => Err(self.fatal(&e)),
@@ -135,8 +129,9 @@ impl Group {
         })
     }
 
-    /// Waits for a proposal's end. Where a majority cannot be reached any more, whoever asked does better to ask another replica.
-    async fn unless_alone<T>(&self, write: impl Future<Output = T>, wait: Duration) -> Result<T, ProposeError> {
+    /// Waits for a proposal. Fails early if the majority is lost, so that the caller can try
+    /// another replica.
+    async fn unless_majority_lost<T>(&self, write: impl Future<Output = T>, wait: Duration) -> Result<T, ProposeError> {
         let (begun, mut write) = (Instant::now(), std::pin::pin!(write));
         loop {
             if let Ok(result) = tokio::time::timeout(self.0.options.election_min.min(wait), &mut write).await {
@@ -164,7 +159,8 @@ impl Group {
         ProposeError::Unavailable(format!("the leader of shard {} lost its majority", self.0.group))
     }
 
-    /// Whether this replica believes to lead. Only [`Group::read_fence`] and [`Group::propose`] can be relied on.
+    /// Whether this replica considers itself the leader. Only [`Group::read_fence`] and
+    /// [`Group::propose`] prove that it is.
     pub fn is_leader(&self) -> bool {
         let metrics = self.0.metrics.borrow_watched();
         metrics.running_state.is_ok() && metrics.state.is_leader()
@@ -189,7 +185,7 @@ impl Group {
         found.current_leader.map(node_of).ok_or(RaftError::NoLeader { group: self.0.group, waited: timeout })
     }
 
-    /// Index of the last entry that the machine has applied; 0 before the first, which itself has index 0.
+    /// The index of the last applied entry. Also 0 if no entry has been applied.
     pub fn applied_index(&self) -> u64 {
         self.0.state.applied_next().saturating_sub(1)
     }
@@ -202,7 +198,7 @@ impl Group {
     /// Handles a message of another replica. Errors: it cannot be read.
     pub fn receive<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Bytes, RaftError>> {
         Box::pin(async move {
-            let envelope: Envelope = codec::decode(message).map_err(|e| RaftError::Message(e.to_string()))?;
+            let envelope: AddressedMessage = codec::decode(message).map_err(|e| RaftError::Message(e.to_string()))?;
             let answer = if envelope.to != self.0.id {
                 Answer::Refused(format!("the replica that is meant is not on node {}", self.0.id.node()))
             } else if self.predates_joining(&envelope.message) {
@@ -255,7 +251,7 @@ impl Group {
         Box::pin(async move {
             self.0.closing.send_replace(true);
             let ending = async {
-                // It never fails: it returns what its own task returned.
+                // The result only repeats how openraft's task has ended.
                 let _ = self.0.raft.shutdown().await;
                 self.0.images.close().await;
                 while self.0.ended.lock().await.recv().await.is_some() {}
@@ -311,11 +307,12 @@ pub(crate) fn nodes(members: BTreeMap<RaftId, String>) -> BTreeMap<u64, BasicNod
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-#[path = "group/group_test.rs"]
-mod tests;
+impl Group {
+    pub(crate) fn machine(&self) -> &SharedMachine {
+        &self.0.state
+    }
 
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-#[path = "group/faults_test.rs"]
-mod faults_test;
+    pub(crate) fn purged(&self) -> Option<crate::raft_types::LogId> {
+        self.0.metrics.borrow_watched().purged
+    }
+}

@@ -1,4 +1,4 @@
-//! The Raft groups of one node: the log that they share, their start, their messages, their end.
+//! The Raft groups of one node: opens their shared log, starts and stops them, and routes messages.
 //!
 //! Directory: `entries/` (the log database), `images/` (images that are being received).
 //! Not here: which groups a node should have. Invariant: one fsync serves all groups.
@@ -6,100 +6,24 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
 use pando_types::{NodeId, RaftId, ShardId};
+use parking_lot::Mutex;
 
-use crate::applier::off_workers;
 use crate::error::RaftError;
-use crate::group::{Group, Parts};
+use crate::group::{Group, GroupParts};
 use crate::image::SpooledImage;
-pub use crate::log::SyncFault;
 use crate::log::{Disk, LogDb};
 use crate::machine::Machine;
 use crate::mark::Mark;
-use crate::suspension::{self, SuspendedTime};
+use crate::options::RaftOptions;
+use crate::tasks::off_workers;
 use crate::transport::{PeerAnswer, PeerError, Peers};
-
-/// How groups behave. All nodes of a cluster must use the same timings.
-#[derive(Clone)]
-pub struct Options {
-    /// How often a leader tells the others that it is there.
-    pub heartbeat: Duration,
-    /// A replica elects a new leader after not hearing of one for a random time from here ...
-    pub election_min: Duration,
-    /// ... to here. Also the length of the leader lease: no other leader within this time.
-    pub election_max: Duration,
-    /// Longest wait of a proposal and of a read fence.
-    pub propose_timeout: Duration,
-    /// The machine is flushed and the log purged after so many entries ...
-    pub flush_entries: u64,
-    /// ... or after so many bytes of payloads.
-    pub flush_bytes: u64,
-    /// Memory of each of the log database's write buffers, in bytes: purged entries mostly die there. The disk needs room for some of them.
-    pub write_buffer_bytes: usize,
-    /// Every read asks a majority instead of trusting the leader lease.
-    pub confirm_reads: bool,
-    /// A leader lease ends when this grows.
-    pub suspended_time: SuspendedTime,
-    /// Opens a damaged log without the records that cannot be read. Acknowledged changes are lost.
-    pub accept_loss: bool,
-    /// For tests: called before each fsync of the log, an error takes its place.
-    pub sync_fault: Option<SyncFault>,
-}
-
-impl Default for Options {
-    fn default() -> Options {
-        Options {
-            heartbeat: Duration::from_millis(150),
-            election_min: Duration::from_millis(600),
-            election_max: Duration::from_millis(1000),
-            propose_timeout: Duration::from_secs(10),
-            flush_entries: 64 << 10,
-            flush_bytes: 256 << 20,
-            write_buffer_bytes: 16 << 20,
-            confirm_reads: false,
-            suspended_time: Arc::new(suspension::of_host),
-            accept_loss: false,
-            sync_fault: None,
-        }
-    }
-}
-
-impl fmt::Debug for Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "heartbeat {:?}, election {:?} to {:?}", self.heartbeat, self.election_min, self.election_max)
-    }
-}
-
-impl Options {
-    /// How long nobody but the leader can become leader after a majority has heard from it.
-    pub(crate) fn lease(&self) -> Duration {
-        self.election_max
-    }
-
-    /// How long a restarted replica neither votes nor campaigns: the lease, and a little by which nodes differ, so that
-    /// they do not all campaign at once after a power cut.
-    pub(crate) fn silence(&self, node: NodeId) -> Duration {
-        let spread = u32::try_from(node.0 % 8).expect("below 8");
-        self.lease() + self.heartbeat / 2 * spread
-    }
-
-    pub(crate) fn validate(&self) -> Result<(), RaftError> {
-        if self.flush_entries == 0 || self.flush_bytes == 0 {
-            return Err(RaftError::Options("flush_entries and flush_bytes must be above 0".to_owned()));
-        }
-        if self.heartbeat < Duration::from_millis(5) || self.election_min < self.heartbeat * 2 {
-            return Err(RaftError::Options("election_min must be at least two heartbeats of at least 5 ms".to_owned()));
-        }
-        Ok(())
-    }
-}
 
 /// The groups of this node.
 pub struct Host {
-    options: Options,
+    options: RaftOptions,
     images: PathBuf,
     log: Arc<LogDb>,
     groups: Mutex<BTreeMap<ShardId, Group>>,
@@ -113,7 +37,7 @@ impl fmt::Debug for Host {
 
 impl Host {
     /// Opens or creates the log in `dir`, which must not be open elsewhere.
-    pub fn open(dir: &Path, options: Options) -> Result<Host, RaftError> {
+    pub fn open(dir: &Path, options: RaftOptions) -> Result<Host, RaftError> {
         options.validate()?;
         make_dir(&dir.join("images"))?;
         let log = LogDb::open(&dir.join("entries"), &options)?;
@@ -127,14 +51,14 @@ impl Host {
     }
 
     /// Opens the log on this disk; images that are being received go to `images`.
-    pub fn open_on(disk: Arc<dyn Disk>, images: &Path, options: Options) -> Result<Host, RaftError> {
+    pub fn open_on(disk: Arc<dyn Disk>, images: &Path, options: RaftOptions) -> Result<Host, RaftError> {
         options.validate()?;
         make_dir(images)?;
         let log = LogDb::on(images, disk);
         Ok(Host { options, images: images.to_owned(), log: Arc::new(log), groups: Mutex::default() })
     }
 
-    /// Why the log takes no more entries until it is opened anew, if so.
+    /// The error that has stopped the log, if any. The log must then be opened again.
     pub fn failure(&self) -> Option<&str> {
         self.log.failure().message()
     }
@@ -143,7 +67,8 @@ impl Host {
     /// Without a log it is a founder and waits for [`Group::initialize`]; a replica of an existing
     /// group needs [`Host::join`] first.
     ///
-    /// Errors: the group is started already, log or machine cannot be read, or they do not belong together.
+    /// Errors: the group is started already, log or machine cannot be read, or they do not belong
+    /// together.
     pub async fn start(
         &self,
         group: ShardId,
@@ -160,7 +85,7 @@ impl Host {
             Some(identity) if identity.is_erased => return Err(RaftError::NoSuchGroup(group)),
             identity => RaftId::new(node, identity.map_or(0, |identity| identity.incarnation)),
         };
-        let started = Parts { group, id, options, log, images, machine, peers }.start().await?;
+        let started = GroupParts { group, id, options, log, images, machine, peers }.start().await?;
         let before = self.lock().insert(group, started.clone());
         match before {
             None => Ok(started),
@@ -184,13 +109,13 @@ impl Host {
         self.lock().keys().copied().collect()
     }
 
-    /// The groups that this node has a log of, started or not: those it held when it stopped.
+    /// The groups that have a log on this node, whether they are started or not.
     pub fn recorded(&self) -> Result<Vec<ShardId>, RaftError> {
         self.log.groups().map_err(|e| self.log_error(&e))
     }
 
-    /// The mark with which a machine begins whose state every one of these members has already: such a group is not
-    /// founded with [`Group::initialize`] but seeded on each of them.
+    /// The first mark of a group whose state all its members already have. Each member starts such
+    /// a group with [`Host::seed`], not with [`Group::initialize`].
     pub fn first_mark(members: BTreeMap<RaftId, String>) -> Result<Vec<u8>, RaftError> {
         let voters = std::collections::BTreeSet::from_iter(members.keys().map(|id| id.0));
         let nodes = crate::group::nodes(members);
@@ -198,10 +123,11 @@ impl Host {
         members.map(|members| Mark::first(members).encode()).map_err(|e| RaftError::Options(e.to_string()))
     }
 
-    /// Begins the log of a group whose machine is durable at its first mark, under the id that the
-    /// mark has for this node. False: it has none, or that id may have had a log before.
+    /// Creates the log of a group whose machine is durable at its first mark, under this node's id
+    /// in the mark. Returns false if the mark has no such id, or that id may have had a log before.
     ///
-    /// Errors: [`RaftError::Damaged`] if the machine is further, so that its log is lost.
+    /// Errors: [`RaftError::Damaged`] if the machine is past the first mark, which means its log is
+    /// lost.
     pub async fn seed(&self, group: ShardId, node: NodeId, mark: &[u8]) -> Result<bool, RaftError> {
         let mark = Mark::decode(mark).map_err(|detail| RaftError::Stopped { group, detail })?;
         if !mark.is_first() {
@@ -237,7 +163,7 @@ impl Host {
         self.log.sync().await.map_err(|e| self.log_error(&e))
     }
 
-    /// Forgets the log of a group that is not started: its replica is not part of the group any more.
+    /// Deletes the log of a stopped replica that has left its group.
     pub async fn erase(&self, group: ShardId) -> Result<(), RaftError> {
         if self.group(group).is_some() {
             return Err(RaftError::AlreadyStarted(group));
@@ -251,7 +177,7 @@ impl Host {
         RaftError::Log { dir: self.images.display().to_string(), detail: e.to_string() }
     }
 
-    /// Handles a message of another node: what its [`Peers::call`] must return.
+    /// Handles a message of another node. The result is the result of that node's [`Peers::call`].
     pub async fn receive(&self, group: ShardId, message: &[u8]) -> PeerAnswer {
         let unreachable = |e: RaftError| PeerError::Unreachable(e.to_string());
         let group = self.group(group).ok_or_else(|| unreachable(RaftError::NoSuchGroup(group)))?;
@@ -264,8 +190,8 @@ impl Host {
         stopped.shutdown().await
     }
 
-    /// Stops all groups and syncs the log. Returns the first error after having stopped everything. The log is closed when
-    /// this is dropped.
+    /// Stops all groups and syncs the log. Returns the first error after having stopped everything.
+    /// The log is closed when this is dropped.
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         let groups = std::mem::take(&mut *self.lock());
         let mut first = Ok(());
@@ -281,9 +207,8 @@ impl Host {
         Arc::downgrade(&self.log)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<ShardId, Group>> {
-        // The map is only read, inserted into and removed from: it is whole even if a holder panicked.
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<ShardId, Group>> {
+        self.groups.lock()
     }
 }
 
@@ -291,3 +216,13 @@ fn make_dir(dir: &Path) -> Result<(), RaftError> {
     let error = |e: std::io::Error| RaftError::Log { dir: dir.display().to_string(), detail: e.to_string() };
     std::fs::create_dir_all(dir).map_err(error)
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod faults_test;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod group_test;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod testing_test;

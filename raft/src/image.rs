@@ -1,16 +1,15 @@
-//! Images of a group's state: the file in which one is received, before it replaces the state.
+//! The file in which an image of a group's state is received before it replaces the state.
 //!
-//! An image is spooled whole before it is installed, so that a transfer that breaks off changes nothing. The file keeps
-//! its final name until the machine has read and flushed it, so that a crash in between repeats the installation.
-//! Sending and receiving are in `image/transfer.rs`.
+//! The whole image is written to the file first, so an interrupted transfer changes nothing. The
+//! file stays until the machine has read and flushed it, so a crash repeats the installation.
+//! Not here: sending and receiving (`transport/image_transfer.rs`).
 //!
-//! File `GROUP.image` (`GROUP.part` while it is received); integers are LE:
+//! The file is `GROUP.image`, or `GROUP.part` while it is received. Integers are little-endian.
 //! ```text
-//! magic "PNDOIMG" | version u8 = 1 | chunk: the mark | chunks of the machine ... | 0xffff_ffff u32 | number of chunks u64
+//! file:  "PNDOIMG" | version u8 = 1 | chunk with the mark | the machine's chunks | end
 //! chunk: length u32 | CRC32C u32 | bytes
+//! end:   0xffff_ffff u32 | number of the machine's chunks u64
 //! ```
-
-mod transfer;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -22,7 +21,6 @@ use pando_types::ShardId;
 use crate::limits::IMAGE_CHUNK_BYTES_MAX;
 use crate::machine::{ImageSource, MachineError};
 use crate::mark::Mark;
-pub(crate) use transfer::{ImageAnswer, ImageMessage, Receiver, SendError, Snapshotted, send};
 
 const MAGIC: &[u8; 8] = b"PNDOIMG\x01";
 const END: u32 = u32::MAX;
@@ -33,9 +31,12 @@ pub(crate) enum ImageData {
     Source(Box<dyn ImageSource>),
     /// To be installed.
     Spooled(SpooledImage),
-    /// Of a flush: the state itself is the image.
+    /// The result of a flush. It carries no data, because the state itself is the image.
     Flushed,
 }
+
+/// An image with its position, as the consensus library hands it out.
+pub(crate) type Image = crate::raft_types::Snapshot<ImageData>;
 
 /// A complete image file.
 pub(crate) struct SpooledImage {
@@ -57,7 +58,7 @@ pub(crate) struct SpoolWriter {
 }
 
 impl SpooledImage {
-    /// The image that a crash left to be installed, if there is one, and its position. Leftover parts are removed.
+    /// The complete image that a crash has left uninstalled, with its mark. Removes a partial file.
     pub fn pending(dir: &Path, group: ShardId) -> io::Result<Option<(Mark, SpooledImage)>> {
         remove_if_there(&part_path(dir, group))?;
         let image = SpooledImage { path: whole_path(dir, group) };
@@ -194,7 +195,7 @@ fn part_path(dir: &Path, group: ShardId) -> PathBuf {
     dir.join(format!("{group}.part"))
 }
 
-fn whole_path(dir: &Path, group: ShardId) -> PathBuf {
+pub(crate) fn whole_path(dir: &Path, group: ShardId) -> PathBuf {
     dir.join(format!("{group}.image"))
 }
 
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_come_back_as_they_were_cut_and_only_when_finished() {
+    fn only_a_finished_image_file_returns_its_chunks() {
         let dir = tempfile::tempdir().unwrap();
         SpoolWriter::create(dir.path(), GROUP, &Mark::default()).unwrap().push(b"x").unwrap();
         assert!(SpooledImage::pending(dir.path(), GROUP).unwrap().is_none(), "an unfinished file is no image");

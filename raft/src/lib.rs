@@ -1,10 +1,12 @@
 //! Many Raft groups on one node: propose, read fence, restart, image shipping.
 //!
-//! Knows nothing of inodes: a [`Machine`] applies opaque payloads. The consensus library is fenced in here; none of
-//! its types leave this crate, and everything it stores is written in formats of our own (`log/records.rs`, `mark.rs`).
+//! Knows nothing of inodes: a [`Machine`] applies opaque payloads. The consensus library is fenced
+//! in here; none of its types leave this crate, and everything it stores is written in formats of
+//! our own (`log/records.rs`, `mark.rs`).
 //!
 //! Invariants:
-//! - a proposal is answered only after a majority has it on disk and the local machine has applied it;
+//! - a proposal is answered only after a majority has it on disk and the local machine has applied
+//!   it;
 //! - a Raft id names one log for ever (`log/identity.rs`);
 //! - the log is never purged above what the machine has made durable;
 //! - after a failed write or fsync of the log nothing is accepted until restart.
@@ -18,19 +20,18 @@ mod limits;
 mod log;
 mod machine;
 mod mark;
+mod options;
 mod raft_types;
 mod suspension;
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-#[path = "testing_test.rs"]
-mod testing;
+mod tasks;
 mod transport;
 
 pub use error::{ProposeError, RaftError};
 pub use group::Group;
-pub use host::{Host, Options, SyncFault};
+pub use host::Host;
 pub use log::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
 pub use machine::{Flusher, ImageSource, Machine, MachineError};
 pub use mark::index_of_mark;
+pub use options::{RaftOptions as Options, SyncFault};
 pub use suspension::SuspendedTime;
 pub use transport::{PeerAnswer, PeerError, Peers, Solo};

@@ -1,10 +1,11 @@
-//! Every cap of this crate, with its reason.
+//! The limits of this crate, with their reasons.
 
 use std::time::Duration;
 
 use pando_types::limits::{ENTRY_BYTES_MAX, FRAME_BYTES_MAX};
 
-/// Largest payload of a proposal, in bytes: an entry of commands with its envelope, and it must fit in one frame.
+/// Largest payload of a proposal, in bytes: an entry of commands with its envelope, and it must fit
+/// in one frame.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);
 /// An append message takes no further entry beyond this many bytes; one entry always fits.
 pub(crate) const APPEND_BYTES_MAX: usize = 2 << 20;
@@ -14,7 +15,8 @@ pub(crate) const APPEND_ENTRIES_MAX: u64 = 512;
 pub(crate) const BATCH_ENTRIES_MAX: usize = 128;
 /// Bytes of payloads after which a batch is handed to the machine.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
-/// A batch above this many bytes is applied off the runtime's worker threads: some 200 commands, half a millisecond.
+/// A batch above this many bytes is applied off the runtime's worker threads: some 200 commands,
+/// half a millisecond.
 pub(crate) const BATCH_INLINE_BYTES_MAX: usize = 32 << 10;
 /// Largest chunk of an image, in bytes: one frame holds it.
 pub(crate) const IMAGE_CHUNK_BYTES_MAX: usize = 4 << 20;
@@ -22,7 +24,8 @@ pub(crate) const IMAGE_CHUNK_BYTES_MAX: usize = 4 << 20;
 pub(crate) const GROUP_QUEUE_MAX: u64 = 4096;
 /// Appends that may wait for one fsync, over all groups of the node.
 pub(crate) const SYNC_QUEUE_MAX: usize = 64 << 10;
-/// Newest entries that each group keeps in memory, in bytes of their log records: some batches of small changes.
+/// Newest entries that each group keeps in memory, in bytes of their log records: some batches of
+/// small changes.
 pub(crate) const RECENT_BYTES_MAX: usize = 256 << 10;
 /// An append with entries is given up after this; the follower's fsync may queue behind others.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,14 +33,14 @@ pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const IMAGE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a sender asks whether its image has been installed.
 pub(crate) const IMAGE_POLL: Duration = Duration::from_millis(50);
-/// A flush of the machine for the sake of the log is waited for this long before the next attempt.
+/// The longest wait for a flush of the machine before the log is purged.
 pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
-/// A log is to be dropped within this, the flush of the machine included.
+/// The longest time for flushing the machine and purging the whole log.
 pub(crate) const FORGET_TIMEOUT: Duration = Duration::from_secs(60);
-/// One try to do so waits this long.
+/// The wait of one try within [`FORGET_TIMEOUT`].
 pub(crate) const FORGET_TRY: Duration = Duration::from_secs(5);
-/// The note of how far the log is synced reaches the disk within this. An fsync of its own for each
-/// of the log's would double the time of a change.
+/// The file SYNCED reaches the disk within this time. Syncing it with every fsync of the log would
+/// double the latency of a change.
 pub(crate) const SYNCED_MARK_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A suspension of the host below this is within the margin of the leader lease.
 pub(crate) const SUSPENSION_IGNORED: Duration = Duration::from_millis(10);

@@ -1,14 +1,13 @@
-//! The log store of a node: one disk for all its groups, one fsync for all.
+//! The log store of a node. All groups share one database and its fsyncs.
 //!
-//! [`LogDb`] is the database; [`GroupLog`] one group's view of it for the consensus library (`log/group_log.rs`),
-//! [`Reader`] reads entries (`log/reader.rs`), [`Disk`] is where it lies (`log/disk.rs`; RocksDB in `log/rocks.rs`, whose
-//! fsyncs `log/sync.rs` merges), `log/records.rs` has the formats.
-//! Not here: when to purge.
+//! [`LogDb`] is the database, and [`GroupLog`] is one group's view of it for openraft. [`Reader`]
+//! reads entries. [`Disk`] is the storage below: RocksDB on a server. `log/records.rs` has the
+//! formats. Not here: when to purge.
 //!
 //! Invariants:
-//! - a group's entries are consecutive; records reach the disk in the order of their writes (one WAL);
+//! - a group's entries are consecutive, and records reach the disk in the order of their writes;
 //! - an append is reported durable only after an fsync that began after its write;
-//! - after the first failed write or fsync every further use fails until the directory is opened again.
+//! - after a failed write or fsync, every call fails until the directory is opened again.
 
 mod disk;
 mod group_log;
@@ -25,21 +24,19 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::type_config::TypeConfigExt as _;
-use pando_types::ShardId;
-
 pub use disk::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
 pub(crate) use group_log::{Durable, GroupLog};
+use openraft::type_config::TypeConfigExt as _;
+use pando_types::ShardId;
 pub(crate) use reader::Reader;
 use records::{Kind, decode_entry, decode_log_id, group_of, index_of, key};
 use rocks::RocksDisk;
-pub(crate) use sync::Failure;
-pub use sync::SyncFault;
+pub(crate) use sync::LogFailure;
 
-use crate::applier::off_workers;
 use crate::error::RaftError;
-use crate::host::Options;
-use crate::raft_types::{Entry, Flushed, LogId, Types};
+use crate::options::RaftOptions;
+use crate::raft_types::{Flushed, LogId, RaftEntry, Types};
+use crate::tasks::off_workers;
 
 /// Above every key.
 const KEYS_END: [u8; 5] = [u8::MAX; 5];
@@ -47,13 +44,13 @@ const KEYS_END: [u8; 5] = [u8::MAX; 5];
 /// The log database of a node.
 pub(crate) struct LogDb {
     disk: Arc<dyn Disk>,
-    failure: Arc<Failure>,
+    failure: Arc<LogFailure>,
 }
 
 impl LogDb {
     /// Opens or creates the database in `dir`. A torn tail, which no fsync has confirmed, is
     /// dropped. If more is missing, the error is [`RaftError::Damaged`] and nothing is changed.
-    pub fn open(dir: &Path, options: &Options) -> Result<LogDb, RaftError> {
+    pub fn open(dir: &Path, options: &RaftOptions) -> Result<LogDb, RaftError> {
         let error = |e: io::Error| match e.kind() {
             io::ErrorKind::InvalidData => {
                 RaftError::Damaged(format!("the raft log in {} is damaged ({e})", dir.display()))
@@ -63,13 +60,13 @@ impl LogDb {
         Ok(LogDb::on(dir, Arc::new(RocksDisk::open(dir, options).map_err(error)?)))
     }
 
-    /// The log on this disk, which errors call `name`.
+    /// The log on this disk. `name` identifies it in error messages.
     pub fn on(name: &Path, disk: Arc<dyn Disk>) -> LogDb {
-        LogDb { disk, failure: Arc::new(Failure::new(name)) }
+        LogDb { disk, failure: Arc::new(LogFailure::new(name)) }
     }
 
-    /// Why nothing is accepted any more, if so.
-    pub fn failure(&self) -> &Failure {
+    /// The record of the log's first failure.
+    pub fn failure(&self) -> &LogFailure {
         &self.failure
     }
 
@@ -86,7 +83,7 @@ impl LogDb {
     fn sync_then(&self, waiter: Flushed) {
         let failure = self.failure.clone();
         self.disk.sync_then(Box::new(move |synced| {
-            // Whoever waited longer than for a failure is told of it, whatever a later sync says.
+            // After a failure every waiter gets the error, even if its own sync succeeds.
             let result = failure.check().and_then(|()| synced.map_err(|e| failure.record(&e)));
             waiter.io_completed(result);
         }));
@@ -105,12 +102,12 @@ impl LogDb {
         value.map(|value| decode(&value).map_err(|e| self.failure.corrupt(&e))).transpose()
     }
 
-    /// The entries of `range` that exist, in order, stopping before the sum of their sizes passes `bytes_max`; the first
-    /// one always fits.
-    fn entries(&self, group: ShardId, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    /// The existing entries of `range`, in order, up to `bytes_max` in total. The first entry is
+    /// returned even if it is larger.
+    fn entries(&self, group: ShardId, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
         self.failure.check()?;
         let (from, to) = (key(group, Kind::Entry, range.start), key(group, Kind::Entry, range.end));
-        let mut entries: Vec<Entry> = Vec::new();
+        let mut entries: Vec<RaftEntry> = Vec::new();
         let (mut bytes, mut damage) = (0, None);
         let scanned = self.disk.scan(&from, &to, &mut |key, value| {
             bytes += value.len();
@@ -138,7 +135,7 @@ impl LogDb {
         entry.map(|entry| Some(entry.log_id)).map_err(|e| self.failure.corrupt(&e))
     }
 
-    /// The groups that have a record, if only the identity of an erased log.
+    /// The groups that have any record, including the identity of an erased log.
     fn known_groups(&self) -> io::Result<Vec<ShardId>> {
         self.failure.check()?;
         let mut groups = Vec::new();
@@ -162,8 +159,8 @@ impl LogDb {
     }
 }
 
-/// The entry of a record, which must follow the one before.
-fn next_entry(group: ShardId, before: Option<&Entry>, key: &[u8], value: &[u8]) -> Result<Entry, String> {
+/// Decodes an entry, and checks that it follows `before`.
+fn next_entry(group: ShardId, before: Option<&RaftEntry>, key: &[u8], value: &[u8]) -> Result<RaftEntry, String> {
     let entry = decode_entry(index_of(key)?, value)?;
     match before {
         Some(last) if last.log_id.index + 1 != entry.log_id.index => {

@@ -1,13 +1,14 @@
-//! What a group drives: a deterministic state that applies payloads and can be copied whole.
+//! The state machine of a group: a deterministic state that applies payloads and can be copied.
 //!
-//! Not here: what a payload means. Invariant kept by implementors: the mark given with a batch is stored atomically
-//! with the batch's effects, and [`Machine::applied`] is the mark of the last batch that the state contains.
+//! Not here: the meaning of payloads. Implementations guarantee: a batch's mark is stored
+//! atomically with its effects, and [`Machine::applied`] returns the mark of the last batch in the
+//! state.
 
 use std::error::Error;
 
 use bytes::Bytes;
 
-/// Failure of a machine. It halts that replica of the group, never the process.
+/// LogFailure of a machine. It halts that replica of the group, never the process.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct MachineError(#[source] Box<dyn Error + Send + Sync>);
@@ -19,18 +20,21 @@ impl MachineError {
     }
 }
 
-/// Makes durable everything that was applied before it was created; runs on another thread while batches are applied.
+/// Makes durable everything that was applied before it was created; runs on another thread while
+/// batches are applied.
 pub type Flusher = Box<dyn FnOnce() -> Result<(), MachineError> + Send>;
 
 /// A replicated state. All calls of one machine come one at a time.
 pub trait Machine: Send + 'static {
-    /// The mark stored with the last batch; `None` for a state that has never applied or read anything.
+    /// The mark stored with the last batch; `None` for a state that has never applied or read
+    /// anything.
     fn applied(&self) -> Option<Vec<u8>>;
 
-    /// Applies the payloads in order and stores `mark` with them, atomically. One reply for each payload.
+    /// Applies the payloads in order and stores `mark` with them, atomically. One reply for each
+    /// payload.
     ///
-    /// `payloads` may be empty: then only the mark advances. Readers see the effects when this returns; they need not
-    /// be durable yet. Should take about a millisecond at most.
+    /// `payloads` may be empty: then only the mark advances. Readers see the effects when this
+    /// returns; they need not be durable yet. Should take about a millisecond at most.
     fn apply(&mut self, mark: &[u8], payloads: &[Bytes]) -> Result<Vec<Bytes>, MachineError>;
 
     /// A test for payloads that must be the last entry of their batch, because the machine wants
@@ -42,7 +46,8 @@ pub trait Machine: Send + 'static {
     /// Makes everything applied durable. The log may be purged up to there afterwards.
     fn flush(&mut self) -> Result<(), MachineError>;
 
-    /// The same as [`Machine::flush`] as work for another thread, so that applying goes on meanwhile. `None`: not offered.
+    /// Returns [`Machine::flush`] as a job for another thread, so that applying can continue.
+    /// `None` if the machine does not support that.
     fn flusher(&mut self) -> Option<Flusher> {
         None
     }
@@ -52,7 +57,8 @@ pub trait Machine: Send + 'static {
 
     /// Replaces the whole state by the image's chunks and stores `mark`.
     ///
-    /// After an error or a crash in the middle the call is repeated with the same image before anything else is applied.
+    /// After an error or a crash in the middle the call is repeated with the same image before
+    /// anything else is applied.
     fn read_image(
         &mut self,
         mark: &[u8],
@@ -60,7 +66,7 @@ pub trait Machine: Send + 'static {
     ) -> Result<(), MachineError>;
 }
 
-/// The chunks of an image, in order. They arrive at [`Machine::read_image`] cut as they were made.
+/// The chunks of an image, in order. [`Machine::read_image`] receives the same chunk boundaries.
 pub trait ImageSource: Send {
     /// The next chunk, of at most 4 MiB; `None` after the last.
     fn next(&mut self) -> Result<Option<Bytes>, MachineError>;

@@ -1,4 +1,5 @@
-//! How far a machine has applied: log id and membership. Stored by the machine with each batch, carried by images.
+//! How far a machine has applied: log id and membership. Stored by the machine with each batch,
+//! carried by images.
 //!
 //! Format (a promise, see the golden test): `types::codec` of [`Record`].
 
@@ -7,9 +8,9 @@ use pando_types::{NodeId, RaftId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::log::records::MembershipRecord;
-use crate::raft_types::{Entry, ImageMeta, LeaderId, LogId, Membership, StoredMembership};
+use crate::raft_types::{ImageMeta, LeaderId, LogId, Membership, RaftEntry, StoredMembership};
 
-/// The position that a state stands for.
+/// The log position of a state.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Mark {
     /// The last entry that the state contains.
@@ -46,7 +47,7 @@ impl From<Position> for LogId {
 
 impl Mark {
     /// Moves past one more entry.
-    pub fn advance(&mut self, entry: &Entry) {
+    pub fn advance(&mut self, entry: &RaftEntry) {
         self.applied = Some(entry.log_id);
         if let Some(membership) = entry.payload.get_membership() {
             self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -58,7 +59,8 @@ impl Mark {
         self.applied.map_or(0, |id| id.index + 1)
     }
 
-    /// Where a group begins whose state was made elsewhere: its first entry, which named the members, is applied.
+    /// The mark of a group that starts with an existing state. Only its first membership is
+    /// applied.
     pub fn first(members: Membership) -> Mark {
         let first = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
         Mark { applied: Some(first), membership: StoredMembership::new(Some(first), members) }
@@ -74,7 +76,7 @@ impl Mark {
         self.membership.voter_ids().map(RaftId).find(|id| id.node() == node)
     }
 
-    /// What the machine stores.
+    /// The bytes that the machine stores.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(&Record {
             applied: self.applied.as_ref().map(Position::from),
@@ -93,7 +95,7 @@ impl Mark {
         })
     }
 
-    /// As the consensus library names it.
+    /// Converts the mark to openraft's type.
     pub fn meta(&self) -> ImageMeta {
         ImageMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }

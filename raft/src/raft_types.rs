@@ -37,7 +37,7 @@ openraft::declare_raft_types!(
 pub(crate) type LogId = alias::LogIdOf<Types>;
 pub(crate) type LeaderId = alias::LeaderIdOf<Types>;
 pub(crate) type Vote = alias::VoteOf<Types>;
-pub(crate) type Entry = alias::EntryOf<Types>;
+pub(crate) type RaftEntry = alias::EntryOf<Types>;
 pub(crate) type EntryPayload = openraft::EntryPayload<Payload, u64, BasicNode>;
 pub(crate) type Membership = openraft::Membership<u64, BasicNode>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<Types>;

@@ -1,12 +1,13 @@
 //! Notices that the host was suspended: the clock that times the leader lease stands still then.
 //!
 //! Not here: a paused virtual machine whose clocks all stand still. Only
-//! [`Options::confirm_reads`](crate::Options::confirm_reads) is safe against that.
+//! [`RaftOptions::confirm_reads`](crate::RaftOptions::confirm_reads) is safe against that.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::limits::SUSPENSION_IGNORED;
@@ -25,9 +26,9 @@ pub(crate) fn of_host() -> Duration {
 pub(crate) struct Suspensions(Mutex<(Duration, Option<Instant>)>);
 
 impl Suspensions {
-    /// Whether a suspension was noticed within `period`, given the host's suspended time of now.
+    /// Whether a suspension was noticed within `period`. `suspended` is the host's current total.
     pub fn any_within(&self, period: Duration, suspended: Duration) -> bool {
-        let (seen, noticed) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (seen, noticed) = &mut *self.0.lock();
         if suspended > *seen + SUSPENSION_IGNORED {
             (*seen, *noticed) = (suspended, Some(Instant::now()));
         }

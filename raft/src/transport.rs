@@ -1,7 +1,6 @@
-//! Messages between the replicas of a group: what is sent, and the trait that delivers it.
+//! The messages between the replicas of a group, and the trait that delivers them.
 //!
-//! Not here: connections. Messages are opaque bytes outside this crate; one answers one. Both sides must run the same
-//! version (`types::codec` says so in its error otherwise).
+//! Not here: connections. Outside this crate messages are opaque bytes, and each has one answer.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -20,15 +19,18 @@ use pando_types::{NodeId, RaftId, ShardId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::applier::Applier;
-use crate::group::Alive;
-use crate::image::{self, ImageAnswer, ImageData, ImageMessage};
+use crate::image::{self, ImageData};
 use crate::limits::{APPEND_TIMEOUT, IMAGE_MESSAGE_TIMEOUT};
 use crate::raft_types::{Types, Vote};
+use crate::tasks::Alive;
+use crate::transport::image_transfer::{ImageAnswer, ImageMessage};
+
+pub(crate) mod image_transfer;
 
 /// The consensus library's handle of one replica.
 pub(crate) type Consensus = Raft<Types, Applier>;
 
-/// What the replica on the other node answered, to be given back as it is.
+/// The encoded answer of a replica on another node.
 pub type PeerAnswer = Result<Bytes, PeerError>;
 
 /// Why a message was not answered.
@@ -44,8 +46,9 @@ pub enum PeerError {
 
 /// Delivers messages to the replicas on other nodes.
 pub trait Peers: Send + Sync + 'static {
-    /// Gives `message` to [`Host::receive`](crate::Host::receive) of node `to` at `address` and returns its answer, or an
-    /// error after `timeout` at the latest. A message that arrives twice or late does no harm.
+    /// Gives `message` to [`Host::receive`](crate::Host::receive) of node `to` at `address` and
+    /// returns its answer, or an error after `timeout` at the latest. A message that arrives twice
+    /// or late does no harm.
     fn call(
         &self,
         to: NodeId,
@@ -56,7 +59,7 @@ pub trait Peers: Send + Sync + 'static {
     ) -> BoxFuture<'static, PeerAnswer>;
 }
 
-/// For groups with a single replica: there is nobody else.
+/// The transport of a group with a single replica. Every call fails.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Solo;
 
@@ -66,10 +69,10 @@ impl Peers for Solo {
     }
 }
 
-/// A message as it travels.
+/// A message with its recipient.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Envelope {
-    /// Whom it is for: another node, or a later replica, may be at that address.
+pub(crate) struct AddressedMessage {
+    /// The recipient. Another node or a later replica may be at the same address.
     pub to: RaftId,
     pub message: Message,
 }
@@ -122,9 +125,9 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 impl Sender {
     async fn call(&self, message: Message, action: RPCTypes, timeout: Duration) -> RpcResult<Answer> {
         let Senders { peers, group, id, .. } = &self.senders;
-        let bytes = Bytes::from(codec::encode(&Envelope { to: self.to, message }));
+        let bytes = Bytes::from(codec::encode(&AddressedMessage { to: self.to, message }));
         let call = peers.call(self.to.node(), &self.address, *group, bytes, timeout);
-        // The trait's promise, kept here as well: a transport that hangs must not stop replication for ever.
+        // The timeout is enforced here too, so that a transport that hangs cannot stop replication.
         let answer = tokio::time::timeout(timeout, call).await.unwrap_or(Err(PeerError::TimedOut));
         let bytes = answer.map_err(|e| match e {
             PeerError::TimedOut => Timeout { action, id: id.node().0, target: self.to.node().0, timeout }.into(),
@@ -139,14 +142,14 @@ impl Sender {
     async fn vote_call(&self, message: Message, option: &RPCOption) -> RpcResult<VoteResponse<Types>> {
         match self.call(message, RPCTypes::Vote, option.hard_ttl()).await? {
             Answer::Vote(answer) => Ok(answer),
-            _ => Err(confused()),
+            _ => Err(wrong_type()),
         }
     }
 
     async fn image_call(&self, message: ImageMessage) -> RpcResult<ImageAnswer> {
         match self.call(Message::Image(message), RPCTypes::InstallSnapshot, IMAGE_MESSAGE_TIMEOUT).await? {
             Answer::Image(answer) => Ok(answer),
-            _ => Err(confused()),
+            _ => Err(wrong_type()),
         }
     }
 }
@@ -155,8 +158,8 @@ fn unreachable(detail: String) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::from_string(detail))
 }
 
-fn confused() -> RPCError<Types> {
-    RPCError::Network(NetworkError::from_string("the answer is to another question"))
+fn wrong_type() -> RPCError<Types> {
+    RPCError::Network(NetworkError::from_string("the answer has the wrong type"))
 }
 
 impl RaftNetworkV2<Types> for Sender {
@@ -171,7 +174,7 @@ impl RaftNetworkV2<Types> for Sender {
         let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
         match self.call(Message::Append(rpc), RPCTypes::AppendEntries, timeout).await? {
             Answer::Append(answer) => Ok(answer),
-            _ => Err(confused()),
+            _ => Err(wrong_type()),
         }
     }
 
@@ -186,11 +189,11 @@ impl RaftNetworkV2<Types> for Sender {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: image::Snapshotted,
+        snapshot: image::Image,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sent = image::send(vote, snapshot, |message| self.image_call(message));
+        let sent = image_transfer::send(vote, snapshot, |message| self.image_call(message));
         let result = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
@@ -198,8 +201,8 @@ impl RaftNetworkV2<Types> for Sender {
         };
         match result {
             Ok(vote) => Ok(SnapshotResponse::new(vote)),
-            Err(image::SendError::Call(e)) => Err(e.into()),
-            Err(image::SendError::Image(detail)) => {
+            Err(image_transfer::SendError::Call(e)) => Err(e.into()),
+            Err(image_transfer::SendError::Image(detail)) => {
                 tracing::warn!(shard = %self.senders.group, node = %self.to.node(), "image not delivered: {detail}");
                 Err(Unreachable::from_string(detail).into())
             }
@@ -213,7 +216,7 @@ impl RaftNetworkV2<Types> for Sender {
     ) -> RpcResult<TransferLeaderResponse<Types>> {
         match self.call(Message::Transfer(rpc), RPCTypes::TransferLeader, option.hard_ttl()).await? {
             Answer::Transfer(answer) => Ok(answer),
-            _ => Err(confused()),
+            _ => Err(wrong_type()),
         }
     }
 }

@@ -1,12 +1,11 @@
-//! A moment after which nobody waits any more. Passed as an argument through everything that waits.
+//! The time at which a wait ends. It is passed as an argument to everything that waits.
 
-use futures::FutureExt;
 use std::future::Future;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::time::Instant;
 
-/// When to give up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline {
     start: Instant,
@@ -14,30 +13,29 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// This long from now.
+    /// The deadline `wait` from now.
     pub fn after(wait: Duration) -> Deadline {
         let start = Instant::now();
         Deadline { start, at: start + wait }
     }
 
-    /// What is left of it; zero when it has passed.
+    /// The remaining time, or zero if the deadline has passed.
     pub fn remaining(&self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 
-    /// It has passed.
     pub fn passed(&self) -> bool {
         self.remaining().is_zero()
     }
 
-    /// How long has been waited since it was made, in milliseconds.
+    /// The time since the deadline was created.
     pub fn waited_ms(&self) -> u64 {
         self.start.elapsed().as_millis() as u64
     }
 
-    /// The future's result, or `None` when the deadline passes first; the future is dropped then.
+    /// Runs the future. Drops it and returns `None` if the deadline passes first.
     pub fn run<T>(&self, future: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
-        // No async function: that would hold the future twice, in every call that is under way.
+        // An async function would store the future twice in every call in progress.
         tokio::time::timeout_at(self.at, future).map(Result::ok)
     }
 }
@@ -47,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn ends_every_wait() {
+    async fn deadline_ends_a_pending_future() {
         let deadline = Deadline::after(Duration::from_millis(50));
         assert_eq!(deadline.run(async { 7 }).await, Some(7));
         assert_eq!(deadline.run(std::future::pending::<()>()).await, None);

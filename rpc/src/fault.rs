@@ -1,11 +1,12 @@
-//! Faults of a network, made on purpose: loss, delay, cut. For tests; a pool without them pays nothing.
+//! Injects network faults into a pool, for tests: lost messages, delays and broken connections.
 //!
-//! Invariant: one seed and one order of calls give the same faults.
+//! Invariant: the same seed and the same order of calls give the same faults.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
-/// How often each fault happens, in calls of a thousand.
+use parking_lot::Mutex;
+
+/// How often each fault happens per thousand calls.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rates {
     /// The request never reaches the server.
@@ -14,20 +15,19 @@ pub struct Rates {
     pub lose_answer: u32,
     /// The connection breaks after the request was sent: every call on it fails.
     pub cut: u32,
-    /// The request waits before it is sent ...
+    /// The request waits for `delay_for` before it is sent.
     pub delay: u32,
-    /// ... for this long.
     pub delay_for: Duration,
 }
 
 /// The faults of a pool.
 #[derive(Debug)]
 pub struct Faults {
-    state: Mutex<State>,
+    state: Mutex<FaultState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct FaultState {
     rates: Rates,
     seed: u64,
 }
@@ -45,18 +45,18 @@ pub(crate) enum Fault {
 impl Faults {
     /// Faults at these rates, drawn from a seed.
     pub fn new(seed: u64, rates: Rates) -> Faults {
-        Faults { state: Mutex::new(State { rates, seed: seed | 1 }) }
+        Faults { state: Mutex::new(FaultState { rates, seed: seed | 1 }) }
     }
 
-    /// From now on these rates.
+    /// Changes the rates.
     pub fn set(&self, rates: Rates) {
-        self.state.lock().expect("no code panics while it holds this lock").rates = rates;
+        self.state.lock().rates = rates;
     }
 
-    /// Draws the fate of one call.
+    /// Chooses the fault for one call.
     pub(crate) fn draw(&self) -> Fault {
-        let mut state = self.state.lock().expect("no code panics while it holds this lock");
-        // xorshift64: enough to spread faults, and the same everywhere.
+        let mut state = self.state.lock();
+        // xorshift64 spreads the faults well enough, and gives the same numbers on every machine.
         state.seed ^= state.seed << 13;
         state.seed ^= state.seed >> 7;
         state.seed ^= state.seed << 17;
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_repeats_and_rates_hold() {
+    fn same_seed_gives_same_faults_at_the_set_rates() {
         let rates = Rates { lose_request: 100, cut: 50, ..Rates::default() };
         let draw = |seed| {
             let faults = Faults::new(seed, rates);

@@ -1,33 +1,35 @@
-//! How messages lie on the wire.
+//! The wire format of a connection.
 //!
 //! ```text
-//! hello   "PANDO\0" | version u16 BE                       each side once, the client first
-//! frame   length u32 LE (of the rest) | id u64 LE | body   body: a message in `codec`; an answer has its request's id
+//! hello   "PANDO\0" | version u16 BE
+//! frame   length of the rest u32 LE | id u64 LE | body
 //! ```
-//! Invariant: memory grows with the bytes that arrived, never with a length that a peer only claims.
+//! Each side sends one hello, the client first. A body is a message encoded by `codec`. An answer
+//! has the id of its request. Invariant: memory grows with the bytes that have arrived, never with
+//! a length that a peer only claims.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pando_types::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 
-use crate::RpcError;
+use crate::error::RpcError;
 
 /// Version of hello, frames and messages together.
 pub(crate) const VERSION: u16 = 5;
 /// Bytes of a hello.
 pub(crate) const HELLO_BYTES: usize = 8;
 
-/// Room for a read, in bytes: many small frames at once, or a good part of a large one.
+/// The buffer space for one read: many small frames, or a part of a large one.
 pub(crate) const READ_BYTES: usize = 16 << 10;
 
 const MAGIC: &[u8; 6] = b"PANDO\0";
 const LENGTH_BYTES: usize = 4;
 const ID_BYTES: usize = 8;
-/// Bytes of messages that cost as much as one more request: so many bytes in progress fill a connection.
+/// This many bytes of messages count as one more request against a connection's limit.
 const BYTES_PER_UNIT: usize = 16 << 10;
 
 const _: () = assert!(cost(FRAME_BYTES_MAX) < REQUESTS_PER_CONNECTION_MAX, "the largest frame can be in progress");
 
-/// Our half of the handshake.
+/// The hello that this program sends.
 pub(crate) fn hello() -> [u8; HELLO_BYTES] {
     let mut bytes = [0; HELLO_BYTES];
     bytes[..MAGIC.len()].copy_from_slice(MAGIC);
@@ -35,17 +37,17 @@ pub(crate) fn hello() -> [u8; HELLO_BYTES] {
     bytes
 }
 
-/// The version in the other side's hello, if it is one.
+/// The version in the other side's hello. `None` if the bytes are not a hello.
 pub(crate) fn read_hello(bytes: &[u8; HELLO_BYTES]) -> Option<u16> {
     bytes.strip_prefix(MAGIC)?.try_into().ok().map(u16::from_be_bytes)
 }
 
-/// Whether what came in place of a hello is of TLS: the head of a handshake or an alert, versions 1.0 to 1.3.
+/// Whether the bytes start a TLS handshake or alert, of versions 1.0 to 1.3.
 pub(crate) fn is_tls(bytes: &[u8]) -> bool {
     matches!(bytes, [0x15 | 0x16, 3, ..])
 }
 
-/// What a message of this size takes of a connection's [`REQUESTS_PER_CONNECTION_MAX`].
+/// The share of [`REQUESTS_PER_CONNECTION_MAX`] that a message of this size uses.
 pub(crate) const fn cost(bytes: usize) -> usize {
     1 + bytes / BYTES_PER_UNIT
 }
@@ -84,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_reads_back_however_it_is_cut() {
+    fn frames_are_read_byte_by_byte() {
         let mut whole = BytesMut::new();
         put(&mut whole, 7, b"hello").unwrap();
         put(&mut whole, u64::MAX, b"").unwrap();
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_no_frame_can_be() {
+    fn frame_with_invalid_length_is_refused() {
         assert!(put(&mut BytesMut::new(), 1, &vec![0; FRAME_BYTES_MAX]).is_err());
         for length in [0, 7, FRAME_BYTES_MAX as u32 + 1, u32::MAX] {
             assert!(take(&mut BytesMut::from(&length.to_le_bytes()[..])).is_err(), "{length}");
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_is_known_by_its_magic() {
+    fn hello_is_recognized_by_its_magic() {
         assert_eq!(read_hello(&hello()), Some(VERSION));
         assert_eq!(read_hello(b"GET / HT"), None);
         assert!(is_tls(&[0x16, 3, 1, 0]) && !is_tls(&hello()) && !is_tls(b"GET / HT"));

@@ -1,24 +1,22 @@
-//! Calls to a server of this same process: no socket, no encoding, no switch of threads.
+//! Calls a server in the same process, without a socket, encoding or thread switch.
 //!
-//! Not another kind of server: the same handler answers, under the same timeouts, and stops with its server. A node that is
-//! client and server at once (`pando up`) spends most of a call's time on the way otherwise.
-//! Invariant: a call to a server that has stopped fails as one to a closed port does.
+//! These would take most of a call's time in `pando up`. The handler and the timeouts are the same
+//! as for remote calls. Invariant: a call to a stopped server fails like a call to a closed port.
 
-use pando_types::caller::TenantId;
-use pando_types::request::{RequestMessage, ResponseMessage};
-use std::fmt;
-use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
+use std::{fmt, io};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use pando_types::caller::TenantId;
+use pando_types::request::{RequestMessage, ResponseMessage};
 use tokio_util::sync::CancellationToken;
 
-use crate::server::failed;
-use crate::{Handler, RpcError};
+use crate::error::RpcError;
+use crate::handler::{Handler, failed};
 
-/// A server of this process, as its clients in this process reach it.
+/// A handle through which clients call a server in their own process.
 #[derive(Clone)]
 pub struct Local {
     address: Arc<str>,
@@ -26,7 +24,7 @@ pub struct Local {
     stop: CancellationToken,
 }
 
-/// [`Handler`] for when its type is not known.
+/// A [`Handler`] as a trait object.
 pub(crate) trait AnyHandler: Send + Sync {
     fn handle_boxed(self: Arc<Self>, request: RequestMessage) -> BoxFuture<'static, ResponseMessage>;
 }
@@ -42,7 +40,7 @@ impl Local {
         Local { address: address.into(), handler, stop }
     }
 
-    /// Whether it is the server that listens there.
+    /// Whether this server listens at `address`.
     pub(crate) fn is_at(&self, address: &str) -> bool {
         *self.address == *address
     }

@@ -1,8 +1,8 @@
-//! The calling side: one connection per address, shared by all callers, opened when needed and again when it broke.
+//! The calling side. All callers share one connection per address, which is opened on demand.
 //!
-//! Not here: retries (client/retry.rs). A call either answers, or says that it did not within its timeout.
-//! Invariants: a connection has at most [`REQUESTS_PER_CONNECTION_MAX`] calls' worth in progress, further ones wait within
-//! their own timeout; a call that is dropped leaves nothing behind.
+//! Not here: retries (metaclient). A call returns an answer or an error within its timeout.
+//! Invariants: the calls in progress on a connection cost at most [`REQUESTS_PER_CONNECTION_MAX`],
+//! and further calls wait. A dropped call frees all its resources.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,32 +16,36 @@ use dashmap::DashMap;
 use pando_types::codec;
 use pando_types::limits::{CONNECTIONS_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::request::{RequestMessage, ResponseMessage};
+use server_users::ServerUsers;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::deadline::Deadline;
+use crate::error::RpcError;
 use crate::fault::{Fault, Faults};
+use crate::frame;
 use crate::frame::READ_BYTES;
-use crate::tls::{Tls, disagreement};
-use crate::{Deadline, Local, RpcError, frame};
-use server_users::ServerUsers;
+use crate::local::Local;
+use crate::tls::{Tls, explain_tls_error};
 
 mod server_users;
 
-/// With up to this many calls in progress a caller writes itself (no task switch); with more, one task writes for many.
+/// With up to this many calls in progress, a caller writes to the socket itself and saves a task
+/// switch. With more, the writing task batches their writes.
 const DIRECT_WRITE_CALLS: usize = 2;
-/// A connection that brought nothing at all while calls waited for this long, together, is given up: its peer may be gone without a
-/// word, or a link may have been cut, after which TCP itself tries again as late as the cut was long.
+/// A connection is closed if calls have waited this long in total without receiving a byte. The
+/// peer may be gone, and after an outage TCP's own backoff can last as long as the outage did.
 const SILENCE: Duration = Duration::from_secs(5);
-/// A buffer that grew beyond this for one large message is given back.
+/// A buffer that has grown beyond this size for a large message is freed.
 const BUFFER_KEEP_BYTES: usize = 64 << 10;
 
 type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
 type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// Connections to servers. Cheap to share; dropping it ends them.
+/// Connections to servers. Dropping the pool closes them.
 #[derive(Default)]
 pub struct Pool {
     connections: DashMap<String, Arc<Mutex<Option<Arc<Connection>>>>>,
@@ -57,7 +61,7 @@ impl Pool {
         Pool::default()
     }
 
-    /// A pool whose calls suffer these faults.
+    /// A pool that injects these faults into its calls.
     pub fn with_faults(faults: Arc<Faults>) -> Pool {
         Pool { faults: Some(faults), ..Pool::default() }
     }
@@ -72,7 +76,7 @@ impl Pool {
         Pool { tls, ..self }
     }
 
-    /// The certificates that it connects with.
+    /// The certificates that the pool connects with.
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
@@ -82,8 +86,8 @@ impl Pool {
         Pool { server_users: ServerUsers::TrustedOnly, ..self }
     }
 
-    /// Sends a request to `host:port` and waits for its answer. After [`RpcError::TimedOut`] and [`RpcError::Disconnected`]
-    /// the request may have been carried out.
+    /// Sends a request to `host:port` and waits for its answer. After [`RpcError::TimedOut`] and
+    /// [`RpcError::Disconnected`] the request may have been carried out.
     pub async fn call(
         &self,
         address: &str,
@@ -110,31 +114,31 @@ impl Pool {
         codec::decode(&frame).map_err(|source| RpcError::Damaged { address: address.to_string(), source })
     }
 
-    /// The address's connection, opened if there is none that works.
+    /// The connection to `address`. Opens a new one if there is none or it has closed.
     async fn connection(&self, address: &str) -> Result<Arc<Connection>, RpcError> {
-        let place = match self.connections.get(address) {
-            Some(place) => place.clone(),
+        let slot = match self.connections.get(address) {
+            Some(slot) => slot.clone(),
             None => {
                 if self.connections.len() >= CONNECTIONS_MAX {
-                    // Addresses come from shard maps, so this many means that most are of the past.
+                    // Addresses come from shard maps, so most of this many are outdated.
                     self.connections.clear();
                 }
                 self.connections.entry(address.to_string()).or_default().clone()
             }
         };
-        let mut place = place.lock().await;
-        if let Some(connection) = place.as_ref().filter(|c| !c.shared.is_closed()) {
+        let mut slot = slot.lock().await;
+        if let Some(connection) = slot.as_ref().filter(|c| !c.shared.is_closed()) {
             return Ok(connection.clone());
         }
         let connection = Arc::new(Connection::open(address, self.tls.as_ref(), &self.server_users).await?);
-        *place = Some(connection.clone());
+        *slot = Some(connection.clone());
         Ok(connection)
     }
 }
 
 /// An open connection; its two tasks end with it.
 struct Connection {
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnection>,
     tasks: [AbortHandle; 2],
 }
 
@@ -144,30 +148,30 @@ impl Drop for Connection {
     }
 }
 
-/// What callers and the connection's tasks share.
-struct Shared {
+/// The part of a connection that callers and the connection's tasks share.
+struct SharedConnection {
     address: String,
-    /// Free while `writing` is not set.
+    /// Unlocked while `writing` is false.
     write: Mutex<WriteHalf>,
-    state: std::sync::Mutex<State>,
-    /// There is something to write, or the connection is closed.
+    state: parking_lot::Mutex<ConnectionState>,
+    /// Signals that there is output, or that the connection is closed.
     wake: Notify,
     slots: Semaphore,
 }
 
 #[derive(Default)]
-struct State {
+struct ConnectionState {
     next_id: u64,
     waiting: HashMap<u64, oneshot::Sender<Bytes>>,
     /// Frames not yet given to the writing task.
     output: BytesMut,
-    /// TLS has taken bytes that the socket has not.
+    /// The TLS layer has buffered bytes that the socket has not accepted yet.
     unflushed: bool,
-    /// The writing task has bytes of its own that must leave first.
+    /// The writing task holds bytes that must be sent before `output`.
     writing: bool,
     closed: bool,
-    /// For how long calls have waited for answers that did not come, since anything came, and until when that is counted.
-    in_vain: Duration,
+    /// How long unanswered calls have waited since the last byte arrived, up to the time `counted`.
+    silence: Duration,
     counted: Option<Instant>,
 }
 
@@ -187,14 +191,14 @@ impl Connection {
                 (Box::new(read), Box::new(write))
             }
         };
-        greet(address, &mut read, &mut write).await?;
+        exchange_hellos(address, &mut read, &mut write).await?;
         if tls.is_none() {
             users.check(address, local, server)?;
         }
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedConnection {
             address: address.to_string(),
             write: Mutex::new(write),
-            state: std::sync::Mutex::default(),
+            state: parking_lot::Mutex::default(),
             wake: Notify::new(),
             slots: Semaphore::new(REQUESTS_PER_CONNECTION_MAX),
         });
@@ -203,7 +207,7 @@ impl Connection {
         Ok(Connection { shared, tasks: [reading, writing] })
     }
 
-    /// Sends a body and waits for the answer's.
+    /// Sends a request's body and returns the answer's body.
     async fn call(&self, body: &[u8], fault: Fault) -> Result<Bytes, RpcError> {
         let shared = &*self.shared;
         let cost = frame::cost(body.len()) as u32;
@@ -220,14 +224,14 @@ impl Connection {
     }
 }
 
-/// Both sides say that they are Pando, and of which version.
-async fn greet(address: &str, read: &mut ReadHalf, write: &mut WriteHalf) -> Result<(), RpcError> {
+/// Exchanges hellos and checks the server's version.
+async fn exchange_hellos(address: &str, read: &mut ReadHalf, write: &mut WriteHalf) -> Result<(), RpcError> {
     let failed = |error| cannot_connect(address, error);
     write.write_all(&frame::hello()).await.map_err(failed)?;
     write.flush().await.map_err(failed)?;
     let mut theirs = [0; frame::HELLO_BYTES];
     if let Err(error) = read.read_exact(&mut theirs).await
-        // It is being stopped or has no room, unless something else came.
+        // A server that closes without sending a byte is stopping or has too many connections.
         && (error.kind() != io::ErrorKind::UnexpectedEof || theirs == [0; frame::HELLO_BYTES])
     {
         return Err(failed(error));
@@ -236,7 +240,7 @@ async fn greet(address: &str, read: &mut ReadHalf, write: &mut WriteHalf) -> Res
     match frame::read_hello(&theirs) {
         Some(frame::VERSION) => Ok(()),
         Some(theirs) => Err(RpcError::Version { address, theirs, ours: frame::VERSION }),
-        // What TLS says to those who do not speak it.
+        // A TLS server answers a plain hello with an alert.
         None if frame::is_tls(&theirs) => {
             let why = "it speaks TLS only; connect with certificates (--tls DIR; `pando cert` makes them)".into();
             Err(RpcError::Untrusted { address, why })
@@ -247,31 +251,31 @@ async fn greet(address: &str, read: &mut ReadHalf, write: &mut WriteHalf) -> Res
 
 fn cannot_connect(address: &str, source: io::Error) -> RpcError {
     let address = address.to_string();
-    match disagreement(&source) {
+    match explain_tls_error(&source) {
         Some(why) => RpcError::Untrusted { address, why },
         None => RpcError::Connect { address, source },
     }
 }
 
-/// A call in progress; dropped, it is forgotten.
+/// A call in progress. Dropping it removes it from the connection.
 struct Call<'a> {
     answer: Option<oneshot::Receiver<Bytes>>,
     id: u64,
     begun: Instant,
-    shared: &'a Shared,
+    shared: &'a SharedConnection,
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         if self.answer.is_some() && self.shared.lock().waiting.remove(&self.id).is_some() {
-            self.shared.waited_in_vain(self.begun);
+            self.shared.count_silence(self.begun);
         }
     }
 }
 
-impl Shared {
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("no code panics while it holds this lock")
+impl SharedConnection {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, ConnectionState> {
+        self.state.lock()
     }
 
     fn is_closed(&self) -> bool {
@@ -291,13 +295,14 @@ impl Shared {
         self.wake.notify_one();
     }
 
-    /// A call that began then has ended without an answer. Heartbeats and the tries of a client wait for less than [`SILENCE`] each.
-    fn waited_in_vain(&self, begun: Instant) {
+    /// Adds the wait of a call that ended without an answer. Waits are summed, because a single
+    /// heartbeat or try is shorter than [`SILENCE`].
+    fn count_silence(&self, begun: Instant) {
         let (mut state, now) = (self.lock(), Instant::now());
         let from = state.counted.map_or(begun, |counted| counted.max(begun));
-        state.in_vain += now.saturating_duration_since(from);
+        state.silence += now.saturating_duration_since(from);
         state.counted = Some(now);
-        let is_silent = state.in_vain >= SILENCE;
+        let is_silent = state.silence >= SILENCE;
         drop(state);
         if is_silent {
             self.close();
@@ -327,17 +332,18 @@ impl Shared {
         Ok(call)
     }
 
-    /// Writes what needs no wait; what does not fit in the socket's buffer, and any error, is for the writing task.
-    fn write_now(&self, state: &mut State) {
+    /// Writes as much output as the socket accepts at once. The writing task handles the rest and
+    /// any error.
+    fn write_now(&self, state: &mut ConnectionState) {
         let mut write = self.write.try_lock().expect("the writing task has it only while it is writing");
-        let mut nobody = Context::from_waker(Waker::noop());
-        if let Poll::Ready(Ok(written)) = Pin::new(&mut *write).poll_write(&mut nobody, &state.output) {
+        let mut context = Context::from_waker(Waker::noop());
+        if let Poll::Ready(Ok(written)) = Pin::new(&mut *write).poll_write(&mut context, &state.output) {
             state.output.advance(written);
-            state.unflushed = !matches!(Pin::new(&mut *write).poll_flush(&mut nobody), Poll::Ready(Ok(())));
+            state.unflushed = !matches!(Pin::new(&mut *write).poll_flush(&mut context), Poll::Ready(Ok(())));
         }
     }
 
-    /// The writing task: takes what has gathered and writes it, until the connection is closed.
+    /// The writing task: writes the queued output until the connection is closed.
     async fn write_all(self: Arc<Self>) {
         let mut bytes = BytesMut::new();
         loop {
@@ -374,11 +380,11 @@ impl Shared {
                 return self.close();
             }
             let mut state = self.lock();
-            (state.in_vain, state.counted) = (Duration::ZERO, Some(Instant::now()));
+            (state.silence, state.counted) = (Duration::ZERO, Some(Instant::now()));
             loop {
                 match frame::take(&mut input) {
                     Ok(Some((id, body))) => {
-                        // Nobody waits any more for the answer of a call that timed out.
+                        // A call that has timed out is not in the table.
                         if let Some(waiting) = state.waiting.remove(&id) {
                             let _ = waiting.send(body);
                         }
@@ -397,3 +403,6 @@ impl Shared {
 #[cfg(test)]
 #[path = "pool/pool_test.rs"]
 mod tests;
+
+#[cfg(test)]
+mod tls_test;

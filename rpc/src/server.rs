@@ -1,9 +1,10 @@
-//! The listening side: accepts connections, hands requests to the handler, writes answers as they get ready.
+//! The listening side: accepts connections, passes requests to the handler, and writes answers.
 //!
-//! One task per connection reads, carries out what needs no wait, and writes; requests that wait get a task of their own.
-//! Answers that are ready together leave in one write.
-//! Invariants: a connection holds at most a frame that is arriving, requests worth [`REQUESTS_PER_CONNECTION_MAX`] in
-//! progress, and their answers; a peer that sends nonsense or does not read loses its own connection and nothing else.
+//! One task per connection reads, handles the requests that need not wait, and writes. A request
+//! that waits gets its own task. Answers that are ready together are sent in one write.
+//! Invariants: a connection holds at most one partial frame, requests that cost
+//! [`REQUESTS_PER_CONNECTION_MAX`], and their answers. A peer that sends invalid bytes or does not
+//! read affects only its own connection.
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
-use pando_types::caller::{Caller, TenantId};
+use pando_types::caller::TenantId;
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::request::{Request, RequestMessage, ResponseMessage};
 use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, Generation, SessionId, codec};
@@ -25,37 +26,33 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+use crate::error::RpcError;
+use crate::frame;
 use crate::frame::READ_BYTES;
+use crate::handler::{Handler, failed};
 use crate::local::{AnyHandler, Local};
-use crate::server::door::{Door, Identity, Stream};
-use crate::{Role, RpcError, Tls, frame};
+use crate::server::handshake::{Acceptor, Identity, Stream};
+use crate::tls::{Role, Tls};
 
-mod door;
+mod handshake;
 
-/// A peer that does not take its answers for this long is let go.
+/// A peer that does not read its answers for this long is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Requests in progress get this long to end when the server shuts down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// Pause after a failed accept (out of file descriptors), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// A buffer that grew beyond this for one large message is given back.
+/// A buffer that has grown beyond this size for a large message is freed.
 const BUFFER_KEEP_BYTES: usize = 64 << 10;
-
-/// Carries requests out.
-pub trait Handler: Send + Sync + 'static {
-    /// Answers a request. Polled once on the connection's own task, so that a cheap read needs no task switch; must not block for
-    /// long. Dropped when the connection ends before it is done.
-    fn handle(&self, caller: Caller, message: RequestMessage) -> impl Future<Output = ResponseMessage> + Send;
-}
 
 /// Who may connect to a server.
 #[derive(Clone)]
 pub enum Access {
     /// Root and the server's own user on this machine; other local users for public requests.
     Loopback,
-    /// Whoever has a certificate of the same CA, from anywhere.
+    /// Any peer with a certificate of the same CA.
     Tls(Tls),
-    /// Whoever can reach the address, without TLS.
+    /// Any peer that can reach the address, without TLS.
     Anybody,
 }
 
@@ -68,7 +65,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens on `host:port` (port 0: any free one). Refuses an address that other machines can reach, if they have no access.
+    /// Listens on `host:port`; port 0 means any free port. With [`Access::Loopback`], an address
+    /// that other machines can reach is refused.
     pub async fn bind<H: Handler>(address: &str, access: Access, handler: Arc<H>) -> Result<Server, RpcError> {
         let failed = |source| RpcError::Bind { address: address.to_string(), source };
         let addresses: Vec<SocketAddr> = lookup_host(address).await.map_err(failed)?.collect();
@@ -79,21 +77,21 @@ impl Server {
         let address = listener.local_addr().map_err(failed)?;
         let stop = CancellationToken::new();
         let weak: Weak<H> = Arc::downgrade(&handler);
-        let accept = tokio::spawn(accept_all(listener, Arc::new(Door::new(access)), handler, stop.clone()));
+        let accept = tokio::spawn(accept_all(listener, Arc::new(Acceptor::new(access)), handler, stop.clone()));
         Ok(Server { address, handler: weak, stop, accept })
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The way to it for clients in this process.
+    /// A handle for clients in this process.
     pub fn local(&self) -> Local {
         Local::new(self.address.to_string(), self.handler.clone(), self.stop.clone())
     }
 
-    /// Takes no more requests, lets those in progress end (5 s at most), and closes every connection.
+    /// Takes no more requests, lets those in progress end (5 s at most), and closes every
+    /// connection.
     pub async fn shutdown(mut self) {
         self.stop.cancel();
         if tokio::time::timeout(SHUTDOWN_GRACE, &mut self.accept).await.is_err() {
@@ -111,7 +109,12 @@ impl Drop for Server {
     }
 }
 
-async fn accept_all<H: Handler>(listener: TcpListener, door: Arc<Door>, handler: Arc<H>, stop: CancellationToken) {
+async fn accept_all<H: Handler>(
+    listener: TcpListener,
+    acceptor: Arc<Acceptor>,
+    handler: Arc<H>,
+    stop: CancellationToken,
+) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -124,9 +127,9 @@ async fn accept_all<H: Handler>(listener: TcpListener, door: Arc<Door>, handler:
                 warn!(%peer, "refused a connection: {CONNECTIONS_MAX} are open already");
             }
             Ok((stream, peer)) => {
-                let (door, handler, stop) = (door.clone(), handler.clone(), stop.clone());
+                let (acceptor, handler, stop) = (acceptor.clone(), handler.clone(), stop.clone());
                 connections.spawn(async move {
-                    if let Err(why) = serve(stream, peer.ip(), door, handler, stop).await {
+                    if let Err(why) = serve(stream, peer.ip(), acceptor, handler, stop).await {
                         debug!(%peer, why, "connection ended");
                     }
                 });
@@ -145,32 +148,34 @@ async fn accept_all<H: Handler>(listener: TcpListener, door: Arc<Door>, handler:
 async fn serve<H: Handler>(
     stream: TcpStream,
     from: IpAddr,
-    door: Arc<Door>,
+    acceptor: Arc<Acceptor>,
     handler: Arc<H>,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((stream, identity)) = stop.run_until_cancelled(door.admit(stream, from)).await.flatten() else {
+    let Some((stream, identity)) = stop.run_until_cancelled(acceptor.admit(stream, from)).await.flatten() else {
         return Ok(());
     };
     let (input, output) = (BytesMut::new(), BytesMut::new());
-    Connection { stream, from, identity, door, handler, load: 0, tasks: JoinSet::new(), input, output }.run(stop).await
+    Connection { stream, from, identity, acceptor, handler, load: 0, tasks: JoinSet::new(), input, output }
+        .run(stop)
+        .await
 }
 
 struct Connection<H> {
     stream: Box<dyn Stream>,
     from: IpAddr,
     identity: Identity,
-    door: Arc<Door>,
+    acceptor: Arc<Acceptor>,
     handler: Arc<H>,
-    /// What the requests in `tasks` cost.
+    /// The total cost of the requests in `tasks`.
     load: usize,
-    tasks: JoinSet<Done>,
+    tasks: JoinSet<FinishedRequest>,
     input: BytesMut,
     output: BytesMut,
 }
 
-/// An answer, and what its request cost.
-struct Done {
+/// An answer with the cost of its request.
+struct FinishedRequest {
     id: u64,
     cost: usize,
     answer: ResponseMessage,
@@ -183,7 +188,7 @@ impl<H: Handler> Connection<H> {
             let may_read = !stopping && self.load < REQUESTS_PER_CONNECTION_MAX;
             self.input.reserve(READ_BYTES);
             tokio::select! {
-                // Reading goes before finished tasks: those are drained below after each read anyway.
+                // Reading has priority, because finished tasks are drained after each read anyway.
                 biased;
                 () = stop.cancelled(), if !stopping => stopping = true,
                 read = self.stream.read_buf(&mut self.input), if may_read => {
@@ -241,7 +246,7 @@ impl<H: Handler> Connection<H> {
             Poll::Ready(answer) => self.answer(id, &answer),
             Poll::Pending => {
                 self.load += cost;
-                self.tasks.spawn(async move { Done { id, cost, answer: work.await } });
+                self.tasks.spawn(async move { FinishedRequest { id, cost, answer: work.await } });
             }
         }
     }
@@ -268,11 +273,11 @@ impl<H: Handler> Connection<H> {
 
     fn refuse(&mut self, id: u64, why: String) {
         let error = FsError { kind: ErrorKind::User, errno: Errno::EPERM, detail: why.clone() };
-        self.door.tell(self.from, why);
+        self.acceptor.log_refusal(self.from, why);
         self.answer(id, &ResponseMessage::new(Err(error)));
     }
 
-    fn finish(&mut self, done: Result<Done, tokio::task::JoinError>) {
+    fn finish(&mut self, done: Result<FinishedRequest, tokio::task::JoinError>) {
         let done = done.expect("a handler's panic is caught, and tasks are aborted only with the connection");
         self.load -= done.cost;
         self.answer(done.id, &done.answer);
@@ -318,11 +323,7 @@ fn role_needed(request: &Request) -> Role {
     }
 }
 
-/// Polls without being woken again; the task that gets the future polls it anew.
+/// Polls without a waker. The task that takes over a pending future polls it again.
 fn poll_once<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
     future.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()))
-}
-
-pub(crate) fn failed(detail: impl Into<String>) -> ResponseMessage {
-    ResponseMessage::new(Err(FsError::bug(detail)))
 }

@@ -1,24 +1,24 @@
-//! Mutual TLS: who is at the other end of a connection, and that nobody else reads or changes what it carries.
+//! Mutual TLS: identifies the peer of a connection and protects the traffic.
 //!
-//! Both sides show a certificate of the cluster's CA. What its holder may do is a DNS name in it (`node.pando`, `admin.pando`,
-//! `client.pando`), and whoever connects goes on only with a `node.pando`. Host names and addresses are not looked at: nodes
-//! move, and each is as trusted as any other.
-//! Not here: making certificates (the `pando cert` verb), which request asks for which role (the metaserver).
-//! Invariants: TLS 1.3 only; every connection is checked anew (nothing is resumed); no error and no log line holds a part of a
-//! key.
+//! Both sides present a certificate of the cluster's CA. A DNS name in the certificate is the role:
+//! `node.pando`, `admin.pando` or `client.pando`. The connecting side accepts only a `node.pando`.
+//! Host names and addresses are not checked, because nodes move and are all equally trusted.
+//! Not here: creating certificates (`pando cert`), and the role that a request needs (server.rs).
+//! Invariants: only TLS 1.3 is used. No session is resumed, so every connection is checked. No
+//! error or log line contains a part of a key.
 
 pub(crate) mod validity;
 
-use std::fmt;
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
+use std::{fmt, io};
 
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::{Resumption, verify_server_name};
@@ -31,7 +31,7 @@ use tokio_rustls::rustls::{self, AlertDescription, CertificateError, ClientConfi
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tracing::{info, warn};
 
-/// What a certificate's holder may do; each may do what those before it may.
+/// The rights of a certificate's holder. Each role includes the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Nothing: a certificate of the CA that names no role.
@@ -67,15 +67,15 @@ fn server_name(role: Role) -> ServerName<'static> {
     ServerName::try_from(role.name()).expect("the names above are DNS names")
 }
 
-/// Where one side's certificates are: files in PEM.
+/// The paths of one side's PEM files.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
-    /// Certificates of those who sign: the other side's must be of one of them.
+    /// The trusted CA certificates. One of them must have signed the peer's certificate.
     pub ca: PathBuf,
-    /// This side's certificate, and those between it and the CA.
+    /// This side's certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
-    /// Its private key. Only its owner may read the file.
+    /// This side's private key. Only the file's owner may have access to it.
     pub key: PathBuf,
 }
 
@@ -85,7 +85,7 @@ impl TlsFiles {
         TlsFiles { ca: folder.join("ca.pem"), cert: folder.join("cert.pem"), key: folder.join("key.pem") }
     }
 
-    /// What changes when one of the files is written or replaced.
+    /// A value that changes when one of the files is written or replaced.
     fn stamp(&self) -> Stamp {
         [&self.ca, &self.cert, &self.key].map(|path| {
             let of = std::fs::metadata(path).ok()?;
@@ -101,37 +101,22 @@ type Stamp = [Option<(u64, u64, i64, i64)>; 3];
 pub enum TlsError {
     /// A file cannot be read.
     #[error("cannot read {path}: {source}; TLS needs the CA's certificates, a certificate and its key")]
-    Unreadable {
-        /// Which file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// Others could take the key.
-    #[error(
-        "{path} holds a private key and can be read by others than its owner; make that impossible: chmod 600 {path}"
-    )]
-    Exposed {
-        /// Which file.
-        path: PathBuf,
-    },
-    /// A file holds something else than it should, or the key is not the certificate's.
+    Unreadable { path: PathBuf, source: io::Error },
+    /// Other users can read the key file.
+    #[error("{path} holds a private key and can be read by other users; run: chmod 600 {path}")]
+    Exposed { path: PathBuf },
+    /// A file has the wrong content, or the key does not match the certificate.
     #[error("{path} cannot be used: {why}; `pando cert` makes files that can")]
-    Unusable {
-        /// Which file.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
+    Unusable { path: PathBuf, why: String },
 }
 
 fn unusable(path: &Path, why: impl Into<String>) -> TlsError {
     TlsError::Unusable { path: path.to_owned(), why: why.into() }
 }
 
-/// One side's certificates, ready to connect and to be connected to. Clones share them.
+/// One side's certificates, for outgoing and incoming connections. Clones share them.
 #[derive(Clone)]
-pub struct Tls(Arc<Inner>);
+pub struct Tls(Arc<ReloadingConfig>);
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -139,19 +124,19 @@ impl fmt::Debug for Tls {
     }
 }
 
-struct Inner {
+struct ReloadingConfig {
     files: TlsFiles,
     loaded: Mutex<Loaded>,
 }
 
 struct Loaded {
     stamp: Stamp,
-    ends: Ends,
+    config: RustlsConfig,
 }
 
-/// What rustls needs of the files.
+/// The rustls configuration that is built from the files.
 #[derive(Clone)]
-struct Ends {
+struct RustlsConfig {
     connect: TlsConnector,
     accept: TlsAcceptor,
     role: Role,
@@ -159,49 +144,50 @@ struct Ends {
 }
 
 impl Tls {
-    /// Reads the files. They are looked at again at every handshake, and taken again when they have changed.
+    /// Reads the files. Every handshake reloads them if they have changed.
     pub fn read(files: &TlsFiles) -> Result<Tls, TlsError> {
-        let loaded = Loaded { stamp: files.stamp(), ends: load(files)? };
-        Ok(Tls(Arc::new(Inner { files: files.clone(), loaded: Mutex::new(loaded) })))
+        let loaded = Loaded { stamp: files.stamp(), config: load(files)? };
+        Ok(Tls(Arc::new(ReloadingConfig { files: files.clone(), loaded: Mutex::new(loaded) })))
     }
 
     /// The role that this side's own certificate names.
     pub fn role(&self) -> Role {
-        self.ends().role
+        self.config().role
     }
 
-    /// The connecting end of a handshake: goes on only with a node of the same CA.
+    /// The client side of a handshake. It accepts only a node of the same CA.
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
-        self.ends().connect.connect(server_name(Role::Node), stream).await
+        self.config().connect.connect(server_name(Role::Node), stream).await
     }
 
-    /// The listening end: goes on only with a certificate of the same CA, and says what its holder may do.
+    /// The server side of a handshake. It accepts any certificate of the same CA, and returns its
+    /// role.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<(server::TlsStream<TcpStream>, Role)> {
-        let stream = self.ends().accept.accept(stream).await?;
+        let stream = self.config().accept.accept(stream).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let role = certificate.map_or(Role::Nobody, Role::of);
         Ok((stream, role))
     }
 
-    fn ends(&self) -> Ends {
-        let Inner { files, loaded } = &*self.0;
-        let mut loaded = loaded.lock().expect("no code panics while it holds this lock");
+    fn config(&self) -> RustlsConfig {
+        let ReloadingConfig { files, loaded } = &*self.0;
+        let mut loaded = loaded.lock();
         let stamp = files.stamp();
         if stamp != loaded.stamp {
             loaded.stamp = stamp;
             match load(files) {
-                Ok(ends) => {
+                Ok(config) => {
                     info!(cert = %files.cert.display(), "new certificates are in use");
-                    loaded.ends = ends;
+                    loaded.config = config;
                 }
-                Err(error) => warn!(%error, "new certificates cannot be used; the ones of before stay in use"),
+                Err(error) => warn!(%error, "new certificates cannot be used; the previous ones stay in use"),
             }
         }
-        loaded.ends.clone()
+        loaded.config.clone()
     }
 }
 
-fn load(files: &TlsFiles) -> Result<Ends, TlsError> {
+fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(&files.ca)? {
         roots.add(certificate).map_err(|e| unusable(&files.ca, e.to_string()))?;
@@ -226,7 +212,7 @@ fn load(files: &TlsFiles) -> Result<Ends, TlsError> {
     let mut connect = connect.with_client_auth_cert(chain, key).map_err(not_ours)?;
     connect.resumption = Resumption::disabled();
     connect.enable_sni = false;
-    Ok(Ends { connect: Arc::new(connect).into(), accept: Arc::new(accept).into(), role, valid_until })
+    Ok(RustlsConfig { connect: Arc::new(connect).into(), accept: Arc::new(accept).into(), role, valid_until })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
@@ -251,12 +237,12 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(&text).map_err(|_| unusable(path, "it holds no private key in PEM"))
 }
 
-/// Why the two sides did not agree on TLS, if that is what an error says: "it" is the other side.
-pub(crate) fn disagreement(error: &io::Error) -> Option<String> {
+/// Explains a TLS error to the user; "it" in the sentence is the peer. `None` for other errors.
+pub(crate) fn explain_tls_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
     let known = match error {
-        rustls::Error::InvalidCertificate(why) => of_certificate(why),
-        rustls::Error::AlertReceived(alert) => of_alert(*alert),
+        rustls::Error::InvalidCertificate(why) => explain_certificate_error(why),
+        rustls::Error::AlertReceived(alert) => explain_alert(*alert),
         rustls::Error::NoCertificatesPresented => Some("it shows no certificate; give it one with --tls"),
         rustls::Error::InvalidMessage(_) => Some(
             "it does not speak TLS; give it certificates, or connect without ([tls] of a server, --tls of the others)",
@@ -266,8 +252,8 @@ pub(crate) fn disagreement(error: &io::Error) -> Option<String> {
     Some(known.map_or_else(|| format!("TLS failed ({error}); use certificates that `pando cert` made"), str::to_owned))
 }
 
-/// What is wrong with the other side's certificate.
-fn of_certificate(why: &CertificateError) -> Option<&'static str> {
+/// Explains why the peer's certificate is refused.
+fn explain_certificate_error(why: &CertificateError) -> Option<&'static str> {
     match why {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             Some("its certificate has expired; make it a new one with `pando cert`, unless the clock here is wrong")
@@ -281,7 +267,7 @@ fn of_certificate(why: &CertificateError) -> Option<&'static str> {
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             Some("its certificate is not made for this side of a connection; give it one that `pando cert` made")
         }
-        // Small CAs often have one name, so that only the signature tells them apart.
+        // Small CAs often have the same name, so that only the signature distinguishes them.
         #[allow(deprecated)]
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             Some("its certificate is of another CA; use certificates of one CA on both sides, or another address")
@@ -290,8 +276,8 @@ fn of_certificate(why: &CertificateError) -> Option<&'static str> {
     }
 }
 
-/// What the other side finds wrong with the certificate of this one.
-fn of_alert(alert: AlertDescription) -> Option<&'static str> {
+/// Explains why the peer refuses this side's certificate.
+fn explain_alert(alert: AlertDescription) -> Option<&'static str> {
     match alert {
         // The same alert is sent for a certificate that is not valid yet.
         AlertDescription::CertificateExpired => Some(
@@ -307,7 +293,3 @@ fn of_alert(alert: AlertDescription) -> Option<&'static str> {
         _ => None,
     }
 }
-
-#[cfg(test)]
-#[path = "tls/tls_test.rs"]
-mod tests;

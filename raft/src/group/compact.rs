@@ -1,7 +1,8 @@
-//! Flushes the machine when much has been applied, then purges the log up to the flush before.
+//! Flushes the machine when enough has been applied, then purges the log up to the previous flush.
 //!
-//! So between one and two flush intervals of entries stay in the log, for replicas that were away shortly. A replica
-//! that was away longer gets an image. Not here: what makes a flush due (applier.rs), the guard (log/group_log.rs).
+//! Between one and two flush intervals of entries stay in the log, for replicas that were down
+//! briefly. A replica that was down longer gets an image. Not here: the flush thresholds
+//! (applier.rs), and the check against purging too far (log/group_log.rs).
 
 use std::sync::{Arc, Weak};
 
@@ -10,14 +11,20 @@ use openraft::errors::Fatal;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{Alive, Group, Inner};
-use crate::applier::State;
+use super::{Group, GroupState};
+use crate::applier::SharedMachine;
 use crate::error::RaftError;
 use crate::limits::{FLUSH_TIMEOUT, FORGET_TIMEOUT, FORGET_TRY};
 use crate::raft_types::{Metrics, Types};
+use crate::tasks::Alive;
 
 /// Runs until the group closes.
-pub(super) async fn run(group: Weak<Inner>, state: Arc<State>, mut closing: watch::Receiver<bool>, alive: Alive) {
+pub(super) async fn run(
+    group: Weak<GroupState>,
+    state: Arc<SharedMachine>,
+    mut closing: watch::Receiver<bool>,
+    alive: Alive,
+) {
     loop {
         tokio::select! {
             biased;
@@ -41,8 +48,8 @@ pub(super) async fn run(group: Weak<Inner>, state: Arc<State>, mut closing: watc
 }
 
 impl Group {
-    /// Makes what is applied durable and drops the log up to there: whoever is new to the group, or has fallen behind, gets an
-    /// image of now or later, and never carries out what was before.
+    /// Flushes the machine and purges the whole applied log. A new or lagging replica then starts
+    /// from an image, and never applies the earlier entries.
     pub fn forget_log(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let Some(last) = self.0.state.applied_next().checked_sub(1) else { return Ok(()) };
@@ -65,8 +72,8 @@ impl Group {
     }
 }
 
-impl Inner {
-    /// One try; it fails if a flush of before was still under way.
+impl GroupState {
+    /// Tries once to flush and purge. Returns false if an earlier flush was still running.
     async fn forget(&self, last: u64) -> Result<bool, Fatal<Types>> {
         self.raft.trigger().snapshot().await?;
         let flushed = |m: &Metrics| m.snapshot.is_some_and(|at| at.index >= last) || m.running_state.is_err();

@@ -1,12 +1,12 @@
-//! The read fence: may this replica answer reads from its applied state now?
+//! The read fence: decides whether this replica may answer reads from its applied state.
 //!
-//! The fast way needs no other task. While this replica holds the leader lease nobody else can have acknowledged
-//! anything, and what it acknowledged itself it had applied before. What former leaders acknowledged is applied once an
-//! entry of this replica's own term is. So: own term applied, and lease valid by this replica's clock.
+//! The fast path needs no other task, and has two conditions. The leader lease is valid, so no
+//! other replica can have acknowledged a change. An entry of the current term is applied, so all
+//! changes of earlier leaders are applied too.
 //!
-//! Invariants: a follower keeps its promise for the full lease (also over a restart, `start.rs`), the fast way uses 7/8
-//! of it; a replica that hands leadership over does not take the fast way in that term.
-//! A lease from before a suspension of the host does not count.
+//! Invariants: a follower honors the full lease, also across a restart (`start.rs`), and the fast
+//! path uses only 7/8 of it. The fast path is off in a term in which leadership is transferred. A
+//! lease from before a suspension of the host does not count.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,15 +15,16 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError as ConsensusError};
 use openraft::{Instant as _, LinearizerOption};
 
-use super::{Group, Inner};
+use super::{Group, GroupState};
 use crate::error::ProposeError;
 use crate::raft_types::{Metrics, StoredMembership};
 
 impl Group {
-    /// Returns once the applied state may answer reads linearizably: reads begun after this see everything acknowledged
-    /// before it was called. Local and without waiting for a leader with a valid leader lease.
+    /// Waits until the applied state contains every change that was acknowledged before this call.
+    /// A leader with a valid leader lease returns at once.
     ///
-    /// Errors: [`ProposeError::NotLeader`] elsewhere; [`ProposeError::Unavailable`] if the lease cannot be renewed.
+    /// Errors: [`ProposeError::NotLeader`] on other replicas; [`ProposeError::Unavailable`] if the
+    /// lease cannot be renewed.
     pub async fn read_fence(&self) -> Result<(), ProposeError> {
         let options = &self.0.options;
         if options.confirm_reads || self.0.suspensions.any_within(options.lease(), (options.suspended_time)()) {
@@ -56,7 +57,7 @@ impl Group {
     }
 }
 
-impl Inner {
+impl GroupState {
     fn holds_lease(&self, metrics: &Metrics) -> bool {
         let leader = metrics.vote.leader_id;
         if metrics.running_state.is_err() || !metrics.state.is_leader() || !metrics.vote.committed {

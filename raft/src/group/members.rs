@@ -28,15 +28,16 @@ impl Group {
         self.member_ids().into_iter().map(|(id, address)| (id.node(), address)).collect()
     }
 
-    /// The voter on each node, as this replica knows them; of two, the one that stays.
+    /// The voter on each node, as this replica knows it. If a node has two, the one of the new
+    /// membership.
     pub fn voter_ids(&self) -> BTreeMap<NodeId, RaftId> {
         let metrics = self.0.metrics.borrow_watched();
         let ids = metrics.membership_config.get_joint_config().iter().flatten();
         ids.map(|id| (RaftId(*id).node(), RaftId(*id))).collect()
     }
 
-    /// The nodes whose votes count, in order. This node is not among them while its vote is that
-    /// of an earlier replica.
+    /// The voting nodes, in order. This node is left out while its vote belongs to an earlier
+    /// replica.
     pub fn voters(&self) -> Vec<NodeId> {
         let own = self.0.id;
         let voters = self.voter_ids().into_iter().filter(|(node, id)| *node != own.node() || *id == own);
@@ -61,12 +62,12 @@ impl Group {
         self.0.metrics.borrow_watched().membership_config.get_joint_config().len() > 1
     }
 
-    /// Index of the log entry that named the members this replica knows; `None` before there is one.
+    /// The log index of the newest membership that this replica knows, if there is one.
     pub fn members_at(&self) -> Option<u64> {
         self.0.metrics.borrow_watched().membership_config.log_id().as_ref().map(|id| id.index)
     }
 
-    /// The same if that entry is committed, so that no earlier members can come back.
+    /// Like [`Group::members_at`], but `None` until that entry is committed and cannot be reverted.
     pub fn settled_at(&self) -> Option<u64> {
         let metrics = self.0.metrics.borrow_watched();
         let known = metrics.membership_config.log_id();
@@ -135,10 +136,10 @@ impl Group {
                 return Ok(());
             }
             // The library never takes a transfer back: without another voter nobody would lead.
-            let heir = self.voter_ids().remove(&to).filter(|_| !self.voters_are_changing());
-            let heir = heir.ok_or(RaftError::NoVoter { group: self.0.group, to })?;
+            let successor = self.voter_ids().remove(&to).filter(|_| !self.voters_are_changing());
+            let successor = successor.ok_or(RaftError::NoVoter { group: self.0.group, to })?;
             self.0.transfer_term.store(self.term(), Ordering::SeqCst);
-            self.0.raft.trigger().transfer_leader(heir.0).await.map_err(|e| self.stopped(&e))
+            self.0.raft.trigger().transfer_leader(successor.0).await.map_err(|e| self.stopped(&e))
         })
     }
 }

@@ -1,10 +1,10 @@
-//! Starts a replica from what is on disk.
+//! Starts a replica from its disk.
 //!
-//! Order: finish an image that a crash left half installed; make the log agree with the machine; start the consensus
-//! library, which applies what is committed and not applied; then elections.
+//! The steps: finish an interrupted image installation, reconcile the log with the machine, start
+//! openraft (which applies committed entries), and enable elections.
 //!
 //! Invariants:
-//! - a replica that may have promised its leader not to elect another keeps silent for one leader lease;
+//! - a replica that may have granted a leader lease does not vote for the length of one lease;
 //! - a group of one elects itself at once.
 
 use std::path::PathBuf;
@@ -17,38 +17,40 @@ use pando_types::{RaftId, ShardId};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use super::{Alive, Group, Inner, compact};
-use crate::applier::{Applier, FlushPolicy, State, off_workers};
+use super::{Group, GroupState, compact};
+use crate::applier::{Applier, FlushPolicy, SharedMachine};
 use crate::error::RaftError;
-use crate::host::Options;
-use crate::image::{Receiver, SpooledImage};
+use crate::image::SpooledImage;
 use crate::limits::{APPEND_ENTRIES_MAX, GROUP_QUEUE_MAX};
 use crate::log::{Durable, GroupLog, LogDb};
 use crate::machine::{Machine, MachineError};
+use crate::options::RaftOptions;
 use crate::suspension::Suspensions;
+use crate::tasks::{Alive, off_workers};
+use crate::transport::image_transfer::Receiver;
 use crate::transport::{Consensus, Peers, Senders};
 
-/// What a replica is made of.
-pub(crate) struct Parts {
+/// The inputs for starting a replica.
+pub(crate) struct GroupParts {
     pub group: ShardId,
     pub id: RaftId,
-    pub options: Options,
+    pub options: RaftOptions,
     pub log: Arc<LogDb>,
     pub images: PathBuf,
     pub machine: Box<dyn Machine>,
     pub peers: Arc<dyn Peers>,
 }
 
-impl Parts {
+impl GroupParts {
     /// Starts the replica.
     pub fn start(self) -> BoxFuture<'static, Result<Group, RaftError>> {
         Box::pin(async move {
-            let Parts { group, id, options, log, images, machine, peers } = self;
+            let GroupParts { group, id, options, log, images, machine, peers } = self;
             let (alive, ended) = Alive::new();
             let durable = Durable::default();
             let policy = FlushPolicy { entries: options.flush_entries, bytes: options.flush_bytes };
             let machine_error = |source: MachineError| RaftError::Machine { group, source };
-            let state = State::open(machine, durable.clone(), policy).map_err(machine_error)?;
+            let state = SharedMachine::open(machine, durable.clone(), policy).map_err(machine_error)?;
             let state = Arc::new(state);
             finish_installation(&images, group, &state).map_err(machine_error)?;
 
@@ -56,7 +58,7 @@ impl Parts {
             let mut group_log = GroupLog::open(log.clone(), group, durable, alive.clone()).map_err(log_error)?;
             let is_pristine = group_log.is_pristine().map_err(log_error)?;
             let has_promised = group_log.has_voted().map_err(log_error)?;
-            agree(&mut group_log, is_pristine, &state, group)?;
+            reconcile(&mut group_log, is_pristine, &state, group)?;
 
             let config = Arc::new(config(&options, group)?);
             let senders = Senders { peers, group, id, _alive: alive.clone() };
@@ -68,7 +70,7 @@ impl Parts {
 
             let is_alone = is_alone(&raft, id).await;
             let silence = (has_promised && !is_alone).then(|| options.silence(id.node()));
-            let inner = Arc::new(Inner {
+            let inner = Arc::new(GroupState {
                 group,
                 id,
                 suspensions: Suspensions::default(),
@@ -116,7 +118,7 @@ impl Group {
 }
 
 /// Installs an image again whose installation a crash may have cut short.
-fn finish_installation(images: &std::path::Path, group: ShardId, state: &State) -> Result<(), MachineError> {
+fn finish_installation(images: &std::path::Path, group: ShardId, state: &SharedMachine) -> Result<(), MachineError> {
     let Some((mark, image)) = SpooledImage::pending(images, group).map_err(MachineError::new)? else { return Ok(()) };
     if state.applied_next() < mark.next_index() {
         tracing::info!(shard = %group, "installing the image that was received before the restart");
@@ -126,7 +128,7 @@ fn finish_installation(images: &std::path::Path, group: ShardId, state: &State) 
 }
 
 /// Checks that log and machine belong together, and lets the log follow an installed image.
-fn agree(log: &mut GroupLog, is_pristine: bool, state: &State, group: ShardId) -> Result<(), RaftError> {
+fn reconcile(log: &mut GroupLog, is_pristine: bool, state: &SharedMachine, group: ShardId) -> Result<(), RaftError> {
     let stopped = |detail: String| RaftError::Stopped { group, detail };
     let applied = state.applied();
     if let Some(purged) = log.purged().filter(|purged| purged.index >= state.applied_next()) {
@@ -149,7 +151,7 @@ async fn is_alone(raft: &Consensus, id: RaftId) -> bool {
     voters.is_ok_and(|voters| voters == [id.0])
 }
 
-fn config(options: &Options, group: ShardId) -> Result<Config, RaftError> {
+fn config(options: &RaftOptions, group: ShardId) -> Result<Config, RaftError> {
     options.validate()?;
     let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {

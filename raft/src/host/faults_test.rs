@@ -1,12 +1,16 @@
 //! Replicas that return or lose their log, hosts that are paused, and disks that block.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::testing_test::*;
 use super::*;
 use crate::host::Host;
 use crate::log::{DiskBatch, DiskRecord, Synced, VisitRecord};
-use crate::testing::*;
 use crate::transport::Solo;
 
 const ONE: NodeId = NodeId(1);
@@ -90,7 +94,7 @@ async fn a_leader_lease_does_not_outlast_a_suspension() {
     let slept = Arc::new(AtomicU64::new(0));
     let seconds = slept.clone();
     let suspended_time = Arc::new(move || Duration::from_secs(seconds.load(Ordering::Relaxed)));
-    let cluster = Cluster::found(3, Options { suspended_time, ..options() }).await;
+    let cluster = Cluster::found(3, RaftOptions { suspended_time, ..options() }).await;
     let (leader, group) = cluster.leader().await;
     cluster.net.cut(leader);
     slept.store(5, Ordering::Relaxed);
@@ -101,7 +105,7 @@ async fn a_leader_lease_does_not_outlast_a_suspension() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_reads_need_a_majority_whatever_the_clock_says() {
-    let confirming = || Options { confirm_reads: true, ..options() };
+    let confirming = || RaftOptions { confirm_reads: true, ..options() };
     Cluster::found(1, confirming()).await.leader().await;
     let cluster = Cluster::found(3, confirming()).await;
     let (leader, group) = cluster.leader().await;
@@ -150,7 +154,7 @@ async fn a_stalled_log_write_does_not_stop_other_groups() {
     let cluster = Cluster::found(3, options()).await;
     let disk = Arc::new(StalledDisk::default());
     let host = Host::open_on(disk.clone(), &cluster.dir.path().join("stalled"), options()).unwrap();
-    let group = host.start(GROUP, ONE, Disk::default().machine(), Arc::new(Solo)).await.unwrap();
+    let group = host.start(GROUP, ONE, MachineDisk::default().machine(), Arc::new(Solo)).await.unwrap();
     tokio::spawn(async move { group.initialize(BTreeMap::from([(ONE, "node-1".to_owned())])).await });
     until("the write has stalled", || disk.entered.load(Ordering::SeqCst)).await;
     cluster.propose("a").await;

@@ -1,4 +1,4 @@
-//! Whole groups: one replica and three, over crashes, cuts, purges and images.
+//! Tests groups of one and three replicas with crashes, partitions, purges and images.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pando_types::{NodeId, codec};
+use tokio::time::Instant;
 
+use super::testing_test::*;
 use super::*;
+use crate::error::ProposeError;
 use crate::host::Host;
+use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::raft_types::{LeaderId, Vote};
-use crate::testing::*;
-use crate::transport::Solo;
+use crate::transport::{AddressedMessage, Answer, Message, Solo};
 
 const ONE: NodeId = NodeId(1);
 
@@ -21,9 +24,9 @@ fn bytes(text: &str) -> Bytes {
 }
 
 /// Timings with which an election by timer would take longer than the test waits.
-fn slow_timers() -> Options {
+fn slow_timers() -> RaftOptions {
     let (heartbeat, election) = (Duration::from_secs(400), Duration::from_secs(1000));
-    Options { heartbeat, election_min: election, election_max: election * 2, ..Options::default() }
+    RaftOptions { heartbeat, election_min: election, election_max: election * 2, ..RaftOptions::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,7 +86,7 @@ async fn proposals_polled_in_order_apply_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_machine_lost_in_a_crash_is_applied_again_from_the_log() {
+async fn unflushed_entries_are_replayed_after_a_crash() {
     let mut cluster = Cluster::found(1, options()).await;
     cluster.propose_all(0..30).await;
     assert_eq!(cluster.disks[&ONE].payloads().len(), 0, "the test's point: nothing is flushed");
@@ -91,8 +94,8 @@ async fn what_the_machine_lost_in_a_crash_is_applied_again_from_the_log() {
     cluster.up(ONE).await;
     assert_eq!(cluster.propose("30").await, reply(30, b"30"));
 
-    // Flushed in the middle: only the rest is applied again.
-    off_workers(|| cluster.nodes[&ONE].group.0.state.flush()).unwrap();
+    // After a flush, only the later entries are applied again.
+    off_workers(|| cluster.nodes[&ONE].group.machine().flush()).unwrap();
     cluster.propose_all(31..40).await;
     assert_eq!(cluster.disks[&ONE].payloads().len(), 31);
     cluster.crash(ONE).await;
@@ -129,14 +132,14 @@ async fn a_dropped_group_of_three_leaves_no_task_either() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_purged_behind_flushes_and_every_crash_is_survived() {
-    let mut cluster = Cluster::found(1, Options { flush_entries: 10, ..options() }).await;
+    let mut cluster = Cluster::found(1, RaftOptions { flush_entries: 10, ..options() }).await;
     let mut next = 0;
     for round in 0..6 {
         cluster.propose_all(next..next + 37).await;
         next += 37;
         let flushes = cluster.disks[&ONE].flushes.clone();
         until("the machine is flushed", || flushes.load(Ordering::Relaxed) > round).await;
-        // Never above what the disk would give back: everything is there again.
+        // The purge never passes the flushed state, so a crash loses nothing.
         cluster.crash(ONE).await;
         cluster.up(ONE).await;
         cluster.leader().await;
@@ -144,18 +147,18 @@ async fn the_log_is_purged_behind_flushes_and_every_crash_is_survived() {
     }
     let (_, group) = cluster.leader().await;
     cluster.propose_all(next..next + 100).await;
-    let purged = |group: &Group| group.0.metrics.borrow_watched().purged.map_or(0, |id| id.index);
+    let purged = |group: &Group| group.purged().map_or(0, |id| id.index);
     until("the log is purged", || purged(&group) > u64::from(next)).await;
-    let durable = group.0.state.durable_next();
+    let durable = group.machine().durable_next();
     assert!(purged(&group) < durable, "purged {} with {durable} flushed", purged(&group));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_replicas_lose_one_and_it_catches_up_by_log_or_by_image() {
-    let mut cluster = Cluster::found(3, Options { flush_entries: 20, ..options() }).await;
+    let mut cluster = Cluster::found(3, RaftOptions { flush_entries: 20, ..options() }).await;
     cluster.propose_all(0..5).await;
 
-    // Away for a few entries: the log has them.
+    // A replica that misses a few entries catches up from the log.
     let (leader, _) = cluster.leader().await;
     let [short, long] = cluster.ids().into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else { panic!() };
     cluster.crash(short).await;
@@ -164,11 +167,11 @@ async fn three_replicas_lose_one_and_it_catches_up_by_log_or_by_image() {
     cluster.caught_up(short).await;
     assert_eq!(cluster.disks[&short].images_read.load(Ordering::Relaxed), 0);
 
-    // Away for longer than the log is kept: an image, then the log.
+    // A replica that misses purged entries gets an image, then the log.
     cluster.crash(long).await;
     cluster.propose_all(10..150).await;
     let (_, group) = cluster.leader().await;
-    until("the log is purged", || group.0.metrics.borrow_watched().purged.is_some_and(|id| id.index > 60)).await;
+    until("the log is purged", || group.purged().is_some_and(|id| id.index > 60)).await;
     drop(group);
     cluster.up(long).await;
     cluster.caught_up(long).await;
@@ -179,7 +182,7 @@ async fn three_replicas_lose_one_and_it_catches_up_by_log_or_by_image() {
     let images = cluster.path(long).join("images");
     assert_eq!(std::fs::read_dir(images).unwrap().count(), 0, "an installed image's file is removed");
 
-    // All from disk.
+    // All nodes restart from their disks.
     for id in cluster.ids() {
         cluster.crash(id).await;
     }
@@ -195,14 +198,14 @@ async fn three_replicas_lose_one_and_it_catches_up_by_log_or_by_image() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_installation_that_was_cut_short_is_finished_after_restart() {
-    let mut cluster = Cluster::found(3, Options { flush_entries: 20, ..options() }).await;
+    let mut cluster = Cluster::found(3, RaftOptions { flush_entries: 20, ..options() }).await;
     cluster.propose_all(0..5).await;
     let (leader, _) = cluster.leader().await;
     let away = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
     cluster.crash(away).await;
     cluster.propose_all(5..100).await;
     let (_, group) = cluster.leader().await;
-    until("the log is purged", || group.0.metrics.borrow_watched().purged.is_some_and(|id| id.index > 40)).await;
+    until("the log is purged", || group.purged().is_some_and(|id| id.index > 40)).await;
 
     let disk = cluster.disks[&away].clone();
     disk.fail_installation.store(true, Ordering::Relaxed);
@@ -210,7 +213,7 @@ async fn an_installation_that_was_cut_short_is_finished_after_restart() {
     until("the installation has failed", || !disk.fail_installation.load(Ordering::Relaxed)).await;
     assert_eq!(disk.payloads().len(), 0, "half installed is worse than nothing");
     cluster.crash(away).await;
-    // Without any help of the others.
+    // The node must finish the installation without the other nodes.
     cluster.net.cut(away);
     let read = disk.images_read.load(Ordering::Relaxed);
     cluster.up(away).await;
@@ -249,7 +252,10 @@ async fn a_leader_that_is_cut_off_answers_no_read_once_another_has_acknowledged(
     assert!(old_group.read_fence().await.is_err(), "its state lacks what was acknowledged");
     let told = waiting.await.unwrap().unwrap_err();
     assert!(matches!(told, ProposeError::Unavailable(_)), "{told}");
-    assert!(begun.elapsed() < options().propose_timeout / 2, "who waits is told as soon as it is known");
+    assert!(
+        begun.elapsed() < options().propose_timeout / 2,
+        "a waiting proposal fails as soon as the majority is lost"
+    );
     cluster.net.heal();
     cluster.caught_up(old).await;
     assert_eq!(once(&cluster.content(old))[..2], ["before", "after"]);
@@ -277,9 +283,9 @@ async fn leadership_is_handed_over_and_members_change() {
     assert_eq!(once(&cluster.content(NodeId(4))), ["a", "b"]);
 }
 
-/// Its vote would keep the others from committing anything until it has all of the state.
+/// As a voter it would block all commits until it has received the whole state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newcomer_has_no_vote_before_it_has_the_state_however_often_that_is_tried() {
+async fn learner_gets_no_vote_before_it_has_caught_up() {
     let mut cluster = Cluster::found(1, options()).await;
     cluster.propose("a").await;
     let (_, group) = cluster.leader().await;
@@ -297,7 +303,7 @@ async fn a_newcomer_has_no_vote_before_it_has_the_state_however_often_that_is_tr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_replica_keeps_its_promise_to_the_leader() {
+async fn restarted_replica_refuses_votes_during_the_leader_lease() {
     let mut cluster = Cluster::found(3, slow_timers_but_elected()).await;
     cluster.propose("a").await;
     let (leader, _) = cluster.leader().await;
@@ -307,37 +313,39 @@ async fn a_restarted_replica_keeps_its_promise_to_the_leader() {
     let group = cluster.up(follower).await;
     let vote = Vote { leader_id: LeaderId { term: 99, node_id: 77 }, committed: false };
     let last = group
-        .0
-        .state
+        .machine()
         .applied()
         .or(Some(crate::raft_types::LogId { leader_id: LeaderId { term: 98, node_id: 77 }, index: 1_000_000 }));
     let request = openraft::raft::VoteRequest::new(vote, last);
     for message in [Message::Vote(request.clone()), Message::PreVote(request.clone())] {
-        let message = codec::encode(&Envelope { to: group.raft_id(), message });
+        let message = codec::encode(&AddressedMessage { to: group.raft_id(), message });
         let answer: Answer = codec::decode(&group.receive(&message).await.unwrap()).unwrap();
         assert!(matches!(answer, Answer::Refused(_)));
     }
-    let elsewhere = codec::encode(&Envelope { to: RaftId::new(leader, 0), message: Message::Vote(request) });
+    let elsewhere = codec::encode(&AddressedMessage { to: RaftId::new(leader, 0), message: Message::Vote(request) });
     let answer: Answer = codec::decode(&group.receive(&elsewhere).await.unwrap()).unwrap();
     assert!(matches!(answer, Answer::Refused(_)), "a message for another node");
     assert!(group.receive(b"noise").await.is_err());
 }
 
-/// The lease outlasts the test, so that only the promise can be the reason of a refusal.
-fn slow_timers_but_elected() -> Options {
-    Options { election_min: Duration::from_millis(300), election_max: Duration::from_secs(3), ..options() }
+/// The lease outlasts the test, so only the lease can be the reason for a refused vote.
+fn slow_timers_but_elected() -> RaftOptions {
+    RaftOptions { election_min: Duration::from_millis(300), election_max: Duration::from_secs(3), ..options() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_fsync_stops_all_groups_of_the_node_and_loses_nothing_acknowledged() {
     let broken = Arc::new(AtomicBool::new(false));
-    let fault: crate::host::SyncFault = {
+    let fault: crate::options::SyncFault = {
         let broken = broken.clone();
         Arc::new(move || if broken.load(Ordering::Relaxed) { Err(std::io::Error::other("EIO")) } else { Ok(()) })
     };
-    let mut cluster = Cluster::found(1, Options { sync_fault: Some(fault), ..options() }).await;
-    let other =
-        cluster.nodes[&ONE].host.start(ShardId(8), ONE, Disk::default().machine(), Arc::new(Solo)).await.unwrap();
+    let mut cluster = Cluster::found(1, RaftOptions { sync_fault: Some(fault), ..options() }).await;
+    let other = cluster.nodes[&ONE]
+        .host
+        .start(ShardId(8), ONE, MachineDisk::default().machine(), Arc::new(Solo))
+        .await
+        .unwrap();
     other.initialize(cluster.members()).await.unwrap();
     cluster.propose_all(0..5).await;
     broken.store(true, Ordering::Relaxed);
@@ -361,23 +369,23 @@ async fn a_failed_fsync_stops_all_groups_of_the_node_and_loses_nothing_acknowled
 async fn a_machine_that_fails_stops_its_replica_only() {
     let cluster = Cluster::found(1, options()).await;
     let host = &cluster.nodes[&ONE].host;
-    let other = host.start(ShardId(8), ONE, Disk::default().machine(), Arc::new(Solo)).await.unwrap();
+    let other = host.start(ShardId(8), ONE, MachineDisk::default().machine(), Arc::new(Solo)).await.unwrap();
     other.initialize(cluster.members()).await.unwrap();
     let (_, group) = cluster.leader().await;
     assert!(matches!(group.propose(bytes("poison")).await, Err(ProposeError::Fatal(_))));
     assert!(matches!(group.propose(bytes("more")).await, Err(ProposeError::Fatal(_))));
     assert_eq!(other.propose(bytes("fine")).await.unwrap(), reply(0, b"fine"));
     assert_eq!(host.groups(), [GROUP, ShardId(8)]);
-    let again = host.start(GROUP, ONE, Disk::default().machine(), Arc::new(Solo)).await;
+    let again = host.start(GROUP, ONE, MachineDisk::default().machine(), Arc::new(Solo)).await;
     assert!(matches!(again, Err(RaftError::AlreadyStarted(GROUP))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_and_log_must_belong_together() {
-    let mut cluster = Cluster::found(1, Options { flush_entries: 10, ..options() }).await;
+    let mut cluster = Cluster::found(1, RaftOptions { flush_entries: 10, ..options() }).await;
     cluster.propose_all(0..60).await;
     let (_, group) = cluster.leader().await;
-    until("the log is purged", || group.0.metrics.borrow_watched().purged.is_some_and(|id| id.index > 10)).await;
+    until("the log is purged", || group.purged().is_some_and(|id| id.index > 10)).await;
     drop(group);
     cluster.shutdown(ONE).await;
 
@@ -396,7 +404,7 @@ async fn state_and_log_must_belong_together() {
 }
 
 #[tokio::test]
-async fn too_large_a_payload_is_refused_at_once_and_the_largest_is_taken() {
+async fn payload_above_the_limit_is_refused() {
     let cluster = Cluster::found(1, options()).await;
     let (_, group) = cluster.leader().await;
     let refused = group.propose(Bytes::from(vec![0; PAYLOAD_BYTES_MAX + 1])).await.unwrap_err();
@@ -408,7 +416,7 @@ async fn too_large_a_payload_is_refused_at_once_and_the_largest_is_taken() {
 async fn a_group_that_was_not_founded_has_no_leader() {
     let dir = tempfile::tempdir().unwrap();
     let host = Host::open(dir.path(), options()).unwrap();
-    let group = host.start(GROUP, ONE, Disk::default().machine(), Arc::new(Solo)).await.unwrap();
+    let group = host.start(GROUP, ONE, MachineDisk::default().machine(), Arc::new(Solo)).await.unwrap();
     let waited = group.wait_leader(Duration::from_millis(50)).await.unwrap_err();
     assert!(matches!(waited, RaftError::NoLeader { .. }));
     assert_eq!(group.propose(bytes("x")).await.unwrap_err(), ProposeError::NotLeader { leader: None });
@@ -418,9 +426,9 @@ async fn a_group_that_was_not_founded_has_no_leader() {
     host.shutdown().await.unwrap();
 }
 
-/// A group that begins with a state that its members have: nobody founds it, and who lacks the state gets an image.
+/// The group starts from a state that its members already have, without `initialize`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seeded_group_elects_a_leader_and_helps_who_has_no_state() {
+async fn seeded_group_elects_a_leader_and_sends_the_missing_state() {
     let mut cluster = Cluster::new(3, options());
     let mark = Host::first_mark(cluster.member_ids(&[1, 2, 3])).unwrap();
     for id in [1, 2].map(NodeId) {
@@ -440,7 +448,7 @@ async fn a_seeded_group_elects_a_leader_and_helps_who_has_no_state() {
 }
 
 #[tokio::test]
-async fn who_missed_a_log_that_was_dropped_begins_with_an_image() {
+async fn replica_that_missed_purged_entries_gets_an_image() {
     let mut cluster = Cluster::found(3, options()).await;
     let (leader, _) = cluster.leader().await;
     let away = *cluster.ids().iter().find(|id| **id != leader).unwrap();

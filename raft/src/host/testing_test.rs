@@ -1,10 +1,10 @@
 //! Test doubles: a machine that remembers payloads, a network in the process, a cluster of nodes.
 //!
-//! The machine keeps its state in memory and copies it to its [`Disk`] when flushed: dropping a node loses what was not
-//! flushed, like the real store without WAL.
+//! The machine keeps its state in memory and copies it to its [`MachineDisk`] when flushed: dropping a
+//! node loses what was not flushed, like the real store without WAL.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -16,15 +16,16 @@ use tokio::time::Instant;
 
 use crate::error::ProposeError;
 use crate::group::Group;
-use crate::host::{Host, Options};
+use crate::host::Host;
 use crate::machine::{ImageSource, Machine, MachineError};
+use crate::options::RaftOptions;
 use crate::transport::{PeerAnswer, PeerError, Peers};
 
 pub const GROUP: ShardId = ShardId(3);
 /// Far above what anything takes; only a broken test reaches it.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What a machine holds.
+/// The state of a machine.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Content {
     pub mark: Option<Vec<u8>>,
@@ -33,7 +34,7 @@ pub struct Content {
 
 /// A machine's disk; survives the machine.
 #[derive(Clone, Default)]
-pub struct Disk {
+pub struct MachineDisk {
     pub content: Arc<Mutex<Content>>,
     pub flushes: Arc<AtomicU64>,
     pub images_read: Arc<AtomicU64>,
@@ -43,7 +44,7 @@ pub struct Disk {
     pub largest_batch: Arc<AtomicU64>,
 }
 
-impl Disk {
+impl MachineDisk {
     pub fn payloads(&self) -> Vec<Bytes> {
         self.content.lock().unwrap().payloads.clone()
     }
@@ -57,7 +58,7 @@ impl Disk {
 /// Replies to each payload with its position and itself.
 pub struct TestMachine {
     pub live: Arc<Mutex<Content>>,
-    disk: Disk,
+    disk: MachineDisk,
 }
 
 pub fn reply(position: usize, payload: &[u8]) -> Bytes {
@@ -101,7 +102,7 @@ impl Machine for TestMachine {
         chunks: &mut dyn Iterator<Item = Result<Bytes, MachineError>>,
     ) -> Result<(), MachineError> {
         let mut live = self.live.lock().unwrap();
-        // As bad as it may be: the old state is gone, durably, before the new one is there.
+        // The worst case: the old state is durably gone before the new one is complete.
         *live = Content::default();
         *self.disk.content.lock().unwrap() = Content::default();
         for chunk in chunks {
@@ -189,23 +190,23 @@ pub struct Node {
 pub struct Cluster {
     pub dir: tempfile::TempDir,
     pub net: Arc<Net>,
-    pub options: Options,
-    pub disks: BTreeMap<NodeId, Disk>,
+    pub options: RaftOptions,
+    pub disks: BTreeMap<NodeId, MachineDisk>,
     pub nodes: BTreeMap<NodeId, Node>,
 }
 
-pub fn options() -> Options {
-    Options {
+pub fn options() -> RaftOptions {
+    RaftOptions {
         heartbeat: Duration::from_millis(50),
         election_min: Duration::from_millis(300),
         election_max: Duration::from_millis(600),
-        ..Options::default()
+        ..RaftOptions::default()
     }
 }
 
 impl Cluster {
-    pub fn new(size: u64, options: Options) -> Cluster {
-        let disks = (1..=size).map(|id| (NodeId(id), Disk::default())).collect();
+    pub fn new(size: u64, options: RaftOptions) -> Cluster {
+        let disks = (1..=size).map(|id| (NodeId(id), MachineDisk::default())).collect();
         let dir = tempfile::tempdir().unwrap();
         Cluster { dir, net: Arc::default(), options, disks, nodes: BTreeMap::new() }
     }
@@ -222,7 +223,7 @@ impl Cluster {
         self.disks.keys().map(|id| (*id, format!("node-{id}"))).collect()
     }
 
-    /// Gives a node that has never run the state, and the log, of a group that begins with it.
+    /// Gives a new node the state and the log of a seeded group.
     pub async fn seed(&self, id: NodeId, mark: &[u8]) {
         let content = Content { mark: Some(mark.to_vec()), payloads: vec![Bytes::from_static(b"seed")] };
         *self.disks[&id].content.lock().unwrap() = content;
@@ -245,7 +246,7 @@ impl Cluster {
         host.erase(GROUP).await.unwrap();
         host.join(GROUP, voter).await.unwrap();
         drop(host);
-        self.disks.insert(id, Disk::default());
+        self.disks.insert(id, MachineDisk::default());
         self.up(id).await
     }
 
@@ -266,7 +267,7 @@ impl Cluster {
     }
 
     /// Starts all nodes and founds the group.
-    pub async fn found(size: u64, options: Options) -> Cluster {
+    pub async fn found(size: u64, options: RaftOptions) -> Cluster {
         let mut cluster = Cluster::new(size, options);
         for id in cluster.ids() {
             cluster.up(id).await;
@@ -300,7 +301,7 @@ impl Cluster {
         owned.shutdown().await.unwrap();
     }
 
-    /// Whether the node's log can be opened: whoever had it has let go.
+    /// Whether the node's log is unlocked and can be opened.
     pub fn try_open(&self, id: NodeId) -> bool {
         Host::open(&self.path(id), self.options.clone()).is_ok()
     }
@@ -341,7 +342,7 @@ impl Cluster {
         self.nodes[&id].live.lock().unwrap().payloads.clone()
     }
 
-    /// Waits until the node has the same state as the leader, which is acknowledged.
+    /// Waits until the node has the same state as the leader.
     pub async fn caught_up(&self, id: NodeId) {
         let (leader, _) = self.leader().await;
         until("the node has caught up", || self.content(id) == self.content(leader)).await;
@@ -364,19 +365,5 @@ pub async fn until(what: &str, mut done: impl FnMut() -> bool) {
     while !done() {
         assert!(Instant::now() < deadline, "waited too long until {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
-/// The files of `from` as they are now: what a machine finds after a power cut or kill -9.
-pub fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let to = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &to);
-        } else if entry.file_name() != "LOCK" {
-            std::fs::copy(entry.path(), to).unwrap();
-        }
     }
 }

@@ -1,16 +1,17 @@
-//! Where the log's records lie: ordered keys, batches, and a sync beside which other work goes on.
+//! The storage below the log: ordered keys, atomic batches, and an asynchronous sync.
 //!
-//! On a server this is RocksDB (`log/rocks.rs`), in a simulation a disk that forgets and fails. Not here: what the records
-//! mean (`log/records.rs`). Invariants kept by implementors: batches reach the disk in the order of their writes, each whole
-//! or not at all; whoever is told that a sync has succeeded finds everything written before he asked after any crash.
+//! A server uses RocksDB (`log/rocks.rs`), and the simulation a disk with faults. Not here: the
+//! meaning of records (`log/records.rs`).
+//! Implementations guarantee: batches reach the disk in order, each whole or not at all. After a
+//! successful sync, all writes from before the sync survive a crash.
 
 use std::io;
 use std::ops::ControlFlow;
 
-/// Called once with what came of a sync.
+/// The callback that receives the result of a sync.
 pub type Synced = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// What [`Disk::scan`] calls for each key and value; `Break` ends the scan.
+/// The callback of [`Disk::scan`] for each key and value. `Break` ends the scan.
 pub type VisitRecord<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// A key with its value.
@@ -18,10 +19,11 @@ pub type DiskRecord = (Vec<u8>, Vec<u8>);
 
 /// Holds the log of a node.
 pub trait Disk: Send + Sync + 'static {
-    /// Makes the changes of a batch in order, atomically. Readable when this returns, durable after a later sync.
+    /// Makes the changes of a batch in order, atomically. Readable when this returns, durable after
+    /// a later sync.
     fn write(&self, batch: DiskBatch) -> io::Result<()>;
 
-    /// The same if it needs no waiting. False: nothing is written, and [`Disk::write`] may block.
+    /// Like [`Disk::write`], but writes nothing and returns false if the write would block.
     fn try_write(&self, _batch: &DiskBatch) -> io::Result<bool> {
         Ok(false)
     }
@@ -35,7 +37,8 @@ pub trait Disk: Send + Sync + 'static {
     /// The greatest key of `[from, to)` with its value.
     fn last(&self, from: &[u8], to: &[u8]) -> io::Result<Option<DiskRecord>>;
 
-    /// Makes everything written so far durable and then tells. After a failure nothing more is written or synced.
+    /// Makes all earlier writes durable, then calls `done`. After a failure nothing more is written
+    /// or synced.
     fn sync_then(&self, done: Synced);
 }
 
@@ -44,7 +47,7 @@ pub trait Disk: Send + Sync + 'static {
 pub enum DiskChange {
     /// The key gets this value.
     Put(Vec<u8>, Vec<u8>),
-    /// All keys of `[from, to)` go.
+    /// Deletes all keys of `[from, to)`.
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - nothing is purged above [`Durable`], what the group's machine has flushed;
-//! - the committed hint is at most the last entry, and is written with the next append: it only saves work at restart.
+//! - the committed hint is at most the last entry, and is written with the next append: it only
+//!   saves work at restart.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +14,11 @@ use pando_types::ShardId;
 
 use super::records::{Kind, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote, key};
 use super::{DiskBatch, LogDb, Reader};
-use crate::group::Alive;
-use crate::raft_types::{Entry, Flushed, LogId, Types, Vote};
+use crate::raft_types::{Flushed, LogId, RaftEntry, Types, Vote};
+use crate::tasks::Alive;
 
-/// Index of the first entry that the group's machine would lose in a crash; set by the machine's side.
+/// Index of the first entry that the group's machine would lose in a crash; set by the machine's
+/// side.
 #[derive(Clone, Default)]
 pub(crate) struct Durable(Arc<AtomicU64>);
 
@@ -38,7 +40,7 @@ pub(crate) struct GroupLog {
     durable: Durable,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Committed up to here, not yet written.
+    /// The last committed entry, if that is not written to the database yet.
     committed: Option<LogId>,
 }
 
@@ -71,11 +73,11 @@ impl GroupLog {
         self.purged
     }
 
-    /// Makes the log agree with a machine that starts at `applied`.
+    /// Reconciles the log with a machine that starts at `applied`.
     ///
-    /// An installed image may be ahead of the log, or replace entries that were never committed: they were about to be
-    /// truncated when the process died. What is applied is committed, so an entry that differs from it, and everything
-    /// after that entry, is void.
+    /// An installed image may be ahead of the log, or may replace uncommitted entries that a crash
+    /// kept from being truncated. Applied entries are committed, so a log entry that differs from
+    /// `applied` is invalid, and so are all entries after it.
     pub fn reconcile(&mut self, applied: &LogId) -> io::Result<()> {
         if self.purged.is_some_and(|purged| purged.index >= applied.index) {
             return Ok(());
@@ -146,14 +148,15 @@ impl RaftLogStorage<Types> for GroupLog {
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let hint = self.db().get(&self.key(Kind::Committed, 0), decode_log_id)?;
-        // A hint from before a torn tail or an installed image must not promise entries that are not there.
+        // A hint from before a torn tail or an installed image must not promise entries that are
+        // not there.
         let last = self.last.map(|id| id.index);
         Ok(hint.filter(|hint| Some(hint.index) <= last))
     }
 
     async fn append<I>(&mut self, entries: I, callback: Flushed) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + Send,
+        I: IntoIterator<Item = RaftEntry> + Send,
         I::IntoIter: Send,
     {
         let mut batch = DiskBatch::default();

@@ -1,4 +1,4 @@
-//! The log store alone: what survives, what is refused, and that nothing is purged too far.
+//! Tests the log store alone: crashes, damage, truncation and purging.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,9 +9,9 @@ use openraft::RaftLogReader as _;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 
 use super::*;
-use crate::group::Alive;
+use crate::options::SyncFault;
 use crate::raft_types::{EntryPayload, LeaderId, Payload, Vote};
-use crate::testing::copy_dir;
+use crate::tasks::Alive;
 
 const G: ShardId = ShardId(5);
 
@@ -19,17 +19,17 @@ fn id(term: u64, index: u64) -> LogId {
     LogId { leader_id: LeaderId { term, node_id: 1 }, index }
 }
 
-fn entry(term: u64, index: u64) -> Entry {
+fn entry(term: u64, index: u64) -> RaftEntry {
     let payload = format!("payload of {index} in term {term}");
-    Entry { log_id: id(term, index), payload: EntryPayload::Normal(Payload(Bytes::from(payload))) }
+    RaftEntry { log_id: id(term, index), payload: EntryPayload::Normal(Payload(Bytes::from(payload))) }
 }
 
-fn entries(term: u64, range: Range<u64>) -> Vec<Entry> {
+fn entries(term: u64, range: Range<u64>) -> Vec<RaftEntry> {
     range.map(|index| entry(term, index)).collect()
 }
 
-fn small() -> Options {
-    Options { write_buffer_bytes: 1 << 20, ..Options::default() }
+fn small() -> RaftOptions {
+    RaftOptions { write_buffer_bytes: 1 << 20, ..RaftOptions::default() }
 }
 
 fn newest_wal(dir: &Path) -> String {
@@ -53,7 +53,7 @@ fn copy_running(from: &Path, to: &Path) {
     }
 }
 
-fn is_damaged(dir: &Path, options: &Options) -> bool {
+fn is_damaged(dir: &Path, options: &RaftOptions) -> bool {
     matches!(LogDb::open(dir, options), Err(RaftError::Damaged(_)))
 }
 
@@ -126,15 +126,15 @@ async fn a_torn_tail_leaves_a_consecutive_log_and_an_old_vote_or_a_new_one() {
 }
 
 #[tokio::test]
-async fn files_that_are_written_again_lose_nothing_and_bring_nothing_back() {
+async fn recycled_wal_files_neither_lose_nor_revive_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Arc::new(LogDb::open(dir.path(), &Options::default()).unwrap());
+    let db = Arc::new(LogDb::open(dir.path(), &RaftOptions::default()).unwrap());
     let (mut log, _) = group_log(&db, G);
     let mut end = 0;
     while !std::fs::read_to_string(dir.path().join("LOG")).unwrap().contains("reusing log") {
         assert!(end < 1000, "no file was written again");
         let payload = EntryPayload::Normal(Payload(vec![end as u8; 1 << 20].into()));
-        log.blocking_append([Entry { log_id: id(1, end), payload }]).await.unwrap();
+        log.blocking_append([RaftEntry { log_id: id(1, end), payload }]).await.unwrap();
         end += 1;
     }
     log.blocking_append(entries(1, end..end + 10)).await.unwrap();
@@ -149,16 +149,16 @@ async fn files_that_are_written_again_lose_nothing_and_bring_nothing_back() {
     assert!(bytes.len() > 8 << 20, "the old tail is there");
     bytes[100] ^= 1;
     std::fs::write(wal, bytes).unwrap();
-    assert!(is_damaged(&flipped, &Options::default()));
+    assert!(is_damaged(&flipped, &RaftOptions::default()));
     for dir in [dir.path(), &crashed] {
-        let (mut log, _) = group_log(&Arc::new(LogDb::open(dir, &Options::default()).unwrap()), G);
+        let (mut log, _) = group_log(&Arc::new(LogDb::open(dir, &RaftOptions::default()).unwrap()), G);
         assert_eq!(indexes(&mut log).await, (0..end + 10).collect::<Vec<_>>());
     }
 }
 
 #[tokio::test]
 async fn a_flipped_bit_in_any_synced_record_is_refused_and_changes_nothing() {
-    for options in [small(), Options::default()] {
+    for options in [small(), RaftOptions::default()] {
         let dir = tempfile::tempdir().unwrap();
         let (whole, damaged) = (dir.path().join("log"), dir.path().join("damaged"));
         let (mut log, _) = group_log(&Arc::new(LogDb::open(&whole, &options).unwrap()), G);
@@ -175,7 +175,7 @@ async fn a_flipped_bit_in_any_synced_record_is_refused_and_changes_nothing() {
             assert!(is_damaged(&damaged, &options), "bit {bit:#x} of byte {at}");
             assert_eq!(std::fs::read(&wal).unwrap(), bytes);
         }
-        drop(LogDb::open(&damaged, &Options { accept_loss: true, ..options }).unwrap());
+        drop(LogDb::open(&damaged, &RaftOptions { accept_loss: true, ..options }).unwrap());
         assert_eq!(indexes(&mut group_log(&open(&damaged), G).0).await, [0, 1]);
     }
 }
@@ -215,7 +215,7 @@ async fn groups_do_not_see_each_other() {
 }
 
 #[tokio::test]
-async fn truncated_entries_stay_away_and_new_ones_take_their_place() {
+async fn truncation_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     {
         let db = open(dir.path());
@@ -272,7 +272,8 @@ async fn the_committed_hint_never_promises_entries_that_are_not_there() {
 async fn the_log_follows_an_installed_image() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
-    // Applied entry present and equal; conflicting; beyond the end: what is left afterwards, what is purged.
+    // The applied entry is in the log, conflicts with it, or is past its end. Each case lists the
+    // remaining entries and the last purged entry.
     let cases = [
         (id(1, 4), (0..10).collect::<Vec<_>>(), None),
         (id(2, 4), vec![], Some(id(2, 4))),
@@ -296,8 +297,10 @@ async fn reads_are_bounded_and_a_missing_entry_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
     let (mut log, durable) = group_log(&db, G);
-    let large =
-        |index| Entry { log_id: id(1, index), payload: EntryPayload::Normal(Payload(Bytes::from(vec![7; 900 << 10]))) };
+    let large = |index| RaftEntry {
+        log_id: id(1, index),
+        payload: EntryPayload::Normal(Payload(Bytes::from(vec![7; 900 << 10]))),
+    };
     log.blocking_append((0..8).map(large)).await.unwrap();
     let mut reader = log.get_log_reader().await;
     assert_eq!(reader.limited_get_log_entries(0, 8).await.unwrap().len(), 2);
@@ -322,7 +325,7 @@ async fn after_a_failed_fsync_nothing_is_accepted_until_it_is_opened_anew() {
         let broken = broken.clone();
         Arc::new(move || if broken.load(Ordering::Relaxed) { Err(io::Error::other("EIO")) } else { Ok(()) })
     };
-    let db = Arc::new(LogDb::open(dir.path(), &Options { sync_fault: Some(fault), ..small() }).unwrap());
+    let db = Arc::new(LogDb::open(dir.path(), &RaftOptions { sync_fault: Some(fault), ..small() }).unwrap());
     let (mut log, durable) = group_log(&db, G);
     let (mut other, _) = group_log(&db, ShardId(9));
     log.blocking_append(entries(1, 0..3)).await.unwrap();
@@ -370,7 +373,7 @@ async fn one_fsync_serves_all_groups() {
             Ok(())
         })
     };
-    let db = Arc::new(LogDb::open(dir.path(), &Options { sync_fault: Some(fault), ..small() }).unwrap());
+    let db = Arc::new(LogDb::open(dir.path(), &RaftOptions { sync_fault: Some(fault), ..small() }).unwrap());
     let mut waiting = Vec::new();
     for group in 0..50 {
         let (mut log, _) = group_log(&db, ShardId(group));
@@ -393,4 +396,18 @@ fn a_directory_that_cannot_be_opened_is_named() {
     std::fs::write(&file, "x").unwrap();
     let error = LogDb::open(&file, &small()).err().unwrap().to_string();
     assert!(error.contains("occupied"), "{error}");
+}
+
+/// Copies the files of `from` as a crash would leave them.
+fn copy_dir(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let to = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_dir(&entry.path(), &to);
+        } else if entry.file_name() != "LOCK" {
+            std::fs::copy(entry.path(), to).unwrap();
+        }
+    }
 }

@@ -3,42 +3,43 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::stream::{self, Stream, StreamExt};
 use openraft::RaftLogReader;
 use pando_types::ShardId;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::LogDb;
-use super::recent::Recent;
+use super::recent::RecentEntries;
 use super::records::{Kind, decode_vote, key};
-use crate::group::Alive;
 use crate::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, BATCH_ENTRIES_MAX};
-use crate::raft_types::{Entry, Types, Vote};
+use crate::raft_types::{RaftEntry, Types, Vote};
+use crate::tasks::Alive;
 
 /// Reads one group's entries.
 #[derive(Clone)]
 pub(crate) struct Reader {
     pub(super) db: Arc<LogDb>,
     pub(super) group: ShardId,
-    pub(super) recent: Arc<Mutex<Recent>>,
+    pub(super) recent: Arc<Mutex<RecentEntries>>,
     pub(super) _alive: Alive,
 }
 
 impl Reader {
-    pub(super) fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn recent(&self) -> MutexGuard<'_, RecentEntries> {
+        self.recent.lock()
     }
 
     /// As [`LogDb::entries`].
-    fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
         self.db.failure.check()?;
         let recent = self.recent().range(&range, bytes_max);
         recent.map_or_else(|| self.db.entries(self.group, range, bytes_max), Ok)
     }
 
     /// The next piece of `at..end`; an error if its first entry is missing.
-    fn piece(&self, at: u64, end: u64) -> io::Result<Vec<Entry>> {
+    fn piece(&self, at: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
         let end = end.min(at.saturating_add(BATCH_ENTRIES_MAX as u64));
         let entries = self.entries(at..end, BATCH_BYTES_MAX)?;
         match entries.first() {
@@ -49,7 +50,7 @@ impl Reader {
 }
 
 impl RaftLogReader<Types> for Reader {
-    async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + Send
+    async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<RaftEntry>> + Send
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
@@ -69,7 +70,7 @@ impl RaftLogReader<Types> for Reader {
         pieces.flat_map(stream::iter).boxed()
     }
 
-    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
+    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<RaftEntry>>
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
@@ -77,7 +78,7 @@ impl RaftLogReader<Types> for Reader {
         self.entries(from..to, usize::MAX)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
         self.entries(start..end, APPEND_BYTES_MAX)
     }
 

@@ -1,24 +1,24 @@
-//! The newest entries of a group, kept in memory: applying and replicating read what was appended a moment ago.
+//! Keeps a group's newest entries in memory, because apply and replication read them right away.
 //!
-//! Invariants: consecutive, and the last one is the log's last; at most [`RECENT_BYTES_MAX`].
+//! Invariants: the entries are consecutive, end with the log's last entry, and take at most
+//! [`RECENT_BYTES_MAX`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::limits::RECENT_BYTES_MAX;
-use crate::raft_types::Entry;
+use crate::raft_types::RaftEntry;
 
-/// See the module.
 #[derive(Default)]
-pub(crate) struct Recent {
-    /// Each with its size in the log.
-    entries: VecDeque<(Entry, usize)>,
+pub(crate) struct RecentEntries {
+    /// Each entry with its size in the log.
+    entries: VecDeque<(RaftEntry, usize)>,
     bytes: usize,
 }
 
-impl Recent {
-    /// The log's last entry is now this one.
-    pub fn push(&mut self, entry: Entry, bytes: usize) {
+impl RecentEntries {
+    /// Adds the log's new last entry.
+    pub fn push(&mut self, entry: RaftEntry, bytes: usize) {
         if self.entries.back().is_some_and(|(last, _)| last.log_id.index + 1 != entry.log_id.index) {
             self.clear();
         }
@@ -29,7 +29,7 @@ impl Recent {
         }
     }
 
-    /// The log has nothing up to `index` any more.
+    /// Removes the entries up to `index`.
     pub fn purge(&mut self, index: u64) {
         while self.entries.front().is_some_and(|(entry, _)| entry.log_id.index <= index) {
             self.pop();
@@ -40,15 +40,14 @@ impl Recent {
         self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
     }
 
-    /// The log has been changed otherwise.
     pub fn clear(&mut self) {
         self.entries.clear();
         self.bytes = 0;
     }
 
-    /// What the log has of `range`, stopping before the sum of the sizes passes `bytes_max`, the first one always there;
-    /// `None` if only the log knows.
-    pub fn range(&self, range: &Range<u64>, bytes_max: usize) -> Option<Vec<Entry>> {
+    /// The entries of `range` up to `bytes_max` in total, but at least the first. `None` if they
+    /// must be read from the database.
+    pub fn range(&self, range: &Range<u64>, bytes_max: usize) -> Option<Vec<RaftEntry>> {
         let first = self.entries.front()?.0.log_id.index;
         let skip = usize::try_from(range.start.checked_sub(first)?).ok()?;
         let mut found = Vec::new();
@@ -66,24 +65,24 @@ impl Recent {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bytes::Bytes;
     use openraft::entry::RaftEntry as _;
 
+    use super::*;
     use crate::raft_types::{EntryPayload, LogId, Payload};
 
-    fn entry(index: u64) -> Entry {
+    fn entry(index: u64) -> RaftEntry {
         let id = LogId::new(crate::raft_types::LeaderId { term: 1, node_id: 1 }, index);
-        Entry::new(id, EntryPayload::Normal(Payload(Bytes::from_static(b"x"))))
+        RaftEntry::new(id, EntryPayload::Normal(Payload(Bytes::from_static(b"x"))))
     }
 
-    fn indices(recent: &Recent, range: Range<u64>, bytes_max: usize) -> Option<Vec<u64>> {
+    fn indices(recent: &RecentEntries, range: Range<u64>, bytes_max: usize) -> Option<Vec<u64>> {
         Some(recent.range(&range, bytes_max)?.iter().map(|e| e.log_id.index).collect())
     }
 
     #[test]
-    fn gives_what_the_log_would_give() {
-        let mut recent = Recent::default();
+    fn recent_entries_match_the_log() {
+        let mut recent = RecentEntries::default();
         assert_eq!(indices(&recent, 1..9, 99), None, "only the log knows whether there is anything");
         (5..9).for_each(|index| recent.push(entry(index), 10));
         assert_eq!(indices(&recent, 4..9, 99), None);
@@ -97,8 +96,8 @@ mod tests {
     }
 
     #[test]
-    fn is_bounded_and_consecutive() {
-        let mut recent = Recent::default();
+    fn recent_entries_are_bounded_and_consecutive() {
+        let mut recent = RecentEntries::default();
         (1..4).for_each(|index| recent.push(entry(index), RECENT_BYTES_MAX / 2));
         assert_eq!(indices(&recent, 1..4, usize::MAX), None, "the oldest has gone");
         assert_eq!(indices(&recent, 2..4, usize::MAX), Some(vec![2, 3]));

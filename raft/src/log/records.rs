@@ -1,16 +1,16 @@
-//! What the log database holds: keys and values of every record.
+//! The keys and values of the log database.
 //!
-//! Key: group u32 BE | kind u8 | index u64 BE (0 but for entries). Kinds are never reused.
+//! Key: group u32 BE | kind u8 | index u64 BE (0 except for entries). Kinds are never reused.
 //!
 //! | kind | value |
 //! | --- | --- |
 //! | 1 vote | version 1, term u64 BE, node u64 BE, granted by a majority u8 |
 //! | 2 committed | version 1, log id: term u64 BE, node u64 BE, index u64 BE |
 //! | 3 purged | version 1, log id of the last purged entry |
-//! | 4 entry | version 1, payload kind u8 (0 blank, 1 proposal, 2 membership), term, node, payload |
+//! | 4 entry | version 1, kind u8 (0 blank, 1 proposal, 2 membership), term, node, payload |
 //! | 6 identity | version 1, incarnation u64 BE, the log is erased u8 |
 //!
-//! A membership payload is postcard of [`MembershipRecord`]. Invariant: decoding never panics.
+//! A membership payload is a [`MembershipRecord`] in postcard. Invariant: decoding never panics.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use openraft::BasicNode;
 use pando_types::ShardId;
 use serde::{Deserialize, Serialize};
 
-use crate::raft_types::{Entry, EntryPayload, LeaderId, LogId, Membership, Payload, Vote};
+use crate::raft_types::{EntryPayload, LeaderId, LogId, Membership, Payload, RaftEntry, Vote};
 
 const VERSION: u8 = 1;
 const BLANK: u8 = 0;
@@ -65,7 +65,7 @@ pub(crate) fn index_of(key: &[u8]) -> Result<u64, String> {
     }
 }
 
-/// Who votes and where the nodes are, without the consensus library's layout.
+/// The stored form of a membership. It does not depend on openraft's layout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MembershipRecord {
     /// Sets of voters: one, or two while voters change.
@@ -84,7 +84,7 @@ impl From<&Membership> for MembershipRecord {
 }
 
 impl MembershipRecord {
-    /// The membership it stands for.
+    /// Converts the record to openraft's type.
     pub fn restore(self) -> Result<Membership, String> {
         if self.voters.is_empty() && self.nodes.is_empty() {
             return Ok(Membership::default());
@@ -193,7 +193,7 @@ pub(crate) fn decode_log_id(value: &[u8]) -> Result<LogId, String> {
 }
 
 /// Value of an entry; its index is in the key.
-pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
+pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
     let (kind, length) = match &entry.payload {
         EntryPayload::Blank => (BLANK, 0),
         EntryPayload::Normal(payload) => (PROPOSAL, payload.0.len()),
@@ -217,7 +217,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 }
 
 /// The inverse of [`encode_entry`].
-pub(crate) fn decode_entry(index: u64, value: &[u8]) -> Result<Entry, String> {
+pub(crate) fn decode_entry(index: u64, value: &[u8]) -> Result<RaftEntry, String> {
     let mut fields = Fields(value);
     fields.version()?;
     let kind = fields.byte()?;
@@ -236,7 +236,7 @@ pub(crate) fn decode_entry(index: u64, value: &[u8]) -> Result<Entry, String> {
         }
         other => return Err(format!("entry {index} has unknown kind {other}")),
     };
-    Ok(Entry { log_id: LogId { leader_id, index }, payload })
+    Ok(RaftEntry { log_id: LogId { leader_id, index }, payload })
 }
 
 #[cfg(test)]
@@ -299,7 +299,7 @@ mod tests {
             ),
         ];
         for (payload, bytes) in cases {
-            let entry = Entry { log_id: id(9), payload };
+            let entry = RaftEntry { log_id: id(9), payload };
             assert_eq!(encode_entry(&entry), bytes);
             let back = decode_entry(9, &bytes).unwrap();
             assert_eq!((back.log_id, back.payload), (entry.log_id, entry.payload));

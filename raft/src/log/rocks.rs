@@ -14,15 +14,14 @@ use rocksdb::{
 use super::disk::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
 use super::sync::Syncer;
 use super::synced_mark::SyncedMark;
-use crate::host;
+use crate::options::RaftOptions;
 
-/// Files of the WAL that are kept to be written again.
+/// The number of WAL files that are kept for reuse.
 const RECYCLED_FILES: usize = 2;
-/// With smaller buffers two files could fill while the fsync of an older one runs. RocksDB closes that one afterwards, which cuts it to its
-/// former length, though it may be in use again.
+/// With smaller buffers, two WAL files could fill during the fsync of an older file. RocksDB then
+/// closes the older file and truncates it to its former length, although it may be in use again.
 const RECYCLING_BUFFER_BYTES_MIN: usize = 16 << 20;
 
-/// See the module.
 pub(super) struct RocksDisk {
     db: Arc<DB>,
     syncer: Syncer,
@@ -31,7 +30,7 @@ pub(super) struct RocksDisk {
 
 impl RocksDisk {
     /// Opens or creates the database in `dir`. Damage is an error of kind `InvalidData`.
-    pub fn open(dir: &Path, settings: &host::Options) -> io::Result<RocksDisk> {
+    pub fn open(dir: &Path, settings: &RaftOptions) -> io::Result<RocksDisk> {
         let mut options = options();
         options.set_write_buffer_size(settings.write_buffer_bytes);
         if settings.write_buffer_bytes >= RECYCLING_BUFFER_BYTES_MIN {
@@ -85,7 +84,8 @@ fn changes(batch: &DiskBatch) -> WriteBatch {
 fn options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
-    // The WAL is written and synced by `flush_wal` alone: a write costs a copy in memory, an fsync serves all groups.
+    // The WAL is written and synced by `flush_wal` alone: a write costs a copy in memory, an fsync
+    // serves all groups.
     options.set_manual_wal_flush(true);
     options.set_max_write_buffer_number(4);
     options.set_compression_type(DBCompressionType::Lz4);

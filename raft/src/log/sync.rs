@@ -1,7 +1,7 @@
-//! The fsync of the node: one thread, one fsync for everything that was written while the last one ran.
+//! The thread that syncs the log. One fsync covers all writes made during the previous fsync.
 //!
-//! Not here: what is written. Invariant: after a failed write or fsync nobody is told that anything is durable, since
-//! the kernel may have dropped the pages. Recovery writes what it reads to new, synced files.
+//! Invariant: after a failed write or fsync nothing is reported as durable, because the kernel may
+//! have dropped the pages. Recovery writes the records that it reads to new, synced files.
 
 use std::fmt::Display;
 use std::io;
@@ -15,19 +15,17 @@ use rocksdb::DB;
 use super::disk::Synced;
 use super::synced_mark::SyncedMark;
 use crate::limits::SYNC_QUEUE_MAX;
-
-/// Runs in place of each fsync of the log first, so that tests can make it fail.
-pub type SyncFault = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
+use crate::options::SyncFault;
 
 /// Remembers the first failure of the log.
-pub(crate) struct Failure {
+pub(crate) struct LogFailure {
     dir: PathBuf,
     first: OnceLock<String>,
 }
 
-impl Failure {
-    pub fn new(dir: &Path) -> Failure {
-        Failure { dir: dir.to_owned(), first: OnceLock::new() }
+impl LogFailure {
+    pub fn new(dir: &Path) -> LogFailure {
+        LogFailure { dir: dir.to_owned(), first: OnceLock::new() }
     }
 
     /// The first failure as a sentence for the operator.
@@ -42,7 +40,7 @@ impl Failure {
         }
     }
 
-    /// From now on everything is refused, with this cause.
+    /// Records a failure. All later calls of the log fail with the first recorded cause.
     pub fn record(&self, cause: &dyn Display) -> io::Error {
         let message = self.first.get_or_init(|| {
             let message = format!(
@@ -55,7 +53,7 @@ impl Failure {
         io::Error::other(message.clone())
     }
 
-    /// For a record that cannot be understood: it stops its group, not the others.
+    /// The error for a record that cannot be decoded. It stops only the record's group.
     pub fn corrupt(&self, what: &dyn Display) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, format!("the raft log in {} is damaged: {what}", self.dir.display()))
     }
@@ -112,7 +110,7 @@ fn run(waiters: &Receiver<Synced>, db: &DB, mut mark: SyncedMark, fault: Option<
             Err(RecvTimeoutError::Disconnected) => return,
         }
         batch.extend(waiters.try_iter().take(SYNC_QUEUE_MAX));
-        // After the first failure there is no other.
+        // No fsync runs after the first failure.
         result = result.and_then(|()| sync(db, &mut mark, fault).map_err(|e: io::Error| e.to_string()));
         for waiter in batch.drain(..) {
             waiter(result.clone().map_err(io::Error::other));

@@ -24,7 +24,7 @@ const BYTES: usize = 13;
 /// The open file.
 pub(super) struct SyncedMark {
     file: File,
-    /// When the oldest number was written that is only in the page cache.
+    /// The time of the oldest write that is not synced yet.
     dirty_since: Option<Instant>,
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Not here: how messages travel (transport.rs). Invariants:
 //! - the receiver accepts chunks in order and counts them; only a whole image is installed;
-//! - one image per group is received at a time, the newest; one that is being installed is not disturbed.
+//! - one image per group is received at a time, the newest; one that is being installed is not
+//!   disturbed.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -16,12 +17,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
-use super::{ImageData, SpoolWriter};
-use crate::applier::off_workers;
-use crate::group::Alive;
+use crate::image::{Image, ImageData, SpoolWriter, whole_path};
 use crate::limits::{IMAGE_CHUNK_BYTES_MAX, IMAGE_POLL};
 use crate::mark::Mark;
-use crate::raft_types::{self, ImageMeta, Vote};
+use crate::raft_types::{ImageMeta, Vote};
+use crate::tasks::{Alive, off_workers};
 use crate::transport::Consensus;
 
 /// Names a transfer among all that reach one replica.
@@ -59,7 +59,7 @@ pub(crate) enum ImageAnswer {
     Next,
     /// Being installed; ask again.
     Wait,
-    /// Installed, or not wanted since this vote is higher.
+    /// The image is installed, or is refused because the receiver has this higher vote.
     Done(Vote),
     /// This transfer is over; begin another one later.
     Failed(String),
@@ -68,11 +68,7 @@ pub(crate) enum ImageAnswer {
 static TRANSFERS: AtomicU64 = AtomicU64::new(0);
 
 /// Ships an image by `call`, which delivers one message. Returns the receiver's vote.
-pub(crate) async fn send<F, E>(
-    vote: Vote,
-    image: Snapshotted,
-    call: impl Fn(ImageMessage) -> F,
-) -> Result<Vote, SendError<E>>
+pub(crate) async fn send<F, E>(vote: Vote, image: Image, call: impl Fn(ImageMessage) -> F) -> Result<Vote, SendError<E>>
 where
     F: Future<Output = Result<ImageAnswer, E>>,
 {
@@ -106,9 +102,6 @@ where
         }
     }
 }
-
-/// An image with its position, as the consensus library hands it out.
-pub(crate) type Snapshotted = raft_types::Snapshot<ImageData>;
 
 /// Why an image was not delivered.
 pub(crate) enum SendError<E> {
@@ -144,7 +137,7 @@ impl Receiver {
         Receiver { dir: dir.to_owned(), group, alive: Mutex::new(Some(alive)), current: Mutex::new(None) }
     }
 
-    /// Forgets what is being received: the group stops.
+    /// Stops receiving, and waits for a running installation. Called when the group stops.
     pub async fn close(&self) {
         self.alive.lock().await.take();
         let incoming = self.current.lock().await.take();
@@ -157,7 +150,7 @@ impl Receiver {
     pub async fn receive(&self, message: ImageMessage, raft: &Consensus) -> ImageAnswer {
         let mut current = self.current.lock().await;
         let result = match message {
-            ImageMessage::Begin { id, vote, meta } => self.begin(&mut current, Beginning { id, vote, meta }, raft),
+            ImageMessage::Begin { id, vote, meta } => self.begin(&mut current, TransferStart { id, vote, meta }, raft),
             ImageMessage::Chunk { id, number, bytes } => chunk(&mut current, id, number, &bytes),
             ImageMessage::Finish { id, chunks } => self.finish(&mut current, id, chunks, raft).await,
         };
@@ -170,10 +163,10 @@ impl Receiver {
     fn begin(
         &self,
         current: &mut Option<Incoming>,
-        beginning: Beginning,
+        beginning: TransferStart,
         raft: &Consensus,
     ) -> Result<ImageAnswer, String> {
-        let Beginning { id, vote, meta } = beginning;
+        let TransferStart { id, vote, meta } = beginning;
         let local = raft.metrics().borrow_watched().vote;
         if local > vote {
             return Ok(ImageAnswer::Done(local));
@@ -210,11 +203,12 @@ impl Receiver {
                 let snapshot = Snapshot { meta: incoming.meta.clone(), snapshot: ImageData::Spooled(image) };
                 let alive = self.alive.lock().await.clone().ok_or("the group is shut down")?;
                 let (raft, vote) = (raft.clone(), incoming.vote);
-                let file = super::whole_path(&self.dir, self.group);
+                let file = whole_path(&self.dir, self.group);
                 incoming.stage = Stage::Installing(tokio::spawn(async move {
                     let result = raft.install_full_snapshot(vote, snapshot).await;
                     if result.is_ok() {
-                        // Still there if the image was not wanted; after an error it must stay.
+                        // The file still exists if the image was not needed. After an error it must
+                        // stay.
                         let _ = std::fs::remove_file(file);
                     }
                     drop((raft, alive));
@@ -239,7 +233,7 @@ impl Receiver {
     }
 }
 
-struct Beginning {
+struct TransferStart {
     id: TransferId,
     vote: Vote,
     meta: ImageMeta,

@@ -1,4 +1,4 @@
-//! Pool and server against each other, and against peers that misbehave.
+//! Tests pool and server with each other and with faulty peers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -11,9 +11,12 @@ use pando_types::request::{
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 
 use super::*;
-use crate::{Access, Handler, Rates, Server};
+use crate::fault::Rates;
+use crate::handler::Handler;
+use crate::server::{Access, Server};
 
-/// Answers by the inode number asked for: 1 at once, 2 after 20 ms, 3 never, 4 by a panic, 5 with more than a frame holds.
+/// The inode number selects the behavior: 1 answers at once, 2 after 20 ms, 3 never, 4 panics, and
+/// 5 answers with more than a frame holds.
 #[derive(Default)]
 struct Echo {
     handled: AtomicU64,
@@ -64,7 +67,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_find_their_callers_whatever_their_order() {
+async fn out_of_order_answers_reach_their_callers() {
     let (_server, _, address) = start().await;
     let pool = Arc::new(Pool::new());
     let calls = (0..3_000u64).map(|n| {
@@ -117,13 +120,13 @@ async fn a_call_ends_at_its_timeout_and_leaves_nothing() {
     assert_eq!(connection.shared.slots.available_permits(), REQUESTS_PER_CONNECTION_MAX);
 }
 
-/// As after a cut link: heartbeats of a tenth of a second must find out, too.
+/// After a network outage, heartbeats with short timeouts must also detect the dead connection.
 #[tokio::test]
-async fn a_connection_that_brings_nothing_is_given_up_however_short_its_calls_are() {
+async fn silent_connection_is_closed_even_with_short_timeouts() {
     let (_server, _, address) = start().await;
     let pool = Pool::new();
     let works = async || assert_eq!(pool.call(&address, &ask(1), LONG).await.unwrap().result, Ok(Response::Done));
-    let ask_in_vain = async |seconds: usize| {
+    let time_out_for = async |seconds: usize| {
         tokio::time::pause();
         for _ in 0..10 * seconds {
             assert!(pool.call(&address, &ask(3), SECOND / 10).await.is_err());
@@ -133,11 +136,11 @@ async fn a_connection_that_brings_nothing_is_given_up_however_short_its_calls_ar
     works().await;
     let connection = pool.connection(&address).await.unwrap();
     for _ in 0..3 {
-        ask_in_vain(3).await;
+        time_out_for(3).await;
         works().await;
     }
     assert!(!connection.shared.is_closed(), "it brought an answer now and then");
-    ask_in_vain(6).await;
+    time_out_for(6).await;
     assert!(connection.shared.is_closed());
     works().await;
 }
@@ -173,7 +176,7 @@ async fn a_restarted_server_is_found_again() {
 }
 
 #[tokio::test]
-async fn more_calls_than_a_connection_takes_wait_for_room() {
+async fn calls_above_the_connection_limit_wait() {
     let (_server, handler, address) = start().await;
     let pool = Arc::new(Pool::new());
     let stuck = (0..REQUESTS_PER_CONNECTION_MAX + 50).map(|_| {
@@ -192,7 +195,7 @@ async fn more_calls_than_a_connection_takes_wait_for_room() {
 }
 
 #[tokio::test]
-async fn a_wrong_version_is_told_in_a_sentence_on_both_sides() {
+async fn version_mismatch_is_reported_on_both_sides() {
     let (_server, _, address) = start().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
     stream.write_all(b"PANDO\0\x00\x63").await.unwrap();
@@ -219,7 +222,7 @@ async fn a_wrong_version_is_told_in_a_sentence_on_both_sides() {
 }
 
 #[tokio::test]
-async fn only_a_loopback_address_without_permission() {
+async fn remote_address_needs_explicit_access() {
     let handler = Arc::new(Echo::default());
     let refused = Server::bind("0.0.0.0:0", Access::Loopback, handler.clone()).await;
     assert!(matches!(refused, Err(RpcError::NotLoopback { .. })));
@@ -230,16 +233,16 @@ async fn only_a_loopback_address_without_permission() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_an_error_and_not_a_wait() {
+async fn call_to_closed_port_fails_at_once() {
     let begun = Instant::now();
     let error = Pool::new().call("127.0.0.1:1", &ask(1), LONG).await.unwrap_err();
     assert!(matches!(error, RpcError::Connect { .. }) && begun.elapsed() < SECOND);
     assert_eq!(FsError::from(error).kind, ErrorKind::Unavailable);
 }
 
-/// Random bytes, as they are and after a good hello, and a frame that is claimed but never sent.
+/// Sends random bytes with and without a valid hello, and frame lengths without their frames.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nonsense_at_the_port_hurts_only_its_own_connection() {
+async fn random_bytes_affect_only_their_own_connection() {
     let (_server, _, address) = start().await;
     let mut seed = 1u64;
     let mut open = Vec::new();
@@ -291,7 +294,8 @@ async fn an_undecodable_body_is_answered_and_an_oversize_frame_ends_the_connecti
     assert!(matches!(stream.read(&mut [0]).await, Ok(0) | Err(_)), "the server closes");
 }
 
-/// Every fault ends in an answer or an error, within the timeout; a lost answer was carried out all the same.
+/// Every fault ends in an answer or an error within the timeout. A request whose answer is lost has
+/// still been handled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_are_errors_and_never_wrong_answers() {
     let (_server, handler, address) = start().await;
@@ -326,7 +330,7 @@ async fn faults_are_errors_and_never_wrong_answers() {
 }
 
 #[tokio::test]
-async fn a_server_of_this_process_is_called_without_a_connection_and_under_the_same_rules() {
+async fn local_call_needs_no_connection_and_keeps_timeouts() {
     let (server, handler, address) = start().await;
     let pool = Pool::with_local(server.local());
     let answer = pool.call(&address, &ask(1), SECOND).await.unwrap();

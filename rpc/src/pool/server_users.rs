@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use dashmap::DashMap;
 
-use crate::RpcError;
+use crate::error::RpcError;
 use crate::socket_owner::{is_trusted, peer_uid};
 
 /// The users whose servers a pool talks to, besides root and its own user.

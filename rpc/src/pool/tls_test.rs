@@ -1,4 +1,4 @@
-//! Both ends of TLS against each other: who is let in, as what, and what the others are told.
+//! Tests both sides of TLS: roles, refusals and their messages.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, SystemTime};
@@ -13,15 +13,19 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Access, Handler, Pool, RpcError, Server};
+use crate::error::RpcError;
+use crate::handler::Handler;
+use crate::pool::Pool;
+use crate::server::{Access, Server};
+use crate::tls::{Role, TlsFiles};
 
 const LONG: Duration = Duration::from_secs(20);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Grants every request.
-struct Yes;
+struct GrantAll;
 
-impl Handler for Yes {
+impl Handler for GrantAll {
     async fn handle(&self, _: Caller, message: RequestMessage) -> ResponseMessage {
         let answer = match message.request {
             Request::Peer(PeerRequest::FindSegmentsInUse(FindSegmentsInUse { segments, .. })) => {
@@ -36,24 +40,24 @@ impl Handler for Yes {
     }
 }
 
-/// A CA, and certificates of it in folders.
+/// A CA that writes certificates into folders.
 struct Ca {
     root: TempDir,
     params: CertificateParams,
     key: KeyPair,
 }
 
-/// What a certificate says.
-struct Says {
+/// The content of a certificate.
+struct CertificateSpec {
     names: Vec<String>,
     /// Days from now.
     valid: (i64, i64),
     purposes: Vec<ExtendedKeyUsagePurpose>,
 }
 
-fn says(role: Role) -> Says {
+fn spec(role: Role) -> CertificateSpec {
     let purposes = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-    Says { names: vec![role.name().into()], valid: (-1, 1), purposes }
+    CertificateSpec { names: vec![role.name().into()], valid: (-1, 1), purposes }
 }
 
 fn in_days(days: i64) -> SystemTime {
@@ -69,10 +73,10 @@ impl Ca {
         Ca { root: tempfile::tempdir().unwrap(), params, key: KeyPair::generate().unwrap() }
     }
 
-    fn files(&self, folder: &str, says: Says) -> TlsFiles {
-        let mut params = CertificateParams::new(says.names).unwrap();
-        (params.not_before, params.not_after) = (in_days(says.valid.0).into(), in_days(says.valid.1).into());
-        params.extended_key_usages = says.purposes;
+    fn files(&self, folder: &str, spec: CertificateSpec) -> TlsFiles {
+        let mut params = CertificateParams::new(spec.names).unwrap();
+        (params.not_before, params.not_after) = (in_days(spec.valid.0).into(), in_days(spec.valid.1).into());
+        params.extended_key_usages = spec.purposes;
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
         let folder = self.root.path().join(folder);
@@ -85,13 +89,13 @@ impl Ca {
         files
     }
 
-    fn tls(&self, folder: &str, says: Says) -> Tls {
-        Tls::read(&self.files(folder, says)).unwrap()
+    fn tls(&self, folder: &str, spec: CertificateSpec) -> Tls {
+        Tls::read(&self.files(folder, spec)).unwrap()
     }
 }
 
 async fn serve(access: Access) -> (Server, String) {
-    let server = Server::bind("127.0.0.1:0", access, Arc::new(Yes)).await.unwrap();
+    let server = Server::bind("127.0.0.1:0", access, Arc::new(GrantAll)).await.unwrap();
     let address = server.address().to_string();
     (server, address)
 }
@@ -105,16 +109,16 @@ async fn ask(
 }
 
 #[tokio::test]
-async fn a_certificate_says_what_its_holder_may_ask() {
+async fn certificate_role_limits_requests() {
     let ca = Ca::new("ca");
-    let (_server, address) = serve(Access::Tls(ca.tls("node", says(Role::Node)))).await;
+    let (_server, address) = serve(Access::Tls(ca.tls("node", spec(Role::Node)))).await;
     for (role, expected) in [
         (Role::Nobody, [false, false, false]),
         (Role::Client, [true, false, false]),
         (Role::Admin, [true, true, false]),
         (Role::Node, [true, true, true]),
     ] {
-        let tls = ca.tls("other", says(role));
+        let tls = ca.tls("other", spec(role));
         assert_eq!(tls.role(), role);
         for (request, may) in [Request::from(ListSchedules), RunFsck { shard: ShardId(0) }.into(), ReadClocks.into()]
             .into_iter()
@@ -135,29 +139,32 @@ async fn a_certificate_says_what_its_holder_may_ask() {
     assert_eq!(answer, Ok(Response::Done), "without TLS the server's own user may do everything");
 }
 
-/// Each pair of ends that must not meet; both are told why, the connecting one in its error.
 #[tokio::test]
-async fn ends_that_must_not_meet_are_told_why() {
+async fn tls_mismatch_is_refused_with_its_reason() {
     let (ca, other) = (Ca::new("ca"), Ca::new("ca"));
     let third = Ca::new("another name");
-    let node = || Some(ca.tls("node", says(Role::Node)));
-    let client = || Some(ca.tls("client", says(Role::Client)));
+    let node = || Some(ca.tls("node", spec(Role::Node)));
+    let client = || Some(ca.tls("client", spec(Role::Client)));
     let foreign = |ca: &Ca, trusted: &Ca| {
-        let mut files = ca.files("foreign", says(Role::Node));
-        files.ca = trusted.files("trusted", says(Role::Node)).ca;
+        let mut files = ca.files("foreign", spec(Role::Node));
+        files.ca = trusted.files("trusted", spec(Role::Node)).ca;
         Some(Tls::read(&files).unwrap())
     };
-    let valid = |valid| Some(ca.tls(&format!("{valid:?}"), Says { valid, ..says(Role::Node) }));
+    let valid = |valid| Some(ca.tls(&format!("{valid:?}"), CertificateSpec { valid, ..spec(Role::Node) }));
     let only_client = vec![ExtendedKeyUsagePurpose::ClientAuth];
     for (listens, connects, expected) in [
         (node(), None, "it speaks TLS only; connect with certificates"),
         (None, client(), "it does not speak TLS; give it certificates, or connect without"),
-        (Some(other.tls("node", says(Role::Node))), client(), "its certificate is of another CA"),
-        (Some(third.tls("node", says(Role::Node))), client(), "its certificate is of another CA"),
+        (Some(other.tls("node", spec(Role::Node))), client(), "its certificate is of another CA"),
+        (Some(third.tls("node", spec(Role::Node))), client(), "its certificate is of another CA"),
         (node(), foreign(&other, &ca), "the certificate of this side is of another CA"),
         (node(), foreign(&third, &ca), "the certificate of this side is of another CA"),
         (client(), node(), "its certificate is not that of a node"),
-        (Some(ca.tls("x", Says { purposes: only_client, ..says(Role::Node) })), node(), "not made for this side"),
+        (
+            Some(ca.tls("x", CertificateSpec { purposes: only_client, ..spec(Role::Node) })),
+            node(),
+            "not made for this side",
+        ),
         (valid((-9, -2)), node(), "its certificate has expired; make it a new one"),
         (node(), valid((-9, -2)), "the certificate of this side has expired, or"),
         (node(), valid((2, 9)), "or that machine's clock is wrong"),
@@ -170,12 +177,12 @@ async fn ends_that_must_not_meet_are_told_why() {
     }
 }
 
-/// More than any buffer of TLS holds, both ways, and many at a time.
+/// Messages exceed the TLS buffers in both directions, and many calls run at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_and_many_messages_pass() {
     let ca = Ca::new("ca");
-    let (_server, address) = serve(Access::Tls(ca.tls("node", says(Role::Node)))).await;
-    let pool = Arc::new(Pool::new().with_tls(Some(ca.tls("peer", says(Role::Node)))));
+    let (_server, address) = serve(Access::Tls(ca.tls("node", spec(Role::Node)))).await;
+    let pool = Arc::new(Pool::new().with_tls(Some(ca.tls("peer", spec(Role::Node)))));
     let segments = vec![SegmentId { session: SessionId(u64::MAX), sequence: u64::MAX }; 300_000];
     let large = RequestMessage::unrouted(FindSegmentsInUse { shard: ShardId(0), segments: segments.clone() });
     let calls = (0..1000u64).map(|n| {
@@ -193,29 +200,29 @@ async fn large_and_many_messages_pass() {
 }
 
 #[tokio::test]
-async fn new_certificates_are_taken_without_a_restart() {
+async fn new_certificates_are_loaded_without_a_restart() {
     let ca = Ca::new("ca");
-    let client = ca.tls("client", says(Role::Client));
-    let files = ca.files("node", Says { valid: (-9, -2), ..says(Role::Node) });
+    let client = ca.tls("client", spec(Role::Client));
+    let files = ca.files("node", CertificateSpec { valid: (-9, -2), ..spec(Role::Node) });
     let (_server, address) = serve(Access::Tls(Tls::read(&files).unwrap())).await;
     assert!(ask(Some(client.clone()), &address, ReadMountInfo).await.is_err(), "it has expired");
-    assert_eq!(ca.files("node", says(Role::Node)), files, "the new ones are written over the old");
+    assert_eq!(ca.files("node", spec(Role::Node)), files, "the new ones are written over the old");
     assert!(ask(Some(client.clone()), &address, ReadMountInfo).await.is_ok());
     std::fs::write(&files.cert, "nonsense").unwrap();
     assert!(ask(Some(client), &address, ReadMountInfo).await.is_ok(), "those of before stay in use");
 }
 
 #[test]
-fn files_that_cannot_be_used_are_named_and_no_key_is_told() {
+fn unusable_pem_file_is_named_without_showing_the_key() {
     let ca = Ca::new("ca");
-    let good = ca.files("node", says(Role::Node));
+    let good = ca.files("node", spec(Role::Node));
     let refused = |files: &TlsFiles| Tls::read(files).err().unwrap().to_string();
     let with = |change: &dyn Fn(&mut TlsFiles)| {
         let mut files = good.clone();
         change(&mut files);
         refused(&files)
     };
-    let other = ca.files("other", says(Role::Node));
+    let other = ca.files("other", spec(Role::Node));
     assert!(with(&|f| f.key = other.key.clone()).contains("it does not go with"), "another's key");
     assert!(with(&|f| f.ca = "/nowhere".into()).contains("cannot read /nowhere"));
     assert!(with(&|f| f.cert = f.key.clone()).contains("holds no certificate"));

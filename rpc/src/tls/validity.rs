@@ -31,12 +31,12 @@ pub struct CertificateInfo {
 }
 
 impl CertificateInfo {
-    /// Of the first certificate in a PEM file, valid while the whole chain behind it is.
+    /// Reads the first certificate in a PEM file. It is valid only while its whole chain is valid.
     pub fn of_chain(path: &Path) -> Result<CertificateInfo, TlsError> {
         of_chain(&certificates(path)?).ok_or_else(|| unusable(path, "its dates cannot be read"))
     }
 
-    /// Of the certificate that ends last in a PEM file of CAs.
+    /// Reads the certificate that expires last in a PEM file of CAs.
     pub fn of_ca(path: &Path) -> Result<CertificateInfo, TlsError> {
         let last = certificates(path)?.iter().filter_map(parse).max_by_key(|info| info.valid_until);
         last.ok_or_else(|| unusable(path, "its dates cannot be read"))
@@ -57,7 +57,7 @@ pub fn expiry_warning(end: SystemTime, now: SystemTime) -> Option<String> {
 impl Tls {
     /// The end of the certificate that the next handshake would show.
     pub fn valid_until(&self) -> Option<SystemTime> {
-        self.ends().valid_until
+        self.config().valid_until
     }
 
     /// Logs a warning each day while the certificate's end is near. Never returns.
