@@ -7,7 +7,6 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use crate::floors::Floor;
 use crate::options::{JUICEFS, LOCAL, Options, PANDO};
 
 /// Samples of one metric on one target.
