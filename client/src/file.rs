@@ -30,7 +30,6 @@ mod write;
 pub(crate) use metadata::{Committed, Metadata};
 pub use open_files::{BUFFER_BYTES_MIN, Usage};
 pub(crate) use open_files::{Buffers, Files};
-pub(crate) use state::pending::without_privileges;
 
 #[cfg(test)]
 #[path = "file/testing_test.rs"]

@@ -12,6 +12,8 @@ mod file_locks;
 mod folder_lock;
 mod memory;
 mod namespace;
+pub mod path;
+pub mod permission;
 mod range_set;
 mod recalls;
 

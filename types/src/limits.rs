@@ -4,6 +4,10 @@
 pub const NAME_BYTES_MAX: usize = 255;
 /// Longest symbolic link target, in bytes (PATH_MAX less its NUL).
 pub const SYMLINK_BYTES_MAX: usize = 4095;
+/// The longest path of the path API: `PATH_MAX` of Linux without the final NUL.
+pub const PATH_BYTES_MAX: usize = 4095;
+/// The most symlinks that resolving one path follows: `MAXSYMLINKS` of Linux.
+pub const SYMLINKS_PER_PATH_MAX: usize = 40;
 /// Longest name of an extended attribute, in bytes (XATTR_NAME_MAX).
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
 /// Largest value of an extended attribute, in bytes (XATTR_SIZE_MAX).

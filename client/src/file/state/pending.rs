@@ -7,14 +7,11 @@
 //! - Two changes in sequence have the same effect as their merge.
 //! - Nothing is changed at offsets after appended bytes.
 
-use pando_types::attr::{MODE_SETGID, MODE_SETUID};
 use pando_types::command::{AttrChange, SetTime};
 use pando_types::{Attr, Timestamp};
 
+use crate::permission::without_privileges;
 use crate::range_set::RangeSet;
-
-/// Without this bit, setgid marks mandatory locking and is not a privilege.
-const MODE_GROUP_EXECUTE: u32 = 0o010;
 
 /// The changes apply in the order of the fields. New bytes apply between `punched` and `grown`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -171,12 +168,6 @@ impl PendingChange {
         attr.mtime = change.mtime.map_or(attr.mtime, |t| time(t, self.changed));
         attr.ctime = attr.ctime.max(self.changed);
     }
-}
-
-/// The mode of a file after a write by an unprivileged user.
-pub(crate) fn without_privileges(mode: u32) -> u32 {
-    let sgid = if mode & MODE_GROUP_EXECUTE != 0 { MODE_SETGID } else { 0 };
-    mode & !(MODE_SETUID | sgid)
 }
 
 fn fixed(set: SetTime, now: Timestamp) -> SetTime {

@@ -15,7 +15,7 @@ use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, SUBDIRECTORIES_MAX};
 use pando_types::request::{DirectoryEntry, DirectoryPage, ReadDir};
 use pando_types::{Attr, Errno, FileKind, FileName, InodeId, Timestamp};
 
-use crate::file::without_privileges;
+use crate::permission::without_privileges;
 
 /// Permissions of a symbolic link.
 const SYMLINK_MODE: u32 = 0o777;
