@@ -1,18 +1,29 @@
-//! Between the kernel's types and Pando's.
+//! Conversions between fuser's types and Pando's.
 //!
 //! Invariant: no conversion panics, whatever a program passed.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use fuser::{FileAttr, FileType, FopenFlags, INodeNo, TimeOrNow};
+use fuser::{FileAttr, FileType, FopenFlags, INodeNo, Request, TimeOrNow};
 use pando_types::command::SetTime;
 use pando_types::locks::Lock;
 use pando_types::{Attr, Errno, FileKind, FsError, Timestamp};
+use pando_vfs::{Caching, EntryReply, KernelRequestHeader, ThreadId};
 
-use crate::fs::{Caching, Entry};
-
-/// Reported as st_blksize: programs that size their buffers by it (python, cp) then write and read a whole request at a time.
+/// Reported as `st_blksize`. Programs that size their buffers by it (Python, cp) then fill a whole
+/// request with each read or write.
 const BLKSIZE: u32 = 1 << 20;
+
+pub(crate) fn header(request: &Request) -> KernelRequestHeader {
+    KernelRequestHeader {
+        id: request.request_id().0,
+        // Only id-mapped mounts have requests without ids, and that feature is not negotiated.
+        uid: request.uid().unwrap_or(u32::MAX),
+        gid: request.gid().unwrap_or(u32::MAX),
+        // The kernel sends 0 for a thread outside the mount's PID namespace.
+        thread: Some(ThreadId(request.pid())).filter(|thread| thread.0 != 0),
+    }
+}
 
 pub(crate) fn file_attr(attr: &Attr) -> FileAttr {
     FileAttr {
@@ -34,12 +45,12 @@ pub(crate) fn file_attr(attr: &Attr) -> FileAttr {
     }
 }
 
-/// An absent name is told as inode 0.
-pub(crate) fn entry_attr(entry: &Entry) -> FileAttr {
+/// An absent name is sent as inode 0.
+pub(crate) fn entry_attr(entry: &EntryReply) -> FileAttr {
     entry.attr.as_ref().map_or_else(|| dot_attr(INodeNo(0)), file_attr)
 }
 
-/// For the entries `.` and `..` of a listing, of which the kernel looks at the number and type only.
+/// Attributes for `.` and `..` in a listing. The kernel uses only the number and the type.
 pub(crate) fn dot_attr(ino: INodeNo) -> FileAttr {
     FileAttr {
         ino,
@@ -93,7 +104,8 @@ pub(crate) fn set_time(time: TimeOrNow) -> SetTime {
     }
 }
 
-/// What the system call reports. EIO is logged here: the program learns only that something failed.
+/// The errno for the system call. The details of EIO are logged, because the program cannot get
+/// them.
 pub(crate) fn errno(error: FsError) -> fuser::Errno {
     if error.errno == Errno::EIO {
         pando_metrics::CLIENT.io_errors.inc();
@@ -121,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_before_1970_survive_both_ways() {
+    fn times_before_1970_convert_in_both_directions() {
         for nanos in [0, 1, -1, 1_700_000_000_123_456_789, i64::MAX, i64::MIN + 1] {
             let shown = system_time(Timestamp(nanos));
             let truth = match shown.duration_since(UNIX_EPOCH) {
@@ -134,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn times_out_of_range_are_cut_not_wrapped() {
+    fn times_out_of_range_are_clamped_not_wrapped() {
         assert_eq!(timestamp(UNIX_EPOCH + Duration::from_secs(1 << 40)), Timestamp(i64::MAX));
         assert_eq!(timestamp(UNIX_EPOCH - Duration::from_secs(1 << 40)), Timestamp(i64::MIN));
     }

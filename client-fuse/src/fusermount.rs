@@ -1,6 +1,6 @@
 //! Mounts for one user through `fusermount3`, and returns the FUSE device.
 //!
-//! On a mount of its own making fuser refuses the FLUSH of any other user, so `sudo cat > FILE`
+//! If fuser makes such a mount itself, it refuses a FLUSH from any other user, so `sudo cat > FILE`
 //! fails at its close. A session over this device needs no such filter: without `allow_other` the
 //! kernel keeps other users out.
 

@@ -1,35 +1,28 @@
-//! The mount: Pando as a directory of this machine, through FUSE.
+//! Mounts Pando on a directory of this host through FUSE.
 //!
-//! Not here: caching of bytes, commits, retries (pando-client). Kernel -> `adapter.rs` -> `fs.rs` -> client.
-//! Invariants: no request waits longer than the client's retry deadline; fuser's types stay in
-//! `adapter.rs`, `backing.rs`, `convert.rs`, `features.rs`, `fusermount.rs` and `mount.rs`.
+//! A request goes from the kernel through `adapter.rs` to pando-vfs, which has the logic of the
+//! file system. This crate has the parts that depend on fuser or on this host: the session, the
+//! mount point, `/proc`, and the host's memory.
 
 mod adapter;
-mod backing;
+mod calling_process;
 mod convert;
-mod directory_names;
 mod error;
 mod features;
-mod fs;
 mod fusermount;
-mod handles;
-mod host;
-mod inodes;
-mod interrupts;
-mod kept;
+mod host_memory;
 mod limits;
-mod lock_ledger;
 mod mount;
+mod mount_options;
 pub mod mount_point;
 pub mod mount_table;
-mod page_cache;
-mod passing;
-mod running;
-mod thread;
-mod volume;
+mod notifier;
+mod passthrough;
+mod reply;
 mod warnings;
 
 pub use error::MountError;
-pub use fs::{MountProbe, Squash};
-pub use host::{protect_process, share_memory};
-pub use mount::{MountOptions, Mounted, Restriction, mount};
+pub use host_memory::{protect_process, share_memory};
+pub use mount::{Mounted, mount};
+pub use mount_options::{MountOptions, Restriction};
+pub use pando_vfs::{MountProbe, Squash};

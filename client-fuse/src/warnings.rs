@@ -1,15 +1,16 @@
-//! One sentence for each thing that the kernel, a container or a limit costs a mount.
+//! Warnings about features and limits of the kernel or container that restrict a mount.
 //!
-//! Not here: printing them. Invariant: a mount is not warned of a feature that it would not use.
+//! Not here: printing them. Invariant: there is no warning about a feature that the mount would not
+//! use.
 
 use nix::sys::resource::{Resource, getrlimit};
+use pando_vfs::KernelFeatures;
 
-use crate::features::Features;
 use crate::limits::DESCRIPTORS_MIN;
-use crate::mount::{MountOptions, Restriction};
+use crate::mount_options::{MountOptions, Restriction};
 
-/// `wants_passthrough`: the options ask for it, whether it is available or not.
-pub(crate) fn of_features(features: Features, options: &MountOptions, wants_passthrough: bool) -> Vec<String> {
+/// `wants_passthrough` is true if the options ask for passthrough, even if it is unavailable.
+pub(crate) fn of_features(features: KernelFeatures, options: &MountOptions, wants_passthrough: bool) -> Vec<String> {
     let is_writable = !options.restrictions.contains(&Restriction::ReadOnly);
     let all = [
         (

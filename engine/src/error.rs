@@ -31,10 +31,7 @@ pub enum ReadError {
     Refused(Errno),
     /// The directory is delegated to another client; the delegation must be recalled first.
     #[error("directory {directory} is delegated to session {holder}")]
-    Held {
-        directory: InodeId,
-        holder: SessionId,
-    },
+    Held { directory: InodeId, holder: SessionId },
     /// The state contradicts itself.
     #[error("{0}")]
     Corrupt(String),

@@ -21,12 +21,14 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("metaserver", &["types", "metrics", "rpc", "engine", "raft", "segments"]),
     ("metaclient", &["types", "metrics", "rpc"]),
     ("client", &["types", "metrics", "rpc", "segments", "metaclient"]),
-    ("client-fuse", &["types", "metrics", "client"]),
+    ("vfs", &["types", "metrics", "client"]),
+    ("client-fuse", &["types", "metrics", "client", "vfs"]),
     ("cli", &["metrics", "metaserver", "client", "client-fuse"]),
     ("tests", ALL),
     ("benches", &["types", "rpc", "engine", "segments", "raft", "metaserver", "client", "client-fuse", "cli", "tests"]),
 ];
-const ALL: &[&str] = &["types", "rpc", "engine", "segments", "raft", "metaserver", "client", "client-fuse", "cli"];
+const ALL: &[&str] =
+    &["types", "rpc", "engine", "segments", "raft", "metaserver", "client", "vfs", "client-fuse", "cli"];
 
 /// Crates, and the only folders that may name them.
 const FENCES: &[(&str, &[&str])] = &[

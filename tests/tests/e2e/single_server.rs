@@ -396,7 +396,9 @@ fn subdirectory_can_be_mounted_as_the_root() {
         command.arg(format!("{}{directory}", wired.address)).arg(&dir);
         run(command, Duration::from_secs(30))
     };
-    for (directory, reason) in [("/team/none", "there is no directory `team/none`"), ("/file", "`file` is none")] {
+    for (directory, reason) in
+        [("/team/none", "there is no directory `team/none`"), ("/file", "`file` is not a directory")]
+    {
         let refused = mount(directory);
         assert!(!refused.status.success() && text(&refused).contains(reason), "{}", text(&refused));
     }

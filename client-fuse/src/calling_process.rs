@@ -1,0 +1,135 @@
+//! Inspects the threads that call the mount, through `/proc`.
+//!
+//! Not here: the use of these facts (`vfs/src/calling_thread.rs`).
+//! Invariant: a thread that is not visible gives `None`, never the facts of another thread.
+
+use std::sync::LazyLock;
+
+use pando_vfs::{PendingSignal, SystemCall, ThreadId, ThreadInspector};
+
+/// False if `/proc` belongs to another PID namespace, where the same numbers mean other threads.
+static IS_OWN_PROC: LazyLock<bool> = LazyLock::new(|| {
+    std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == std::process::id().to_string().as_str())
+});
+
+/// Reads `/proc/TID`.
+pub(crate) struct ProcInspector;
+
+impl ThreadInspector for ProcInspector {
+    fn current(&self) -> ThreadId {
+        ThreadId(nix::unistd::gettid().as_raw() as u32)
+    }
+
+    fn supplementary_groups(&self, thread: ThreadId) -> Option<Vec<u32>> {
+        let status = read(thread, "status")?;
+        let groups = status.lines().find_map(|line| line.strip_prefix("Groups:"))?;
+        groups.split_whitespace().map(|gid| gid.parse().ok()).collect()
+    }
+
+    fn system_call(&self, thread: ThreadId) -> Option<SystemCall> {
+        parse_call(&read(thread, "syscall")?)
+    }
+
+    fn signal(&self, thread: ThreadId) -> Option<PendingSignal> {
+        Some(parse_signal(&read(thread, "status")?))
+    }
+
+    fn is_runnable(&self, thread: ThreadId) -> Option<bool> {
+        read(thread, "stat")?.rsplit_once(") ").map(|(_, fields)| fields.starts_with('R'))
+    }
+
+    fn run_time_ns(&self, thread: ThreadId) -> Option<u64> {
+        read(thread, "schedstat")?.split(' ').next()?.parse().ok()
+    }
+}
+
+fn read(thread: ThreadId, file: &str) -> Option<String> {
+    if !*IS_OWN_PROC {
+        return None;
+    }
+    // A thread's name, which is in `status`, need not be UTF-8.
+    let bytes = std::fs::read(format!("/proc/{}/{file}", thread.0)).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Parses `/proc/TID/syscall`: the number of the call, then its arguments in hexadecimal.
+fn parse_call(line: &str) -> Option<SystemCall> {
+    if line.starts_with("running") {
+        return Some(SystemCall::NotAsleep);
+    }
+    let mut words = line.split(' ');
+    let number: libc::c_long = words.next()?.parse().ok()?;
+    let command = words.nth(1).and_then(|word| i32::from_str_radix(word.trim_start_matches("0x"), 16).ok());
+    let is_ofd = matches!(command, Some(libc::F_OFD_GETLK | libc::F_OFD_SETLK | libc::F_OFD_SETLKW));
+    Some(match number {
+        libc::SYS_fcntl if is_ofd => SystemCall::OfdLock,
+        libc::SYS_read | libc::SYS_pread64 | libc::SYS_readv | libc::SYS_preadv | libc::SYS_preadv2 => SystemCall::Read,
+        libc::SYS_renameat2 => SystemCall::Rename,
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_rename | libc::SYS_renameat => SystemCall::Rename,
+        // This is renameat, for which the libc crate has no constant on this architecture.
+        #[cfg(target_arch = "aarch64")]
+        38 => SystemCall::Rename,
+        _ => SystemCall::Other,
+    })
+}
+
+/// Parses `/proc/TID/status`.
+fn parse_signal(status: &str) -> PendingSignal {
+    use libc::{SIGCHLD, SIGCONT, SIGINT, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH};
+    let set = |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        line.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).unwrap_or(0)
+    };
+    let mask = |signals: &[i32]| signals.iter().map(|signal| 1u64 << (signal - 1)).sum::<u64>();
+    let pending = (set("SigPnd:") | set("ShdPnd:")) & !(set("SigBlk:") | set("SigIgn:"));
+    let survived = set("SigCgt:") | mask(&[SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH]);
+    if pending & !survived != 0 {
+        PendingSignal::Fatal
+    } else if pending & mask(&[SIGINT, SIGTERM, SIGQUIT]) != 0 {
+        PendingSignal::HandledStop
+    } else {
+        PendingSignal::Harmless
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn system_call_is_recognised_by_number_and_command() {
+        let call = |number, command| parse_call(&format!("{number} 0x3 {command} 0x0 0x0 0x0 0x0 0x7ffd 0x7f12"));
+        assert_eq!(call(libc::SYS_fcntl, "0x7"), Some(SystemCall::Other));
+        assert_eq!(call(libc::SYS_fcntl, "0x26"), Some(SystemCall::OfdLock));
+        assert_eq!(call(libc::SYS_read, "0x26"), Some(SystemCall::Read));
+        assert_eq!(parse_call("running"), Some(SystemCall::NotAsleep));
+    }
+
+    #[test]
+    fn blocked_and_ignored_signals_do_not_count() {
+        for (status, signal) in [
+            ("SigPnd:\t0100\n", PendingSignal::Fatal),
+            ("ShdPnd:\t4000\n", PendingSignal::Fatal),
+            ("ShdPnd:\t4000\nSigCgt:\t4002\n", PendingSignal::HandledStop),
+            ("ShdPnd:\t4002\nSigBlk:\t4000\nSigIgn:\t0002\n", PendingSignal::Harmless),
+            ("ShdPnd:\t52000\nSigCgt:\t2000\n", PendingSignal::Harmless),
+        ] {
+            assert_eq!(parse_signal(status), signal, "{status}");
+        }
+        assert_eq!(ProcInspector.signal(ThreadId(0)), None);
+    }
+
+    #[test]
+    fn process_that_waits_for_input_is_seen_asleep_in_read() {
+        let mut cat = std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let thread = ThreadId(cat.id());
+        let is_in_read = (0..30_000).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            ProcInspector.system_call(thread) == Some(SystemCall::Read)
+                && ProcInspector.is_runnable(thread) == Some(false)
+        });
+        cat.wait().unwrap();
+        assert!(is_in_read);
+    }
+}

@@ -1,0 +1,208 @@
+//! The file system as a kernel sees it: operations by inode that keep the kernel's caches correct.
+//!
+//! [`Vfs`] is the state of one mount, and [`KernelRequest`] has the operations. Not here: the wire
+//! format (the front end), file content and commits (the client).
+//!
+//! Invariants:
+//! - Every lookup of an inode is counted until the kernel forgets it.
+//! - At an open, the kernel keeps pages and attributes only if the client finds them current.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use dashmap::DashSet;
+use pando_client::{Client, HandleId};
+use pando_types::{FsError, InodeId};
+use parking_lot::Mutex;
+
+use crate::calling_thread::{CallingThreads, ThreadInspector};
+use crate::config::{KernelFeatures, VfsConfig};
+use crate::directory_names::DirectoryNames;
+use crate::executing_files::ExecutingFiles;
+use crate::handles::OpenDirectories;
+use crate::inodes::Inodes;
+use crate::interrupts::Interrupts;
+use crate::kernel_cache::{KernelCache, KernelNotifier};
+use crate::local_copies::LocalCopies;
+use crate::lock_ledger::LockLedger;
+use crate::page_cache::PageCache;
+
+mod attributes;
+mod files;
+mod locks;
+mod names;
+mod pages;
+mod probe;
+mod read;
+mod recent_attrs;
+mod request;
+mod serve;
+mod setgid;
+mod snapshot_access;
+mod squash;
+mod ttl;
+mod write_through;
+mod xattr;
+
+pub use attributes::SetAttrArgs;
+pub use files::{COPY_BYTES_MAX, WriteArgs};
+pub use locks::LockArgs;
+pub use names::CreateArgs;
+pub use probe::MountProbe;
+pub use read::ReadArgs;
+pub use request::{KernelRequest, KernelRequestHeader};
+pub use serve::KernelReply;
+pub use ttl::EntryReply;
+pub use xattr::XattrReply;
+
+/// The kernel's inode number for the root of every mount (`FUSE_ROOT_ID`).
+pub const KERNEL_ROOT: u64 = 1;
+
+/// The state of one mount.
+pub struct Vfs {
+    client: Client,
+    config: VfsConfig,
+    features: OnceLock<KernelFeatures>,
+    threads: CallingThreads,
+    inodes: Inodes,
+    directories: OpenDirectories,
+    directory_names: Arc<DirectoryNames>,
+    snapshot_names: snapshot_access::SnapshotNames,
+    kernel_cache: KernelCache,
+    pages: PageCache,
+    /// `None` if the mount does not use passthrough.
+    local_copies: Option<LocalCopies>,
+    /// The append handles. Pages of shared mappings must not be written through them.
+    appending: DashSet<HandleId>,
+    executing_files: ExecutingFiles,
+    ledger: LockLedger,
+    interrupts: Interrupts,
+    abandoned: serve::AbandonedRequests,
+    /// When a query about the root last timed out.
+    root_timed_out: Mutex<Option<Instant>>,
+    read_ahead_bytes: AtomicU64,
+}
+
+impl Vfs {
+    /// `inspector` is `None` if the callers run on another kernel, such as that of a guest.
+    pub fn new(client: Client, config: VfsConfig, inspector: Option<Arc<dyn ThreadInspector>>) -> Arc<Vfs> {
+        Arc::new(Vfs {
+            client,
+            features: OnceLock::new(),
+            threads: CallingThreads::new(inspector),
+            inodes: Inodes::new(config.root),
+            directories: OpenDirectories::new(),
+            directory_names: Arc::default(),
+            snapshot_names: snapshot_access::SnapshotNames::default(),
+            kernel_cache: KernelCache::default(),
+            pages: PageCache::default(),
+            local_copies: config.passthrough.then(LocalCopies::default),
+            appending: DashSet::new(),
+            executing_files: ExecutingFiles::default(),
+            ledger: LockLedger::default(),
+            interrupts: Interrupts::default(),
+            abandoned: serve::AbandonedRequests::default(),
+            root_timed_out: Mutex::default(),
+            read_ahead_bytes: AtomicU64::new(0),
+            config,
+        })
+    }
+
+    /// Records the result of the negotiation, before the first request.
+    pub fn set_features(&self, features: KernelFeatures) {
+        let _ = self.features.set(features);
+        if !features.passthrough {
+            self.local_copies.iter().for_each(LocalCopies::stop);
+        }
+        if !features.prune {
+            self.inodes.keep_file_names();
+        }
+    }
+
+    pub fn features(&self) -> KernelFeatures {
+        self.features.get().copied().unwrap_or(KernelFeatures::ALL)
+    }
+
+    /// Sets the channel for notifications, after [`Self::set_features`]. Without one, the kernel
+    /// is not allowed to cache any reply that depends on a lease.
+    pub fn set_notifier(&self, notifier: Arc<dyn KernelNotifier>) {
+        self.kernel_cache.set_notifier(notifier, self.caches_directory_names().then(|| self.directory_names.clone()));
+    }
+
+    /// Makes the client take leases, so that the kernel can cache names and attributes.
+    pub async fn start_caching(&self) -> Result<(), FsError> {
+        if self.config.caches { self.client.keep(Arc::new(self.kernel_cache.clone())).await } else { Ok(()) }
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Records the kernel's read-ahead for the metrics.
+    pub fn report_read_ahead(&self, bytes: u64) {
+        self.read_ahead_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The local copies in use, or `None` if the mount does not use passthrough.
+    pub fn local_copies(&self) -> Option<&LocalCopies> {
+        self.local_copies.as_ref()
+    }
+
+    /// Translates an inode number of the kernel.
+    pub fn inode(&self, number: u64) -> InodeId {
+        if number == KERNEL_ROOT { self.inodes.root } else { InodeId(number) }
+    }
+
+    /// See [`Client::generation`].
+    pub fn fuse_generation(&self, inode: InodeId) -> u64 {
+        self.client.generation(inode)
+    }
+
+    /// Subtracts lookups that the kernel has forgotten.
+    pub fn forget(&self, inode: InodeId, lookups: u64) {
+        if self.inodes.forget(inode, lookups) {
+            self.client.hold(inode, false);
+            if self.caches_directory_names() {
+                self.directory_names.remove(inode);
+            }
+        }
+    }
+
+    pub fn releasedir(&self, handle: u64) {
+        self.directories.close(handle);
+    }
+
+    /// Asks the kernel to forget unused inodes if it knows more than `inodes_max`, because each
+    /// takes memory here too. The front end calls this periodically. It blocks until requests in
+    /// progress end.
+    pub fn prune_idle_inodes(&self, inodes_max: usize) {
+        self.kernel_cache.remove_expired();
+        let excess = self.inodes.excess(inodes_max);
+        if self.features().prune {
+            return self.kernel_cache.prune(&excess);
+        }
+        // Directories are skipped: they may be working directories or have mounts below them.
+        let closed = excess.into_iter().filter(|inode| !self.client.is_open(*inode));
+        self.kernel_cache.prune_by_name(closed.filter_map(|inode| self.inodes.file_name(inode)));
+    }
+
+    /// Whether the mount caches the names of directories instead of the kernel.
+    fn caches_directory_names(&self) -> bool {
+        !self.features().expire_only
+    }
+
+    /// Closes the handle of a file and releases the locks that were taken through it.
+    pub async fn release(&self, inode: InodeId, handle: u64) {
+        self.release_handle(handle).await;
+        self.release_handle_locks(inode, handle).await;
+    }
+
+    async fn release_handle(&self, handle: u64) {
+        self.appending.remove(&HandleId(handle));
+        self.executing_files.released(handle);
+        self.pages.close(handle);
+        self.local_copies.iter().for_each(|local_copies| local_copies.close(handle));
+        self.client.release(HandleId(handle)).await;
+    }
+}

@@ -1,0 +1,291 @@
+//! Opening, writing, copying and closing files.
+//!
+//! Not here: reads (`read.rs`), directories (`names.rs`), attributes (`attributes.rs`).
+
+use std::iter::successors;
+
+use pando_client::{HandleId, OpenMode, Opened, SeekTo};
+use pando_types::acl::{EXECUTE, WRITE};
+use pando_types::command::{AttrChange, NewNode};
+use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
+
+use super::squash::Need;
+use super::{CreateArgs, EntryReply, KernelRequest};
+use crate::interrupts::RequestEffect;
+use crate::open_reply::{Caching, OpenReply};
+
+/// One `copy_file_range` request copies at most this much, which bounds its duration. The program
+/// repeats the call for the rest.
+pub const COPY_BYTES_MAX: u64 = 32 << 20;
+/// How often a create is tried while other mounts keep creating and removing the same name.
+const CREATE_TRIES: u32 = 5;
+/// The most directories in a path of 4096 bytes. Renames on other mounts can make the recorded
+/// parents form a cycle.
+const DEPTH_MAX: usize = 2048;
+
+/// The arguments of a write, without its bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteArgs {
+    pub inode: InodeId,
+    pub handle: u64,
+    pub offset: u64,
+    /// The kernel asks to clear setuid and setgid.
+    pub kill_privileges: bool,
+    /// The write flushes a dirty page of a shared mapping. It may use any writable handle, and it
+    /// never appends.
+    pub from_page: bool,
+}
+
+impl KernelRequest {
+    /// `flags` are the flags of open(2).
+    pub async fn open(&self, inode: InodeId, flags: i32) -> Result<OpenReply, FsError> {
+        self.require(Need::open(inode, flags)).await?;
+        let kill_privileges = self.loses_privileges();
+        let mode = OpenMode { kill_privileges, staged: self.is_staged(inode), ..open_mode(flags) };
+        if let Some(local_copies) = self.fs.local_copies.as_ref().filter(|_| mode.write) {
+            local_copies.admit_writer(inode).await?;
+        }
+        if mode.truncate {
+            self.fs.executing_files.may_truncate(inode).await?;
+            self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
+        }
+        let opened = match self.with_truncation(inode, mode.truncate.then_some(0), self.client.open(inode, mode)).await
+        {
+            // The file was removed and may have been created again. After ESTALE the kernel walks
+            // the path again.
+            Err(error) if error.errno == Errno::ENOENT => return Err(Errno::ESTALE.into()),
+            opened => opened?,
+        };
+        self.fs.executing_files.opened(opened.handle.0, inode, flags);
+        if !mode.truncate && self.fs.inodes.differs(&opened.attr) {
+            // The reply to an open has no attributes. An old size would hide bytes that another
+            // mount has appended.
+            self.fs.kernel_cache.drop_attributes(inode);
+        }
+        Ok(self.open_reply(&opened, mode))
+    }
+
+    /// Creates and opens a file whose name was absent at the kernel's lookup.
+    pub async fn create(&self, new: CreateArgs, flags: i32) -> Result<(EntryReply, OpenReply), FsError> {
+        self.require(Need::Access(new.parent, WRITE | EXECUTE)).await?;
+        self.fs.local_copies.iter().for_each(|local_copies| local_copies.stop());
+        let since = self.client.moment();
+        let mode = OpenMode { truncate: false, staged: self.is_staged(new.parent), ..open_mode(flags) };
+        let create = self.create_command(&new, NewNode::File)?;
+        for _ in 0..CREATE_TRIES {
+            match self.client.create_open(create.clone(), mode).await {
+                Ok(opened) => {
+                    self.note_changed([new.parent]);
+                    let entry = self.entry_reply(new.parent, &create.name, opened.attr.clone(), since);
+                    return Ok((entry, self.open_reply(&opened, mode)));
+                }
+                Err(e) if e.errno == Errno::EEXIST && flags & libc::O_EXCL == 0 => {}
+                Err(e) => return Err(e),
+            }
+            match self.client.lookup(new.parent, &create.name).await {
+                Ok(attr) => return self.open_existing(new.parent, &create.name, attr, flags).await,
+                Err(e) if e.errno == Errno::ENOENT => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Err(Errno::ESTALE.into())
+    }
+
+    /// Opens a file that another mount has created first. The kernel has not checked the
+    /// permissions of that file, so only root or its owner opens it here. Otherwise ESTALE makes
+    /// the kernel walk the path again and check them.
+    async fn open_existing(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        attr: Attr,
+        flags: i32,
+    ) -> Result<(EntryReply, OpenReply), FsError> {
+        let may_open = self.user.uid == 0 || self.user.uid == attr.uid && attr.mode & 0o600 == 0o600;
+        if attr.kind != FileKind::File || !may_open {
+            return Err(Errno::ESTALE.into());
+        }
+        let reply = self.open(attr.inode, flags).await?;
+        let since = self.client.moment();
+        let attr = self.client.getattr(attr.inode).await?;
+        self.prepare_size(&attr, since).await;
+        Ok((self.entry_reply(parent, name, attr, since), reply))
+    }
+
+    /// Whether the inode is below a staged directory, according to the parents that the kernel
+    /// knows.
+    fn is_staged(&self, inode: InodeId) -> bool {
+        let up = |at: &InodeId| self.fs.inodes.parent(*at).filter(|_| *at != self.fs.inodes.root);
+        !self.fs.config.staged.is_empty()
+            && successors(Some(inode), up).take(DEPTH_MAX).any(|at| self.fs.config.staged.contains(&at))
+    }
+
+    fn open_reply(&self, opened: &Opened, mode: OpenMode) -> OpenReply {
+        let (handle, inode) = (opened.handle, opened.attr.inode);
+        if mode.append {
+            self.fs.appending.insert(handle);
+        }
+        let caching = match mode {
+            // Appends stay direct: the kernel splits a cached write, and another append could come
+            // between the parts.
+            OpenMode { read: true, write: true, append: false, direct: false, .. }
+                if self.fs.config.caches && !self.fs.features().direct_io_mmap =>
+            {
+                Caching::CachedWriter
+            }
+            OpenMode { write: true, .. } => Caching::DirectWriter,
+            OpenMode { direct: true, .. } => Caching::DirectReader,
+            _ if !self.fs.config.caches => Caching::DirectReader,
+            _ if opened.keep_cache => Caching::Keep,
+            _ => Caching::Fresh,
+        };
+        let mut reply = OpenReply { handle: handle.0, caching };
+        if let Some(local_copies) = &self.fs.local_copies {
+            reply = local_copies.open(inode, reply, || self.client.local_copy(handle));
+        }
+        if mode.read { self.fs.pages.open(inode, opened.attr.size, reply, self.thread) } else { reply }
+    }
+
+    /// Writes without waiting. `None` means that nothing was written and that the front end must
+    /// call [`Self::write`].
+    pub fn try_write(&self, to: WriteArgs, data: &[u8]) -> Option<Result<u32, FsError>> {
+        if to.from_page && self.fs.appending.contains(&HandleId(to.handle)) {
+            return None;
+        }
+        if self.may_clear_setgid(to) && self.loses_setgid(to.inode) || self.write_exposes_padding(to, data.len()) {
+            return None;
+        }
+        if self.write_bypasses_pages(to) || !to.from_page && self.fs.abandoned.blocks(RequestEffect::Change(to.inode)) {
+            return None;
+        }
+        let result = self.client.try_write(HandleId(to.handle), to.offset, data, self.kills_privileges(to))?;
+        if let Ok(written) = result {
+            self.note_extended(to.inode, to.offset + written as u64);
+        }
+        self.note_changed([to.inode]);
+        Some(result.map(|n| n as u32))
+    }
+
+    /// Fails with EINTR if `cancelled` completes before the client has accepted the bytes.
+    pub(super) async fn write_until(
+        &self,
+        to: WriteArgs,
+        data: &[u8],
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<u32, FsError> {
+        let handle = HandleId(to.handle);
+        if to.from_page && self.fs.appending.contains(&handle) {
+            return self.write_page(to, data).await;
+        }
+        let write = async {
+            if !to.from_page {
+                self.fs.abandoned.wait_turn(RequestEffect::Change(to.inode)).await;
+            }
+            if self.may_clear_setgid(to) {
+                self.clear_setgid_for_change(to.inode).await?;
+            }
+            self.drop_bypassed_pages(to, data.len()).await;
+            self.client.write(handle, to.offset, data, self.kills_privileges(to)).await
+        };
+        let written = tokio::select! {
+            biased;
+            written = write => written?,
+            () = cancelled => return Err(Errno::EINTR.into()),
+        };
+        self.drop_bypassed_pages(to, written).await;
+        let end = to.offset + written as u64;
+        match (to.from_page, self.writes_through_pages(to)) {
+            (true, _) => {}
+            (false, true) => self.prepare_cached_extension(to, end).await,
+            (false, false) => self.prepare_extension(to.inode, end).await,
+        }
+        self.note_changed([to.inode]);
+        Ok(written as u32)
+    }
+
+    /// Writes a dirty page through a temporary handle. The kernel has chosen an append handle,
+    /// which would put the page at the end of the file.
+    async fn write_page(&self, to: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
+        let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+        let opened = self.client.open(to.inode, mode).await?;
+        let written = self.client.write(opened.handle, to.offset, data, false).await;
+        self.client.release(opened.handle).await;
+        self.note_changed([to.inode]);
+        Ok(written? as u32)
+    }
+
+    /// The kernel sets `kill_privileges` for the real caller, which may be a squashed root.
+    pub(super) fn kills_privileges(&self, to: WriteArgs) -> bool {
+        to.kill_privileges || self.is_squashed && !to.from_page
+    }
+
+    pub async fn fsync(&self, handle: u64) -> Result<(), FsError> {
+        self.client.fsync(HandleId(handle)).await
+    }
+
+    /// `to` is (inode, handle). `mode` has the flags of fallocate(2).
+    pub async fn fallocate(&self, to: (InodeId, u64), mode: i32, offset: u64, length: u64) -> Result<(), FsError> {
+        self.clear_setgid_for_change(to.0).await?;
+        self.client.fallocate(HandleId(to.1), mode, offset, length).await?;
+        if mode & libc::FALLOC_FL_KEEP_SIZE == 0 {
+            self.note_extended(to.0, offset + length);
+        }
+        self.clear_privileges_after_change(to.0).await
+    }
+
+    /// Clears setuid, setgid and capabilities after a fallocate or copy. The kernel leaves this to
+    /// the file system, and does not say whether the caller may keep them.
+    async fn clear_privileges_after_change(&self, inode: InodeId) -> Result<(), FsError> {
+        if self.loses_privileges() {
+            let change = AttrChange { kill_privileges: true, ..AttrChange::default() };
+            self.client.setattr(inode, change, None, None).await?;
+        }
+        self.note_changed([inode]);
+        Ok(())
+    }
+
+    /// `whence` is `SEEK_DATA` or `SEEK_HOLE`. The kernel handles the other values itself.
+    pub async fn lseek(&self, handle: u64, offset: i64, whence: i32) -> Result<i64, FsError> {
+        let offset = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
+        let to = match whence {
+            libc::SEEK_DATA => SeekTo::Data,
+            libc::SEEK_HOLE => SeekTo::Hole,
+            _ => return Err(Errno::EINVAL.into()),
+        };
+        let found = self.client.seek(HandleId(handle), offset, to).await?;
+        Ok(i64::try_from(found).map_err(|_| Errno::EFBIG)?)
+    }
+
+    /// Copies from (handle, offset) to (inode, handle, offset). May copy less than `length`.
+    pub async fn copy(&self, from: (u64, u64), to: (InodeId, u64, u64), length: u64) -> Result<u32, FsError> {
+        let length = length.min(COPY_BYTES_MAX);
+        self.clear_setgid_for_change(to.0).await?;
+        let copied = self.client.copy_range(HandleId(from.0), from.1, HandleId(to.1), to.2, length).await?;
+        if copied > 0 {
+            if !self.fs.features().direct_io_mmap {
+                // Linux 5.10 does not raise its size after a copy, and this writer may read pages.
+                let since = self.client.moment();
+                self.prepare_size(&self.client.getattr(to.0).await?, since).await;
+            }
+            self.prepare_extension(to.0, to.2 + copied).await;
+        }
+        self.clear_privileges_after_change(to.0).await?;
+        Ok(copied as u32)
+    }
+}
+
+/// With `O_TRUNC` every open counts as an open for writing, so that its close commits the empty
+/// file.
+fn open_mode(flags: i32) -> OpenMode {
+    let access = flags & libc::O_ACCMODE;
+    let truncate = flags & libc::O_TRUNC != 0;
+    OpenMode {
+        read: access != libc::O_WRONLY,
+        write: access != libc::O_RDONLY || truncate,
+        truncate,
+        append: flags & libc::O_APPEND != 0 && access != libc::O_RDONLY,
+        direct: flags & libc::O_DIRECT != 0,
+        kill_privileges: false,
+        staged: false,
+    }
+}

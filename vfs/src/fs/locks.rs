@@ -1,0 +1,161 @@
+//! File locks (`flock` and `fcntl`): taking them, waiting for them, and releasing them at close.
+//!
+//! Not here: deciding which owner gets a lock (the client).
+//!
+//! Invariants:
+//! - A waiting caller gets a reply as soon as it has a signal to handle.
+//! - The POSIX locks of a process end when it closes any descriptor of the file.
+//! - The locks of an open file (flock, OFD) end when its last descriptor is closed.
+
+use std::time::Duration;
+
+use pando_client::{HandleId, Locking};
+use pando_types::locks::{Flavour, Lock, Owner};
+use pando_types::{Errno, FsError, InodeId, SessionId};
+
+use super::{KernelRequest, Vfs};
+
+/// The kernel reports a last close asynchronously, so another program may ask for the lock before
+/// that. A conflicting lock is therefore checked again after this time: the first value for a lock
+/// of this mount, the second for a lock of another mount.
+const CLOSE_TIME_MAX: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
+/// A deadlock is reported only if it lasts this long: the first value within this mount, the second
+/// between mounts. A false cycle can include a closed file whose owner number was reused, or an
+/// interrupted wait, which a shard remembers for a second.
+const DEADLOCK_TIME_MIN: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(1100)];
+
+/// The arguments of getlk and setlk.
+#[derive(Debug, Clone, Copy)]
+pub struct LockArgs {
+    pub inode: InodeId,
+    pub handle: u64,
+    pub owner: u64,
+    /// First and last byte.
+    pub range: (u64, u64),
+    /// F_RDLCK, F_WRLCK or F_UNLCK.
+    pub kind: i32,
+    pub pid: u32,
+    pub flavour: Flavour,
+}
+
+impl LockArgs {
+    fn lock(&self) -> Lock {
+        let owner = Owner { session: SessionId::LEADER, id: self.owner };
+        let ((start, end), exclusive) = (self.range, self.kind == libc::F_WRLCK);
+        Lock { owner, flavour: self.flavour, start, end, exclusive, pid: self.pid }
+    }
+}
+
+impl KernelRequest {
+    /// Returns a lock that conflicts with the requested one.
+    pub async fn getlk(&self, args: LockArgs) -> Result<Option<Lock>, FsError> {
+        if self.client.is_frozen(args.inode) {
+            return Ok(None);
+        }
+        self.client.locks().blocker(args.inode, args.lock()).await
+    }
+
+    /// Takes or releases a lock. A conflict gives EAGAIN; with `wait`, the errors are EINTR and
+    /// EDEADLK. A request that waits must run inside [`super::Vfs::serve`].
+    pub async fn setlk(&self, args: LockArgs, wait: bool) -> Result<(), FsError> {
+        // Programs that only read take locks too. A file in a snapshot cannot change, so every lock
+        // is granted.
+        if self.client.is_frozen(args.inode) {
+            return Ok(());
+        }
+        if args.kind != libc::F_UNLCK {
+            let taken = self.take_lock(args, args.lock(), wait).await;
+            // An interrupted caller may have closed the file before the lock was granted.
+            if self.client.handle_attr(HandleId(args.handle)).is_err() {
+                self.fs.release_handle_locks(args.inode, args.handle).await;
+            }
+            return taken;
+        }
+        let mut account = self.fs.ledger.account(args.inode, args.owner).await;
+        self.client.locks().release(args.inode, args.lock()).await?;
+        account.unlocked(args.lock());
+        Ok(())
+    }
+
+    async fn take_lock(&self, args: LockArgs, wanted: Lock, wait: bool) -> Result<(), FsError> {
+        let (mut has_retried, mut deadlocked) = (false, false);
+        loop {
+            let Some(blocker) = self.try_lock(args, wanted).await? else { return Ok(()) };
+            let remote = usize::from(blocker.owner.session != SessionId::LEADER);
+            if !wait {
+                if std::mem::replace(&mut has_retried, true) {
+                    return Err(Errno::EAGAIN.into());
+                }
+                tokio::time::sleep(CLOSE_TIME_MAX[remote]).await;
+                continue;
+            }
+            // Like Linux, detect no deadlocks for flock and OFD locks.
+            let detect_deadlock =
+                wanted.flavour == Flavour::Range && !self.fs.threads.is_in_ofd_lock(self.thread).await?;
+            let waiting = async move {
+                match self.client.locks().wait(args.inode, wanted, blocker, detect_deadlock).await {
+                    Err(error) if error.errno == Errno::EDEADLK && !deadlocked => {
+                        tokio::time::sleep(DEADLOCK_TIME_MIN[remote]).await;
+                        Ok(true)
+                    }
+                    waited => waited.map(|()| false),
+                }
+            };
+            tokio::select! {
+                biased;
+                waited = waiting => deadlocked = waited?,
+                () = self.fs.interrupts.arrived(self.id) => return Err(Errno::EINTR.into()),
+            }
+        }
+    }
+
+    /// Takes a lock, or returns the conflicting lock.
+    async fn try_lock(&self, args: LockArgs, wanted: Lock) -> Result<Option<Lock>, FsError> {
+        let mut account = self.fs.ledger.account(args.inode, args.owner).await;
+        if account.is_full() {
+            return Err(Errno::ENOLCK.into());
+        }
+        let taken = self.client.locks().take(args.inode, wanted).await;
+        match &taken {
+            Ok(Locking::Blocked(blocker)) => return Ok(Some(*blocker)),
+            Err(error) if error.errno == Errno::ENOLCK => {}
+            // After any other failure the shard may have granted it.
+            _ => account.locked(args.handle, wanted),
+        }
+        if taken? == (Locking::Held { anew: true }) {
+            let since = self.client.moment();
+            self.refresh_size(&self.client.handle_attr(HandleId(args.handle))?, since).await;
+        }
+        Ok(None)
+    }
+
+    /// Commits a file and releases the locks of a process that closes a descriptor. The process
+    /// waits for the reply, so `owner` cannot be reused yet. If the process is interrupted, other
+    /// lock requests wait instead.
+    pub async fn flush(&self, inode: InodeId, handle: u64, owner: u64) -> Result<(), FsError> {
+        let flushed = self.client.flush(HandleId(handle)).await;
+        if self.fs.ledger.has_account(inode, owner) {
+            self.fs.release_locks(inode, owner, None).await;
+        }
+        flushed
+    }
+}
+
+impl Vfs {
+    /// Releases the locks that were taken through a closed handle.
+    pub(super) async fn release_handle_locks(&self, inode: InodeId, handle: u64) {
+        for owner in self.ledger.close(inode, handle) {
+            self.release_locks(inode, owner, Some(handle)).await;
+        }
+    }
+
+    async fn release_locks(&self, inode: InodeId, owner: u64, handle: Option<u64>) {
+        let mut account = self.ledger.account(inode, owner).await;
+        for range in account.ranges_of(handle) {
+            if let Err(error) = self.client.locks().release(inode, range).await {
+                tracing::warn!(%inode, %error, "a closed file stays locked until this mount ends");
+            }
+            account.unlocked(range);
+        }
+    }
+}

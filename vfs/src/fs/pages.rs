@@ -1,0 +1,155 @@
+//! Prevents the zeros that pad a file's last cached page from being read as content.
+//!
+//! When a reply has a larger size, Linux first sets the size and then drops the pages, and other
+//! threads can read in between. So the mount drops the pages first. That notification makes the
+//! kernel ignore the reply, so the mount also sets the size, by storing the file's last byte in the
+//! cache. See docs/internals/page-cache.md.
+//!
+//! Not here: the records (`page_cache.rs`), files that shrink (`read.rs`).
+//! Invariant: reads, page writes and truncations never wait for pages to be dropped, because
+//! dropping may wait for them.
+
+use std::time::Duration;
+
+use pando_client::{HandleId, Moment, OpenMode};
+use pando_types::{Attr, Errno, InodeId};
+
+use super::{KernelRequest, WriteArgs};
+
+/// How long a `stat` waits for the object store. Without the last byte the kernel takes the size
+/// from its next request.
+const LAST_BYTE_TIME_MAX: Duration = Duration::from_secs(2);
+/// How long a request waits for other threads that get no processor time.
+pub(super) const THREADS_TIME_MAX: Duration = Duration::from_millis(250);
+
+impl KernelRequest {
+    /// Must complete before a reply gives the kernel these attributes.
+    pub(super) async fn prepare_size(&self, attr: &Attr, since: Moment) {
+        if !self.accept_size(attr, since) {
+            Box::pin(self.grow(attr, since)).await;
+        }
+    }
+
+    /// Records the size in a reply. Returns false if the kernel must not use that size yet.
+    pub(super) fn accept_size(&self, attr: &Attr, since: Moment) -> bool {
+        let accepted = self.fs.pages.with(attr.inode, |file| {
+            file.note_reader(self.thread, Some(attr.size));
+            let is_safe = !file.exposes_padding(attr.size);
+            if is_safe {
+                file.note_size(attr.size, since);
+            }
+            is_safe
+        });
+        accepted.unwrap_or(true)
+    }
+
+    async fn grow(&self, attr: &Attr, since: Moment) {
+        let (inode, size) = (attr.inode, attr.size);
+        let Some(growing) = self.fs.pages.with(inode, |file| file.growing.clone()) else { return };
+        let _growing = growing.lock().await;
+        if self.fs.pages.with(inode, |file| file.begin_growth(size, since)) == Some(true) {
+            self.drop_padding(inode, 0).await;
+            self.raise_size(inode, size, since).await;
+        }
+    }
+
+    /// Drops the pages from `offset` on. A `read` takes its pages first and the size second, so
+    /// this also waits for threads that were preempted between the two.
+    async fn drop_padding(&self, inode: InodeId, offset: u64) {
+        let was_padded = self.fs.pages.with(inode, |file| std::mem::take(&mut file.is_padded));
+        self.fs.kernel_cache.drop_pages(inode, offset).await;
+        if was_padded == Some(true) {
+            self.await_readers(inode).await;
+        }
+    }
+
+    pub(super) async fn await_readers(&self, inode: InodeId) {
+        let readers = self.fs.pages.with(inode, |file| file.readers.clone()).unwrap_or_default();
+        let progressed = async {
+            for reader in readers.into_iter().map(|(thread, _)| thread).filter(|reader| Some(*reader) != self.thread) {
+                self.fs.threads.wait_for_progress(reader).await;
+            }
+        };
+        let _ = tokio::time::timeout(THREADS_TIME_MAX, progressed).await;
+    }
+
+    /// Whether the reply to a write makes the kernel raise its size over a padded page.
+    pub(super) fn write_exposes_padding(&self, to: WriteArgs, length: usize) -> bool {
+        let end = to.offset + length as u64;
+        !to.from_page
+            && self
+                .fs
+                .pages
+                .with(to.inode, |file| end > file.size && (file.is_padded || file.growing.try_lock().is_err()))
+                == Some(true)
+    }
+
+    /// Must run after this mount has written up to `end`, and before the reply.
+    pub(super) async fn prepare_extension(&self, inode: InodeId, end: u64) {
+        let growing = self.fs.pages.with(inode, |file| (end > file.size).then(|| file.growing.clone()));
+        let Some(growing) = growing.flatten() else { return };
+        self.note_extended(inode, end);
+        let _growing = growing.lock().await;
+        if let Some(offset) = self.fs.pages.with(inode, |file| file.is_padded.then_some(file.padded_from)).flatten() {
+            self.drop_padding(inode, offset).await;
+        }
+    }
+
+    /// Updates the kernel's size after a file lock has come from another mount. `lseek` must then
+    /// find the true end, but the kernel ignores any reply that races with a notification.
+    pub(super) async fn refresh_size(&self, attr: &Attr, since: Moment) {
+        self.fs.kernel_cache.drop_attributes(attr.inode);
+        if self.fs.pages.with(attr.inode, |file| !file.cached_writers.is_empty()) == Some(true) {
+            // A writer must not modify pages that were read before the lock.
+            self.fs.kernel_cache.drop_pages(attr.inode, 0).await;
+        }
+        self.prepare_size(attr, since).await;
+        if self.fs.inodes.has_grown(attr) {
+            self.raise_size(attr.inode, attr.size, since).await;
+        }
+    }
+
+    /// Makes the kernel's size at least `size`.
+    async fn raise_size(&self, inode: InodeId, size: u64, since: Moment) {
+        // A byte within the kernel's size may be changed through a mapping at any time.
+        let may_store = || {
+            self.fs
+                .pages
+                .with(inode, |file| !file.is_truncated_since(since) && (!file.has_pages || file.size < size))
+                .unwrap_or(true)
+        };
+        if size > 0
+            && may_store()
+            && let Some(byte) = self.byte_at(inode, size - 1).await
+            && may_store()
+        {
+            self.fs.kernel_cache.store_last_byte(inode, size - 1, byte).await;
+            self.note_extended(inode, size);
+        }
+    }
+
+    async fn byte_at(&self, inode: InodeId, offset: u64) -> Option<u8> {
+        let read = |handle| tokio::time::timeout(LAST_BYTE_TIME_MAX, self.client.read(handle, offset, 1));
+        if let Some(handle) = self.fs.pages.with(inode, |file| file.handles.first().copied()).flatten() {
+            match read(HandleId(handle)).await.ok()? {
+                Err(error) if error.errno == Errno::EBADF => {}
+                bytes => return bytes.ok()?.first().copied(),
+            }
+        }
+        let mode = OpenMode { read: true, direct: true, ..OpenMode::default() };
+        let handle = self.client.open(inode, mode).await.ok()?.handle;
+        let bytes = read(handle).await;
+        self.client.release(handle).await;
+        bytes.ok()?.ok()?.first().copied()
+    }
+
+    /// Records that the kernel raises its size to `end` itself, as it does after a write.
+    pub(super) fn note_extended(&self, inode: InodeId, end: u64) {
+        self.fs.pages.with(inode, |file| {
+            if end > file.size {
+                (file.size, file.resized) = (end, self.client.next_moment());
+                file.growths += 1;
+            }
+        });
+    }
+}

@@ -1,0 +1,193 @@
+//! Runs a request so that a signal can end its caller's wait.
+//!
+//! An abandoned request is answered with EINTR but keeps running, because it may have reached a
+//! server. Not here: when to abandon a request (`interrupts.rs`).
+//!
+//! Invariants:
+//! - An abandoned request takes effect before later requests on the same inodes.
+//! - Lookups and handles that the kernel never received are released.
+
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use dashmap::DashMap;
+use pando_client::{Keeper, Space};
+use pando_types::locks::Lock;
+use pando_types::{Attr, Errno, FsError, InodeId};
+
+use super::{EntryReply, KernelRequest, KernelRequestHeader, Vfs, WriteArgs};
+use crate::calling_thread::ThreadId;
+use crate::interrupts::{InterruptListener, RequestEffect};
+use crate::limits::SIGNAL_POLL_INTERVAL;
+use crate::open_reply::OpenReply;
+
+/// The abandoned requests that are still running. Each ends by the client's retry deadline.
+#[derive(Default)]
+pub(super) struct AbandonedRequests {
+    effects: DashMap<u64, RequestEffect>,
+    /// The length of `effects`, readable without a lock.
+    count: AtomicUsize,
+}
+
+impl AbandonedRequests {
+    pub(super) fn blocks(&self, effect: RequestEffect) -> bool {
+        self.count.load(Ordering::Acquire) > 0 && self.effects.iter().any(|other| effect.must_wait_for(*other))
+    }
+
+    pub(super) async fn wait_turn(&self, effect: RequestEffect) {
+        while self.blocks(effect) {
+            Box::pin(tokio::time::sleep(SIGNAL_POLL_INTERVAL)).await;
+        }
+    }
+}
+
+/// The result of a request, with the references that it gives to the kernel.
+pub trait KernelReply: Send + 'static {
+    /// The inode whose lookup the reply counts.
+    fn lookup(&self) -> Option<InodeId> {
+        None
+    }
+
+    /// The file handle that the reply opens.
+    fn handle(&self) -> Option<u64> {
+        None
+    }
+}
+
+impl KernelReply for () {}
+impl KernelReply for u32 {}
+impl KernelReply for i64 {}
+impl KernelReply for Vec<u8> {}
+impl KernelReply for Bytes {}
+impl KernelReply for Space {}
+impl KernelReply for Option<Lock> {}
+impl KernelReply for super::XattrReply {}
+impl KernelReply for (Attr, Duration) {}
+
+impl KernelReply for EntryReply {
+    fn lookup(&self) -> Option<InodeId> {
+        self.attr.as_ref().map(|attr| attr.inode)
+    }
+}
+
+impl KernelReply for OpenReply {
+    fn handle(&self) -> Option<u64> {
+        Some(self.handle)
+    }
+}
+
+impl KernelReply for (EntryReply, OpenReply) {
+    fn lookup(&self) -> Option<InodeId> {
+        self.0.lookup()
+    }
+
+    fn handle(&self) -> Option<u64> {
+        self.1.handle()
+    }
+}
+
+impl Vfs {
+    /// Reports that the caller of a request has a signal. Returns `None` if the request is not
+    /// waiting yet; the front end then tries again.
+    pub fn interrupt(&self, request_id: u64) -> Option<()> {
+        self.interrupts.deliver(request_id)
+    }
+
+    /// Calls `answer` once, with the result of `work` or with EINTR.
+    pub async fn serve<T: KernelReply>(
+        &self,
+        header: KernelRequestHeader,
+        effect: RequestEffect,
+        mut work: Pin<Box<dyn Future<Output = Result<T, FsError>> + Send>>,
+        answer: impl FnOnce(Result<T, FsError>),
+    ) {
+        let (mut listener, mut has_begun) = (self.interrupts.listener(header.id), false);
+        let in_turn = async {
+            self.abandoned.wait_turn(effect).await;
+            has_begun = true;
+            work.as_mut().await
+        };
+        tokio::select! {
+            biased;
+            result = in_turn => return answer(result),
+            () = self.wait_until_abandoned(&mut listener, header.thread, effect) => {}
+        }
+        if !has_begun {
+            return answer(Err(Errno::EINTR.into()));
+        }
+        self.abandoned.effects.insert(header.id, effect);
+        self.abandoned.count.fetch_add(1, Ordering::Release);
+        answer(Err(Errno::EINTR.into()));
+        let (lookup, handle) = work.await.map_or((None, None), |late| (late.lookup(), late.handle()));
+        Box::pin(self.clean_up(effect, lookup, handle)).await;
+        self.abandoned.effects.remove(&header.id);
+        self.abandoned.count.fetch_sub(1, Ordering::Release);
+    }
+
+    async fn wait_until_abandoned(
+        &self,
+        listener: &mut InterruptListener<'_>,
+        thread: Option<ThreadId>,
+        effect: RequestEffect,
+    ) {
+        listener.interrupted().await;
+        let interrupted = Instant::now();
+        let (mut stored_bytes, mut progressed) = (self.client.stored_bytes(), interrupted);
+        loop {
+            Box::pin(tokio::time::sleep(SIGNAL_POLL_INTERVAL)).await;
+            if self.client.stored_bytes() != stored_bytes {
+                (stored_bytes, progressed) = (self.client.stored_bytes(), Instant::now());
+            }
+            if effect.should_abandon(self.threads.signal(thread), interrupted.elapsed(), progressed.elapsed()) {
+                return;
+            }
+        }
+    }
+
+    /// Cleans up after an abandoned request. The kernel saw it fail, so it has not updated its
+    /// caches.
+    async fn clean_up(&self, effect: RequestEffect, lookup: Option<InodeId>, handle: Option<u64>) {
+        match (effect, handle) {
+            (RequestEffect::Change(inode), _) | (RequestEffect::Use(inode), Some(_)) => {
+                self.kernel_cache.drop_pages(inode, 0).await
+            }
+            _ => {}
+        }
+        if let Some(handle) = handle {
+            self.release_handle(handle).await;
+        }
+        if let Some(inode) = lookup {
+            self.forget(self.inode(inode.0), 1);
+        }
+        if matches!(effect, RequestEffect::Names(_) | RequestEffect::Exchange(_)) {
+            let kernel_cache = self.kernel_cache.clone();
+            let _ = tokio::task::spawn_blocking(move || kernel_cache.drop_all()).await;
+        }
+    }
+}
+
+impl KernelRequest {
+    /// Runs a query that is safe to drop at any await. A signal can end it with EINTR.
+    pub async fn cancellable<T>(&self, query: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
+        let mut listener = self.fs.interrupts.listener(self.id);
+        tokio::select! {
+            biased;
+            result = query => result,
+            () = self.fs.wait_until_abandoned(&mut listener, self.thread, RequestEffect::Query) => Err(Errno::EINTR.into()),
+        }
+    }
+
+    /// Writes, waiting if necessary. After EINTR nothing has been written, because programs repeat
+    /// such a write and it may be an append.
+    pub async fn write(&self, to: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
+        let mut listener = self.fs.interrupts.listener(self.id);
+        self.write_until(
+            to,
+            data,
+            self.fs.wait_until_abandoned(&mut listener, self.thread, RequestEffect::Change(to.inode)),
+        )
+        .await
+    }
+}

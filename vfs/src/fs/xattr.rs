@@ -1,0 +1,123 @@
+//! Extended attributes: namespaces, buffer sizes, and cached absence.
+//!
+//! Not here: the values of `pando.*` (`pando_attributes.rs`).
+
+use pando_types::command::XattrMode;
+use pando_types::pando_attributes::PandoAttribute;
+use pando_types::{Errno, FsError, InodeId, XattrName};
+
+use super::KernelRequest;
+use super::squash::Need;
+
+/// The reply to getxattr or listxattr.
+#[derive(Debug, PartialEq, Eq)]
+pub enum XattrReply {
+    /// The buffer size that the caller needs, in bytes. Sent if the caller passed no buffer.
+    Size(u32),
+    /// The value, or the list of names.
+    Data(Vec<u8>),
+}
+
+const CAPABILITY: &[u8] = b"security.capability";
+const ACL_NAMES: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default"];
+
+impl KernelRequest {
+    /// `size` is the size of the caller's buffer, or 0 to ask for the size of the value.
+    pub async fn getxattr(&self, inode: InodeId, name: &[u8], size: u32) -> Result<XattrReply, FsError> {
+        self.require(Need::GetXattr(inode, name)).await?;
+        self.getxattr_or_last(inode, name, size).await
+    }
+
+    /// Reads a computed or stored attribute without permission checks.
+    pub(super) async fn fetch_xattr(&self, inode: InodeId, name: &[u8], size: u32) -> Result<XattrReply, FsError> {
+        if let Some(attribute) = PandoAttribute::from_name(name) {
+            return reply_for_buffer(self.fs.report(&self.client).attribute(attribute, inode).await?, size);
+        }
+        let name = supported_name(name)?;
+        if let Some(since) = self.fs.inodes.xattr_absent_since(inode, &name)
+            && (self.client.is_frozen(inode) || self.attr_lease(inode, since).is_some())
+        {
+            return Err(Errno::ENODATA.into());
+        }
+        let since = self.client.moment();
+        let changes = self.fs.inodes.xattr_changes(inode);
+        match self.client.getxattr(inode, &name).await {
+            Ok(value) => reply_for_buffer(value, size),
+            Err(e) => {
+                if e.errno == Errno::ENODATA {
+                    self.fs.inodes.note_xattr_absent(inode, &name, changes, since);
+                }
+                Err(e)
+            }
+        }
+    }
+
+    /// Returns the names, each followed by a NUL. Only root sees `trusted.*`.
+    pub async fn listxattr(&self, inode: InodeId, size: u32) -> Result<XattrReply, FsError> {
+        let is_covered = |since| self.client.is_frozen(inode) || self.attr_lease(inode, since).is_some();
+        let names = match self.fs.inodes.no_xattrs_since(inode).is_some_and(is_covered) {
+            true => Vec::new(),
+            false => self.client.listxattr(inode).await?,
+        };
+        let shown = names.iter().filter(|n| self.user.uid == 0 || !n.as_bytes().starts_with(b"trusted."));
+        let mut list = Vec::new();
+        for name in shown {
+            list.extend_from_slice(name.as_bytes());
+            list.push(0);
+        }
+        reply_for_buffer(list, size)
+    }
+
+    /// `flags` is 0, `XATTR_CREATE` or `XATTR_REPLACE`.
+    pub async fn setxattr(&self, inode: InodeId, name: &[u8], value: Vec<u8>, flags: i32) -> Result<(), FsError> {
+        self.require(Need::SetXattr(inode, name)).await?;
+        self.clear_setgid_for_xattr(inode, name).await?;
+        let name = supported_name(name)?;
+        let mode = match flags {
+            0 => XattrMode::Any,
+            libc::XATTR_CREATE => XattrMode::Create,
+            libc::XATTR_REPLACE => XattrMode::Replace,
+            _ => return Err(Errno::EINVAL.into()),
+        };
+        self.fs.inodes.invalidate_xattrs(inode);
+        let result = self.client.setxattr(inode, &name, value, mode).await;
+        self.fs.inodes.invalidate_xattrs(inode);
+        self.note_changed([inode]);
+        result
+    }
+
+    pub async fn removexattr(&self, inode: InodeId, name: &[u8]) -> Result<(), FsError> {
+        self.require(Need::SetXattr(inode, name)).await?;
+        let name = supported_name(name)?;
+        self.fs.inodes.invalidate_xattrs(inode);
+        // The kernel removes capabilities at an open with `O_TRUNC`. The client first commits the
+        // truncation, which may already remove them.
+        let existed = name.as_bytes() == CAPABILITY && self.client.getxattr(inode, &name).await.is_ok();
+        let result = self.client.removexattr(inode, &name).await;
+        self.fs.inodes.invalidate_xattrs(inode);
+        self.note_changed([inode]);
+        match result {
+            Err(e) if e.errno == Errno::ENODATA && existed => Ok(()),
+            // As on ext4, removing an absent ACL succeeds.
+            Err(e) if e.errno == Errno::ENODATA && ACL_NAMES.contains(&name.as_bytes()) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+/// Accepts only names in the supported namespaces. Does not check permissions.
+fn supported_name(name: &[u8]) -> Result<XattrName, FsError> {
+    let known = [&b"user."[..], b"security.", b"trusted."].iter().any(|p| name.starts_with(p) && name.len() > p.len());
+    if !known && !ACL_NAMES.contains(&name) {
+        return Err(Errno::EOPNOTSUPP.into());
+    }
+    Ok(XattrName::new(name)?)
+}
+
+fn reply_for_buffer(data: Vec<u8>, size: u32) -> Result<XattrReply, FsError> {
+    match size as usize {
+        0 => Ok(XattrReply::Size(data.len() as u32)),
+        buffer_bytes if buffer_bytes < data.len() => Err(Errno::ERANGE.into()),
+        _ => Ok(XattrReply::Data(data)),
+    }
+}

@@ -1,0 +1,44 @@
+//! The limits of the file system, each with its reason.
+
+use std::time::Duration;
+
+/// How long a dying process waits for its request. Most requests end sooner and need no cleanup.
+pub(crate) const FATAL_SIGNAL_GRACE: Duration = Duration::from_millis(250);
+/// How long a repeatable request waits after a handled SIGINT, SIGTERM or SIGQUIT.
+pub(crate) const HANDLED_SIGNAL_GRACE: Duration = Duration::from_secs(1);
+/// How long a request must stall before it fails with an EINTR that the program may not expect.
+/// Longer than an election or the recall of a lease.
+pub(crate) const STALL_GRACE: Duration = Duration::from_secs(5);
+/// How often an interrupted thread's signals are read: the kernel reports only the first one.
+pub(crate) const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long `stat` of the mount point waits for servers. Longer than an election or a recall.
+pub(crate) const ROOT_STAT_TIME_MAX: Duration = Duration::from_secs(4);
+/// The limit directly after such a wait has timed out, because `df` asks several times.
+pub(crate) const ROOT_STAT_AGAIN_TIME_MAX: Duration = Duration::from_millis(250);
+/// How long `statfs` waits if the client has no earlier figures to fall back on.
+pub(crate) const STATFS_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// After this many equal answers in a row, a file without a lease counts as a read stream.
+pub(crate) const STREAM_ANSWERS_MIN: u32 = 16;
+/// How long a read stream continues without asking a server: ten requests a second.
+pub(crate) const STREAM_ATTR_AGE_MAX: Duration = Duration::from_millis(100);
+/// A longer pause ends a stream.
+pub(crate) const STREAM_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The maximum age of cached attributes of a fragmented directory, which has no lease.
+pub(crate) const DIRECTORY_ATTR_AGE_MAX: Duration = Duration::from_secs(1);
+/// How often a write checks whether the dropping of pages waits for the write itself.
+pub(crate) const PAGE_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A lookup waits this long for another program to unlock a moved directory's old parent: longer
+/// than a change of leader.
+pub(crate) const OLD_PARENT_WAIT_MAX: Duration = Duration::from_secs(15);
+/// The limit if the calling thread cannot be inspected, and so may hold that lock itself.
+pub(crate) const OLD_PARENT_BLIND_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// How long an open waits for the release of a conflicting handle. The kernel sends a release
+/// asynchronously, possibly after the parent of an ended program has continued.
+pub(crate) const RELEASE_TIME_MAX: Duration = Duration::from_millis(200);
+/// The pause between checks in short waits that have no event: the resolution of tokio's timer.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);

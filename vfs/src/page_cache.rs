@@ -1,0 +1,199 @@
+//! Tracks the kernel's page cache for each file that is open for reading.
+//!
+//! This is only bookkeeping; `fs/pages.rs` and `fs/read.rs` act on it.
+//!
+//! Invariants:
+//! - A file has a record exactly as long as it has a readable handle.
+//! - No cached page has zero padding before the record's `padded_from`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dashmap::DashMap;
+use pando_client::Moment;
+use pando_types::InodeId;
+
+use crate::calling_thread::ThreadId;
+use crate::open_reply::{Caching, OpenReply};
+
+/// The most reading threads remembered for one file. Each is inspected when the file grows.
+const READERS_MAX: usize = 32;
+/// For this long after a file has shrunk, an earlier `read` may still be in progress.
+const SHRINKING_TIME: Duration = Duration::from_secs(1);
+
+/// The records of all files with a readable handle.
+#[derive(Default)]
+pub(crate) struct PageCache {
+    files: DashMap<InodeId, CachedFile>,
+    inodes: DashMap<u64, InodeId>,
+}
+
+/// Consecutive server answers that showed an open file unchanged and gave no lease.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReadStream {
+    pub(crate) version: u64,
+    pub(crate) answers: u32,
+    pub(crate) asked: Instant,
+}
+
+/// The record of one file.
+#[derive(Default)]
+pub(crate) struct CachedFile {
+    pub(crate) handles: BTreeSet<u64>,
+    /// The handles that write through pages.
+    pub(crate) cached_writers: BTreeSet<u64>,
+    pub(crate) stream: Option<ReadStream>,
+    /// False while the file is read with direct I/O only.
+    pub(crate) has_pages: bool,
+    /// From this offset on, cached pages may hold zeros that are not the file's.
+    pub(crate) padded_from: u64,
+    /// A padded page may have been cached since the mount last dropped pages.
+    pub(crate) is_padded: bool,
+    /// The threads that asked about the file last, oldest first, with the size each was told.
+    pub(crate) readers: Vec<(ThreadId, u64)>,
+    /// When the file was last seen to shrink by another mount's change.
+    shrunk: Option<Instant>,
+    /// When this mount last truncated the file.
+    truncated_at: Moment,
+    /// A truncation by this mount has not been answered yet.
+    pub(crate) is_truncating: bool,
+    /// The thread of the last truncation, until the kernel is known to have the new size.
+    pub(crate) truncator: Option<ThreadId>,
+    /// The size that the kernel was last given.
+    pub(crate) size: u64,
+    /// When `size` was last set by a write, truncation or notification. The kernel ignores older
+    /// replies.
+    pub(crate) resized: Moment,
+    /// Counts growths: a short read that spans one is outdated.
+    pub(crate) growths: u64,
+    /// Held while the pages are dropped and the size is raised.
+    pub(crate) growing: Arc<tokio::sync::Mutex<()>>,
+    /// The open of this handle drops outdated pages, and may not have done so yet.
+    dropping_open: Option<u64>,
+}
+
+impl CachedFile {
+    /// Whether the kernel could show padding as content if it took this size from a reply.
+    pub(crate) fn exposes_padding(&self, size: u64) -> bool {
+        self.has_pages && (size > self.padded_from || self.growing.try_lock().is_err())
+    }
+
+    /// Whether a truncation by this mount makes the kernel ignore the reply to a request that began
+    /// at `since`.
+    pub(crate) fn is_truncated_since(&self, since: Moment) -> bool {
+        self.is_truncating || self.truncated_at > since
+    }
+
+    /// Records the size in the reply to a request that began at `since`.
+    pub(crate) fn note_size(&mut self, size: u64, since: Moment) {
+        self.padded_from = if self.has_pages { self.padded_from.min(size) } else { size };
+        if self.resized <= since {
+            if size < self.size {
+                (self.is_padded, self.shrunk) = (self.has_pages, Some(Instant::now()));
+            }
+            self.size = size;
+        }
+    }
+
+    /// Records a larger size from a request that began at `since`. Returns whether the pages must
+    /// be dropped and the kernel's size raised.
+    pub(crate) fn begin_growth(&mut self, size: u64, since: Moment) -> bool {
+        let must_drop = size > self.padded_from && !self.is_truncated_since(since);
+        match must_drop {
+            true => (self.padded_from, self.growths) = (size, self.growths + 1),
+            false => self.note_size(size, since),
+        }
+        must_drop
+    }
+
+    /// Records a truncation by this mount. The kernel always accepts the size in that reply.
+    pub(crate) fn truncated(&mut self, size: u64, now: Moment) {
+        (self.resized, self.growths) = (now, self.growths + u64::from(size > self.size));
+        self.note_size(size, now);
+        (self.shrunk, self.truncated_at) = (None, now);
+    }
+
+    /// Records the start of a read into pages. Returns `growths`.
+    pub(crate) fn begin_read(&mut self, handle: u64, thread: Option<ThreadId>) -> u64 {
+        self.finish_open(handle);
+        self.has_pages = true;
+        self.note_reader(thread, None);
+        self.growths
+    }
+
+    /// Whether the kernel may have a size above `end`, and requests of other threads may stop it
+    /// from lowering the size after a short read by `thread`.
+    pub(crate) fn may_miss_end(&self, end: u64, thread: Option<ThreadId>) -> bool {
+        let saw_larger_size = |(reader, size): &(ThreadId, u64)| Some(*reader) == thread && *size > end;
+        let is_shrinking = self.shrunk.is_some_and(|at| at.elapsed() < SHRINKING_TIME);
+        self.readers.len() > 1
+            && !self.is_truncating
+            && (self.size > end || is_shrinking && self.readers.iter().any(saw_larger_size))
+    }
+
+    /// Records a thread that uses the file, and the size in its reply if there is one.
+    pub(crate) fn note_reader(&mut self, thread: Option<ThreadId>, reply_size: Option<u64>) {
+        let Some(thread) = thread.filter(|_| self.has_pages) else { return };
+        let previous = self.readers.extract_if(.., |(reader, _)| *reader == thread).next();
+        if self.readers.len() == READERS_MAX {
+            self.readers.remove(0);
+        }
+        self.readers.push((thread, reply_size.or(previous.map(|(_, size)| size)).unwrap_or(self.size)));
+    }
+
+    /// A request came through this handle, so its open is complete.
+    fn finish_open(&mut self, handle: u64) {
+        self.dropping_open.take_if(|first| *first <= handle);
+    }
+}
+
+impl PageCache {
+    /// Records a readable handle. Its reply must not keep pages that another open has yet to drop.
+    pub(crate) fn open(&self, inode: InodeId, size: u64, mut reply: OpenReply, thread: Option<ThreadId>) -> OpenReply {
+        self.inodes.insert(reply.handle, inode);
+        let new = || CachedFile { size, padded_from: size, ..CachedFile::default() };
+        let mut file = self.files.entry(inode).or_insert_with(new);
+        file.handles.insert(reply.handle);
+        file.has_pages |= matches!(reply.caching, Caching::Fresh | Caching::Keep | Caching::CachedWriter);
+        file.is_padded |= reply.caching == Caching::Keep;
+        file.note_reader(thread, Some(size));
+        match reply.caching {
+            Caching::Fresh => file.dropping_open = Some(reply.handle),
+            Caching::CachedWriter => _ = file.cached_writers.insert(reply.handle),
+            Caching::Keep if file.dropping_open.is_some() => reply.caching = Caching::Fresh,
+            _ => {}
+        }
+        reply
+    }
+
+    pub(crate) fn close(&self, handle: u64) {
+        let Some((_, inode)) = self.inodes.remove(&handle) else { return };
+        self.files.remove_if_mut(&inode, |_, file| {
+            file.finish_open(handle);
+            file.handles.remove(&handle);
+            file.cached_writers.remove(&handle);
+            file.handles.is_empty()
+        });
+    }
+
+    /// Reads or changes a file's record; `None` if it has no readable handle.
+    pub(crate) fn with<T>(&self, inode: InodeId, access: impl FnOnce(&mut CachedFile) -> T) -> Option<T> {
+        self.files.get_mut(&inode).map(|mut file| access(&mut file))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_from_before_a_local_truncation_is_no_growth() {
+        let mut file = CachedFile { size: 100, padded_from: 100, has_pages: true, ..CachedFile::default() };
+        let (before, after) = (Moment::FIRST, Moment::FIRST.next());
+        file.truncated(10, after);
+        assert!(!file.begin_growth(100, before));
+        assert_eq!(file.size, 10);
+        assert!(file.begin_growth(100, after));
+    }
+}
