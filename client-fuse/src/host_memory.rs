@@ -34,7 +34,8 @@ const HOST_USER_NAMESPACE: u64 = 0xEFFF_FFFD;
 /// process has no memory limit, also lowers its OOM score. Call it before starting threads. It does
 /// nothing unless the process is root.
 pub fn protect_process() {
-    // SAFETY: takes no pointers; it changes two flags of the calling thread, which new threads inherit.
+    // SAFETY: takes no pointers. It changes two flags of the calling thread, which new threads
+    // inherit.
     let set = unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) };
     if set != 0 {
         tracing::debug!("cannot set PR_SET_IO_FLUSHER, which needs CAP_SYS_RESOURCE");

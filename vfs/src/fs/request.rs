@@ -42,7 +42,7 @@ impl Vfs {
             Some(squash) => (User::new(squash.uid, squash.gid), squash.uid != 0),
             None => (User::new(uid, gid), false),
         };
-        let client = self.client.clone();
+        let client = self.client.as_user(user.clone());
         KernelRequest { fs: self.clone(), client, id, thread, user, is_squashed, lacks_fsetid: false }
     }
 }
