@@ -43,3 +43,14 @@ async fn absence_of_capabilities_is_cached_only_under_a_lease() {
     assert_eq!(mount.root.getxattr(ROOT, name, 0).await.unwrap(), XattrReply::Size(3));
     mount.stop().await;
 }
+
+#[tokio::test]
+async fn metrics_that_grow_still_fit_the_size_reported_before() {
+    let mount = Fixture::start().await;
+    let XattrReply::Size(size) = mount.root.getxattr(ROOT, b"pando.metrics", 0).await.unwrap() else {
+        panic!("no buffer was passed, but data came back");
+    };
+    mount.fs.report_read_ahead(u64::MAX >> 1);
+    mount.root.getxattr(ROOT, b"pando.metrics", size).await.unwrap();
+    mount.stop().await;
+}

@@ -3,7 +3,7 @@
 //! Not here: the values of `pando.*` (`pando_attributes.rs`).
 
 use pando_types::command::XattrMode;
-use pando_types::pando_attributes::PandoAttribute;
+use pando_types::pando_attributes::{PandoAttribute, VALUE_BYTES_MAX};
 use pando_types::{Errno, FsError, InodeId, XattrName};
 
 use super::KernelRequest;
@@ -31,6 +31,10 @@ impl KernelRequest {
     /// Reads a computed or stored attribute without permission checks.
     pub(super) async fn fetch_xattr(&self, inode: InodeId, name: &[u8], size: u32) -> Result<XattrReply, FsError> {
         if let Some(attribute) = PandoAttribute::from_name(name) {
+            // The metrics grow between the query for their size and the read, so give a bound.
+            if attribute == PandoAttribute::Metrics && size == 0 {
+                return Ok(XattrReply::Size(VALUE_BYTES_MAX as u32));
+            }
             return reply_for_buffer(self.fs.report(&self.client).attribute(attribute, inode).await?, size);
         }
         let name = supported_name(name)?;
