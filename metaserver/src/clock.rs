@@ -1,8 +1,9 @@
-//! The clocks of a node: wall time, and the generation, which counts snapshots. `propose.rs` alone stamps with them; whatever waits uses the
-//! runtime's monotonic clock.
+//! The two clocks of a node: wall time, and the generation, which counts snapshots.
 //!
-//! The time is the machine's while that agrees with the cluster's (`clock/survey.rs`), else the
-//! cluster's. Invariant: it stands still for a small step back, and follows only a large one.
+//! Only `replica/propose.rs` stamps log entries with them; timeouts use the monotonic clock. The
+//! time is the machine's while it agrees with the cluster's (`node/clock_survey.rs`), and the
+//! cluster's otherwise. Invariant: the time stands still after a small step back, and follows only
+//! a large one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -14,12 +15,13 @@ use tokio::time::Instant;
 
 pub(crate) mod survey;
 
-/// The first change after a start waits this long for another node's clock: several surveys.
+/// How long the first change after a start waits for another node's clock: several surveys.
 const CHECK_PATIENCE: Duration = Duration::from_secs(2);
-/// A message that is further ahead is not believed: more snapshots are never made while a node is away.
+/// A generation in a message is ignored if it is further ahead than this. No cluster takes that
+/// many snapshots while a node is down.
 const GENERATIONS_AHEAD_MAX: u64 = 1 << 20;
 
-/// See the module.
+/// A node's wall time and generation. Clones share their state.
 #[derive(Clone)]
 pub struct Clock {
     wall: Arc<dyn Fn() -> Timestamp + Send + Sync>,
@@ -28,27 +30,27 @@ pub struct Clock {
     reference: watch::Sender<Reference>,
 }
 
-/// What the machine's clock is checked against.
+/// The time against which the machine's clock is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reference {
-    /// Nothing: no other node can be asked.
+    /// No other node can be asked, so the machine's clock is trusted.
     Alone,
     /// There are other nodes, and none has answered since the start.
     Unchecked,
-    /// The cluster's time at an instant. The monotonic clock carries it on, so a jump of the
+    /// The cluster's time at an instant. It advances with the monotonic clock, so a jump of the
     /// machine's clock is noticed at once.
     Cluster(Timestamp, Instant),
 }
 
 impl Clock {
-    /// A clock that follows this one.
+    /// Creates a clock that reads the machine's time from `wall`.
     pub fn new(wall: impl Fn() -> Timestamp + Send + Sync + 'static) -> Clock {
         let (latest, generation) = (AtomicI64::new(i64::MIN), AtomicU64::new(Generation::FIRST.0));
         let reference = watch::Sender::new(Reference::Alone);
         Clock { wall: Arc::new(wall), latest: Arc::new(latest), generation: Arc::new(generation), reference }
     }
 
-    /// The system's.
+    /// Creates a clock that reads the system time.
     pub fn system() -> Clock {
         Clock::new(|| {
             Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64))
@@ -66,7 +68,7 @@ impl Clock {
         latest.max(time)
     }
 
-    /// The machine's clock, right or wrong.
+    /// The machine's time, not checked against the cluster's.
     pub(crate) fn wall(&self) -> Timestamp {
         (self.wall)()
     }
@@ -89,7 +91,7 @@ impl Clock {
         self.cluster_time().is_some_and(|time| time.agrees_with(self.wall()))
     }
 
-    /// Waits until the cluster's time is known. If no other node answers, it is this machine's.
+    /// Waits until the cluster's time is known. Uses the machine's time if no other node answers.
     pub(crate) async fn wait_checked(&self) {
         if *self.reference.borrow() != Reference::Unchecked {
             return;
@@ -108,12 +110,13 @@ impl Clock {
         Generation(self.generation.load(Ordering::Acquire))
     }
 
-    /// A shard of this node is in this generation.
+    /// Advances the generation to one that a local replica has reached.
     pub(crate) fn reached(&self, generation: Generation) {
         self.generation.fetch_max(generation.0, Ordering::AcqRel);
     }
 
-    /// Whoever sent a message has seen changes of this generation: what follows from it here belongs to that or a later one.
+    /// Advances the generation to the one in a message, so that a change caused by the message does
+    /// not get an earlier generation than its sender has seen.
     pub(crate) fn saw(&self, generation: Generation) {
         if generation.0 <= self.generation().0.saturating_add(GENERATIONS_AHEAD_MAX) {
             self.reached(generation);

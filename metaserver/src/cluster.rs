@@ -1,6 +1,6 @@
-//! What this node knows of its cluster: which it is, which node this is, and the newest shard map that was seen.
+//! The cluster as this process knows it: its identity, its time and the newest shard map seen.
 //!
-//! Not here: changing the map (`service/placement.rs`, `placement/mover.rs`). Invariant: the map's epoch never goes back.
+//! Not here: changing the map (`placement/`). Invariant: the map's epoch never decreases.
 
 use std::sync::Arc;
 
@@ -11,21 +11,21 @@ use tokio::sync::{Mutex, Notify, watch};
 
 use crate::clock::Clock;
 
-/// See the module.
+/// The knowledge about the cluster that all replicas of a node share.
 pub(crate) struct Cluster {
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
-    /// What mounts need to know, the cluster's id included.
+    /// The cluster's id and its object store.
     pub mount: MountInfo,
-    /// What lets new nodes in.
+    /// The secret that a new node needs to join.
     pub token: Secret,
-    /// What its leaders stamp changes with.
+    /// The clock with which leaders stamp changes.
     pub clock: Clock,
-    /// A shard that has a replica here has handed slots to a new one.
+    /// Notified when a local replica has applied a split.
     pub split: Notify,
-    /// Somebody has a newer map than this node.
+    /// Notified when a request shows that a newer map exists.
     pub behind: Notify,
-    /// One snapshot is made at a time.
+    /// Held while a snapshot is created, so that only one is created at a time.
     pub making_snapshot: Mutex<()>,
     map: watch::Sender<Option<Arc<ShardMap>>>,
 }
@@ -44,7 +44,6 @@ impl Cluster {
         }
     }
 
-    /// The cluster's id.
     pub fn id(&self) -> &str {
         &self.mount.cluster
     }
@@ -54,7 +53,7 @@ impl Cluster {
         self.map.borrow().clone().ok_or_else(|| FsError::unavailable("the server is starting"))
     }
 
-    /// Takes a map, unless a newer one is known.
+    /// Stores `map` if it is newer than the current one.
     pub fn adopt(&self, map: ShardMap) {
         self.map.send_if_modified(|known| {
             let newer = known.as_ref().is_none_or(|known| known.epoch < map.epoch);
@@ -65,12 +64,11 @@ impl Cluster {
         });
     }
 
-    /// Tells of every new map.
+    /// Subscribes to changes of the map.
     pub fn changes(&self) -> watch::Receiver<Option<Arc<ShardMap>>> {
         self.map.subscribe()
     }
 
-    /// Where a node listens.
     pub fn address_of(&self, node: NodeId) -> Option<String> {
         self.map.borrow().as_ref()?.address_of(node).map(str::to_owned)
     }

@@ -1,7 +1,7 @@
-//! Compares the replicas of a shard, on its leader: for `pando fsck`, and every hour.
+//! Compares the replicas of a shard, for `pando fsck` and every hour. Runs on the shard's leader.
 //!
-//! Not here: a replica's digest (`shard/digest.rs`). It repairs nothing. Invariant: a difference
-//! stays recorded in the shard's state until all voters have given the same digest.
+//! Not here: computing a digest (`replica/digest.rs`), or repairs. Invariant: a difference stays
+//! recorded in the shard's state until all voters have returned the same digest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,19 +22,19 @@ use crate::gc::Pace;
 use crate::replicas::Replicas;
 use crate::shard::Shard;
 
-/// Between two background comparisons of a shard.
+/// The time between two background comparisons of a shard.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(3600);
-/// The same while its replicas differ; a change of its members is followed by one at once.
+/// The interval while the replicas differ. A membership change then triggers a comparison at once.
 const DIVERGED_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a node checks whether a comparison is due.
 const TICK: Duration = Duration::from_secs(2);
 /// A replica that makes no progress for this long is skipped.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Between two requests to a replica that is not ready.
+/// The pause between two requests to a replica that is not ready.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// In the background a replica rests this many times as long as it has hashed,
+/// In the background, a replica pauses this many times as long as it has hashed.
 const REST_FACTOR: u32 = 9;
-/// but not so long that it drops its view.
+/// The longest such pause. It is short enough that the replica keeps its view.
 const REST_MAX: Duration = Duration::from_secs(2);
 
 /// Lets one comparison of a shard run at a time; a requested one cancels a background one.
@@ -52,7 +52,7 @@ pub(crate) async fn now(here: &Replicas, shard: ShardId) -> Result<Comparison, F
     compare(here, &shard, Pace::Now).await
 }
 
-/// Compares the shards that this node leads, one at a time; works until it is dropped.
+/// Compares the shards that this node leads, one at a time. Runs until it is dropped.
 pub(crate) async fn run(here: Arc<Replicas>, interval: Duration) {
     let started = Instant::now();
     let mut compared_members = BTreeMap::new();
@@ -133,7 +133,7 @@ async fn record(shard: &Shard, comparison: &Comparison) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Drives one replica through its digest. The error says why it gave none.
+/// Requests digest steps from one replica until it is done. The error says why there is no digest.
 async fn digest_of(here: &Replicas, shard: &Shard, node: NodeId, index: u64, pace: Pace) -> Result<u64, String> {
     let (mut progressed, mut applied) = (Instant::now(), 0);
     while shard.group.is_leader() {
@@ -165,7 +165,7 @@ async fn digest_of(here: &Replicas, shard: &Shard, node: NodeId, index: u64, pac
     Err("the leader changed meanwhile".into())
 }
 
-/// `None` if the node takes no connection.
+/// Requests one digest step. Returns `None` if the node accepts no connection.
 async fn ask_step(here: &Replicas, shard: &Shard, node: NodeId, index: u64) -> Option<Result<DigestProgress, FsError>> {
     if node == here.cluster.node {
         return Some(shard.digest_step(index).await);

@@ -8,43 +8,47 @@ use std::path::PathBuf;
 use pando_rpc::TlsFiles;
 use pando_types::shard_map::{Labels, REPLICAS_DEFAULT};
 
-/// Where servers listen unless told otherwise.
+/// The default address to listen on.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:7420";
-/// Memory for blocks of the state database unless told otherwise, in bytes: the hot part of about a million inodes.
+/// The default size of the state database's block cache: enough for about a million active inodes.
 pub const DEFAULT_CACHE_BYTES: usize = 256 << 20;
-/// Records that a shard frees in a second unless told otherwise: a tenth of what it can take, so that nobody notices.
+/// The default number of history records that a shard frees per second: a tenth of its capacity.
 pub const DEFAULT_TRIM_RATE: u32 = 10_000;
-/// Less than this and the state database reads its own index from disk for every look-up.
+/// With a smaller cache, the state database reads its index from disk for every lookup.
 const CACHE_BYTES_MIN: usize = 4 << 20;
 
 /// Settings of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Directory of the metadata: log and state. Made when missing.
+    /// The directory for the log and the state. It is created if it is missing.
     pub data: PathBuf,
-    /// `host:port` to listen on; port 0 is any free one.
+    /// `host:port` to listen on. Port 0 selects a free port.
     pub listen: String,
-    /// `host:port` that clients are told, when it differs from `listen`.
+    /// The `host:port` given to clients, if it differs from `listen`.
     pub advertise: Option<String>,
-    /// Without TLS, listen also where other machines can connect, and trust all who connect.
+    /// Allows listening on a non-loopback address without TLS. Every connection is then trusted.
     pub allow_remote: bool,
-    /// This node's certificates. With them everybody who connects shows one of the same CA, and so does this node.
+    /// This node's certificates. If set, both ends of a connection need a certificate of the same
+    /// CA.
     pub tls: Option<TlsFiles>,
-    /// Where file bytes are stored: `file:///ABSOLUTE/DIRECTORY` or `s3://BUCKET[/PREFIX]`. A node that joins learns it.
+    /// Where file content is stored: `file:///ABSOLUTE/DIRECTORY` or `s3://BUCKET[/PREFIX]`. A
+    /// joining node gets it from the cluster.
     pub object_store: String,
     /// Endpoint of an S3-compatible store, if not AWS's own.
     pub s3_endpoint: Option<String>,
     /// Memory for blocks of the state database, in bytes.
     pub cache_bytes: usize,
-    /// Addresses of a cluster to join, each `host:port` of a member; of no use once the data directory is a member's.
+    /// The `host:port` of nodes of the cluster to join. After joining, they are only used to fetch
+    /// the shard map.
     pub join: Vec<String>,
     /// The file with the token of the cluster to join.
     pub token_file: Option<PathBuf>,
-    /// Where this node stands: what it shares with nodes that fail together with it.
+    /// This node's fault domains: machine, rack and zone.
     pub labels: Labels,
-    /// Records a second that each shard frees at most of what only deleted snapshots had, in the background.
+    /// The most history records of deleted snapshots that a shard frees per second in the
+    /// background.
     pub trim_rate: u32,
-    /// How many replicas a shard of a new cluster has, once there are so many nodes: 1, 3, 5 or 7.
+    /// Replicas per shard in a new cluster, once it has enough nodes: 1, 3, 5 or 7.
     pub replicas: u8,
     /// Ask a majority for every read, for virtual machines that are paused or moved.
     pub confirm_reads: bool,
@@ -53,12 +57,12 @@ pub struct Config {
 /// Settings that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A value makes no sense.
+    /// A value is invalid.
     #[error("{key} {why}")]
     Value {
-        /// Which key.
+        /// The configuration key.
         key: &'static str,
-        /// What is wrong, and what would be right.
+        /// The problem and its remedy.
         why: &'static str,
     },
 }
@@ -84,7 +88,7 @@ impl Config {
         }
     }
 
-    /// Checks what can be checked without touching anything.
+    /// Checks the settings without accessing files or the network.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |key, why| Err(ConfigError::Value { key, why });
         if self.data.as_os_str().is_empty() {
@@ -124,7 +128,8 @@ impl Config {
         Ok(())
     }
 
-    /// Checks what only a node without data needs: a store for a new cluster, a token for one to join.
+    /// Checks the settings that only a first start needs: an object store to found a cluster, or a
+    /// token to join one.
     pub fn validate_first(&self) -> Result<(), ConfigError> {
         let refuse = |key, why| Err(ConfigError::Value { key, why });
         if self.object_store.is_empty() && self.join.is_empty() {

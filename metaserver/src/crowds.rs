@@ -1,7 +1,8 @@
-//! Directories that are too much for one shard: very large ones, and those in which several clients make very many names.
+//! Detects hot directories: very large ones, and those in which several clients create names at a
+//! high rate.
 //!
-//! Leader memory, bounded, and no harm if it is lost: what goes on is seen again a second later. Not here: what is done about
-//! them (`fragments.rs`).
+//! The counts are bounded and in memory only; a new leader detects the same load a second later.
+//! Not here: spreading a hot directory over shards (`cross_shard/fragments.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,15 +12,15 @@ use pando_types::limits::DIR_CREATES_PER_SECOND_WHOLE_MAX;
 use pando_types::{InodeId, SessionId};
 use tokio::time::Instant;
 
-/// Directories counted at a time. One that has more than this part of all creates is never lost among the others (Misra and
-/// Gries).
+/// How many directories are counted at a time. A directory that gets more than one in this many
+/// creates always stays in the table (the Misra-Gries algorithm).
 const COUNTED_MAX: usize = 16;
-/// Large directories remembered until they are seen to.
+/// How many large directories can wait to be fragmented.
 const LARGE_MAX: usize = 64;
-/// For so long creates are counted.
+/// The length of one counting period.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The create rates and large directories of one shard.
 #[derive(Default)]
 pub(crate) struct Crowds(Mutex<Counts>);
 
@@ -33,13 +34,13 @@ struct Counts {
 struct Count {
     directory: InodeId,
     creates: u32,
-    /// Who made the first name; another one has made others.
+    /// The session of the first create. `shared` is set once another session creates a name.
     first: SessionId,
     shared: bool,
 }
 
 impl Crowds {
-    /// A client makes a name.
+    /// Counts one create.
     pub fn created(&self, directory: InodeId, session: SessionId) {
         let counts = &mut self.lock().directories;
         if let Some(count) = counts.iter_mut().find(|count| count.directory == directory) {
@@ -53,7 +54,7 @@ impl Crowds {
         }
     }
 
-    /// The engine says that it has very many names.
+    /// Marks a directory as hot regardless of its create rate.
     pub fn is_large(&self, directory: InodeId) {
         let large = &mut self.lock().large;
         if large.len() < LARGE_MAX {
@@ -61,7 +62,7 @@ impl Crowds {
         }
     }
 
-    /// The directories that have become too much, once.
+    /// Returns the directories that have become hot since the last call.
     pub fn take(&self, now: Instant) -> BTreeSet<InodeId> {
         let mut counts = self.lock();
         let mut found = std::mem::take(&mut counts.large);
@@ -94,7 +95,7 @@ mod tests {
         assert!(crowds.take(start).is_empty());
         for n in 0..u64::from(DIR_CREATES_PER_SECOND_WHOLE_MAX) * 2 {
             crowds.created(SHARED, SessionId(n % 3));
-            // One client's own, as hot.
+            // As busy, but used by one client only.
             crowds.created(InodeId(7), SessionId(9));
             if n % 2 == 0 {
                 crowds.created(InodeId(2000 + n), SessionId(n));

@@ -24,10 +24,10 @@ use serde::Deserialize;
 
 use crate::token_file;
 
-/// The version of everything in the directory.
+/// The format version of the data directory.
 pub const FORMAT_VERSION: u32 = 4;
-/// The oldest version that is read. It differs only by the records that it lacks, so opening it
-/// just raises the number: a program of version 3 would run a rebuilt replica under its old id.
+/// The oldest supported version. It only lacks some records, so opening it just raises the number.
+/// That locks out programs of version 3, which would run a rebuilt replica under its old id.
 const FORMAT_VERSION_MIN: u32 = 3;
 
 const FORMAT: &str = "FORMAT";
@@ -35,48 +35,48 @@ const FORMAT_PART: &str = "FORMAT.part";
 const LOCK: &str = "LOCK";
 const TOKEN: &str = "TOKEN";
 const FOUNDING: &str = "FOUNDING";
-/// What a first start that was cut off may have left.
+/// The files that an interrupted first start may leave behind.
 const BEFORE_FORMAT: [&str; 4] = [LOCK, FORMAT_PART, TOKEN, FOUNDING];
 
 /// A directory that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// The file system said no.
+    /// A file operation failed.
     #[error("cannot {action} {path}: {source}; check its owner, its permissions and its disk")]
     Io {
-        /// What was tried.
+        /// The operation.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
         /// The error.
         source: io::Error,
     },
-    /// It is, or lies below, something else than a directory.
+    /// The path, or one of its ancestors, is not a directory.
     #[error("{path} is not in a directory; name a directory for the data, or a new name for one")]
     NoDirectory {
-        /// What was to be read.
+        /// The path that was accessed.
         path: PathBuf,
     },
-    /// A token file holds something else.
+    /// A token file does not contain a token.
     #[error("{path} is no token ({why}); put into it what `pando node token` prints on a node of the cluster")]
     NoToken {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The problem with its content.
         why: String,
     },
-    /// Another server runs on it.
+    /// Another server has locked the directory.
     #[error("the data directory {path} is in use by another process; stop that one, or name another directory")]
     InUse {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
     },
-    /// Made by another version of Pando.
+    /// The directory has an unsupported format version.
     #[error(
         "the data directory {path} has format version {found}, this program reads versions {FORMAT_VERSION_MIN} to {FORMAT_VERSION}; use the Pando that made it"
     )]
     Version {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
         /// Its version.
         found: i64,
@@ -86,21 +86,21 @@ pub enum DataDirError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The problem with its content.
         why: String,
     },
-    /// Something else is in there.
+    /// The directory contains files that are not Pando's.
     #[error("{path} is not empty and not a Pando data directory; name an empty or a new one")]
     Foreign {
-        /// Which directory.
+        /// The directory.
         path: PathBuf,
     },
-    /// The segments are elsewhere.
+    /// The configured object store differs from the recorded one.
     #[error(
         "the files of {path} are stored in {recorded}, but {configured} is configured; go back to the first, or use a new data directory"
     )]
     OtherStore {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
         /// The store of the first start.
         recorded: String,
@@ -109,36 +109,38 @@ pub enum DataDirError {
     },
 }
 
-/// What FORMAT says.
+/// The content of the file FORMAT.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Names the cluster for ever; random.
+    /// The cluster's permanent random id.
     pub cluster: String,
-    /// Which node of the cluster this is.
+    /// The id of this node.
     pub node: NodeId,
-    /// Where the segments are.
+    /// The URL of the object store.
     pub object_store: String,
     /// Endpoint of an S3-compatible store.
     pub s3_endpoint: Option<String>,
 }
 
-/// A locked directory; dropping it unlocks. A new one that was not [kept](DataDir::keep) is removed again.
+/// A locked data directory. Dropping it releases the lock, and removes a new directory on which
+/// [`DataDir::persist`] was not called.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,
     token: Secret,
-    /// It founds a cluster, which has no map yet.
+    /// This node founds a cluster that has no map yet.
     founding: bool,
     /// FORMAT is not written yet.
     fresh: bool,
-    /// This value made the directory.
+    /// [`DataDir::open`] created the directory.
     made: bool,
     _lock: File,
 }
 
 impl DataDir {
-    /// Locks a directory for segments in this store; a missing or empty one gets a new identity, in memory at first.
+    /// Locks the directory and checks its object store. A missing or empty directory gets a new
+    /// identity, which stays in memory until [`DataDir::persist`].
     pub fn open(path: &Path, object_store: &str, s3_endpoint: Option<&str>) -> Result<DataDir, DataDirError> {
         let made = match look(path)? {
             Found::Nothing => true,
@@ -148,7 +150,7 @@ impl DataDir {
             fs::create_dir_all(path).map_err(|e| failed("create", path, e))?;
         }
         let lock = lock(path)?;
-        // Looked at once more: another process may have made it ours or its own until the lock was held.
+        // Read again: another process may have written FORMAT before the lock was taken.
         let found = read_format(path)?;
         let fresh = found.is_none();
         let identity = match found {
@@ -170,22 +172,22 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Whether it has no identity on disk yet.
+    /// Whether the identity is not on disk yet.
     pub fn is_fresh(&self) -> bool {
         self.fresh
     }
 
-    /// A new directory is that of a node that has joined a cluster.
+    /// Gives a new directory the identity and token of a node that has joined a cluster.
     pub fn join(&mut self, identity: Identity, token: Secret) {
         (self.identity, self.token, self.founding) = (identity, token, false);
     }
 
-    /// Whether it founds a cluster that has no map yet. A founder that is a mere member later founds nothing again.
+    /// Whether this node founds a cluster that has no map yet. Once false, it stays false.
     pub fn is_founding(&self) -> bool {
         self.founding
     }
 
-    /// The cluster has its first map.
+    /// Records that the cluster has its first map.
     pub fn founded(&mut self) -> Result<(), DataDirError> {
         if std::mem::take(&mut self.founding) {
             self.remove_founding()?;
@@ -202,12 +204,12 @@ impl DataDir {
         }
     }
 
-    /// What lets further nodes into the cluster.
+    /// The secret that a new node needs to join.
     pub fn token(&self) -> &Secret {
         &self.token
     }
 
-    /// Whose it is.
+    /// The cluster and node that the directory belongs to.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -222,7 +224,8 @@ impl DataDir {
         self.path.join("log")
     }
 
-    /// The database's and the log's directories, for their owner alone: small files are in both.
+    /// Restricts the state and log directories to their owner: both hold the content of small
+    /// files.
     fn make_private(&self) -> Result<(), DataDirError> {
         for folder in [self.state(), self.log()] {
             fs::create_dir_all(&folder).map_err(|e| failed("create", &folder, e))?;
@@ -230,14 +233,14 @@ impl DataDir {
             if mode & 0o077 != 0
                 && let Err(error) = fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))
             {
-                // A volume that was given to this user's group.
+                // This happens on a volume that the user can access only through a group.
                 tracing::warn!(folder = %folder.display(), %error, "others may read small files in here");
             }
         }
         Ok(())
     }
 
-    /// Records a new identity: from now on the directory is a data directory.
+    /// Writes the identity and the token durably, which makes the directory a data directory.
     pub fn keep(&mut self) -> Result<(), DataDirError> {
         if read_token(&self.path)?.as_ref() != Some(&self.token) {
             self.write_token()?;
@@ -263,7 +266,7 @@ impl DataDir {
             .and_then(|mut file| file.write_all(self.identity.to_toml().as_bytes()).and_then(|()| file.sync_all()))
             .and_then(|()| fs::rename(&part, self.path.join(FORMAT)))
             .and_then(|()| File::open(&self.path)?.sync_all())
-            // The directory's own name must last, too.
+            // The directory's own name must be durable too.
             .and_then(|()| self.path.canonicalize()?.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()));
         written.map_err(|e| failed("write", &part, e))
     }
@@ -283,7 +286,7 @@ impl DataDir {
             Some(endpoint) => format!("{url} at {endpoint}"),
             None => url.to_string(),
         };
-        // Nothing is configured: what is recorded, or what the cluster to be joined says, holds.
+        // Without a configured store, the recorded one or that of the joined cluster applies.
         if object_store.is_empty() {
             return Ok(());
         }
@@ -309,7 +312,7 @@ impl Drop for DataDir {
     }
 }
 
-/// Whose a directory is, asked without locking it: for programs that must know its store. None before its first start.
+/// Reads a directory's identity without locking it. Returns `None` before the first start.
 pub fn recorded(path: &Path) -> Result<Option<Identity>, DataDirError> {
     read_format(path)
 }
@@ -320,7 +323,7 @@ enum Found {
     Format,
 }
 
-/// Refuses what is not ours before anything is touched.
+/// Refuses a directory with foreign files, before anything is written to it.
 fn look(path: &Path) -> Result<Found, DataDirError> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
@@ -362,7 +365,7 @@ fn read_format(path: &Path) -> Result<Option<Identity>, DataDirError> {
         Err(error) => return Err(failed("read", &name, error)),
     };
     let damaged = |why: String| DataDirError::Damaged { path: name.clone(), why };
-    // The version first: another one may have other keys.
+    // Check the version first: other versions may have other keys.
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| damaged(e.message().into()))?;
     match table.get("format").and_then(toml::Value::as_integer) {
         Some(version) if (i64::from(FORMAT_VERSION_MIN)..=i64::from(FORMAT_VERSION)).contains(&version) => {}
@@ -372,7 +375,7 @@ fn read_format(path: &Path) -> Result<Option<Identity>, DataDirError> {
     Format::deserialize(table).map(|f| Some(f.into())).map_err(|e| damaged(e.message().into()))
 }
 
-/// The token of a file: one word. Warns if other users have access to it.
+/// Reads a token file. Warns if other users have access to it.
 pub fn read_token_file(name: &Path) -> Result<Option<Secret>, DataDirError> {
     let token = token_file::read(name).map_err(|error| token_error(name, error))?;
     Ok(token.inspect(|_| token_file::warn_if_exposed(name)))
@@ -391,7 +394,7 @@ fn token_error(name: &Path, error: io::Error) -> DataDirError {
     }
 }
 
-/// FORMAT as it is written.
+/// The keys of the file FORMAT.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Format {
@@ -451,7 +454,7 @@ mod tests {
         DataDir::open(path, STORE, None)
     }
 
-    /// Names and contents of everything below.
+    /// The names and contents of the files in a directory.
     fn picture(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         let Ok(entries) = fs::read_dir(path) else { return Vec::new() };
         let mut all: Vec<_> = entries.map(|e| e.unwrap().path()).map(|p| (p.clone(), fs::read(p).unwrap())).collect();
@@ -493,7 +496,7 @@ mod tests {
             data.keep().unwrap();
             for folder in [data.state(), data.log()] {
                 assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700, "start {start}");
-                // As an earlier version has left it.
+                // The mode that older versions set.
                 fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
             }
         }
@@ -546,7 +549,7 @@ mod tests {
         DataDir::open(dir.path(), "s3://b", Some("http://h:1")).unwrap();
     }
 
-    /// Golden: this file is a format.
+    /// The text is a stored format and must not change.
     #[test]
     fn format_is_written_so() {
         let identity = Identity {

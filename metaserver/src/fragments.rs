@@ -1,9 +1,9 @@
-//! Directories that are too much for one shard get fragments, and their names go there: led by whoever leads the directory's shard.
+//! Spreads hot directories over shards: creates fragments, then moves the names into them.
 //!
-//! Not here: which directories (`crowds.rs`), in which slots (`placement.rs`), what comes of each step (engine). Invariants: no name
-//! is held before every fragment exists, none is released before they have taken it; whatever is interrupted is found in the state
-//! and goes on. See
-//! docs/design/2026-12-17-fragments.md.
+//! Runs on the leader of the directory's shard. Not here: choosing directories
+//! (`leader/hot_directories.rs`) and slots (`placement/slots.rs`), applying the steps (engine).
+//! Invariants: no name is held for moving before every fragment exists; no name is released before
+//! its fragment has stored it; an interrupted move resumes from the state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,16 +22,17 @@ use crate::placement;
 use crate::replicas::Replicas;
 use crate::shard::Shard;
 
-/// How often a leader looks for such directories, and for names that nobody moves any more.
+/// How often a leader looks for hot directories and unfinished moves.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Names of one directory are moved for so long at a time, so that others have their turn.
+/// How long the names of one directory are moved before the next directory gets a turn.
 const TURN: Duration = Duration::from_secs(1);
-/// A step that is not done by then begins anew: it may wait for a lead that was lost.
+/// A step is restarted after this time, because it may be waiting on a replica that lost
+/// leadership.
 const STEP_TIME_MAX: Duration = Duration::from_secs(10);
-/// Between two tries while a change under way has locked what is needed.
+/// The pause before a retry while another change holds a needed intent lock.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Works until it is dropped.
+/// Fragments the hot directories of the shards that this node leads. Runs until it is dropped.
 pub(crate) async fn run(here: Arc<Replicas>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -58,21 +59,21 @@ async fn see_to(here: &Replicas, shard: Arc<Shard>) {
     }
 }
 
-/// A step that ends, whatever it waits for; what is left half done is found in the state.
+/// Runs a step with a timeout. A cancelled step resumes later from the state.
 async fn in_time(step: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
     let late = || Err(FsError::unavailable("it takes too long"));
     tokio::time::timeout(STEP_TIME_MAX, step).await.unwrap_or_else(|_| late())
 }
 
-/// Gives a directory its fragments. In a cluster of one shard they would all be of it: that would cost and gain nothing.
+/// Creates a directory's fragments. Does nothing with one shard, where they would only add cost.
 async fn begin(here: &Replicas, shard: &Shard, directory: InodeId) -> Result<(), FsError> {
     let map = here.cluster.map()?;
     let slots = placement::slots_of_fragments(&map, directory);
-    // Fragments are large, too.
+    // A fragment can be reported as large too, and is not fragmented again.
     if map.shards.len() < 2 || !shard.read(|view| read::is_whole(view, directory)).await? {
         return Ok(());
     }
-    // Not deduplicated; the number only keeps it apart from others that are under way.
+    // This op id is not deduplicated. It only distinguishes concurrent changes.
     let op = OpId { session: SessionId::LEADER, sequence: directory.0 };
     let command = Command::Fragment { directory, slots };
     match intents::carry_out(here, shard, Envelope { op, acked: 0, command }).await? {
@@ -82,7 +83,7 @@ async fn begin(here: &Replicas, shard: &Shard, directory: InodeId) -> Result<(),
     Ok(())
 }
 
-/// Brings the names that are held to their fragments, and has the next ones held.
+/// Copies the held names to their fragments, releases them, and holds the next batch.
 async fn move_names(here: &Replicas, shard: &Shard, directory: InodeId, held: Cut) -> Result<(), FsError> {
     let names = shard.read(|view| Ok((read::map(view, directory)?, read::names_upto(view, directory, &held)?)));
     let (Some(map), names) = names.await? else { return Err(FsError::bug("names move without a map")) };
@@ -102,8 +103,8 @@ async fn move_names(here: &Replicas, shard: &Shard, directory: InodeId, held: Cu
 
 type Parts = Vec<(InodeId, Vec<MovedName>)>;
 
-/// Brings names to fragments of a shard. The map is ahead of a split, and the split may wait until these names have moved: then
-/// whoever still has the slots takes them.
+/// Sends names to the fragments in one shard. If it refuses, tries the other shards: the map shows
+/// a split before it is applied, and the split may be waiting for this move.
 async fn bring(here: &Replicas, shard: ShardId, upto: &Cut, parts: Parts) -> Result<(), FsError> {
     let take = |parts: Parts| Command::TakeNames { upto: upto.clone(), parts };
     if let Ok(Reply::Done) = here.take_part(shard, take(parts.clone())).await {
@@ -125,7 +126,8 @@ async fn bring(here: &Replicas, shard: ShardId, upto: &Cut, parts: Parts) -> Res
     Ok(())
 }
 
-/// What each shard takes. The first time every fragment is asked, though no name is held: all must be there before one has any.
+/// Groups names by target shard. The first round includes every fragment, without names, to check
+/// that all fragments exist before any receives a name.
 fn by_shard(
     here: &Replicas,
     map: &Fragments,

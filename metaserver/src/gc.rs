@@ -1,8 +1,8 @@
-//! Background collection on the leader: orphans, history, dead segments, leaked segments. Bounded batches, rate limited.
+//! Garbage collection on a shard's leader: orphans, snapshot history, dead and leaked segments.
 //!
-//! The engine's effects say at once what there is to do; a scan, at the start and then now and again, finds what was missed.
-//! Not here: deciding that something is garbage (the state does). Invariant: losing this task at any point loses no work
-//! and no data: whatever it does is done again or found done.
+//! The engine's effects report new garbage at once, and periodic scans find the rest. Batches are
+//! bounded and rate limited. Not here: deciding what is garbage (engine). Invariant: every step is
+//! idempotent, so cancelling a collector loses neither work nor data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,15 +24,15 @@ mod segments;
 
 /// How often the state is scanned for missed work.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
-/// How often files that others may have open are looked at again.
+/// How often orphans that a client may have open are checked again.
 const OPEN_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the store is listed for leaked segments.
 const LEAK_INTERVAL: Duration = Duration::from_secs(3600);
-/// The first listing waits until the clients of before a restart have come back or have run out.
+/// The first listing waits until sessions from before a restart have reconnected or expired.
 const LEAK_FIRST: Duration = Duration::from_millis(2 * pando_types::limits::SESSION_TTL_MS);
-/// Effects taken at once.
+/// The most effects handled in one batch.
 const EFFECTS_PER_ROUND: usize = 1024;
-/// Effects gather for this long, so that a batch is worth its log entry.
+/// How long effects accumulate, so that many share one log entry.
 const GATHER: Duration = Duration::from_millis(20);
 /// Longest pause between two batches.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -42,17 +42,17 @@ pub struct Collector {
     shard: Arc<Shard>,
     nodes: Arc<Nodes>,
     store: Store,
-    /// One listing of the store at a time.
+    /// Held while the store is listed, so that only one listing runs at a time.
     listing: Mutex<()>,
-    /// How far history has been looked through.
+    /// The result of the last scan for unused history.
     history: Mutex<Option<history::Looked>>,
-    /// Somebody waits for a collection: the background leaves history to it.
+    /// Cancels the background history scan when a collection is requested.
     hurry: Notify,
-    /// See [`crate::Config::trim_rate`].
+    /// The most history records freed per second in the background.
     trim_rate: u32,
 }
 
-/// How fast: in the background collection takes half of the time, on request all of it.
+/// The speed of long work: with pauses in the background, without pauses on request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
     Background,
@@ -60,7 +60,7 @@ pub(crate) enum Pace {
 }
 
 impl Pace {
-    /// Waits after a batch that began then.
+    /// In the background, pauses for as long as the batch that started at `begun` took.
     async fn pause(self, begun: Instant) {
         if self == Pace::Background {
             tokio::time::sleep(begun.elapsed().min(PAUSE_MAX)).await;
@@ -69,7 +69,6 @@ impl Pace {
 }
 
 impl Collector {
-    /// A collector that does nothing by itself.
     pub fn new(shard: Arc<Shard>, nodes: Arc<Nodes>, store: Store, trim_rate: u32) -> Collector {
         Collector {
             shard,
@@ -82,7 +81,7 @@ impl Collector {
         }
     }
 
-    /// Collects everything there is now; `None` when a collection is under way already.
+    /// Collects all garbage at full speed. Returns `None` if a collection is already running.
     pub async fn collect_now(&self) -> Option<Result<Collected, FsError>> {
         let alone = self.listing.try_lock().ok()?;
         let collected = self.collect(Pace::Now).await;
@@ -102,7 +101,7 @@ impl Collector {
         Ok(Collected { orphans, dead_segments, leaked_segments, objects })
     }
 
-    /// Does what effects ask for and what scans find; runs until it is dropped or the effects end.
+    /// Handles effects and scans periodically. Runs until it is dropped or the channel closes.
     pub async fn run(self: Arc<Self>, mut effects: mpsc::Receiver<Effect>) {
         let mut scans = tokio::time::interval(SCAN_INTERVAL);
         scans.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -148,7 +147,7 @@ impl Collector {
                     closed = true;
                 }
                 Effect::DirectoryLarge(directory) => self.shard.crowds.is_large(directory),
-                // Taken note of by each replica as it was applied.
+                // Each replica handles these when it applies the entry.
                 Effect::ShardMapChanged | Effect::Split(_) => {}
             }
         }
@@ -159,7 +158,7 @@ impl Collector {
         segments::delete_dead(&self.shard, &self.store, dead, Pace::Background).await.map(|_| ())
     }
 
-    /// Files that were open when they lost their names may be closed now.
+    /// Reclaims the orphans that clients have closed since the last check.
     async fn look_again(&self) -> Result<(), FsError> {
         let waiting = self.shard.open_files.waiting();
         orphans::reclaim(&self.shard, waiting, Pace::Background).await.map(|_| ())
@@ -172,13 +171,14 @@ impl Collector {
 
     async fn collect_history(&self, pace: Pace) -> Result<(), FsError> {
         let mut looked = self.history.lock().await;
-        // What an earlier leader has left is not known.
+        // The last scan is valid only while this replica leads.
         let before = looked.clone().filter(|_| self.shard.group.is_leader());
         *looked = Some(history::collect(&self.shard, before, (pace, self.trim_rate)).await?);
         Ok(())
     }
 
-    /// Looks for history that no snapshot needs, by itself, since there may be hours of it; runs until it is dropped.
+    /// Drops history that no snapshot needs. This is a separate task because it can take hours.
+    /// Runs until it is dropped.
     pub async fn run_history(self: Arc<Self>) {
         let mut scans = tokio::time::interval(SCAN_INTERVAL);
         scans.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -198,7 +198,8 @@ impl Collector {
         }
     }
 
-    /// Looks for leaked segments of all shards now and again, where shard 0 is led; runs until it is dropped.
+    /// Periodically deletes the leaked segments of all shards, if this replica leads shard 0. Runs
+    /// until it is dropped.
     pub async fn run_leaks(self: Arc<Self>) {
         tokio::time::sleep(LEAK_FIRST).await;
         loop {

@@ -1,9 +1,8 @@
-//! Changes that touch several shards: led through prepare, decide and finish, and brought to an end whatever happens.
+//! Runs a change that may touch several shards, such as a rename, and retries it on conflicts.
 //!
-//! The leader of the change's own shard leads it. What must not be lost is in the logs (`pando_engine`, `ops/intent.rs`); this
-//! only asks and tells. Not here: what a change needs of others, and what comes of it (engine). Invariants: a shard is told
-//! to carry out steps only after it has acknowledged every lock of that attempt once, and the decision is in the log; a
-//! change is answered only when all have finished it; whoever waits too long for a decision gets one.
+//! The leader of the change's home shard is the coordinator. All durable state is in the shards'
+//! logs. Not here: one round of prepare, decide and finish (`attempt.rs`), recovery (`outcome.rs`).
+//! Invariant: a change is answered only after every shard has finished it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
@@ -23,23 +22,24 @@ use crate::peers::ASK_TIMEOUT;
 use crate::replicas::Replicas;
 use crate::shard::{Shard, Territory};
 
-/// A change that others stand in the way of is answered as unavailable after this; its client asks again.
+/// A change that keeps conflicting with others fails as unavailable after this. The client retries.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// Wait after the first attempt that met another change; doubles up to the second.
+/// The pause after the first conflict. It doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Questions that one attempt may lead to: a path of many directories, each of another shard than the one above it.
+/// The most prepare rounds of one attempt. A path needs a round each time it enters another shard.
 const ROUNDS_MAX: usize = 1024;
-/// How often a leader looks for changes that nobody leads any more.
+/// How often a leader looks for changes that have lost their coordinator.
 const RESOLVE_INTERVAL: Duration = Duration::from_millis(300);
-/// A change that was decided is pressed on with after this; whoever leads it needs far less.
+/// The age at which recovery finishes a decided change. A live coordinator is much faster.
 const DECIDED_AGE: Duration = Duration::from_secs(1);
-/// A shard that has locked something asks for the decision after this.
+/// The age at which a shard that holds intent locks asks for the decision.
 const PREPARED_AGE: Duration = Duration::from_secs(1);
-/// That an attempt was given up is remembered for this long after the last shard that may ask.
+/// How long an abort record is kept, so that late shards still get an answer.
 const ABORTED_AGE: Duration = Duration::from_secs(120);
 
-/// Carries a change out, on the leader of its own shard. Once it is answered, no other client trusts what was before it.
+/// Runs a change on the leader of its home shard. When this returns, no other client has the old
+/// state cached.
 pub(crate) async fn carry_out(here: &Replicas, shard: &Shard, envelope: Envelope) -> Result<Reply, FsError> {
     let mut way = shard.make_way(&envelope.command, envelope.op.session).await?;
     let reply = change(here, shard, envelope).await?;
@@ -49,7 +49,7 @@ pub(crate) async fn carry_out(here: &Replicas, shard: &Shard, envelope: Envelope
 
 async fn change(here: &Replicas, shard: &Shard, envelope: Envelope) -> Result<Reply, FsError> {
     let op = envelope.op;
-    // What only one shard can touch is not copied for a second attempt.
+    // A single-shard command is not retried here, so it need not be cloned.
     if !envelope.command.facts().may_cross {
         return answer(shard.proposer.propose(envelope).await?);
     }
@@ -58,7 +58,7 @@ async fn change(here: &Replicas, shard: &Shard, envelope: Envelope) -> Result<Re
     loop {
         let before = shard.territory();
         let reply = match shard.proposer.propose(envelope.clone()).await? {
-            // Boxed: it is large, and most changes do without it.
+            // Boxed, because this future is large and most changes do not need it.
             Reply::Wants(wants) => Box::pin(Attempt::new(here, shard, &envelope).run(wants, deadline)).await?,
             Reply::Busy => None,
             Reply::Held { directory, holder } => {
@@ -79,7 +79,7 @@ async fn change(here: &Replicas, shard: &Shard, envelope: Envelope) -> Result<Re
     }
 }
 
-/// A part of 1 by which two changes that stand in each other's way differ.
+/// A pseudo-random factor below 1, so that two conflicting changes retry at different times.
 fn rand_part(op: OpId) -> f64 {
     let mixed = (op.session.0 ^ op.sequence.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed >> 40) as f64 / (1u64 << 24) as f64
@@ -95,7 +95,8 @@ fn answer(reply: Reply) -> Result<Reply, FsError> {
     }
 }
 
-/// Waits until all shards have finished the change: it may have been decided by an earlier request of the same client.
+/// Waits until all shards have finished the change. An earlier request with the same op id may have
+/// decided it.
 async fn finished(shard: &Shard, op: OpId, deadline: Instant) -> Result<(), FsError> {
     let is_finished = |territory: &Arc<Territory>| territory.locks.decided().all(|(_, of)| of != op);
     let left = deadline.saturating_duration_since(Instant::now());
@@ -105,16 +106,16 @@ async fn finished(shard: &Shard, op: OpId, deadline: Instant) -> Result<(), FsEr
     }
 }
 
-/// One try to carry out a change that touches several shards.
+/// One attempt at a cross-shard change.
 struct Attempt<'a> {
     here: &'a Replicas,
     shard: &'a Shard,
     envelope: &'a Envelope,
     intent: IntentId,
     facts: BTreeMap<ShardId, Vec<Fact>>,
-    /// Who may have locked something.
+    /// The shards that may hold intent locks for this attempt.
     asked: BTreeSet<ShardId>,
-    /// That a name lives elsewhere than the change says.
+    /// The reply for the client if a name has moved to a fragment.
     moved: Option<Reply>,
 }
 
@@ -124,14 +125,14 @@ impl<'a> Attempt<'a> {
         Attempt { here, shard, envelope, intent, facts: BTreeMap::new(), asked: BTreeSet::new(), moved: None }
     }
 
-    /// The change's reply; none if another change stood in the way.
+    /// Returns the change's reply, or `None` if it conflicted with another change.
     async fn run(mut self, wants: Vec<Want>, deadline: Instant) -> Result<Option<Reply>, FsError> {
         let prepared = self.prepare(wants).await;
         if !matches!(prepared, Ok(true)) {
             self.give_up().await;
             return prepared.map(|_| self.moved);
         }
-        // Without an answer it may yet be decided: then the others ask, or are told by whoever leads this shard.
+        // Do not abort on an error: the decision may still be committed. Recovery resolves it.
         let reply = self.shard.proposer.propose(self.decide()).await?;
         let (id, intent) = (self.shard.id, self.intent);
         let decided = self.shard.read(|view| read::decided(view, id, intent)).await?;
@@ -148,7 +149,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Asks and locks until nothing more is wanted; false if something is locked by another change.
+    /// Collects facts and intent locks until the engine needs no more. Returns false on a conflict.
     async fn prepare(&mut self, mut wants: Vec<Want>) -> Result<bool, FsError> {
         for _ in 0..ROUNDS_MAX {
             if !self.ask(wants).await? {
@@ -177,7 +178,7 @@ impl<'a> Attempt<'a> {
             let shard = map.shard_of(want.slot()).ok_or_else(|| FsError::bug("the shard map has a gap"))?;
             by_shard.entry(shard.id).or_default().push(want);
         }
-        // The map says that it is ours, our log does not: it is on its way.
+        // The map assigns the slot to this shard, but the log does not: a split is in progress.
         if by_shard.contains_key(&self.shard.id) {
             return Ok(false);
         }
@@ -207,7 +208,8 @@ impl<'a> Attempt<'a> {
         Envelope { command, ..*self.envelope }
     }
 
-    /// Lets the others unlock; whoever is not reached asks later.
+    /// Releases the other shards' intent locks. A shard that is not reached asks for the outcome
+    /// later.
     async fn give_up(&self) {
         let intent = self.intent;
         let told =
@@ -218,7 +220,7 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// Has every shard finish a decided change.
+/// Sends every shard its steps of a decided change, and retries until `deadline`.
 async fn tell_all(here: &Replicas, intent: IntentId, decided: &Decided, deadline: Instant) -> Result<(), FsError> {
     let told = decided.steps.iter().map(|(shard, steps)| async move {
         loop {
@@ -235,10 +237,10 @@ async fn tell_all(here: &Replicas, intent: IntentId, decided: &Decided, deadline
 }
 
 impl Replicas {
-    /// Has a shard, wherever it is led, take its part of a change.
+    /// Proposes a shard's part of a cross-shard change on its leader, local or remote.
     pub(crate) async fn take_part(&self, shard: ShardId, command: Command) -> Result<Reply, FsError> {
         if let Ok(led) = self.led(shard) {
-            // One that has lost its lead without knowing waits in vain.
+            // A replica that has lost leadership without noticing would get no reply.
             let proposed = tokio::time::timeout(ASK_TIMEOUT, led.take_part(command)).await;
             return proposed
                 .unwrap_or_else(|_| Err(FsError::unavailable(format!("shard {shard} takes no changes now"))));
@@ -246,7 +248,8 @@ impl Replicas {
         self.ask_shard(shard, TakePart { shard, command }).await
     }
 
-    /// What became of a change that is led here, for a shard that took part. One that was not decided never will be.
+    /// Returns the steps that the shard `asking` must apply for a change that this node
+    /// coordinates. An undecided change is aborted, and has no steps.
     pub(crate) async fn outcome(&self, intent: IntentId, asking: ShardId) -> Result<Vec<Step>, FsError> {
         let shard = self.led(intent.shard)?;
         loop {
@@ -264,10 +267,10 @@ impl Replicas {
     }
 }
 
-/// When a leader first saw what it found under way.
+/// When this leader first saw each unfinished change.
 type Seen = HashMap<(ShardId, IntentId), Instant>;
 
-/// Brings to an end what nobody leads any more; works until it is dropped.
+/// Resolves changes that have lost their coordinator. Runs until it is dropped.
 pub(crate) async fn run(here: Arc<Replicas>) {
     let mut seen = Seen::new();
     loop {
@@ -294,13 +297,13 @@ pub(crate) async fn run(here: Arc<Replicas>) {
                 bounded(id, async move { ask_outcome(&here, &shard, id).await })
             }));
         }
-        // All at once: a shard that does not answer must not keep the others waiting.
+        // Run concurrently, so that an unreachable shard does not delay the others.
         join_all(work).await;
         seen = still;
     }
 }
 
-/// A step of the work that ends in time, whatever it waits for; what is left is done in a later round.
+/// Runs a recovery step with a timeout. A later round repeats a failed step.
 fn bounded(id: IntentId, step: impl Future<Output = Result<(), FsError>> + Send + 'static) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let late = || Err(FsError::unavailable("it does not answer"));

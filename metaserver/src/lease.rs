@@ -1,10 +1,12 @@
-//! Client leases: which clients may keep what they were told of a directory, and making way for changes of others.
+//! Client leases: which clients may cache a directory, and revoking that right before a change.
 //!
-//! A lease on a directory covers its names, present and absent, its own attributes, and those of its files that have no other name. It is
-//! given with any answer about the directory, and recalled before somebody else's change of it goes to the log. Leader memory: a new
-//! leader lets no change through until each client has said that it keeps nothing from before, or cannot trust it any more. Not here: how
-//! clients are asked (`recall.rs`). Invariants: while a change is under way no other client is given a lease on what it touches; a
-//! directory that several clients change is not leased again and again.
+//! A lease covers a directory's names (present and absent), its attributes, and the attributes of
+//! its files that have no other name. It is granted with an answer about the directory, and
+//! recalled before another client's change goes to the log.
+//!
+//! Leases are in memory only. A new leader therefore delays changes until each client has dropped
+//! its older leases, or they have expired. Not here: delivering recalls (`recalls.rs`). Invariant:
+//! while a change is in progress, no other client gets a lease on a directory that it touches.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -29,22 +31,24 @@ use crate::shard::Shard;
 
 pub(crate) mod in_doubt;
 
-/// A client answers programs for [`LEASE_MS`] after it was told something, and is told it so long after it was given the lease.
+/// A lease's lifetime on the server. A client may cache answers for [`LEASE_MS`] after the grant,
+/// and use each for [`LEASE_MS`] more.
 const VALID: Duration = Duration::from_millis(2 * LEASE_MS + 1000);
-/// After a recall others get no lease on the directory for this long: whoever goes on changing it does not ask them each time.
+/// After a recall, other clients get no lease on the directory for this long, so that a series of
+/// changes needs only one recall.
 const QUIET: Duration = Duration::from_secs(1);
-/// Between two looks through a full part of the table.
+/// The least time between two sweeps of a full stripe.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
-/// Parts of the table with a lock each.
+/// The number of separately locked parts of the table.
 const STRIPES: usize = 64;
-/// Between two looks whether all clients have answered to a new leader.
+/// How often a new leader checks whether all clients have attached.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// See the module.
+/// The client leases of one shard.
 pub(crate) struct Leases {
     stripes: Vec<Mutex<Stripe>>,
     hash: RandomState,
-    /// The term since whose leader nobody trusts what an earlier one has let it keep.
+    /// The latest term in which all leases of earlier leaders are known to be dropped or expired.
     settled: AtomicU64,
     reign: Mutex<Option<(u64, Instant)>>,
     in_doubt: Mutex<in_doubt::InDoubt>,
@@ -53,25 +57,26 @@ pub(crate) struct Leases {
 #[derive(Default)]
 struct Stripe {
     directories: HashMap<InodeId, Directory>,
-    /// Leases in it.
+    /// The number of leases in this stripe.
     leases: usize,
-    /// When those that had run out were dropped last.
+    /// When expired leases were last removed.
     swept: Option<Instant>,
 }
 
 #[derive(Default)]
 struct Directory {
     holders: Vec<Holder>,
-    /// Whose changes are under way.
+    /// The session of each change in progress.
     changing: Vec<SessionId>,
-    /// Who alone is given leases, until when.
+    /// The only session that may get a lease until the instant. [`SessionId::LEADER`] means none
+    /// may.
     busy: Option<(SessionId, Instant)>,
 }
 
 struct Holder {
     session: SessionId,
     until: Instant,
-    /// Its number, if it is recalled.
+    /// The number of the recall message, if the lease is being recalled.
     recall: Option<u64>,
 }
 
@@ -89,7 +94,7 @@ impl Default for Leases {
 }
 
 impl Directory {
-    /// Somebody's change has cost others their leases.
+    /// Reserves the directory for the session that changes it, or for none if several change it.
     fn disturb(&mut self, by: SessionId, now: Instant) {
         let alone = self.busy.is_none_or(|(who, until)| who == by || until <= now);
         self.busy = Some((if alone { by } else { SessionId::LEADER }, now + QUIET));
@@ -106,7 +111,7 @@ impl Leases {
         self.stripes[at].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets a client keep what it is told of a directory from now on. `is_leasable` is asked for a lease that it has not got.
+    /// Grants or renews a lease, if possible. `is_leasable` is called only for a new lease.
     fn give(&self, session: SessionId, directory: InodeId, now: Instant, is_leasable: impl FnOnce() -> bool) -> bool {
         let mut stripe = self.stripe(directory);
         if stripe.leases >= LEASES_PER_SHARD_MAX / STRIPES {
@@ -138,7 +143,7 @@ impl Leases {
         given
     }
 
-    /// Marks a change as under way. Returns whom to wait for.
+    /// Registers a change and recalls the other clients' leases. Returns the recalls to wait for.
     fn begin(
         &self,
         directory: InodeId,
@@ -166,7 +171,7 @@ impl Leases {
         waits
     }
 
-    /// These have dropped what was recalled.
+    /// Removes the leases whose recalls are complete.
     fn end_recall(&self, directory: InodeId, dropped: &[(SessionId, u64)]) {
         let mut stripe = self.stripe(directory);
         let Some(entry) = stripe.directories.get_mut(&directory) else { return };
@@ -184,7 +189,7 @@ impl Stripe {
         }
     }
 
-    /// Drops leases that have run out; not for each that there is no room for.
+    /// Removes expired leases, at most once per [`SWEEP_PAUSE`].
     fn sweep(&mut self, now: Instant) {
         if self.swept.is_some_and(|at| now < at + SWEEP_PAUSE) {
             return;
@@ -200,11 +205,11 @@ impl Stripe {
     }
 }
 
-/// A change that is under way; nobody else is given a lease on what it touches.
+/// A change in progress. While the guard lives, no other client gets a lease on its directories.
 pub(crate) struct Way<'a> {
     leases: &'a Leases,
     directories: Vec<InodeId>,
-    /// What is changed wherever its name is.
+    /// The files whose attributes change. They may move to another directory meanwhile.
     files: Vec<InodeId>,
     by: SessionId,
     /// The change may be in the log, and its result is not known; see [`in_doubt`].
@@ -230,7 +235,8 @@ impl Drop for Way<'_> {
 }
 
 impl Shard {
-    /// Returns once no other client trusts what the change will make untrue; to be held until the change is made.
+    /// Revokes the other clients' leases that `command` invalidates. Hold the guard until the
+    /// change is applied, then pass it to [`Leader::complete_change`].
     pub(crate) async fn make_way(&self, command: &Command, by: SessionId) -> Result<Way<'_>, FsError> {
         self.settle(by).await?;
         let Touched { mut directories, files } = touched(&self.kv.view(), command, by);
@@ -241,14 +247,15 @@ impl Shard {
         Ok(way)
     }
 
-    /// A change has been made: who has got a lease on a file because it was moved meanwhile does not trust that any more either.
+    /// Call after a change is applied. Revokes the leases of any directory into which a changed
+    /// file was moved meanwhile.
     pub(crate) async fn follow_moved(&self, way: &mut Way<'_>) {
         let directories = self.covered(&way.files);
         self.clear(way, directories).await;
         way.is_in_doubt = false;
     }
 
-    /// The directories whose leases cover the attributes of these.
+    /// The directories whose leases cover the attributes of `files`.
     fn covered(&self, files: &[InodeId]) -> Vec<InodeId> {
         let view = self.kv.view();
         files.iter().filter_map(|file| read::covered_by(&view, *file).ok().flatten()).collect()
@@ -275,16 +282,16 @@ impl Shard {
         }
     }
 
-    /// A change of another shard takes part here.
+    /// Proposes this shard's part of a change that another shard coordinates.
     pub(crate) async fn take_part(&self, command: Command) -> Result<Reply, FsError> {
-        // What is locked then is not leased until the end of that change.
+        // After the guard is dropped, intent locks prevent new leases until the change is finished.
         let mut way = self.make_way(&command, SessionId::LEADER).await?;
         let reply = self.proposer.propose_own(command).await?;
         way.is_in_doubt = false;
         Ok(reply)
     }
 
-    /// Waits until no client trusts what an earlier leader has let it keep.
+    /// Waits until no client other than `by` relies on a lease of an earlier leader.
     pub(crate) async fn settle(&self, by: SessionId) -> Result<(), FsError> {
         let term = self.group.term();
         while self.leases.settled.load(Ordering::Acquire) != term {
@@ -305,13 +312,13 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether there may be sessions that live and that this leader has not heard.
+    /// Whether a live session may not have contacted this leader yet.
     pub(crate) fn is_new_leader(&self) -> bool {
         let reign = self.leases.reign.lock().unwrap_or_else(PoisonError::into_inner);
         reign.is_none_or(|(_, since)| since.elapsed() <= Duration::from_millis(SESSION_TTL_MS))
     }
 
-    /// Gives a lease, if the client follows recalls and nothing stands in the way.
+    /// Grants a lease if the client polls for recalls and no change conflicts with it.
     fn lease(&self, client: SessionId, directory: InodeId) -> bool {
         let now = Instant::now();
         let is_leasable = || {

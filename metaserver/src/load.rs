@@ -1,7 +1,7 @@
-//! How busy a shard is: what it is asked per second, as its leader counts it.
+//! Measures a shard's load in requests per second.
 //!
-//! Not here: what follows from it (`placement/planner.rs`). Invariants: a request costs one addition; no figure is told of a
-//! replica that has only just begun to lead, since it would say next to nothing.
+//! Not here: balancing (`placement/planner.rs`). Invariants: counting a request costs one atomic
+//! addition; a new leader reports no load until it has a meaningful sample.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A figure is a mean over about so long, or over the time since the replica leads.
+/// The approximate window of the moving average. It is shorter while the leader is new.
 const MEMORY: Duration = Duration::from_secs(60);
-/// The least of that time after which it is told.
+/// How long a replica must lead before it reports its load.
 const KNOWN_AFTER: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// A request counter and its moving average.
 #[derive(Default)]
 pub(crate) struct Load {
     requests: AtomicU64,
-    /// While the replica leads.
+    /// `None` unless the replica leads.
     mean: Mutex<Option<Mean>>,
 }
 
@@ -26,18 +26,18 @@ pub(crate) struct Load {
 struct Mean {
     since: Instant,
     until: Instant,
-    /// Requests counted until then.
+    /// The counter's value at `until`.
     requests: u64,
     per_second: f64,
 }
 
 impl Load {
-    /// One request more.
+    /// Counts one request.
     pub fn add(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Brings the figure up to now; to be called every second or so.
+    /// Updates the average. Call it about once per second.
     pub fn observe(&self, leads: bool) {
         let (now, requests) = (Instant::now(), self.requests.load(Ordering::Relaxed));
         let mut mean = self.lock();
@@ -57,7 +57,7 @@ impl Load {
 }
 
 impl Mean {
-    /// With what has come until `now`, which weighs by its share of the time that the mean is of.
+    /// Adds the requests up to `now`, weighted by their interval's share of the window.
     fn and(self, now: Instant, requests: u64) -> Mean {
         let (step, all) = (now - self.until, (now - self.since).min(MEMORY));
         if step.is_zero() {
@@ -73,7 +73,7 @@ impl Mean {
 mod tests {
     use super::*;
 
-    /// Asks so often in each of so many seconds.
+    /// Simulates a constant request rate.
     async fn busy(load: &Load, seconds: u64, per_second: u64) {
         for _ in 0..2 * seconds {
             tokio::time::advance(Duration::from_millis(500)).await;

@@ -1,8 +1,12 @@
-//! Locks of programs on files: asking the client that decides about a file for it, and letting others wait.
+//! Grants file locks (flock and fcntl), and lets clients wait for them.
 //!
-//! Leader memory: who waits asks again and again, so that a new leader needs no list. Not here: which lock excludes which
-//! (`pando_types::locks`), what is on record (engine). Invariants: what a client decides about is taken from it only by its answer or
-//! by the end of its session; until then everything there counts as locked; nobody is kept waiting for an answer.
+//! The first client that locks a file becomes its home, and manages its locks in memory. When
+//! another client wants a lock, the leader recalls the file, and the shard stores its locks.
+//! Waiting clients repeat their requests, so a new leader needs no list of them.
+//!
+//! Not here: the conflict rules (types), the stored locks (engine). Invariants: a client stops
+//! being a file's home only by handing it back or by losing its session; until then the whole file
+//! counts as locked; every wait ends after [`ANSWER_AFTER`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -21,15 +25,15 @@ use crate::replicas::Replicas;
 use crate::shard::Shard;
 use crate::sweep;
 
-/// Questions are answered after this at the latest; well before their clients send them again, and often within a session's time.
+/// The longest that a request waits. It is well below the client's retry timeout.
 const ANSWER_AFTER: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
 
-/// See the module.
+/// The requests that wait for file locks in one shard.
 #[derive(Default)]
 pub(crate) struct Locks {
     clients: Mutex<HashMap<SessionId, Asked>>,
     waits: Mutex<Waits>,
-    /// Told when a file's locks change.
+    /// Notified when a file's locks change.
     watched: Mutex<HashMap<InodeId, Weak<Notify>>>,
 }
 
@@ -40,7 +44,7 @@ struct Asked {
     more: Arc<Notify>,
 }
 
-/// Somebody waits, until this is dropped.
+/// Registers a waiter for deadlock detection until it is dropped.
 struct Waiting<'a>(&'a Locks, u64);
 
 impl Drop for Waiting<'_> {
@@ -79,7 +83,7 @@ impl Locks {
         }
     }
 
-    /// EDEADLK.
+    /// Registers a waiter. Fails with EDEADLK if waiting would deadlock.
     fn wait(&self, waiter: Owner, blockers: &[Lock]) -> Result<Waiting<'_>, FsError> {
         let blockers = blockers.iter().map(|blocker| blocker.owner).collect();
         let number = lock(&self.waits).begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
@@ -91,14 +95,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What a client that does not answer may have there.
+/// The exclusive whole-file lock that is assumed for a home client that does not answer.
 fn anything(holder: SessionId, wanted: &Lock) -> Lock {
     let owner = Owner { session: holder, id: 0 };
     Lock { owner, flavour: wanted.flavour, start: 0, end: LAST_BYTE, exclusive: true, pid: 0 }
 }
 
 impl Shard {
-    /// What is in the way of a lock. Whoever decides about the file is asked for it until the deadline.
+    /// Returns the locks that conflict with `wanted`. If another client is the file's home, recalls
+    /// the file and waits for it until `deadline`.
     async fn blockers(&self, file: InodeId, wanted: &Lock, deadline: Instant) -> Result<Vec<Lock>, FsError> {
         let changed = self.locks.watch(file);
         loop {
@@ -156,8 +161,8 @@ impl Shard {
     }
 }
 
-/// Carries out a change of locks; what is in the way of a lock is looked for first, so that only a `first` try that can succeed costs a
-/// log entry. A further one goes through the log, where an earlier success is on record.
+/// Takes, releases or hands back file locks. On the client's `first` try, a conflict is reported
+/// without a log entry. A retry always goes through the log, which may hold its earlier success.
 pub(crate) async fn change(here: &Replicas, shard: &Shard, envelope: Envelope, first: bool) -> Result<Reply, FsError> {
     let Command::Lock { inode, change } = &envelope.command else {
         return Err(FsError::bug("a change of locks is something else"));
@@ -173,7 +178,7 @@ pub(crate) async fn change(here: &Replicas, shard: &Shard, envelope: Envelope, f
             }
         }
         match (intents::carry_out(here, shard, envelope.clone()).await?, wanted) {
-            // Another client was faster.
+            // Another client became the file's home first.
             (Reply::Lock(LockReply::Held(_)), _) if Instant::now() < deadline => {}
             (Reply::Lock(LockReply::Held(holder)), Some(wanted)) => {
                 return Ok(Reply::Lock(LockReply::Blocked(anything(holder, &wanted))));

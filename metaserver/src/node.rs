@@ -1,8 +1,8 @@
-//! A node of a cluster, wherever its log, its state and its messages go: its replicas, what works beside them, and what
-//! answers requests.
+//! Starts and stops a node with all its background tasks.
 //!
-//! Not here: files, sockets and settings (`server.rs` makes a node of those, a simulation of others). Invariant: a node that is
-//! dropped without [`Node::shutdown`] is a crash: nothing more is made durable.
+//! Not here: files, sockets and settings; `server.rs` supplies real ones, the simulation its own.
+//! Invariant: dropping a node without [`RunningNode::shutdown`] acts as a crash, and makes nothing
+//! more durable.
 
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -33,64 +33,64 @@ use crate::{clock, compare, lease, schedules, snapshots};
 
 pub(crate) mod membership;
 
-/// Tasks that are told to end have this long.
+/// How long a shutdown waits for cancelled tasks to end.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 const CLOSE_POLL: Duration = Duration::from_millis(5);
 const FAILURE_POLL: Duration = Duration::from_millis(500);
 
-/// What a node stands on.
+/// The identity, storage, network and clock that a node runs on.
 pub struct Parts {
-    /// Who it is.
+    /// The node's id.
     pub node: NodeId,
-    /// Of which cluster, and where files are.
+    /// The cluster's id and the location of its object store.
     pub mount: MountInfo,
-    /// What lets new nodes in.
+    /// The secret that a new node needs to join.
     pub token: Secret,
-    /// The state of its shards.
+    /// The state database.
     pub kv: Arc<AnyKv>,
-    /// Its log.
+    /// The Raft log and groups.
     pub host: Host,
-    /// Where files are.
+    /// The object store.
     pub store: Store,
-    /// The way to the other nodes.
+    /// The connection to the other nodes.
     pub transport: Arc<dyn Transport>,
-    /// What changes are stamped with.
+    /// The clock with which changes are stamped.
     pub clock: Clock,
-    /// Silence after which a session is ended.
+    /// How long a session may be silent before it is closed.
     pub session_ttl: Duration,
-    /// See [`crate::Config::trim_rate`].
+    /// The most history records that a shard frees per second in the background.
     pub trim_rate: u32,
-    /// On the disk that the log and the state are on, if they are on one.
+    /// The free space on the disk of the log and the state, if they are on a disk.
     pub room: Option<Room>,
 }
 
-/// A node's place in its cluster.
+/// How a node founds, joins or rejoins its cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Place {
-    /// Where the others reach it.
+    /// The address at which other nodes reach this one.
     pub address: String,
-    /// Where it stands.
+    /// The node's fault domains.
     pub labels: Labels,
-    /// It makes a new cluster if it has nothing.
+    /// Whether the node founds a new cluster if it has no replica.
     pub founding: bool,
-    /// The replicas of a shard in a cluster that it makes.
+    /// Replicas per shard, if the node founds a cluster.
     pub replicas: u8,
-    /// Members to ask for the map, for a node that has no replica.
+    /// The addresses from which a node without replicas fetches the map.
     pub seeds: Vec<String>,
-    /// The map that it was let in with.
+    /// The map received on joining, if the node has just joined.
     pub joined: Option<ShardMap>,
-    /// The last map that it knew before this start.
+    /// The last map that the node knew before this start.
     pub last_map: Option<ShardMap>,
 }
 
-/// See the module.
+/// A started node and its background tasks.
 pub struct Node {
     pub(crate) replicas: Arc<Replicas>,
     tasks: Tasks,
 }
 
 impl Node {
-    /// Starts the replicas that the node has, and what works beside them. It answers from [`Node::serve`] on.
+    /// Starts the node's replicas. Requests are answered only after [`RunningNode::serve`].
     pub fn start(parts: Parts, place: Place) -> BoxFuture<'static, Result<Node, ServerError>> {
         Box::pin(async move {
             let Parts { node, mount, token, kv, host, store, transport, clock, session_ttl, trim_rate, room } = parts;
@@ -125,7 +125,7 @@ impl Node {
         })
     }
 
-    /// From now on it works, and `service` answers for it.
+    /// Starts the node's background tasks, and lets `service` answer requests with it.
     pub fn serve(&mut self, service: &Service, place: Place) {
         let replicas = &self.replicas;
         service.serve(replicas);
@@ -144,7 +144,7 @@ impl Node {
         ]);
     }
 
-    /// Returns when its disk has refused a change, with the reason: its databases take no more until they are opened anew.
+    /// Waits for a disk failure and returns its cause. The databases must then be reopened.
     pub(crate) async fn failed(&self) -> String {
         loop {
             let Replicas { host, kv, .. } = &*self.replicas;
@@ -155,7 +155,7 @@ impl Node {
         }
     }
 
-    /// Stops: the state is made durable, what it stands on is let go of.
+    /// Stops the node, makes its state durable, and closes its databases.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), ServerError>> {
         Box::pin(async move {
             let Node { replicas, tasks } = self;
@@ -167,7 +167,7 @@ impl Node {
     }
 }
 
-/// Drops the databases, once the tasks that were told to end have let go of them.
+/// Closes the databases once the cancelled tasks have released them.
 async fn close(mut replicas: Arc<Replicas>) {
     let deadline = Instant::now() + CLOSE_TIME_MAX;
     while let Err(shared) = Arc::try_unwrap(replicas) {

@@ -1,8 +1,9 @@
-//! Files that lose their last name while other clients have them open: they live until all have closed them.
+//! Tracks which clients have an orphan open, so that it lives until all have closed it.
 //!
-//! All clients are asked, by way of their recalls (`recall.rs`), and asked again as long as one has it open. What the client that removes
-//! the name says by itself (engine, `ops/orphan.rs`) spares the question as long as that has it open. Leader memory: what a new leader finds nameless it asks about anew.
-//! Invariant: an inode is removed only after every client that follows recalls has said that it has it closed, or its session has ended.
+//! Clients are asked through their recall polls (`recalls.rs`), repeatedly while one has the file
+//! open. No client is asked while the state records that the unlinking client holds the file. A new
+//! leader asks again about every orphan. Invariant: an inode is removed only after every polling
+//! client has reported it closed or has lost its session.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,15 +11,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use pando_types::{InodeId, SessionId};
 use tokio::sync::Notify;
 
-/// Inodes that are asked about at the same time; the others wait, and are found again.
+/// The most orphans tracked at a time. A later scan finds the others.
 const ASKED_MAX: usize = 64 << 10;
 
-/// See the module.
+/// The orphans of one shard that clients may have open.
 #[derive(Default)]
 pub(crate) struct OpenFiles {
-    /// Nameless inodes, and who has not said that they are closed.
+    /// For each orphan, the sessions that have not reported it closed.
     nameless: Mutex<HashMap<InodeId, Vec<SessionId>>>,
-    /// Something may be removed now.
+    /// Notified when the last client reports an orphan closed.
     pub(crate) closed: Notify,
 }
 
@@ -27,7 +28,7 @@ impl OpenFiles {
         self.nameless.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Those of these nameless inodes that nobody has open. The others are asked about with `ask`.
+    /// Returns the orphans that no client has open. Calls `ask` for each report that is missing.
     pub(crate) fn closed(
         &self,
         inodes: Vec<InodeId>,
@@ -48,7 +49,7 @@ impl OpenFiles {
         inodes.into_iter().filter(is_closed).collect()
     }
 
-    /// A client has these closed.
+    /// Records that a client does not have these inodes open.
     pub(crate) fn told(&self, session: SessionId, closed: &[InodeId]) {
         let mut nameless = self.lock();
         for inode in closed {
@@ -61,12 +62,12 @@ impl OpenFiles {
         }
     }
 
-    /// Nameless inodes that somebody may have open, or had.
+    /// All tracked orphans.
     pub(crate) fn waiting(&self) -> Vec<InodeId> {
         self.lock().keys().copied().collect()
     }
 
-    /// These are gone.
+    /// Stops tracking inodes that were reclaimed.
     pub(crate) fn removed(&self, inodes: &[InodeId]) {
         let mut nameless = self.lock();
         for inode in inodes {
@@ -74,7 +75,7 @@ impl OpenFiles {
         }
     }
 
-    /// Another leads.
+    /// Forgets all orphans. Called when the replica does not lead.
     pub(crate) fn clear(&self) {
         self.lock().clear();
     }

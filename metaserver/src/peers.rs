@@ -1,6 +1,6 @@
-//! The way to the other nodes: messages of the Raft groups, and what nodes ask of each other.
+//! Sends Raft messages and other requests to the other nodes.
 //!
-//! Not here: what is asked and when. Invariant: every call ends within its timeout; a node of another cluster takes nothing.
+//! Invariant: every call ends within its timeout.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 
-/// One question to another node takes no longer.
+/// The timeout of one request to another node.
 pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two rounds of asking everybody.
+/// The pause after every known node was tried without success.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 
-/// Carries a request to an address and its answer back: connections on a server, a network that loses, delays and repeats in
-/// a simulation. Whatever fails may have been carried out, but for [`RpcError::Connect`].
+/// Delivers a request and returns its answer: over real connections, or over a simulated network.
+/// After any error other than [`RpcError::Connect`], the request may have been executed.
 pub trait Transport: Send + Sync + 'static {
-    /// Ends after `timeout` at the latest.
+    /// Sends `request`, and waits at most `timeout` for the answer.
     fn call<'a>(
         &'a self,
         address: &'a str,
@@ -36,7 +36,7 @@ pub trait Transport: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>>;
 
-    /// The end of the certificate that it shows, if it uses TLS.
+    /// When this node's certificate expires, if the transport uses TLS.
     fn certificate_end(&self) -> Option<SystemTime> {
         None
     }
@@ -57,13 +57,13 @@ impl Transport for Pool {
     }
 }
 
-/// The other nodes.
+/// The client with which this node calls the other nodes.
 pub(crate) struct Nodes {
     cluster: Arc<Cluster>,
     transport: Arc<dyn Transport>,
-    /// Who answered last for a shard.
+    /// The node that last answered as each shard's leader.
     leaders: DashMap<ShardId, NodeId>,
-    /// With whom the search for a leader begins.
+    /// Rotates the replica with which the search for a leader starts.
     turn: AtomicUsize,
 }
 
@@ -72,17 +72,17 @@ impl Nodes {
         Nodes { cluster, transport, leaders: DashMap::new(), turn: AtomicUsize::new(0) }
     }
 
-    /// The end of this node's certificate, if it has one.
+    /// When this node's certificate expires, if it has one.
     pub fn certificate_end(&self) -> Option<SystemTime> {
         self.transport.certificate_end()
     }
 
-    /// The newest map that is known here.
+    /// The newest map that this node knows.
     pub fn map(&self) -> Result<Arc<ShardMap>, FsError> {
         self.cluster.map()
     }
 
-    /// As [`ask_leader`].
+    /// Calls [`ask_leader`] with this node's transport.
     pub async fn ask_leader<R: Ask>(
         &self,
         seeds: &[String],
@@ -92,12 +92,12 @@ impl Nodes {
         ask_leader(&*self.transport, seeds, request, patience).await
     }
 
-    /// Asks the node that listens there.
+    /// Sends a request to the node at `address`.
     pub async fn ask_at<R: Ask>(&self, address: &str, request: R) -> Result<R::Answer, FsError> {
         self.send(address, request).await?.answer_to::<R>()
     }
 
-    /// A question and its answer; both sides know the latest generation of either then.
+    /// Sends a request. Both nodes advance to the later of their two generations.
     pub async fn send(&self, address: &str, request: impl Into<Request>) -> Result<ResponseMessage, RpcError> {
         let clock = &self.cluster.clock;
         let message = RequestMessage { generation: clock.generation(), ..self.message(request.into()) };
@@ -106,7 +106,7 @@ impl Nodes {
         Ok(answer)
     }
 
-    /// Asks one node.
+    /// Sends a request to a node of the map.
     pub async fn ask<R: Ask>(&self, node: NodeId, request: R) -> Result<R::Answer, FsError> {
         let address = self.cluster.address_of(node);
         let address = address.ok_or_else(|| FsError::unavailable(format!("node {node} is not in the shard map")))?;
@@ -115,7 +115,8 @@ impl Nodes {
 }
 
 impl Nodes {
-    /// Asks whoever leads a shard, `hint` first. What a node may have taken is not asked again: it may yet be carried out.
+    /// Sends a request to a shard's leader, trying `hint` first. A request that a node may have
+    /// received is not repeated, because it may still be executed.
     pub async fn ask_shard<R: Ask>(
         &self,
         shard: ShardId,
@@ -174,7 +175,7 @@ impl Peers for Nodes {
         message: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, PeerAnswer> {
-        // A node that has moved is in the map at its new address before its groups' members say so.
+        // The map has a moved node's new address before the Raft membership does.
         let address = self.cluster.address_of(to).unwrap_or_else(|| address.to_owned());
         let (transport, message) = (self.transport.clone(), self.message(RaftMessage { shard: group, message }.into()));
         Box::pin(async move {
@@ -187,8 +188,8 @@ impl Peers for Nodes {
     }
 }
 
-/// Asks whoever leads the cluster, which one of the `seeds` may know, for `patience` at most; not again if none of those asked
-/// lets this node in.
+/// Sends a request to the leader of shard 0, which is found through `seeds`. Retries until
+/// `timeout`, unless authentication fails with every node.
 pub(crate) async fn ask_leader<R: Ask>(
     transport: &dyn Transport,
     seeds: &[String],

@@ -1,7 +1,6 @@
-//! Where a new directory's children live, and where the fragments of a large one: pure functions. Below: where replicas should be,
-//! and how they get there.
+//! Chooses the slots of new directories and of fragments. Pure.
 //!
-//! Not here: moving slots between shards. Invariant: whatever is known of loads, a directory gets a slot that some shard has.
+//! Not here: moving slots between shards. Invariant: the chosen slot always belongs to a shard.
 
 use std::collections::BTreeMap;
 
@@ -14,24 +13,28 @@ pub(crate) mod members;
 pub(crate) mod mover;
 pub(crate) mod planner;
 
-/// Slots over which the root's directories are spread: enough to hand a shard's load out in small parts, few enough that
-/// each holds whole trees. Slot 0 is the root's own.
+/// The number of slots over which top-level directories are spread: enough to split a shard's load
+/// finely, and few enough that each holds whole trees. Slot 0 belongs to the root.
 const SPREAD_SLOTS: u64 = 1024;
-/// The last of them.
+/// The last of the spread slots.
 pub(crate) const SPREAD_LAST: SlotId = SlotId(SPREAD_SLOTS as u32);
 /// A slot with more inodes gets no further directories: a shard can be split between slots, not within one.
 const SLOT_INODES_MAX: u64 = 1 << 20;
-/// A shard that is asked less per second keeps its directories, whatever others do: to make one elsewhere costs several entries.
+/// Below this many requests per second, a shard keeps its new directories: creating one in another
+/// shard costs several log entries.
 const BUSY_REQUESTS: u32 = 5_000;
-/// Tries to find a slot by chance before any will do: a shard with a hundredth of the spread slots is found with certainty.
+/// How many hashed slots are tried before any slot is accepted. This almost certainly finds a shard
+/// that owns a hundredth of the spread slots.
 const TRIES_MAX: u64 = 2048;
 
-/// The leader of each shard, and its requests per second, as far as they are known.
+/// Each shard's leader and requests per second, where known.
 pub(crate) type Loads = BTreeMap<ShardId, (NodeId, u32)>;
 
-/// The slot of a directory made as `name` in `parent`, whose own slot has so many `inodes`. Locality by default: a tree stays in one slot,
-/// so that rename within it touches one shard. The first level is spread, since that is where a cluster's users and projects
-/// part; below it, a slot that is full and a shard that is busy leave new directories to others.
+/// Chooses the slot of the new directory `name` in `parent`, whose slot holds `inodes` inodes.
+///
+/// By default a tree stays in one slot, so that a rename within it touches one shard. Top-level
+/// directories are spread, because they separate users and projects. Deeper directories go to
+/// another slot only if the parent's slot is full or its shard is busy.
 pub(crate) fn slot_of_new_directory(
     map: &ShardMap,
     loads: &Loads,
@@ -49,7 +52,8 @@ pub(crate) fn slot_of_new_directory(
     to.and_then(|shard| slot_of_shard(map, shard, hash, |_| true)).unwrap_or(parent.slot())
 }
 
-/// The least busy shard that another node leads, if this one has much more to do than the mean, and than that one.
+/// The least busy shard led by another node, if `shard` is much busier than it and than the
+/// average.
 fn less_busy(loads: &Loads, shard: ShardId) -> Option<ShardId> {
     let (leader, load) = *loads.get(&shard)?;
     let sum: u64 = loads.values().map(|(_, load)| u64::from(*load)).sum();
@@ -58,8 +62,8 @@ fn less_busy(loads: &Loads, shard: ShardId) -> Option<ShardId> {
     others.min_by_key(|(id, (_, load))| (*load, **id)).map(|(id, _)| *id).filter(|_| is_busy)
 }
 
-/// Slots for the fragments of a directory, all different: as many in one shard as in another, and within it spread as the root's
-/// directories are, so that a split hands over some of them.
+/// Chooses distinct slots for a directory's fragments, evenly over the shards. Within a shard they
+/// are spread like top-level directories, so that a split moves some of them.
 pub(crate) fn slots_of_fragments(map: &ShardMap, directory: InodeId) -> Vec<SlotId> {
     let mut slots: Vec<SlotId> = Vec::with_capacity(FRAGMENTS_PER_DIRECTORY);
     let hash = |at: usize, try_: u64| {
@@ -75,7 +79,7 @@ pub(crate) fn slots_of_fragments(map: &ShardMap, directory: InodeId) -> Vec<Slot
     slots
 }
 
-/// A slot of a shard that is `free`: by the hash of a try one of those over which the root's directories are spread, else any.
+/// Chooses a `free` slot of `shard`: a hashed spread slot if possible, otherwise the first one.
 fn slot_of_shard(
     map: &ShardMap,
     shard: ShardId,

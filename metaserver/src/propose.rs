@@ -1,11 +1,11 @@
-//! From many commands that arrive to few log entries: batch, stamp, propose, hand the replies back.
+//! Batches commands into log entries, proposes them, and returns each command's reply.
 //!
-//! Whatever is not a function of the state is stamped here and nowhere else: time and generation.
-//! Commands that arrive while an entry's fsync is under way go together into the next one, so that throughput is not
-//! bounded by entries per second. Two entries may be under way: while one is synced, the next is on its way to the log.
-//! Invariants: an entry holds at most [`COMMANDS_PER_ENTRY_MAX`] commands and [`ENTRY_BYTES_MAX`] bytes (one command always
-//! fits); every command gets exactly one answer. If the shard's time is far ahead of the clock,
-//! one more command at the start of the entry sets it back.
+//! Time and generation are stamped here and nowhere else. Commands that arrive during an fsync
+//! share the next entry, so fsyncs per second do not limit throughput. If the shard's time is far
+//! ahead of the clock, an extra command at the start of the entry sets it back.
+//!
+//! Invariants: an entry holds at most [`COMMANDS_PER_ENTRY_MAX`] commands and [`ENTRY_BYTES_MAX`]
+//! bytes, but always at least one command; every command gets exactly one answer.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -28,21 +28,22 @@ use tracing::{error, warn};
 
 use crate::clock::Clock;
 
-/// Entries that may be under way at once.
+/// The most entries that are proposed and not yet applied.
 const ENTRIES_IN_FLIGHT: usize = 4;
-/// A command without a reply after this is answered as unavailable; its client asks again with the same op id.
+/// A command without a reply fails as unavailable after this. The client retries with the same op
+/// id.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
-/// What a client is told to wait when the queue is full, in milliseconds: several entries' worth.
+/// How long a client should wait when the queue is full: the time of several entries.
 const THROTTLE_MS: u64 = 10;
 /// One unit of the byte budget.
 const BUDGET_UNIT_BYTES: usize = 1 << 10;
 
-/// Where entries go: a Raft group, or a test's double.
+/// The destination of entries: a Raft group, or a test double.
 pub trait Log: Clone + Send + Sync + 'static {
-    /// Appends a payload and returns what the machine answered.
+    /// Appends a payload and returns the state machine's answer.
     fn append(&self, payload: Bytes) -> impl Future<Output = Result<Bytes, ProposeError>> + Send;
 
-    /// The shard's time, as far as the log is applied.
+    /// The shard's time after the last applied entry.
     fn time(&self) -> Timestamp;
 }
 
@@ -64,15 +65,15 @@ impl Log for ShardLog {
     }
 }
 
-/// The front of the queue; cheap to clone. The queue ends when the last one is dropped.
+/// The sending end of the proposal queue. The queue closes when the last clone is dropped.
 #[derive(Clone)]
 pub struct Proposer {
     queue: mpsc::Sender<Waiting>,
-    /// Units of [`BUDGET_UNIT_BYTES`] of commands in the queue.
+    /// The queue's free capacity, in units of [`BUDGET_UNIT_BYTES`].
     budget: Arc<Semaphore>,
 }
 
-/// A command in the queue, and who wants its reply.
+/// A queued command and the channel for its reply.
 struct Waiting {
     envelope: Envelope,
     bytes: usize,
@@ -81,15 +82,16 @@ struct Waiting {
 }
 
 impl Proposer {
-    /// A queue before this log, and the task that serves it; it ends some time after the last `Proposer` is dropped.
+    /// Creates a queue for `log` and spawns its task, which ends after the queue is closed and
+    /// empty.
     pub fn start(log: impl Log, clock: Clock) -> (Proposer, JoinHandle<()>) {
         let (queue, arrivals) = mpsc::channel(PROPOSALS_QUEUED_MAX);
         let budget = Arc::new(Semaphore::new(PROPOSAL_BYTES_QUEUED_MAX / BUDGET_UNIT_BYTES));
         (Proposer { queue, budget }, tokio::spawn(serve(log, clock, arrivals)))
     }
 
-    /// Carries a command out through the log. Fails as `Throttled` when too much waits, and as `Unavailable` when it is
-    /// not known whether it will take effect.
+    /// Commits and applies a command. Fails as `Throttled` if the queue is full, and as
+    /// `Unavailable` if the command may or may not take effect.
     pub async fn propose(&self, envelope: Envelope) -> Result<Reply, FsError> {
         let bytes = envelope.command.facts().encoded_bytes_max;
         let units = (bytes / BUDGET_UNIT_BYTES) as u32;
@@ -106,7 +108,7 @@ impl Proposer {
         }
     }
 
-    /// Carries out a command of the leader itself, which is not deduplicated.
+    /// Proposes a command of the leader itself. It is not deduplicated.
     pub async fn propose_own(&self, command: Command) -> Result<Reply, FsError> {
         self.propose(own_envelope(command)).await
     }
@@ -117,7 +119,8 @@ pub fn own_envelope(command: Command) -> Envelope {
     Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command }
 }
 
-/// Proposes an entry without commands: it stamps the state with the time, and makes the root directory of an empty one.
+/// Proposes an entry without commands. It sets the state's time, and creates the root directory in
+/// an empty state.
 pub async fn propose_empty(log: &impl Log, clock: &Clock) -> Result<(), ProposeError> {
     let entry = LogEntry { time: clock.now(), generation: clock.generation(), commands: Vec::new() };
     log.append(codec::encode(&entry).into()).await.map(|_| ())
@@ -156,7 +159,8 @@ async fn serve(log: impl Log, clock: Clock, mut arrivals: mpsc::Receiver<Waiting
     while in_flight.next().await.is_some() {}
 }
 
-/// The front of the queue, as far as one entry holds it; commands whose callers are gone are dropped, as if never sent.
+/// Takes as many commands as fit in one entry. Drops the commands whose callers have stopped
+/// waiting.
 fn take_batch(queue: &mut VecDeque<Waiting>) -> Vec<Waiting> {
     let mut batch: Vec<Waiting> = Vec::new();
     let mut bytes = 0;

@@ -1,6 +1,6 @@
-//! Linearizable reads: the leader's fence, then a view.
+//! Linearizable reads: confirm leadership with a read fence, then read a view of the state.
 //!
-//! Not here: what is read (`pando_engine::read`). Invariant: nothing is read without a fence before it.
+//! Not here: the queries (`pando_engine::read`). Invariant: every read follows a fence.
 
 use std::time::Duration;
 
@@ -15,11 +15,12 @@ use tracing::error;
 
 use crate::shard::Shard;
 
-/// A read waits so long for a change of several shards; then its client asks again.
+/// How long a read waits for an intent lock. The client then retries.
 const LOCK_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Shard {
-    /// Reads a view that contains every change acknowledged before this call. Short reads only: it runs on the caller's task.
+    /// Reads a view that contains every change acknowledged before this call. It runs on the
+    /// caller's task, so the read must be short.
     pub(crate) async fn read<T>(&self, read: impl FnOnce(&AnyView<'_>) -> Result<T, ReadError>) -> Result<T, FsError> {
         self.fence().await?;
         read(&self.kv.view()).map_err(|e| self.failed(e))
@@ -49,7 +50,8 @@ impl Shard {
     ) -> Result<Result<T, ReadError>, FsError> {
         loop {
             self.fence().await?;
-            // Before the view: who sees no lock sees what came of it.
+            // Check before taking the view, so that the view contains the result of a released
+            // lock.
             if !locked(&self.territory().locks) {
                 break;
             }
@@ -58,7 +60,7 @@ impl Shard {
             }
         }
         let view = self.kv.view();
-        // After the view: what was handed over by then is not read.
+        // Check after taking the view, so that a slot that was split off by then is not read.
         let territory = self.territory();
         if !territory.slots.has(slot) {
             return Err(FsError::unavailable("these files are being handed to another shard"));
@@ -66,7 +68,7 @@ impl Shard {
         Ok(read(&view, &territory.slots))
     }
 
-    /// The same on a thread of its own, for reads of seconds.
+    /// Like [`Replica::read`], but on a blocking thread, for reads that take seconds.
     pub(crate) async fn read_long<T: Send + 'static>(
         &self,
         read: impl FnOnce(&AnyView<'_>) -> Result<T, ReadError> + Send + 'static,

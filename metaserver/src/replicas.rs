@@ -1,6 +1,7 @@
-//! The shard replicas of this node: started, found, stopped.
+//! Starts and stops the replicas of this node.
 //!
-//! Not here: which replicas a node should have (`placement/`). Invariant: a replica's tasks end before its group is stopped.
+//! Not here: which replicas a node should have (`placement/`). Invariant: a replica's tasks end
+//! before its group is stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -26,13 +27,13 @@ use crate::sessions;
 use crate::shard::{self, Running, Shard, ShardError};
 use crate::tasks::{Tasks, off_workers};
 
-/// A node that does not answer within this is not alive; `pando status` waits for it.
+/// A node that does not answer within this time counts as down.
 const PING_TIMEOUT: Duration = Duration::from_millis(800);
-/// Between two tries to start what a split has begun.
+/// The pause between two attempts to start the replica of a newly split shard.
 const SPLIT_RETRY: Duration = Duration::from_millis(500);
-/// The proposals still under way when the server stops get this long.
+/// How long pending proposals may take when the server stops.
 const PROPOSALS_GRACE: Duration = Duration::from_secs(5);
-/// Those of a replica that is no member any more: they cannot succeed.
+/// How long pending proposals may take on a removed replica. They cannot succeed.
 const FORMER_GRACE: Duration = Duration::from_millis(200);
 
 /// See the module.
@@ -80,7 +81,7 @@ fn unavailable(error: &dyn std::fmt::Display) -> FsError {
     FsError::unavailable(error.to_string())
 }
 
-/// Starts what splits have begun; works until it is dropped.
+/// Starts the replicas that splits create. Runs until it is dropped.
 pub(crate) async fn follow_splits(replicas: Arc<Replicas>) {
     loop {
         replicas.cluster.split.notified().await;
@@ -88,7 +89,7 @@ pub(crate) async fn follow_splits(replicas: Arc<Replicas>) {
             warn!(%error, "a new shard's replica cannot be started yet");
             tokio::time::sleep(SPLIT_RETRY).await;
         }
-        // What was before a split must not be carried out again beside the shard that has the slots since.
+        // Entries from before a split must not be replayed onto slots that the new shard owns.
         for shard in replicas.shards() {
             if let Err(error) = shard.group.forget_log().await {
                 warn!(shard = %shard.id, %error, "the log of before a split is still there");
@@ -113,7 +114,7 @@ impl Replicas {
         self.read(|running| running.get(&id).map(|entry| entry.collector.clone()))
     }
 
-    /// What other nodes may know of them.
+    /// The status of each replica on this node.
     pub fn list(&self) -> Vec<Replica> {
         let short_of_room = self.room.as_ref().is_some_and(Room::is_short);
         let replica = |shard: &Arc<Shard>| Replica {
@@ -129,7 +130,7 @@ impl Replicas {
         self.shards().iter().map(replica).collect()
     }
 
-    /// The same of any node, if it answers.
+    /// The status of each replica on any node. Returns `None` if that node does not answer.
     pub async fn list_of(&self, node: NodeId) -> Option<Vec<Replica>> {
         if node == self.cluster.node {
             return Some(self.list());
@@ -137,23 +138,24 @@ impl Replicas {
         tokio::time::timeout(PING_TIMEOUT, self.nodes.ask(node, ListReplicas)).await.ok()?.ok()
     }
 
-    /// Asks whoever leads a shard; a replica of it here may know.
+    /// Sends a request to a shard's leader on another node. A local replica supplies the leader
+    /// hint.
     pub async fn ask_shard<R: Ask>(&self, shard: ShardId, request: R) -> Result<R::Answer, FsError> {
         let hint = self.shard(shard).and_then(|shard| shard.group.leader()).filter(|node| *node != self.cluster.node);
         self.nodes.ask_shard(shard, hint, request).await
     }
 
-    /// A message for a replica here.
+    /// Delivers a Raft message to a local replica.
     pub async fn receive(&self, shard: ShardId, message: &[u8]) -> PeerAnswer {
         self.host.receive(shard, message).await
     }
 
-    /// Starts a replica of a shard that this node is new to, unless it runs already. `slots`: what the shard has; refused
-    /// as unavailable while a replica here has not got so far as to have handed them over.
-    /// `voter` as in [`Host::join`]. Returns the id under which the replica runs.
+    /// Starts an empty replica of a shard that owns `slots`, unless one runs already, and returns
+    /// its id. Fails as unavailable while another local replica has not applied the split of these
+    /// slots. For `voter`, see [`Host::join`].
     pub async fn start_new(&self, id: ShardId, slots: Slots, voter: Option<RaftId>) -> Result<RaftId, FsError> {
         let _alone = self.changing.lock().await;
-        // What a split has begun here is whole: it is not taken for what an earlier replica has left.
+        // Start split shards first, so that their state is not erased as a leftover below.
         self.start_split_alone().await.map_err(|e| unavailable(&e))?;
         if self.shard(id).is_none() && !self.host.recorded().map_err(|e| unavailable(&e))?.contains(&id) {
             let other =
@@ -168,7 +170,7 @@ impl Replicas {
         self.start_alone(id, slots).await.map(|shard| shard.group.raft_id()).map_err(|e| unavailable(&e))
     }
 
-    /// Starts the replicas of shards that have begun with slots of others here, and have no log yet.
+    /// Starts the replicas that a split has created in the state and that have no log yet.
     pub async fn start_split(&self) -> Result<(), ShardError> {
         let _alone = self.changing.lock().await;
         self.start_split_alone().await
@@ -179,7 +181,8 @@ impl Replicas {
         let recorded = self.host.recorded()?;
         let begun = read::shards(&self.kv.view()).map_err(MachineError::new)?;
         for id in begun.into_iter().filter(|id| !recorded.contains(id)) {
-            // A log whose state a crash could take back would not fit the state that comes again.
+            // Make the state durable first. After a crash, the new log would not match an older
+            // state.
             off_workers(|| self.kv.flush()).map_err(MachineError::new)?;
             let engine = pando_engine::Engine::open(self.kv.clone(), id)?;
             let mark = engine.applied().unwrap_or_default().to_vec();
@@ -194,7 +197,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Goes on with removals that were cut off, before anything is started.
+    /// Completes interrupted removals of replicas. Call it before starting any replica.
     pub async fn finish_removals(&self) -> Result<(), ShardError> {
         for id in read::removed_shards(&self.kv.view()).map_err(MachineError::new)? {
             self.host.erase(id).await?;
@@ -209,7 +212,7 @@ impl Replicas {
         self.start_alone(id, Slots::default()).await
     }
 
-    /// The same for who has locked `changing`.
+    /// Starts a replica, unless it runs already. The caller holds the `changing` lock.
     async fn start_alone(&self, id: ShardId, expected: Slots) -> Result<Arc<Shard>, ShardError> {
         if let Some(shard) = self.shard(id) {
             return Ok(shard);
@@ -249,7 +252,7 @@ impl Replicas {
     /// Stops everything; nothing can be started afterwards.
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         let _alone = self.changing.lock().await;
-        // Ids alone: a shard that is held here would never end.
+        // Collect only ids: a reference to a replica would keep its proposer task alive.
         let ids: Vec<ShardId> = self.read(|running| running.keys().copied().collect());
         for id in ids {
             self.take(id, PROPOSALS_GRACE).await;
@@ -257,7 +260,7 @@ impl Replicas {
         self.host.shutdown().await
     }
 
-    /// Ends what runs for a replica but its group; tells whether there was anything.
+    /// Stops a replica's tasks, but not its Raft group. Returns whether the replica was running.
     async fn take(&self, id: ShardId, grace: Duration) -> bool {
         let entry = self.running.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
         let Some(Entry { shard, collector, tasks, proposing, .. }) = entry else { return false };

@@ -1,7 +1,7 @@
-//! A node's report on its cluster: it asks all nodes at once and puts their answers together.
+//! The status of the cluster: asks all nodes concurrently and combines their reports.
 //!
-//! Not here: clocks and the object store (`service/admin.rs`). Invariants: it needs no leader and
-//! no majority, changes nothing, and ends within [`WAIT_MAX`].
+//! Invariants: a report needs no leader and no majority, changes nothing, and takes at most
+//! [`WAIT_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,12 +28,12 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_millis(REPORT_WAIT_MS);
 /// The outcome of asking one node.
 enum NodeAnswer {
     Report(Box<NodeReport>),
-    /// Something listens at its address and gives no report, for this reason.
+    /// A process listens at the node's address, but refuses to report for this reason.
     Refusal(String),
     Silence,
 }
 
-/// Asks every node. An error only if this node knows neither a map nor members of a group.
+/// Combines the reports of all nodes. Fails only if this node has neither a map nor a replica.
 pub(crate) async fn collect(here: &Replicas) -> Result<ClusterReport, FsError> {
     let deadline = Instant::now() + WAIT_MAX;
     let mut map = match here.cluster.map() {
@@ -62,7 +62,7 @@ pub(crate) async fn collect(here: &Replicas) -> Result<ClusterReport, FsError> {
     }
     let mut report = combine(here, map, &reports);
     for (node, refusal) in refusals {
-        // The reason replaces the advice to start a node that runs.
+        // The node is running, so replace the advice to start it with the reason.
         let silence = silence_notice(&report.shard_map, node);
         if let Some(problem) = report.problems.iter_mut().find(|problem| problem.starts_with(&silence)) {
             *problem = refusal;
@@ -121,7 +121,7 @@ fn combine(here: &Replicas, mut shard_map: ShardMap, reports: &BTreeMap<NodeId, 
     }
 }
 
-/// Stands in for the map on a node that cannot read one from its log without a majority.
+/// Builds a substitute map from the Raft groups, for a node that cannot read the real one.
 fn map_of_groups(here: &Replicas) -> Option<ShardMap> {
     let held = here.shards();
     let members: BTreeMap<NodeId, String> = held.iter().flat_map(|shard| shard.group.members()).collect();

@@ -1,6 +1,6 @@
-//! Room on the disk of a node's log and state.
+//! Measures whether the disk of a node's log and state is nearly full.
 //!
-//! A server that cannot write its log can delete nothing either. So what would fill the disk is refused while there is still some room.
+//! Not here: refusing commands (`admission/disk_space.rs`).
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -9,27 +9,28 @@ use std::time::Duration;
 use pando_segments::Disk;
 use tokio::time::Instant;
 
-/// How old an answer may be.
+/// How long a measurement is cached.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// See the module.
+/// A cached check for low disk space.
 pub struct Room {
     look: Box<dyn Fn() -> bool + Send + Sync>,
     seen: Mutex<Option<(Instant, bool)>>,
 }
 
 impl Room {
-    /// On the disk of a folder.
+    /// Checks the disk that holds `folder`.
     pub fn of(folder: PathBuf) -> Room {
         Room::told_by(move || Disk::of(&folder).is_some_and(|disk| disk.free < disk.reserved / 2))
     }
 
-    /// As somebody says who is asked whether it is short.
+    /// Uses `probe`, which returns true if space is low.
     pub fn told_by(look: impl Fn() -> bool + Send + Sync + 'static) -> Room {
         Room { look: Box::new(look), seen: Mutex::default() }
     }
 
-    /// Whether only those may write who make room. File bytes have been refused for a while then, on the same disk.
+    /// Whether space is low. An object store on the same disk refuses file content earlier than
+    /// this.
     pub(crate) fn is_short(&self) -> bool {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         match *seen {

@@ -1,7 +1,8 @@
-//! Snapshots that are made by themselves, by whoever leads shard 0.
+//! Creates and deletes scheduled snapshots. Runs on the leader of shard 0.
 //!
-//! What is due follows from the snapshots that there are: another leader goes on with nothing but them, and none is made twice. Not here: making one
-//! (`snapshots.rs`). Invariant: old ones go only once there is a newer one, or no room for one.
+//! The existing snapshots alone determine what is due, so a new leader creates no duplicates.
+//! Invariant: an old snapshot is deleted only after a newer one exists, or if the snapshot limit
+//! prevents a newer one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +17,12 @@ use crate::replicas::Replicas;
 use crate::shard::Shard;
 use crate::snapshots;
 
-/// How often it is looked whether one is due.
+/// How often the schedules are checked.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The same after a failure.
+/// The pause after a failure.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Makes what is due; works until it is dropped.
+/// Applies the schedules periodically. Runs until it is dropped.
 pub(crate) async fn run(here: Arc<Replicas>) {
     let mut pause = INTERVAL;
     loop {
@@ -35,7 +36,7 @@ pub(crate) async fn run(here: Arc<Replicas>) {
     }
 }
 
-/// Does what all schedules ask for, also if one fails: the first failure is told.
+/// Applies every schedule, even if one fails. Returns the first error.
 async fn keep_up(here: &Replicas, shard: &Shard) -> Result<(), FsError> {
     let mut result = Ok(());
     for schedule in shard.read(|view| read::schedules(view)).await? {
@@ -54,7 +55,7 @@ async fn follow(here: &Replicas, shard: &Shard, schedule: &Schedule) -> Result<(
         let op = OpId { session: SessionId::LEADER, sequence: 0 };
         let command = Command::CreateSnapshot { directory, name };
         result = done(snapshots::create(here, shard, Envelope { op, acked: 0, command }).await?);
-        // Where there are too many in all, an old one makes room.
+        // At the snapshot limit, continue: deleting an old snapshot makes the next attempt succeed.
         if result.as_ref().is_err_and(|error| error.errno != Errno::ENOSPC) {
             return result;
         }
@@ -73,7 +74,7 @@ fn done(reply: Reply) -> Result<(), FsError> {
     }
 }
 
-/// Whether the next one is to be made, and those that are too many then.
+/// Returns whether a new snapshot is due, and the old snapshots to delete after it.
 fn due(schedule: &Schedule, mut made: Vec<NamedSnapshot>, now: Timestamp) -> (bool, Vec<NamedSnapshot>) {
     made.retain(|snapshot| schedule.has_made(&snapshot.name));
     made.sort_by_key(|snapshot| snapshot.snapshot.generation);

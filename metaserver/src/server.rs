@@ -1,7 +1,8 @@
-//! A metadata server: what is started in which order, and stopped in the reverse.
+//! A metadata server process: settings, data directory, and the order of start and shutdown.
 //!
-//! Start: directory and lock, rpc (which answers that it is starting), membership, object store, then the node (`server/ground.rs`).
-//! Nothing is written before the store has answered. Invariant: when [`Server::shutdown`] returns, the directory can be opened again.
+//! The start order is: data directory and lock, listener (which answers that it is starting),
+//! membership, object store, node (`server/storage.rs`). No metadata is written before the store
+//! has answered. Invariant: after [`MetadataServer::shutdown`], the directory can be opened again.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -38,27 +39,27 @@ mod store;
 /// A server could not be started or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// Settings.
+    /// The settings are invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The data directory.
+    /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The object store.
+    /// The object store cannot be used.
     #[error(transparent)]
     Store(#[from] SegmentError),
-    /// The state database.
+    /// The state database cannot be opened.
     #[error("the state database in {dir} cannot be opened: {source}")]
     State {
         /// Its directory.
         dir: PathBuf,
-        /// Why.
+        /// The cause.
         source: KvError,
     },
-    /// The log.
+    /// The Raft log failed.
     #[error(transparent)]
     Raft(#[from] RaftError),
-    /// The shard.
+    /// A replica cannot be started.
     #[error(transparent)]
     Shard(#[from] ShardError),
     /// Log or state is damaged, and the other nodes are too few to rebuild it, or not known.
@@ -67,7 +68,7 @@ pub enum ServerError {
          the others, create the file {data}/ACCEPT_LOSS, and start this node together with an undamaged one"
     )]
     NoMajority {
-        /// What is missing.
+        /// A description of the damage.
         cause: String,
         /// The data directory.
         data: PathBuf,
@@ -78,28 +79,28 @@ pub enum ServerError {
          be read: create the file {data}/ACCEPT_LOSS and start again"
     )]
     Damaged {
-        /// What is missing.
+        /// A description of the damage.
         cause: String,
         /// The data directory.
         data: PathBuf,
     },
-    /// The same where too little is left to go on from.
+    /// The damage is too large to start even with ACCEPT_LOSS.
     #[error("{cause}, and too little is left to go on from; restore {data} from a backup")]
     Lost {
-        /// What is missing.
+        /// A description of the damage.
         cause: String,
         /// The data directory.
         data: PathBuf,
     },
-    /// Not even the reserve makes room for a start.
+    /// The disk is too full for a start, even with the reserve.
     #[error("the disk of {data} is full and no reserve is left; free {mebibytes} MiB there, then start again")]
     DiskFull {
         /// The data directory.
         data: PathBuf,
-        /// What a start may need.
+        /// The space that a start may need.
         mebibytes: u64,
     },
-    /// The cluster did not let this node in, or could not be asked.
+    /// The cluster refused this node, or could not be reached.
     #[error("cannot join the cluster: {0}")]
     Join(String),
     /// This node was removed from its cluster.
@@ -108,19 +109,19 @@ pub enum ServerError {
     /// The map could not be read or written.
     #[error("this node cannot take its place in the cluster: {0}")]
     Member(String),
-    /// The certificates.
+    /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is a client's.
+    /// The certificate is not a node certificate.
     #[error("{cert} does not make this a node; a server needs a certificate that `pando cert node` made")]
     NotNode {
-        /// Which file.
+        /// The certificate file.
         cert: PathBuf,
     },
-    /// Listening.
+    /// The server cannot listen.
     #[error(transparent)]
     Rpc(#[from] RpcError),
-    /// A part of this program failed.
+    /// An internal error.
     #[error("a part of the server failed: {0}; please report this")]
     Bug(String),
 }
@@ -172,7 +173,7 @@ impl Server {
         let address = config.advertise.clone().unwrap_or_else(|| rpc.address().to_string());
         let ((store, mount), joined) = match directory.is_fresh() && !config.join.is_empty() {
             true => {
-                // One that cannot reach the bytes does not become a member.
+                // Open the store first: a node that cannot reach it must not join.
                 let opened = store::open(membership::mount_info(&pool, &config).await?, false).await?;
                 (opened, Some(membership::join(&pool, &config, &mut directory, &address).await?))
             }
@@ -204,7 +205,7 @@ impl Server {
         Ok(Server { rpc, ground, stop, keeping, directory })
     }
 
-    /// Where it listens.
+    /// The address that the server listens on.
     pub fn address(&self) -> SocketAddr {
         self.rpc.address()
     }
@@ -214,7 +215,7 @@ impl Server {
         &self.ground.mount.cluster
     }
 
-    /// Which node of the cluster it is.
+    /// The id of its node.
     pub fn node(&self) -> NodeId {
         self.ground.node
     }
@@ -224,12 +225,13 @@ impl Server {
         self.ground.service.clone()
     }
 
-    /// The way to it for clients in this process.
+    /// A connection without a socket, for clients in this process.
     pub fn local(&self) -> pando_rpc::Local {
         self.rpc.local()
     }
 
-    /// Stops: no more requests, those under way end, the state is made durable. Each step has a deadline.
+    /// Stops accepting requests, ends the running ones, and makes the state durable. Each step has
+    /// a deadline.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), ServerError>> {
         Box::pin(async move {
             let Server { rpc, stop, keeping, directory, .. } = self;

@@ -1,8 +1,8 @@
-//! Which clients are alive: leader memory, on the monotonic clock.
+//! Opens, renews, closes and expires client sessions.
 //!
-//! The list of sessions is in the state and replicated; when each was last heard is not. A new leader grants every known
-//! session a full TTL. Invariant: a session is ended through the log alone, and only after [`SESSION_TTL_MS`] of silence as
-//! this leader saw it.
+//! The list of sessions is replicated, but the time of their last request is not (`clients.rs`), so
+//! a new leader gives every session a full TTL. Invariants: a session ends only through the log; it
+//! expires only after this leader has seen [`SESSION_TTL_MS`] of silence.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use tracing::{info, warn};
 
 use crate::shard::Shard;
 
-/// How often silence is looked for: a small part of the TTL.
+/// How often sessions are checked for expiry.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
-/// A tick that comes later than this was held up with everything else here: nobody could be heard meanwhile.
+/// A tick that is this late means that the process was stalled and could not receive requests.
 const STALL_MIN: Duration = Duration::from_millis(SESSION_TTL_MS / 10);
-/// How often the table is compared with the state, whose changes it may have missed.
+/// How often the sessions are reloaded from the state, in case an effect was lost.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// When each session was last heard.
@@ -79,7 +79,7 @@ impl Table {
 }
 
 impl Shard {
-    /// Opens a session, in the place of an earlier one if that is not 0.
+    /// Opens a session. If `mount_key` is not 0, it replaces the previous session with that key.
     pub(crate) async fn open_session(&self, place: u64) -> Result<SessionId, FsError> {
         let open = if place == 0 { Command::OpenSession } else { Command::ReopenSession { place } };
         match self.proposer.propose_own(open).await? {
@@ -92,10 +92,10 @@ impl Shard {
         }
     }
 
-    /// The session is alive. `Stale` when the state does not know it.
+    /// Renews a session. Fails as `Stale` if the session has ended.
     pub(crate) async fn keep_alive(&self, session: SessionId) -> Result<(), FsError> {
         if self.sessions.touch(session) {
-            // Others may have ended it where this leader is cut off and does not know.
+            // Confirm leadership: a newer leader may have closed the session.
             return self.read(|_| Ok(())).await;
         }
         let known = self.read(|view| read::sessions(view, self.id)).await?;
@@ -121,7 +121,7 @@ impl Shard {
     }
 }
 
-/// Ends silent sessions for as long as this replica leads; runs until it is dropped.
+/// Closes silent sessions while this replica leads. Runs until it is dropped.
 pub(crate) async fn expire(shard: Arc<Shard>, ttl: Duration) {
     let mut ticks = tokio::time::interval(EXPIRY_INTERVAL.min(ttl / 3));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

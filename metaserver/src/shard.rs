@@ -1,9 +1,7 @@
-//! One shard's replica on this node: Raft group, engine and sessions; the only place where the three meet.
+//! One shard's replica on this node: its Raft group and its engine. It knows no client.
 //!
-//! The group decides the order of log entries, the [`Replica`] applies them with the engine and hands the effects to the
-//! leader's collectors (`gc.rs`). Not here: what a command does (engine), batching (`propose.rs`), reads (`read.rs`).
-//! Invariants: an engine error halts this replica, never the process; effects may be lost, since collectors scan for the
-//! same work again.
+//! The group orders log entries (`replica/propose.rs`), the state machine applies them
+//! (`replica/machine.rs`), and reads see the result (`replica/read.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,14 +39,14 @@ use digest::DigestSlot;
 mod digest;
 mod image;
 
-/// A shard of one replica has its leader at once; one of several within an election.
+/// How long a start waits for a leader. A single replica leads at once; several need an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a read of the state that failed it is tried again after so long, then after twice as long, and so on,
+/// The first pause after a failed read of the state. It doubles with each retry.
 const READ_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// up to this.
+/// The last pause before the replica halts.
 const READ_PAUSE_MAX: Duration = Duration::from_millis(12_800);
 
-/// A shard could not be started.
+/// A replica could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ShardError {
     /// The state cannot be read.
@@ -60,12 +58,12 @@ pub enum ShardError {
     /// The group did not start.
     #[error(transparent)]
     Raft(#[from] RaftError),
-    /// The first entry was not taken.
+    /// The first log entry was not committed.
     #[error("the first log entry of shard {shard} failed: {source}")]
     FirstEntry {
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// Why.
+        /// The cause.
         source: ProposeError,
     },
 }
@@ -85,7 +83,7 @@ pub struct Shard {
     /// Which directories are too much for one shard.
     pub(crate) crowds: Crowds,
     territory: watch::Receiver<Arc<Territory>>,
-    /// Attempts at changes of several shards that were begun here.
+    /// Counts the attempts at cross-shard changes that this replica has coordinated.
     attempts: AtomicU64,
     /// What its clients ask of it.
     pub(crate) load: Load,
@@ -106,8 +104,8 @@ pub struct Running {
 }
 
 impl Shard {
-    /// Opens the shard's state in the node's store and starts its group's replica. It takes up where it stopped; a new one
-    /// waits for the leader, or for [`Shard::found`].
+    /// Opens the shard's state and starts its Raft replica. An existing replica resumes; a new one
+    /// waits for a leader, or for [`Replica::found`].
     pub async fn start(
         host: &Host,
         id: ShardId,
@@ -150,7 +148,7 @@ impl Shard {
         Ok(Running { shard, effects, proposing })
     }
 
-    /// Makes this replica the first of its group: elected, with a root directory. Nothing new for one that was founded before.
+    /// Makes this replica the first voter of its group, and creates the root directory. Idempotent.
     pub async fn found(&self, node: NodeId, address: &str) -> Result<(), ShardError> {
         self.group.initialize(BTreeMap::from([(node, address.to_string())])).await?;
         self.wait_leader().await?;
@@ -158,28 +156,28 @@ impl Shard {
         first.map_err(|source| ShardError::FirstEntry { shard: self.id, source })
     }
 
-    /// Whether this replica knows itself as a member, named by this entry of the log or a later one.
+    /// Whether a membership entry at index `members_at` or later includes this replica.
     pub fn is_member(&self, members_at: u64) -> bool {
         self.group.member_ids().contains_key(&self.group.raft_id()) && self.group.members_at() >= Some(members_at)
     }
 
-    /// What the shard has and what is locked of it, as far as this replica has applied its log.
+    /// The shard's slots, intent locks and snapshots after the last applied entry.
     pub fn territory(&self) -> Arc<Territory> {
         self.territory.borrow().clone()
     }
 
-    /// Waits until that is another one, for so long at most.
+    /// Waits at most `timeout` until the summary differs from `before`.
     pub async fn territory_changed(&self, before: &Arc<Territory>, patience: Duration) {
         self.wait_for(|territory| !Arc::ptr_eq(territory, before), patience).await;
     }
 
-    /// Waits until it is as wanted; false if it is not in time.
+    /// Waits until `wanted` accepts the summary. Returns false on timeout.
     pub async fn wait_for(&self, wanted: impl FnMut(&Arc<Territory>) -> bool, patience: Duration) -> bool {
         let mut territory = self.territory.clone();
         tokio::time::timeout(patience, territory.wait_for(wanted)).await.is_ok_and(|found| found.is_ok())
     }
 
-    /// Names an attempt at a change of several shards; for the leader.
+    /// Returns a unique id for an attempt at a cross-shard change.
     pub fn new_intent(&self, node: NodeId) -> IntentId {
         IntentId::new(self.id, self.group.term(), node, self.attempts.fetch_add(1, Ordering::Relaxed))
     }
@@ -201,7 +199,7 @@ impl Shard {
     }
 }
 
-/// Removes what an earlier replica has left of a shard's state, durably.
+/// Durably removes a shard's state and its removal marker.
 pub(crate) fn erase(kv: &Arc<AnyKv>, id: ShardId) -> Result<(), MachineError> {
     image::erase(kv, id)?;
     let mut batch = Batch::default();
@@ -209,14 +207,14 @@ pub(crate) fn erase(kv: &Arc<AnyKv>, id: ShardId) -> Result<(), MachineError> {
     kv.write(batch).and_then(|()| kv.flush()).map_err(MachineError::new)
 }
 
-/// Notes, durably, that log and state of this node's replica are to go.
+/// Durably marks a replica for removal, so that an interrupted removal can resume.
 pub(crate) fn note_removed(kv: &Arc<AnyKv>, id: ShardId) -> Result<(), MachineError> {
     let mut batch = Batch::default();
     batch.put(removed::key(id), removed::encode());
     kv.write(batch).and_then(|()| kv.flush()).map_err(MachineError::new)
 }
 
-/// What a shard has, what changes under way have locked of it, and which snapshots there are, as its log says.
+/// The part of a shard's state that readers need in memory: slots, intent locks and snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct Territory {
     pub slots: Slots,
@@ -236,7 +234,7 @@ struct Replica {
 }
 
 impl Replica {
-    /// Every replica of shard 0 lets its node know the map.
+    /// Passes the shard map in the state, if there is one, to the node.
     fn adopt_map(&self) -> Result<(), MachineError> {
         if let Some(map) = read::shard_map(&self.engine.kv().view()).map_err(MachineError::new)? {
             self.cluster.adopt(map);
@@ -244,7 +242,8 @@ impl Replica {
         Ok(())
     }
 
-    /// A disk that cannot read for a moment does not end the replica.
+    /// Applies entries, and retries after read errors so that a brief disk fault does not halt the
+    /// replica.
     fn apply_patiently(&mut self, mark: &[u8], entries: &[LogEntry]) -> Result<Applied, EngineError> {
         let mut pause = READ_PAUSE_MIN;
         loop {
@@ -259,7 +258,8 @@ impl Replica {
         }
     }
 
-    /// Lets readers know what is theirs to read. After the write: who sees no lock reads what came of it.
+    /// Publishes slots, locks and snapshots to readers. Call after the batch is written, so that a
+    /// reader that finds no lock sees the new state.
     fn publish(&self) {
         self.time.store(self.engine.time().0, Ordering::Relaxed);
         let (slots, locks, snapshots) = (self.engine.slots(), self.engine.locks(), self.engine.snapshots());
@@ -285,7 +285,8 @@ impl Machine for Replica {
         let applied = entries
             .map_err(MachineError::new)
             .and_then(|entries| {
-                // Before it can be read: who reads it is told the generation.
+                // Advance first, so that an answer that shows the change also carries its
+                // generation.
                 entries.iter().for_each(|entry| self.cluster.clock.reached(entry.generation));
                 self.apply_patiently(mark, &entries).map_err(MachineError::new)
             })

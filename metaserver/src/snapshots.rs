@@ -1,7 +1,9 @@
-//! Snapshots are made: shard 0 ends the generation, and its leader has all others end it too.
+//! Creates snapshots: shard 0 ends the generation, and its leader makes all other shards end it
+//! too.
 //!
-//! Not here: what is kept for them (engine), and who drops it (`gc/history.rs`). Invariants: a snapshot is answered for only when every shard has
-//! ended its generation, so that nothing that is done afterwards is in it; the list of a shard is brought up to date whoever leads shard 0.
+//! Not here: keeping history (engine), dropping it (`collect/history.rs`). Invariants: a snapshot
+//! is acknowledged only after every shard has ended its generation, so it contains no later change;
+//! every leader of shard 0 keeps the other shards' snapshot lists current.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +17,15 @@ use tracing::{debug, warn};
 use crate::replicas::Replicas;
 use crate::shard::Shard;
 
-/// A shard that has not ended the generation by then cannot be reached; there is no snapshot then. Clients ask again after 3 s.
+/// A snapshot fails if a shard has not ended the generation after this time. Clients retry after 3
+/// s.
 const PATIENCE: Duration = Duration::from_millis(2500);
-/// Between two tries, while changes of several shards that are under way belong to the generation.
+/// The pause before a retry while cross-shard changes of the generation are in progress.
 const PAUSE: Duration = Duration::from_millis(2);
-/// How often the leader of shard 0 looks whether the others know what it knows.
+/// How often the leader of shard 0 checks whether it must send the snapshot list again.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes a snapshot. EAGAIN if a shard cannot be reached.
+/// Creates a snapshot. Fails with EAGAIN if a shard cannot be reached.
 pub(crate) async fn create(here: &Replicas, shard: &Shard, envelope: Envelope) -> Result<Reply, FsError> {
     let late = || FsError::unavailable("it takes too long");
     let (Command::CreateSnapshot { directory, name } | Command::CreateUserSnapshot { directory, name, .. }) =
@@ -30,7 +33,7 @@ pub(crate) async fn create(here: &Replicas, shard: &Shard, envelope: Envelope) -
     else {
         return Err(FsError::bug("another change was taken for a new snapshot"));
     };
-    // A client that asks again, or another one, must not meet a snapshot that is about to be taken back.
+    // The lock keeps a retry, or another client, from finding a snapshot that will be rolled back.
     let Ok(_alone) = tokio::time::timeout(PATIENCE, here.cluster.making_snapshot.lock()).await else {
         return Err(refused(&late()));
     };
@@ -39,7 +42,7 @@ pub(crate) async fn create(here: &Replicas, shard: &Shard, envelope: Envelope) -
     let made = tokio::time::timeout(PATIENCE, make(here, shard, envelope, exists)).await;
     let error = match made.unwrap_or_else(|_| Err(late())) {
         Ok(reply) => return Ok(reply),
-        // Whoever made that may have been answered.
+        // Do not roll back: the existing snapshot may have been acknowledged.
         Err(error) if exists => return Err(error),
         Err(error) => error,
     };
@@ -54,17 +57,19 @@ fn refused(error: &FsError) -> FsError {
     FsError { kind: ErrorKind::User, errno: Errno::EAGAIN, detail }
 }
 
-/// An error means that there may be one, which not all shards know. If it `exists`, it is answered for, or refused to others.
+/// On error the snapshot may exist on some shards, and the caller must delete it. `exists` means
+/// that it was there before this call.
 async fn make(here: &Replicas, shard: &Shard, envelope: Envelope, exists: bool) -> Result<Reply, FsError> {
     if !exists {
-        // A shard that cannot be reached must not keep the others in the next generation waiting.
+        // Check that all shards are reachable first, or the others would wait in the next
+        // generation.
         tell_all(here, &known(shard).await?).await?;
     }
     let generation = loop {
         match shard.proposer.propose(envelope.clone()).await? {
             Reply::Snapshot(generation) => break generation,
             Reply::Busy => {
-                // From now on changes of several shards wait for this one, instead of the other way round.
+                // Advance the generation, so that new cross-shard changes wait for the snapshot.
                 here.cluster.clock.reached(read::generation(&shard.kv.view(), shard.id).unwrap_or_default().next());
                 tokio::time::sleep(PAUSE).await;
             }
@@ -105,7 +110,7 @@ async fn tell(here: &Replicas, shard: ShardId, snapshots: &Snapshots) -> Result<
     }
 }
 
-/// Lets new shards, and those that could not be reached, know the list; works until it is dropped.
+/// Sends the snapshot list to new shards and to shards that missed it. Runs until it is dropped.
 pub(crate) async fn run(here: Arc<Replicas>) {
     let mut told: Option<(u64, MapEpoch)> = None;
     loop {

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// Walks the table only when it is full, and then leaves room for as many entries again.
+/// Sweeps the table only when it is full, then reserves capacity for twice the remaining entries.
 pub(crate) fn before_insert<K: Hash + Eq, V>(table: &mut HashMap<K, V>, mut is_live: impl FnMut(&V) -> bool) {
     if table.len() == table.capacity() {
         table.retain(|_, value| is_live(value));

@@ -1,4 +1,4 @@
-//! Background tasks that end with their owner; work that blocks.
+//! Background tasks: their lifetime, their pace, and blocking work.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::AbortHandle;
@@ -12,7 +12,7 @@ impl Drop for Tasks {
     }
 }
 
-/// Runs work that may block for a while without holding up the runtime's other tasks; where there is one thread, in place.
+/// Runs blocking work without stalling other tasks. A single-threaded runtime runs it directly.
 pub(crate) fn off_workers<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

@@ -1,6 +1,7 @@
 //! Reads a file with the token that lets nodes join a cluster.
 //!
-//! Not here: checking a token (`service/placement.rs`). Invariant: no message quotes the content.
+//! Not here: checking a token (`placement/membership.rs`). Invariant: no message quotes the
+//! content.
 
 use std::fs::File;
 use std::io;

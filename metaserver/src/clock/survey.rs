@@ -1,8 +1,8 @@
-//! Finds the cluster's time: each node reads the others' clocks and follows the largest group
+//! Finds the cluster's time: each node reads the other nodes' clocks and follows the largest group
 //! that agrees.
 //!
-//! Not here: stamping (`clock.rs`, `propose.rs`). Invariant: only the machines' own clocks vote,
-//! so a wrong time does not outlive the clocks that showed it.
+//! Not here: stamping (`cluster/clock.rs`, `replica/propose.rs`). Invariant: only the machines' own
+//! clocks vote, so a wrong time disappears once those clocks are corrected.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,22 +18,22 @@ use tracing::warn;
 use super::Reference;
 use crate::replicas::Replicas;
 
-/// Between two surveys.
+/// The time between two surveys.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The same until another node has answered: changes wait for that.
+/// The time between two surveys until another node has answered. It is short because changes wait.
 const FIRST_INTERVAL: Duration = Duration::from_millis(100);
-/// A slower answer is no usable reading of a clock.
+/// A slower answer is too imprecise to be used.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The clocks of the nodes that answer, this one included, at one instant.
 struct Survey {
     at: Instant,
     clocks: Vec<(NodeId, Timestamp)>,
-    /// The best earlier knowledge of the time; it decides between groups of equal size.
+    /// The best earlier estimate of the time. It decides between groups of equal size.
     expected: Timestamp,
 }
 
-/// Keeps this node's clock checked; works until it is dropped.
+/// Checks this node's clock periodically. Runs until it is dropped.
 pub(crate) async fn run(here: Arc<Replicas>) {
     let clock = &here.cluster.clock;
     clock.reference.send_replace(Reference::Unchecked);
@@ -58,7 +58,7 @@ pub(crate) async fn run(here: Arc<Replicas>) {
     }
 }
 
-/// For the status: a sentence for each node whose clock is wrong.
+/// Returns a status message for each node whose clock is wrong.
 pub(crate) async fn problems(here: &Replicas) -> Vec<String> {
     let survey = Survey::take(here, crate::report::WAIT_MAX).await;
     let time = survey.time();
@@ -94,7 +94,7 @@ impl Survey {
             let sent = Instant::now();
             let answer = timeout(wait_max, here.nodes.ask_at(&address, ReadClocks)).await;
             let Ok(Ok(NodeClocks { wall, cluster })) = answer else { return None };
-            // A process that was stopped finds an old answer before it notices the timeout.
+            // A process that was suspended receives an old answer before it notices the timeout.
             let took = sent.elapsed();
             (took <= wait_max).then_some((node, wall, cluster, sent + took / 2))
         });

@@ -1,8 +1,8 @@
-//! History that no snapshot needs.
+//! Drops the history that no snapshot needs, such as that of deleted snapshots.
 //!
-//! Looked for where it can be: what was last so between a snapshot that is gone and the next one that has all of its directory; and what
-//! was changed since the newest, which is idle if it lies in none of the snapshots' directories. What is idle:
-//! `pando_engine::read::idle_history`.
+//! Two ranges of generations are scanned: from a deleted snapshot to the next one that covers its
+//! directory, and from the newest snapshot on, for changes outside all snapshot directories. Not
+//! here: deciding whether a record is needed (engine).
 
 use std::time::Duration;
 
@@ -13,20 +13,22 @@ use tokio::time::Instant;
 use super::Pace;
 use crate::shard::Shard;
 
-/// Records that go with one command.
+/// The most records that one command drops.
 const RECORDS_PER_BATCH: usize = 1000;
-/// What is needed is looked at again and again: not for more than this part of the time.
+/// Needed records are scanned repeatedly, so wait this many times a scan's duration before the
+/// next.
 const REST: u32 = 20;
 
-/// What was looked through.
+/// A finished scan, with the snapshots that existed at its start.
 #[derive(Clone)]
 pub(super) struct Looked {
     snapshots: Snapshots,
-    /// Changes since the newest snapshot are looked at again after this.
+    /// When to scan the changes since the newest snapshot again.
     again: Instant,
 }
 
-/// Drops what is idle, in the background so many records a second at most; of all history if it is not known what was looked through.
+/// Drops unused history; in the background at most `rate` records per second. Without a previous
+/// scan in `before`, all history is scanned.
 pub(super) async fn collect(
     shard: &Shard,
     before: Option<Looked>,
@@ -65,14 +67,15 @@ pub(super) async fn collect(
     Ok(Looked { snapshots, again })
 }
 
-/// Where idle history can be, of what is last so from one generation until before another.
+/// The half-open ranges of generations in which the last valid generation of an unused record can
+/// lie.
 fn ranges(before: Option<&Snapshots>, now: &Snapshots, is_due: bool) -> Vec<(Generation, Generation)> {
     let end = Generation(u64::MAX);
     if now.version == 0 {
         return Vec::new();
     }
     let Some(before) = before else { return vec![(Generation(0), end)] };
-    // From the next one on that has at least as much in it, all that this one had is needed as before.
+    // From the next snapshot that covers the deleted one's directory, all records are still needed.
     let next = |gone: &Snapshot| {
         let has_all = |next: &&Snapshot| next.directory == gone.directory || next.directory == InodeId::ROOT;
         now.live.iter().filter(has_all).map(|next| next.generation).find(|next| *next > gone.generation)
@@ -86,7 +89,7 @@ fn ranges(before: Option<&Snapshots>, now: &Snapshots, is_due: bool) -> Vec<(Gen
     joined(ranges)
 }
 
-/// The same generations, each once.
+/// Merges overlapping ranges.
 fn joined(mut ranges: Vec<(Generation, Generation)>) -> Vec<(Generation, Generation)> {
     ranges.sort_unstable();
     let mut joined: Vec<(Generation, Generation)> = Vec::new();
@@ -106,7 +109,7 @@ mod tests {
     #[test]
     fn history_is_looked_for_between_what_is_gone_and_what_is_left() {
         let list = |generations: &[u64]| {
-            // Even ones are of the root.
+            // Even generations are snapshots of the root.
             let snapshot = |generation: &u64| Snapshot {
                 generation: Generation(*generation),
                 directory: InodeId(InodeId::ROOT.0 + generation % 2),

@@ -1,4 +1,4 @@
-//! Inodes without a name that nobody holds: their records are removed through the log.
+//! Removes orphans (inodes without a name) through the log, once no client has them open.
 
 use pando_engine::read;
 use pando_types::limits::INODES_PER_RECLAIM_MAX;
@@ -8,16 +8,17 @@ use tokio::time::Instant;
 use super::Pace;
 use crate::shard::Shard;
 
-/// Free orphans that one look finds, at 8 bytes each.
+/// The most orphans that one scan returns. Each takes 8 bytes.
 const ORPHANS_PER_LOOK: usize = 64 << 10;
 
-/// Removes these, but for those that some client has open; says whether some are left, as the largest take several rounds.
+/// Removes the given orphans that no client has open. Returns whether another round is needed, as
+/// it is for very large files.
 pub(super) async fn reclaim(shard: &Shard, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
     let closed = closed(shard, inodes).await?;
     reclaim_closed(shard, &closed, pace).await.map(|removed| removed < closed.len() as u64)
 }
 
-/// Removes every one that the state knows and nobody has open; returns how many.
+/// Removes all orphans that no client has open, and returns their number.
 pub(super) async fn collect_all(shard: &Shard, pace: Pace) -> Result<u64, FsError> {
     let mut removed = 0;
     loop {
@@ -30,12 +31,12 @@ pub(super) async fn collect_all(shard: &Shard, pace: Pace) -> Result<u64, FsErro
     }
 }
 
-/// Those that no client has open; the others are asked about.
+/// Returns the inodes that no client has open, and asks the clients about the rest.
 async fn closed(shard: &Shard, inodes: Vec<InodeId>) -> Result<Vec<InodeId>, FsError> {
     if inodes.is_empty() {
         return Ok(inodes);
     }
-    // A new leader does not know yet whom to ask.
+    // A new leader must first learn which clients poll for recalls.
     shard.settle(SessionId::LEADER).await?;
     let sessions = shard.read(|view| read::sessions(view, shard.id)).await?;
     let clients = shard.recalls.followers(sessions, shard.is_new_leader());

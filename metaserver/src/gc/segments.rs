@@ -1,8 +1,8 @@
-//! Objects of the store that nothing refers to: dead ones (they lost their last reference) and leaked ones (they never had
-//! one: their client died before its commit).
+//! Deletes unreferenced objects from the store. A dead segment has lost its last reference. A
+//! leaked segment never had one, because its client died before the commit.
 //!
-//! Invariants: a dead segment's record goes only after its object; a leaked one goes only when its session has ended, so
-//! that no commit can name it any more.
+//! Invariants: a dead segment's record is removed only after its object; a leaked segment is
+//! deleted only after its session has ended, when no commit can refer to it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -20,12 +20,13 @@ use super::Pace;
 use crate::peers::Nodes;
 use crate::shard::Shard;
 
-/// Deletions under way at once: a small part of what the store bears.
+/// The number of concurrent deletions, a small part of a store's capacity.
 const DELETES_IN_PARALLEL: usize = 8;
-/// What a put that was cut off has left in a local store goes after this time; no put takes so long.
+/// The age at which the temporary file of an interrupted put is deleted from a local store.
 const UNFINISHED_AGE: Duration = Duration::from_secs(3600);
 
-/// Deletes these objects, then their records; returns how many. What the store refuses is left, with a warning.
+/// Deletes the objects, then their records, and returns their number. Objects that the store fails
+/// to delete are kept, with a warning.
 pub(super) async fn delete_dead(
     shard: &Shard,
     store: &Store,
@@ -47,7 +48,7 @@ pub(super) async fn delete_dead(
     Ok(deleted)
 }
 
-/// Deletes every dead segment that the state knows; returns how many.
+/// Deletes all dead segments of the shard, and returns their number.
 pub(super) async fn collect_dead(shard: &Shard, store: &Store, pace: Pace) -> Result<u64, FsError> {
     let mut deleted = 0;
     loop {
@@ -55,14 +56,14 @@ pub(super) async fn collect_dead(shard: &Shard, store: &Store, pace: Pace) -> Re
         let found = dead.len() as u64;
         let done = delete_dead(shard, store, dead, pace).await?;
         deleted += done;
-        // Those that the store refuses to delete would be found for ever.
+        // Stop after a failed deletion, or the same segments would be found forever.
         if found == 0 || done < found {
             return Ok(deleted);
         }
     }
 }
 
-/// Lists the store and deletes what the metadata neither refers to nor may yet; returns deleted and listed objects.
+/// Lists the store and deletes leaked segments. Returns the numbers of deleted and listed objects.
 pub(super) async fn collect_leaked(
     nodes: &Nodes,
     root: &Shard,
@@ -91,12 +92,12 @@ pub(super) async fn collect_leaked(
     Ok((leaked, objects))
 }
 
-/// Those that must be kept; the shard that owns a segment's slot knows.
+/// Returns the segments that must be kept, according to the shards that own their slots.
 async fn in_use(nodes: &Nodes, root: &Shard, ids: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
     let map = nodes.map()?;
     let mut by_shard: BTreeMap<ShardId, Vec<SegmentId>> = BTreeMap::new();
     for id in ids {
-        // A name that no client gives is kept.
+        // An id with an invalid slot goes to shard 0, which keeps it.
         let owner = map.shard_of(id.slot()).map_or(root.id, |shard| shard.id);
         by_shard.entry(owner).or_default().push(*id);
     }
@@ -112,7 +113,7 @@ async fn in_use(nodes: &Nodes, root: &Shard, ids: &[SegmentId]) -> Result<Vec<Se
 }
 
 impl Shard {
-    /// Those of the segments that must be kept; all must be of the shard's slots.
+    /// Returns the segments that must be kept. Fails if one belongs to another shard's slot.
     pub(crate) async fn segments_in_use(&self, segments: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
         let kept = self.read(|view| read::segments_in_use(view, self.id, segments)).await?;
         let territory = self.territory();
@@ -123,7 +124,7 @@ impl Shard {
     }
 }
 
-/// Deletes objects; returns those that are gone.
+/// Deletes objects, and returns the ids of the deleted ones.
 async fn delete(store: &Store, ids: HashSet<SegmentId>) -> HashSet<SegmentId> {
     let results = futures::stream::iter(ids)
         .map(|id| async move { (id, store.delete(id).await) })

@@ -1,8 +1,8 @@
-//! Blocks client leases for changes whose handler ended without their result.
+//! Blocks client leases for changes whose handler ended without a result.
 //!
 //! A closed connection or a timeout ends a handler, but its log entry may still take effect.
 //! Invariant: the directories of such a change are not leased until a later entry is applied, or
-//! this replica has lost the lead.
+//! this replica has lost leadership.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
@@ -38,7 +38,7 @@ impl Leases {
     }
 }
 
-/// Releases blocked directories; works until it is dropped.
+/// Periodically releases the blocked directories. Runs until it is dropped.
 pub(crate) async fn run(here: Arc<Replicas>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -57,7 +57,7 @@ async fn release(shard: &Shard) {
     }
     let (directories, files) = (Vec::from_iter(directories), Vec::from_iter(files));
     let mut way = Way { leases, directories, files, by: SessionId::LEADER, is_in_doubt: shard.group.is_leader() };
-    // A command without effect: proposals are applied in order, so its reply settles earlier ones.
+    // A no-op. Proposals are applied in order, so its reply shows that all earlier ones are done.
     let barrier = Command::Forget { intents: Vec::new() };
     if way.is_in_doubt && shard.proposer.propose_own(barrier).await.is_ok() {
         shard.follow_moved(&mut way).await;

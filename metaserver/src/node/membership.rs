@@ -1,7 +1,8 @@
-//! How a node becomes and stays a member of its cluster: it founds one, joins one, or comes back.
+//! How this node founds, joins or rejoins a cluster.
 //!
-//! Not here: letting others in (`service/placement.rs`). Invariants: a cluster is founded once, by node 1 at its first start,
-//! and a crash in the middle is gone on from; a node that comes back is the node it was.
+//! Not here: admitting other nodes (`placement/membership.rs`). Invariants: a cluster is founded
+//! once, by node 1 at its first start; an interrupted founding resumes; a node keeps its id across
+//! restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,20 +24,20 @@ use crate::server::ServerError;
 use crate::service::placement;
 use crate::shard::Shard;
 
-/// A cluster that is asked to let a node in may be electing a leader meanwhile.
+/// How long a join is retried. The cluster may be electing a leader.
 const JOIN_PATIENCE: Duration = Duration::from_secs(20);
-/// How often a member looks whether the map has its address.
+/// How often a node checks that the map has its current address.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The node that founds a cluster.
 const FOUNDER: NodeId = NodeId(1);
 
-/// Where the cluster that is to be joined has its bytes.
+/// Asks the cluster to be joined for its id and object store.
 pub(crate) async fn mount_info(pool: &Pool, config: &Config) -> Result<MountInfo, ServerError> {
     let answer = ask_leader(pool, &config.join, ReadMountInfo, JOIN_PATIENCE).await;
     answer.map_err(|e| ServerError::Join(e.detail))
 }
 
-/// Asks the cluster to let this node in; its directory gets the identity that the answer gives it.
+/// Joins the cluster, and gives `directory` the identity that the cluster assigns.
 pub(crate) async fn join(
     pool: &Pool,
     config: &Config,
@@ -76,7 +77,7 @@ pub(super) async fn take_place(replicas: &Replicas, place: &Place) -> Result<(),
     if let Some(root) = replicas.shard(ShardId(0)).filter(|root| root.is_alone()) {
         return settle_alone(replicas, &root, place).await;
     }
-    // Among others a node is announced in the background.
+    // With other replicas, `announce` updates the map in the background.
     match &place.last_map {
         Some(map) => cluster.adopt(map.clone()),
         None if held.is_empty() && cluster.map().is_err() => cluster.adopt(ask_seeds_for_map(replicas, place).await?),
@@ -85,17 +86,17 @@ pub(super) async fn take_place(replicas: &Replicas, place: &Place) -> Result<(),
     Ok(())
 }
 
-/// For a member that has neither replicas nor a map of its own.
+/// Fetches the map for a node that has neither replicas nor a saved map.
 async fn ask_seeds_for_map(replicas: &Replicas, place: &Place) -> Result<ShardMap, ServerError> {
     let patience = if place.seeds.is_empty() { Duration::ZERO } else { JOIN_PATIENCE };
     let answer = replicas.nodes.ask_leader(&place.seeds, ReadShardMap, patience).await;
     answer.map_err(|e| ServerError::Join(format!("{}; name members in `join`", e.detail)))
 }
 
-/// A node that is the whole cluster gives it its first map, or its own address of now.
+/// On the only replica of shard 0, writes the first map or updates this node's address in it.
 async fn settle_alone(replicas: &Replicas, root: &Shard, place: &Place) -> Result<(), ServerError> {
     root.wait_leader().await?;
-    // Also for a directory of before there were maps, and for a founding that was cut off.
+    // The map is also missing in an old data directory, and after an interrupted founding.
     if root.read(|view| read::shard_map(view)).await?.is_some() {
         placement::join(replicas, this(replicas, &place.address, &place.labels)).await?;
         return Ok(());
@@ -116,7 +117,7 @@ fn this(replicas: &Replicas, address: &str, labels: &Labels) -> Join {
     Join { token, node, address: address.to_owned(), labels: labels.clone(), object_store: String::new() }
 }
 
-/// Sees to it that the map has this node's address and labels; works until it is dropped.
+/// Keeps this node's address and labels current in the map. Runs until it is dropped.
 pub(super) async fn announce(replicas: Arc<Replicas>, place: Place) {
     let Place { address, labels, .. } = place;
     loop {

@@ -1,6 +1,6 @@
-//! Gives a shard's group the members that the map says, and rebuilds voters that lost their log.
+//! Makes a group's voters match the shard map, and rebuilds voters that have lost their log.
 //!
-//! Runs on the shard's leader. Not here: the map (`mover.rs`), Raft ids (`pando_raft`).
+//! Runs on the shard's leader. Not here: changing the map (`mover.rs`), Raft ids (`pando_raft`).
 //! Invariant: voters change only to a set of which a majority has just answered.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,23 +16,23 @@ use super::mover::{log_failure, map_of_state};
 use crate::replicas::Replicas;
 use crate::shard::Shard;
 
-/// One step waits so long. Then map and nodes are looked at again, while new members catch up.
+/// The timeout of one step. The map and the nodes are then read again, while new replicas catch up.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The nodes that answer, with their replicas.
 pub(super) type LiveNodes = BTreeMap<NodeId, Vec<Replica>>;
 
-/// The replica of `shard` among those that `node` holds, if it knows itself as a voter.
+/// The replica of `shard` in `held`, if it lists its own node as a voter.
 pub(crate) fn voting(held: &[Replica], node: NodeId, shard: ShardId) -> Option<&Replica> {
     held.iter().find(|replica| replica.shard == shard && replica.voters.contains(&node))
 }
 
-/// What a leader does next about its group's members.
+/// A leader's next membership action.
 #[derive(Debug, PartialEq, Eq)]
 enum MemberStep {
     /// Makes the replicas on these nodes the voters.
     Change(BTreeSet<NodeId>),
-    /// Lets this node lead, since the leader is to leave.
+    /// Transfers leadership to this node, because the leader must leave the group.
     HandOver(NodeId),
     /// Too few of the wanted nodes answer.
     Wait,
@@ -88,7 +88,7 @@ async fn step(replicas: &Replicas, shard: &Shard, found: &LiveNodes) -> Result<(
     let (group, survey) = (&shard.group, Survey::of(shard, found));
     let before = group.voter_ids();
     let mut ids = before.clone();
-    // Before anything that needs a majority: a node that missed a split can be part of it.
+    // Do this before any step that needs a majority: it may need a node that missed a split.
     for node in &survey.lost {
         let started = start_replica(replicas, shard, *node).await;
         log_failure(started.map(|id| ids.extend([(*node, id)])), "a member does not start its replica yet");
@@ -121,7 +121,7 @@ async fn step(replicas: &Replicas, shard: &Shard, found: &LiveNodes) -> Result<(
     Ok(())
 }
 
-/// Has a node start a replica, unless it has one; returns the replica's id.
+/// Asks a node to start a replica unless it has one. Returns the replica's id.
 async fn start_replica(replicas: &Replicas, shard: &Shard, node: NodeId) -> Result<RaftId, FsError> {
     let slots = shard.territory().slots.runs().to_vec();
     let voter = shard.group.voter_ids().remove(&node);
@@ -131,8 +131,8 @@ async fn start_replica(replicas: &Replicas, shard: &Shard, node: NodeId) -> Resu
     }
 }
 
-/// Helps new shards to their first leader. A split begins replicas where its log entry is applied,
-/// and a majority may have got an image in place of that entry.
+/// Starts the missing replicas of new shards, so that they can elect a leader. A split creates a
+/// replica only where its log entry is applied, and a majority may have received an image instead.
 pub(super) async fn start_missed_splits(replicas: &Replicas) {
     let mut new = replicas.shards();
     new.retain(|shard| shard.group.members_at() == Some(0) && shard.group.applied_index() == 0);
@@ -140,14 +140,15 @@ pub(super) async fn start_missed_splits(replicas: &Replicas) {
         let others = shard.group.voters().into_iter().filter(|node| *node != replicas.cluster.node);
         others.map(|node| start_replica(replicas, shard, node))
     });
-    // Refusals are usual: the others are about to apply the split themselves.
+    // Errors are normal here: the other nodes are about to apply the split themselves.
     futures::future::join_all(starts).await;
 }
 
-/// A node that was away when its replica was dropped is told so.
+/// Stops the replicas on nodes that are not in the group any more.
 pub(super) async fn stop_former(replicas: &Replicas, shard: &Shard, map: &ShardMap, found: &LiveNodes) {
     let Some(wanted) = map.shard(shard.id).map(|shard| &shard.replicas) else { return };
-    // Before the change of members is committed another leader may take it back, and would count a voter without a log.
+    // Wait until the membership change is committed. Otherwise another leader could undo it, and
+    // would then count a voter that has no log.
     let Some(members_at) = shard.group.settled_at() else { return };
     let members = shard.group.members();
     for (node, held) in found {

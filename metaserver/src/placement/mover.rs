@@ -1,8 +1,8 @@
-//! Brings replicas to where the map says they should be, and the map to where the planner says.
+//! The background task that applies the planner's steps to the map, and the map to the replicas.
 //!
-//! Runs on every node; the leader of shard 0 changes the map, the leader of each shard the members of its group. Not here:
-//! what should be where (`planner.rs`). Invariants: a member is added before another is dropped; whatever is interrupted is
-//! done again, since each round starts from what there is.
+//! Runs on every node: the leader of shard 0 changes the map, and each shard's leader changes its
+//! group. Not here: the decisions (`planner.rs`). Invariants: a replica is added before another is
+//! removed; each round starts from the current state, so interrupted work is repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,14 +25,15 @@ use crate::service::placement;
 use crate::shard::Shard;
 use crate::tasks::Tasks;
 
-/// How often the cluster is looked over; a change of the map is looked at at once.
+/// The time between two rounds. A change of the map starts a round at once.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How often it is looked whether a shard should be split.
+/// How often shards are checked for splitting.
 const SPLIT_INTERVAL: Duration = Duration::from_secs(10);
-/// Between two shards that are handed over for balance: elections after a fault have ended by then.
+/// The least time between two leadership transfers for balance. Elections after a fault are
+/// shorter.
 const SPREAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Works until it is dropped.
+/// Runs rounds until it is dropped.
 pub(crate) async fn run(replicas: Arc<Replicas>) {
     let mut changes = replicas.cluster.changes();
     let (mut spread, mut looked) = (Instant::now(), Instant::now());
@@ -69,7 +70,7 @@ pub(crate) async fn run(replicas: Arc<Replicas>) {
                 log_failure(split_if_needed(&replicas, &map, &found).await, "no shard is split for now");
             }
             members::stop_former(&replicas, &shard, &map, &found).await;
-            // A member that does not catch up keeps its own shard waiting, not the others.
+            // One task per shard, so that a slow replica delays only its own shard.
             moving.entry(shard.id).or_insert_with(|| {
                 let (replicas, found) = (replicas.clone(), found.clone());
                 Tasks(vec![tokio::spawn(async move { follow(&replicas, &shard, &found).await }).abort_handle()])
@@ -78,7 +79,7 @@ pub(crate) async fn run(replicas: Arc<Replicas>) {
     }
 }
 
-/// Gives a shard the slots and the members that the map says.
+/// Makes a shard's slots and voters match the map.
 async fn follow(replicas: &Replicas, shard: &Shard, found: &LiveNodes) {
     log_failure(hand_slots_over(replicas, shard).await, "a shard is not split yet");
     log_failure(
@@ -104,7 +105,7 @@ async fn plan(replicas: &Replicas, root: &Shard, found: &LiveNodes) -> Result<()
     set_map(root, next).await.map(|_| ())
 }
 
-/// Splits a shard that is too large, or one more for nodes that have nothing to do.
+/// Splits a shard if it is too large, or if there are enough nodes for one more shard.
 async fn split_if_needed(replicas: &Replicas, map: &ShardMap, found: &LiveNodes) -> Result<(), FsError> {
     let alone = map.nodes.len() == 1;
     if !alone && !is_settled(map, found) {
@@ -120,7 +121,7 @@ async fn split_if_needed(replicas: &Replicas, map: &ShardMap, found: &LiveNodes)
     }
 }
 
-/// Whether every shard has the replicas that the map says, and all of them work.
+/// Whether every shard has the replicas that the map assigns, and all of them work.
 fn is_settled(map: &ShardMap, found: &LiveNodes) -> bool {
     map.shards.iter().all(|shard| {
         shard.replicas.iter().all(|node| {
@@ -136,7 +137,7 @@ fn loads_of(found: &LiveNodes) -> Loads {
     led.filter_map(|(node, replica)| Some((replica.shard, (node, replica.load?)))).collect()
 }
 
-/// Hands one shard over if the planner says so: this node leads it and carries more than its part.
+/// Transfers the leadership of one shard, if the planner chooses one that this node leads.
 async fn spread_leaders(led: &[Arc<Shard>], map: &ShardMap, found: &LiveNodes) -> Result<(), FsError> {
     if !is_settled(map, found) {
         return Ok(());
@@ -147,7 +148,7 @@ async fn spread_leaders(led: &[Arc<Shard>], map: &ShardMap, found: &LiveNodes) -
     shard.group.transfer(heir).await.map_err(|e| FsError::unavailable(e.to_string()))
 }
 
-/// Splits off what the map says is no longer the shard's: each part to the shard that begins with it.
+/// Splits off the slots that the map assigns to new shards.
 async fn hand_slots_over(replicas: &Replicas, shard: &Shard) -> Result<(), FsError> {
     let map = map_of_state(replicas, shard).await?;
     let surplus = shard.territory().slots.without(&Slots::of(map.slots_of(shard.id)));
@@ -173,7 +174,7 @@ async fn hand_slots_over(replicas: &Replicas, shard: &Shard) -> Result<(), FsErr
     Ok(())
 }
 
-/// Writes the next map; false if somebody else was faster.
+/// Writes the next map. Returns false if another change was committed first.
 pub(crate) async fn set_map(root: &Shard, map: ShardMap) -> Result<bool, FsError> {
     match root.proposer.propose_own(Command::SetShardMap(Box::new(map))).await? {
         Reply::Done => Ok(true),
@@ -188,7 +189,7 @@ async fn ask_all(replicas: &Replicas, map: &ShardMap) -> LiveNodes {
     futures::future::join_all(pings).await.into_iter().flatten().collect()
 }
 
-/// The newest map: of shard 0's own state where it is led from here.
+/// The newest map: read from the state on shard 0, and the cached one on other shards.
 pub(super) async fn map_of_state(replicas: &Replicas, shard: &Shard) -> Result<Arc<ShardMap>, FsError> {
     if shard.id == ShardId(0)
         && let Some(map) = shard.read(|view| read::shard_map(view)).await?
@@ -198,7 +199,7 @@ pub(super) async fn map_of_state(replicas: &Replicas, shard: &Shard) -> Result<A
     replicas.cluster.map()
 }
 
-/// Where other nodes listen. A node that comes back without a replica of shard 0 has no map: it knows the members of its groups.
+/// The other nodes' addresses. A restarted node without a map takes them from its Raft groups.
 fn others(replicas: &Replicas) -> Vec<String> {
     let here = replicas.cluster.node;
     if let Ok(map) = replicas.cluster.map() {
@@ -211,10 +212,10 @@ fn others(replicas: &Replicas) -> Vec<String> {
 
 /// How often a node without a replica of shard 0 asks the others for the map.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while it has none.
+/// The interval while the node has no map at all.
 const ASK_FIRST: Duration = Duration::from_millis(100);
 
-/// Keeps the map of a node that does not hold shard 0's state fresh; works until it is dropped.
+/// Keeps the map current on a node that is not a voter of shard 0. Runs until it is dropped.
 pub(crate) async fn ask_for_map(replicas: Arc<Replicas>, seeds: Vec<String>) {
     let mut turn = 0;
     loop {
@@ -230,7 +231,7 @@ pub(crate) async fn ask_for_map(replicas: Arc<Replicas>, seeds: Vec<String>) {
         if let Ok(map) = replicas.nodes.ask_at(address, ReadShardMap).await
             && map.cluster == ClusterTag::of(replicas.cluster.id())
         {
-            // Who leads is known to the members; here it would grow old.
+            // Remove the leader hints, which would become stale here.
             let ids: Vec<ShardId> = map.shards.iter().map(|shard| shard.id).collect();
             replicas.cluster.adopt(ids.into_iter().fold(map, |map, id| map.led_by(id, None)));
         }

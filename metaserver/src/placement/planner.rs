@@ -1,7 +1,8 @@
-//! On which nodes a shard's replicas should be: a pure function, one small step at a time.
+//! Decides where replicas and leaders should be, one small step at a time. Pure.
 //!
-//! Not here: carrying it out (`mover.rs`). Invariants: a step changes one shard by one replica; with all as it should be
-//! there is none; replicas are never two in one fault domain while enough domains exist.
+//! Not here: applying the steps (`mover.rs`). Invariants: a step changes one replica of one shard;
+//! a balanced cluster gets no step; two replicas share a fault domain only if there are too few
+//! domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +11,13 @@ use pando_types::{MapEpoch, NodeId, ShardId};
 
 use super::Loads;
 
-/// A shard with more is split: an image of it would take minutes.
+/// A shard with more inodes is split, because sending its image would take minutes.
 const SHARD_INODES_MAX: u64 = 100_000_000;
-/// What a shard costs its leader beside its requests, in requests per second: so idle shards are spread by their number.
+/// The fixed cost of leading a shard, in requests per second. It spreads idle shards by count.
 const IDLE_WEIGHT: u64 = 100;
 
-/// The map after the next step, if there is one. `alive`: the nodes that could take a replica now. `settled`: every shard has
-/// the replicas that the map says, so that one may be moved for balance alone.
+/// Returns the map after the next step, if one is needed. `alive` lists the nodes that can take a
+/// replica. Replicas move for balance only if the cluster is `stable`, that is, matches the map.
 pub(crate) fn next(map: &ShardMap, alive: &BTreeSet<NodeId>, settled: bool) -> Option<ShardMap> {
     let mut held: BTreeMap<NodeId, usize> = BTreeMap::new();
     map.shards.iter().flat_map(|s| &s.replicas).for_each(|node| *held.entry(*node).or_default() += 1);
@@ -28,7 +29,7 @@ pub(crate) fn next(map: &ShardMap, alive: &BTreeSet<NodeId>, settled: bool) -> O
     Some(next)
 }
 
-/// The shard's next set of replicas, if it should have another.
+/// The shard's next set of replicas, if it should change.
 fn step(
     map: &ShardMap,
     shard: &Shard,
@@ -59,7 +60,7 @@ fn step(
     if stay.len() > wanted {
         return most_crowded(map, &stay).map(|leaver| without(&shard.replicas, leaver));
     }
-    // One that shares a fault domain gives way to a node that does not.
+    // Replace a replica that shares a fault domain, if another node shares less.
     let crowded = most_crowded(map, &stay)?;
     let others: Vec<&Labels> = stay.iter().filter(|id| **id != crowded).filter_map(|id| domain(*id)).collect();
     let present = crowding(domain(crowded)?, &others);
@@ -67,8 +68,8 @@ fn step(
     Some(with(&shard.replicas, newcomer.id))
 }
 
-/// A replica goes from a node to one that has at least two fewer, if that is no worse for the shard's fault domains: which
-/// shard's, and its replicas afterwards.
+/// Moves a replica to a node that has at least two fewer, unless that worsens the fault domains.
+/// Returns the shard's position in the map and its new replicas.
 fn balance(map: &ShardMap, alive: &BTreeSet<NodeId>, held: &BTreeMap<NodeId, usize>) -> Option<(usize, Vec<NodeId>)> {
     let count = |id: NodeId| held.get(&id).copied().unwrap_or(0);
     let mut best: Option<(usize, usize, Vec<NodeId>)> = None;
@@ -94,8 +95,8 @@ fn balance(map: &ShardMap, alive: &BTreeSet<NodeId>, held: &BTreeMap<NodeId, usi
     best.map(|(_, at, replicas)| (at, replicas))
 }
 
-/// The shard that should be split, if one should: the largest, when it is too large, or when the nodes suffice for the replicas
-/// of one shard more. Few shards otherwise: one load spread over more of them makes smaller batches. `inodes`: of each shard.
+/// Returns the largest shard if it is too large, or if there are enough nodes for one more shard.
+/// Otherwise few shards are better, because the same load gives larger batches.
 pub(crate) fn to_split(map: &ShardMap, inodes: &BTreeMap<ShardId, u64>) -> Option<ShardId> {
     if map.shards.iter().any(|shard| !inodes.contains_key(&shard.id)) {
         return None;
@@ -106,9 +107,10 @@ pub(crate) fn to_split(map: &ShardMap, inodes: &BTreeMap<ShardId, u64>) -> Optio
     (spare || *size > SHARD_INODES_MAX).then_some(*largest)
 }
 
-/// The shard that another of its nodes should lead, and which: the one that brings what the nodes carry nearest to each other.
-/// None if the other would not stay clearly below what the present one carries now, so that no shard goes back and forth
-/// with a load that sways. None either while the load of one is not known.
+/// Returns the shard and new leader that best even out the nodes' loads.
+///
+/// The new leader must stay clearly below the old leader's current load, so that a fluctuating load
+/// does not move a shard back and forth. Returns `None` while any shard's load is unknown.
 pub(crate) fn to_hand_over(map: &ShardMap, led: &Loads) -> Option<(ShardId, NodeId)> {
     let weight = |load: u32| u64::from(load) + IDLE_WEIGHT;
     let mut carried: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -126,7 +128,7 @@ pub(crate) fn to_hand_over(map: &ShardMap, led: &Loads) -> Option<(ShardId, Node
         if then * 4 > now * 3 {
             continue;
         }
-        // By so much the sum of squares falls: in the end nothing is left to gain.
+        // Proportional to the decrease in the sum of squared loads, so the steps terminate.
         let gain = weight(load).saturating_mul(now - then);
         if best.is_none_or(|(most, ..)| gain > most) {
             best = Some((gain, shard.id, to));
@@ -135,14 +137,14 @@ pub(crate) fn to_hand_over(map: &ShardMap, led: &Loads) -> Option<(ShardId, Node
     best.map(|(_, shard, to)| (shard, to))
 }
 
-/// How many replicas there should be. An even number tolerates no more failures than the odd one below it, and costs more;
-/// but what there is already is not given up for that.
+/// The number of replicas to aim for. An even number tolerates no more failures than the odd number
+/// below it, so it is avoided, but existing replicas are not removed for that reason.
 fn wanted(target: usize, stay: usize, free: usize) -> usize {
     let most = target.min(stay + free).max(1);
     if most.is_multiple_of(2) && most < target { stay.min(most).max(most - 1) } else { most }
 }
 
-/// How much a node shares with others: zones weigh more than racks, and these more than machines.
+/// How many of `others` share a node's machine, rack and zone. Compared in that order.
 fn crowding(labels: &Labels, others: &[&Labels]) -> (usize, usize, usize) {
     let shared = |of: fn(&Labels) -> &String| {
         others.iter().filter(|other| !of(labels).is_empty() && of(other) == of(labels)).count()
@@ -150,7 +152,7 @@ fn crowding(labels: &Labels, others: &[&Labels]) -> (usize, usize, usize) {
     (shared(|l| &l.node), shared(|l| &l.rack), shared(|l| &l.zone))
 }
 
-/// The replica that shares most with the others; of equals, the youngest node's.
+/// The replica that shares the most fault domains with the others. The newest node wins a tie.
 fn most_crowded(map: &ShardMap, replicas: &[NodeId]) -> Option<NodeId> {
     let of = |id: NodeId| {
         let others: Vec<&Labels> =
@@ -171,7 +173,7 @@ fn without(replicas: &[NodeId], node: NodeId) -> Vec<NodeId> {
     replicas.iter().copied().filter(|r| *r != node).collect()
 }
 
-/// Whether two replicas of a shard share a fault domain, as a sentence for the operator.
+/// A status message if two replicas of a shard share a fault domain.
 pub(crate) fn shared_domain(map: &ShardMap, shard: &Shard) -> Option<String> {
     let nodes: Vec<&Node> = shard.replicas.iter().filter_map(|id| map.node(*id)).collect();
     for (at, a) in nodes.iter().enumerate() {
@@ -191,7 +193,7 @@ mod tests {
     use super::*;
     use pando_types::SlotId;
 
-    /// A map with so many nodes, the first of which has the replica; zones as given.
+    /// A map with one node per element of `zones`. The first node has the only replica.
     fn cluster(zones: &[&str]) -> ShardMap {
         let mut map = ShardMap::single(NodeId(1), "h:1".into());
         map.nodes[0].labels.zone = zones[0].into();
@@ -208,7 +210,7 @@ mod tests {
         map.nodes.iter().map(|n| n.id).collect()
     }
 
-    /// Where the replicas are when there is no further step; every step is valid and moves one replica.
+    /// The replicas after the last step. Asserts that each step is valid and changes one replica.
     fn settled(mut map: ShardMap, alive: &BTreeSet<NodeId>) -> Vec<u64> {
         for _ in 0..50 {
             let Some(next) = next(&map, alive, true) else {
@@ -299,7 +301,8 @@ mod tests {
         assert_eq!(to_split(&five, &BTreeMap::from([(ShardId(0), 5)])), None);
     }
 
-    /// What each of three nodes leads in the end, when each of them leads these loads at first; and the steps that it takes.
+    /// Balances three nodes that lead shards with these loads. Returns the result and the step
+    /// count.
     fn handed_over(loads: [&[u32]; 3]) -> ([Vec<u32>; 3], usize) {
         let mut map = cluster(&[""; 3]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
@@ -343,7 +346,7 @@ mod tests {
         assert_eq!(to_hand_over(&map, &led), None);
     }
 
-    /// A load that sways by a third after a step does not undo it.
+    /// A load change of one third does not undo a transfer.
     #[test]
     fn a_load_that_sways_moves_nothing_back() {
         let mut map = cluster(&[""; 2]);
@@ -362,7 +365,6 @@ mod tests {
         }
     }
 
-    /// The removal of a node leaves a gap, which the next one fills.
     #[test]
     fn a_removed_node_is_replaced() {
         let mut map = cluster(&[""; 4]);

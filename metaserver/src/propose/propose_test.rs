@@ -1,4 +1,4 @@
-//! Batching, bounds and answers, before a log that takes an entry only when it is told to.
+//! Tests of batching, limits and replies, with a log that the test can block.
 
 use std::sync::Mutex;
 
@@ -42,7 +42,7 @@ impl Log for GatedLog {
             return Err(failure.clone());
         }
         let entry: LogEntry = codec::decode(&payload).unwrap();
-        // The reply names its command, so that a mix-up shows.
+        // The reply contains the command's sequence number, so that swapped replies are detected.
         let replies: Vec<Reply> = entry.commands.iter().map(|e| Reply::Session(SessionId(e.op.sequence))).collect();
         self.entries.lock().unwrap().push(entry);
         Ok(codec::encode(&replies).into())
@@ -156,7 +156,7 @@ async fn a_full_queue_throttles_instead_of_growing() {
         }
     }
     assert!(throttled > 0);
-    // Bytes are bounded apart from numbers.
+    // The byte limit applies independently of the count limit.
     let log = GatedLog::new(0);
     let (proposer, _task) = Proposer::start(log, Clock::system());
     let large = PROPOSAL_BYTES_QUEUED_MAX / (4 << 20) + 4;

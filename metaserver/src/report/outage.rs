@@ -1,6 +1,6 @@
-//! Says which shards cannot work, why, and what to do. Pure.
+//! Explains which shards are unavailable, why, and what to do. Pure.
 //!
-//! Not here: problems of a cluster that works on (`service/placement.rs`).
+//! Not here: the problems of a cluster that is still available (`problems.rs`).
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -18,7 +18,7 @@ struct Votes {
     silent: BTreeSet<NodeId>,
     /// Voters that answer, and whose replica has failed or lost its log.
     damaged: BTreeSet<NodeId>,
-    /// How many more a majority needs.
+    /// The number of votes missing for a majority.
     lacking: usize,
 }
 
@@ -26,17 +26,17 @@ impl Votes {
     fn of(shard: &Shard, nodes: &[NodeStatus]) -> Votes {
         let all = nodes.iter().flat_map(|node| node.replicas.iter().flatten().map(|replica| (node.id, replica)));
         let held = all.filter(|(_, replica)| replica.shard == shard.id);
-        // The map runs ahead of the group.
+        // Prefer the group's own voters: the map changes before the group does.
         let members = held.clone().map(|(_, replica)| replica).filter(|replica| !replica.voters.is_empty());
         let newest = members.max_by_key(|replica| replica.applied);
         let voters = newest.map_or(&shard.replicas, |replica| &replica.voters);
-        // A removed node that still votes was not asked; a confirmed leader shows that enough do.
+        // A removed node that still votes was not asked. Count it as alive if there is a leader.
         let answers = |id: &NodeId| {
             nodes.iter().find(|node| node.id == *id).map_or(shard.leader.is_some(), |node| node.replicas.is_some())
         };
         let silent: BTreeSet<NodeId> = voters.iter().copied().filter(|id| !answers(id)).collect();
         let mut damaged: BTreeSet<NodeId> = held.filter(|(_, replica)| !replica.working).map(|(id, _)| id).collect();
-        // The replicas of a shard that was just split off are not lost but still to come.
+        // The missing replicas of a newly split shard are not lost; they have not started yet.
         if newest.is_some_and(|replica| replica.applied > 0) {
             damaged.extend(without_log(shard.id, nodes));
         }
@@ -81,7 +81,7 @@ pub(super) fn no_leader(map: &ShardMap, nodes: &[NodeStatus]) -> Option<String> 
     Some(format!("{electing}; if that takes more than a few seconds, check the network between the nodes"))
 }
 
-/// A sentence for each node that does not answer. Removing one is no remedy without a majority.
+/// A message for each node that does not answer. Removal is suggested only with a majority.
 pub(crate) fn silent_nodes(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
     let has_majority = no_majority(map, nodes).is_none();
     let sentence = |id: NodeId| {
@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    /// A letter a voter: `u` up, `d` down, `f` failed, `l` without its log, `r` removed.
+    /// One letter per voter: `u` up, `d` down, `f` failed, `l` without its log, `r` removed.
     fn outage(states: &str) -> String {
         let voters: Vec<NodeId> = (1..=states.len() as u64).map(NodeId).collect();
         let node = |(id, state): (&NodeId, char)| {

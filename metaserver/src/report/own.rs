@@ -16,7 +16,7 @@ use crate::replicas::Replicas;
 use crate::service::snapshot_usage;
 use crate::shard::Shard;
 
-/// Takes half of the asker's wait at most. `epoch` is that of the asker's map.
+/// Builds the report within half of [`WAIT_MAX`]. `epoch` is the epoch of the requester's map.
 pub(crate) async fn collect(here: &Replicas, epoch: MapEpoch) -> NodeReport {
     let led = here.shards().into_iter().filter(|shard| shard.group.is_leader());
     let reads =
@@ -49,7 +49,7 @@ pub(crate) async fn collect(here: &Replicas, epoch: MapEpoch) -> NodeReport {
     report
 }
 
-/// A led shard's figures and problems.
+/// Reads the figures and problems of a shard that this node leads.
 async fn read_led(here: &Replicas, shard: &Shard) -> Result<(ShardFigures, Option<RootFigures>, Vec<String>), FsError> {
     let mut problems = Vec::from_iter(shard.divergence().await?.and_then(|found| found.problem()));
     let mut root = None;

@@ -1,7 +1,7 @@
 //! Watches whether this node's shards have a leader with a majority, for the log and the metrics.
 //!
-//! A replica's own view does not tell: without a majority it keeps naming its last leader.
-//! Invariant: an election alone writes no line; an outage writes one as it starts and one as it ends.
+//! A replica cannot tell by itself: without a majority it keeps naming its last leader. Invariant:
+//! an election logs nothing; an outage logs one line at its start and one at its end.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,9 +12,9 @@ use tracing::warn;
 
 use crate::replicas::Replicas;
 
-/// Between two rounds, and the time that a leader has for its answer.
+/// The time between two rounds, and the timeout for a leader's answer.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Failed rounds in a row that are more than an election.
+/// This many consecutive failed rounds take longer than an election, and count as an outage.
 const OUTAGE_ROUNDS: u32 = 3;
 
 /// Keeps `leaderless` current until it is dropped.

@@ -1,4 +1,4 @@
-//! Handlers that are dropped half way, as when their connection ends.
+//! Tests of handlers that are cancelled, as happens when their connection closes.
 
 use futures::poll;
 use pando_rpc::Handler;
@@ -32,7 +32,7 @@ async fn begin_and_drop(server: &Server, client: &Client, command: Command) {
     tokio::task::yield_now().await;
 }
 
-/// Makes the leader count the client as one that follows recalls and wants leases.
+/// Attaches the client as one that polls for recalls and wants leases.
 async fn attach(shard: &crate::shard::Shard, client: &Client) {
     let listener = Listener { keeps: true, ..Listener::default() };
     let attachment = shard.recalled(client.session, listener, Vec::new()).await.unwrap().attachment;

@@ -65,7 +65,7 @@ async fn digest_is_of_its_own_entry_though_later_ones_commit_with_it() {
     server.shutdown().await.unwrap();
 }
 
-/// A former leader is a follower in its successor's term when it names its last attempt.
+/// A former leader may create its last intent id when it is already a follower in the next term.
 #[tokio::test(flavor = "multi_thread")]
 async fn attempts_of_different_nodes_in_one_term_have_different_intent_ids() {
     with_three_nodes(async |nodes| {

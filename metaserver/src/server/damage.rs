@@ -1,8 +1,8 @@
 //! Starts a node whose log or state may be lost or damaged.
 //!
-//! Where other nodes can rebuild its replicas, it sets both aside and starts empty. Otherwise it
-//! refuses, until the operator accepts the loss. Not here: the rebuild (`placement/members.rs`).
-//! Invariant: nothing is deleted before the replicas are rebuilt.
+//! If other nodes can rebuild its replicas, the node moves both aside and starts empty. Otherwise
+//! it refuses to start until the operator accepts the loss. Not here: the rebuild
+//! (`placement/voters.rs`). Invariant: nothing is deleted before the replicas are rebuilt.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,17 +26,18 @@ use crate::replicas::Replicas;
 use crate::shard::ShardError;
 use crate::tasks::off_workers;
 
-/// The operator makes this file. It holds for one start, which a flag in a unit file would not.
+/// The operator creates this file. Unlike a flag in a unit file, it applies to one start only.
 const ACCEPT_LOSS: &str = "ACCEPT_LOSS";
-/// Begins the names of folders with files that are set aside.
+/// The name prefix of the folders into which damaged files are moved.
 const ASIDE: &str = "damaged-";
-/// How often a node with such folders looks whether it is rebuilt; longer than a leader lease.
+/// How often a node with such folders checks whether it is rebuilt. Longer than a leader lease.
 const DISCARD_INTERVAL: Duration = Duration::from_secs(2);
-/// Begins RocksDB's errors about damaged files. The consensus library passes errors on as text.
+/// The prefix of RocksDB's errors about damaged files. The Raft library passes errors on as text.
 const CORRUPTION: &str = "Corruption: ";
 
 impl Ground {
-    /// Opens the databases, and starts the node on them. `failure`: why it has just stopped.
+    /// Opens the databases and starts the node. On a restart, `failure` is the reason that it
+    /// stopped.
     pub(super) async fn start(&self, place: Place, failure: Option<String>) -> Result<Node, ServerError> {
         let (data, consent) = (&self.config.data, self.config.data.join(ACCEPT_LOSS));
         if consent.exists() {
@@ -50,7 +51,7 @@ impl Ground {
         let cause = if place.last_map.is_some() && !Host::exists(&self.log)? {
             format!("the raft log in {} is missing", self.log.display())
         } else if let Some(failure) = failure.filter(|failure| rebuildable && failure.contains(CORRUPTION)) {
-            // Opening does not read every block: the same failure would come again and again.
+            // Opening does not read every block, so a plain restart would fail the same way later.
             failure
         } else {
             match self.start_as_it_is(place.clone()).await {
@@ -66,7 +67,7 @@ impl Ground {
         }
     }
 
-    /// The shard map: of the file MAP, else of a node in `join`, else of the state.
+    /// Finds the shard map: in the file MAP, at a node in `join`, or in the state, in that order.
     async fn find_map(&self, place: &Place) -> Option<ShardMap> {
         if place.last_map.is_some() {
             return place.last_map.clone();
@@ -85,7 +86,8 @@ impl Ground {
         let data = &self.config.data;
         let shards: Vec<u32> = held(&map, self.node).map(|shard| shard.id.0).collect();
         error!(?shards, "{cause}; this node has lost its replicas, and has no vote until the others have rebuilt them");
-        // In this order: a start that is cut off finds a map and no log, and comes here again.
+        // Write the map first: after a crash, the next start finds a map and no log, and resumes
+        // here.
         last_map::write(data, &map).map_err(|e| failed("write to", data, e))?;
         for folder in [&self.log, &self.state] {
             set_aside(folder).map_err(|e| failed("move the files of", folder, e))?;
@@ -93,7 +95,7 @@ impl Ground {
         self.start_as_it_is(Place { last_map: Some(map), founding: false, ..place }).await
     }
 
-    /// Cuts the log where it cannot be read, or begins it anew behind the state.
+    /// Truncates the log at the damage, or starts a new log after the state's last entry.
     async fn accept_loss(&self) -> Result<(), ServerError> {
         let kv = self.open_state()?;
         let shards = read::shards(&kv.view()).map_err(|e| ShardError::from(MachineError::new(e)))?;
@@ -120,7 +122,7 @@ impl Ground {
     }
 }
 
-/// What is damaged, if the error is of that kind.
+/// Describes the damage, if the error reports damaged data.
 fn damage_of(error: &ServerError) -> Option<String> {
     match error {
         ServerError::Raft(RaftError::Damaged(cause))
@@ -129,7 +131,7 @@ fn damage_of(error: &ServerError) -> Option<String> {
     }
 }
 
-/// Refuses tables without the file that lists them: RocksDB would begin anew and delete them.
+/// Refuses table files without the file CURRENT: RocksDB would start empty and delete them.
 pub(super) fn check_state_files(state: &Path) -> Result<(), RaftError> {
     let has = |end: &str| names_in(state, |name| name.ends_with(end)).map(|names| !names.is_empty());
     if let (Ok(true), Ok(false)) = (has(".sst"), has("CURRENT")) {
@@ -142,13 +144,13 @@ fn held(map: &ShardMap, node: NodeId) -> impl Iterator<Item = &Shard> {
     map.shards.iter().filter(move |shard| shard.replicas.contains(&node))
 }
 
-/// Whether every shard has a majority without this node. The map runs ahead of the replicas, so
-/// with one replica a shard it is never certain.
+/// Whether every shard has a majority without this node. The map changes before the replicas do, so
+/// this is never certain in a cluster configured for one replica per shard.
 fn can_be_rebuilt(map: &ShardMap, node: NodeId) -> bool {
     map.replicas >= 3 && held(map, node).all(|shard| shard.replicas.len() >= 3)
 }
 
-/// Moves a folder's files into a new folder inside it: the folder itself may be a disk of its own.
+/// Moves a folder's files into a new subfolder. The folder itself may be a mount point.
 fn set_aside(folder: &Path) -> io::Result<()> {
     let names = names_in(folder, |name| !name.starts_with(ASIDE) && name != "lost+found")?;
     if names.is_empty() {
@@ -168,7 +170,7 @@ fn names_in(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<P
     Ok(names)
 }
 
-/// Deletes what was set aside in these folders, once the node is rebuilt.
+/// Deletes the damaged files in these folders once the node is rebuilt.
 pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Replicas>) {
     for folder in folders {
         for name in names_in(&folder, |name| name.starts_with(ASIDE)).unwrap_or_default() {
@@ -185,7 +187,8 @@ pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Repli
     }
 }
 
-/// Whether this node votes wherever the map wants it, and every shard has a majority.
+/// Whether this node votes in all shards that the map assigns to it, and every shard has a
+/// majority.
 async fn is_rebuilt(replicas: &Replicas) -> bool {
     let Ok(map) = replicas.cluster.map() else { return false };
     let votes =

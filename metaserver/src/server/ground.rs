@@ -1,6 +1,7 @@
-//! What the node of a server stands on, and how it gets up again after its disk has refused a change, say for want of room.
+//! Opens the databases, starts the node, and restarts it after a disk failure such as a full disk.
 //!
-//! Databases that have failed take nothing more until they are opened anew. Whoever waits meanwhile asks again, and may see no error.
+//! A failed database accepts no writes until it is reopened. Clients retry meanwhile, and may see
+//! no error.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,19 +27,20 @@ use crate::room::Room;
 use crate::service::Service;
 use crate::tasks::{Tasks, off_workers};
 
-/// Wait before each try to start a node whose disk has failed.
+/// The pause before each attempt to restart a node whose disk has failed.
 const RESTART_INTERVAL: Duration = Duration::from_secs(2);
 /// A node that has peers keeps its reserve until its disk has failed for this long: the others
 /// serve meanwhile, and a program that is still filling the disk would take the reserve too.
 const RESERVE_DELAY: Duration = Duration::from_secs(15);
-/// A node that has run this long has got over the last failure of its disk.
+/// A node that has run this long counts as recovered from its last disk failure.
 const RECOVERED_AFTER: Duration = Duration::from_secs(60);
-/// So many memtables fit into the room that is kept free on the disk: flushes and compactions of small levels need most of it at once.
+/// The number of memtables that fit in the disk space that is kept free. Flushes and compactions of
+/// small levels need most of that space at once.
 const MEMTABLES_RESERVED: u64 = 16;
-/// Smaller memtables than this would be more files than bytes.
+/// Smaller memtables would produce too many tiny files.
 const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
 
-/// See the module.
+/// Everything that is needed to start the node, kept across its restarts.
 pub(super) struct Ground {
     pub(super) config: Config,
     pub(super) state: PathBuf,
@@ -96,7 +98,7 @@ impl Ground {
         Ok(node)
     }
 
-    /// Looks after the data directory until the node's disk fails, and tells why it has.
+    /// Runs the server's own background tasks until the disk fails. Returns the cause.
     async fn until_failed(&self, node: &Node) -> String {
         let (data, folders) = (self.config.data.clone(), [self.log.clone(), self.state.clone()]);
         let _tasks = Tasks(vec![
@@ -111,7 +113,7 @@ impl Ground {
         }
     }
 
-    /// Has the node run until `stop`. If its disk fails it is started anew, as often as it takes.
+    /// Runs the node until `stop` is cancelled, and restarts it after every disk failure.
     pub(super) async fn keep(
         self: Arc<Self>,
         mut node: Node,

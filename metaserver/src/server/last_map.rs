@@ -1,7 +1,7 @@
-//! The file MAP: the last shard map that this node knew, outside its log and its state.
+//! The file MAP: the last shard map that this node knew, stored outside its log and state.
 //!
-//! A node without replicas finds the others by it, and a node that has lost its log learns what
-//! it held. Not a source of votes or members: it may be old.
+//! A node without replicas uses it to find the other nodes, and a node that has lost its log to
+//! learn which replicas it had. It may be outdated, so it never determines votes or membership.
 //!
 //! ```text
 //! FNV-1a of the rest u64 BE | `types::codec` of the map
@@ -22,7 +22,7 @@ use crate::cluster::Cluster;
 use crate::tasks::off_workers;
 
 const NAME: &str = "MAP";
-/// Between two tries to write the file.
+/// The pause after a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The map in a data directory, unless it is missing or damaged.
@@ -32,7 +32,7 @@ pub(super) fn read(data: &Path) -> Option<ShardMap> {
     (*checksum == fnv1a(map).to_be_bytes()).then(|| codec::decode(map).ok()).flatten()
 }
 
-/// Replaces the file, whole and durably.
+/// Replaces the file atomically and durably.
 pub(super) fn write(data: &Path, map: &ShardMap) -> io::Result<()> {
     if read(data).as_ref() == Some(map) {
         return Ok(());
@@ -45,14 +45,14 @@ pub(super) fn write(data: &Path, map: &ShardMap) -> io::Result<()> {
     File::open(data)?.sync_all()
 }
 
-/// Writes the node's map, if it has one. False: the disk refused.
+/// Writes the node's map, if it has one. Returns false if the write failed.
 pub(super) fn save(data: &Path, cluster: &Cluster) -> bool {
     let Ok(map) = cluster.map() else { return true };
     let written = off_workers(|| write(data, &map));
     written.inspect_err(|error| warn!(%error, "the shard map cannot be saved in the data directory")).is_ok()
 }
 
-/// Saves every new map; works until it is dropped.
+/// Saves every new map. Runs until it is dropped.
 pub(super) async fn keep_current(data: PathBuf, cluster: Arc<Cluster>) {
     let mut changes = cluster.changes();
     loop {

@@ -1,4 +1,4 @@
-//! Locks of programs of several clients, through a whole server.
+//! Tests of file locks between several clients of one server.
 
 use pando_types::locks::{Flavour, Lock, LockChange, LockReply, Owner};
 use pando_types::request::{FindBlocker, PollLockRecalls, Response};
@@ -59,7 +59,7 @@ async fn a_client_that_decides_about_a_file_is_asked_for_it() {
     let before = server.applied();
     assert_eq!(b.take(file, byte(2, 0)).await, LockReply::Blocked(byte(1, 0).of(a.session)));
     assert_eq!(server.applied(), before, "a refusal costs no log entry");
-    // Each waits for the other: the one who comes second is told.
+    // Each client waits for the other. The second one gets EDEADLK.
     let second = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let told = b.wait_for(file, byte(2, 0)).await;

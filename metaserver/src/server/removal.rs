@@ -1,4 +1,4 @@
-//! Finds out that this node was removed from its cluster. Nobody tells a node that is away.
+//! Detects that this node was removed from its cluster. A node that is down is not notified.
 //!
 //! Invariant: a removed node starts as long as a shard may need its vote for a majority.
 
@@ -21,7 +21,7 @@ pub(super) async fn refusal(here: &Replicas) -> Option<String> {
     removal_notice(&report.shard_map, report.reporter).filter(|_| report.shards_needing(report.reporter) == 0)
 }
 
-/// Logs the removal of a running node, and takes the map that shows it.
+/// Logs the removal of this node while it runs, and adopts the map that shows it.
 pub(super) async fn watch(here: Arc<Replicas>) {
     for turn in 0..usize::MAX {
         tokio::time::sleep(INTERVAL).await;

@@ -1,7 +1,8 @@
 //! The file RESERVE: disk space that lets a server start after other programs have filled its disk.
 //!
 //! Opening the databases and deleting files both need space. The blocks lie beyond the file's end,
-//! so copies and backups see an empty file. Not here: refusing writes early (`room.rs`).
+//! so copies and backups see an empty file. Not here: refusing writes early
+//! (`admission/disk_space.rs`).
 
 use std::fs::File;
 use std::io;
@@ -20,14 +21,14 @@ use crate::data_dir::recorded;
 use crate::tasks::off_workers;
 
 const NAME: &str = "RESERVE";
-/// How often a running server takes back space that it has released.
+/// How often a running server tries to refill the reserve.
 const REFILL_INTERVAL: Duration = Duration::from_secs(2);
-/// The reserve grows in such steps: an allocation that does not fit may be undone as a whole.
+/// The reserve grows in steps of this size, because a failed allocation may be undone completely.
 const STEP_BYTES: u64 = 1 << 20;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
-/// The reserve of a locked data directory. Dropping it takes back all that it can.
+/// The reserve of a locked data directory. Dropping it refills the reserve as far as possible.
 pub(super) struct Reserve {
     data: PathBuf,
 }
@@ -95,7 +96,7 @@ impl Drop for Reserve {
     fn drop(&mut self) {
         // A first start that fails leaves nothing behind.
         if matches!(recorded(&self.data), Ok(Some(_))) {
-            // Until the disk refuses: root may use more than what is reported as available.
+            // Allocate until it fails: root may use more space than is reported as available.
             self.grow(|_| u64::MAX);
         }
     }
@@ -106,7 +107,7 @@ fn full_bytes(disk: Disk) -> u64 {
     (disk.reserved / 2).min(RESERVE_FILE_BYTES_MAX)
 }
 
-/// Says what to do if a start has failed for lack of space. The databases give errors as text.
+/// Adds advice to a start error that was caused by a full disk. The databases give errors as text.
 pub(super) fn explain(error: ServerError, data: PathBuf) -> ServerError {
     match Disk::of(&data).filter(|_| error.to_string().contains(Errno::ENOSPC.desc())) {
         Some(disk) => ServerError::DiskFull { data, mebibytes: full_bytes(disk).div_ceil(1 << 20) },

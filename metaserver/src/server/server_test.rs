@@ -1,4 +1,4 @@
-//! A whole server over a real store and real disk, with an rpc pool as its client.
+//! Tests of a whole server with a real store and disk, through an rpc connection.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -206,7 +206,7 @@ async fn until<F: Future<Output = bool>>(what: impl Fn() -> F) {
     }
 }
 
-/// Found by the simulation: the refusal was on no record, and an earlier try that was still under way made the file afterwards.
+/// The refusal must be recorded, or a delayed first try could create the file afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_that_was_refused_to_a_further_try_never_happens() {
     let root = tempfile::tempdir().unwrap();
@@ -259,7 +259,7 @@ async fn the_namespace_works_and_outlives_a_restart() {
     server.shutdown().await.unwrap();
 }
 
-/// What is dropped without a shutdown is what a kill leaves: the log alone.
+/// A copy of a running server's files is equivalent to the files after a kill.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     let root = tempfile::tempdir().unwrap();
@@ -280,7 +280,7 @@ async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     server.shutdown().await.unwrap();
 
     let mut config = config(copy.path());
-    // The copy says that its segments are where the original's are.
+    // The copy's FORMAT names the original's object store.
     config.object_store = format!("file://{}", root.path().join("objects").display());
     let server = Server::start_with_ttl(config, LONG_TTL).await.unwrap();
     let mut client = Client::connect(server.address().to_string()).await;
@@ -294,7 +294,7 @@ async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     server.shutdown().await.unwrap();
 }
 
-/// A picture of the files while the server runs: appended files may be ahead of what was synced, never behind.
+/// Copies a running server's files. The copy contains at least all synced data.
 fn copy_tree(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
@@ -331,7 +331,7 @@ async fn many_clients_at_once_share_log_entries() {
     let calls: Vec<_> = (0..1000)
         .map(|n| {
             let client = client.clone();
-            // Sent by hand: nothing here may be outside the session's window.
+            // Acknowledge nothing, so that every op id stays inside the session's window.
             let op = OpId { session: client.session, sequence: 2 + n };
             let envelope = Envelope { op, acked: 0, command: create(dir.inode, &format!("f{n}"), NewNode::File) };
             tokio::spawn(async move { client.send(envelope).await })
@@ -374,7 +374,7 @@ async fn a_silent_session_ends_and_lets_its_orphans_go() {
     server.shutdown().await.unwrap();
 }
 
-/// What was closed in the directory may take long to store.
+/// The holder may need a long time to store the files that were closed in the directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_answers_is_waited_for_until_it_gives_its_directory_back() {
     let root = tempfile::tempdir().unwrap();
@@ -429,7 +429,7 @@ async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
     };
     assert_eq!(in_use, [committed, living]);
 
-    // The last reference goes: the object follows, by the effect alone.
+    // Removing the last reference deletes the object, without an explicit collection.
     alive.change(unlink(InodeId::ROOT, "f", Some(file.inode))).await;
     until(|| async { in_store(&store).await == [living] }).await;
     until(|| async {
@@ -438,7 +438,7 @@ async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
     })
     .await;
     alive.assert_clean().await;
-    // Bytes of another's session could be collected at any moment: they are not taken.
+    // Another session's segment could be collected at any time, so the commit is refused.
     let other = alive.make(create(InodeId::ROOT, "g", NewNode::File)).await;
     let commit = Commit { files: vec![], segments: vec![NewSegment { id: committed, length: 1 }] };
     assert!(alive.send(alive.envelope(Command::Commit(commit))).await.is_err());
@@ -486,7 +486,7 @@ async fn a_wrong_map_is_redirected_and_nothing_done() {
         assert_eq!(client.ask_by(MapEpoch(2), request).await.unwrap_err().kind, ErrorKind::Unavailable);
     }
     assert_eq!(client.names(InodeId::ROOT).await, Vec::<String>::new());
-    // The map itself is for everybody.
+    // The map itself can be fetched with any epoch.
     assert!(matches!(client.ask_by(MapEpoch(0), ReadShardMap).await, Ok(Response::ShardMap(_))));
     server.shutdown().await.unwrap();
 }

@@ -17,7 +17,7 @@ use crate::data_dir::{DataDirError, Identity, failed};
 
 const NAME: &str = "BUCKET";
 
-/// What a data directory has recorded about the store.
+/// Reads the description of the store from the data directory.
 pub(super) fn recorded(data: &Path, identity: &Identity) -> Result<MountInfo, DataDirError> {
     let Identity { object_store, s3_endpoint, cluster, .. } = identity.clone();
     let endpoint = read(data)?;
@@ -30,7 +30,7 @@ pub(super) fn recorded(data: &Path, identity: &Identity) -> Result<MountInfo, Da
 pub(super) async fn open(mut mount: MountInfo, is_founding: bool) -> Result<(Store, MountInfo), SegmentError> {
     let config = StoreConfig::from(&mount);
     let environment = Environment::of_process().with_default_endpoint(mount.server_endpoint.take());
-    // Folders that are made anew later would lie below a disk that is not mounted yet.
+    // Only the founder creates folders. Later, a missing folder may mean an unmounted disk.
     let store = match is_founding {
         true => Store::open_in(&config, environment).await?,
         false => Store::find_in(&config, environment).await?,
@@ -48,7 +48,7 @@ pub(super) async fn open(mut mount: MountInfo, is_founding: bool) -> Result<(Sto
     Ok((store, mount))
 }
 
-/// Records what [`open`] has found.
+/// Records the endpoint at which [`open`] found the bucket.
 pub(super) fn record(data: &Path, mount: &MountInfo) -> Result<(), DataDirError> {
     let endpoint = mount.server_endpoint.as_deref().unwrap_or_default();
     if !mount.has_identity || read(data)?.as_deref() == Some(endpoint) {

@@ -1,7 +1,6 @@
-//! Nodes that join, move, drain and leave; leaders that change. Answered by the leader of shard 0.
+//! Adds, drains and removes nodes in the shard map. Runs on the leader of shard 0.
 //!
-//! Not here: what follows from a changed map (`placement/mover.rs`). Invariant: of two changes made of the same map one is
-//! refused by the state and made again of the newer one.
+//! Not here: moving replicas afterwards (`mover.rs`), the joining node's side (`server/join.rs`).
 
 use std::sync::Arc;
 
@@ -16,10 +15,10 @@ use crate::replicas::Replicas;
 use crate::report::outage;
 use crate::shard::Shard;
 
-/// Changes of the map that may be faster than ours before we give up.
+/// How often a change of the map is tried when it conflicts with concurrent changes.
 const TRIES: usize = 8;
 
-/// Lets a node in, or takes note that a member has moved.
+/// Adds a node to the map, or updates the address and labels of a known node.
 pub(crate) async fn join(here: &Replicas, join: Join) -> Result<Joined, FsError> {
     if !join.token.is(&here.cluster.token) {
         return Err(refused(Errno::EACCES, "the token is not that of this cluster; `pando node token` prints it"));
@@ -43,8 +42,8 @@ pub(crate) async fn join(here: &Replicas, join: Join) -> Result<Joined, FsError>
     Ok(Joined { node: id, mount: here.cluster.mount.clone(), map })
 }
 
-/// Those whose votes count in any shard, as far as their nodes answer; asked only if a node without id comes from the address
-/// of one that has an id.
+/// The voters of all shards, according to the nodes that answer. They are needed, and fetched, only
+/// if a node without an id joins from the address of a known node.
 async fn voters(here: &Replicas, join: &Join) -> Result<Vec<NodeId>, FsError> {
     let map = here.cluster.map()?;
     let is_known = join.node.is_none() && map.nodes.iter().any(|node| node.address == join.address);
@@ -56,15 +55,15 @@ async fn voters(here: &Replicas, join: &Join) -> Result<Vec<NodeId>, FsError> {
     Ok(replicas.flat_map(|replica| replica.voters).collect())
 }
 
-/// The node's id, and whether the map had to be changed for it. `voters`: whatever the map says, a voter's id is never given
-/// to a node that has not got its log.
+/// Returns the joining node's id, and whether `map` was changed. The id of one of the `voters` is
+/// never given to a new node, which lacks that voter's log.
 fn admit(map: &mut ShardMap, join: &Join, voters: &[NodeId]) -> Result<(NodeId, bool), FsError> {
     let holds = |map: &ShardMap, id: NodeId| {
         voters.contains(&id) || map.shards.iter().any(|shard| shard.replicas.contains(&id))
     };
     let same_address = map.nodes.iter().find(|n| n.address == join.address && Some(n.id) != join.node).map(|n| n.id);
     if let Some(other) = same_address {
-        // A node that asked before and did not live to hear the answer asks again.
+        // The node joined before, but stopped before it stored its id.
         if join.node.is_none() && !holds(map, other) {
             return Ok((other, false));
         }
@@ -93,14 +92,15 @@ fn admit(map: &mut ShardMap, join: &Join, voters: &[NodeId]) -> Result<(NodeId, 
     Ok((id, changed))
 }
 
-/// Drains a node, takes that back, or removes it.
+/// Drains, undrains or removes a node.
 pub(super) async fn change_node(here: &Replicas, id: NodeId, change: NodeChange) -> Result<(), FsError> {
     let root = here.led(ShardId(0))?;
     if change == NodeChange::Remove {
         let map = here.cluster.map()?;
         let nodes = nodes(here, &map).await;
         for shard in &map.shards {
-            // The map may say already where a replica will be, and one that is still to come knows no voters.
+            // Ask the replicas, since the map changes before they do. A new replica knows no
+            // voters.
             let mut held = nodes.iter().flat_map(|node| node.replicas.iter().flatten());
             let member = held.find(|replica| replica.shard == shard.id && !replica.voters.is_empty());
             let Some(known) = leader_of(shard.id, &nodes).or(member) else {
@@ -150,7 +150,7 @@ pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Res
     let shard = match here.led(shard) {
         Ok(led) => led,
         Err(error) if shard == ShardId(0) || here.cluster.map()?.shard(shard).is_none() => return Err(error),
-        // Who leads shard 0 is asked, and knows who leads this one.
+        // The leader of shard 0 forwards the request to this shard's leader.
         Err(_) => {
             // Clients route this request by shard 0, so a redirect must name that shard's leader.
             here.led(ShardId(0))?;
@@ -169,7 +169,8 @@ pub(super) async fn transfer(here: &Replicas, shard: ShardId, to: NodeId) -> Res
     Ok(())
 }
 
-/// Writes into the map that a shard hands about half of what it has to a new one; its leader sees to it.
+/// Assigns about half of a shard to a new shard in the map. The shard's leader then applies the
+/// split.
 pub(crate) async fn split(here: &Replicas, shard: ShardId) -> Result<ShardMap, FsError> {
     let root = here.led(ShardId(0))?;
     if here.cluster.map()?.shard(shard).is_none() {
@@ -191,7 +192,7 @@ pub(crate) async fn split(here: &Replicas, shard: ShardId) -> Result<ShardMap, F
     Ok(map)
 }
 
-/// A directory that will be too much for one shard is spread before it is.
+/// Marks a directory for fragmentation before it becomes hot.
 pub(super) fn fragment(here: &Replicas, directory: InodeId) -> Result<(), FsError> {
     let map = here.cluster.map()?;
     if map.shards.len() < 2 {
@@ -209,7 +210,7 @@ pub(super) async fn half_of(here: &Replicas, shard: ShardId) -> Result<Vec<(Slot
     Ok(half.runs().to_vec())
 }
 
-/// Writes into the map that a replica is elsewhere; the shard's leader sees to it.
+/// Assigns a replica to another node in the map. The shard's leader then moves it.
 pub(super) async fn move_replica(here: &Replicas, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), FsError> {
     let root = here.led(ShardId(0))?;
     change_map(here, &root, |map| {
@@ -241,7 +242,8 @@ fn unknown_shard(shard: ShardId) -> FsError {
     refused(Errno::ENOENT, &format!("there is no shard {shard}; `pando shard list` shows those there are"))
 }
 
-/// Makes the next map of the present one until it is taken; `change` says whether there is anything to change.
+/// Applies `change` to the current map and commits the result, retrying on conflicts. `change`
+/// returns whether it has changed the map.
 async fn change_map(
     here: &Replicas,
     root: &Arc<Shard>,
@@ -263,14 +265,14 @@ async fn change_map(
     Err(FsError::unavailable("the shard map is being changed by others"))
 }
 
-/// Every node with its replicas.
+/// Asks every node for the status of its replicas.
 async fn nodes(here: &Replicas, map: &ShardMap) -> Vec<NodeStatus> {
     let asked =
         map.nodes.iter().map(|node| async move { NodeStatus { id: node.id, replicas: here.list_of(node.id).await } });
     futures::future::join_all(asked).await
 }
 
-/// A sentence for each thing that is not as it should be.
+/// Returns a message for each problem of a node or shard.
 pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
     let mut problems = outage::silent_nodes(map, nodes);
     let is_short = |node: &&NodeStatus| node.replicas.iter().flatten().any(|replica| replica.short_of_room);
@@ -318,7 +320,7 @@ pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
     }
     for node in map.nodes.iter().filter(|node| node.draining) {
         let held = map.shards.iter().filter(|shard| {
-            // The map runs ahead of the replicas.
+            // The map changes before the replicas do.
             let votes = |leader: &Replica| leader.voters.contains(&node.id);
             shard.replicas.contains(&node.id) || leader_of(shard.id, nodes).is_none_or(votes)
         });
@@ -343,7 +345,7 @@ pub(crate) fn without_log(shard: ShardId, nodes: &[NodeStatus]) -> Vec<NodeId> {
     nodes.iter().filter(is_lost).map(|node| node.id).filter(|id| newest.voters.contains(id)).collect()
 }
 
-/// The replica that leads a shard, as it sees itself.
+/// The replica that reports itself as the shard's leader.
 fn leader_of(shard: ShardId, nodes: &[NodeStatus]) -> Option<&Replica> {
     nodes.iter().find_map(|node| {
         let mut held = node.replicas.iter().flatten();

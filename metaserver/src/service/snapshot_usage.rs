@@ -1,4 +1,4 @@
-//! The status's warning that the cluster is running out of snapshots.
+//! Warns in the status when the cluster is close to a snapshot limit.
 //!
 //! Not here: enforcing the limits (engine).
 
@@ -10,10 +10,10 @@ use pando_types::limits::{SNAPSHOTS_MAX, USER_SNAPSHOTS_MAX};
 
 use crate::shard::Shard;
 
-/// The part of a limit from which the status warns.
+/// The status warns from this percentage of a limit.
 const WARN_PERCENT: usize = 90;
 
-/// The warning, if one is due. `shard` is shard 0.
+/// Returns the warning, if one is due. Call it on the leader of shard 0.
 pub(crate) async fn problem(shard: &Shard) -> Result<Option<String>, FsError> {
     shard.read(|view| Ok(warning(read::snapshots(view, shard.id)?.live.len(), &read::snapshot_owners(view)?))).await
 }

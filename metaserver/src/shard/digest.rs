@@ -1,8 +1,9 @@
 //! A replica's side of a comparison: a view of its state at one log index, hashed on request.
 //!
 //! Applying the entry only takes the view. Each request of the leader hashes one more part, so the
-//! leader sets the pace and a replayed entry costs no scan. Not here: comparing (`compare.rs`).
-//! Invariant: a replica keeps one such view, and only while the leader keeps asking.
+//! leader sets the pace and a replayed entry costs no scan. Not here: comparing
+//! (`status/compare.rs`). Invariant: a replica keeps one such view, and only while the leader keeps
+//! asking.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +23,7 @@ use tracing::warn;
 use super::Shard;
 use crate::propose::own_envelope;
 
-/// A view that nobody asks about for this long is dropped: it keeps deleted records on the disk.
+/// An unused view is dropped after this time, because it keeps deleted records on the disk.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The log entry at which replicas take their views. It moves neither time nor generation.
@@ -57,7 +58,7 @@ impl DigestSlot {
         }
     }
 
-    /// When the last comparison began, under whichever leader.
+    /// When the last comparison began, under any leader.
     pub fn last_taken(&self) -> Option<Instant> {
         self.lock().as_ref().map(|held| held.taken)
     }

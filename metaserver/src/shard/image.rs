@@ -1,10 +1,11 @@
-//! A shard's whole state as a stream of chunks, for a replica that is too far behind its log.
+//! A shard's whole state as a stream of chunks, for a replica that is too far behind the log.
 //!
 //! ```text
-//! chunk    version u8 | record ...       record   key length u32 LE | value length u32 LE | key | value
+//! chunk    version u8 | record ...
+//! record   key length u32 LE | value length u32 LE | key | value
 //! ```
-//! Invariants: the image is a view of one moment; it begins with the shard's own records, its slots among them; the applied mark
-//! is not in it and stored by the reader at the end.
+//! Invariants: an image is one consistent view; it begins with the shard's own records, which
+//! include its slots; it omits the applied mark, which the receiver stores last.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,15 +19,15 @@ use pando_raft::{ImageSource, MachineError};
 use pando_types::ShardId;
 
 const VERSION: u8 = 1;
-/// A chunk ends after this many bytes; with the largest record it stays below the 4 MiB that the group allows.
+/// A chunk ends after this size. With the largest record added, it stays below Raft's 4 MiB limit.
 const CHUNK_BYTES: usize = 1 << 20;
 const HEAD_BYTES: usize = 8;
 
 type Chunk = Result<Bytes, MachineError>;
-/// Keys from the first to before the second.
+/// A half-open range of keys.
 type Range = (Vec<u8>, Vec<u8>);
 
-/// The state as of now. A thread of its own holds the view and reads as fast as chunks are taken.
+/// Starts an image of the current state. A thread holds the view and produces chunks on demand.
 pub(super) fn write<K: Kv>(kv: Arc<K>, shard: ShardId) -> Result<Box<dyn ImageSource>, MachineError> {
     let (chunks_to, chunks) = sync_channel(1);
     let (ready_to, ready) = sync_channel(1);
@@ -52,7 +53,7 @@ impl ImageSource for Chunks {
     }
 }
 
-/// Ends early when nobody takes chunks any more.
+/// Sends all chunks. Stops early if the receiver is dropped.
 fn send_all(view: &impl View, shard: ShardId, to: &SyncSender<Chunk>) -> Result<(), MachineError> {
     let slots = read::slots(view, shard).map_err(MachineError::new)?;
     let mut chunk = new_chunk();
@@ -83,8 +84,8 @@ fn new_chunk() -> BytesMut {
     chunk
 }
 
-/// Replaces the shard's records by the image's; there is no applied mark afterwards. The slots that the image is of must be
-/// nobody else's on this node.
+/// Replaces the shard's records with the image's, and leaves no applied mark. No other replica on
+/// this node may own the image's slots.
 pub(super) fn read<K: Kv>(
     kv: &Arc<K>,
     shard: ShardId,
@@ -107,14 +108,14 @@ pub(super) fn erase<K: Kv>(kv: &Arc<K>, shard: ShardId) -> Result<(), MachineErr
     kv.write(batch).map_err(MachineError::new)
 }
 
-/// Where the shard's records lie: its own, which say which slots it has, then these.
+/// The shard's key ranges: first its own records, which list its slots, then those of the slots.
 fn ranges(slots: &Slots, shard: ShardId) -> Vec<Range> {
     let mut ranges = keys::of_owner(slots, shard);
     ranges.rotate_left(slots.runs().len());
     ranges
 }
 
-/// Takes chunks in their order.
+/// Parses an image's chunks in order.
 struct Reader {
     shard: ShardId,
     allowed: Vec<Range>,
@@ -142,7 +143,7 @@ impl Reader {
             }
             if key[..] == keys::slots::key(self.shard)[..] && !std::mem::replace(&mut self.slots_seen, true) {
                 self.allowed = ranges(&Slots::decode(&value).map_err(MachineError::new)?, self.shard);
-                // What an earlier replica of any shard has left there.
+                // Delete the records that an earlier replica of any shard has left in these slots.
                 let own = self.allowed.iter().filter(|(from, _)| from[..4] != keys::SHARD_SLOT.to_be_bytes());
                 own.for_each(|(from, until)| batch.delete_range(from.clone(), until.clone()));
             }
@@ -182,7 +183,6 @@ mod tests {
         all
     }
 
-    /// Several chunks, a view of one moment, and whatever the reader held before is gone.
     #[test]
     fn an_image_is_the_state_of_its_moment() {
         let source = Arc::new(MemKv::default());

@@ -1,4 +1,4 @@
-//! Each rule, and one command that breaks it.
+//! Tests each rule with a command that breaks it.
 
 use super::*;
 use crate::command::{Command, NewSegment, XattrMode};
