@@ -14,11 +14,11 @@ use anyhow::{Context, Result, anyhow, ensure};
 use pando_client::{Meta, RetryPolicy};
 use pando_engine::kv::rocks::RocksKv;
 use pando_engine::{Batch, Kv};
-use pando_metaserver::{Config, Server};
+use pando_metaserver::{Config, MetadataServer};
 use pando_raft::{
     Group, Host, ImageSource, Machine, MachineError, Options as RaftOptions, PeerAnswer, PeerError, Peers, ProposeError,
 };
-use pando_rpc::{Access, Handler, Pool, Server as RpcServer};
+use pando_rpc::{Access, Handler, MetadataServer as RpcServer, Pool};
 use pando_types::caller::Caller;
 use pando_types::command::{Create, NewNode};
 use pando_types::request::{PeerRequest, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
@@ -259,7 +259,7 @@ async fn whole(results: &mut Results, folder: &Path, nodes: u64, time: Duration)
 
 /// Servers of one cluster in this process, and clients of it.
 pub struct Running {
-    servers: Vec<Server>,
+    servers: Vec<MetadataServer>,
     pub clients: Vec<Meta>,
 }
 
@@ -276,7 +276,7 @@ impl Running {
                 config.join = vec![first.address().to_string()];
                 config.token_file = Some(folder.join("1/TOKEN"));
             }
-            running.servers.push(Server::start(config).await?);
+            running.servers.push(MetadataServer::start(config).await?);
         }
         let address = running.servers[0].address().to_string();
         for _ in 0..clients {

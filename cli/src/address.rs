@@ -168,7 +168,7 @@ fn resolve(meta: &str) -> anyhow::Result<String> {
 pub struct Connection {
     pub meta: Meta,
     #[cfg(feature = "server")]
-    server: Option<pando_metaserver::Server>,
+    server: Option<pando_metaserver::MetadataServer>,
 }
 
 impl Connection {
@@ -220,7 +220,7 @@ impl Connection {
     async fn start(data: &Data) -> anyhow::Result<Connection> {
         data.must_exist()?;
         let config = crate::server::Settings::default().for_data(data)?;
-        let server = pando_metaserver::Server::start(config).await?;
+        let server = pando_metaserver::MetadataServer::start(config).await?;
         match Connection::to(server.address().to_string(), Pool::with_local(server.local())).await {
             Ok(connection) => Ok(Connection { server: Some(server), ..connection }),
             Err(error) => {

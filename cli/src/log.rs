@@ -19,7 +19,7 @@ mod repeats;
 pub const PROCESS: &str = "pando::process";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const STARTING: &str =
-    "error,pando::mountpoint=warn,pando_metaserver::token_file=warn,pando_metaserver::server::reserve=warn";
+    "error,pando::mountpoint=warn,pando_metaserver::server::token_file=warn,pando_metaserver::server::reserve=warn";
 /// Warnings of Pando's crates (a target is a prefix), and errors of libraries.
 const SERVING: &str = "error,pando=warn,pando::process=info";
 

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context, ensure};
 use pando_client::Tls;
 use pando_metaserver::data_dir::recorded;
-use pando_metaserver::{Config, Server as Running};
+use pando_metaserver::{Config, MetadataServer};
 use serde_json::json;
 
 use crate::address::publish;
@@ -197,7 +197,7 @@ pub async fn run(args: &Server, as_json: bool) -> anyhow::Result<ExitCode> {
     let data = Data::at(Some(&config.data))?;
     let mut monitor = Monitor::start(&args.monitor).await?;
     crate::tls::announce_expiry(config.tls.as_ref().map(Tls::read).transpose()?);
-    let server = Running::start(config).await?;
+    let server = MetadataServer::start(config).await?;
     monitor.add(server.service());
     monitor.started();
     let served = async {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use pando_client::Tls;
-use pando_metaserver::{Config, Server};
+use pando_metaserver::{Config, MetadataServer};
 use serde_json::json;
 
 use crate::address::publish;
@@ -60,7 +60,7 @@ async fn serve(args: &Up, data: &Data, point: &Mountpoint, config: Config, as_js
     let mut monitor = Monitor::start(&args.monitor).await?;
     let first_start = data.prepare(config.object_store == Settings::local_store(data)?)?;
     let tls = config.tls.as_ref().map(Tls::read).transpose()?;
-    let server = Server::start(config).await?;
+    let server = MetadataServer::start(config).await?;
     drop(first_start);
     monitor.add(server.service());
     let served = async {

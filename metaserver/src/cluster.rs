@@ -9,7 +9,9 @@ use pando_types::shard_map::ShardMap;
 use pando_types::{FsError, NodeId};
 use tokio::sync::{Mutex, Notify, watch};
 
-use crate::clock::Clock;
+use clock::Clock;
+
+pub(crate) mod clock;
 
 /// The knowledge about the cluster that all replicas of a node share.
 pub(crate) struct Cluster {
@@ -22,11 +24,11 @@ pub(crate) struct Cluster {
     /// The clock with which leaders stamp changes.
     pub clock: Clock,
     /// Notified when a local replica has applied a split.
-    pub split: Notify,
+    pub split_applied: Notify,
     /// Notified when a request shows that a newer map exists.
-    pub behind: Notify,
+    pub map_outdated: Notify,
     /// Held while a snapshot is created, so that only one is created at a time.
-    pub making_snapshot: Mutex<()>,
+    pub snapshot_lock: Mutex<()>,
     map: watch::Sender<Option<Arc<ShardMap>>>,
 }
 
@@ -37,9 +39,9 @@ impl Cluster {
             mount,
             token,
             clock,
-            split: Notify::new(),
-            behind: Notify::new(),
-            making_snapshot: Mutex::default(),
+            split_applied: Notify::new(),
+            map_outdated: Notify::new(),
+            snapshot_lock: Mutex::default(),
             map: watch::Sender::new(None),
         }
     }
@@ -80,7 +82,7 @@ mod tests {
     use pando_types::MapEpoch;
 
     #[test]
-    fn an_older_map_is_not_taken() {
+    fn older_map_is_ignored() {
         let mount = MountInfo { object_store: "file:///o".into(), cluster: "c".into(), ..MountInfo::default() };
         let cluster = Cluster::new(NodeId(1), mount, Secret("t".into()), Clock::system());
         assert!(cluster.map().is_err());

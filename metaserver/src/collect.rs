@@ -4,23 +4,25 @@
 //! bounded and rate limited. Not here: deciding what is garbage (engine). Invariant: every step is
 //! idempotent, so cancelling a collector loses neither work nor data.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use pando_engine::Effect;
 use pando_segments::Store;
 use pando_types::request::Collected;
 use pando_types::{FsError, ShardId};
+use parking_lot::RwLock;
 use tokio::sync::{Mutex, Notify, mpsc};
-use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::peers::Nodes;
-use crate::shard::Shard;
+use crate::leader::Leader;
+use crate::node::peers::PeerClient;
+use crate::tasks::{Pace, Tasks};
 
 mod history;
 mod orphans;
-mod segments;
+pub(crate) mod segments;
 
 /// How often the state is scanned for missed work.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,104 +35,110 @@ const LEAK_FIRST: Duration = Duration::from_millis(2 * pando_types::limits::SESS
 /// The most effects handled in one batch.
 const EFFECTS_PER_ROUND: usize = 1024;
 /// How long effects accumulate, so that many share one log entry.
-const GATHER: Duration = Duration::from_millis(20);
-/// Longest pause between two batches.
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// The collectors of a node's replicas.
+pub(crate) struct Collectors {
+    peers: Arc<PeerClient>,
+    store: Store,
+    trim_rate: u32,
+    /// A collector's tasks own it, so it ends with them.
+    by_shard: RwLock<BTreeMap<ShardId, Weak<Collector>>>,
+}
+
+impl Collectors {
+    pub fn new(peers: Arc<PeerClient>, store: Store, trim_rate: u32) -> Collectors {
+        Collectors { peers, store, trim_rate, by_shard: RwLock::default() }
+    }
+
+    /// Starts the collector of a replica.
+    pub fn spawn(&self, leader: Arc<Leader>, effects: mpsc::Receiver<Effect>, tasks: &mut Tasks) {
+        let collector = Arc::new(Collector {
+            leader,
+            peers: self.peers.clone(),
+            store: self.store.clone(),
+            listing: Mutex::default(),
+            history: Mutex::default(),
+            cancel_history_scan: Notify::new(),
+            trim_rate: self.trim_rate,
+        });
+        self.by_shard.write().insert(collector.leader.replica.shard, Arc::downgrade(&collector));
+        tasks.spawn(collector.clone().run(effects));
+        tasks.spawn(collector.clone().run_history());
+        tasks.spawn(collector.run_leaks());
+    }
+
+    pub fn of(&self, shard: ShardId) -> Option<Arc<Collector>> {
+        self.by_shard.read().get(&shard)?.upgrade()
+    }
+}
 
 /// Collects the garbage of one shard.
-pub struct Collector {
-    shard: Arc<Shard>,
-    nodes: Arc<Nodes>,
+pub(crate) struct Collector {
+    leader: Arc<Leader>,
+    peers: Arc<PeerClient>,
     store: Store,
     /// Held while the store is listed, so that only one listing runs at a time.
     listing: Mutex<()>,
     /// The result of the last scan for unused history.
-    history: Mutex<Option<history::Looked>>,
+    history: Mutex<Option<history::HistoryScan>>,
     /// Cancels the background history scan when a collection is requested.
-    hurry: Notify,
+    cancel_history_scan: Notify,
     /// The most history records freed per second in the background.
     trim_rate: u32,
 }
 
-/// The speed of long work: with pauses in the background, without pauses on request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
-    Background,
-    Now,
-}
-
-impl Pace {
-    /// In the background, pauses for as long as the batch that started at `begun` took.
-    async fn pause(self, begun: Instant) {
-        if self == Pace::Background {
-            tokio::time::sleep(begun.elapsed().min(PAUSE_MAX)).await;
-        }
-    }
-}
-
 impl Collector {
-    pub fn new(shard: Arc<Shard>, nodes: Arc<Nodes>, store: Store, trim_rate: u32) -> Collector {
-        Collector {
-            shard,
-            nodes,
-            store,
-            listing: Mutex::default(),
-            history: Mutex::default(),
-            hurry: Notify::new(),
-            trim_rate,
-        }
-    }
-
     /// Collects all garbage at full speed. Returns `None` if a collection is already running.
     pub async fn collect_now(&self) -> Option<Result<Collected, FsError>> {
-        let alone = self.listing.try_lock().ok()?;
+        let guard = self.listing.try_lock().ok()?;
         let collected = self.collect(Pace::Now).await;
-        drop(alone);
+        drop(guard);
         Some(collected)
     }
 
     async fn collect(&self, pace: Pace) -> Result<Collected, FsError> {
-        let orphans = orphans::collect_all(&self.shard, pace).await?;
-        self.hurry.notify_waiters();
+        let orphans = orphans::collect_all(&self.leader, pace).await?;
+        self.cancel_history_scan.notify_waiters();
         self.collect_history(pace).await?;
-        let dead_segments = segments::collect_dead(&self.shard, &self.store, pace).await?;
-        let (leaked_segments, objects) = match self.shard.id {
-            ShardId(0) => segments::collect_leaked(&self.nodes, &self.shard, &self.store, pace).await?,
+        let dead_segments = segments::collect_dead(&self.leader.replica, &self.store, pace).await?;
+        let (leaked_segments, objects) = match self.leader.replica.shard {
+            ShardId(0) => segments::collect_leaked(&self.peers, &self.leader.replica, &self.store, pace).await?,
             _ => (0, 0),
         };
         Ok(Collected { orphans, dead_segments, leaked_segments, objects })
     }
 
     /// Handles effects and scans periodically. Runs until it is dropped or the channel closes.
-    pub async fn run(self: Arc<Self>, mut effects: mpsc::Receiver<Effect>) {
+    async fn run(self: Arc<Self>, mut effects: mpsc::Receiver<Effect>) {
         let mut scans = tokio::time::interval(SCAN_INTERVAL);
         scans.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut looks = tokio::time::interval(OPEN_INTERVAL);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut open_checks = tokio::time::interval(OPEN_INTERVAL);
+        open_checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(EFFECTS_PER_ROUND);
         loop {
             let result = tokio::select! {
                 biased;
-                _ = looks.tick() => self.look_again().await,
-                () = self.shard.open_files.closed.notified() => {
-                    tokio::time::sleep(GATHER).await;
-                    self.look_again().await
+                _ = open_checks.tick() => self.reclaim_closed().await,
+                () = self.leader.open_files.closed.notified() => {
+                    tokio::time::sleep(BATCH_DELAY).await;
+                    self.reclaim_closed().await
                 }
-                _ = scans.tick() => if self.shard.group.is_leader() { self.scan().await } else { Ok(()) },
+                _ = scans.tick() => if self.leader.is_active() { self.scan().await } else { Ok(()) },
                 taken = effects.recv_many(&mut batch, EFFECTS_PER_ROUND) => {
                     if taken == 0 {
                         return;
                     }
-                    tokio::time::sleep(GATHER).await;
+                    tokio::time::sleep(BATCH_DELAY).await;
                     while batch.len() < EFFECTS_PER_ROUND && let Ok(more) = effects.try_recv() {
                         batch.push(more);
                     }
                     let batch = std::mem::take(&mut batch);
-                    if self.shard.group.is_leader() { self.perform(batch).await } else { Ok(()) }
+                    if self.leader.is_active() { self.perform(batch).await } else { Ok(()) }
                 }
             };
             if let Err(error) = result {
-                warn!(shard = %self.shard.id, %error, "garbage is left for later");
+                warn!(shard = %self.leader.replica.shard, %error, "garbage collection failed and will be retried");
             }
         }
     }
@@ -141,74 +149,74 @@ impl Collector {
             match effect {
                 Effect::OrphanFree(inode) => orphans.push(inode),
                 Effect::SegmentDead(segment) => dead.push(segment),
-                Effect::SessionOpened(session) => self.shard.sessions.insert(session),
+                Effect::SessionOpened(session) => self.leader.clients.add_session(session),
                 Effect::SessionClosed(session) => {
-                    self.shard.sessions.remove(session);
+                    self.leader.clients.remove_session(session);
                     closed = true;
                 }
-                Effect::DirectoryLarge(directory) => self.shard.crowds.is_large(directory),
+                Effect::DirectoryLarge(directory) => self.leader.hot_directories.mark(directory),
                 // Each replica handles these when it applies the entry.
                 Effect::ShardMapChanged | Effect::Split(_) => {}
             }
         }
-        let left = orphans::reclaim(&self.shard, orphans, Pace::Background).await?;
+        let left = orphans::reclaim(&self.leader, orphans, Pace::Background).await?;
         if left || closed {
-            orphans::collect_all(&self.shard, Pace::Background).await?;
+            orphans::collect_all(&self.leader, Pace::Background).await?;
         }
-        segments::delete_dead(&self.shard, &self.store, dead, Pace::Background).await.map(|_| ())
+        segments::delete_dead(&self.leader.replica, &self.store, dead, Pace::Background).await.map(|_| ())
     }
 
     /// Reclaims the orphans that clients have closed since the last check.
-    async fn look_again(&self) -> Result<(), FsError> {
-        let waiting = self.shard.open_files.waiting();
-        orphans::reclaim(&self.shard, waiting, Pace::Background).await.map(|_| ())
+    async fn reclaim_closed(&self) -> Result<(), FsError> {
+        let waiting = self.leader.open_files.waiting();
+        orphans::reclaim(&self.leader, waiting, Pace::Background).await.map(|_| ())
     }
 
     async fn scan(&self) -> Result<(), FsError> {
-        orphans::collect_all(&self.shard, Pace::Background).await?;
-        segments::collect_dead(&self.shard, &self.store, Pace::Background).await.map(|_| ())
+        orphans::collect_all(&self.leader, Pace::Background).await?;
+        segments::collect_dead(&self.leader.replica, &self.store, Pace::Background).await.map(|_| ())
     }
 
     async fn collect_history(&self, pace: Pace) -> Result<(), FsError> {
-        let mut looked = self.history.lock().await;
+        let mut last_scan = self.history.lock().await;
         // The last scan is valid only while this replica leads.
-        let before = looked.clone().filter(|_| self.shard.group.is_leader());
-        *looked = Some(history::collect(&self.shard, before, (pace, self.trim_rate)).await?);
+        let before = last_scan.clone().filter(|_| self.leader.is_active());
+        *last_scan = Some(history::collect(&self.leader.replica, before, (pace, self.trim_rate)).await?);
         Ok(())
     }
 
     /// Drops history that no snapshot needs. This is a separate task because it can take hours.
     /// Runs until it is dropped.
-    pub async fn run_history(self: Arc<Self>) {
+    async fn run_history(self: Arc<Self>) {
         let mut scans = tokio::time::interval(SCAN_INTERVAL);
         scans.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             scans.tick().await;
-            if !self.shard.group.is_leader() {
+            if !self.leader.is_active() {
                 continue;
             }
             tokio::select! {
                 done = self.collect_history(Pace::Background) => {
                     if let Err(error) = done {
-                        warn!(shard = %self.shard.id, %error, "history is left for later");
+                        warn!(shard = %self.leader.replica.shard, %error, "history collection failed and will be retried");
                     }
                 }
-                () = self.hurry.notified() => {}
+                () = self.cancel_history_scan.notified() => {}
             }
         }
     }
 
     /// Periodically deletes the leaked segments of all shards, if this replica leads shard 0. Runs
     /// until it is dropped.
-    pub async fn run_leaks(self: Arc<Self>) {
+    async fn run_leaks(self: Arc<Self>) {
         tokio::time::sleep(LEAK_FIRST).await;
         loop {
-            if self.shard.id == ShardId(0) && self.shard.group.is_leader() {
-                let _alone = self.listing.lock().await;
-                match segments::collect_leaked(&self.nodes, &self.shard, &self.store, Pace::Background).await {
+            if self.leader.replica.shard == ShardId(0) && self.leader.is_active() {
+                let _guard = self.listing.lock().await;
+                match segments::collect_leaked(&self.peers, &self.leader.replica, &self.store, Pace::Background).await {
                     Ok((0, _)) => {}
                     Ok((leaked, objects)) => info!(leaked, objects, "deleted segments that nothing refers to"),
-                    Err(error) => warn!(%error, "leaked segments are left for later"),
+                    Err(error) => warn!(%error, "collection of leaked segments failed and will be retried"),
                 }
             }
             tokio::time::sleep(LEAK_INTERVAL).await;

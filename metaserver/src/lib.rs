@@ -1,47 +1,42 @@
-//! A metadata server node: glue and policy between rpc, Raft, the engine and the object store.
+//! A metadata server node: it connects rpc, Raft, the engine and the object store.
 //!
-//! Not here: what a command does (engine), consensus (raft), file bytes (clients and the store).
-//! Invariants: a change is answered only after its log entry is durable and applied; a read sees every change answered
-//! before it; effects outside the state are performed by the leader alone.
+//! Each module uses only those listed after it:
+//! - `server`: settings, the data directory, start and shutdown.
+//! - `service`: passes each request to the module that handles it.
+//! - `admission`: refuses work before it reaches the log.
+//! - `status`: reports on the cluster, and compares replicas.
+//! - `cross_shard`: changes, fragments and snapshots that involve several shards.
+//! - `placement`: where directories, replicas and leaders go.
+//! - `collect`: garbage collection.
+//! - `node`: the replicas of this node, and calls to other nodes.
+//! - `leader`: a shard leader's memory of its clients.
+//! - `replica`: one Raft group and its engine.
+//! - `cluster`, `tasks`: the shard map and the clock; background tasks.
+//!
+//! Invariants: a change is answered only after its log entry is durable and applied; a read sees
+//! every change answered before it; only a leader performs effects outside the state.
 
-mod clock;
+mod admission;
 mod cluster;
-mod compare;
-pub mod config;
-mod crowds;
-pub mod data_dir;
-mod fragments;
-mod gc;
-mod intents;
-mod lease;
-mod load;
-mod locks;
+mod collect;
+mod cross_shard;
+mod leader;
 mod node;
-mod open_files;
-mod peers;
 mod placement;
-mod propose;
-mod read;
-mod recall;
-mod replicas;
-mod report;
-mod room;
-mod schedules;
+mod replica;
 mod server;
 mod service;
-mod sessions;
-mod shard;
-mod snapshots;
-mod sweep;
+mod status;
 mod tasks;
-mod token_file;
 
-pub use clock::Clock;
-pub use config::{Config, ConfigError};
-pub use data_dir::DataDirError;
-pub use node::{Node, Parts, Place};
-pub use peers::Transport;
-pub use room::Room;
-pub use server::{Server, ServerError};
+pub use cluster::clock::Clock;
+pub use node::disk_space::DiskSpace;
+pub use node::peers::Transport;
+pub use replica::ReplicaError;
+pub use server::config::{Config, ConfigError};
+pub use server::data_dir::DataDirError;
+pub use server::error::ServerError;
+pub use server::join::NodeMembership;
+pub use server::running_node::{NodeParts, RunningNode};
+pub use server::{MetadataServer, config, data_dir};
 pub use service::Service;
-pub use shard::ShardError;

@@ -5,159 +5,59 @@
 //! has answered. Invariant: after [`MetadataServer::shutdown`], the directory can be opened again.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use pando_engine::KvError;
-use pando_raft::RaftError;
-use pando_rpc::{Access, Pool, Role, RpcError, Tls, TlsError};
-use pando_segments::SegmentError;
+use pando_rpc::{Access, Pool, Role, Tls};
+use pando_types::NodeId;
 use pando_types::limits::SESSION_TTL_MS;
-use pando_types::{FsError, NodeId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use crate::config::{Config, ConfigError};
-use crate::data_dir::{DataDir, DataDirError};
-use crate::node::{Place, membership};
 use crate::service::Service;
-use crate::shard::ShardError;
-use ground::Ground;
+use config::Config;
+use data_dir::DataDir;
+use error::ServerError;
+use join::NodeMembership;
 use reserve::Reserve;
+use storage::Storage;
 
 mod availability;
+pub mod config;
 mod damage;
-mod ground;
+pub mod data_dir;
+pub(crate) mod error;
+pub(crate) mod join;
 mod last_map;
 mod removal;
 mod reserve;
+pub(crate) mod running_node;
+mod storage;
 mod store;
-
-/// A server could not be started or stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum ServerError {
-    /// The settings are invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    /// The object store cannot be used.
-    #[error(transparent)]
-    Store(#[from] SegmentError),
-    /// The state database cannot be opened.
-    #[error("the state database in {dir} cannot be opened: {source}")]
-    State {
-        /// Its directory.
-        dir: PathBuf,
-        /// The cause.
-        source: KvError,
-    },
-    /// The Raft log failed.
-    #[error(transparent)]
-    Raft(#[from] RaftError),
-    /// A replica cannot be started.
-    #[error(transparent)]
-    Shard(#[from] ShardError),
-    /// Log or state is damaged, and the other nodes are too few to rebuild it, or not known.
-    #[error(
-        "{cause}, and no majority of other nodes is known that can rebuild it; name them in `join`, or else stop \
-         the others, create the file {data}/ACCEPT_LOSS, and start this node together with an undamaged one"
-    )]
-    NoMajority {
-        /// A description of the damage.
-        cause: String,
-        /// The data directory.
-        data: PathBuf,
-    },
-    /// Log or state of the only node is damaged.
-    #[error(
-        "{cause}, and there is no other replica; restore {data} from a backup, or give up the changes that cannot \
-         be read: create the file {data}/ACCEPT_LOSS and start again"
-    )]
-    Damaged {
-        /// A description of the damage.
-        cause: String,
-        /// The data directory.
-        data: PathBuf,
-    },
-    /// The damage is too large to start even with ACCEPT_LOSS.
-    #[error("{cause}, and too little is left to go on from; restore {data} from a backup")]
-    Lost {
-        /// A description of the damage.
-        cause: String,
-        /// The data directory.
-        data: PathBuf,
-    },
-    /// The disk is too full for a start, even with the reserve.
-    #[error("the disk of {data} is full and no reserve is left; free {mebibytes} MiB there, then start again")]
-    DiskFull {
-        /// The data directory.
-        data: PathBuf,
-        /// The space that a start may need.
-        mebibytes: u64,
-    },
-    /// The cluster refused this node, or could not be reached.
-    #[error("cannot join the cluster: {0}")]
-    Join(String),
-    /// This node was removed from its cluster.
-    #[error("{0}")]
-    Removed(String),
-    /// The map could not be read or written.
-    #[error("this node cannot take its place in the cluster: {0}")]
-    Member(String),
-    /// The certificates cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The certificate is not a node certificate.
-    #[error("{cert} does not make this a node; a server needs a certificate that `pando cert node` made")]
-    NotNode {
-        /// The certificate file.
-        cert: PathBuf,
-    },
-    /// The server cannot listen.
-    #[error(transparent)]
-    Rpc(#[from] RpcError),
-    /// An internal error.
-    #[error("a part of the server failed: {0}; please report this")]
-    Bug(String),
-}
-
-impl From<FsError> for ServerError {
-    fn from(error: FsError) -> ServerError {
-        ServerError::Member(error.detail)
-    }
-}
-
-impl From<ServerError> for FsError {
-    fn from(error: ServerError) -> FsError {
-        FsError::unavailable(error.to_string())
-    }
-}
+mod token_file;
 
 /// A running server.
-pub struct Server {
+pub struct MetadataServer {
     rpc: pando_rpc::Server,
-    ground: Arc<Ground>,
+    storage: Arc<Storage>,
     stop: CancellationToken,
-    keeping: AbortOnDropHandle<Result<(), ServerError>>,
+    supervisor: AbortOnDropHandle<Result<(), ServerError>>,
     directory: DataDir,
 }
 
-impl Server {
+impl MetadataServer {
     /// Starts a server; it answers when this returns. Needs a tokio runtime.
-    pub fn start(config: Config) -> BoxFuture<'static, Result<Server, ServerError>> {
+    pub fn start(config: Config) -> BoxFuture<'static, Result<MetadataServer, ServerError>> {
         Box::pin(async move {
             let data = config.data.clone();
-            let started = Server::start_with_ttl(config, Duration::from_millis(SESSION_TTL_MS)).await;
+            let started = MetadataServer::start_with_ttl(config, Duration::from_millis(SESSION_TTL_MS)).await;
             started.map_err(|error| reserve::explain(error, data))
         })
     }
 
-    async fn start_with_ttl(config: Config, session_ttl: Duration) -> Result<Server, ServerError> {
+    async fn start_with_ttl(config: Config, session_ttl: Duration) -> Result<MetadataServer, ServerError> {
         config.validate()?;
         let mut directory = DataDir::open(&config.data, &config.object_store, config.s3_endpoint.as_deref())?;
         if directory.is_fresh() {
@@ -174,8 +74,8 @@ impl Server {
         let ((store, mount), joined) = match directory.is_fresh() && !config.join.is_empty() {
             true => {
                 // Open the store first: a node that cannot reach it must not join.
-                let opened = store::open(membership::mount_info(&pool, &config).await?, false).await?;
-                (opened, Some(membership::join(&pool, &config, &mut directory, &address).await?))
+                let opened = store::open(join::mount_info(&pool, &config).await?, false).await?;
+                (opened, Some(join::join(&pool, &config, &mut directory, &address).await?))
             }
             false => {
                 let recorded = store::recorded(&config.data, directory.identity())?;
@@ -183,26 +83,27 @@ impl Server {
             }
         };
         let node = directory.identity().node;
-        directory.keep()?;
+        directory.persist()?;
         store::record(&config.data, &mount)?;
 
         let founding = directory.is_founding();
         let (labels, replicas, seeds) = (config.labels.clone(), config.replicas, config.join.clone());
-        let place = Place { address, labels, founding, replicas, seeds, joined, last_map: None };
+        let membership = NodeMembership { address, labels, founding, replicas, seeds, joined, last_map: None };
         let (state, log, token) = (directory.state(), directory.log(), directory.token().clone());
-        let ground =
-            Arc::new(Ground { config, state, log, node, mount, token, store, pool, session_ttl, service, reserve });
-        let mut running = ground.start(place.clone(), None).await?;
+        let storage =
+            Arc::new(Storage { config, state, log, node, mount, token, store, pool, session_ttl, service, reserve });
+        let mut running = storage.start(membership.clone(), None).await?;
         directory.founded()?;
-        if let Some(notice) = removal::refusal(&running.replicas).await {
+        if let Some(notice) = removal::refusal(&running.node).await {
             running.shutdown().await?;
             return Err(ServerError::Removed(notice));
         }
-        running.serve(&ground.service, place.clone());
-        info!(address = %rpc.address(), cluster = ground.mount.cluster, %node, "metadata server started");
+        running.serve(&storage.service, membership.clone());
+        info!(address = %rpc.address(), cluster = storage.mount.cluster, %node, "metadata server started");
         let stop = CancellationToken::new();
-        let keeping = AbortOnDropHandle::new(tokio::spawn(ground.clone().keep(running, place, stop.clone())));
-        Ok(Server { rpc, ground, stop, keeping, directory })
+        let supervisor =
+            AbortOnDropHandle::new(tokio::spawn(storage.clone().supervise(running, membership, stop.clone())));
+        Ok(MetadataServer { rpc, storage, stop, supervisor, directory })
     }
 
     /// The address that the server listens on.
@@ -212,17 +113,17 @@ impl Server {
 
     /// The id of its cluster.
     pub fn cluster(&self) -> &str {
-        &self.ground.mount.cluster
+        &self.storage.mount.cluster
     }
 
     /// The id of its node.
     pub fn node(&self) -> NodeId {
-        self.ground.node
+        self.storage.node
     }
 
     /// Its service, for metrics and readiness.
     pub fn service(&self) -> Arc<Service> {
-        self.ground.service.clone()
+        self.storage.service.clone()
     }
 
     /// A connection without a socket, for clients in this process.
@@ -234,10 +135,10 @@ impl Server {
     /// a deadline.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), ServerError>> {
         Box::pin(async move {
-            let Server { rpc, stop, keeping, directory, .. } = self;
+            let MetadataServer { rpc, stop, supervisor, directory, .. } = self;
             rpc.shutdown().await;
             stop.cancel();
-            keeping.await.map_err(|e| ServerError::Bug(e.to_string()))??;
+            supervisor.await.map_err(|e| ServerError::Bug(e.to_string()))??;
             drop(directory);
             Ok(())
         })

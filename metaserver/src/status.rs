@@ -7,20 +7,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join3;
 use futures::stream::FuturesUnordered;
 use pando_rpc::RpcError;
+use pando_segments::Store;
 use pando_types::limits::REPORT_WAIT_MS;
-use pando_types::report::{ClusterReport, NodeReport, ShardFigures, silence_notice};
-use pando_types::request::{NodeStatus, ReadNodeReport, Totals};
+use pando_types::report::{ClusterReport, NodeReport, RootFigures, ShardFigures, silence_notice};
+use pando_types::request::{NodeStatus, ReadNodeReport, Status, Totals};
 use pando_types::shard_map::{ClusterTag, Labels, Node, Shard, ShardMap};
-use pando_types::{FsError, MapEpoch, NodeId};
+use pando_types::{FsError, MapEpoch, NodeId, ShardId};
 use tokio::time::{Instant, timeout_at};
 
-use crate::replicas::Replicas;
-use crate::service::placement;
+use crate::node::{LocalNode, clock_survey};
 
-pub(crate) mod outage;
-pub(crate) mod own;
+pub(crate) mod compare;
+pub(crate) mod node_report;
+mod outage;
+mod problems;
+mod snapshot_usage;
 
 /// A node that takes longer is reported as not answering.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(REPORT_WAIT_MS);
@@ -33,37 +37,69 @@ enum NodeAnswer {
     Silence,
 }
 
+/// The full report of the cluster, including clocks and the object store.
+pub(crate) async fn report(node: &LocalNode) -> Result<ClusterReport, FsError> {
+    let (report, clocks, store) =
+        join3(collect(node), clock_survey::problems(node, WAIT_MAX), store_problem(node.store.clone())).await;
+    let mut report = report?;
+    report.problems.extend(clocks.into_iter().chain(store));
+    Ok(report)
+}
+
+/// The status according to the leader of shard 0. Other nodes redirect.
+pub(crate) async fn at_leader(node: &LocalNode) -> Result<Status, FsError> {
+    node.leading_replica(ShardId(0))?;
+    let ClusterReport { shard_map, nodes, figures, root, problems, .. } = report(node).await?;
+    let RootFigures { leader, sessions, applied, trim_rate, .. } =
+        root.ok_or_else(|| FsError::unavailable(problems.join("; ")))?;
+    let version = env!("CARGO_PKG_VERSION").into();
+    Ok(Status { shard_map, sessions, totals: figures.totals, applied, leader, trim_rate, nodes, problems, version })
+}
+
+/// Checks that a local store's directory exists. The check runs on a blocking thread, because a
+/// network disk may hang.
+async fn store_problem(store: Store) -> Option<String> {
+    let check = tokio::task::spawn_blocking(move || store.missing_directory());
+    match tokio::time::timeout(WAIT_MAX, check).await {
+        Ok(missing) => {
+            let directory = missing.ok().flatten()?;
+            Some(format!("the object store's directory {} does not exist; mount its disk", directory.display()))
+        }
+        Err(_) => Some("the object store's directory does not answer; check its disk".into()),
+    }
+}
+
 /// Combines the reports of all nodes. Fails only if this node has neither a map nor a replica.
-pub(crate) async fn collect(here: &Replicas) -> Result<ClusterReport, FsError> {
+pub(crate) async fn collect(node: &LocalNode) -> Result<ClusterReport, FsError> {
     let deadline = Instant::now() + WAIT_MAX;
-    let mut map = match here.cluster.map() {
+    let mut map = match node.cluster.map() {
         Ok(map) => ShardMap::clone(&map),
-        Err(error) => map_of_groups(here).ok_or(error)?,
+        Err(error) => map_of_groups(node).ok_or(error)?,
     };
     let (mut asked, mut pending) = (BTreeSet::new(), FuturesUnordered::new());
     let (mut reports, mut refusals) = (BTreeMap::new(), BTreeMap::new());
     loop {
         // A newer map may name further nodes, or other addresses.
-        for node in map.nodes.iter().filter(|node| asked.insert((node.id, node.address.clone()))) {
-            let (node, epoch) = (node.clone(), map.epoch);
-            pending.push(async move { (node.id, ask(here, &node, epoch, deadline).await) });
+        for other in map.nodes.iter().filter(|other| asked.insert((other.id, other.address.clone()))) {
+            let (other, epoch) = (other.clone(), map.epoch);
+            pending.push(async move { (other.id, ask(node, &other, epoch, deadline).await) });
         }
         match pending.next().await {
-            Some((node, NodeAnswer::Report(mut report))) => {
+            Some((other, NodeAnswer::Report(mut report))) => {
                 map = report.newer_map.take().filter(|newer| newer.epoch > map.epoch).unwrap_or(map);
-                reports.insert(node, *report);
+                reports.insert(other, *report);
             }
-            Some((node, NodeAnswer::Refusal(reason))) => {
-                refusals.insert(node, format!("node {node} cannot take part: {reason}"));
+            Some((other, NodeAnswer::Refusal(reason))) => {
+                refusals.insert(other, format!("node {other} cannot take part: {reason}"));
             }
             Some((_, NodeAnswer::Silence)) => {}
             None => break,
         }
     }
-    let mut report = combine(here, map, &reports);
-    for (node, refusal) in refusals {
+    let mut report = combine(node, map, &reports);
+    for (other, refusal) in refusals {
         // The node is running, so replace the advice to start it with the reason.
-        let silence = silence_notice(&report.shard_map, node);
+        let silence = silence_notice(&report.shard_map, other);
         if let Some(problem) = report.problems.iter_mut().find(|problem| problem.starts_with(&silence)) {
             *problem = refusal;
         }
@@ -71,15 +107,15 @@ pub(crate) async fn collect(here: &Replicas) -> Result<ClusterReport, FsError> {
     Ok(report)
 }
 
-async fn ask(here: &Replicas, node: &Node, epoch: MapEpoch, deadline: Instant) -> NodeAnswer {
-    if node.id == here.cluster.node {
-        return NodeAnswer::Report(Box::new(own::collect(here, epoch).await));
+async fn ask(node: &LocalNode, other: &Node, epoch: MapEpoch, deadline: Instant) -> NodeAnswer {
+    if other.id == node.id() {
+        return NodeAnswer::Report(Box::new(node_report::collect(node, epoch).await));
     }
     let request = ReadNodeReport { epoch };
-    match timeout_at(deadline, here.nodes.send(&node.address, request)).await {
+    match timeout_at(deadline, node.peers.send(&other.address, request)).await {
         Ok(Ok(answer)) => match answer.answer_to::<ReadNodeReport>() {
-            Ok(report) if report.node == node.id => NodeAnswer::Report(report),
-            Ok(_) => NodeAnswer::Refusal(format!("another node listens at {}", node.address)),
+            Ok(report) if report.node == other.id => NodeAnswer::Report(report),
+            Ok(_) => NodeAnswer::Refusal(format!("another node listens at {}", other.address)),
             Err(error) => NodeAnswer::Refusal(error.detail),
         },
         Err(_) | Ok(Err(RpcError::Connect { .. } | RpcError::TimedOut { .. } | RpcError::Disconnected { .. })) => {
@@ -89,7 +125,7 @@ async fn ask(here: &Replicas, node: &Node, epoch: MapEpoch, deadline: Instant) -
     }
 }
 
-fn combine(here: &Replicas, mut shard_map: ShardMap, reports: &BTreeMap<NodeId, NodeReport>) -> ClusterReport {
+fn combine(node: &LocalNode, mut shard_map: ShardMap, reports: &BTreeMap<NodeId, NodeReport>) -> ClusterReport {
     let add = |a: Totals, b: Totals| Totals { inodes: a.inodes + b.inodes, bytes: a.bytes + b.bytes };
     let mut figures = ShardFigures::default();
     for shard in &mut shard_map.shards {
@@ -105,11 +141,11 @@ fn combine(here: &Replicas, mut shard_map: ShardMap, reports: &BTreeMap<NodeId, 
     let outage = outage::no_majority(&shard_map, &nodes);
     let mut problems = Vec::from_iter(outage.clone());
     problems.extend(outage::no_leader(&shard_map, &nodes));
-    problems.extend(placement::problems(&shard_map, &nodes));
+    problems.extend(problems::problems(&shard_map, &nodes));
     problems.extend(reports.values().flat_map(|report| report.problems.clone()));
     ClusterReport {
-        reporter: here.cluster.node,
-        mount: here.cluster.mount.clone(),
+        reporter: node.id(),
+        mount: node.cluster.mount.clone(),
         versions: reports.values().map(|report| (report.node, report.version.clone())).collect(),
         certificate_ends: reports.values().filter_map(|r| Some((r.node, r.certificate_end.clone()?))).collect(),
         root: reports.values().find_map(|report| report.root.clone()),
@@ -122,18 +158,21 @@ fn combine(here: &Replicas, mut shard_map: ShardMap, reports: &BTreeMap<NodeId, 
 }
 
 /// Builds a substitute map from the Raft groups, for a node that cannot read the real one.
-fn map_of_groups(here: &Replicas) -> Option<ShardMap> {
-    let held = here.shards();
-    let members: BTreeMap<NodeId, String> = held.iter().flat_map(|shard| shard.group.members()).collect();
-    let node = |(id, address)| Node { id, address, labels: Labels::default(), draining: false };
+fn map_of_groups(node: &LocalNode) -> Option<ShardMap> {
+    let held = node.replicas();
+    let members: BTreeMap<NodeId, String> = held.iter().flat_map(|replica| replica.group.members()).collect();
+    let to_node = |(id, address)| Node { id, address, labels: Labels::default(), draining: false };
     Some(ShardMap {
         epoch: MapEpoch(0),
         ranges: Vec::new(),
         replicas: u8::try_from(held.first()?.group.voters().len()).ok()?,
-        shards: held.iter().map(|shard| Shard { id: shard.id, replicas: shard.group.voters(), leader: None }).collect(),
-        nodes: members.into_iter().map(node).collect(),
+        shards: held
+            .iter()
+            .map(|replica| Shard { id: replica.shard, replicas: replica.group.voters(), leader: None })
+            .collect(),
+        nodes: members.into_iter().map(to_node).collect(),
         // No node counts as removed by this map.
         next_node: NodeId(0),
-        cluster: ClusterTag::of(here.cluster.id()),
+        cluster: ClusterTag::of(node.cluster.id()),
     })
 }

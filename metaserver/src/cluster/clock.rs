@@ -13,10 +13,8 @@ use pando_types::{Generation, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-pub(crate) mod survey;
-
 /// How long the first change after a start waits for another node's clock: several surveys.
-const CHECK_PATIENCE: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A generation in a message is ignored if it is further ahead than this. No cluster takes that
 /// many snapshots while a node is down.
 const GENERATIONS_AHEAD_MAX: u64 = 1 << 20;
@@ -27,12 +25,12 @@ pub struct Clock {
     wall: Arc<dyn Fn() -> Timestamp + Send + Sync>,
     latest: Arc<AtomicI64>,
     generation: Arc<AtomicU64>,
-    reference: watch::Sender<Reference>,
+    reference: watch::Sender<TimeReference>,
 }
 
 /// The time against which the machine's clock is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reference {
+pub(crate) enum TimeReference {
     /// No other node can be asked, so the machine's clock is trusted.
     Alone,
     /// There are other nodes, and none has answered since the start.
@@ -46,7 +44,7 @@ impl Clock {
     /// Creates a clock that reads the machine's time from `wall`.
     pub fn new(wall: impl Fn() -> Timestamp + Send + Sync + 'static) -> Clock {
         let (latest, generation) = (AtomicI64::new(i64::MIN), AtomicU64::new(Generation::FIRST.0));
-        let reference = watch::Sender::new(Reference::Alone);
+        let reference = watch::Sender::new(TimeReference::Alone);
         Clock { wall: Arc::new(wall), latest: Arc::new(latest), generation: Arc::new(generation), reference }
     }
 
@@ -55,6 +53,10 @@ impl Clock {
         Clock::new(|| {
             Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64))
         })
+    }
+
+    pub(crate) fn set_reference(&self, reference: TimeReference) {
+        self.reference.send_replace(reference);
     }
 
     /// The time to stamp a change with.
@@ -77,9 +79,9 @@ impl Clock {
     pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
         let wall = self.wall();
         match *self.reference.borrow() {
-            Reference::Alone => Some(wall),
-            Reference::Unchecked => None,
-            Reference::Cluster(time, at) => {
+            TimeReference::Alone => Some(wall),
+            TimeReference::Unchecked => None,
+            TimeReference::Cluster(time, at) => {
                 let time = time.plus(at.elapsed());
                 Some(if wall.agrees_with(time) { wall } else { time })
             }
@@ -93,14 +95,14 @@ impl Clock {
 
     /// Waits until the cluster's time is known. Uses the machine's time if no other node answers.
     pub(crate) async fn wait_checked(&self) {
-        if *self.reference.borrow() != Reference::Unchecked {
+        if *self.reference.borrow() != TimeReference::Unchecked {
             return;
         }
         let mut changes = self.reference.subscribe();
-        let _ = tokio::time::timeout(CHECK_PATIENCE, changes.wait_for(|known| *known != Reference::Unchecked)).await;
+        let _ = tokio::time::timeout(CHECK_TIMEOUT, changes.wait_for(|known| *known != TimeReference::Unchecked)).await;
         self.reference.send_modify(|known| {
-            if *known == Reference::Unchecked {
-                *known = Reference::Alone;
+            if *known == TimeReference::Unchecked {
+                *known = TimeReference::Alone;
             }
         });
     }
@@ -111,15 +113,15 @@ impl Clock {
     }
 
     /// Advances the generation to one that a local replica has reached.
-    pub(crate) fn reached(&self, generation: Generation) {
+    pub(crate) fn advance_to(&self, generation: Generation) {
         self.generation.fetch_max(generation.0, Ordering::AcqRel);
     }
 
     /// Advances the generation to the one in a message, so that a change caused by the message does
     /// not get an earlier generation than its sender has seen.
-    pub(crate) fn saw(&self, generation: Generation) {
+    pub(crate) fn observe(&self, generation: Generation) {
         if generation.0 <= self.generation().0.saturating_add(GENERATIONS_AHEAD_MAX) {
-            self.reached(generation);
+            self.advance_to(generation);
         }
     }
 }
@@ -129,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_set_back_stands_still() {
+    fn time_stands_still_after_a_small_step_back() {
         let wall = Arc::new(AtomicI64::new(7));
         let clock = Clock::new({
             let wall = wall.clone();
@@ -150,27 +152,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn first_stamp_waits_for_the_clusters_time_but_not_for_ever() {
+    async fn first_stamp_waits_for_cluster_time_until_a_timeout() {
         let clock = Clock::new(|| Timestamp(1 << 62));
-        clock.reference.send_replace(Reference::Unchecked);
+        clock.set_reference(TimeReference::Unchecked);
         let mut checked = Box::pin(clock.wait_checked());
         assert!(futures::poll!(&mut checked).is_pending());
-        clock.reference.send_replace(Reference::Cluster(Timestamp(7), Instant::now()));
+        clock.set_reference(TimeReference::Cluster(Timestamp(7), Instant::now()));
         checked.await;
         assert_eq!((clock.now(), clock.is_wall_right()), (Timestamp(7), false));
-        clock.reference.send_replace(Reference::Unchecked);
+        clock.set_reference(TimeReference::Unchecked);
         clock.wait_checked().await;
         assert_eq!((clock.now(), clock.is_wall_right()), (Timestamp(1 << 62), true));
     }
 
     #[test]
-    fn a_generation_is_believed_within_reason() {
+    fn generation_far_ahead_in_a_message_is_ignored() {
         let clock = Clock::system();
-        clock.saw(Generation(7));
-        clock.saw(Generation(3));
-        clock.saw(Generation(u64::MAX));
+        clock.observe(Generation(7));
+        clock.observe(Generation(3));
+        clock.observe(Generation(u64::MAX));
         assert_eq!(clock.clone().generation(), Generation(7));
-        clock.reached(Generation(1 << 40));
+        clock.advance_to(Generation(1 << 40));
         assert_eq!(clock.generation(), Generation(1 << 40));
     }
 }

@@ -10,61 +10,61 @@ use pando_engine::read;
 use pando_types::{Command, FsError, Generation, InodeId, Snapshot, Snapshots};
 use tokio::time::Instant;
 
-use super::Pace;
-use crate::shard::Shard;
+use crate::replica::Replica;
+use crate::tasks::Pace;
 
 /// The most records that one command drops.
 const RECORDS_PER_BATCH: usize = 1000;
 /// Needed records are scanned repeatedly, so wait this many times a scan's duration before the
 /// next.
-const REST: u32 = 20;
+const RESCAN_FACTOR: u32 = 20;
 
 /// A finished scan, with the snapshots that existed at its start.
 #[derive(Clone)]
-pub(super) struct Looked {
+pub(super) struct HistoryScan {
     snapshots: Snapshots,
     /// When to scan the changes since the newest snapshot again.
-    again: Instant,
+    rescan_at: Instant,
 }
 
 /// Drops unused history; in the background at most `rate` records per second. Without a previous
 /// scan in `before`, all history is scanned.
 pub(super) async fn collect(
-    shard: &Shard,
-    before: Option<Looked>,
+    replica: &Replica,
+    before: Option<HistoryScan>,
     (pace, rate): (Pace, u32),
-) -> Result<Looked, FsError> {
-    let id = shard.id;
-    let snapshots = shard.read(|view| read::snapshots(view, id)).await?;
-    let is_due = pace == Pace::Now || before.as_ref().is_none_or(|looked| looked.again <= Instant::now());
+) -> Result<HistoryScan, FsError> {
+    let id = replica.shard;
+    let snapshots = replica.read(|view| read::snapshots(view, id)).await?;
+    let is_due = pace == Pace::Now || before.as_ref().is_none_or(|last_scan| last_scan.rescan_at <= Instant::now());
     let mut took = Duration::ZERO;
-    for range in ranges(before.as_ref().map(|looked| &looked.snapshots), &snapshots, is_due) {
-        let mut behind: Option<Vec<u8>> = None;
+    for range in ranges(before.as_ref().map(|last_scan| &last_scan.snapshots), &snapshots, is_due) {
+        let mut cursor: Option<Vec<u8>> = None;
         loop {
-            let (begun, from) = (Instant::now(), behind.take());
-            let look =
-                shard.read_long(move |view| read::idle_history(view, id, range, from.as_deref(), RECORDS_PER_BATCH));
-            let (records, onward) = look.await?;
+            let (begun, from) = (Instant::now(), cursor.take());
+            let scan =
+                replica.read_long(move |view| read::idle_history(view, id, range, from.as_deref(), RECORDS_PER_BATCH));
+            let (records, next_cursor) = scan.await?;
             took += begun.elapsed();
-            let least = Duration::from_secs(1).mul_f64(records.len() as f64 / f64::from(rate));
+            let duration_min = Duration::from_secs(1).mul_f64(records.len() as f64 / f64::from(rate));
             if !records.is_empty() {
-                shard.proposer.propose_own(Command::DropHistory { records }).await?;
+                replica.proposer.propose_own(Command::DropHistory { records }).await?;
             }
-            behind = onward;
-            if behind.is_none() {
+            cursor = next_cursor;
+            if cursor.is_none() {
                 break;
             }
             pace.pause(begun).await;
             if pace == Pace::Background {
-                tokio::time::sleep_until(begun + least).await;
+                tokio::time::sleep_until(begun + duration_min).await;
             }
         }
     }
-    let again = match (is_due, before) {
-        (false, Some(looked)) => looked.again,
-        _ => Instant::now() + took * REST,
+    let rescan_at = match (is_due, before) {
+        (false, Some(last_scan)) => last_scan.rescan_at,
+        _ => Instant::now() + took * RESCAN_FACTOR,
     };
-    Ok(Looked { snapshots, again })
+    Ok(HistoryScan { snapshots, rescan_at })
 }
 
 /// The half-open ranges of generations in which the last valid generation of an unused record can
@@ -76,30 +76,30 @@ fn ranges(before: Option<&Snapshots>, now: &Snapshots, is_due: bool) -> Vec<(Gen
     }
     let Some(before) = before else { return vec![(Generation(0), end)] };
     // From the next snapshot that covers the deleted one's directory, all records are still needed.
-    let next = |gone: &Snapshot| {
-        let has_all = |next: &&Snapshot| next.directory == gone.directory || next.directory == InodeId::ROOT;
-        now.live.iter().filter(has_all).map(|next| next.generation).find(|next| *next > gone.generation)
+    let next = |deleted: &Snapshot| {
+        let has_all = |next: &&Snapshot| next.directory == deleted.directory || next.directory == InodeId::ROOT;
+        now.live.iter().filter(has_all).map(|next| next.generation).find(|next| *next > deleted.generation)
     };
-    let gone = before.live.iter().filter(|snapshot| !now.live.contains(snapshot));
-    let mut ranges: Vec<_> = gone.map(|gone| (gone.generation, next(gone).unwrap_or(end))).collect();
+    let deleted = before.live.iter().filter(|snapshot| !now.live.contains(snapshot));
+    let mut ranges: Vec<_> = deleted.map(|deleted| (deleted.generation, next(deleted).unwrap_or(end))).collect();
     // A snapshot of the root needs everything.
     let is_partial = now.live.last().is_some_and(|newest| newest.directory != InodeId::ROOT);
     let has_changed = now.upto > before.upto;
     ranges.extend((has_changed || is_partial && is_due).then_some((before.upto, end)));
-    joined(ranges)
+    merged(ranges)
 }
 
 /// Merges overlapping ranges.
-fn joined(mut ranges: Vec<(Generation, Generation)>) -> Vec<(Generation, Generation)> {
+fn merged(mut ranges: Vec<(Generation, Generation)>) -> Vec<(Generation, Generation)> {
     ranges.sort_unstable();
-    let mut joined: Vec<(Generation, Generation)> = Vec::new();
+    let mut merged: Vec<(Generation, Generation)> = Vec::new();
     for (from, to) in ranges {
-        match joined.last_mut() {
+        match merged.last_mut() {
             Some(last) if from <= last.1 => last.1 = last.1.max(to),
-            _ => joined.push((from, to)),
+            _ => merged.push((from, to)),
         }
     }
-    joined
+    merged
 }
 
 #[cfg(test)]
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_is_looked_for_between_what_is_gone_and_what_is_left() {
+    fn history_scan_runs_from_deleted_snapshot_to_next_covering_one() {
         let list = |generations: &[u64]| {
             // Even generations are snapshots of the root.
             let snapshot = |generation: &u64| Snapshot {
@@ -123,11 +123,11 @@ mod tests {
         };
         const END: u64 = u64::MAX;
         assert_eq!(ranges(Some(&[1, 3, 4, 5, 6]), &[3, 4, 6], true), [(1, 3), (5, 6)]);
-        assert_eq!(ranges(Some(&[2, 3, 5]), &[3, 5], true), [(2, END)], "of the root, while others are elsewhere");
+        assert_eq!(ranges(Some(&[2, 3, 5]), &[3, 5], true), [(2, END)], "no later snapshot covers the root");
         assert_eq!(ranges(Some(&[1, 2, 4]), &[4], true), [(1, 4)]);
         assert_eq!(ranges(Some(&[4]), &[], true), [(4, END)]);
         assert_eq!(ranges(Some(&[4]), &[4, 9], false), [(7, END)], "there may have been one of generation 8");
-        assert_eq!(ranges(Some(&[5]), &[5], true), [(7, END)], "changes elsewhere are idle");
+        assert_eq!(ranges(Some(&[5]), &[5], true), [(7, END)], "changes outside the snapshot are not needed");
         assert_eq!(ranges(Some(&[5]), &[5], false), []);
         assert_eq!(ranges(None, &[4], false), [(0, END)]);
     }

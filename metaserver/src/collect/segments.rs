@@ -16,9 +16,9 @@ use pando_types::{Command, FsError, SegmentId, ShardId, SlotId};
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::Pace;
-use crate::peers::Nodes;
-use crate::shard::Shard;
+use crate::node::peers::PeerClient;
+use crate::replica::Replica;
+use crate::tasks::Pace;
 
 /// The number of concurrent deletions, a small part of a store's capacity.
 const DELETES_IN_PARALLEL: usize = 8;
@@ -28,7 +28,7 @@ const UNFINISHED_AGE: Duration = Duration::from_secs(3600);
 /// Deletes the objects, then their records, and returns their number. Objects that the store fails
 /// to delete are kept, with a warning.
 pub(super) async fn delete_dead(
-    shard: &Shard,
+    replica: &Replica,
     store: &Store,
     dead: Vec<SegmentId>,
     pace: Pace,
@@ -41,7 +41,7 @@ pub(super) async fn delete_dead(
         let segments: Vec<_> = batch.iter().filter(|id| gone.contains(id)).copied().collect();
         deleted += segments.len() as u64;
         if !segments.is_empty() {
-            shard.proposer.propose_own(Command::ForgetSegments { segments }).await?;
+            replica.proposer.propose_own(Command::ForgetSegments { segments }).await?;
         }
         pace.pause(begun).await;
     }
@@ -49,12 +49,12 @@ pub(super) async fn delete_dead(
 }
 
 /// Deletes all dead segments of the shard, and returns their number.
-pub(super) async fn collect_dead(shard: &Shard, store: &Store, pace: Pace) -> Result<u64, FsError> {
+pub(super) async fn collect_dead(replica: &Replica, store: &Store, pace: Pace) -> Result<u64, FsError> {
     let mut deleted = 0;
     loop {
-        let dead = shard.read(|view| read::dead_segments(view, shard.id, SEGMENTS_PER_REQUEST_MAX)).await?;
+        let dead = replica.read(|view| read::dead_segments(view, replica.shard, SEGMENTS_PER_REQUEST_MAX)).await?;
         let found = dead.len() as u64;
-        let done = delete_dead(shard, store, dead, pace).await?;
+        let done = delete_dead(replica, store, dead, pace).await?;
         deleted += done;
         // Stop after a failed deletion, or the same segments would be found forever.
         if found == 0 || done < found {
@@ -65,8 +65,8 @@ pub(super) async fn collect_dead(shard: &Shard, store: &Store, pace: Pace) -> Re
 
 /// Lists the store and deletes leaked segments. Returns the numbers of deleted and listed objects.
 pub(super) async fn collect_leaked(
-    nodes: &Nodes,
-    root: &Shard,
+    peers: &PeerClient,
+    root: &Replica,
     store: &Store,
     pace: Pace,
 ) -> Result<(u64, u64), FsError> {
@@ -77,7 +77,7 @@ pub(super) async fn collect_leaked(
         let chunk = chunk.into_iter().collect::<Result<Vec<_>, SegmentError>>()?;
         let ids: Vec<SegmentId> = chunk.into_iter().map(|(id, ..)| id).collect();
         objects += ids.len() as u64;
-        let kept = in_use(nodes, root, &ids).await?;
+        let kept = in_use(peers, root, &ids).await?;
         let mut unused: HashSet<SegmentId> = ids.into_iter().collect();
         kept.iter().for_each(|id| {
             unused.remove(id);
@@ -93,35 +93,33 @@ pub(super) async fn collect_leaked(
 }
 
 /// Returns the segments that must be kept, according to the shards that own their slots.
-async fn in_use(nodes: &Nodes, root: &Shard, ids: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
-    let map = nodes.map()?;
+async fn in_use(peers: &PeerClient, root: &Replica, ids: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
+    let map = peers.map()?;
     let mut by_shard: BTreeMap<ShardId, Vec<SegmentId>> = BTreeMap::new();
     for id in ids {
         // An id with an invalid slot goes to shard 0, which keeps it.
-        let owner = map.shard_of(id.slot()).map_or(root.id, |shard| shard.id);
+        let owner = map.shard_of(id.slot()).map_or(root.shard, |shard| shard.id);
         by_shard.entry(owner).or_default().push(*id);
     }
     let mut kept = Vec::new();
     for (shard, segments) in by_shard {
-        if shard == root.id {
-            kept.extend(root.segments_in_use(&segments).await?);
+        if shard == root.shard {
+            kept.extend(in_use_in_shard(root, &segments).await?);
             continue;
         }
-        kept.extend(nodes.ask_shard(shard, None, FindSegmentsInUse { shard, segments }).await?);
+        kept.extend(peers.ask_shard(shard, None, FindSegmentsInUse { shard, segments }).await?);
     }
     Ok(kept)
 }
 
-impl Shard {
-    /// Returns the segments that must be kept. Fails if one belongs to another shard's slot.
-    pub(crate) async fn segments_in_use(&self, segments: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
-        let kept = self.read(|view| read::segments_in_use(view, self.id, segments)).await?;
-        let territory = self.territory();
-        if segments.iter().any(|id| id.slot().0 < SlotId::COUNT && !territory.slots.has(id.slot())) {
-            return Err(FsError::unavailable("these files are being handed to another shard"));
-        }
-        Ok(kept)
+/// Returns the segments that must be kept. Fails if one belongs to another shard's slot.
+pub(crate) async fn in_use_in_shard(replica: &Replica, segments: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
+    let kept = replica.read(|view| read::segments_in_use(view, replica.shard, segments)).await?;
+    let summary = replica.summary();
+    if segments.iter().any(|id| id.slot().0 < SlotId::COUNT && !summary.slots.has(id.slot())) {
+        return Err(FsError::unavailable("these files are moving to another shard"));
     }
+    Ok(kept)
 }
 
 /// Deletes objects, and returns the ids of the deleted ones.

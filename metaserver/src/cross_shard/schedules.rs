@@ -13,60 +13,60 @@ use pando_types::{
 };
 use tracing::warn;
 
-use crate::replicas::Replicas;
-use crate::shard::Shard;
-use crate::snapshots;
+use super::snapshots;
+use crate::node::LocalNode;
+use crate::replica::Replica;
 
 /// How often the schedules are checked.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failure.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// Applies the schedules periodically. Runs until it is dropped.
-pub(crate) async fn run(here: Arc<Replicas>) {
+pub(crate) async fn run(node: Arc<LocalNode>) {
     let mut pause = INTERVAL;
     loop {
         tokio::time::sleep(pause).await;
         pause = INTERVAL;
-        let Ok(shard) = here.led(ShardId(0)) else { continue };
-        if let Err(error) = keep_up(&here, &shard).await {
+        let Ok(replica) = node.leading_replica(ShardId(0)) else { continue };
+        if let Err(error) = apply_all(&node, &replica).await {
             warn!(%error, "a scheduled snapshot is late, or an old one is still there");
-            pause = RETRY;
+            pause = RETRY_PAUSE;
         }
     }
 }
 
 /// Applies every schedule, even if one fails. Returns the first error.
-async fn keep_up(here: &Replicas, shard: &Shard) -> Result<(), FsError> {
+async fn apply_all(node: &LocalNode, replica: &Replica) -> Result<(), FsError> {
     let mut result = Ok(());
-    for schedule in shard.read(|view| read::schedules(view)).await? {
-        result = result.and(follow(here, shard, &schedule).await);
+    for schedule in replica.read(|view| read::schedules(view)).await? {
+        result = result.and(apply(node, replica, &schedule).await);
     }
     result
 }
 
-async fn follow(here: &Replicas, shard: &Shard, schedule: &Schedule) -> Result<(), FsError> {
+async fn apply(node: &LocalNode, replica: &Replica, schedule: &Schedule) -> Result<(), FsError> {
     let directory = schedule.directory;
-    let made = shard.read(|view| read::named_snapshots(view, &[directory])).await?;
-    here.cluster.clock.wait_checked().await;
-    let (is_due, old) = due(schedule, made, here.cluster.clock.now());
+    let made = replica.read(|view| read::named_snapshots(view, &[directory])).await?;
+    node.cluster.clock.wait_checked().await;
+    let (is_due, old) = due(schedule, made, node.cluster.clock.now());
     let mut result = Ok(());
-    if is_due && let Some(name) = schedule.name_at(here.cluster.clock.now()) {
+    if is_due && let Some(name) = schedule.name_at(node.cluster.clock.now()) {
         let op = OpId { session: SessionId::LEADER, sequence: 0 };
         let command = Command::CreateSnapshot { directory, name };
-        result = done(snapshots::create(here, shard, Envelope { op, acked: 0, command }).await?);
+        result = check_reply(snapshots::create(node, replica, Envelope { op, acked: 0, command }).await?);
         // At the snapshot limit, continue: deleting an old snapshot makes the next attempt succeed.
         if result.as_ref().is_err_and(|error| error.errno != Errno::ENOSPC) {
             return result;
         }
     }
     for NamedSnapshot { name, .. } in old {
-        done(shard.proposer.propose_own(Command::DeleteSnapshot { directory, name }).await?)?;
+        check_reply(replica.proposer.propose_own(Command::DeleteSnapshot { directory, name }).await?)?;
     }
     result
 }
 
-fn done(reply: Reply) -> Result<(), FsError> {
+fn check_reply(reply: Reply) -> Result<(), FsError> {
     match reply {
         Reply::Done | Reply::Snapshot(_) => Ok(()),
         Reply::Refused(errno) => Err(FsError::user(errno)),
@@ -91,7 +91,7 @@ mod tests {
     use pando_types::{FileName, Generation, InodeId, Snapshot};
 
     #[test]
-    fn what_is_due_follows_from_what_there_is() {
+    fn existing_snapshots_determine_creation_and_deletion() {
         let name = |text: &str| FileName::new(text.as_bytes()).unwrap();
         let schedule = Schedule { directory: InodeId::ROOT, name: name("hourly"), every: 3600, keep: 2 };
         let at = |hour: i64| Timestamp(hour * 3600 * 1_000_000_000);
@@ -112,6 +112,6 @@ mod tests {
         assert_eq!(due(&[2, 1], 3), (true, vec![1]));
         assert_eq!(due(&[1, 2, 3, 4], 4), (false, vec![1, 2]), "fewer are kept than before");
         assert_eq!(due(&[1, 5000], 2), (true, vec![1]), "the last one is dated in the future");
-        assert_eq!(due(&[1, 2], 50), (true, vec![1]), "what was missed is not made up for");
+        assert_eq!(due(&[1, 2], 50), (true, vec![1]), "missed snapshots are not created later");
     }
 }

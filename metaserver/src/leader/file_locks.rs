@@ -9,7 +9,7 @@
 //! counts as locked; every wait ends after [`ANSWER_AFTER`].
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use pando_engine::keys::file_lock::FileLocks;
@@ -17,20 +17,18 @@ use pando_engine::read;
 use pando_types::limits::SESSION_TTL_MS;
 use pando_types::locks::{LAST_BYTE, Lock, LockChange, LockReply, Owner, Waits};
 use pando_types::{Command, Envelope, Errno, FsError, InodeId, Reply, SessionId};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::intents;
-use crate::replicas::Replicas;
-use crate::shard::Shard;
-use crate::sweep;
+use super::{Leader, sweep};
 
 /// The longest that a request waits. It is well below the client's retry timeout.
 const ANSWER_AFTER: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
 
 /// The requests that wait for file locks in one shard.
 #[derive(Default)]
-pub(crate) struct Locks {
+pub(crate) struct LockWaits {
     clients: Mutex<HashMap<SessionId, Asked>>,
     waits: Mutex<Waits>,
     /// Notified when a file's locks change.
@@ -45,29 +43,29 @@ struct Asked {
 }
 
 /// Registers a waiter for deadlock detection until it is dropped.
-struct Waiting<'a>(&'a Locks, u64);
+struct WaitGuard<'a>(&'a LockWaits, u64);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.waits).end(self.1);
+        self.0.waits.lock().end(self.1);
     }
 }
 
-impl Locks {
+impl LockWaits {
     fn ask(&self, client: SessionId, file: InodeId) {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let asked = clients.entry(client).or_default();
         asked.files.insert(file);
         asked.more.notify_one();
     }
 
     fn take(&self, client: SessionId) -> Vec<InodeId> {
-        let asked = lock(&self.clients).remove(&client);
+        let asked = self.clients.lock().remove(&client);
         asked.map(|asked| asked.files.into_iter().collect()).unwrap_or_default()
     }
 
     fn watch(&self, file: InodeId) -> Arc<Notify> {
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         if let Some(notify) = watched.get(&file).and_then(Weak::upgrade) {
             return notify;
         }
@@ -78,56 +76,86 @@ impl Locks {
     }
 
     fn changed(&self, file: InodeId) {
-        if let Some(notify) = lock(&self.watched).get(&file).and_then(Weak::upgrade) {
+        if let Some(notify) = self.watched.lock().get(&file).and_then(Weak::upgrade) {
             notify.notify_waiters();
         }
     }
 
     /// Registers a waiter. Fails with EDEADLK if waiting would deadlock.
-    fn wait(&self, waiter: Owner, blockers: &[Lock]) -> Result<Waiting<'_>, FsError> {
+    fn wait(&self, waiter: Owner, blockers: &[Lock]) -> Result<WaitGuard<'_>, FsError> {
         let blockers = blockers.iter().map(|blocker| blocker.owner).collect();
-        let number = lock(&self.waits).begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
-        Ok(Waiting(self, number))
+        let number = self.waits.lock().begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
+        Ok(WaitGuard(self, number))
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The exclusive whole-file lock that is assumed for a home client that does not answer.
-fn anything(holder: SessionId, wanted: &Lock) -> Lock {
+fn assumed_lock(holder: SessionId, wanted: &Lock) -> Lock {
     let owner = Owner { session: holder, id: 0 };
     Lock { owner, flavour: wanted.flavour, start: 0, end: LAST_BYTE, exclusive: true, pid: 0 }
 }
 
-impl Shard {
+impl Leader {
+    /// Takes, releases or hands back file locks. On the client's first try, a conflict is reported
+    /// without a log entry. A retry always goes through the log, which may hold its earlier
+    /// success.
+    pub(crate) async fn change_file_locks(&self, envelope: Envelope, is_retry: bool) -> Result<Reply, FsError> {
+        let Command::Lock { inode, change } = &envelope.command else {
+            return Err(FsError::bug("the command is not a change of file locks"));
+        };
+        let deadline = Instant::now() + ANSWER_AFTER;
+        loop {
+            let mut wanted = None;
+            if let LockChange::Take(lock) = change {
+                let lock = *wanted.insert(lock.of(envelope.op.session));
+                let blockers = self.blockers(*inode, &lock, deadline).await?;
+                if let Some(blocker) = blockers.first().filter(|_| !is_retry) {
+                    return Ok(Reply::Lock(LockReply::Blocked(*blocker)));
+                }
+            }
+            match (self.change(envelope.clone()).await?, wanted) {
+                // Another client became the file's home first.
+                (Reply::Lock(LockReply::Held(_)), _) if Instant::now() < deadline => {}
+                (Reply::Lock(LockReply::Held(holder)), Some(wanted)) => {
+                    return Ok(Reply::Lock(LockReply::Blocked(assumed_lock(holder, &wanted))));
+                }
+                (reply, _) => {
+                    self.lock_waits.changed(*inode);
+                    return Ok(reply);
+                }
+            }
+        }
+    }
+
     /// Returns the locks that conflict with `wanted`. If another client is the file's home, recalls
     /// the file and waits for it until `deadline`.
     async fn blockers(&self, file: InodeId, wanted: &Lock, deadline: Instant) -> Result<Vec<Lock>, FsError> {
-        let changed = self.locks.watch(file);
+        let changed = self.lock_waits.watch(file);
         loop {
             let change = changed.notified();
             tokio::pin!(change);
             change.as_mut().enable();
-            let known = self.read_of(file.slot(), |_| false, |view, _| read::file_locks(view, self.id, file)).await?;
+            let known = self
+                .read_slot(file.slot(), |_| false, |view, _| read::file_locks(view, self.replica.shard, file))
+                .await?;
             match known {
                 None => return Ok(Vec::new()),
                 Some(FileLocks::Shared(table)) => return Ok(table.blockers(wanted).copied().collect()),
                 Some(FileLocks::Home(holder)) if holder == wanted.owner.session => return Ok(Vec::new()),
                 Some(FileLocks::Home(holder)) if Instant::now() >= deadline => {
-                    return Ok(vec![anything(holder, wanted)]);
+                    return Ok(vec![assumed_lock(holder, wanted)]);
                 }
                 Some(FileLocks::Home(holder)) => {
-                    self.locks.ask(holder, file);
+                    self.lock_waits.ask(holder, file);
                     let _ = tokio::time::timeout_at(deadline, change).await;
                 }
             }
         }
     }
 
-    /// See [`pando_types::request::FindBlocker`].
-    pub(crate) async fn blocker(
+    /// Returns a lock that conflicts with `wanted`. With `wait`, first waits briefly for the
+    /// conflict to end. With `detect`, fails with EDEADLK if that wait would deadlock.
+    pub(crate) async fn find_blocker(
         &self,
         file: InodeId,
         wanted: Lock,
@@ -135,7 +163,7 @@ impl Shard {
         detect: bool,
     ) -> Result<Option<Lock>, FsError> {
         let deadline = Instant::now() + ANSWER_AFTER;
-        let changed = self.locks.watch(file);
+        let changed = self.lock_waits.watch(file);
         loop {
             let change = changed.notified();
             tokio::pin!(change);
@@ -145,7 +173,7 @@ impl Shard {
             if !wait || Instant::now() >= deadline {
                 return Ok(Some(*first));
             }
-            let _waiting = detect.then(|| self.locks.wait(wanted.owner, &blockers)).transpose()?;
+            let _waiting = detect.then(|| self.lock_waits.wait(wanted.owner, &blockers)).transpose()?;
             let _ = tokio::time::timeout_at(deadline, change).await;
         }
     }
@@ -153,40 +181,10 @@ impl Shard {
     /// The files that others want of this client, once there are some or some time has passed.
     pub(crate) async fn lock_recalls(&self, client: SessionId) -> Result<Vec<InodeId>, FsError> {
         self.keep_alive(client).await?;
-        let more = lock(&self.locks.clients).entry(client).or_default().more.clone();
+        let more = self.lock_waits.clients.lock().entry(client).or_default().more.clone();
         let _ = tokio::time::timeout(ANSWER_AFTER, more.notified()).await;
         // The client goes on deciding about files by this answer.
-        self.read(|_| Ok(())).await?;
-        Ok(self.locks.take(client))
-    }
-}
-
-/// Takes, releases or hands back file locks. On the client's `first` try, a conflict is reported
-/// without a log entry. A retry always goes through the log, which may hold its earlier success.
-pub(crate) async fn change(here: &Replicas, shard: &Shard, envelope: Envelope, first: bool) -> Result<Reply, FsError> {
-    let Command::Lock { inode, change } = &envelope.command else {
-        return Err(FsError::bug("a change of locks is something else"));
-    };
-    let deadline = Instant::now() + ANSWER_AFTER;
-    loop {
-        let mut wanted = None;
-        if let LockChange::Take(lock) = change {
-            let lock = *wanted.insert(lock.of(envelope.op.session));
-            let blockers = shard.blockers(*inode, &lock, deadline).await?;
-            if let Some(blocker) = blockers.first().filter(|_| first) {
-                return Ok(Reply::Lock(LockReply::Blocked(*blocker)));
-            }
-        }
-        match (intents::carry_out(here, shard, envelope.clone()).await?, wanted) {
-            // Another client became the file's home first.
-            (Reply::Lock(LockReply::Held(_)), _) if Instant::now() < deadline => {}
-            (Reply::Lock(LockReply::Held(holder)), Some(wanted)) => {
-                return Ok(Reply::Lock(LockReply::Blocked(anything(holder, &wanted))));
-            }
-            (reply, _) => {
-                shard.locks.changed(*inode);
-                return Ok(reply);
-            }
-        }
+        self.replica.read(|_| Ok(())).await?;
+        Ok(self.lock_waits.take(client))
     }
 }

@@ -5,11 +5,11 @@
 //! Not here: spreading a hot directory over shards (`cross_shard/fragments.rs`).
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pando_types::limits::DIR_CREATES_PER_SECOND_WHOLE_MAX;
 use pando_types::{InodeId, SessionId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// How many directories are counted at a time. A directory that gets more than one in this many
@@ -22,7 +22,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// The create rates and large directories of one shard.
 #[derive(Default)]
-pub(crate) struct Crowds(Mutex<Counts>);
+pub(crate) struct HotDirectories(Mutex<Counts>);
 
 #[derive(Default)]
 struct Counts {
@@ -39,9 +39,9 @@ struct Count {
     shared: bool,
 }
 
-impl Crowds {
+impl HotDirectories {
     /// Counts one create.
-    pub fn created(&self, directory: InodeId, session: SessionId) {
+    pub fn count_create(&self, directory: InodeId, session: SessionId) {
         let counts = &mut self.lock().directories;
         if let Some(count) = counts.iter_mut().find(|count| count.directory == directory) {
             count.creates += 1;
@@ -55,7 +55,7 @@ impl Crowds {
     }
 
     /// Marks a directory as hot regardless of its create rate.
-    pub fn is_large(&self, directory: InodeId) {
+    pub fn mark(&self, directory: InodeId) {
         let large = &mut self.lock().large;
         if large.len() < LARGE_MAX {
             large.insert(directory);
@@ -78,7 +78,7 @@ impl Crowds {
     }
 
     fn lock(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -89,28 +89,28 @@ mod tests {
     const SHARED: InodeId = InodeId(1000);
 
     #[test]
-    fn a_directory_of_many_creates_by_several_is_found_among_any_number_of_others() {
-        let crowds = Crowds::default();
+    fn shared_directory_with_high_create_rate_becomes_hot() {
+        let hot_directories = HotDirectories::default();
         let start = Instant::now();
-        assert!(crowds.take(start).is_empty());
+        assert!(hot_directories.take(start).is_empty());
         for n in 0..u64::from(DIR_CREATES_PER_SECOND_WHOLE_MAX) * 2 {
-            crowds.created(SHARED, SessionId(n % 3));
+            hot_directories.count_create(SHARED, SessionId(n % 3));
             // As busy, but used by one client only.
-            crowds.created(InodeId(7), SessionId(9));
+            hot_directories.count_create(InodeId(7), SessionId(9));
             if n % 2 == 0 {
-                crowds.created(InodeId(2000 + n), SessionId(n));
+                hot_directories.count_create(InodeId(2000 + n), SessionId(n));
             }
         }
-        assert!(crowds.take(start + PERIOD / 2).is_empty(), "it has not been a second");
-        assert_eq!(crowds.take(start + PERIOD), BTreeSet::from([SHARED]));
-        assert!(crowds.take(start + PERIOD * 2).is_empty(), "that was told");
+        assert!(hot_directories.take(start + PERIOD / 2).is_empty(), "the period has not ended");
+        assert_eq!(hot_directories.take(start + PERIOD), BTreeSet::from([SHARED]));
+        assert!(hot_directories.take(start + PERIOD * 2).is_empty(), "it is reported only once");
     }
 
     #[test]
-    fn large_directories_are_told_once_and_are_bounded() {
-        let crowds = Crowds::default();
-        (0..1000).for_each(|n| crowds.is_large(InodeId(n)));
-        assert_eq!(crowds.take(Instant::now()).len(), LARGE_MAX);
-        assert!(crowds.take(Instant::now()).is_empty());
+    fn large_directories_are_bounded_and_reported_once() {
+        let hot_directories = HotDirectories::default();
+        (0..1000).for_each(|n| hot_directories.mark(InodeId(n)));
+        assert_eq!(hot_directories.take(Instant::now()).len(), LARGE_MAX);
+        assert!(hot_directories.take(Instant::now()).is_empty());
     }
 }

@@ -11,46 +11,44 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pando_engine::kv::any::AnyView;
 use pando_engine::{Kv, read};
 use pando_metrics::Wait;
-use pando_types::command::Touches;
-use pando_types::delegation::{Delivered, LocalChange};
-use pando_types::intent::Want;
 use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX, SESSION_TTL_MS};
-use pando_types::request::{InodeRead, InodeRef, Located, Partial, Query, Request, Response};
-use pando_types::{Command, Errno, FileKind, FsError, InodeId, Reply, SessionId};
+use pando_types::{Command, FsError, InodeId, Reply, SessionId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::recall::TTL;
-use crate::replicas::Replicas;
-use crate::shard::Shard;
+use super::Leader;
+use super::clients::POLL_TTL;
+use scope::{Touched, touched};
 
 pub(crate) mod in_doubt;
+pub(crate) mod scope;
 
 /// A lease's lifetime on the server. A client may cache answers for [`LEASE_MS`] after the grant,
 /// and use each for [`LEASE_MS`] more.
-const VALID: Duration = Duration::from_millis(2 * LEASE_MS + 1000);
+const LEASE_LIFETIME: Duration = Duration::from_millis(2 * LEASE_MS + 1000);
 /// After a recall, other clients get no lease on the directory for this long, so that a series of
 /// changes needs only one recall.
-const QUIET: Duration = Duration::from_secs(1);
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// The least time between two sweeps of a full stripe.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 /// The number of separately locked parts of the table.
 const STRIPES: usize = 64;
 /// How often a new leader checks whether all clients have attached.
-const PAUSE: Duration = Duration::from_millis(2);
+const ATTACH_POLL: Duration = Duration::from_millis(2);
 
 /// The client leases of one shard.
 pub(crate) struct Leases {
     stripes: Vec<Mutex<Stripe>>,
     hash: RandomState,
     /// The latest term in which all leases of earlier leaders are known to be dropped or expired.
-    settled: AtomicU64,
-    reign: Mutex<Option<(u64, Instant)>>,
+    clean_term: AtomicU64,
+    /// The latest term in which this replica has led, and when it first waited for old leases in
+    /// it.
+    leader_since: Mutex<Option<(u64, Instant)>>,
     in_doubt: Mutex<in_doubt::InDoubt>,
 }
 
@@ -70,7 +68,7 @@ struct Directory {
     changing: Vec<SessionId>,
     /// The only session that may get a lease until the instant. [`SessionId::LEADER`] means none
     /// may.
-    busy: Option<(SessionId, Instant)>,
+    reserved: Option<(SessionId, Instant)>,
 }
 
 struct Holder {
@@ -86,8 +84,8 @@ impl Default for Leases {
         Leases {
             stripes,
             hash: RandomState::new(),
-            settled: AtomicU64::new(0),
-            reign: Mutex::new(None),
+            clean_term: AtomicU64::new(0),
+            leader_since: Mutex::new(None),
             in_doubt: Mutex::default(),
         }
     }
@@ -95,24 +93,24 @@ impl Default for Leases {
 
 impl Directory {
     /// Reserves the directory for the session that changes it, or for none if several change it.
-    fn disturb(&mut self, by: SessionId, now: Instant) {
-        let alone = self.busy.is_none_or(|(who, until)| who == by || until <= now);
-        self.busy = Some((if alone { by } else { SessionId::LEADER }, now + QUIET));
+    fn reserve(&mut self, by: SessionId, now: Instant) {
+        let alone = self.reserved.is_none_or(|(owner, until)| owner == by || until <= now);
+        self.reserved = Some((if alone { by } else { SessionId::LEADER }, now + QUIET_PERIOD));
     }
 
     fn is_idle(&self, now: Instant) -> bool {
-        self.holders.is_empty() && self.changing.is_empty() && self.busy.is_none_or(|(_, until)| until <= now)
+        self.holders.is_empty() && self.changing.is_empty() && self.reserved.is_none_or(|(_, until)| until <= now)
     }
 }
 
 impl Leases {
     fn stripe(&self, directory: InodeId) -> MutexGuard<'_, Stripe> {
         let at = self.hash.hash_one(directory) as usize % STRIPES;
-        self.stripes[at].lock().unwrap_or_else(PoisonError::into_inner)
+        self.stripes[at].lock()
     }
 
     /// Grants or renews a lease, if possible. `is_leasable` is called only for a new lease.
-    fn give(&self, session: SessionId, directory: InodeId, now: Instant, is_leasable: impl FnOnce() -> bool) -> bool {
+    fn grant(&self, session: SessionId, directory: InodeId, now: Instant, is_leasable: impl FnOnce() -> bool) -> bool {
         let mut stripe = self.stripe(directory);
         if stripe.leases >= LEASES_PER_SHARD_MAX / STRIPES {
             stripe.sweep(now);
@@ -121,11 +119,11 @@ impl Leases {
             }
         }
         let entry = stripe.directories.entry(directory).or_default();
-        let taken = entry.changing.iter().any(|other| *other != session)
-            || entry.busy.is_some_and(|(who, until)| who != session && until > now);
-        let until = now + VALID;
-        let given = match entry.holders.iter_mut().find(|holder| holder.session == session) {
-            _ if taken => false,
+        let is_blocked = entry.changing.iter().any(|other| *other != session)
+            || entry.reserved.is_some_and(|(owner, until)| owner != session && until > now);
+        let until = now + LEASE_LIFETIME;
+        let granted = match entry.holders.iter_mut().find(|holder| holder.session == session) {
+            _ if is_blocked => false,
             Some(holder) => {
                 (holder.until, holder.recall) = (until, None);
                 true
@@ -137,10 +135,10 @@ impl Leases {
             }
             None => false,
         };
-        if !given {
+        if !granted {
             stripe.forget_idle(directory, now);
         }
-        given
+        granted
     }
 
     /// Registers a change and recalls the other clients' leases. Returns the recalls to wait for.
@@ -163,11 +161,11 @@ impl Leases {
             true
         });
         let waits: Vec<_> = entry.holders.iter().filter_map(|h| Some((h.session, h.recall?))).collect();
-        let lost = before - entry.holders.len();
-        if !waits.is_empty() || lost > 0 || entry.busy.is_some() {
-            entry.disturb(by, now);
+        let removed = before - entry.holders.len();
+        if !waits.is_empty() || removed > 0 || entry.reserved.is_some() {
+            entry.reserve(by, now);
         }
-        stripe.leases -= lost;
+        stripe.leases -= removed;
         waits
     }
 
@@ -177,8 +175,8 @@ impl Leases {
         let Some(entry) = stripe.directories.get_mut(&directory) else { return };
         let before = entry.holders.len();
         entry.holders.retain(|holder| !holder.recall.is_some_and(|number| dropped.contains(&(holder.session, number))));
-        let lost = before - entry.holders.len();
-        stripe.leases -= lost;
+        let removed = before - entry.holders.len();
+        stripe.leases -= removed;
     }
 }
 
@@ -206,7 +204,7 @@ impl Stripe {
 }
 
 /// A change in progress. While the guard lives, no other client gets a lease on its directories.
-pub(crate) struct Way<'a> {
+pub(crate) struct ChangeGuard<'a> {
     leases: &'a Leases,
     directories: Vec<InodeId>,
     /// The files whose attributes change. They may move to another directory meanwhile.
@@ -216,7 +214,7 @@ pub(crate) struct Way<'a> {
     is_in_doubt: bool,
 }
 
-impl Drop for Way<'_> {
+impl Drop for ChangeGuard<'_> {
     fn drop(&mut self) {
         if self.is_in_doubt {
             self.leases.keep_blocked(&self.directories, &self.files);
@@ -234,79 +232,82 @@ impl Drop for Way<'_> {
     }
 }
 
-impl Shard {
+impl Leader {
     /// Revokes the other clients' leases that `command` invalidates. Hold the guard until the
     /// change is applied, then pass it to [`Leader::complete_change`].
-    pub(crate) async fn make_way(&self, command: &Command, by: SessionId) -> Result<Way<'_>, FsError> {
-        self.settle(by).await?;
-        let Touched { mut directories, files } = touched(&self.kv.view(), command, by);
-        directories.extend(self.covered(&files));
-        let mut way = Way { leases: &self.leases, directories: Vec::new(), files, by, is_in_doubt: false };
-        self.clear(&mut way, directories).await;
-        way.is_in_doubt = true;
-        Ok(way)
+    pub(crate) async fn revoke_leases(&self, command: &Command, by: SessionId) -> Result<ChangeGuard<'_>, FsError> {
+        self.wait_for_old_leases(by).await?;
+        let Touched { mut directories, files } = touched(&self.replica.kv.view(), command, by);
+        directories.extend(self.covering_directories(&files));
+        let mut guard = ChangeGuard { leases: &self.leases, directories: Vec::new(), files, by, is_in_doubt: false };
+        self.revoke_directories(&mut guard, directories).await;
+        guard.is_in_doubt = true;
+        Ok(guard)
     }
 
     /// Call after a change is applied. Revokes the leases of any directory into which a changed
     /// file was moved meanwhile.
-    pub(crate) async fn follow_moved(&self, way: &mut Way<'_>) {
-        let directories = self.covered(&way.files);
-        self.clear(way, directories).await;
-        way.is_in_doubt = false;
+    pub(crate) async fn complete_change(&self, guard: &mut ChangeGuard<'_>) {
+        let directories = self.covering_directories(&guard.files);
+        self.revoke_directories(guard, directories).await;
+        guard.is_in_doubt = false;
     }
 
     /// The directories whose leases cover the attributes of `files`.
-    fn covered(&self, files: &[InodeId]) -> Vec<InodeId> {
-        let view = self.kv.view();
+    fn covering_directories(&self, files: &[InodeId]) -> Vec<InodeId> {
+        let view = self.replica.kv.view();
         files.iter().filter_map(|file| read::covered_by(&view, *file).ok().flatten()).collect()
     }
 
-    async fn clear(&self, way: &mut Way<'_>, mut directories: Vec<InodeId>) {
+    async fn revoke_directories(&self, guard: &mut ChangeGuard<'_>, mut directories: Vec<InodeId>) {
         directories.sort_unstable();
         directories.dedup();
-        directories.retain(|directory| !way.directories.contains(directory));
+        directories.retain(|directory| !guard.directories.contains(directory));
         let mut waits = Vec::new();
         for directory in directories {
-            let recall = |holder| self.recalls.recall(holder, directory);
-            let begun = self.leases.begin(directory, way.by, recall);
-            way.directories.push(directory);
+            let recall = |holder| self.clients.recall_lease(holder, directory);
+            let begun = self.leases.begin(directory, guard.by, recall);
+            guard.directories.push(directory);
             if !begun.is_empty() {
                 waits.push((directory, begun));
             }
         }
         for (directory, holders) in &waits {
             for (holder, number) in holders {
-                Wait::Recall.during(self.recalls.dropped(*holder, *number)).await;
+                Wait::Recall.during(self.clients.wait_acknowledged(*holder, *number)).await;
             }
             self.leases.end_recall(*directory, holders);
         }
     }
 
     /// Proposes this shard's part of a change that another shard coordinates.
-    pub(crate) async fn take_part(&self, command: Command) -> Result<Reply, FsError> {
+    pub(crate) async fn propose_part(&self, command: Command) -> Result<Reply, FsError> {
         // After the guard is dropped, intent locks prevent new leases until the change is finished.
-        let mut way = self.make_way(&command, SessionId::LEADER).await?;
-        let reply = self.proposer.propose_own(command).await?;
-        way.is_in_doubt = false;
+        let mut guard = self.revoke_leases(&command, SessionId::LEADER).await?;
+        let reply = self.replica.proposer.propose_own(command).await?;
+        guard.is_in_doubt = false;
         Ok(reply)
     }
 
     /// Waits until no client other than `by` relies on a lease of an earlier leader.
-    pub(crate) async fn settle(&self, by: SessionId) -> Result<(), FsError> {
-        let term = self.group.term();
-        while self.leases.settled.load(Ordering::Acquire) != term {
+    pub(crate) async fn wait_for_old_leases(&self, by: SessionId) -> Result<(), FsError> {
+        let term = self.replica.group.term();
+        while self.leases.clean_term.load(Ordering::Acquire) != term {
             let since = {
-                let mut reign = self.leases.reign.lock().unwrap_or_else(PoisonError::into_inner);
-                reign.filter(|(of, _)| *of == term).unwrap_or_else(|| *reign.insert((term, Instant::now()))).1
+                let mut leader_since = self.leases.leader_since.lock();
+                leader_since
+                    .filter(|(of, _)| *of == term)
+                    .unwrap_or_else(|| *leader_since.insert((term, Instant::now())))
+                    .1
             };
-            let known = self.read(|view| read::sessions(view, self.id)).await?;
-            let all = known.iter().all(|session| self.recalls.is_attached(*session, term));
-            if all || since.elapsed() > TTL {
-                self.leases.settled.store(term, Ordering::Release);
-            } else if known.iter().all(|session| *session == by || self.recalls.is_attached(*session, term)) {
+            let known = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
+            let all = known.iter().all(|session| self.clients.is_attached(*session, term));
+            if all || since.elapsed() > POLL_TTL {
+                self.leases.clean_term.store(term, Ordering::Release);
+            } else if known.iter().all(|session| *session == by || self.clients.is_attached(*session, term)) {
                 return Ok(());
             } else {
-                Wait::Recall.during(tokio::time::sleep(PAUSE)).await;
+                Wait::Recall.during(tokio::time::sleep(ATTACH_POLL)).await;
             }
         }
         Ok(())
@@ -314,113 +315,20 @@ impl Shard {
 
     /// Whether a live session may not have contacted this leader yet.
     pub(crate) fn is_new_leader(&self) -> bool {
-        let reign = self.leases.reign.lock().unwrap_or_else(PoisonError::into_inner);
-        reign.is_none_or(|(_, since)| since.elapsed() <= Duration::from_millis(SESSION_TTL_MS))
+        let leader_since = self.leases.leader_since.lock();
+        leader_since.is_none_or(|(_, since)| since.elapsed() <= Duration::from_millis(SESSION_TTL_MS))
     }
 
     /// Grants a lease if the client polls for recalls and no change conflicts with it.
-    fn lease(&self, client: SessionId, directory: InodeId) -> bool {
+    pub(crate) fn grant_lease(&self, client: SessionId, directory: InodeId) -> bool {
         let now = Instant::now();
         let is_leasable = || {
-            let locks = &self.territory().locks;
-            let whole = || read::is_leasable(&self.kv.view(), directory).unwrap_or(false);
+            let locks = &self.replica.summary().locks;
+            let whole = || read::is_leasable(&self.replica.kv.view(), directory).unwrap_or(false);
             !locks.has_names_in(directory) && !locks.is_inode_locked(directory) && whole()
         };
-        self.recalls.may_keep(client, now) && self.leases.give(client, directory, now, is_leasable)
+        self.clients.accepts_leases(client, now) && self.leases.grant(client, directory, now, is_leasable)
     }
-}
-
-/// The directory that a question is about.
-pub(crate) fn asked(request: &Request) -> Option<InodeId> {
-    match request {
-        Request::Read(InodeRead {
-            inode,
-            snapshot: None,
-            query: Query::Lookup(_) | Query::ReadDir(_) | Query::GetAttr(_),
-        }) => Some(*inode),
-        _ => request.envelope()?.command.facts().leased_with_reply,
-    }
-}
-
-impl Replicas {
-    /// Leases that go with an answer: on the directory that was asked about, and on one that was found.
-    pub(crate) fn leases(&self, client: SessionId, asked: InodeId, answer: &Result<Response, FsError>) -> Vec<InodeId> {
-        let found = match answer {
-            Ok(
-                Response::Attr(Partial { own: attr, fragments: None })
-                | Response::Located(Located::Inode(InodeRef::Here(attr))),
-            ) => match attr.kind {
-                FileKind::Directory => Some(attr.inode),
-                _ if attr.inode == asked => return Vec::new(),
-                _ => None,
-            },
-            Ok(
-                Response::Directory(Partial { fragments: None, .. })
-                | Response::Located(Located::Inode(_))
-                | Response::Reply(_),
-            ) => None,
-            Err(error) if error.errno == Errno::ENOENT => None,
-            _ => return Vec::new(),
-        };
-        let Ok(map) = self.cluster.map() else { return Vec::new() };
-        let lease = |directory: &InodeId| {
-            let shard = map.shard_of(directory.slot()).and_then(|shard| self.shard(shard.id));
-            shard.is_some_and(|shard| shard.group.is_leader() && shard.lease(client, *directory))
-        };
-        [asked].into_iter().chain(found.filter(|found| *found != asked)).filter(lease).collect()
-    }
-}
-
-/// Leases on what a change makes untrue, as far as it is of this shard.
-#[derive(Default)]
-struct Touched {
-    directories: Vec<InodeId>,
-    /// Those whose attributes it changes, wherever their names are.
-    files: Vec<InodeId>,
-}
-
-fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> Touched {
-    // The directory that a name means goes, or moves.
-    let named = |parent, name| read::directory_named(view, parent, name).ok().flatten();
-    let directories = |directories: Vec<InodeId>| Touched { directories, ..Touched::default() };
-    let files = |files: Vec<InodeId>| Touched { files, ..Touched::default() };
-    match command.facts().touches {
-        Touches::Nothing => Touched::default(),
-        Touches::Directory(directory) => directories(vec![directory]),
-        Touches::Inode(inode) => files(vec![inode]),
-        Touches::DirectoryAndInode(directory, inode) => Touched { directories: vec![directory], files: vec![inode] },
-        Touches::Subdirectory { parent, name, source } => {
-            directories([parent].into_iter().chain(source).chain(named(parent, name)).collect())
-        }
-        Touches::Committed(commits) => files(commits.iter().map(|file| file.inode).collect()),
-        Touches::Delivered(delivery) if read::is_held_by(view, delivery.directory, by) => Touched::default(),
-        Touches::Delivered(delivery) => delivered(&delivery.changes),
-        Touches::Wanted(wants) => {
-            let mut touched = Touched::default();
-            for want in wants {
-                match want {
-                    Want::Name { parent, name } => {
-                        touched.directories.extend([*parent].into_iter().chain(named(*parent, name)));
-                    }
-                    Want::Inode(inode) => touched.files.push(*inode),
-                    Want::Path(_) | Want::NewDirectory(_) => {}
-                }
-            }
-            touched
-        }
-    }
-}
-
-fn delivered(changes: &[Delivered]) -> Touched {
-    let mut touched = Touched::default();
-    for Delivered { change, .. } in changes {
-        match change {
-            LocalChange::Create { create, .. } => touched.directories.push(create.parent),
-            LocalChange::SetAttr { inode, .. } => touched.files.push(*inode),
-            LocalChange::Commit(commit) => touched.files.extend(commit.files.iter().map(|file| file.inode)),
-        }
-    }
-    touched
 }
 
 #[cfg(test)]
@@ -431,53 +339,53 @@ mod tests {
     const READER: SessionId = SessionId(1);
     const WRITER: SessionId = SessionId(2);
 
-    fn give(leases: &Leases, session: SessionId, now: Instant) -> bool {
-        leases.give(session, DIR, now, || true)
+    fn grant(leases: &Leases, session: SessionId, now: Instant) -> bool {
+        leases.grant(session, DIR, now, || true)
     }
 
-    fn change(leases: &Leases, by: SessionId) -> (Way<'_>, Vec<(SessionId, u64)>) {
+    fn change(leases: &Leases, by: SessionId) -> (ChangeGuard<'_>, Vec<(SessionId, u64)>) {
         let waits = leases.begin(DIR, by, |holder| Some(holder.0 * 10));
-        (Way { leases, directories: vec![DIR], files: Vec::new(), by, is_in_doubt: false }, waits)
+        (ChangeGuard { leases, directories: vec![DIR], files: Vec::new(), by, is_in_doubt: false }, waits)
     }
 
     #[test]
-    fn a_change_recalls_the_leases_of_others_and_keeps_its_own() {
+    fn change_recalls_only_other_clients_leases() {
         let (leases, now) = (Leases::default(), Instant::now());
-        assert!(give(&leases, READER, now) && give(&leases, WRITER, now));
-        let (way, waits) = change(&leases, WRITER);
+        assert!(grant(&leases, READER, now) && grant(&leases, WRITER, now));
+        let (guard, waits) = change(&leases, WRITER);
         assert_eq!(waits, [(READER, 10)]);
         let (second, again) = change(&leases, WRITER);
-        assert_eq!(again, waits, "a second change waits for the same");
+        assert_eq!(again, waits, "a second change waits for the same recall");
         leases.end_recall(DIR, &waits);
-        assert!(!give(&leases, READER, now), "while it is changed");
-        assert!(give(&leases, WRITER, now));
-        drop((way, second));
+        assert!(!grant(&leases, READER, now), "while it is changed");
+        assert!(grant(&leases, WRITER, now));
+        drop((guard, second));
         assert_eq!(change(&leases, WRITER).1, []);
     }
 
     #[test]
-    fn a_directory_that_is_changed_again_and_again_is_left_to_the_one_that_changes_it() {
+    fn recently_changed_directory_is_leased_only_to_its_single_writer() {
         let (leases, now) = (Leases::default(), Instant::now());
-        assert!(give(&leases, READER, now));
+        assert!(grant(&leases, READER, now));
         drop(change(&leases, WRITER));
-        assert!(!give(&leases, READER, now) && give(&leases, WRITER, now));
-        assert!(give(&leases, READER, now + QUIET * 2), "it is quiet again");
+        assert!(!grant(&leases, READER, now) && grant(&leases, WRITER, now));
+        assert!(grant(&leases, READER, now + QUIET_PERIOD * 2), "it is quiet again");
         drop(change(&leases, WRITER));
         drop(change(&leases, READER));
-        assert!(!give(&leases, READER, now) && !give(&leases, WRITER, now), "both change it");
+        assert!(!grant(&leases, READER, now) && !grant(&leases, WRITER, now), "both change it");
     }
 
     #[test]
-    fn leases_are_bounded_and_run_out() {
+    fn leases_are_bounded_and_expire() {
         let (leases, now) = (Leases::default(), Instant::now());
-        let give = |inode: u64, now| leases.give(READER, InodeId(inode), now, || true);
-        let given = (0..LEASES_PER_SHARD_MAX as u64 * 2).filter(|inode| give(*inode, now)).count();
-        assert_eq!(given, LEASES_PER_SHARD_MAX);
-        assert!(give(u64::MAX, now + VALID * 2));
+        let grant = |inode: u64, now| leases.grant(READER, InodeId(inode), now, || true);
+        let granted = (0..LEASES_PER_SHARD_MAX as u64 * 2).filter(|inode| grant(*inode, now)).count();
+        assert_eq!(granted, LEASES_PER_SHARD_MAX);
+        assert!(grant(u64::MAX, now + LEASE_LIFETIME * 2));
     }
 
     #[test]
-    fn nothing_is_left_of_a_change_that_nobody_minds() {
+    fn change_without_lease_holders_leaves_no_entry() {
         let leases = Leases::default();
         drop(change(&leases, WRITER));
         assert!(leases.stripe(DIR).directories.is_empty());

@@ -4,15 +4,15 @@
 //! addition; a new leader reports no load until it has a meaningful sample.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The approximate window of the moving average. It is shorter while the leader is new.
-const MEMORY: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_secs(60);
 /// How long a replica must lead before it reports its load.
-const KNOWN_AFTER: Duration = Duration::from_secs(5);
+const SAMPLE_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// A request counter and its moving average.
 #[derive(Default)]
@@ -42,24 +42,24 @@ impl Load {
         let (now, requests) = (Instant::now(), self.requests.load(Ordering::Relaxed));
         let mut mean = self.lock();
         let known = mean.unwrap_or(Mean { since: now, until: now, requests, per_second: 0.0 });
-        *mean = leads.then(|| known.and(now, requests));
+        *mean = leads.then(|| known.extend_to(now, requests));
     }
 
     /// Requests per second, if that is known.
     pub fn per_second(&self) -> Option<u32> {
         let mean = *self.lock();
-        mean.filter(|mean| mean.until - mean.since >= KNOWN_AFTER).map(|mean| mean.per_second.round() as u32)
+        mean.filter(|mean| mean.until - mean.since >= SAMPLE_TIME_MIN).map(|mean| mean.per_second.round() as u32)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Mean>> {
-        self.mean.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mean.lock()
     }
 }
 
 impl Mean {
     /// Adds the requests up to `now`, weighted by their interval's share of the window.
-    fn and(self, now: Instant, requests: u64) -> Mean {
-        let (step, all) = (now - self.until, (now - self.since).min(MEMORY));
+    fn extend_to(self, now: Instant, requests: u64) -> Mean {
+        let (step, all) = (now - self.until, (now - self.since).min(WINDOW));
         if step.is_zero() {
             return self;
         }
@@ -83,14 +83,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_load_is_known_soon_and_forgets_slowly() {
+    async fn load_is_reported_after_a_short_sample_and_decays_slowly() {
         let load = Load::default();
         (0..999).for_each(|_| load.add());
         load.observe(true);
         busy(&load, 4, 100).await;
         assert_eq!(load.per_second(), None, "it has only just begun to lead");
         busy(&load, 4, 100).await;
-        assert_eq!(load.per_second(), Some(100), "what came before it led does not count");
+        assert_eq!(load.per_second(), Some(100), "requests from before the leadership do not count");
         busy(&load, 2, 1000).await;
         assert!(load.per_second().is_some_and(|n| (150..400).contains(&n)), "{:?}", load.per_second());
         busy(&load, 600, 1000).await;

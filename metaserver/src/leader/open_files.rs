@@ -6,10 +6,13 @@
 //! client has reported it closed or has lost its session.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use pando_types::{InodeId, SessionId};
+use pando_engine::read;
+use pando_types::{FsError, InodeId, SessionId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+
+use super::Leader;
 
 /// The most orphans tracked at a time. A later scan finds the others.
 const ASKED_MAX: usize = 64 << 10;
@@ -18,14 +21,14 @@ const ASKED_MAX: usize = 64 << 10;
 #[derive(Default)]
 pub(crate) struct OpenFiles {
     /// For each orphan, the sessions that have not reported it closed.
-    nameless: Mutex<HashMap<InodeId, Vec<SessionId>>>,
+    orphans: Mutex<HashMap<InodeId, Vec<SessionId>>>,
     /// Notified when the last client reports an orphan closed.
     pub(crate) closed: Notify,
 }
 
 impl OpenFiles {
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Vec<SessionId>>> {
-        self.nameless.lock().unwrap_or_else(PoisonError::into_inner)
+        self.orphans.lock()
     }
 
     /// Returns the orphans that no client has open. Calls `ask` for each report that is missing.
@@ -35,14 +38,14 @@ impl OpenFiles {
         clients: &[SessionId],
         ask: impl Fn(SessionId, InodeId),
     ) -> Vec<InodeId> {
-        let living: HashSet<&SessionId> = clients.iter().collect();
-        let mut nameless = self.lock();
+        let live: HashSet<&SessionId> = clients.iter().collect();
+        let mut orphans = self.lock();
         let is_closed = |inode: &InodeId| {
-            if nameless.len() >= ASKED_MAX && !nameless.contains_key(inode) {
+            if orphans.len() >= ASKED_MAX && !orphans.contains_key(inode) {
                 return false;
             }
-            let open = nameless.entry(*inode).or_insert_with(|| clients.to_vec());
-            open.retain(|session| living.contains(session));
+            let open = orphans.entry(*inode).or_insert_with(|| clients.to_vec());
+            open.retain(|session| live.contains(session));
             open.iter().for_each(|session| ask(*session, *inode));
             open.is_empty()
         };
@@ -50,10 +53,10 @@ impl OpenFiles {
     }
 
     /// Records that a client does not have these inodes open.
-    pub(crate) fn told(&self, session: SessionId, closed: &[InodeId]) {
-        let mut nameless = self.lock();
+    pub(crate) fn report_closed(&self, session: SessionId, closed: &[InodeId]) {
+        let mut orphans = self.lock();
         for inode in closed {
-            if let Some(open) = nameless.get_mut(inode) {
+            if let Some(open) = orphans.get_mut(inode) {
                 open.retain(|other| *other != session);
                 if open.is_empty() {
                     self.closed.notify_one();
@@ -69,9 +72,9 @@ impl OpenFiles {
 
     /// Stops tracking inodes that were reclaimed.
     pub(crate) fn removed(&self, inodes: &[InodeId]) {
-        let mut nameless = self.lock();
+        let mut orphans = self.lock();
         for inode in inodes {
-            nameless.remove(inode);
+            orphans.remove(inode);
         }
     }
 
@@ -81,6 +84,19 @@ impl OpenFiles {
     }
 }
 
+impl Leader {
+    /// Returns the inodes that no client has open, and asks the clients about the rest.
+    pub async fn closed_orphans(&self, inodes: Vec<InodeId>) -> Result<Vec<InodeId>, FsError> {
+        if inodes.is_empty() {
+            return Ok(inodes);
+        }
+        // A new leader must first learn which clients poll for recalls.
+        self.wait_for_old_leases(SessionId::LEADER).await?;
+        let sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
+        let clients = self.clients.pollers(sessions, self.is_new_leader());
+        Ok(self.open_files.closed(inodes, &clients, |session, inode| self.clients.ask_if_open(session, inode)))
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -90,28 +106,28 @@ mod tests {
     const BOTH: [SessionId; 2] = [SessionId(1), SessionId(2)];
 
     #[test]
-    fn a_nameless_file_is_removed_once_all_have_closed_it() {
+    fn orphan_is_removed_once_all_clients_have_closed_it() {
         let (files, asked) = (OpenFiles::default(), RefCell::new(Vec::new()));
         let closed = |clients: &[SessionId]| {
             files.closed(vec![FILE], clients, |session, _| asked.borrow_mut().push(session)) == [FILE]
         };
         assert!(!closed(&BOTH));
         assert_eq!(asked.take(), BOTH);
-        files.told(BOTH[0], &[FILE]);
+        files.report_closed(BOTH[0], &[FILE]);
         assert!(!closed(&BOTH), "the second has it open");
         assert_eq!(asked.take(), BOTH[1..], "and is asked again");
         assert_eq!(files.waiting(), [FILE]);
-        files.told(BOTH[1], &[FILE]);
+        files.report_closed(BOTH[1], &[FILE]);
         assert!(closed(&BOTH));
         files.removed(&[FILE]);
         assert_eq!(files.waiting(), []);
     }
 
     #[test]
-    fn a_client_whose_session_has_ended_has_nothing_open() {
+    fn ended_session_keeps_no_orphan_open() {
         let files = OpenFiles::default();
         assert!(files.closed(vec![FILE], &BOTH, |_, _| {}).is_empty());
-        files.told(BOTH[0], &[FILE]);
+        files.report_closed(BOTH[0], &[FILE]);
         let third = [BOTH[0], SessionId(3)];
         assert_eq!(files.closed(vec![FILE], &third, |_, _| {}), [FILE]);
         assert_eq!(files.closed(vec![InodeId(10)], &[], |_, _| {}), [InodeId(10)], "there is nobody to ask");

@@ -1,343 +1,150 @@
-//! Asking clients for what others wait for: directories that are delegated to them, and leases on what they keep.
+//! The long poll through which a leader recalls leases and delegations, and asks about orphans.
 //!
-//! Each client asks all the time what is wanted of it, and says with the next question what it has dropped: one exchange for a recall,
-//! and a sign of life for the rest. Leader memory: who waits for a delegation asks again and again, and leases of an earlier leader run
-//! out (`lease.rs`). Not here: what a delegation is (`pando_types::delegation`, engine). Invariants: a client that answers keeps its
-//! directory for [`LEAVING_TIME_MAX`]; one that does not holds nobody up for longer than [`DELEGATION_TTL_MS`].
+//! Each client polls all the time. An answer carries the recalls, and the next poll acknowledges
+//! them and renews everything else. A client that is new to this leader, or was silent for too
+//! long, gets a new attachment number, and confirms it after it has dropped all its leases.
+//!
+//! Invariant: a silent client delays a change by at most [`POLL_TTL`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pando_engine::{Kv, ReadError, read};
-use pando_metrics::Wait;
-use pando_types::limits::{DELEGATION_TTL_MS, RECALLS_PER_ANSWER_MAX};
+use pando_types::limits::DELEGATION_TTL_MS;
 use pando_types::request::{Listener, Recalled};
-use pando_types::{Command, FsError, InodeId, SessionId};
+use pando_types::{FsError, InodeId, SessionId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tracing::{debug, info};
+use tracing::debug;
 
-use crate::read::is_open;
-use crate::shard::Shard;
-use crate::sweep;
+use super::Leader;
+use super::clients::{Clients, POLL_TTL};
+use super::recall_queue::RecallQueue;
+use super::sessions::is_open;
 
-/// What a client was told it may keep for this long after it has asked.
-pub(crate) const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
-/// A client's question is answered after this, also if nobody waits: the answer keeps its delegations alive, two of three may be lost.
+/// A poll without recalls is answered after this, so leases survive the loss of an answer.
 const ANSWER_AFTER: Duration = Duration::from_millis(DELEGATION_TTL_MS / 3);
-/// Wait before the first look whether a directory has been given back; doubles up to the second.
-const PAUSE_FIRST: Duration = Duration::from_millis(1);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Whoever waits is answered as unavailable after this, and comes again.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// A client that answers has this long to store and commit what was closed in a directory before others see it without: those who wait
-/// give up after 30 s.
-const LEAVING_TIME_MAX: Duration = Duration::from_secs(20);
-/// Nobody has waited for a directory for this long: the next one who does begins anew.
-const FORGET_AFTER: Duration = Duration::from_secs(1);
-/// A client that has not asked for this long is forgotten.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// See the module.
-#[derive(Default)]
-pub(crate) struct Recalls {
-    clients: Mutex<HashMap<SessionId, Client>>,
-    /// When silent clients were last looked for.
-    swept: Mutex<Option<Instant>>,
-    /// A client has dropped leases.
-    dropped: Notify,
-    /// Numbers given to clients, see [`Listener::attachment`].
-    attachments: AtomicU64,
-    /// Since when somebody has been waiting without a break, and when last.
-    waited: Mutex<HashMap<InodeId, (Instant, Instant)>>,
-}
-
-/// What comes of a client's question.
-struct Heard {
-    /// Wakes its answer; none if it must drop everything first.
-    more: Option<Arc<Notify>>,
-    /// There is something to tell already.
-    has_more: bool,
-    /// The number that it has, or gets.
+/// The result of registering a poll.
+struct Poll {
+    /// Notified when a recall is queued. `None` if the client must confirm `attachment` first.
+    wake: Option<Arc<Notify>>,
+    has_recalls: bool,
     attachment: u64,
-    /// The files that it has now answered about.
-    files: Vec<InodeId>,
+    /// The orphans about which this poll reports.
+    orphans: Vec<InodeId>,
 }
 
-/// What a client is to be told, and has said.
-struct Client {
-    delegations: BTreeSet<InodeId>,
-    /// By number, until the client says that it has been told.
-    messages: BTreeMap<u64, Message>,
-    /// Files among them.
-    asked: HashSet<InodeId>,
-    /// The last number that was given.
-    number: u64,
-    listener: Listener,
-    /// It has answered to its number: it keeps nothing from before.
-    attached: bool,
-    /// The term in which it was last heard. Other leaders may have given it leases since.
-    term: u64,
-    /// It has asked what is wanted of it.
-    follows: bool,
-    heard: Instant,
-    more: Arc<Notify>,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum Message {
-    /// Drop what you keep of this directory.
-    Lease(InodeId),
-    /// Do you have this file open?
-    Nameless(InodeId),
-}
-
-impl Client {
-    fn new(now: Instant) -> Client {
-        Client {
-            delegations: BTreeSet::new(),
-            messages: BTreeMap::new(),
-            asked: HashSet::new(),
-            number: 0,
-            listener: Listener::default(),
-            attached: false,
-            term: 0,
-            follows: false,
-            heard: now,
-            more: Arc::default(),
-        }
-    }
-
-    fn tell(&mut self, message: Message) -> u64 {
-        self.number += 1;
-        self.messages.insert(self.number, message);
-        self.more.notify_one();
-        self.number
-    }
-
-    /// It has been told everything up to this number. The files that it was asked about.
-    fn has_heard(&mut self, number: u64) -> Vec<InodeId> {
-        let rest = self.messages.split_off(&(number + 1));
-        let files = std::mem::replace(&mut self.messages, rest).into_values().filter_map(|message| match message {
-            Message::Nameless(inode) => Some(inode),
-            Message::Lease(_) => None,
-        });
-        let files: Vec<InodeId> = files.collect();
-        for file in &files {
-            self.asked.remove(file);
-        }
-        files
-    }
-
-    /// It may trust what it keeps.
-    fn trusts(&self, now: Instant) -> bool {
-        self.attached && now.saturating_duration_since(self.heard) <= TTL
-    }
-}
-
-impl Recalls {
-    /// A session has begun. There is nothing that it could have kept under an earlier leader.
-    pub(crate) fn greet(&self, session: SessionId, term: u64) {
-        let mut clients = lock(&self.clients);
-        let client = clients.entry(session).or_insert_with(|| Client::new(Instant::now()));
-        (client.attached, client.term) = (true, term);
-    }
-
-    /// A session has ended: nobody waits for it any more.
-    pub(crate) fn forget(&self, session: SessionId) {
-        lock(&self.clients).remove(&session);
-        self.dropped.notify_waiters();
-    }
-
-    /// A client has asked.
-    fn hear(&self, session: SessionId, said: Listener, term: u64, now: Instant) -> Heard {
-        let mut clients = lock(&self.clients);
-        let mut swept = lock(&self.swept);
-        if swept.is_none_or(|at| now >= at + ANSWER_AFTER) {
-            *swept = Some(now);
-            clients.retain(|_, client| now.saturating_duration_since(client.heard) <= SILENCE_MAX);
-        }
-        let client = clients.entry(session).or_insert_with(|| Client::new(now));
-        let silent = std::mem::replace(&mut client.heard, now) + TTL < now;
-        // What another leader has told is not what this one will.
-        let same_term = std::mem::replace(&mut client.term, term) == term;
-        let known = same_term && said.attachment != 0 && said.attachment == client.listener.attachment && !silent;
-        let number = self.attachments.fetch_add(u64::from(!known), Ordering::Relaxed) + 1;
-        let attachment = if known { client.listener.attachment } else { term << 32 | number & u64::from(u32::MAX) };
-        client.listener = Listener { attachment, ..said };
-        (client.attached, client.follows) = (known, true);
-        let files = client.has_heard(if known { said.dropped } else { 0 });
-        self.dropped.notify_waiters();
-        let more = known.then(|| client.more.clone());
-        Heard { more, has_more: !client.messages.is_empty() || !client.delegations.is_empty(), attachment, files }
-    }
-
-    /// Whether a client may be given leases.
-    pub(crate) fn may_keep(&self, session: SessionId, now: Instant) -> bool {
-        lock(&self.clients).get(&session).is_some_and(|client| client.listener.keeps && client.trusts(now))
-    }
-
-    /// Whether this client has answered to this leader: it keeps nothing that an earlier one has let it keep.
-    pub(crate) fn is_attached(&self, session: SessionId, term: u64) -> bool {
-        lock(&self.clients).get(&session).is_some_and(|client| client.attached && client.term == term)
-    }
-
-    /// Asks for a directory that is delegated.
-    fn ask(&self, holder: SessionId, directory: InodeId) {
-        let mut clients = lock(&self.clients);
-        let client = clients.entry(holder).or_insert_with(|| Client::new(Instant::now()));
-        client.delegations.insert(directory);
-        client.more.notify_one();
-    }
-
-    /// Those of these sessions that follow recalls, or may be about to. `unheard`: so may those that have not said anything yet.
-    pub(crate) fn followers(&self, sessions: Vec<SessionId>, unheard: bool) -> Vec<SessionId> {
-        let clients = lock(&self.clients);
-        let follows = |client: &Client| client.follows || client.heard.elapsed() <= TTL;
-        sessions.into_iter().filter(|session| clients.get(session).map_or(unheard, follows)).collect()
-    }
-
-    /// Whether a client has asked what is wanted of it, lately enough to be alive.
-    fn answers(&self, session: SessionId, now: Instant) -> bool {
-        let clients = lock(&self.clients);
-        clients.get(&session).is_some_and(|client| now.saturating_duration_since(client.heard) <= TTL)
-    }
-
-    /// Asks whether a nameless file is open.
-    pub(crate) fn ask_open(&self, session: SessionId, inode: InodeId) {
-        if let Some(client) = lock(&self.clients).get_mut(&session)
-            && client.asked.insert(inode)
-        {
-            client.tell(Message::Nameless(inode));
-        }
-    }
-
-    /// Recalls a lease. What to wait for; nothing if the client does not trust what it keeps any more.
-    pub(crate) fn recall(&self, holder: SessionId, directory: InodeId) -> Option<u64> {
-        let mut clients = lock(&self.clients);
-        let client = clients.get_mut(&holder).filter(|client| client.trusts(Instant::now()))?;
-        Some(client.tell(Message::Lease(directory)))
-    }
-
-    /// Returns once the client has dropped what was recalled up to this number, or cannot trust it any more.
-    pub(crate) async fn dropped(&self, holder: SessionId, number: u64) {
-        let begun = Instant::now();
-        loop {
-            let changed = self.dropped.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            let until = {
-                let mut clients = lock(&self.clients);
-                let Some(client) = clients.get_mut(&holder) else { return };
-                let now = Instant::now();
-                if client.listener.dropped >= number || !client.attached {
-                    return;
-                }
-                // The second: it asks, but does not drop what it is asked for.
-                if !client.trusts(now) || now > begun + TTL * 2 {
-                    debug!(session = %holder, "a client does not answer; what it keeps has run out");
-                    client.attached = false;
-                    client.listener.attachment = 0;
-                    return;
-                }
-                client.heard + TTL
-            };
-            let _ = tokio::time::timeout_at(until + Duration::from_millis(1), changed).await;
-        }
-    }
-
-    /// What a client is told now; until it says that it has been, it is told again.
-    fn take(&self, session: SessionId) -> Recalled {
-        let mut clients = lock(&self.clients);
-        let Some(client) = clients.get_mut(&session) else { return Recalled::default() };
-        let delegations = std::mem::take(&mut client.delegations).into_iter().collect();
-        let Listener { attachment, dropped, .. } = client.listener;
-        let mut recalled = Recalled { attachment, number: dropped, delegations, ..Recalled::default() };
-        for (number, message) in client.messages.iter().take(RECALLS_PER_ANSWER_MAX) {
-            recalled.number = *number;
-            match message {
-                Message::Lease(directory) => recalled.leases.push(*directory),
-                Message::Nameless(inode) => recalled.nameless.push(*inode),
-            }
-        }
-        recalled
-    }
-
-    /// How long somebody has waited for the directory, whoever it was.
-    fn waits(&self, directory: InodeId, now: Instant) -> Duration {
-        let mut waited = lock(&self.waited);
-        sweep::before_insert(&mut waited, |(_, last)| now.saturating_duration_since(*last) < FORGET_AFTER);
-        let (since, last) = waited.entry(directory).or_insert((now, now));
-        if now.saturating_duration_since(*last) >= FORGET_AFTER {
-            *since = now;
-        }
-        *last = now;
-        now.saturating_duration_since(*since)
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Shard {
-    /// Waits until a directory is not delegated to this client any more: because it has given it back, or is gone.
-    pub(crate) async fn recall(&self, directory: InodeId, holder: SessionId) -> Result<(), FsError> {
-        let begun = Instant::now();
-        let mut pause = PAUSE_FIRST;
-        loop {
-            let (held, alive) = {
-                let view = self.kv.view();
-                let held = read::refuse_held(&view, directory, SessionId::LEADER);
-                let held = matches!(held, Err(ReadError::Held { holder: found, .. }) if found == holder);
-                (held, is_open(&view, self.id, holder).map_err(|e| FsError::unavailable(e.to_string()))?)
-            };
-            if !held {
-                return Ok(());
-            }
-            let now = Instant::now();
-            let patience = if self.recalls.answers(holder, now) { LEAVING_TIME_MAX } else { TTL };
-            if !alive || self.recalls.waits(directory, now) > patience {
-                info!(shard = %self.id, %directory, session = %holder, "took back a directory that its client did not give back in time");
-                return self.proposer.propose_own(Command::Revoke { directory, holder }).await.map(|_| ());
-            }
-            if begun.elapsed() > PATIENCE {
-                return Err(FsError::unavailable("a directory is being asked for from the client that fills it"));
-            }
-            self.recalls.ask(holder, directory);
-            Wait::Recall.during(tokio::time::sleep(pause)).await;
-            pause = (pause * 2).min(PAUSE_MAX);
-        }
-    }
-
-    /// What others want of this client, once there is something or some time has passed. `open`: of the nameless files that it was last
-    /// asked about.
-    pub(crate) async fn recalled(
+impl Leader {
+    /// Waits briefly for recalls and returns them. `open` lists the orphans of the previous answer
+    /// that the client has open.
+    pub async fn poll_recalls(
         &self,
-        client: SessionId,
-        said: Listener,
+        session: SessionId,
+        listener: Listener,
         open: Vec<InodeId>,
     ) -> Result<Recalled, FsError> {
-        self.sessions.touch(client);
-        let heard = self.recalls.hear(client, said, self.group.term(), Instant::now());
+        self.clients.renew(session);
+        let poll = self.clients.begin_poll(session, listener, self.replica.group.term(), Instant::now());
         let open: HashSet<InodeId> = open.into_iter().collect();
-        let closed: Vec<InodeId> = heard.files.into_iter().filter(|file| !open.contains(file)).collect();
-        self.open_files.told(client, &closed);
-        let recalled = match heard.more {
-            Some(more) => {
-                if !heard.has_more {
-                    let _ = tokio::time::timeout(ANSWER_AFTER, more.notified()).await;
+        let closed: Vec<InodeId> = poll.orphans.into_iter().filter(|file| !open.contains(file)).collect();
+        self.open_files.report_closed(session, &closed);
+        let recalled = match poll.wake {
+            Some(wake) => {
+                if !poll.has_recalls {
+                    let _ = tokio::time::timeout(ANSWER_AFTER, wake.notified()).await;
                 }
-                self.recalls.take(client)
+                self.clients.next_answer(session)
             }
-            None => Recalled { attachment: heard.attachment, ..Recalled::default() },
+            None => Recalled { attachment: poll.attachment, ..Recalled::default() },
         };
-        // Only a leader may vouch for what nobody asks for, and for nobody whose session has ended.
-        match self.read(|view| is_open(view, self.id, client)).await? {
+        // The answer renews the client's rights, so it needs a confirmed leader and an open
+        // session.
+        match self.replica.read(|view| is_open(view, self.replica.shard, session)).await? {
             true => Ok(recalled),
-            false => Err(FsError::stale(format!("session {client} has ended"))),
+            false => Err(FsError::stale(format!("session {session} has ended"))),
+        }
+    }
+}
+
+impl Clients {
+    /// Attaches a session that has just been opened. It cannot have leases of an earlier leader.
+    pub(super) fn attach_new(&self, session: SessionId, term: u64) {
+        self.with_queue_or_new(session, |queue| (queue.is_attached, queue.term) = (true, term));
+    }
+
+    fn begin_poll(&self, session: SessionId, listener: Listener, term: u64, now: Instant) -> Poll {
+        self.sweep_queues(now);
+        let poll = self.with_queue_or_new(session, |queue| {
+            let has_number = listener.attachment != 0 && listener.attachment == queue.listener.attachment;
+            // After another term, the client's acknowledgements may refer to another leader's
+            // messages.
+            let is_attached = has_number && queue.term == term && queue.is_polled(now);
+            let attachment = if is_attached { listener.attachment } else { self.new_attachment(term) };
+            queue.listener = Listener { attachment, ..listener };
+            (queue.is_attached, queue.term, queue.has_polled, queue.last_poll) = (is_attached, term, true, now);
+            let orphans = queue.acknowledge(if is_attached { listener.dropped } else { 0 });
+            Poll { wake: is_attached.then(|| queue.wake.clone()), has_recalls: !queue.is_empty(), attachment, orphans }
+        });
+        self.progress.notify_waiters();
+        poll
+    }
+
+    fn new_attachment(&self, term: u64) -> u64 {
+        let number = self.attachments.fetch_add(1, Ordering::Relaxed) + 1;
+        term << 32 | number & u64::from(u32::MAX)
+    }
+
+    fn next_answer(&self, session: SessionId) -> Recalled {
+        self.with_queue(session, RecallQueue::next_answer).unwrap_or_default()
+    }
+
+    /// Whether the client wants leases and would receive their recalls.
+    pub(super) fn accepts_leases(&self, session: SessionId, now: Instant) -> bool {
+        self.with_queue(session, |queue| queue.listener.keeps && queue.has_valid_leases(now)).unwrap_or(false)
+    }
+
+    /// Whether the client has dropped all leases from before `term`.
+    pub(super) fn is_attached(&self, session: SessionId, term: u64) -> bool {
+        self.with_queue(session, |queue| queue.is_attached && queue.term == term).unwrap_or(false)
+    }
+
+    pub(super) fn recall_delegation(&self, holder: SessionId, directory: InodeId) {
+        self.with_queue_or_new(holder, |queue| queue.push_delegation(directory));
+    }
+
+    /// Asks the client whether it has an orphan open.
+    pub(super) fn ask_if_open(&self, session: SessionId, inode: InodeId) {
+        self.with_queue(session, |queue| queue.push_orphan(inode));
+    }
+
+    /// Recalls a lease. Returns the message number to wait for, or `None` if the lease has expired.
+    pub(super) fn recall_lease(&self, holder: SessionId, directory: InodeId) -> Option<u64> {
+        self.with_queue(holder, |queue| queue.has_valid_leases(Instant::now()).then(|| queue.push_lease(directory)))?
+    }
+
+    /// Waits until the client has acknowledged the message `number`, or its leases have expired.
+    pub(super) async fn wait_acknowledged(&self, holder: SessionId, number: u64) {
+        let begun = Instant::now();
+        let lease_expiry = |queue: &mut RecallQueue| {
+            let now = Instant::now();
+            if queue.listener.dropped >= number || !queue.is_attached {
+                return None;
+            }
+            // The second condition detaches a client that polls but never acknowledges.
+            if !queue.has_valid_leases(now) || now > begun + POLL_TTL * 2 {
+                debug!(session = %holder, "a client does not acknowledge a recall; its leases have expired");
+                (queue.is_attached, queue.listener.attachment) = (false, 0);
+                return None;
+            }
+            Some(queue.last_poll + POLL_TTL)
+        };
+        loop {
+            let mut progress = std::pin::pin!(self.progress.notified());
+            progress.as_mut().enable();
+            let Some(expiry) = self.with_queue(holder, lease_expiry).flatten() else { return };
+            let _ = tokio::time::timeout_at(expiry + Duration::from_millis(1), progress).await;
         }
     }
 }
@@ -349,136 +156,126 @@ mod tests {
     const CLIENT: SessionId = SessionId(1);
 
     #[test]
-    fn a_leader_that_leads_again_waits_for_clients_to_drop_what_they_keep() {
-        let recalls = Recalls::default();
-        let attachment = recalls.hear(CLIENT, Listener::default(), 3, Instant::now()).attachment;
-        let said = Listener { attachment, ..Listener::default() };
-        recalls.hear(CLIENT, said, 3, Instant::now());
-        assert!(recalls.is_attached(CLIENT, 3));
-        assert!(!recalls.is_attached(CLIENT, 5), "it may hold leases of the leader of term 4");
-        assert_ne!(recalls.hear(CLIENT, said, 5, Instant::now()).attachment, attachment);
+    fn reelected_leader_makes_clients_attach_again() {
+        let clients = Clients::default();
+        let attachment = clients.begin_poll(CLIENT, Listener::default(), 3, Instant::now()).attachment;
+        let listener = Listener { attachment, ..Listener::default() };
+        clients.begin_poll(CLIENT, listener, 3, Instant::now());
+        assert!(clients.is_attached(CLIENT, 3));
+        assert!(!clients.is_attached(CLIENT, 5), "it may hold leases of the leader of term 4");
+        assert_ne!(clients.begin_poll(CLIENT, listener, 5, Instant::now()).attachment, attachment);
     }
 
-    #[test]
-    fn a_wait_is_counted_over_those_who_wait_but_not_over_a_pause() {
-        let recalls = Recalls::default();
-        let (begin, step) = (Instant::now(), FORGET_AFTER / 2);
-        assert_eq!(recalls.waits(InodeId(5), begin), Duration::ZERO);
-        assert_eq!(recalls.waits(InodeId(5), begin + step), step);
-        assert_eq!(recalls.waits(InodeId(6), begin + step), Duration::ZERO);
-        assert_eq!(recalls.waits(InodeId(5), begin + step * 2), step * 2);
-        assert_eq!(recalls.waits(InodeId(5), begin + step * 2 + FORGET_AFTER), Duration::ZERO);
-    }
-
-    /// A client that wants leases and has answered to its number.
-    fn attached(recalls: &Recalls) -> Listener {
-        let said = Listener { keeps: true, ..Listener::default() };
-        let heard = recalls.hear(CLIENT, said, 3, Instant::now());
-        assert!(heard.more.is_none() && heard.attachment != 0 && !recalls.may_keep(CLIENT, Instant::now()));
-        let said = Listener { attachment: heard.attachment, ..said };
-        assert!(recalls.hear(CLIENT, said, 3, Instant::now()).more.is_some());
-        said
+    /// Attaches a client that wants leases.
+    fn attached(clients: &Clients) -> Listener {
+        let listener = Listener { keeps: true, ..Listener::default() };
+        let poll = clients.begin_poll(CLIENT, listener, 3, Instant::now());
+        assert!(poll.wake.is_none() && poll.attachment != 0 && !clients.accepts_leases(CLIENT, Instant::now()));
+        let listener = Listener { attachment: poll.attachment, ..listener };
+        assert!(clients.begin_poll(CLIENT, listener, 3, Instant::now()).wake.is_some());
+        listener
     }
 
     #[tokio::test]
-    async fn a_client_is_told_once_of_each_also_if_it_asks_late() {
-        let recalls = Recalls::default();
-        recalls.ask(CLIENT, InodeId(7));
-        recalls.ask(CLIENT, InodeId(5));
-        recalls.ask(CLIENT, InodeId(7));
-        let said = attached(&recalls);
-        let heard = recalls.hear(CLIENT, said, 3, Instant::now());
-        assert!(heard.has_more && heard.more.is_some());
-        assert_eq!(recalls.take(CLIENT).delegations, [InodeId(5), InodeId(7)]);
-        assert_eq!(recalls.take(CLIENT).delegations, []);
+    async fn delegation_recall_queued_before_the_first_poll_is_sent_once() {
+        let clients = Clients::default();
+        clients.recall_delegation(CLIENT, InodeId(7));
+        clients.recall_delegation(CLIENT, InodeId(5));
+        clients.recall_delegation(CLIENT, InodeId(7));
+        let listener = attached(&clients);
+        let poll = clients.begin_poll(CLIENT, listener, 3, Instant::now());
+        assert!(poll.has_recalls && poll.wake.is_some());
+        assert_eq!(clients.next_answer(CLIENT).delegations, [InodeId(5), InodeId(7)]);
+        assert_eq!(clients.next_answer(CLIENT).delegations, []);
     }
 
     #[tokio::test]
-    async fn a_recalled_lease_is_waited_for_until_the_client_says_that_it_is_dropped() {
-        let recalls = Recalls::default();
-        let said = attached(&recalls);
-        let number = recalls.recall(CLIENT, InodeId(7)).expect("it trusts its leases");
-        let told = recalls.take(CLIENT);
-        assert_eq!((told.leases, told.number), (vec![InodeId(7)], number));
-        assert_eq!(recalls.take(CLIENT).leases, [InodeId(7)], "the first answer may have been lost");
+    async fn lease_recall_waits_for_the_acknowledgement() {
+        let clients = Clients::default();
+        let listener = attached(&clients);
+        let number = clients.recall_lease(CLIENT, InodeId(7)).expect("the client is attached");
+        let answer = clients.next_answer(CLIENT);
+        assert_eq!((answer.leases, answer.number), (vec![InodeId(7)], number));
+        assert_eq!(clients.next_answer(CLIENT).leases, [InodeId(7)], "the first answer may have been lost");
         let soon = Duration::from_millis(20);
-        assert!(tokio::time::timeout(soon, recalls.dropped(CLIENT, number)).await.is_err());
-        recalls.hear(CLIENT, Listener { dropped: number, ..said }, 3, Instant::now());
-        recalls.dropped(CLIENT, number).await;
-        assert!(recalls.may_keep(CLIENT, Instant::now()));
+        assert!(tokio::time::timeout(soon, clients.wait_acknowledged(CLIENT, number)).await.is_err());
+        clients.begin_poll(CLIENT, Listener { dropped: number, ..listener }, 3, Instant::now());
+        clients.wait_acknowledged(CLIENT, number).await;
+        assert!(clients.accepts_leases(CLIENT, Instant::now()));
     }
 
     #[test]
-    fn a_client_answers_about_the_files_that_it_was_asked_about() {
-        let recalls = Recalls::default();
-        let said = attached(&recalls);
-        recalls.ask_open(CLIENT, InodeId(7));
-        recalls.ask_open(CLIENT, InodeId(7));
-        let told = recalls.take(CLIENT);
-        assert_eq!(told.nameless, [InodeId(7)]);
-        assert_eq!(recalls.hear(CLIENT, said, 3, Instant::now()).files, [], "it does not know of the question");
-        let said = Listener { dropped: told.number, ..said };
-        assert_eq!(recalls.hear(CLIENT, said, 3, Instant::now()).files, [InodeId(7)]);
-        let sessions = vec![CLIENT, SessionId(2)];
-        assert_eq!(recalls.followers(sessions.clone(), false), [CLIENT]);
-        assert_eq!(recalls.followers(sessions.clone(), true), sessions);
-    }
-
-    #[test]
-    fn what_a_client_has_told_another_leader_answers_no_question_of_this_one() {
-        let recalls = Recalls::default();
-        recalls.greet(CLIENT, 3);
-        recalls.ask_open(CLIENT, InodeId(7));
-        let said = Listener { attachment: 2 << 32 | 5, dropped: 40, keeps: false };
-        let heard = recalls.hear(CLIENT, said, 3, Instant::now());
-        assert_eq!((heard.files, heard.has_more), (vec![], true));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_client_that_has_gone_is_not_waited_for() {
-        let recalls = Recalls::default();
-        attached(&recalls);
-        let number = recalls.recall(CLIENT, InodeId(7)).expect("it trusts its leases");
-        let begun = Instant::now();
-        let goes = async {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            recalls.forget(CLIENT);
-        };
-        tokio::join!(recalls.dropped(CLIENT, number), goes);
-        assert!(begun.elapsed() < TTL / 2, "{:?}", begun.elapsed());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_silent_client_holds_nobody_up_for_longer_than_it_trusts_its_leases() {
-        let recalls = Recalls::default();
-        let said = attached(&recalls);
-        let number = recalls.recall(CLIENT, InodeId(7)).expect("it trusts its leases");
-        let begun = Instant::now();
-        recalls.dropped(CLIENT, number).await;
-        assert!(begun.elapsed() >= TTL && begun.elapsed() < TTL * 2, "{:?}", begun.elapsed());
-        assert_eq!(recalls.recall(CLIENT, InodeId(8)), None);
-        let heard = recalls.hear(CLIENT, said, 3, Instant::now());
-        assert!(
-            heard.more.is_none() && heard.attachment != said.attachment,
-            "it drops everything before it keeps anything again"
+    fn poll_reports_only_on_acknowledged_orphans() {
+        let clients = Clients::default();
+        let listener = attached(&clients);
+        clients.ask_if_open(CLIENT, InodeId(7));
+        clients.ask_if_open(CLIENT, InodeId(7));
+        let answer = clients.next_answer(CLIENT);
+        assert_eq!(answer.nameless, [InodeId(7)]);
+        assert_eq!(
+            clients.begin_poll(CLIENT, listener, 3, Instant::now()).orphans,
+            [],
+            "it does not know of the question"
         );
+        let listener = Listener { dropped: answer.number, ..listener };
+        assert_eq!(clients.begin_poll(CLIENT, listener, 3, Instant::now()).orphans, [InodeId(7)]);
+        let sessions = vec![CLIENT, SessionId(2)];
+        assert_eq!(clients.pollers(sessions.clone(), false), [CLIENT]);
+        assert_eq!(clients.pollers(sessions.clone(), true), sessions);
+    }
+
+    #[test]
+    fn acknowledgement_for_another_leader_is_ignored() {
+        let clients = Clients::default();
+        clients.attach_new(CLIENT, 3);
+        clients.ask_if_open(CLIENT, InodeId(7));
+        let listener = Listener { attachment: 2 << 32 | 5, dropped: 40, keeps: false };
+        let poll = clients.begin_poll(CLIENT, listener, 3, Instant::now());
+        assert_eq!((poll.orphans, poll.has_recalls), (vec![], true));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_asks_but_never_drops_is_passed_over() {
-        let recalls = Recalls::default();
-        let said = attached(&recalls);
-        let number = recalls.recall(CLIENT, InodeId(7)).expect("it trusts its leases");
-        let asks = async {
+    async fn recall_stops_waiting_when_the_session_closes() {
+        let clients = Clients::default();
+        attached(&clients);
+        let number = clients.recall_lease(CLIENT, InodeId(7)).expect("the client is attached");
+        let begun = Instant::now();
+        let closes = async {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            clients.remove_queue(CLIENT);
+        };
+        tokio::join!(clients.wait_acknowledged(CLIENT, number), closes);
+        assert!(begun.elapsed() < POLL_TTL / 2, "{:?}", begun.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_client_delays_a_recall_until_its_leases_expire() {
+        let clients = Clients::default();
+        let listener = attached(&clients);
+        let number = clients.recall_lease(CLIENT, InodeId(7)).expect("the client is attached");
+        let begun = Instant::now();
+        clients.wait_acknowledged(CLIENT, number).await;
+        assert!(begun.elapsed() >= POLL_TTL && begun.elapsed() < POLL_TTL * 2, "{:?}", begun.elapsed());
+        assert_eq!(clients.recall_lease(CLIENT, InodeId(8)), None);
+        let poll = clients.begin_poll(CLIENT, listener, 3, Instant::now());
+        assert!(poll.wake.is_none() && poll.attachment != listener.attachment, "the client must attach again");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_that_polls_without_acknowledging_is_detached() {
+        let clients = Clients::default();
+        let listener = attached(&clients);
+        let number = clients.recall_lease(CLIENT, InodeId(7)).expect("the client is attached");
+        let polls = async {
             loop {
-                tokio::time::sleep(TTL / 3).await;
-                recalls.hear(CLIENT, said, 3, Instant::now());
+                tokio::time::sleep(POLL_TTL / 3).await;
+                clients.begin_poll(CLIENT, listener, 3, Instant::now());
             }
         };
         tokio::select! {
-            () = recalls.dropped(CLIENT, number) => {}
-            () = asks => {}
+            () = clients.wait_acknowledged(CLIENT, number) => {}
+            () = polls => {}
         }
-        assert!(!recalls.is_attached(CLIENT, 3));
+        assert!(!clients.is_attached(CLIENT, 3));
     }
 }

@@ -19,15 +19,15 @@ mod tests {
 
     #[test]
     fn work_per_insertion_is_constant_and_the_table_is_bounded() {
-        let (mut table, mut looks) = (HashMap::new(), 0);
+        let (mut table, mut checks) = (HashMap::new(), 0);
         for key in 0..20_000 {
             before_insert(&mut table, |inserted| {
-                looks += 1;
+                checks += 1;
                 key - inserted < 1000
             });
             table.insert(key, key);
             assert!(table.len() < 8000);
         }
-        assert!(looks < 3 * 20_000, "{looks}");
+        assert!(checks < 3 * 20_000, "{checks}");
     }
 }

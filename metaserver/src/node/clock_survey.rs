@@ -15,8 +15,8 @@ use pando_types::{NodeId, Timestamp};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::Reference;
-use crate::replicas::Replicas;
+use super::LocalNode;
+use crate::cluster::clock::TimeReference;
 
 /// The time between two surveys.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -34,21 +34,21 @@ struct Survey {
 }
 
 /// Checks this node's clock periodically. Runs until it is dropped.
-pub(crate) async fn run(here: Arc<Replicas>) {
-    let clock = &here.cluster.clock;
-    clock.reference.send_replace(Reference::Unchecked);
-    let (mut was_right, mut map) = (true, here.cluster.changes());
+pub(crate) async fn run(node: Arc<LocalNode>) {
+    let clock = &node.cluster.clock;
+    clock.set_reference(TimeReference::Unchecked);
+    let (mut was_right, mut map) = (true, node.cluster.changes());
     loop {
-        let survey = Survey::take(&here, ANSWER_TIMEOUT).await;
+        let survey = Survey::take(&node, ANSWER_TIMEOUT).await;
         if survey.clocks.len() > 1 {
-            clock.reference.send_replace(Reference::Cluster(survey.time(), survey.at));
+            clock.set_reference(TimeReference::Cluster(survey.time(), survey.at));
             let is_right = clock.is_wall_right();
             if was_right && !is_right {
                 warn!("this machine's clock differs from the other nodes' and is not used; set it, best with NTP");
             }
             was_right = is_right;
-        } else if others(&here).is_empty() {
-            clock.reference.send_replace(Reference::Alone);
+        } else if others(&node).is_empty() {
+            clock.set_reference(TimeReference::Alone);
         }
         sleep(FIRST_INTERVAL).await;
         if clock.cluster_time().is_some() {
@@ -59,13 +59,13 @@ pub(crate) async fn run(here: Arc<Replicas>) {
 }
 
 /// Returns a status message for each node whose clock is wrong.
-pub(crate) async fn problems(here: &Replicas) -> Vec<String> {
-    let survey = Survey::take(here, crate::report::WAIT_MAX).await;
+pub(crate) async fn problems(node: &LocalNode, wait_max: Duration) -> Vec<String> {
+    let survey = Survey::take(node, wait_max).await;
     let time = survey.time();
-    let sentence = |(node, clock): &(NodeId, Timestamp)| {
+    let sentence = |(id, clock): &(NodeId, Timestamp)| {
         let (amount, side) = (rounded(clock.distance(time)), if *clock > time { "ahead of" } else { "behind" });
         format!(
-            "the clock of node {node} is {amount} {side} the cluster's time and is not used; \
+            "the clock of node {id} is {amount} {side} the cluster's time and is not used; \
              synchronize the nodes' clocks, best with NTP"
         )
     };
@@ -79,33 +79,33 @@ fn rounded(duration: Duration) -> String {
 }
 
 /// The other nodes' addresses. After a crash the groups know their members before the map is read.
-fn others(here: &Replicas) -> BTreeMap<NodeId, String> {
-    let mut nodes: BTreeMap<_, _> = here.shards().iter().flat_map(|shard| shard.group.members()).collect();
-    if let Ok(map) = here.cluster.map() {
+fn others(node: &LocalNode) -> BTreeMap<NodeId, String> {
+    let mut nodes: BTreeMap<_, _> = node.replicas().iter().flat_map(|replica| replica.group.members()).collect();
+    if let Ok(map) = node.cluster.map() {
         nodes.extend(map.nodes.iter().map(|node| (node.id, node.address.clone())));
     }
-    nodes.remove(&here.cluster.node);
+    nodes.remove(&node.id());
     nodes
 }
 
 impl Survey {
-    async fn take(here: &Replicas, wait_max: Duration) -> Survey {
-        let asked = others(here).into_iter().map(|(node, address)| async move {
+    async fn take(node: &LocalNode, wait_max: Duration) -> Survey {
+        let asked = others(node).into_iter().map(|(id, address)| async move {
             let sent = Instant::now();
-            let answer = timeout(wait_max, here.nodes.ask_at(&address, ReadClocks)).await;
+            let answer = timeout(wait_max, node.peers.ask_at(&address, ReadClocks)).await;
             let Ok(Ok(NodeClocks { wall, cluster })) = answer else { return None };
             // A process that was suspended receives an old answer before it notices the timeout.
             let took = sent.elapsed();
-            (took <= wait_max).then_some((node, wall, cluster, sent + took / 2))
+            (took <= wait_max).then_some((id, wall, cluster, sent + took / 2))
         });
         let answers = join_all(asked).await;
-        let (clock, at) = (&here.cluster.clock, Instant::now());
-        let (mut clocks, mut expected) = (vec![(here.cluster.node, clock.wall())], clock.cluster_time());
-        for (node, wall, cluster, read) in answers.into_iter().flatten() {
-            clocks.push((node, wall.plus(at - read)));
+        let (clock, at) = (&node.cluster.clock, Instant::now());
+        let (mut clocks, mut expected) = (vec![(node.id(), clock.wall())], clock.cluster_time());
+        for (id, wall, cluster, read) in answers.into_iter().flatten() {
+            clocks.push((id, wall.plus(at - read)));
             expected = expected.or(cluster);
         }
-        let last_change = || here.shards().iter().map(|shard| shard.time()).max();
+        let last_change = || node.replicas().iter().map(|replica| replica.time()).max();
         Survey { at, clocks, expected: expected.or_else(last_change).unwrap_or_default() }
     }
 

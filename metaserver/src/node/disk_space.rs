@@ -3,42 +3,42 @@
 //! Not here: refusing commands (`admission/disk_space.rs`).
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use pando_segments::Disk;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long a measurement is cached.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const CACHE_TIME: Duration = Duration::from_millis(200);
 
 /// A cached check for low disk space.
-pub struct Room {
-    look: Box<dyn Fn() -> bool + Send + Sync>,
-    seen: Mutex<Option<(Instant, bool)>>,
+pub struct DiskSpace {
+    probe: Box<dyn Fn() -> bool + Send + Sync>,
+    cached: Mutex<Option<(Instant, bool)>>,
 }
 
-impl Room {
+impl DiskSpace {
     /// Checks the disk that holds `folder`.
-    pub fn of(folder: PathBuf) -> Room {
-        Room::told_by(move || Disk::of(&folder).is_some_and(|disk| disk.free < disk.reserved / 2))
+    pub fn of(folder: PathBuf) -> DiskSpace {
+        DiskSpace::with_probe(move || Disk::of(&folder).is_some_and(|disk| disk.free < disk.reserved / 2))
     }
 
     /// Uses `probe`, which returns true if space is low.
-    pub fn told_by(look: impl Fn() -> bool + Send + Sync + 'static) -> Room {
-        Room { look: Box::new(look), seen: Mutex::default() }
+    pub fn with_probe(probe: impl Fn() -> bool + Send + Sync + 'static) -> DiskSpace {
+        DiskSpace { probe: Box::new(probe), cached: Mutex::default() }
     }
 
     /// Whether space is low. An object store on the same disk refuses file content earlier than
     /// this.
-    pub(crate) fn is_short(&self) -> bool {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        match *seen {
-            Some((at, is_short)) if at.elapsed() < LOOK_INTERVAL => is_short,
+    pub(crate) fn is_low(&self) -> bool {
+        let mut cached = self.cached.lock();
+        match *cached {
+            Some((at, is_low)) if at.elapsed() < CACHE_TIME => is_low,
             _ => {
-                let is_short = (self.look)();
-                *seen = Some((Instant::now(), is_short));
-                is_short
+                let is_low = (self.probe)();
+                *cached = Some((Instant::now(), is_low));
+                is_low
             }
         }
     }

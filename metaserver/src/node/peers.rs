@@ -58,7 +58,7 @@ impl Transport for Pool {
 }
 
 /// The client with which this node calls the other nodes.
-pub(crate) struct Nodes {
+pub(crate) struct PeerClient {
     cluster: Arc<Cluster>,
     transport: Arc<dyn Transport>,
     /// The node that last answered as each shard's leader.
@@ -67,9 +67,9 @@ pub(crate) struct Nodes {
     turn: AtomicUsize,
 }
 
-impl Nodes {
-    pub fn new(cluster: Arc<Cluster>, transport: Arc<dyn Transport>) -> Nodes {
-        Nodes { cluster, transport, leaders: DashMap::new(), turn: AtomicUsize::new(0) }
+impl PeerClient {
+    pub fn new(cluster: Arc<Cluster>, transport: Arc<dyn Transport>) -> PeerClient {
+        PeerClient { cluster, transport, leaders: DashMap::new(), turn: AtomicUsize::new(0) }
     }
 
     /// When this node's certificate expires, if it has one.
@@ -87,9 +87,9 @@ impl Nodes {
         &self,
         seeds: &[String],
         request: R,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<R::Answer, FsError> {
-        ask_leader(&*self.transport, seeds, request, patience).await
+        ask_leader(&*self.transport, seeds, request, timeout).await
     }
 
     /// Sends a request to the node at `address`.
@@ -102,7 +102,7 @@ impl Nodes {
         let clock = &self.cluster.clock;
         let message = RequestMessage { generation: clock.generation(), ..self.message(request.into()) };
         let answer = self.transport.call(address, &message, ASK_TIMEOUT).await?;
-        clock.saw(answer.generation);
+        clock.observe(answer.generation);
         Ok(answer)
     }
 
@@ -112,9 +112,7 @@ impl Nodes {
         let address = address.ok_or_else(|| FsError::unavailable(format!("node {node} is not in the shard map")))?;
         self.ask_at(&address, request).await
     }
-}
 
-impl Nodes {
     /// Sends a request to a shard's leader, trying `hint` first. A request that a node may have
     /// received is not repeated, because it may still be executed.
     pub async fn ask_shard<R: Ask>(
@@ -166,7 +164,7 @@ impl Nodes {
     }
 }
 
-impl Peers for Nodes {
+impl Peers for PeerClient {
     fn call(
         &self,
         to: NodeId,
@@ -194,9 +192,9 @@ pub(crate) async fn ask_leader<R: Ask>(
     transport: &dyn Transport,
     seeds: &[String],
     request: R,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<R::Answer, FsError> {
-    let (message, deadline) = (RequestMessage::unrouted(request), Instant::now() + patience);
+    let (message, deadline) = (RequestMessage::unrouted(request), Instant::now() + timeout);
     let mut failure = FsError::unavailable("no address to ask was given");
     loop {
         let (mut asked, mut untrusted) = (HashSet::new(), 0);

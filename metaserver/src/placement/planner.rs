@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pando_types::shard_map::{Labels, Node, Shard, ShardMap};
 use pando_types::{MapEpoch, NodeId, ShardId};
 
-use super::Loads;
+use crate::node::Loads;
 
 /// A shard with more inodes is split, because sending its image would take minutes.
 const SHARD_INODES_MAX: u64 = 100_000_000;
@@ -18,11 +18,11 @@ const IDLE_WEIGHT: u64 = 100;
 
 /// Returns the map after the next step, if one is needed. `alive` lists the nodes that can take a
 /// replica. Replicas move for balance only if the cluster is `stable`, that is, matches the map.
-pub(crate) fn next(map: &ShardMap, alive: &BTreeSet<NodeId>, settled: bool) -> Option<ShardMap> {
+pub(crate) fn next(map: &ShardMap, alive: &BTreeSet<NodeId>, stable: bool) -> Option<ShardMap> {
     let mut held: BTreeMap<NodeId, usize> = BTreeMap::new();
     map.shards.iter().flat_map(|s| &s.replicas).for_each(|node| *held.entry(*node).or_default() += 1);
     let needed = map.shards.iter().enumerate().find_map(|(at, shard)| Some((at, step(map, shard, alive, &held)?)));
-    let (at, replicas) = needed.or_else(|| settled.then(|| balance(map, alive, &held)).flatten())?;
+    let (at, replicas) = needed.or_else(|| stable.then(|| balance(map, alive, &held)).flatten())?;
     let mut next = map.clone();
     next.epoch = MapEpoch(map.epoch.0 + 1);
     next.shards[at].replicas = replicas;
@@ -36,17 +36,17 @@ fn step(
     alive: &BTreeSet<NodeId>,
     held: &BTreeMap<NodeId, usize>,
 ) -> Option<Vec<NodeId>> {
-    let fit: Vec<&Node> = map.nodes.iter().filter(|n| !n.draining).collect();
+    let eligible: Vec<&Node> = map.nodes.iter().filter(|n| !n.draining).collect();
     let (stay, leave): (Vec<NodeId>, Vec<NodeId>) =
-        shard.replicas.iter().partition(|id| fit.iter().any(|node| node.id == **id));
-    let free = fit.iter().filter(|n| alive.contains(&n.id) && !stay.contains(&n.id)).count();
+        shard.replicas.iter().partition(|id| eligible.iter().any(|node| node.id == **id));
+    let free = eligible.iter().filter(|n| alive.contains(&n.id) && !stay.contains(&n.id)).count();
     let wanted = wanted(usize::from(map.replicas), stay.len(), free);
     let domain = |id: NodeId| map.node(id).map(|n| &n.labels);
     let stays: Vec<&Labels> = stay.iter().filter_map(|id| domain(*id)).collect();
-    let newcomer = fit
+    let newcomer = eligible
         .iter()
         .filter(|n| alive.contains(&n.id) && !shard.replicas.contains(&n.id))
-        .min_by_key(|n| (crowding(&n.labels, &stays), held.get(&n.id).copied().unwrap_or(0), n.id));
+        .min_by_key(|n| (shared_domains(&n.labels, &stays), held.get(&n.id).copied().unwrap_or(0), n.id));
     if stay.len() < wanted
         && let Some(newcomer) = newcomer
     {
@@ -58,13 +58,13 @@ fn step(
         return Some(without(&shard.replicas, *leaver));
     }
     if stay.len() > wanted {
-        return most_crowded(map, &stay).map(|leaver| without(&shard.replicas, leaver));
+        return least_isolated(map, &stay).map(|leaver| without(&shard.replicas, leaver));
     }
     // Replace a replica that shares a fault domain, if another node shares less.
-    let crowded = most_crowded(map, &stay)?;
-    let others: Vec<&Labels> = stay.iter().filter(|id| **id != crowded).filter_map(|id| domain(*id)).collect();
-    let present = crowding(domain(crowded)?, &others);
-    let newcomer = newcomer.filter(|n| crowding(&n.labels, &others) < present)?;
+    let candidate = least_isolated(map, &stay)?;
+    let others: Vec<&Labels> = stay.iter().filter(|id| **id != candidate).filter_map(|id| domain(*id)).collect();
+    let present = shared_domains(domain(candidate)?, &others);
+    let newcomer = newcomer.filter(|n| shared_domains(&n.labels, &others) < present)?;
     Some(with(&shard.replicas, newcomer.id))
 }
 
@@ -77,15 +77,15 @@ fn balance(map: &ShardMap, alive: &BTreeSet<NodeId>, held: &BTreeMap<NodeId, usi
         for from in &shard.replicas {
             let others = without(&shard.replicas, *from);
             let labels: Vec<&Labels> = others.iter().filter_map(|id| map.node(*id)).map(|n| &n.labels).collect();
-            let Some(present) = map.node(*from).map(|n| crowding(&n.labels, &labels)) else { continue };
-            let fit = map.nodes.iter().filter(|n| {
+            let Some(present) = map.node(*from).map(|n| shared_domains(&n.labels, &labels)) else { continue };
+            let eligible = map.nodes.iter().filter(|n| {
                 !n.draining
                     && alive.contains(&n.id)
                     && !shard.replicas.contains(&n.id)
                     && count(n.id) + 2 <= count(*from)
-                    && crowding(&n.labels, &labels) <= present
+                    && shared_domains(&n.labels, &labels) <= present
             });
-            let Some(to) = fit.min_by_key(|n| (count(n.id), n.id)) else { continue };
+            let Some(to) = eligible.min_by_key(|n| (count(n.id), n.id)) else { continue };
             let gain = count(*from) - count(to.id);
             if best.as_ref().is_none_or(|(most, ..)| gain > *most) {
                 best = Some((gain, at, with(&others, to.id)));
@@ -101,9 +101,9 @@ pub(crate) fn to_split(map: &ShardMap, inodes: &BTreeMap<ShardId, u64>) -> Optio
     if map.shards.iter().any(|shard| !inodes.contains_key(&shard.id)) {
         return None;
     }
-    let fit = map.nodes.iter().filter(|node| !node.draining).count();
+    let eligible = map.nodes.iter().filter(|node| !node.draining).count();
     let (largest, size) = inodes.iter().max_by_key(|(id, size)| (**size, std::cmp::Reverse(**id)))?;
-    let spare = fit >= (map.shards.len() + 1) * usize::from(map.replicas);
+    let spare = eligible >= (map.shards.len() + 1) * usize::from(map.replicas);
     (spare || *size > SHARD_INODES_MAX).then_some(*largest)
 }
 
@@ -111,20 +111,20 @@ pub(crate) fn to_split(map: &ShardMap, inodes: &BTreeMap<ShardId, u64>) -> Optio
 ///
 /// The new leader must stay clearly below the old leader's current load, so that a fluctuating load
 /// does not move a shard back and forth. Returns `None` while any shard's load is unknown.
-pub(crate) fn to_hand_over(map: &ShardMap, led: &Loads) -> Option<(ShardId, NodeId)> {
+pub(crate) fn to_transfer(map: &ShardMap, led: &Loads) -> Option<(ShardId, NodeId)> {
     let weight = |load: u32| u64::from(load) + IDLE_WEIGHT;
-    let mut carried: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut node_loads: BTreeMap<NodeId, u64> = BTreeMap::new();
     for shard in &map.shards {
         let (leader, load) = led.get(&shard.id)?;
-        *carried.entry(*leader).or_default() += weight(*load);
+        *node_loads.entry(*leader).or_default() += weight(*load);
     }
-    let carries = |id: NodeId| carried.get(&id).copied().unwrap_or(0);
+    let load_of = |id: NodeId| node_loads.get(&id).copied().unwrap_or(0);
     let mut best: Option<(u64, ShardId, NodeId)> = None;
     for shard in &map.shards {
         let (leader, load) = led[&shard.id];
         let others = shard.replicas.iter().filter(|id| **id != leader && map.node(**id).is_some_and(|n| !n.draining));
-        let Some(to) = others.copied().min_by_key(|id| (carries(*id), *id)) else { continue };
-        let (now, then) = (carries(leader), carries(to) + weight(load));
+        let Some(to) = others.copied().min_by_key(|id| (load_of(*id), *id)) else { continue };
+        let (now, then) = (load_of(leader), load_of(to) + weight(load));
         if then * 4 > now * 3 {
             continue;
         }
@@ -145,7 +145,7 @@ fn wanted(target: usize, stay: usize, free: usize) -> usize {
 }
 
 /// How many of `others` share a node's machine, rack and zone. Compared in that order.
-fn crowding(labels: &Labels, others: &[&Labels]) -> (usize, usize, usize) {
+fn shared_domains(labels: &Labels, others: &[&Labels]) -> (usize, usize, usize) {
     let shared = |of: fn(&Labels) -> &String| {
         others.iter().filter(|other| !of(labels).is_empty() && of(other) == of(labels)).count()
     };
@@ -153,11 +153,11 @@ fn crowding(labels: &Labels, others: &[&Labels]) -> (usize, usize, usize) {
 }
 
 /// The replica that shares the most fault domains with the others. The newest node wins a tie.
-fn most_crowded(map: &ShardMap, replicas: &[NodeId]) -> Option<NodeId> {
+fn least_isolated(map: &ShardMap, replicas: &[NodeId]) -> Option<NodeId> {
     let of = |id: NodeId| {
         let others: Vec<&Labels> =
             replicas.iter().filter(|r| **r != id).filter_map(|r| map.node(*r)).map(|n| &n.labels).collect();
-        map.node(id).map(|n| crowding(&n.labels, &others))
+        map.node(id).map(|n| shared_domains(&n.labels, &others))
     };
     replicas.iter().copied().max_by_key(|id| (of(*id), *id))
 }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     /// The replicas after the last step. Asserts that each step is valid and changes one replica.
-    fn settled(mut map: ShardMap, alive: &BTreeSet<NodeId>) -> Vec<u64> {
+    fn final_replicas(mut map: ShardMap, alive: &BTreeSet<NodeId>) -> Vec<u64> {
         for _ in 0..50 {
             let Some(next) = next(&map, alive, true) else {
                 return map.shards[0].replicas.iter().map(|id| id.0).collect();
@@ -222,71 +222,71 @@ mod tests {
             assert_eq!(a.symmetric_difference(&b).count(), 1);
             map = next;
         }
-        panic!("the planner does not come to an end");
+        panic!("the planner does not terminate");
     }
 
     #[test]
     fn a_cluster_grows_to_three_replicas_and_never_to_two() {
         for (nodes, expected) in [(1, vec![1]), (2, vec![1]), (3, vec![1, 2, 3]), (5, vec![1, 2, 3])] {
             let map = cluster(&vec![""; nodes]);
-            assert_eq!(settled(map.clone(), &all(&map)), expected);
+            assert_eq!(final_replicas(map.clone(), &all(&map)), expected);
         }
         let mut map = cluster(&[""; 5]);
         map.replicas = 5;
-        assert_eq!(settled(map.clone(), &all(&map)), [1, 2, 3, 4, 5]);
+        assert_eq!(final_replicas(map.clone(), &all(&map)), [1, 2, 3, 4, 5]);
     }
 
     #[test]
     fn replicas_are_spread_over_zones_while_there_are_enough() {
         let map = cluster(&["a", "a", "a", "b", "c"]);
-        assert_eq!(settled(map.clone(), &all(&map)), [1, 4, 5]);
+        assert_eq!(final_replicas(map.clone(), &all(&map)), [1, 4, 5]);
         let map = cluster(&["a", "a", "b"]);
-        assert_eq!(settled(map.clone(), &all(&map)), [1, 2, 3], "better two in a zone than one replica");
+        assert_eq!(final_replicas(map.clone(), &all(&map)), [1, 2, 3], "better two in a zone than one replica");
         let mut later = cluster(&["a", "a", "b", "c"]);
         later.shards[0].replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
-        assert_eq!(settled(later.clone(), &all(&later)), [1, 3, 4], "a new zone is made use of");
+        assert_eq!(final_replicas(later.clone(), &all(&later)), [1, 3, 4], "a new zone gets a replica");
         assert!(shared_domain(&later, &later.shards[0]).unwrap().contains("nodes 1 and 2 share a zone"));
     }
 
     #[test]
-    fn a_draining_node_is_replaced_first_and_left_then() {
+    fn draining_node_loses_its_replica_after_a_replacement_is_added() {
         let mut map = cluster(&[""; 4]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
         map.nodes[0].draining = true;
         let first = next(&map, &all(&map), true).unwrap();
         assert_eq!(first.shards[0].replicas.len(), 4);
-        assert_eq!(settled(map, &(1..5).map(NodeId).collect()), [2, 3, 4]);
+        assert_eq!(final_replicas(map, &(1..5).map(NodeId).collect()), [2, 3, 4]);
         let mut map = cluster(&[""; 3]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
         map.nodes[2].draining = true;
-        assert_eq!(settled(map.clone(), &all(&map)), [1, 2], "there is nobody to replace it");
+        assert_eq!(final_replicas(map.clone(), &all(&map)), [1, 2], "there is nobody to replace it");
         map.nodes.iter_mut().for_each(|n| n.draining = true);
-        assert_eq!(settled(map.clone(), &all(&map)), [1, 2, 3], "the last copies stay");
+        assert_eq!(final_replicas(map.clone(), &all(&map)), [1, 2, 3], "the last copies stay");
     }
 
     #[test]
     fn nodes_that_do_not_answer_get_no_replicas_and_lose_none() {
         let mut map = cluster(&[""; 4]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
-        assert_eq!(settled(map.clone(), &BTreeSet::from([NodeId(1), NodeId(4)])), [1, 2, 3]);
+        assert_eq!(final_replicas(map.clone(), &BTreeSet::from([NodeId(1), NodeId(4)])), [1, 2, 3]);
         let map = cluster(&[""; 3]);
-        assert_eq!(settled(map, &BTreeSet::from([NodeId(1), NodeId(2)])), [1]);
+        assert_eq!(final_replicas(map, &BTreeSet::from([NodeId(1), NodeId(2)])), [1]);
     }
 
     #[test]
-    fn replicas_are_spread_evenly_and_then_left_alone() {
+    fn replica_balancing_ends_with_equal_counts() {
         let mut map = cluster(&[""; 6]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
         for cut in [100, 200, 300] {
             map.split(ShardId(0), &[(SlotId(cut), SlotId(cut + 99))]).unwrap();
         }
-        assert_eq!(next(&map, &all(&map), false), None, "not while others are on their way");
+        assert_eq!(next(&map, &all(&map), false), None, "no balancing while replicas are moving");
         let mut steps = 0;
         while let Some(then) = next(&map, &all(&map), true) {
             assert_eq!(then.validate(), Ok(()));
             assert!(then.shards.iter().all(|shard| shard.replicas.len() == 3));
             (map, steps) = (then, steps + 1);
-            assert!(steps < 20, "the planner does not come to an end");
+            assert!(steps < 20, "the planner does not terminate");
         }
         let held = |id| map.shards.iter().filter(|shard| shard.replicas.contains(&NodeId(id))).count();
         assert_eq!((1..=6).map(held).collect::<Vec<_>>(), [2; 6]);
@@ -303,7 +303,7 @@ mod tests {
 
     /// Balances three nodes that lead shards with these loads. Returns the result and the step
     /// count.
-    fn handed_over(loads: [&[u32]; 3]) -> ([Vec<u32>; 3], usize) {
+    fn balance_leaders(loads: [&[u32]; 3]) -> ([Vec<u32>; 3], usize) {
         let mut map = cluster(&[""; 3]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
         let count = loads.iter().map(|of| of.len()).sum::<usize>() as u32;
@@ -313,42 +313,42 @@ mod tests {
         let given = (1..).map(NodeId).zip(loads).flat_map(|(node, of)| of.iter().map(move |load| (node, *load)));
         let mut led: BTreeMap<ShardId, (NodeId, u32)> = (0..).map(ShardId).zip(given).collect();
         let mut steps = 0;
-        while let Some((shard, to)) = to_hand_over(&map, &led) {
+        while let Some((shard, to)) = to_transfer(&map, &led) {
             led.entry(shard).and_modify(|(leader, _)| *leader = to);
             steps += 1;
-            assert!(steps < 50, "the planner does not come to an end");
+            assert!(steps < 50, "the planner does not terminate");
         }
         let of = |id| led.values().filter(|(leader, _)| *leader == NodeId(id)).map(|(_, load)| *load).collect();
         ([of(1), of(2), of(3)], steps)
     }
 
     #[test]
-    fn leaders_are_spread_by_load_and_then_left_alone() {
-        assert_eq!(handed_over([&[0; 6], &[], &[]]), ([vec![0; 2], vec![0; 2], vec![0; 2]], 4), "idle: by number");
-        for well in [[&[0, 0][..], &[0], &[0]], [&[9000], &[10], &[10, 10]], [&[1000, 400], &[900], &[700]]] {
-            assert_eq!(handed_over(well).1, 0, "{well:?} is well");
+    fn leader_balancing_evens_out_load_and_ends() {
+        assert_eq!(balance_leaders([&[0; 6], &[], &[]]), ([vec![0; 2], vec![0; 2], vec![0; 2]], 4), "idle: by number");
+        for balanced in [[&[0, 0][..], &[0], &[0]], [&[9000], &[10], &[10, 10]], [&[1000, 400], &[900], &[700]]] {
+            assert_eq!(balance_leaders(balanced).1, 0, "{balanced:?} is balanced");
         }
-        let (led, steps) = handed_over([&[5000, 4000, 20], &[30, 10], &[0]]);
+        let (led, steps) = balance_leaders([&[5000, 4000, 20], &[30, 10], &[0]]);
         assert!(led.iter().all(|of| of.iter().sum::<u32>() <= 5030), "{led:?}");
         assert!(steps <= 3, "{steps}");
-        assert_eq!(handed_over([&[9000, 10], &[10], &[10]]).0[0], [9000], "what is beside a busy one goes");
+        assert_eq!(balance_leaders([&[9000, 10], &[10], &[10]]).0[0], [9000], "the other shard leaves the busy node");
     }
 
     #[test]
-    fn nothing_is_handed_over_to_a_draining_node_or_while_a_load_is_not_known() {
+    fn leadership_stays_if_the_target_drains_or_a_load_is_unknown() {
         let mut map = cluster(&[""; 2]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2)];
         map.split(ShardId(0), &[(SlotId(100), SlotId(199))]).unwrap();
         let led = BTreeMap::from([(ShardId(0), (NodeId(1), 500)), (ShardId(1), (NodeId(1), 500))]);
-        assert_eq!(to_hand_over(&map, &led), Some((ShardId(0), NodeId(2))));
-        assert_eq!(to_hand_over(&map, &BTreeMap::from([(ShardId(0), (NodeId(1), 500))])), None);
+        assert_eq!(to_transfer(&map, &led), Some((ShardId(0), NodeId(2))));
+        assert_eq!(to_transfer(&map, &BTreeMap::from([(ShardId(0), (NodeId(1), 500))])), None);
         map.nodes[1].draining = true;
-        assert_eq!(to_hand_over(&map, &led), None);
+        assert_eq!(to_transfer(&map, &led), None);
     }
 
     /// A load change of one third does not undo a transfer.
     #[test]
-    fn a_load_that_sways_moves_nothing_back() {
+    fn fluctuating_load_does_not_undo_a_transfer() {
         let mut map = cluster(&[""; 2]);
         map.shards[0].replicas = vec![NodeId(1), NodeId(2)];
         map.split(ShardId(0), &[(SlotId(100), SlotId(199))]).unwrap();
@@ -356,11 +356,11 @@ mod tests {
         for other in (0..=14).map(|n| n * 100) {
             let led = [(NodeId(1), 3000), (NodeId(1), 3000), (NodeId(2), other)];
             let led: BTreeMap<ShardId, (NodeId, u32)> = (0..).map(ShardId).zip(led).collect();
-            let (shard, to) = to_hand_over(&map, &led).unwrap();
+            let (shard, to) = to_transfer(&map, &led).unwrap();
             for now in [2000, 3000, 4000] {
                 let mut then = led.clone();
                 then.insert(shard, (to, now));
-                assert_eq!(to_hand_over(&map, &then), None, "{led:?} then {then:?}");
+                assert_eq!(to_transfer(&map, &then), None, "{led:?} then {then:?}");
             }
         }
     }
@@ -370,6 +370,6 @@ mod tests {
         let mut map = cluster(&[""; 4]);
         map.nodes.remove(1);
         map.shards[0].replicas = vec![NodeId(1), NodeId(3)];
-        assert_eq!(settled(map.clone(), &all(&map)), [1, 3, 4]);
+        assert_eq!(final_replicas(map.clone(), &all(&map)), [1, 3, 4]);
     }
 }

@@ -1,24 +1,24 @@
-//! Chooses the slots of new directories and of fragments. Pure.
+//! Chooses the slots of new directories and of fragments.
 //!
 //! Not here: moving slots between shards. Invariant: the chosen slot always belongs to a shard.
 
-use std::collections::BTreeMap;
-
+use pando_engine::{Kv, read};
+use pando_types::command::{Create, NewNode};
 use pando_types::hash::fnv1a;
 use pando_types::limits::FRAGMENTS_PER_DIRECTORY;
 use pando_types::shard_map::{ShardMap, SlotRange};
-use pando_types::{FileName, InodeId, NodeId, ShardId, SlotId};
+use pando_types::{FileName, FsError, InodeId, ShardId, SlotId};
 
-pub(crate) mod members;
-pub(crate) mod mover;
-pub(crate) mod planner;
+use crate::node::{Loads, LocalNode};
+use crate::replica::Replica;
 
 /// The number of slots over which top-level directories are spread: enough to split a shard's load
 /// finely, and few enough that each holds whole trees. Slot 0 belongs to the root.
 const SPREAD_SLOTS: u64 = 1024;
 /// The last of the spread slots.
 pub(crate) const SPREAD_LAST: SlotId = SlotId(SPREAD_SLOTS as u32);
-/// A slot with more inodes gets no further directories: a shard can be split between slots, not within one.
+/// A slot with more inodes gets no further directories: a shard can be split between slots, not
+/// within one.
 const SLOT_INODES_MAX: u64 = 1 << 20;
 /// Below this many requests per second, a shard keeps its new directories: creating one in another
 /// shard costs several log entries.
@@ -27,28 +27,29 @@ const BUSY_REQUESTS: u32 = 5_000;
 /// that owns a hundredth of the spread slots.
 const TRIES_MAX: u64 = 2048;
 
-/// Each shard's leader and requests per second, where known.
-pub(crate) type Loads = BTreeMap<ShardId, (NodeId, u32)>;
+/// Sets the slot in the create of a directory. The inode count that it uses may be slightly old.
+pub(crate) fn assign(node: &LocalNode, replica: &Replica, create: &mut Create) -> Result<(), FsError> {
+    let NewNode::Directory { slot } = &mut create.node else { return Ok(()) };
+    let usage =
+        read::usage(&replica.kv.view(), create.parent.slot()).map_err(|e| FsError::unavailable(e.to_string()))?;
+    let (map, loads) = (node.cluster.map()?, node.loads.borrow().clone());
+    *slot = slot_of_new_directory(&map, &loads, usage.inodes, create.parent, &create.name);
+    Ok(())
+}
 
 /// Chooses the slot of the new directory `name` in `parent`, whose slot holds `inodes` inodes.
 ///
 /// By default a tree stays in one slot, so that a rename within it touches one shard. Top-level
 /// directories are spread, because they separate users and projects. Deeper directories go to
 /// another slot only if the parent's slot is full or its shard is busy.
-pub(crate) fn slot_of_new_directory(
-    map: &ShardMap,
-    loads: &Loads,
-    inodes: u64,
-    parent: InodeId,
-    name: &FileName,
-) -> SlotId {
+fn slot_of_new_directory(map: &ShardMap, loads: &Loads, inodes: u64, parent: InodeId, name: &FileName) -> SlotId {
     if parent == InodeId::ROOT {
         return SlotId((fnv1a(name.as_bytes()) % SPREAD_SLOTS) as u32 + 1);
     }
     let own = map.shard_of(parent.slot()).map(|shard| shard.id);
     let other = own.and_then(|shard| less_busy(loads, shard));
     let to = other.or(own.filter(|_| inodes > SLOT_INODES_MAX));
-    let hash = |try_: u64| fnv1a(&[&parent.0.to_be_bytes(), &try_.to_be_bytes()[..], name.as_bytes()].concat());
+    let hash = |attempt: u64| fnv1a(&[&parent.0.to_be_bytes(), &attempt.to_be_bytes()[..], name.as_bytes()].concat());
     to.and_then(|shard| slot_of_shard(map, shard, hash, |_| true)).unwrap_or(parent.slot())
 }
 
@@ -66,14 +67,14 @@ fn less_busy(loads: &Loads, shard: ShardId) -> Option<ShardId> {
 /// are spread like top-level directories, so that a split moves some of them.
 pub(crate) fn slots_of_fragments(map: &ShardMap, directory: InodeId) -> Vec<SlotId> {
     let mut slots: Vec<SlotId> = Vec::with_capacity(FRAGMENTS_PER_DIRECTORY);
-    let hash = |at: usize, try_: u64| {
-        let input = [directory.0.to_be_bytes(), (at as u64).to_be_bytes(), try_.to_be_bytes()];
+    let hash = |at: usize, attempt: u64| {
+        let input = [directory.0.to_be_bytes(), (at as u64).to_be_bytes(), attempt.to_be_bytes()];
         fnv1a(&input.concat())
     };
     for at in 0..FRAGMENTS_PER_DIRECTORY {
         let turn = hash(0, 0) as usize % map.shards.len().max(1) + at;
         let Some(shard) = map.shards.get(turn % map.shards.len().max(1)).map(|shard| shard.id) else { break };
-        let slot = slot_of_shard(map, shard, |try_| hash(at, try_), |slot| !slots.contains(slot));
+        let slot = slot_of_shard(map, shard, |attempt| hash(at, attempt), |slot| !slots.contains(slot));
         slots.extend(slot);
     }
     slots
@@ -86,10 +87,10 @@ fn slot_of_shard(
     hash: impl Fn(u64) -> u64,
     free: impl Fn(&SlotId) -> bool,
 ) -> Option<SlotId> {
-    let by_chance = (1..=TRIES_MAX).map(|try_| SlotId((hash(try_) % SPREAD_SLOTS) as u32 + 1));
-    let mut by_chance = by_chance.filter(|slot| map.shard_of(*slot).is_some_and(|owner| owner.id == shard));
+    let hashed = (1..=TRIES_MAX).map(|attempt| SlotId((hash(attempt) % SPREAD_SLOTS) as u32 + 1));
+    let mut hashed = hashed.filter(|slot| map.shard_of(*slot).is_some_and(|owner| owner.id == shard));
     let mut any = map.ranges.iter().filter(|range| range.shard == shard).flat_map(all_of);
-    by_chance.find(&free).or_else(|| any.find(&free))
+    hashed.find(&free).or_else(|| any.find(&free))
 }
 
 fn all_of(range: &SlotRange) -> impl Iterator<Item = SlotId> + use<> {
@@ -98,7 +99,9 @@ fn all_of(range: &SlotRange) -> impl Iterator<Item = SlotId> + use<> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
+    use std::collections::{BTreeMap, HashSet};
+
+    use pando_types::NodeId;
 
     use super::*;
 
@@ -118,17 +121,17 @@ mod tests {
     }
 
     #[test]
-    fn the_first_level_is_spread_and_the_rest_stays() {
+    fn top_level_directories_are_spread_and_deeper_ones_keep_the_slot() {
         let map = ShardMap::single(NodeId(1), "h:1".into());
-        let place = |parent, n: u32| slot_of_new_directory(&map, &Loads::new(), 1000, parent, &name(n));
-        let slots: HashSet<_> = (0..1000).map(|n| place(InodeId::ROOT, n)).collect();
+        let slot_for = |parent, n: u32| slot_of_new_directory(&map, &Loads::new(), 1000, parent, &name(n));
+        let slots: HashSet<_> = (0..1000).map(|n| slot_for(InodeId::ROOT, n)).collect();
         assert!(slots.len() > 500 && !slots.contains(&SlotId(0)) && slots.iter().all(|s| s.0 <= 1024));
-        assert_eq!(place(InodeId::new(SlotId(77), 5), 1), SlotId(77));
-        assert_eq!(place(InodeId::ROOT, 1), SlotId(858), "golden: a stored placement");
+        assert_eq!(slot_for(InodeId::new(SlotId(77), 5), 1), SlotId(77));
+        assert_eq!(slot_for(InodeId::ROOT, 1), SlotId(858), "golden: a stored placement");
     }
 
     #[test]
-    fn a_full_slot_and_a_busy_shard_leave_directories_to_others() {
+    fn new_directory_avoids_a_full_slot_or_a_busy_shard() {
         let mut map = ShardMap::single(NodeId(1), "h:1".into());
         map.split(ShardId(0), &[(SlotId(600), SlotId(900))]).unwrap();
         let parent = InodeId::new(SlotId(77), 5);

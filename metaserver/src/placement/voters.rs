@@ -7,23 +7,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pando_raft::RaftError;
-use pando_types::request::{Replica, StartReplica, StopReplica};
+use pando_types::request::{NodeStatus, StartReplica, StopReplica};
 use pando_types::shard_map::ShardMap;
+use pando_types::status::Replica as ReplicaStatus;
 use pando_types::{FsError, NodeId, RaftId, ShardId};
 use tracing::{info, warn};
 
-use super::mover::{log_failure, map_of_state};
-use crate::replicas::Replicas;
-use crate::shard::Shard;
+use super::map::newest_map;
+use super::mover::log_failure;
+use crate::node::LocalNode;
+use crate::replica::Replica;
 
 /// The timeout of one step. The map and the nodes are then read again, while new replicas catch up.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The nodes that answer, with their replicas.
-pub(super) type LiveNodes = BTreeMap<NodeId, Vec<Replica>>;
+pub(super) type LiveNodes = BTreeMap<NodeId, Vec<ReplicaStatus>>;
 
 /// The replica of `shard` in `held`, if it lists its own node as a voter.
-pub(crate) fn voting(held: &[Replica], node: NodeId, shard: ShardId) -> Option<&Replica> {
+pub(crate) fn voting(held: &[ReplicaStatus], node: NodeId, shard: ShardId) -> Option<&ReplicaStatus> {
     held.iter().find(|replica| replica.shard == shard && replica.voters.contains(&node))
 }
 
@@ -33,7 +35,7 @@ enum MemberStep {
     /// Makes the replicas on these nodes the voters.
     Change(BTreeSet<NodeId>),
     /// Transfers leadership to this node, because the leader must leave the group.
-    HandOver(NodeId),
+    TransferLeadership(NodeId),
     /// Too few of the wanted nodes answer.
     Wait,
 }
@@ -49,12 +51,12 @@ struct Survey {
 }
 
 impl Survey {
-    fn of(shard: &Shard, found: &LiveNodes) -> Survey {
-        let (leader, voters) = (shard.group.raft_id().node(), BTreeSet::from_iter(shard.group.voters()));
-        let works = |held: &[Replica]| held.iter().all(|replica| replica.shard != shard.id || replica.working);
-        let alive = found.iter().filter(|(_, held)| works(held));
+    fn of(replica: &Replica, live: &LiveNodes) -> Survey {
+        let (leader, voters) = (replica.group.raft_id().node(), BTreeSet::from_iter(replica.group.voters()));
+        let works = |held: &[ReplicaStatus]| held.iter().all(|status| status.shard != replica.shard || status.working);
+        let alive = live.iter().filter(|(_, held)| works(held));
         let lost =
-            alive.clone().filter(|(node, held)| voters.contains(node) && voting(held, **node, shard.id).is_none());
+            alive.clone().filter(|(node, held)| voters.contains(node) && voting(held, **node, replica.shard).is_none());
         let lost = lost.map(|(node, _)| *node).collect();
         Survey { leader, voters, lost, alive: alive.map(|(node, _)| *node).chain([leader]).collect() }
     }
@@ -65,8 +67,8 @@ impl Survey {
             self.voters.clone()
         } else if wanted.contains(&self.leader) {
             wanted.clone()
-        } else if let Some(heir) = wanted.intersection(&self.voters).find(|node| self.alive.contains(node)) {
-            return MemberStep::HandOver(*heir);
+        } else if let Some(successor) = wanted.intersection(&self.voters).find(|node| self.alive.contains(node)) {
+            return MemberStep::TransferLeadership(*successor);
         } else {
             wanted | &self.voters
         };
@@ -79,23 +81,23 @@ impl Survey {
 }
 
 /// Takes the shard's members one step towards the map.
-pub(super) async fn follow_map(replicas: &Replicas, shard: &Shard, found: &LiveNodes) -> Result<(), FsError> {
-    tokio::time::timeout(STEP_TIMEOUT, step(replicas, shard, found)).await.unwrap_or(Ok(()))
+pub(super) async fn follow_map(node: &LocalNode, replica: &Replica, live: &LiveNodes) -> Result<(), FsError> {
+    tokio::time::timeout(STEP_TIMEOUT, step(node, replica, live)).await.unwrap_or(Ok(()))
 }
 
-async fn step(replicas: &Replicas, shard: &Shard, found: &LiveNodes) -> Result<(), FsError> {
+async fn step(node: &LocalNode, replica: &Replica, live: &LiveNodes) -> Result<(), FsError> {
     let unavailable = |error: RaftError| FsError::unavailable(error.to_string());
-    let (group, survey) = (&shard.group, Survey::of(shard, found));
+    let (group, survey) = (&replica.group, Survey::of(replica, live));
     let before = group.voter_ids();
     let mut ids = before.clone();
     // Do this before any step that needs a majority: it may need a node that missed a split.
-    for node in &survey.lost {
-        let started = start_replica(replicas, shard, *node).await;
-        log_failure(started.map(|id| ids.extend([(*node, id)])), "a member does not start its replica yet");
+    for other in &survey.lost {
+        let started = start_replica(node, replica, *other).await;
+        log_failure(started.map(|id| ids.extend([(*other, id)])), "a node cannot start its replica yet");
     }
     group.finish_change().await.map_err(unavailable)?;
-    let map = map_of_state(replicas, shard).await?;
-    let wanted = BTreeSet::from_iter(map.shard(shard.id).into_iter().flat_map(|shard| shard.replicas.clone()));
+    let map = newest_map(node, replica).await?;
+    let wanted = BTreeSet::from_iter(map.shard(replica.shard).into_iter().flat_map(|shard| shard.replicas.clone()));
     if wanted.is_empty() || group.voter_ids() != before {
         return Ok(());
     }
@@ -104,60 +106,68 @@ async fn step(replicas: &Replicas, shard: &Shard, found: &LiveNodes) -> Result<(
     }
     let next = match survey.next_step(&wanted) {
         MemberStep::Change(next) => next,
-        MemberStep::HandOver(heir) => return group.transfer(heir).await.map_err(unavailable),
-        MemberStep::Wait => return Err(FsError::unavailable("too few of the wanted members answer")),
+        MemberStep::TransferLeadership(successor) => return group.transfer(successor).await.map_err(unavailable),
+        MemberStep::Wait => return Err(FsError::unavailable("too few of the target nodes answer")),
     };
-    ids.retain(|node, _| next.contains(node));
-    for node in next.difference(&survey.voters) {
-        ids.insert(*node, start_replica(replicas, shard, *node).await?);
+    ids.retain(|other, _| next.contains(other));
+    for other in next.difference(&survey.voters) {
+        ids.insert(*other, start_replica(node, replica, *other).await?);
     }
     // A node that has left the map is a voter already, and keeps its address.
-    let members = ids.iter().map(|(node, id)| (*id, map.address_of(*node).unwrap_or_default().to_owned()));
+    let members = ids.iter().map(|(other, id)| (*id, map.address_of(*other).unwrap_or_default().to_owned()));
     group.change_members(members.collect()).await.map_err(unavailable)?;
-    for (node, _) in ids.iter().filter(|(node, id)| before.get(node).is_some_and(|old| old != *id)) {
-        warn!(shard = %shard.id, %node, "a replica that had lost its log is rebuilt");
+    for (other, _) in ids.iter().filter(|(other, id)| before.get(other).is_some_and(|old| old != *id)) {
+        warn!(shard = %replica.shard, node = %other, "a replica that had lost its log is rebuilt");
     }
-    info!(shard = %shard.id, from = ?survey.voters, to = ?next, "the members of a shard have changed");
+    info!(shard = %replica.shard, from = ?survey.voters, to = ?next, "the members of a shard have changed");
     Ok(())
 }
 
 /// Asks a node to start a replica unless it has one. Returns the replica's id.
-async fn start_replica(replicas: &Replicas, shard: &Shard, node: NodeId) -> Result<RaftId, FsError> {
-    let slots = shard.territory().slots.runs().to_vec();
-    let voter = shard.group.voter_ids().remove(&node);
-    match replicas.nodes.ask(node, StartReplica { shard: shard.id, slots, voter }).await? {
-        id if id.node() == node => Ok(id),
-        _ => Err(FsError::unavailable(format!("another node answers at the address of node {node}"))),
+async fn start_replica(node: &LocalNode, replica: &Replica, other: NodeId) -> Result<RaftId, FsError> {
+    let slots = replica.summary().slots.runs().to_vec();
+    let voter = replica.group.voter_ids().remove(&other);
+    match node.peers.ask(other, StartReplica { shard: replica.shard, slots, voter }).await? {
+        id if id.node() == other => Ok(id),
+        _ => Err(FsError::unavailable(format!("another node answers at the address of node {other}"))),
     }
 }
 
 /// Starts the missing replicas of new shards, so that they can elect a leader. A split creates a
 /// replica only where its log entry is applied, and a majority may have received an image instead.
-pub(super) async fn start_missed_splits(replicas: &Replicas) {
-    let mut new = replicas.shards();
-    new.retain(|shard| shard.group.members_at() == Some(0) && shard.group.applied_index() == 0);
-    let starts = new.iter().flat_map(|shard| {
-        let others = shard.group.voters().into_iter().filter(|node| *node != replicas.cluster.node);
-        others.map(|node| start_replica(replicas, shard, node))
+pub(super) async fn start_missed_splits(node: &LocalNode) {
+    let mut new = node.replicas();
+    new.retain(|replica| replica.group.members_at() == Some(0) && replica.group.applied_index() == 0);
+    let starts = new.iter().flat_map(|replica| {
+        let others = replica.group.voters().into_iter().filter(|other| *other != node.id());
+        others.map(|other| start_replica(node, replica, other))
     });
     // Errors are normal here: the other nodes are about to apply the split themselves.
     futures::future::join_all(starts).await;
 }
 
 /// Stops the replicas on nodes that are not in the group any more.
-pub(super) async fn stop_former(replicas: &Replicas, shard: &Shard, map: &ShardMap, found: &LiveNodes) {
-    let Some(wanted) = map.shard(shard.id).map(|shard| &shard.replicas) else { return };
+pub(super) async fn stop_removed(node: &LocalNode, replica: &Replica, map: &ShardMap, live: &LiveNodes) {
+    let Some(wanted) = map.shard(replica.shard).map(|shard| &shard.replicas) else { return };
     // Wait until the membership change is committed. Otherwise another leader could undo it, and
     // would then count a voter that has no log.
-    let Some(members_at) = shard.group.settled_at() else { return };
-    let members = shard.group.members();
-    for (node, held) in found {
-        let former = !wanted.contains(node) && !members.contains_key(node);
-        if former && held.iter().any(|replica| replica.shard == shard.id) {
-            let request = StopReplica { shard: shard.id, members_at };
-            log_failure(replicas.nodes.ask(*node, request).await, "a former member keeps its replica for now");
+    let Some(members_at) = replica.group.settled_at() else { return };
+    let members = replica.group.members();
+    for (other, held) in live {
+        let is_removed = !wanted.contains(other) && !members.contains_key(other);
+        if is_removed && held.iter().any(|status| status.shard == replica.shard) {
+            let request = StopReplica { shard: replica.shard, members_at };
+            log_failure(node.peers.ask(*other, request).await, "cannot stop a removed replica yet");
         }
     }
+}
+
+/// The replica that reports itself as the shard's leader.
+pub(crate) fn leader_of(shard: ShardId, nodes: &[NodeStatus]) -> Option<&ReplicaStatus> {
+    nodes.iter().find_map(|node| {
+        let mut held = node.replicas.iter().flatten();
+        held.find(|replica| replica.shard == shard && replica.leader == Some(node.id))
+    })
 }
 
 #[cfg(test)]
@@ -186,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_leaving_leader_hands_over_to_a_live_voter() {
-        assert_eq!(step(&[1, 3, 4], &[], &[2, 3, 4]), MemberStep::HandOver(NodeId(3)));
+        assert_eq!(step(&[1, 3, 4], &[], &[2, 3, 4]), MemberStep::TransferLeadership(NodeId(3)));
         assert_eq!(step(&[1, 2, 3, 4], &[], &[4]), MemberStep::Change(nodes(&[1, 2, 3, 4])));
     }
 }

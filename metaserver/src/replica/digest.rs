@@ -5,8 +5,8 @@
 //! (`status/compare.rs`). Invariant: a replica keeps one such view, and only while the leader keeps
 //! asking.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -14,14 +14,16 @@ use bytes::Bytes;
 use pando_engine::digest::Digest;
 use pando_engine::kv::any::AnyKv;
 use pando_engine::{Kv, ReadError, View};
-use pando_types::comparison::DigestProgress;
+use pando_types::comparison::{Comparison, DigestProgress};
 use pando_types::limits::DIGEST_STEP_BYTES;
 use pando_types::{Command, FsError, Generation, LogEntry, ShardId, Timestamp, codec};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::Shard;
-use crate::propose::own_envelope;
+use super::Replica;
+use super::propose::own_envelope;
 
 /// An unused view is dropped after this time, because it keeps deleted records on the disk.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -34,6 +36,13 @@ static ENTRY: std::sync::LazyLock<Bytes> = std::sync::LazyLock::new(|| {
 
 pub(super) fn is_entry(payload: &[u8]) -> bool {
     *ENTRY == payload
+}
+
+/// Lets one comparison of a shard run at a time; a requested one cancels a background one.
+#[derive(Default)]
+pub(crate) struct ComparisonLock {
+    pub running: tokio::sync::Mutex<()>,
+    pub requested: Notify,
 }
 
 /// A replica's latest view for a digest.
@@ -64,11 +73,16 @@ impl DigestSlot {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<HeldView>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
-impl Shard {
+impl Replica {
+    /// The recorded difference between the shard's replicas, if any.
+    pub(crate) async fn divergence(&self) -> Result<Option<Comparison>, FsError> {
+        self.read(|view| pando_engine::digest::divergence(view, self.shard)).await
+    }
+
     /// Makes every replica take a view at one log index, and returns the index.
     pub(crate) async fn prepare_digests(&self) -> Result<u64, FsError> {
         let answer = self.group.propose(ENTRY.clone()).await.map_err(|e| FsError::unavailable(e.to_string()))?;
@@ -85,7 +99,7 @@ impl Shard {
         let mut worker = held.worker.try_lock_owned().map_err(|_| FsError::unavailable("its disk is too slow"))?;
         let stepped = tokio::task::spawn_blocking(move || worker.step()).await;
         let stepped = stepped.map_err(|e| FsError::bug(e.to_string()))?;
-        let stepped = stepped.inspect_err(|error| warn!(shard = %self.id, %error, "the state cannot be read"));
+        let stepped = stepped.inspect_err(|error| warn!(shard = %self.shard, %error, "the state cannot be read"));
         Ok(stepped.unwrap_or(DigestProgress::Unreadable))
     }
 }

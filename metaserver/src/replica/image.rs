@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_the_state_of_its_moment() {
+    fn image_replaces_the_target_with_one_consistent_view() {
         let source = Arc::new(MemKv::default());
         let mut engine = Engine::open(source.clone(), ShardId(0)).unwrap();
         engine.apply(b"5", &[entry(0..5000)]).unwrap();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_refused() {
+    fn damaged_image_chunk_is_refused() {
         for bad in
             [&b""[..], b"\x02", b"\x01abc", b"\x01\xff\xff\xff\xff\xff\xff\xff\xff", b"\x01\x01\0\0\0\0\0\0\0\xff"]
         {

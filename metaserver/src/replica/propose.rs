@@ -26,7 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tracing::{error, warn};
 
-use crate::clock::Clock;
+use crate::cluster::clock::Clock;
 
 /// The most entries that are proposed and not yet applied.
 const ENTRIES_IN_FLIGHT: usize = 4;
@@ -39,7 +39,7 @@ const THROTTLE_MS: u64 = 10;
 const BUDGET_UNIT_BYTES: usize = 1 << 10;
 
 /// The destination of entries: a Raft group, or a test double.
-pub trait Log: Clone + Send + Sync + 'static {
+pub(crate) trait Log: Clone + Send + Sync + 'static {
     /// Appends a payload and returns the state machine's answer.
     fn append(&self, payload: Bytes) -> impl Future<Output = Result<Bytes, ProposeError>> + Send;
 
@@ -49,7 +49,7 @@ pub trait Log: Clone + Send + Sync + 'static {
 
 /// The log of a shard's replica.
 #[derive(Clone)]
-pub struct ShardLog {
+pub(crate) struct ShardLog {
     pub group: Group,
     /// The shard's time, published by the replica after each batch.
     pub time: Arc<AtomicI64>,
@@ -67,14 +67,14 @@ impl Log for ShardLog {
 
 /// The sending end of the proposal queue. The queue closes when the last clone is dropped.
 #[derive(Clone)]
-pub struct Proposer {
-    queue: mpsc::Sender<Waiting>,
+pub(crate) struct Proposer {
+    queue: mpsc::Sender<QueuedCommand>,
     /// The queue's free capacity, in units of [`BUDGET_UNIT_BYTES`].
     budget: Arc<Semaphore>,
 }
 
 /// A queued command and the channel for its reply.
-struct Waiting {
+struct QueuedCommand {
     envelope: Envelope,
     bytes: usize,
     reply_to: oneshot::Sender<Result<Reply, FsError>>,
@@ -90,21 +90,26 @@ impl Proposer {
         (Proposer { queue, budget }, tokio::spawn(serve(log, clock, arrivals)))
     }
 
+    /// Whether a command of `bytes` bytes fits in the queue at this moment.
+    pub fn has_capacity(&self, bytes: usize) -> bool {
+        self.queue.capacity() > 0 && self.budget.available_permits() >= bytes / BUDGET_UNIT_BYTES
+    }
+
     /// Commits and applies a command. Fails as `Throttled` if the queue is full, and as
     /// `Unavailable` if the command may or may not take effect.
     pub async fn propose(&self, envelope: Envelope) -> Result<Reply, FsError> {
         let bytes = envelope.command.facts().encoded_bytes_max;
         let units = (bytes / BUDGET_UNIT_BYTES) as u32;
-        let budget = self.budget.clone().try_acquire_many_owned(units).map_err(|_| throttled())?;
+        let budget = self.budget.clone().try_acquire_many_owned(units).map_err(|_| queue_full())?;
         let (reply_to, reply) = oneshot::channel();
-        self.queue.try_send(Waiting { envelope, bytes, reply_to, _budget: budget }).map_err(|e| match e {
-            mpsc::error::TrySendError::Full(_) => throttled(),
+        self.queue.try_send(QueuedCommand { envelope, bytes, reply_to, _budget: budget }).map_err(|e| match e {
+            mpsc::error::TrySendError::Full(_) => queue_full(),
             mpsc::error::TrySendError::Closed(_) => FsError::unavailable("the server is stopping"),
         })?;
         match Wait::Log.during(Deadline::after(REPLY_TIMEOUT).run(reply)).await {
             Some(Ok(reply)) => reply,
             Some(Err(_)) => Err(FsError::unavailable("the server is stopping")),
-            None => Err(FsError::unavailable("the log did not take the change in time")),
+            None => Err(FsError::unavailable("the change was not committed in time")),
         }
     }
 
@@ -115,23 +120,24 @@ impl Proposer {
 }
 
 /// Wraps a command of the leader itself.
-pub fn own_envelope(command: Command) -> Envelope {
+pub(crate) fn own_envelope(command: Command) -> Envelope {
     Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command }
 }
 
 /// Proposes an entry without commands. It sets the state's time, and creates the root directory in
 /// an empty state.
-pub async fn propose_empty(log: &impl Log, clock: &Clock) -> Result<(), ProposeError> {
+pub(crate) async fn propose_empty(log: &impl Log, clock: &Clock) -> Result<(), ProposeError> {
     let entry = LogEntry { time: clock.now(), generation: clock.generation(), commands: Vec::new() };
     log.append(codec::encode(&entry).into()).await.map(|_| ())
 }
 
-fn throttled() -> FsError {
+/// The error for a command that does not fit in the queue.
+pub(crate) fn queue_full() -> FsError {
     let detail = "too many changes wait for the log".into();
     FsError { kind: ErrorKind::Throttled(THROTTLE_MS), errno: Errno::EAGAIN, detail }
 }
 
-async fn serve(log: impl Log, clock: Clock, mut arrivals: mpsc::Receiver<Waiting>) {
+async fn serve(log: impl Log, clock: Clock, mut arrivals: mpsc::Receiver<QueuedCommand>) {
     let mut queue = VecDeque::new();
     let mut in_flight = FuturesUnordered::new();
     loop {
@@ -161,8 +167,8 @@ async fn serve(log: impl Log, clock: Clock, mut arrivals: mpsc::Receiver<Waiting
 
 /// Takes as many commands as fit in one entry. Drops the commands whose callers have stopped
 /// waiting.
-fn take_batch(queue: &mut VecDeque<Waiting>) -> Vec<Waiting> {
-    let mut batch: Vec<Waiting> = Vec::new();
+fn take_batch(queue: &mut VecDeque<QueuedCommand>) -> Vec<QueuedCommand> {
+    let mut batch: Vec<QueuedCommand> = Vec::new();
     let mut bytes = 0;
     while let Some(next) = queue.pop_front() {
         if !batch.is_empty() && (bytes + next.bytes > ENTRY_BYTES_MAX || batch.len() == COMMANDS_PER_ENTRY_MAX) {
@@ -177,7 +183,7 @@ fn take_batch(queue: &mut VecDeque<Waiting>) -> Vec<Waiting> {
     batch
 }
 
-async fn propose_batch(log: impl Log, (time, generation): (Timestamp, Generation), batch: Vec<Waiting>) {
+async fn propose_batch(log: impl Log, (time, generation): (Timestamp, Generation), batch: Vec<QueuedCommand>) {
     if batch.is_empty() {
         return;
     }
@@ -218,7 +224,7 @@ fn not_proposed(failure: ProposeError) -> FsError {
     match failure {
         ProposeError::NotLeader { .. } | ProposeError::Unavailable(_) => FsError::unavailable(detail),
         ProposeError::Fatal(_) => {
-            error!(detail, "this shard takes no changes until its log and state are opened anew");
+            error!(detail, "this shard accepts no changes until its log and state are reopened");
             FsError::unavailable(detail)
         }
         ProposeError::TooLarge { .. } => FsError::bug(detail),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tracing::warn;
 
-use crate::replicas::Replicas;
+use crate::node::LocalNode;
 
 /// The time between two rounds, and the timeout for a leader's answer.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -18,12 +18,12 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const OUTAGE_ROUNDS: u32 = 3;
 
 /// Keeps `leaderless` current until it is dropped.
-pub(super) async fn watch(here: Arc<Replicas>, leaderless: Arc<AtomicUsize>) {
+pub(super) async fn watch(node: Arc<LocalNode>, leaderless: Arc<AtomicUsize>) {
     let mut failed_rounds = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let ids: Vec<_> = here.shards().iter().map(|shard| shard.id).collect();
-        let reads = join_all(ids.into_iter().map(|id| tokio::time::timeout(INTERVAL, here.totals(id)))).await;
+        let ids: Vec<_> = node.replicas().iter().map(|replica| replica.shard).collect();
+        let reads = join_all(ids.into_iter().map(|id| tokio::time::timeout(INTERVAL, node.totals(id)))).await;
         let shards = reads.iter().filter(|read| !matches!(read, Ok(Ok(_)))).count();
         leaderless.store(shards, Ordering::Relaxed);
         if shards == 0 && failed_rounds >= OUTAGE_ROUNDS {

@@ -7,31 +7,32 @@ use pando_types::comparison::DigestProgress;
 
 use super::cancel::eventually;
 use super::*;
-use crate::replicas::Replicas;
+use crate::node::LocalNode;
 
 const SHARD: ShardId = ShardId(0);
 
-async fn with_three_nodes(test: impl AsyncFnOnce(&[Arc<Replicas>])) {
+async fn with_three_nodes(test: impl AsyncFnOnce(&[Arc<LocalNode>])) {
     let root = tempfile::tempdir().unwrap();
     let first = Config { replicas: 3, ..config(root.path()) };
-    let mut servers = vec![Server::start(first.clone()).await.unwrap()];
+    let mut servers = vec![MetadataServer::start(first.clone()).await.unwrap()];
     for folder in ["second", "third"] {
         let (join, token_file) = (vec![servers[0].address().to_string()], Some(first.data.join("TOKEN")));
         let config = Config { data: root.path().join(folder), join, token_file, ..first.clone() };
-        servers.push(Server::start(config).await.unwrap());
+        servers.push(MetadataServer::start(config).await.unwrap());
     }
-    let nodes: Vec<_> = servers.iter().map(|server| server.ground.service.replicas().unwrap()).collect();
-    let has_voters = |node: &Arc<Replicas>| node.shard(SHARD).is_some_and(|shard| shard.group.voters().len() == 3);
+    let nodes: Vec<_> = servers.iter().map(|server| server.storage.service.node().unwrap()).collect();
+    let has_voters =
+        |node: &Arc<LocalNode>| node.replica(SHARD).is_some_and(|replica| replica.group.voters().len() == 3);
     eventually("three replicas", async || nodes.iter().all(has_voters)).await;
     test(&nodes).await;
     drop(nodes);
-    join_all(servers.into_iter().map(Server::shutdown)).await.into_iter().for_each(Result::unwrap);
+    join_all(servers.into_iter().map(MetadataServer::shutdown)).await.into_iter().for_each(Result::unwrap);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn background_comparison_records_a_difference_and_clears_it() {
     with_three_nodes(async |nodes| {
-        let comparing = nodes.iter().map(|node| crate::compare::run(node.clone(), Duration::from_millis(50)));
+        let comparing = nodes.iter().map(|node| crate::status::compare::run(node.clone(), Duration::from_millis(50)));
         let _comparing = tokio::task::JoinSet::from_iter(comparing);
         let recorded = || divergence(&nodes[0].kv.view(), SHARD).unwrap().and_then(|found| found.problem());
         // More than one step of a digest.
@@ -52,16 +53,17 @@ async fn background_comparison_records_a_difference_and_clears_it() {
 async fn digest_is_of_its_own_entry_though_later_ones_commit_with_it() {
     let root = tempfile::tempdir().unwrap();
     let (server, _client) = start(root.path(), LONG_TTL).await;
-    let shard = server.ground.service.replicas().unwrap().shard(SHARD).unwrap();
+    let replica = server.storage.service.node().unwrap().replica(SHARD).unwrap();
     for _ in 0..20 {
-        let (applied, view) = (server.applied(), shard.kv.view());
+        let (applied, view) = (server.applied(), replica.kv.view());
         let expected = Digest::new(&view, SHARD).unwrap().step(&view, usize::MAX).unwrap().unwrap();
-        let (index, later) = futures::join!(shard.prepare_digests(), shard.proposer.propose_own(Command::OpenSession));
+        let (index, later) =
+            futures::join!(replica.prepare_digests(), replica.proposer.propose_own(Command::OpenSession));
         assert!(later.is_ok() && index == Ok(applied + 1), "{index:?} {later:?}");
-        assert_eq!(shard.digest_step(applied + 1).await, Ok(DigestProgress::Done(expected)));
-        assert_eq!(shard.digest_step(applied).await, Ok(DigestProgress::Missed));
+        assert_eq!(replica.digest_step(applied + 1).await, Ok(DigestProgress::Done(expected)));
+        assert_eq!(replica.digest_step(applied).await, Ok(DigestProgress::Missed));
     }
-    drop(shard);
+    drop(replica);
     server.shutdown().await.unwrap();
 }
 
@@ -69,7 +71,7 @@ async fn digest_is_of_its_own_entry_though_later_ones_commit_with_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn attempts_of_different_nodes_in_one_term_have_different_intent_ids() {
     with_three_nodes(async |nodes| {
-        let ids = nodes.iter().map(|node| node.shard(SHARD).unwrap().new_intent(node.cluster.node));
+        let ids = nodes.iter().map(|node| node.replica(SHARD).unwrap().new_intent(node.cluster.node));
         assert_eq!(ids.collect::<std::collections::BTreeSet<_>>().len(), 3);
     })
     .await;

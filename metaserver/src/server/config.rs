@@ -119,7 +119,7 @@ impl Config {
         if self.trim_rate == 0 {
             return refuse(
                 "trim_rate",
-                "is 0, so that nothing would ever be freed; say how many records a second may be",
+                "is 0, so that nothing would ever be freed; give the number of records to free per second",
             );
         }
         if self.cache_bytes < CACHE_BYTES_MIN {

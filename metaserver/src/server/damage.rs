@@ -17,14 +17,16 @@ use pando_types::request::ReadShardMap;
 use pando_types::shard_map::{ClusterTag, Shard, ShardMap};
 use tracing::{error, info, warn};
 
-use super::ground::Ground;
-use super::{ServerError, last_map};
-use crate::data_dir::failed;
-use crate::node::{Node, Place};
-use crate::peers::{ASK_TIMEOUT, ask_leader};
-use crate::replicas::Replicas;
-use crate::shard::ShardError;
-use crate::tasks::off_workers;
+use super::data_dir::io_error;
+use super::error::ServerError;
+use super::join::NodeMembership;
+use super::last_map;
+use super::running_node::RunningNode;
+use super::storage::Storage;
+use crate::node::LocalNode;
+use crate::node::peers::{ASK_TIMEOUT, ask_leader};
+use crate::replica::ReplicaError;
+use crate::tasks::run_blocking;
 
 /// The operator creates this file. Unlike a flag in a unit file, it applies to one start only.
 const ACCEPT_LOSS: &str = "ACCEPT_LOSS";
@@ -35,45 +37,49 @@ const DISCARD_INTERVAL: Duration = Duration::from_secs(2);
 /// The prefix of RocksDB's errors about damaged files. The Raft library passes errors on as text.
 const CORRUPTION: &str = "Corruption: ";
 
-impl Ground {
+impl Storage {
     /// Opens the databases and starts the node. On a restart, `failure` is the reason that it
     /// stopped.
-    pub(super) async fn start(&self, place: Place, failure: Option<String>) -> Result<Node, ServerError> {
+    pub(super) async fn start(
+        &self,
+        membership: NodeMembership,
+        failure: Option<String>,
+    ) -> Result<RunningNode, ServerError> {
         let (data, consent) = (&self.config.data, self.config.data.join(ACCEPT_LOSS));
         if consent.exists() {
             let removed = fs::remove_file(&consent).and_then(|()| File::open(data)?.sync_all());
-            removed.map_err(|e| failed("remove", &consent, e))?;
+            removed.map_err(|e| io_error("remove", &consent, e))?;
             self.accept_loss().await.map_err(|error| self.lost(error))?;
-            return self.start_as_it_is(place).await.map_err(|error| self.lost(error));
+            return self.start_without_repair(membership).await.map_err(|error| self.lost(error));
         }
-        let place = Place { last_map: last_map::read(data), ..place };
-        let rebuildable = place.last_map.as_ref().is_some_and(|map| can_be_rebuilt(map, self.node));
-        let cause = if place.last_map.is_some() && !Host::exists(&self.log)? {
+        let membership = NodeMembership { last_map: last_map::read(data), ..membership };
+        let rebuildable = membership.last_map.as_ref().is_some_and(|map| can_be_rebuilt(map, self.node));
+        let cause = if membership.last_map.is_some() && !Host::exists(&self.log)? {
             format!("the raft log in {} is missing", self.log.display())
         } else if let Some(failure) = failure.filter(|failure| rebuildable && failure.contains(CORRUPTION)) {
             // Opening does not read every block, so a plain restart would fail the same way later.
             failure
         } else {
-            match self.start_as_it_is(place.clone()).await {
+            match self.start_without_repair(membership.clone()).await {
                 Ok(node) => return Ok(node),
                 Err(error) => damage_of(&error).ok_or(error)?,
             }
         };
         let is_unreplicated = |map: &ShardMap| map.shards.iter().all(|shard| shard.replicas.len() == 1);
-        match self.find_map(&place).await {
-            Some(map) if can_be_rebuilt(&map, self.node) => self.start_empty(place, map, &cause).await,
+        match self.find_map(&membership).await {
+            Some(map) if can_be_rebuilt(&map, self.node) => self.start_empty(membership, map, &cause).await,
             Some(map) if is_unreplicated(&map) => Err(ServerError::Damaged { cause, data: data.clone() }),
             _ => Err(ServerError::NoMajority { cause, data: data.clone() }),
         }
     }
 
     /// Finds the shard map: in the file MAP, at a node in `join`, or in the state, in that order.
-    async fn find_map(&self, place: &Place) -> Option<ShardMap> {
-        if place.last_map.is_some() {
-            return place.last_map.clone();
+    async fn find_map(&self, membership: &NodeMembership) -> Option<ShardMap> {
+        if membership.last_map.is_some() {
+            return membership.last_map.clone();
         }
-        if !place.seeds.is_empty()
-            && let Ok(map) = ask_leader(&*self.pool, &place.seeds, ReadShardMap, ASK_TIMEOUT).await
+        if !membership.seeds.is_empty()
+            && let Ok(map) = ask_leader(&*self.pool, &membership.seeds, ReadShardMap, ASK_TIMEOUT).await
             && map.cluster == ClusterTag::of(&self.mount.cluster)
         {
             return Some(map);
@@ -82,35 +88,40 @@ impl Ground {
     }
 
     /// Sets log and state aside, and starts without replicas.
-    async fn start_empty(&self, place: Place, map: ShardMap, cause: &str) -> Result<Node, ServerError> {
+    async fn start_empty(
+        &self,
+        membership: NodeMembership,
+        map: ShardMap,
+        cause: &str,
+    ) -> Result<RunningNode, ServerError> {
         let data = &self.config.data;
         let shards: Vec<u32> = held(&map, self.node).map(|shard| shard.id.0).collect();
         error!(?shards, "{cause}; this node has lost its replicas, and has no vote until the others have rebuilt them");
         // Write the map first: after a crash, the next start finds a map and no log, and resumes
         // here.
-        last_map::write(data, &map).map_err(|e| failed("write to", data, e))?;
+        last_map::write(data, &map).map_err(|e| io_error("write to", data, e))?;
         for folder in [&self.log, &self.state] {
-            set_aside(folder).map_err(|e| failed("move the files of", folder, e))?;
+            set_aside(folder).map_err(|e| io_error("move the files of", folder, e))?;
         }
-        self.start_as_it_is(Place { last_map: Some(map), founding: false, ..place }).await
+        self.start_without_repair(NodeMembership { last_map: Some(map), founding: false, ..membership }).await
     }
 
     /// Truncates the log at the damage, or starts a new log after the state's last entry.
     async fn accept_loss(&self) -> Result<(), ServerError> {
         let kv = self.open_state()?;
-        let shards = read::shards(&kv.view()).map_err(|e| ShardError::from(MachineError::new(e)))?;
+        let shards = read::shards(&kv.view()).map_err(|e| ReplicaError::from(MachineError::new(e)))?;
         let host = match Host::exists(&self.log)?.then(|| self.open_log(true)) {
             None | Some(Err(RaftError::Damaged(_))) if shards.is_empty() => {
                 return Err(RaftError::Damaged("the raft log is lost and the state is empty".into()).into());
             }
             None | Some(Err(RaftError::Damaged(_))) => {
-                set_aside(&self.log).map_err(|e| failed("move the files of", &self.log, e))?;
+                set_aside(&self.log).map_err(|e| io_error("move the files of", &self.log, e))?;
                 self.open_log(true)?
             }
             Some(opened) => opened?,
         };
         for shard in shards {
-            let engine = Engine::open(kv.clone(), shard).map_err(ShardError::from)?;
+            let engine = Engine::open(kv.clone(), shard).map_err(ReplicaError::from)?;
             host.accept_lost_log(shard, self.node, engine.applied().unwrap_or_default()).await?;
         }
         error!("{ACCEPT_LOSS} is there: changes that cannot be read from the raft log are given up");
@@ -126,7 +137,7 @@ impl Ground {
 fn damage_of(error: &ServerError) -> Option<String> {
     match error {
         ServerError::Raft(RaftError::Damaged(cause))
-        | ServerError::Shard(ShardError::Raft(RaftError::Damaged(cause))) => Some(cause.clone()),
+        | ServerError::Replica(ReplicaError::Raft(RaftError::Damaged(cause))) => Some(cause.clone()),
         other => other.to_string().contains(CORRUPTION).then(|| format!("a database is damaged ({other})")),
     }
 }
@@ -171,15 +182,15 @@ fn names_in(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<P
 }
 
 /// Deletes the damaged files in these folders once the node is rebuilt.
-pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Replicas>) {
+pub(super) async fn discard_set_aside(folders: [PathBuf; 2], node: Arc<LocalNode>) {
     for folder in folders {
         for name in names_in(&folder, |name| name.starts_with(ASIDE)).unwrap_or_default() {
             tokio::time::sleep(DISCARD_INTERVAL).await;
-            while !is_rebuilt(&replicas).await {
+            while !is_rebuilt(&node).await {
                 tokio::time::sleep(DISCARD_INTERVAL).await;
             }
             let aside = folder.join(name);
-            match off_workers(|| fs::remove_dir_all(&aside)) {
+            match run_blocking(|| fs::remove_dir_all(&aside)) {
                 Ok(()) => info!(?aside, "damaged files are deleted"),
                 Err(error) => warn!(?aside, %error, "damaged files cannot be deleted; they are not needed"),
             }
@@ -189,10 +200,10 @@ pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Repli
 
 /// Whether this node votes in all shards that the map assigns to it, and every shard has a
 /// majority.
-async fn is_rebuilt(replicas: &Replicas) -> bool {
-    let Ok(map) = replicas.cluster.map() else { return false };
+async fn is_rebuilt(node: &LocalNode) -> bool {
+    let Ok(map) = node.cluster.map() else { return false };
     let votes =
-        |id| replicas.shard(id).is_some_and(|shard| shard.group.is_voter() && !shard.group.members_are_changing());
-    held(&map, replicas.cluster.node).all(|shard| votes(shard.id))
-        && futures::future::try_join_all(map.shards.iter().map(|shard| replicas.totals(shard.id))).await.is_ok()
+        |id| node.replica(id).is_some_and(|replica| replica.group.is_voter() && !replica.group.members_are_changing());
+    held(&map, node.id()).all(|shard| votes(shard.id))
+        && futures::future::try_join_all(map.shards.iter().map(|shard| node.totals(shard.id))).await.is_ok()
 }

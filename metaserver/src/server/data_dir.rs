@@ -1,17 +1,17 @@
-//! A server's directory: whose it is, which format it has, and that one process uses it.
+//! A server's data directory: its identity, its format version, and its lock.
 //!
 //! ```text
 //! FORMAT   TOML: format (version), cluster (32 hex digits), node, object_store, s3_endpoint
-//! TOKEN    what lets further nodes into the cluster; readable by its owner alone
-//! FOUNDING empty; there until the cluster that this directory founds has its first map
+//! TOKEN    the secret that a new node needs to join; readable only by its owner
+//! FOUNDING empty; exists until the cluster that this directory founds has its first map
 //! LOCK     empty; held by flock while a server runs
 //! MAP      the last shard map that this node knew (`server/last_map.rs`)
 //! BUCKET   the S3 endpoint at which the cluster's bucket was last found (`server/store.rs`)
 //! RESERVE  empty, with disk space for a start on a full disk (`server/reserve.rs`)
 //! state/   the state database      log/   the Raft log
 //! ```
-//! Invariants: FORMAT is replaced whole or not at all; a refused directory is left as it was; a directory without FORMAT
-//! holds nothing of value.
+//! Invariants: FORMAT is replaced atomically; a refused directory is unchanged; a directory without
+//! FORMAT holds no data.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
@@ -22,7 +22,7 @@ use pando_types::request::Secret;
 use pando_types::{NodeId, input};
 use serde::Deserialize;
 
-use crate::token_file;
+use super::token_file;
 
 /// The format version of the data directory.
 pub const FORMAT_VERSION: u32 = 4;
@@ -132,9 +132,9 @@ pub struct DataDir {
     /// This node founds a cluster that has no map yet.
     founding: bool,
     /// FORMAT is not written yet.
-    fresh: bool,
+    is_fresh: bool,
     /// [`DataDir::open`] created the directory.
-    made: bool,
+    created: bool,
     _lock: File,
 }
 
@@ -142,17 +142,17 @@ impl DataDir {
     /// Locks the directory and checks its object store. A missing or empty directory gets a new
     /// identity, which stays in memory until [`DataDir::persist`].
     pub fn open(path: &Path, object_store: &str, s3_endpoint: Option<&str>) -> Result<DataDir, DataDirError> {
-        let made = match look(path)? {
-            Found::Nothing => true,
-            Found::Empty | Found::Format => false,
+        let created = match inspect(path)? {
+            DirContent::Nothing => true,
+            DirContent::Empty | DirContent::Format => false,
         };
-        if made {
-            fs::create_dir_all(path).map_err(|e| failed("create", path, e))?;
+        if created {
+            fs::create_dir_all(path).map_err(|e| io_error("create", path, e))?;
         }
         let lock = lock(path)?;
         // Read again: another process may have written FORMAT before the lock was taken.
         let found = read_format(path)?;
-        let fresh = found.is_none();
+        let is_fresh = found.is_none();
         let identity = match found {
             Some(identity) => identity,
             None => Identity {
@@ -166,15 +166,15 @@ impl DataDir {
             Some(token) => token,
             None => Secret(random_id()?),
         };
-        let founding = fresh || path.join(FOUNDING).exists();
-        let dir = DataDir { path: path.to_path_buf(), identity, token, founding, fresh, made, _lock: lock };
+        let founding = is_fresh || path.join(FOUNDING).exists();
+        let dir = DataDir { path: path.to_path_buf(), identity, token, founding, is_fresh, created, _lock: lock };
         dir.check_store(object_store, s3_endpoint)?;
         Ok(dir)
     }
 
     /// Whether the identity is not on disk yet.
     pub fn is_fresh(&self) -> bool {
-        self.fresh
+        self.is_fresh
     }
 
     /// Gives a new directory the identity and token of a node that has joined a cluster.
@@ -198,9 +198,11 @@ impl DataDir {
     fn remove_founding(&self) -> Result<(), DataDirError> {
         let name = self.path.join(FOUNDING);
         match fs::remove_file(&name) {
-            Ok(()) => File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(|e| failed("sync", &self.path, e)),
+            Ok(()) => {
+                File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(|e| io_error("sync", &self.path, e))
+            }
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(e) => Err(failed("remove", &name, e)),
+            Err(e) => Err(io_error("remove", &name, e)),
         }
     }
 
@@ -228,35 +230,35 @@ impl DataDir {
     /// files.
     fn make_private(&self) -> Result<(), DataDirError> {
         for folder in [self.state(), self.log()] {
-            fs::create_dir_all(&folder).map_err(|e| failed("create", &folder, e))?;
-            let mode = fs::metadata(&folder).map_err(|e| failed("read", &folder, e))?.permissions().mode();
+            fs::create_dir_all(&folder).map_err(|e| io_error("create", &folder, e))?;
+            let mode = fs::metadata(&folder).map_err(|e| io_error("read", &folder, e))?.permissions().mode();
             if mode & 0o077 != 0
                 && let Err(error) = fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))
             {
                 // This happens on a volume that the user can access only through a group.
-                tracing::warn!(folder = %folder.display(), %error, "others may read small files in here");
+                tracing::warn!(folder = %folder.display(), %error, "other users may be able to read small files in this folder");
             }
         }
         Ok(())
     }
 
     /// Writes the identity and the token durably, which makes the directory a data directory.
-    pub fn keep(&mut self) -> Result<(), DataDirError> {
+    pub fn persist(&mut self) -> Result<(), DataDirError> {
         if read_token(&self.path)?.as_ref() != Some(&self.token) {
             self.write_token()?;
         }
-        if !self.fresh {
+        if !self.is_fresh {
             if fs::read_to_string(self.path.join(FORMAT)).ok() != Some(self.identity.to_toml()) {
                 self.write_format()?;
             }
             return self.make_private();
         }
         match self.founding {
-            true => drop(File::create(self.path.join(FOUNDING)).map_err(|e| failed("create", &self.path, e))?),
+            true => drop(File::create(self.path.join(FOUNDING)).map_err(|e| io_error("create", &self.path, e))?),
             false => self.remove_founding()?,
         }
         self.write_format()?;
-        self.fresh = false;
+        self.is_fresh = false;
         self.make_private()
     }
 
@@ -268,7 +270,7 @@ impl DataDir {
             .and_then(|()| File::open(&self.path)?.sync_all())
             // The directory's own name must be durable too.
             .and_then(|()| self.path.canonicalize()?.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()));
-        written.map_err(|e| failed("write", &part, e))
+        written.map_err(|e| io_error("write", &part, e))
     }
 
     fn write_token(&self) -> Result<(), DataDirError> {
@@ -278,7 +280,7 @@ impl DataDir {
         let written = options
             .open(&name)
             .and_then(|mut file| file.write_all(self.token.0.as_bytes()).and_then(|()| file.sync_all()));
-        written.map_err(|e| failed("write", &name, e))
+        written.map_err(|e| io_error("write", &name, e))
     }
 
     fn check_store(&self, object_store: &str, s3_endpoint: Option<&str>) -> Result<(), DataDirError> {
@@ -301,11 +303,11 @@ impl DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        if self.fresh {
+        if self.is_fresh {
             for name in BEFORE_FORMAT {
                 let _ = fs::remove_file(self.path.join(name));
             }
-            if self.made {
+            if self.created {
                 let _ = fs::remove_dir(&self.path);
             }
         }
@@ -317,35 +319,35 @@ pub fn recorded(path: &Path) -> Result<Option<Identity>, DataDirError> {
     read_format(path)
 }
 
-enum Found {
+enum DirContent {
     Nothing,
     Empty,
     Format,
 }
 
 /// Refuses a directory with foreign files, before anything is written to it.
-fn look(path: &Path) -> Result<Found, DataDirError> {
+fn inspect(path: &Path) -> Result<DirContent, DataDirError> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
-        Err(error) => return Err(failed("read", path, error)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(DirContent::Nothing),
+        Err(error) => return Err(io_error("read", path, error)),
     };
     if read_format(path)?.is_some() {
-        return Ok(Found::Format);
+        return Ok(DirContent::Format);
     }
     for entry in entries {
-        let name = entry.map_err(|e| failed("read", path, e))?.file_name();
+        let name = entry.map_err(|e| io_error("read", path, e))?.file_name();
         if !BEFORE_FORMAT.iter().any(|ours| name == *ours) {
             return Err(DataDirError::Foreign { path: path.to_path_buf() });
         }
     }
-    Ok(Found::Empty)
+    Ok(DirContent::Empty)
 }
 
 fn lock(path: &Path) -> Result<File, DataDirError> {
     let name = path.join(LOCK);
     let options = File::options().create(true).truncate(false).write(true).mode(0o600).open(&name);
-    let file = options.map_err(|e| failed("open", &name, e))?;
+    let file = options.map_err(|e| io_error("open", &name, e))?;
     // Any user who can open the file can hold its lock. An existing file may have a wider mode.
     if let Err(error) = file.set_permissions(fs::Permissions::from_mode(0o600)) {
         tracing::warn!(file = %name.display(), %error, "other users may be able to hold this lock");
@@ -353,7 +355,7 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DataDirError::InUse { path: path.to_path_buf() }),
-        Err(TryLockError::Error(error)) => Err(failed("lock", &name, error)),
+        Err(TryLockError::Error(error)) => Err(io_error("lock", &name, error)),
     }
 }
 
@@ -362,7 +364,7 @@ fn read_format(path: &Path) -> Result<Option<Identity>, DataDirError> {
     let text = match fs::read_to_string(&name) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed("read", &name, error)),
+        Err(error) => return Err(io_error("read", &name, error)),
     };
     let damaged = |why: String| DataDirError::Damaged { path: name.clone(), why };
     // Check the version first: other versions may have other keys.
@@ -390,7 +392,7 @@ pub fn read_token(path: &Path) -> Result<Option<Secret>, DataDirError> {
 fn token_error(name: &Path, error: io::Error) -> DataDirError {
     match input::is_bad_content(&error) {
         true => DataDirError::NoToken { path: name.to_path_buf(), why: error.to_string() },
-        false => failed("read", name, error),
+        false => io_error("read", name, error),
     }
 }
 
@@ -432,11 +434,11 @@ impl Identity {
 fn random_id() -> Result<String, DataDirError> {
     let mut bytes = [0; 16];
     let source = Path::new("/dev/urandom");
-    File::open(source).and_then(|mut f| f.read_exact(&mut bytes)).map_err(|e| failed("read", source, e))?;
+    File::open(source).and_then(|mut f| f.read_exact(&mut bytes)).map_err(|e| io_error("read", source, e))?;
     Ok(bytes.iter().map(|b| format!("{b:02x}")).collect())
 }
 
-pub(crate) fn failed(action: &'static str, path: &Path, source: io::Error) -> DataDirError {
+pub(crate) fn io_error(action: &'static str, path: &Path, source: io::Error) -> DataDirError {
     let path = path.to_path_buf();
     match source.kind() {
         io::ErrorKind::NotADirectory => DataDirError::NoDirectory { path },
@@ -455,7 +457,7 @@ mod tests {
     }
 
     /// The names and contents of the files in a directory.
-    fn picture(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    fn contents(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         let Ok(entries) = fs::read_dir(path) else { return Vec::new() };
         let mut all: Vec<_> = entries.map(|e| e.unwrap().path()).map(|p| (p.clone(), fs::read(p).unwrap())).collect();
         all.sort();
@@ -463,37 +465,37 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_made_once() {
+    fn identity_is_unique_and_survives_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
         let mut first = open(&path).unwrap();
-        first.keep().unwrap();
+        first.persist().unwrap();
         let identity = first.identity().clone();
         assert_eq!(identity.cluster.len(), 32);
         assert!(matches!(open(&path), Err(DataDirError::InUse { .. })));
         drop(first);
         assert_eq!(open(&path).unwrap().identity(), &identity);
         let mut other = open(&dir.path().join("c")).unwrap();
-        other.keep().unwrap();
+        other.persist().unwrap();
         assert_ne!(other.identity().cluster, identity.cluster);
     }
 
     #[test]
-    fn a_new_directory_that_is_not_kept_leaves_no_trace() {
+    fn new_directory_is_removed_unless_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new");
         drop(open(&path).unwrap());
         assert!(!path.exists());
         drop(open(dir.path()).unwrap());
-        assert_eq!(picture(dir.path()), []);
+        assert_eq!(contents(dir.path()), []);
     }
 
     #[test]
-    fn what_is_in_files_is_for_the_owner_alone() {
+    fn state_and_log_are_accessible_only_to_the_owner() {
         let dir = tempfile::tempdir().unwrap();
         for start in 0..2 {
             let mut data = open(&dir.path().join("meta")).unwrap();
-            data.keep().unwrap();
+            data.persist().unwrap();
             for folder in [data.state(), data.log()] {
                 assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700, "start {start}");
                 // The mode that older versions set.
@@ -503,16 +505,16 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_before_the_format_was_written_is_no_obstacle() {
+    fn directory_opens_after_a_crash_before_format_was_written() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(LOCK), "").unwrap();
         fs::write(dir.path().join(FORMAT_PART), "form").unwrap();
-        open(dir.path()).unwrap().keep().unwrap();
+        open(dir.path()).unwrap().persist().unwrap();
         open(dir.path()).unwrap();
     }
 
     #[test]
-    fn what_is_refused_is_left_alone() {
+    fn refused_directory_is_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let text = |format: &str| format!("format = {format}\ncluster = \"c\"\nnode = 1\nobject_store = \"{STORE}\"\n");
         for (file, content, expected) in [
@@ -525,10 +527,10 @@ mod tests {
         ] {
             let file = dir.path().join(file);
             fs::write(&file, content).unwrap();
-            let before = picture(dir.path());
+            let before = contents(dir.path());
             let error = open(dir.path()).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
-            let mut after = picture(dir.path());
+            let mut after = contents(dir.path());
             after.retain(|(name, _)| !name.ends_with(LOCK));
             assert_eq!(after, before);
             let _ = fs::remove_file(dir.path().join(LOCK));
@@ -542,7 +544,7 @@ mod tests {
     #[test]
     fn another_store_or_endpoint_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        DataDir::open(dir.path(), "s3://b", Some("http://h:1")).unwrap().keep().unwrap();
+        DataDir::open(dir.path(), "s3://b", Some("http://h:1")).unwrap().persist().unwrap();
         for (url, endpoint) in [("s3://c", Some("http://h:1")), ("s3://b", Some("http://h:2")), ("s3://b", None)] {
             assert!(matches!(DataDir::open(dir.path(), url, endpoint), Err(DataDirError::OtherStore { .. })));
         }
@@ -551,7 +553,7 @@ mod tests {
 
     /// The text is a stored format and must not change.
     #[test]
-    fn format_is_written_so() {
+    fn format_file_matches_golden_text() {
         let identity = Identity {
             cluster: "00ff".into(),
             node: NodeId(1),

@@ -43,7 +43,7 @@ impl Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_decides_about_a_file_is_asked_for_it() {
+async fn second_client_recalls_file_locks_from_their_home() {
     let root = tempfile::tempdir().unwrap();
     let (server, a) = start(root.path(), LONG_TTL).await;
     let b = Client::connect(a.address.clone()).await;
@@ -73,7 +73,7 @@ async fn a_client_that_decides_about_a_file_is_asked_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_answer_keeps_its_files_until_its_session_ends() {
+async fn silent_client_keeps_its_file_locks_until_its_session_ends() {
     let root = tempfile::tempdir().unwrap();
     let ttl = Duration::from_secs(3);
     let (server, a) = start(root.path(), ttl).await;

@@ -14,26 +14,44 @@ use pando_types::shard_map::{ClusterTag, Labels, ShardMap};
 use pando_types::{ErrorKind, FsError, NodeId, ShardId};
 use tracing::{error, warn};
 
-use super::Place;
-use crate::config::Config;
-use crate::data_dir::{DataDir, Identity, read_token_file};
-use crate::peers::ask_leader;
-use crate::placement::mover;
-use crate::replicas::Replicas;
-use crate::server::ServerError;
-use crate::service::placement;
-use crate::shard::Shard;
+use super::config::Config;
+use super::data_dir::{DataDir, Identity, read_token_file};
+use super::error::ServerError;
+use crate::node::LocalNode;
+use crate::node::peers::ask_leader;
+use crate::placement::map::set_map;
+use crate::placement::membership;
+use crate::replica::Replica;
 
 /// How long a join is retried. The cluster may be electing a leader.
-const JOIN_PATIENCE: Duration = Duration::from_secs(20);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a node checks that the map has its current address.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The node that founds a cluster.
 const FOUNDER: NodeId = NodeId(1);
 
+/// How a node founds, joins or rejoins its cluster.
+#[derive(Debug, Clone, Default)]
+pub struct NodeMembership {
+    /// The address at which other nodes reach this one.
+    pub address: String,
+    /// The node's fault domains.
+    pub labels: Labels,
+    /// Whether the node founds a new cluster if it has no replica.
+    pub founding: bool,
+    /// Replicas per shard, if the node founds a cluster.
+    pub replicas: u8,
+    /// The addresses from which a node without replicas fetches the map.
+    pub seeds: Vec<String>,
+    /// The map received on joining, if the node has just joined.
+    pub joined: Option<ShardMap>,
+    /// The last map that the node knew before this start.
+    pub last_map: Option<ShardMap>,
+}
+
 /// Asks the cluster to be joined for its id and object store.
 pub(crate) async fn mount_info(pool: &Pool, config: &Config) -> Result<MountInfo, ServerError> {
-    let answer = ask_leader(pool, &config.join, ReadMountInfo, JOIN_PATIENCE).await;
+    let answer = ask_leader(pool, &config.join, ReadMountInfo, JOIN_TIMEOUT).await;
     answer.map_err(|e| ServerError::Join(e.detail))
 }
 
@@ -50,7 +68,7 @@ pub(crate) async fn join(
     let (labels, object_store) = (config.labels.clone(), config.object_store.clone());
     let address = address.to_owned();
     let request = Join { token: token.clone(), node: None, address, labels, object_store };
-    let answer = ask_leader(pool, &config.join, request, JOIN_PATIENCE).await;
+    let answer = ask_leader(pool, &config.join, request, JOIN_TIMEOUT).await;
     let joined = answer.map_err(|e| ServerError::Join(e.detail))?;
     let identity = Identity {
         cluster: joined.mount.cluster,
@@ -63,77 +81,77 @@ pub(crate) async fn join(
 }
 
 /// Starts the replicas that this node has, or the first one of a new cluster.
-pub(super) async fn take_place(replicas: &Replicas, place: &Place) -> Result<(), ServerError> {
-    let cluster = &replicas.cluster;
-    replicas.finish_removals().await?;
-    let held = replicas.host.recorded()?;
+pub(super) async fn start_replicas(node: &LocalNode, membership: &NodeMembership) -> Result<(), ServerError> {
+    let cluster = &node.cluster;
+    node.finish_removals().await?;
+    let held = node.host.recorded()?;
     for shard in &held {
-        replicas.start(*shard).await?;
+        node.start_replica(*shard).await?;
     }
-    replicas.start_split().await?;
-    if held.is_empty() && place.founding {
-        replicas.start(ShardId(0)).await?.found(FOUNDER, &place.address).await?;
+    node.start_split_shards().await?;
+    if held.is_empty() && membership.founding {
+        node.start_replica(ShardId(0)).await?.found(FOUNDER, &membership.address).await?;
     }
-    if let Some(root) = replicas.shard(ShardId(0)).filter(|root| root.is_alone()) {
-        return settle_alone(replicas, &root, place).await;
+    if let Some(root) = node.replica(ShardId(0)).filter(|root| root.is_alone()) {
+        return register_alone(node, &root, membership).await;
     }
     // With other replicas, `announce` updates the map in the background.
-    match &place.last_map {
+    match &membership.last_map {
         Some(map) => cluster.adopt(map.clone()),
-        None if held.is_empty() && cluster.map().is_err() => cluster.adopt(ask_seeds_for_map(replicas, place).await?),
+        None if held.is_empty() && cluster.map().is_err() => cluster.adopt(ask_seeds_for_map(node, membership).await?),
         None => {}
     }
     Ok(())
 }
 
 /// Fetches the map for a node that has neither replicas nor a saved map.
-async fn ask_seeds_for_map(replicas: &Replicas, place: &Place) -> Result<ShardMap, ServerError> {
-    let patience = if place.seeds.is_empty() { Duration::ZERO } else { JOIN_PATIENCE };
-    let answer = replicas.nodes.ask_leader(&place.seeds, ReadShardMap, patience).await;
+async fn ask_seeds_for_map(node: &LocalNode, membership: &NodeMembership) -> Result<ShardMap, ServerError> {
+    let timeout = if membership.seeds.is_empty() { Duration::ZERO } else { JOIN_TIMEOUT };
+    let answer = node.peers.ask_leader(&membership.seeds, ReadShardMap, timeout).await;
     answer.map_err(|e| ServerError::Join(format!("{}; name members in `join`", e.detail)))
 }
 
 /// On the only replica of shard 0, writes the first map or updates this node's address in it.
-async fn settle_alone(replicas: &Replicas, root: &Shard, place: &Place) -> Result<(), ServerError> {
+async fn register_alone(node: &LocalNode, root: &Replica, membership: &NodeMembership) -> Result<(), ServerError> {
     root.wait_leader().await?;
     // The map is also missing in an old data directory, and after an interrupted founding.
     if root.read(|view| read::shard_map(view)).await?.is_some() {
-        placement::join(replicas, this(replicas, &place.address, &place.labels)).await?;
+        membership::join(node, rejoin_request(node, &membership.address, &membership.labels)).await?;
         return Ok(());
     }
-    let mut map = ShardMap::single(FOUNDER, place.address.clone());
-    map.replicas = place.replicas;
-    map.cluster = ClusterTag::of(replicas.cluster.id());
-    map.nodes[0].labels = place.labels.clone();
-    match mover::set_map(root, map).await? {
+    let mut map = ShardMap::single(FOUNDER, membership.address.clone());
+    map.replicas = membership.replicas;
+    map.cluster = ClusterTag::of(node.cluster.id());
+    map.nodes[0].labels = membership.labels.clone();
+    match set_map(root, map).await? {
         true => Ok(()),
         false => Err(ServerError::Bug("a new cluster has a shard map already".into())),
     }
 }
 
-fn this(replicas: &Replicas, address: &str, labels: &Labels) -> Join {
-    let cluster = &replicas.cluster;
+fn rejoin_request(node: &LocalNode, address: &str, labels: &Labels) -> Join {
+    let cluster = &node.cluster;
     let (token, node) = (cluster.token.clone(), Some(cluster.node));
     Join { token, node, address: address.to_owned(), labels: labels.clone(), object_store: String::new() }
 }
 
 /// Keeps this node's address and labels current in the map. Runs until it is dropped.
-pub(super) async fn announce(replicas: Arc<Replicas>, place: Place) {
-    let Place { address, labels, .. } = place;
+pub(super) async fn announce(node: Arc<LocalNode>, membership: NodeMembership) {
+    let NodeMembership { address, labels, .. } = membership;
     loop {
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
-        let Ok(map) = replicas.cluster.map() else { continue };
-        let known = map.node(replicas.cluster.node);
+        let Ok(map) = node.cluster.map() else { continue };
+        let known = map.node(node.id());
         if known.is_some_and(|node| node.address == address && node.labels == labels) {
             continue;
         }
         let others: Vec<String> = map.nodes.iter().map(|node| node.address.clone()).collect();
-        let request = this(&replicas, &address, &labels);
-        match replicas.nodes.ask_leader(&others, request, ANNOUNCE_INTERVAL).await {
-            Ok(joined) => replicas.cluster.adopt(joined.map),
+        let request = rejoin_request(&node, &address, &labels);
+        match node.peers.ask_leader(&others, request, ANNOUNCE_INTERVAL).await {
+            Ok(joined) => node.cluster.adopt(joined.map),
             Err(FsError { kind: ErrorKind::User, detail, .. }) => {
-                error!(detail, "the cluster does not take this node back");
-                tokio::time::sleep(JOIN_PATIENCE).await;
+                error!(detail, "the cluster refuses to let this node rejoin");
+                tokio::time::sleep(JOIN_TIMEOUT).await;
             }
             Err(error) => warn!(%error, "the cluster does not know this node's address yet"),
         }

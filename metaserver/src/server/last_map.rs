@@ -19,7 +19,7 @@ use pando_types::shard_map::ShardMap;
 use tracing::warn;
 
 use crate::cluster::Cluster;
-use crate::tasks::off_workers;
+use crate::tasks::run_blocking;
 
 const NAME: &str = "MAP";
 /// The pause after a failed write.
@@ -48,7 +48,7 @@ pub(super) fn write(data: &Path, map: &ShardMap) -> io::Result<()> {
 /// Writes the node's map, if it has one. Returns false if the write failed.
 pub(super) fn save(data: &Path, cluster: &Cluster) -> bool {
     let Ok(map) = cluster.map() else { return true };
-    let written = off_workers(|| write(data, &map));
+    let written = run_blocking(|| write(data, &map));
     written.inspect_err(|error| warn!(%error, "the shard map cannot be saved in the data directory")).is_ok()
 }
 
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_file_is_no_map() {
+    fn damaged_map_file_is_ignored() {
         let (dir, map) = (tempfile::tempdir().unwrap(), ShardMap::single(NodeId(1), "h:1".into()));
         write(dir.path(), &map).unwrap();
         assert_eq!(read(dir.path()), Some(map));

@@ -16,9 +16,9 @@ use pando_segments::Disk;
 use pando_types::limits::RESERVE_FILE_BYTES_MAX;
 use tracing::{debug, warn};
 
-use super::ServerError;
-use crate::data_dir::recorded;
-use crate::tasks::off_workers;
+use super::data_dir::recorded;
+use super::error::ServerError;
+use crate::tasks::run_blocking;
 
 const NAME: &str = "RESERVE";
 /// How often a running server tries to refill the reserve.
@@ -45,7 +45,7 @@ impl Reserve {
         }
         let data = self.data.display();
         // A journaling file system reuses blocks only after their release is committed.
-        match off_workers(|| self.open().and_then(|file| file.set_len(0).and_then(|()| file.sync_all()))) {
+        match run_blocking(|| self.open().and_then(|file| file.set_len(0).and_then(|()| file.sync_all()))) {
             Ok(()) => warn!("the disk of {data} is full, and the server uses its reserve; delete files"),
             Err(error) => warn!(%error, "the disk of {data} is full, and its file {NAME} cannot be emptied"),
         }
@@ -53,7 +53,7 @@ impl Reserve {
 
     /// Grows the reserve, but leaves half of the space to the running server.
     pub(super) fn refill(&self) {
-        off_workers(|| self.grow(|available| available / 2));
+        run_blocking(|| self.grow(|available| available / 2));
     }
 
     /// Refills until it is dropped.

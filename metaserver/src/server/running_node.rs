@@ -4,7 +4,7 @@
 //! Invariant: dropping a node without [`RunningNode::shutdown`] acts as a crash, and makes nothing
 //! more durable.
 
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -13,25 +13,24 @@ use pando_raft::Host;
 use pando_segments::Store;
 use pando_types::NodeId;
 use pando_types::request::{MountInfo, Secret};
-use pando_types::shard_map::{Labels, ShardMap};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::clock::Clock;
+use super::error::ServerError;
+use super::join::{self, NodeMembership};
 use crate::cluster::Cluster;
-use crate::fragments;
-use crate::intents;
-use crate::peers::{Nodes, Transport};
-use crate::placement::mover;
-use crate::replicas::{self, Replicas};
-use crate::room::Room;
-use crate::server::ServerError;
+use crate::cluster::clock::Clock;
+use crate::collect::Collectors;
+use crate::cross_shard::{fragments, outcome, schedules, snapshots};
+use crate::node::disk_space::DiskSpace;
+use crate::node::peers::{PeerClient, Transport};
+use crate::node::replicas::{self, RunningReplicas, SpawnTasks};
+use crate::node::{LocalNode, clock_survey};
+use crate::placement::{map, mover};
 use crate::service::Service;
+use crate::status::compare;
 use crate::tasks::Tasks;
-use crate::{clock, compare, lease, schedules, snapshots};
-
-pub(crate) mod membership;
 
 /// How long a shutdown waits for cancelled tasks to end.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -39,7 +38,7 @@ const CLOSE_POLL: Duration = Duration::from_millis(5);
 const FAILURE_POLL: Duration = Duration::from_millis(500);
 
 /// The identity, storage, network and clock that a node runs on.
-pub struct Parts {
+pub struct NodeParts {
     /// The node's id.
     pub node: NodeId,
     /// The cluster's id and the location of its object store.
@@ -61,93 +60,73 @@ pub struct Parts {
     /// The most history records that a shard frees per second in the background.
     pub trim_rate: u32,
     /// The free space on the disk of the log and the state, if they are on a disk.
-    pub room: Option<Room>,
-}
-
-/// How a node founds, joins or rejoins its cluster.
-#[derive(Debug, Clone, Default)]
-pub struct Place {
-    /// The address at which other nodes reach this one.
-    pub address: String,
-    /// The node's fault domains.
-    pub labels: Labels,
-    /// Whether the node founds a new cluster if it has no replica.
-    pub founding: bool,
-    /// Replicas per shard, if the node founds a cluster.
-    pub replicas: u8,
-    /// The addresses from which a node without replicas fetches the map.
-    pub seeds: Vec<String>,
-    /// The map received on joining, if the node has just joined.
-    pub joined: Option<ShardMap>,
-    /// The last map that the node knew before this start.
-    pub last_map: Option<ShardMap>,
+    pub disk_space: Option<DiskSpace>,
 }
 
 /// A started node and its background tasks.
-pub struct Node {
-    pub(crate) replicas: Arc<Replicas>,
+pub struct RunningNode {
+    pub(super) node: Arc<LocalNode>,
+    collectors: Arc<Collectors>,
     tasks: Tasks,
 }
 
-impl Node {
+impl RunningNode {
     /// Starts the node's replicas. Requests are answered only after [`RunningNode::serve`].
-    pub fn start(parts: Parts, place: Place) -> BoxFuture<'static, Result<Node, ServerError>> {
+    pub fn start(parts: NodeParts, membership: NodeMembership) -> BoxFuture<'static, Result<RunningNode, ServerError>> {
         Box::pin(async move {
-            let Parts { node, mount, token, kv, host, store, transport, clock, session_ttl, trim_rate, room } = parts;
+            let NodeParts { node, mount, token, kv, host, store, transport, clock, session_ttl, trim_rate, disk_space } =
+                parts;
             let cluster = Arc::new(Cluster::new(node, mount, token, clock));
-            if let Some(map) = place.joined.clone() {
+            if let Some(map) = membership.joined.clone() {
                 cluster.adopt(map);
             }
-            let nodes = Arc::new(Nodes::new(cluster.clone(), transport));
-            let (running, changing, loads) = (RwLock::default(), Mutex::default(), watch::Sender::default());
-            let replicas = Arc::new(Replicas {
+            let peers = Arc::new(PeerClient::new(cluster.clone(), transport));
+            let collectors = Arc::new(Collectors::new(peers.clone(), store.clone(), trim_rate));
+            let running = RunningReplicas::new(replica_tasks(collectors.clone(), session_ttl));
+            let (loads, nodes_low_on_space) = (watch::Sender::default(), watch::Sender::default());
+            let node = Arc::new(LocalNode {
                 cluster,
-                nodes,
+                peers,
                 host,
                 kv,
                 store,
-                loads,
-                short_of_room: watch::Sender::default(),
-                session_ttl,
-                trim_rate,
-                room,
                 running,
-                changing,
+                loads,
+                nodes_low_on_space,
+                disk_space,
+                trim_rate,
             });
-            if let Err(error) = membership::take_place(&replicas, &place).await {
-                if let Err(error) = replicas.shutdown().await {
+            if let Err(error) = join::start_replicas(&node, &membership).await {
+                if let Err(error) = node.shutdown().await {
                     warn!(%error, "a node that could not start did not stop cleanly");
                 }
-                close(replicas).await;
+                close(node).await;
                 return Err(error);
             }
-            Ok(Node { replicas, tasks: Tasks(Vec::new()) })
+            Ok(RunningNode { node, collectors, tasks: Tasks::default() })
         })
     }
 
     /// Starts the node's background tasks, and lets `service` answer requests with it.
-    pub fn serve(&mut self, service: &Service, place: Place) {
-        let replicas = &self.replicas;
-        service.serve(replicas);
-        self.tasks = Tasks(vec![
-            tokio::spawn(mover::run(replicas.clone())).abort_handle(),
-            tokio::spawn(replicas::follow_splits(replicas.clone())).abort_handle(),
-            tokio::spawn(intents::run(replicas.clone())).abort_handle(),
-            tokio::spawn(clock::survey::run(replicas.clone())).abort_handle(),
-            tokio::spawn(compare::run(replicas.clone(), compare::INTERVAL)).abort_handle(),
-            tokio::spawn(lease::in_doubt::run(replicas.clone())).abort_handle(),
-            tokio::spawn(fragments::run(replicas.clone())).abort_handle(),
-            tokio::spawn(snapshots::run(replicas.clone())).abort_handle(),
-            tokio::spawn(schedules::run(replicas.clone())).abort_handle(),
-            tokio::spawn(mover::ask_for_map(replicas.clone(), place.seeds.clone())).abort_handle(),
-            tokio::spawn(membership::announce(replicas.clone(), place)).abort_handle(),
-        ]);
+    pub fn serve(&mut self, service: &Service, membership: NodeMembership) {
+        let RunningNode { node, collectors, tasks } = self;
+        service.serve(node, collectors.clone());
+        tasks.spawn(mover::run(node.clone()));
+        tasks.spawn(replicas::follow_splits(node.clone()));
+        tasks.spawn(outcome::run(node.clone()));
+        tasks.spawn(clock_survey::run(node.clone()));
+        tasks.spawn(compare::run(node.clone(), compare::INTERVAL));
+        tasks.spawn(fragments::run(node.clone()));
+        tasks.spawn(snapshots::run(node.clone()));
+        tasks.spawn(schedules::run(node.clone()));
+        tasks.spawn(map::keep_current(node.clone(), membership.seeds.clone()));
+        tasks.spawn(join::announce(node.clone(), membership));
     }
 
     /// Waits for a disk failure and returns its cause. The databases must then be reopened.
     pub(crate) async fn failed(&self) -> String {
         loop {
-            let Replicas { host, kv, .. } = &*self.replicas;
+            let LocalNode { host, kv, .. } = &*self.node;
             if let Some(failure) = host.failure().or_else(|| kv.failure()) {
                 return failure.to_owned();
             }
@@ -158,24 +137,34 @@ impl Node {
     /// Stops the node, makes its state durable, and closes its databases.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), ServerError>> {
         Box::pin(async move {
-            let Node { replicas, tasks } = self;
+            let RunningNode { node, tasks, .. } = self;
             drop(tasks);
-            let stopped = replicas.shutdown().await;
-            close(replicas).await;
+            let stopped = node.shutdown().await;
+            close(node).await;
             Ok(stopped?)
         })
     }
 }
 
+/// The background tasks of each replica.
+fn replica_tasks(collectors: Arc<Collectors>, session_ttl: Duration) -> SpawnTasks {
+    Box::new(move |leader, effects| {
+        let mut tasks = Tasks::default();
+        leader.spawn_tasks(session_ttl, &mut tasks);
+        collectors.spawn(leader.clone(), effects, &mut tasks);
+        tasks
+    })
+}
+
 /// Closes the databases once the cancelled tasks have released them.
-async fn close(mut replicas: Arc<Replicas>) {
+async fn close(mut node: Arc<LocalNode>) {
     let deadline = Instant::now() + CLOSE_TIME_MAX;
-    while let Err(shared) = Arc::try_unwrap(replicas) {
+    while let Err(shared) = Arc::try_unwrap(node) {
         if Instant::now() >= deadline {
-            warn!("a part of the server did not end; its databases stay open until it does");
+            warn!("a task of the server did not end; its databases stay open until it does");
             return;
         }
-        replicas = shared;
+        node = shared;
         tokio::time::sleep(CLOSE_POLL).await;
     }
 }

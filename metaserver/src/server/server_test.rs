@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use pando_rpc::Pool;
-use pando_segments::Store;
-use pando_segments::Writer;
+use pando_segments::{Store, Writer};
 use pando_types::command::{Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode};
 use pando_types::delegation::Delivery;
 use pando_types::limits::DELEGATION_TTL_MS;
@@ -17,8 +16,8 @@ use pando_types::request::{
 };
 use pando_types::shard_map::ClusterTag;
 use pando_types::{
-    Attr, Command, Envelope, Errno, ErrorKind, Extent, FileName, Generation, InodeId, MapEpoch, OpId, Reply, SegmentId,
-    SessionId, ShardId, SlotId,
+    Attr, Command, Envelope, Errno, ErrorKind, Extent, FileName, FsError, Generation, InodeId, MapEpoch, OpId, Reply,
+    SegmentId, SessionId, ShardId, SlotId,
 };
 
 use super::*;
@@ -35,15 +34,15 @@ fn config(root: &Path) -> Config {
     config
 }
 
-async fn start(root: &Path, ttl: Duration) -> (Server, Client) {
-    let server = Server::start_with_ttl(config(root), ttl).await.unwrap();
+async fn start(root: &Path, ttl: Duration) -> (MetadataServer, Client) {
+    let server = MetadataServer::start_with_ttl(config(root), ttl).await.unwrap();
     let client = Client::connect(server.address().to_string()).await;
     (server, client)
 }
 
-impl Server {
+impl MetadataServer {
     fn applied(&self) -> u64 {
-        self.ground.service.replicas().unwrap().list()[0].applied
+        self.storage.service.node().unwrap().replica_statuses()[0].applied
     }
 }
 
@@ -201,14 +200,14 @@ async fn in_store(store: &Store) -> Vec<SegmentId> {
 async fn until<F: Future<Output = bool>>(what: impl Fn() -> F) {
     let begun = Instant::now();
     while !what().await {
-        assert!(begun.elapsed() < Duration::from_secs(20), "it never happened");
+        assert!(begun.elapsed() < Duration::from_secs(20), "timed out waiting for a condition");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 /// The refusal must be recorded, or a delayed first try could create the file afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_create_that_was_refused_to_a_further_try_never_happens() {
+async fn late_first_try_of_a_refused_create_has_no_effect() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     client.make(create(InodeId::ROOT, "f", NewNode::File)).await;
@@ -222,7 +221,7 @@ async fn a_create_that_was_refused_to_a_further_try_never_happens() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_namespace_works_and_outlives_a_restart() {
+async fn namespace_changes_survive_a_restart() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     let dir = client.make(directory(InodeId::ROOT, "data")).await;
@@ -261,7 +260,7 @@ async fn the_namespace_works_and_outlives_a_restart() {
 
 /// A copy of a running server's files is equivalent to the files after a kill.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
+async fn crash_keeps_acknowledged_changes_and_retries_apply_once() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     let dir = client.make(directory(InodeId::ROOT, "d")).await;
@@ -270,7 +269,7 @@ async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     assert_eq!(client.send(envelope.clone()).await.unwrap(), first, "a retry gets the same reply");
     let mkdir = client.envelope(directory(InodeId::ROOT, "e"));
     let made = client.send(mkdir.clone()).await.unwrap();
-    assert_eq!(client.send(mkdir.clone()).await.unwrap(), made, "the short cut for existing names spares retries");
+    assert_eq!(client.send(mkdir.clone()).await.unwrap(), made, "a retry does not fail with EEXIST");
     for n in 0..50 {
         client.make(create(dir.inode, &format!("f{n}"), NewNode::File)).await;
     }
@@ -282,7 +281,7 @@ async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     let mut config = config(copy.path());
     // The copy's FORMAT names the original's object store.
     config.object_store = format!("file://{}", root.path().join("objects").display());
-    let server = Server::start_with_ttl(config, LONG_TTL).await.unwrap();
+    let server = MetadataServer::start_with_ttl(config, LONG_TTL).await.unwrap();
     let mut client = Client::connect(server.address().to_string()).await;
     assert_eq!(client.names(dir.inode).await.len(), 51);
     assert_eq!(client.send(envelope).await.unwrap(), first, "also after the crash");
@@ -309,7 +308,7 @@ fn copy_tree(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_exists_costs_no_log_entry() {
+async fn mkdir_of_an_existing_name_costs_no_log_entry() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     client.make(directory(InodeId::ROOT, "shared")).await;
@@ -348,7 +347,7 @@ async fn many_clients_at_once_share_log_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_session_ends_and_lets_its_orphans_go() {
+async fn silent_session_expires_and_releases_its_orphans() {
     let root = tempfile::tempdir().unwrap();
     let (server, alive) = start(root.path(), SHORT_TTL).await;
     let silent = Client::connect(alive.address.clone()).await;
@@ -376,17 +375,17 @@ async fn a_silent_session_ends_and_lets_its_orphans_go() {
 
 /// The holder may need a long time to store the files that were closed in the directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_answers_is_waited_for_until_it_gives_its_directory_back() {
+async fn polling_client_keeps_a_recalled_delegation_beyond_the_ttl() {
     let root = tempfile::tempdir().unwrap();
     let (server, holder) = start(root.path(), LONG_TTL).await;
     let other = Client::connect(holder.address.clone()).await;
     let Command::Create(wanted) = directory(InodeId::ROOT, "d") else { panic!("no create") };
     let Reply::Delegated(made) = holder.change(Command::CreateDelegated(wanted)).await else { panic!("not delegated") };
-    let longer_than_for_the_dead = Duration::from_millis(DELEGATION_TTL_MS + 1500);
+    let beyond_ttl = Duration::from_millis(DELEGATION_TTL_MS + 1500);
     let (shard, session) = (ShardId(0), holder.session);
     let gives_back = async {
         let begun = Instant::now();
-        while begun.elapsed() < longer_than_for_the_dead {
+        while begun.elapsed() < beyond_ttl {
             let request = PollRecalls { shard, session, listener: Listener::default(), open: Vec::new() };
             holder.ask(request).await.unwrap();
         }
@@ -397,14 +396,14 @@ async fn a_client_that_answers_is_waited_for_until_it_gives_its_directory_back()
         let begun = Instant::now();
         let request = ReadDir { after: None, plus: true, limit: 10 }.of(made.inode);
         while other.ask(request.clone()).await.is_err() {}
-        assert!(begun.elapsed() >= longer_than_for_the_dead, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() >= beyond_ttl, "{:?}", begun.elapsed());
     };
     tokio::join!(gives_back, looks);
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
+async fn uncommitted_segments_are_collected_only_after_their_session_ends() {
     let root = tempfile::tempdir().unwrap();
     let (server, alive) = start(root.path(), LONG_TTL).await;
     let dead = Client::connect(alive.address.clone()).await;
@@ -447,7 +446,7 @@ async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_server_missed_while_it_was_down_is_collected() {
+async fn garbage_from_before_a_restart_is_collected() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     let store = client.store().await;
@@ -474,7 +473,7 @@ async fn what_a_server_missed_while_it_was_down_is_collected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_map_is_redirected_and_nothing_done() {
+async fn request_with_another_map_epoch_is_not_executed() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     let change = ApplyChange::first_try(client.envelope(create(InodeId::ROOT, "f", NewNode::File)));
@@ -492,21 +491,21 @@ async fn a_wrong_map_is_redirected_and_nothing_done() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_refuses_to_be_stopped_by_who_does_not_know_that_it_is_one() {
+async fn replica_refuses_removal_by_an_outdated_membership() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
-    let error = server.ground.service.replicas().unwrap().stop(ShardId(0), 0).await.unwrap_err();
+    let error = server.storage.service.node().unwrap().remove_replica(ShardId(0), 0).await.unwrap_err();
     assert!(error.detail.contains("a member by a later entry"), "{}", error.detail);
     client.make(directory(InodeId::ROOT, "still")).await;
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_start_says_why_and_leaves_no_trace() {
+async fn failed_start_gives_the_reason_and_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
     let good = config(root.path());
     let refused = |config: Config| async {
-        match Server::start(config).await {
+        match MetadataServer::start(config).await {
             Ok(_) => panic!("it started"),
             Err(error) => error.to_string(),
         }
@@ -519,7 +518,7 @@ async fn what_cannot_start_says_why_and_leaves_no_trace() {
     assert!(refused(nonsense).await.contains("cannot be used"));
     assert!(!good.data.exists(), "nothing was made");
 
-    let server = Server::start(good.clone()).await.unwrap();
+    let server = MetadataServer::start(good.clone()).await.unwrap();
     assert!(refused(good.clone()).await.contains("in use by another process"));
     let mut taken = config(&root.path().join("second"));
     taken.listen = server.address().to_string();
@@ -535,10 +534,13 @@ async fn what_cannot_start_says_why_and_leaves_no_trace() {
     let (objects, away) = (root.path().join("objects"), root.path().join("away"));
     std::fs::rename(&objects, &away).unwrap();
     std::fs::create_dir(&objects).unwrap();
-    assert!(refused(good.clone()).await.contains("mount the disk that has it"), "it lies below the store's disk");
+    assert!(
+        refused(good.clone()).await.contains("mount the disk that has it"),
+        "an empty mount point is not the store"
+    );
     std::fs::remove_dir(&objects).unwrap();
     std::fs::rename(&away, &objects).unwrap();
-    Server::start(good).await.unwrap().shutdown().await.unwrap();
+    MetadataServer::start(good).await.unwrap().shutdown().await.unwrap();
 }
 
 #[path = "cancel_test.rs"]
@@ -547,5 +549,5 @@ mod cancel;
 #[path = "compare_test.rs"]
 mod compare;
 
-#[path = "locks_test.rs"]
-mod locks;
+#[path = "file_locks_test.rs"]
+mod file_locks;

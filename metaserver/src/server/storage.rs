@@ -18,14 +18,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::config::Config;
+use super::error::ServerError;
+use super::join::NodeMembership;
 use super::reserve::Reserve;
-use super::{ServerError, availability, damage, last_map, removal};
-use crate::clock::Clock;
-use crate::config::Config;
-use crate::node::{Node, Parts, Place};
-use crate::room::Room;
+use super::running_node::{NodeParts, RunningNode};
+use super::{availability, damage, last_map, removal};
+use crate::cluster::clock::Clock;
+use crate::node::disk_space::DiskSpace;
 use crate::service::Service;
-use crate::tasks::{Tasks, off_workers};
+use crate::tasks::{Tasks, run_blocking};
 
 /// The pause before each attempt to restart a node whose disk has failed.
 const RESTART_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,7 +43,7 @@ const MEMTABLES_RESERVED: u64 = 16;
 const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
 
 /// Everything that is needed to start the node, kept across its restarts.
-pub(super) struct Ground {
+pub(super) struct Storage {
     pub(super) config: Config,
     pub(super) state: PathBuf,
     pub(super) log: PathBuf,
@@ -55,19 +57,19 @@ pub(super) struct Ground {
     pub(super) reserve: Reserve,
 }
 
-impl Ground {
+impl Storage {
     pub(super) fn open_state(&self) -> Result<Arc<AnyKv>, ServerError> {
         damage::check_state_files(&self.state)?;
         let kv =
-            off_workers(|| RocksKv::open_on_small_disk(&self.state, self.config.cache_bytes, self.memtable_bytes()));
+            run_blocking(|| RocksKv::open_on_small_disk(&self.state, self.config.cache_bytes, self.memtable_bytes()));
         let kv = kv.map_err(|source| ServerError::State { dir: self.state.clone(), source })?;
-        Ok(Arc::new(AnyKv::Rocks(kv.blocking_through(|work| off_workers(work)))))
+        Ok(Arc::new(AnyKv::Rocks(kv.blocking_through(|work| run_blocking(work)))))
     }
 
     pub(super) fn open_log(&self, accept_loss: bool) -> Result<Host, RaftError> {
         let mut options = Options { accept_loss, confirm_reads: self.config.confirm_reads, ..Options::default() };
         options.write_buffer_bytes = options.write_buffer_bytes.min(self.memtable_bytes());
-        off_workers(|| Host::open(&self.log, options))
+        run_blocking(|| Host::open(&self.log, options))
     }
 
     fn memtable_bytes(&self) -> usize {
@@ -77,9 +79,9 @@ impl Ground {
     }
 
     /// Starts the node on its databases; damage is an error (see `damage.rs`).
-    pub(super) async fn start_as_it_is(&self, place: Place) -> Result<Node, ServerError> {
+    pub(super) async fn start_without_repair(&self, membership: NodeMembership) -> Result<RunningNode, ServerError> {
         let (kv, host) = (self.open_state()?, self.open_log(false)?);
-        let parts = Parts {
+        let parts = NodeParts {
             node: self.node,
             mount: self.mount.clone(),
             token: self.token.clone(),
@@ -90,55 +92,54 @@ impl Ground {
             clock: Clock::system(),
             session_ttl: self.session_ttl,
             trim_rate: self.config.trim_rate,
-            room: Some(Room::of(self.config.data.clone())),
+            disk_space: Some(DiskSpace::of(self.config.data.clone())),
         };
-        let node = Node::start(parts, place).await?;
-        last_map::save(&self.config.data, &node.replicas.cluster);
+        let running = RunningNode::start(parts, membership).await?;
+        last_map::save(&self.config.data, &running.node.cluster);
         self.reserve.refill();
-        Ok(node)
+        Ok(running)
     }
 
     /// Runs the server's own background tasks until the disk fails. Returns the cause.
-    async fn until_failed(&self, node: &Node) -> String {
+    async fn until_failed(&self, running: &RunningNode) -> String {
         let (data, folders) = (self.config.data.clone(), [self.log.clone(), self.state.clone()]);
-        let _tasks = Tasks(vec![
-            tokio::spawn(last_map::keep_current(data, node.replicas.cluster.clone())).abort_handle(),
-            tokio::spawn(availability::watch(node.replicas.clone(), self.service.leaderless.clone())).abort_handle(),
-            tokio::spawn(removal::watch(node.replicas.clone())).abort_handle(),
-            tokio::spawn(damage::discard_set_aside(folders, node.replicas.clone())).abort_handle(),
-        ]);
+        let mut tasks = Tasks::default();
+        tasks.spawn(last_map::keep_current(data, running.node.cluster.clone()));
+        tasks.spawn(availability::watch(running.node.clone(), self.service.leaderless.clone()));
+        tasks.spawn(removal::watch(running.node.clone()));
+        tasks.spawn(damage::discard_set_aside(folders, running.node.clone()));
         tokio::select! {
-            failure = node.failed() => failure,
+            failure = running.failed() => failure,
             never = self.reserve.keep_filled() => match never {},
         }
     }
 
     /// Runs the node until `stop` is cancelled, and restarts it after every disk failure.
-    pub(super) async fn keep(
+    pub(super) async fn supervise(
         self: Arc<Self>,
-        mut node: Node,
-        place: Place,
+        mut running: RunningNode,
+        membership: NodeMembership,
         stop: CancellationToken,
     ) -> Result<(), ServerError> {
-        let place = Place { founding: false, joined: None, ..place };
+        let membership = NodeMembership { founding: false, joined: None, ..membership };
         let mut failing_since = None;
         loop {
             let started = Instant::now();
             let failure = tokio::select! {
-                () = stop.cancelled() => return node.shutdown().await,
-                failure = self.until_failed(&node) => failure,
+                () = stop.cancelled() => return running.shutdown().await,
+                failure = self.until_failed(&running) => failure,
             };
             error!(
                 failure,
-                "the disk of the metadata has failed; the server goes on as soon as it can be written again"
+                "the disk of the metadata has failed; the server resumes as soon as it can be written again"
             );
             self.service.refuse(format!("the disk of the metadata server has failed: {failure}"));
             let since = failing_since.filter(|_| started.elapsed() < RECOVERED_AFTER).unwrap_or_else(Instant::now);
             failing_since = Some(since);
-            let is_alone = node.replicas.cluster.map().is_ok_and(|map| map.nodes.len() == 1);
+            let is_alone = running.node.cluster.map().is_ok_and(|map| map.nodes.len() == 1);
             let mut failure = Some(failure);
-            let mut stopped = node.shutdown().await;
-            node = loop {
+            let mut stopped = running.shutdown().await;
+            running = loop {
                 tokio::select! {
                     () = stop.cancelled() => return stopped,
                     () = tokio::time::sleep(RESTART_INTERVAL) => {}
@@ -146,15 +147,15 @@ impl Ground {
                 if is_alone || since.elapsed() >= RESERVE_DELAY {
                     self.reserve.release_if_needed();
                 }
-                match self.start(place.clone(), failure.take()).await {
-                    Ok(node) => break node,
+                match self.start(membership.clone(), failure.take()).await {
+                    Ok(running) => break running,
                     Err(error) => {
                         warn!(%error, "the disk of the metadata still fails");
                         stopped = Err(error);
                     }
                 }
             };
-            node.serve(&self.service, place.clone());
+            running.serve(&self.service, membership.clone());
             info!("the disk of the metadata can be written again");
         }
     }

@@ -13,7 +13,7 @@ use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use pando_types::request::MountInfo;
 use tracing::warn;
 
-use crate::data_dir::{DataDirError, Identity, failed};
+use super::data_dir::{DataDirError, Identity, io_error};
 
 const NAME: &str = "BUCKET";
 
@@ -59,7 +59,7 @@ pub(super) fn record(data: &Path, mount: &MountInfo) -> Result<(), DataDirError>
         .and_then(|mut file| writeln!(file, "{endpoint}").and_then(|()| file.sync_all()))
         .and_then(|()| fs::rename(&part, data.join(NAME)))
         .and_then(|()| File::open(data)?.sync_all())
-        .map_err(|error| failed("write", &part, error))
+        .map_err(|error| io_error("write", &part, error))
 }
 
 fn read(data: &Path) -> Result<Option<String>, DataDirError> {
@@ -67,6 +67,6 @@ fn read(data: &Path) -> Result<Option<String>, DataDirError> {
     match File::open(&path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX)) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed("read", &path, error)),
+        Err(error) => Err(io_error("read", &path, error)),
     }
 }

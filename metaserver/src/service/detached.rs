@@ -1,7 +1,8 @@
 //! Requests that run to their end even if their connection ends first.
 //!
 //! These have several steps that no background task would finish. All others may be dropped at any
-//! await: they are one log entry, or `intents::run` and `lease::in_doubt` take over.
+//! await: they are one log entry, or `cross_shard/outcome.rs` and `leader/leases/in_doubt.rs` take
+//! over.
 
 use std::sync::Arc;
 
@@ -36,15 +37,15 @@ pub(super) fn is_needed(request: &Request) -> bool {
 
 impl Service {
     /// Answers on a task of its own.
-    pub(super) async fn answer_detached(&self, caller: Caller, message: RequestMessage) -> Result<Response, FsError> {
+    pub(super) async fn dispatch_detached(&self, caller: Caller, message: RequestMessage) -> Result<Response, FsError> {
         let (service, permit) = (self.clone(), self.detached.0.clone().acquire_owned().await);
         let task = tokio::spawn(async move {
             let _permit = permit;
-            service.answer(&caller, message).await
+            service.dispatch(&caller, message).await
         });
         task.await.map_err(|error| match error.is_cancelled() {
             true => FsError::unavailable("the server is stopping"),
-            false => FsError::bug("the server failed while it carried out the request"),
+            false => FsError::bug("the server failed while it executed the request"),
         })?
     }
 }

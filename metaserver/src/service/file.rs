@@ -1,204 +1,98 @@
-//! The namespace: reads, and changes on their way to the log.
+//! The requests of clients: reads, changes, file locks and snapshots.
 
-use std::sync::Arc;
-
-use pando_engine::keys::slots::Slots;
-use pando_engine::kv::any::AnyView;
-use pando_engine::{Kv, Locks, ReadError, read};
+use pando_engine::read;
 use pando_types::caller::Caller;
-use pando_types::command::{CommandFacts, Create, NewNode};
-use pando_types::fragments::Cut;
-use pando_types::request::{ApplyChange, Content, DirectoryPage, InodeRef, Located, Partial, ReadDir};
-use pando_types::{
-    Attr, Command, Errno, FileKind, FileName, Fragments, FsError, InodeId, MapEpoch, OpId, Reply, ShardId, SlotId,
-    XattrName,
-};
+use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
+use pando_types::locks::Lock;
+use pando_types::request::{ApplyChange, FileRequest, FindBlocker, InodeRead, Response};
+use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, ShardId};
 
-use crate::intents;
-use crate::locks;
-use crate::placement;
-use crate::read::is_new;
-use crate::replicas::Replicas;
-use crate::shard::Shard;
-use crate::snapshots;
+use super::{answer, read_shard, session};
+use crate::node::LocalNode;
+use crate::placement::slots;
+use crate::{admission, cross_shard};
 
-/// Carries out a change, unless it can be refused without the log: at its client's first try only, since after a refusal that
-/// is not on record an earlier one that is still under way could yet take effect.
-pub(super) async fn change(
-    here: &Replicas,
+pub(super) async fn read_inode(
+    node: &LocalNode,
+    caller: &Caller,
     epoch: MapEpoch,
-    ApplyChange { envelope, is_retry }: ApplyChange,
-) -> Result<Reply, FsError> {
-    envelope.validate()?;
-    let CommandFacts { home, needs_space, .. } = envelope.command.facts();
-    let session = envelope.op.session;
-    let mut found: Option<Arc<Shard>> = None;
-    for inode in home.iter() {
-        let shard = here.shard_of(epoch, inode)?;
-        if found.as_ref().is_some_and(|other| other.id != shard.id) {
-            return Err(FsError::user(Errno::EXDEV));
+    read: InodeRead,
+) -> Result<Response, FsError> {
+    let leader = node.route(epoch, read.inode)?;
+    match read.snapshot {
+        None => leader.read_live(caller, read.inode, &read.query).await,
+        Some(generation) => leader.read_snapshot(generation, read.inode, &read.query).await,
+    }
+}
+
+pub(super) async fn dispatch(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: FileRequest,
+) -> Result<Response, FsError> {
+    match request {
+        FileRequest::ApplyChange(request) => answer(request, |r| change(node, caller, epoch, r)).await,
+        FileRequest::OpenSession(request) => answer(request, |r| session::open(node, caller, r)).await,
+        FileRequest::JoinSession(request) => answer(request, |r| session::join(node, caller, r)).await,
+        FileRequest::KeepAlive(request) => answer(request, |r| session::keep_alive(node, epoch, r)).await,
+        FileRequest::CloseSession(request) => answer(request, |r| session::close(node, r)).await,
+        FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, epoch, r)).await,
+        FileRequest::PollLockRecalls(request) => {
+            answer(request, |r| async move { node.leader(r.shard)?.lock_recalls(r.session).await }).await
         }
-        found = Some(shard);
+        FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
+        FileRequest::ReadTotals(request) => {
+            answer(request, |r| read_shard(node, r.shard, move |view| read::totals(view, r.shard))).await
+        }
+        FileRequest::ListSnapshots(request) => answer(request, |r| list_snapshots(node, r.of)).await,
+        FileRequest::ListSchedules(request) => {
+            answer(request, |_| read_shard(node, ShardId(0), |view| read::schedules(view))).await
+        }
+        FileRequest::ListChanges(request) => {
+            answer(request, |r| async move { node.leader(r.shard)?.list_changes(r).await }).await
+        }
     }
-    let shard = match found {
-        Some(shard) => shard,
-        None => here.led(ShardId(0))?,
-    };
-    shard.sessions.touch(session);
-    if !is_retry && needs_space && here.is_short_of_room(shard.id)? {
-        return Err(FsError::user(Errno::ENOSPC));
-    }
-    if let Command::Create(create) | Command::CreateDelegated(create) = &envelope.command {
-        shard.crowds.created(create.parent, session);
-    }
-    if let Command::Create(create) | Command::CreateDelegated(create) = &envelope.command
-        && !is_retry
-    {
-        let slot = create.parent.slot();
-        let name_locked = |locks: &Locks| locks.is_name_locked(create.parent, &create.name);
-        let known = shard.read_of(slot, name_locked, |view, slots| exists(view, slots, &shard, envelope.op, create));
-        if known.await? {
+}
+
+/// Validates, routes and admits a command, then passes it to the module that runs it.
+async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: ApplyChange) -> Result<Reply, FsError> {
+    let ApplyChange { mut envelope, is_retry } = request;
+    envelope.validate()?;
+    let facts = envelope.command.facts();
+    let (leader, may_cross) = (node.route_all(epoch, facts.home.iter())?, facts.may_cross);
+    leader.clients.renew(envelope.op.session);
+    admission::admit_change(node, &leader, caller, &facts, is_retry)?;
+    if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {
+        leader.hot_directories.count_create(create.parent, envelope.op.session);
+        if !is_retry && leader.is_name_taken(envelope.op, create).await? {
             return Ok(Reply::Refused(Errno::EEXIST));
         }
+        slots::assign(node, &leader.replica, create)?;
     }
-    if let Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } = &envelope.command {
-        return snapshots::create(here, &shard, envelope).await;
-    }
-    if let Command::Lock { .. } = &envelope.command {
-        return locks::change(here, &shard, envelope, !is_retry).await;
-    }
-    let mut envelope = envelope;
-    if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command
-        && let NewNode::Directory { slot } = &mut create.node
-    {
-        *slot = place(here, &shard, create.parent, &create.name)?;
-    }
-    intents::carry_out(here, &shard, envelope).await
-}
-
-/// See [`placement::slot_of_new_directory`]. How full the slot is need not be the newest figure.
-fn place(here: &Replicas, shard: &Shard, parent: InodeId, name: &FileName) -> Result<SlotId, FsError> {
-    let usage = read::usage(&shard.kv.view(), parent.slot()).map_err(|e| FsError::unavailable(e.to_string()))?;
-    let (map, loads) = (here.cluster.map()?, here.loads.borrow().clone());
-    Ok(placement::slot_of_new_directory(&map, &loads, usage.inodes, parent, name))
-}
-
-/// The name of a create that is certainly no retry exists: every rank of a job makes the same directory, and all but one
-/// shall cost no log entry. A retry goes through the log, where its own earlier success is on record.
-fn exists(
-    view: &impl pando_engine::View,
-    slots: &Slots,
-    shard: &Shard,
-    op: OpId,
-    create: &Create,
-) -> Result<bool, pando_engine::ReadError> {
-    match read::lookup(view, slots, create.parent, &create.name) {
-        Ok(Located::Fragmented(_)) => Ok(false),
-        Ok(_) => is_new(view, shard.id, op),
-        Err(pando_engine::ReadError::Refused(_)) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-pub(super) async fn lookup(
-    here: &Replicas,
-    epoch: MapEpoch,
-    caller: &Caller,
-    parent: InodeId,
-    name: FileName,
-) -> Result<Located, FsError> {
-    let shard = here.shard_of(epoch, parent)?;
-    let locked = |locks: &Locks| locks.is_name_locked(parent, &name);
-    let look = |view: &AnyView<'_>, slots: &Slots| {
-        read::refuse_held(view, parent, caller.session)?;
-        let found = read::lookup(view, slots, parent, &name)?;
-        if let Located::Inode(InodeRef::Here(attr)) = &found {
-            refuse_held(view, attr, caller)?;
+    match envelope.command {
+        Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
+            cross_shard::snapshots::create(node, &leader.replica, envelope).await
         }
-        Ok(found)
-    };
-    shard.read_of(parent.slot(), locked, look).await
-}
-
-/// What is seen of a directory that another client fills is outdated.
-fn refuse_held(view: &AnyView<'_>, attr: &Attr, caller: &Caller) -> Result<(), ReadError> {
-    match attr.kind {
-        FileKind::Directory => read::refuse_held(view, attr.inode, caller.session),
-        _ => Ok(()),
+        Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
+        _ if may_cross => cross_shard::change::run(node, &leader, envelope).await,
+        _ => leader.change(envelope).await,
     }
 }
 
-pub(super) async fn getattr(
-    here: &Replicas,
-    epoch: MapEpoch,
+async fn find_blocker(
+    node: &LocalNode,
     caller: &Caller,
-    inode: InodeId,
-) -> Result<Partial<Attr>, FsError> {
-    let shard = here.shard_of(epoch, inode)?;
-    let locked = |locks: &Locks| locks.is_inode_locked(inode);
-    let look = |view: &AnyView<'_>, _: &Slots| {
-        let (attr, map) = read::getattr_and_map(view, inode)?;
-        refuse_held(view, &attr, caller).map(|()| with_map(map, attr))
-    };
-    shard.read_of(inode.slot(), locked, look).await
-}
-
-/// An answer of a directory, which is not the whole answer if it is fragmented. As long as no name has moved it is, and the
-/// fragments may not be there yet.
-pub(super) fn with_map<T>(map: Option<Fragments>, own: T) -> Partial<T> {
-    Partial { own, fragments: map.filter(|map| map.moved > Cut::Start) }
-}
-
-/// What no change of several shards changes: no lock is in the way.
-async fn own<T>(
-    here: &Replicas,
     epoch: MapEpoch,
-    inode: InodeId,
-    read: impl Fn(&AnyView<'_>) -> Result<T, ReadError>,
-) -> Result<T, FsError> {
-    here.shard_of(epoch, inode)?.read_of(inode.slot(), |_| false, |view, _| read(view)).await
+    request: FindBlocker,
+) -> Result<Option<Lock>, FsError> {
+    let FindBlocker { inode, wanted, wait, detect } = request;
+    node.route(epoch, inode)?.find_blocker(inode, wanted.of(caller.session), wait, detect).await
 }
 
-pub(super) async fn content(here: &Replicas, epoch: MapEpoch, inode: InodeId, offset: u64) -> Result<Content, FsError> {
-    own(here, epoch, inode, |view| read::content(view, inode, offset)).await
-}
-
-pub(super) async fn readdir(
-    here: &Replicas,
-    epoch: MapEpoch,
-    caller: &Caller,
-    inode: InodeId,
-    page: ReadDir,
-) -> Result<Partial<DirectoryPage>, FsError> {
-    let shard = here.shard_of(epoch, inode)?;
-    let locked = |locks: &Locks| locks.has_names_in(inode);
-    let look = |view: &AnyView<'_>, slots: &Slots| {
-        read::refuse_held(view, inode, caller.session)?;
-        let page = read::readdir(view, slots, inode, page.after.as_ref(), page.plus, page.limit)?;
-        Ok(with_map(read::map(view, inode)?, page))
-    };
-    shard.read_of(inode.slot(), locked, look).await
-}
-
-pub(super) async fn readlink(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<Vec<u8>, FsError> {
-    own(here, epoch, inode, |view| read::readlink(view, inode)).await
-}
-
-pub(super) async fn getxattr(
-    here: &Replicas,
-    epoch: MapEpoch,
-    inode: InodeId,
-    name: XattrName,
-) -> Result<Vec<u8>, FsError> {
-    own(here, epoch, inode, |view| read::getxattr(view, inode, &name)).await
-}
-
-pub(super) async fn listxattr(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<Vec<XattrName>, FsError> {
-    own(here, epoch, inode, |view| read::listxattr(view, inode)).await
-}
-
-pub(super) async fn parent(here: &Replicas, epoch: MapEpoch, inode: InodeId) -> Result<InodeRef, FsError> {
-    let shard = here.shard_of(epoch, inode)?;
-    let locked = |locks: &Locks| locks.is_inode_locked(inode);
-    shard.read_of(inode.slot(), locked, |view, slots| read::parent(view, slots, inode)).await
+async fn list_snapshots(node: &LocalNode, directories: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
+    if directories.len() > ANCESTORS_PER_RENAME_MAX {
+        return Err(FsError::user(Errno::E2BIG));
+    }
+    read_shard(node, ShardId(0), |view| read::named_snapshots(view, &directories)).await
 }

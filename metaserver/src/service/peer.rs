@@ -1,49 +1,70 @@
-//! What nodes ask of each other: messages of the Raft groups, replicas to be started and stopped.
+//! The requests of other nodes: Raft messages, replicas, and parts of cross-shard changes.
+
+use std::future::ready;
 
 use bytes::Bytes;
 use pando_engine::keys::slots::Slots;
 use pando_raft::PeerError;
 use pando_types::command::SentBy;
 use pando_types::comparison::DigestProgress;
-use pando_types::report::NodeReport;
-use pando_types::request::NodeClocks;
-use pando_types::{Command, Errno, FsError, MapEpoch, RaftId, Reply, ShardId, SlotId};
+use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
+use pando_types::request::{NodeClocks, PeerRequest, Response};
+use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
 
-use crate::replicas::Replicas;
+use super::answer;
+use crate::collect::segments;
+use crate::cross_shard::outcome;
+use crate::node::LocalNode;
+use crate::placement::{membership, shards};
+use crate::status::node_report;
 
-pub(super) async fn raft(here: &Replicas, shard: ShardId, message: Bytes) -> Result<Bytes, FsError> {
-    here.receive(shard, &message).await.map_err(|error| match error {
+pub(super) async fn dispatch(node: &LocalNode, request: PeerRequest) -> Result<Response, FsError> {
+    match request {
+        PeerRequest::RaftMessage(request) => answer(request, |r| raft(node, r.shard, r.message)).await,
+        PeerRequest::Join(request) => answer(request, |r| membership::join(node, r)).await,
+        PeerRequest::StartReplica(request) => {
+            answer(request, |r| node.add_replica(r.shard, Slots::of(r.slots), r.voter)).await
+        }
+        PeerRequest::StopReplica(request) => answer(request, |r| node.remove_replica(r.shard, r.members_at)).await,
+        PeerRequest::ChooseHalf(request) => answer(request, |r| shards::choose_half(node, r.shard)).await,
+        PeerRequest::TakePart(request) => answer(request, |r| propose_part(node, r.shard, r.command)).await,
+        PeerRequest::ReadOutcome(request) => answer(request, |r| outcome::resolve(node, r.intent, r.shard)).await,
+        PeerRequest::FindSegmentsInUse(request) => {
+            answer(request, |r| segments_in_use(node, r.shard, r.segments)).await
+        }
+        PeerRequest::ContinueDigest(request) => answer(request, |r| digest_step(node, r.shard, r.index)).await,
+        PeerRequest::ReadNodeReport(request) => {
+            answer(request, |r| async move { Ok(Box::new(node_report::collect(node, r.epoch).await)) }).await
+        }
+        PeerRequest::ReadClocks(request) => {
+            let clock = &node.cluster.clock;
+            answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await
+        }
+    }
+}
+
+async fn raft(node: &LocalNode, shard: ShardId, message: Bytes) -> Result<Bytes, FsError> {
+    node.host.receive(shard, &message).await.map_err(|error| match error {
         PeerError::Unreachable(detail) => FsError::unavailable(detail),
         PeerError::TimedOut => FsError::unavailable(error.to_string()),
     })
 }
 
-/// Another shard's change takes part here, or names of its directories come to fragments here.
-pub(super) async fn take_part(here: &Replicas, shard: ShardId, command: Command) -> Result<Reply, FsError> {
+async fn propose_part(node: &LocalNode, shard: ShardId, command: Command) -> Result<Reply, FsError> {
     if command.facts().sender != SentBy::AnyLeader {
         return Err(FsError::user(Errno::EPERM));
     }
-    here.led(shard)?.take_part(command).await
+    node.leader(shard)?.propose_part(command).await
 }
 
-pub(super) async fn digest(here: &Replicas, shard: ShardId, index: u64) -> Result<DigestProgress, FsError> {
-    let shard = here.shard(shard).ok_or_else(|| FsError::unavailable("it is not running"))?;
-    shard.digest_step(index).await
+async fn segments_in_use(node: &LocalNode, shard: ShardId, ids: Vec<SegmentId>) -> Result<Vec<SegmentId>, FsError> {
+    if ids.len() > SEGMENTS_PER_REQUEST_MAX {
+        return Err(FsError::user(Errno::E2BIG));
+    }
+    segments::in_use_in_shard(&*node.leading_replica(shard)?, &ids).await
 }
 
-pub(super) async fn report(here: &Replicas, epoch: MapEpoch) -> Result<Box<NodeReport>, FsError> {
-    Ok(Box::new(crate::report::own::collect(here, epoch).await))
-}
-
-pub(super) fn time(here: &Replicas) -> NodeClocks {
-    NodeClocks { wall: here.cluster.clock.wall(), cluster: here.cluster.clock.cluster_time() }
-}
-
-pub(super) async fn start_replica(
-    here: &Replicas,
-    shard: ShardId,
-    slots: Vec<(SlotId, SlotId)>,
-    voter: Option<RaftId>,
-) -> Result<RaftId, FsError> {
-    here.start_new(shard, Slots::of(slots), voter).await
+async fn digest_step(node: &LocalNode, shard: ShardId, index: u64) -> Result<DigestProgress, FsError> {
+    let replica = node.replica(shard).ok_or_else(|| FsError::unavailable("it is not running"))?;
+    replica.digest_step(index).await
 }

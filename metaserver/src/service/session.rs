@@ -1,57 +1,54 @@
-//! Sessions: open, join, keep alive, close.
+//! The requests with which a client opens, renews and closes its session.
 
-use pando_types::limits::SESSIONS_MAX;
-use pando_types::request::{FileRequest, Request, StatusRequest};
-use pando_types::{Command, Errno, ErrorKind, FsError, MapEpoch, SessionId, ShardId};
+use pando_types::caller::Caller;
+use pando_types::request::{
+    CloseSession, FileRequest, JoinSession, KeepAlive, OpenSession, PollRecalls, Recalled, Request, StatusRequest,
+};
+use pando_types::{FsError, MapEpoch, SessionId, ShardId};
 
-use crate::replicas::Replicas;
-use crate::shard::Shard;
+use crate::admission;
+use crate::node::LocalNode;
+use crate::node::routing::redirect;
 
-/// What a client is told to wait when there are too many sessions, in milliseconds: some may end meanwhile.
-const TOO_MANY_WAIT_MS: u64 = 1000;
-
-pub(super) async fn open(here: &Replicas, place: u64) -> Result<SessionId, FsError> {
-    let shard = here.led(ShardId(0))?;
-    check_room(&shard)?;
-    shard.open_session(place).await
+pub(super) async fn open(node: &LocalNode, caller: &Caller, request: OpenSession) -> Result<SessionId, FsError> {
+    let leader = node.leader(ShardId(0))?;
+    admission::admit_session(&leader, caller)?;
+    leader.open_session(request.client_key).await
 }
 
-pub(super) async fn join(here: &Replicas, shard: ShardId, session: SessionId) -> Result<(), FsError> {
-    let shard = here.led(shard)?;
-    check_room(&shard)?;
-    shard.proposer.propose_own(Command::JoinSession { session }).await?;
-    shard.sessions.insert(session);
-    Ok(())
+pub(super) async fn join(node: &LocalNode, caller: &Caller, request: JoinSession) -> Result<(), FsError> {
+    let leader = node.leader(request.shard)?;
+    admission::admit_session(&leader, caller)?;
+    leader.join_session(request.session).await
 }
 
-/// Who keeps a session alive by an old map does not know of new shards, which may know the session: it is told.
-pub(super) async fn keep_alive(
-    here: &Replicas,
-    epoch: MapEpoch,
-    shard: ShardId,
-    session: SessionId,
-) -> Result<(), FsError> {
-    here.check_epoch(epoch)?;
-    here.led(shard)?.keep_alive(session).await
+pub(super) async fn keep_alive(node: &LocalNode, epoch: MapEpoch, request: KeepAlive) -> Result<(), FsError> {
+    // A client with an old map must learn of new shards, where its session needs renewal too.
+    node.check_epoch(epoch)?;
+    node.leader(request.shard)?.keep_alive(request.session).await
 }
 
-/// Whether the answer carries the cluster's time: mounts send these first, and then regularly.
-pub(super) fn tells_time(request: &Request) -> bool {
+pub(super) async fn close(node: &LocalNode, request: CloseSession) -> Result<(), FsError> {
+    node.leader(request.shard)?.close_session(request.session).await.map(drop)
+}
+
+pub(super) async fn poll_recalls(node: &LocalNode, epoch: MapEpoch, request: PollRecalls) -> Result<Recalled, FsError> {
+    let PollRecalls { shard, session, listener, open } = request;
+    let mut map = node.cluster.changes();
+    node.check_epoch(epoch)?;
+    let leader = node.leader(shard)?;
+    tokio::select! {
+        recalled = leader.poll_recalls(session, listener, open) => recalled,
+        // A new shard delays changes until its clients have polled it, so tell them at once.
+        _ = map.changed() => Err(redirect(node.hinted_map()?)),
+    }
+}
+
+/// Whether the answer carries the cluster's time. Mounts send these first, and then regularly.
+pub(super) fn answer_carries_time(request: &Request) -> bool {
     matches!(
         request,
         Request::Status(StatusRequest::ReadMountInfo(_))
             | Request::File(FileRequest::OpenSession(_) | FileRequest::KeepAlive(_) | FileRequest::PollRecalls(_))
     )
-}
-
-fn check_room(shard: &Shard) -> Result<(), FsError> {
-    if shard.sessions.len() < SESSIONS_MAX {
-        return Ok(());
-    }
-    let detail = format!("{SESSIONS_MAX} sessions are open already");
-    Err(FsError { kind: ErrorKind::Throttled(TOO_MANY_WAIT_MS), errno: Errno::EAGAIN, detail })
-}
-
-pub(super) async fn close(here: &Replicas, shard: ShardId, session: SessionId) -> Result<(), FsError> {
-    here.led(shard)?.close_session(session).await.map(drop)
 }

@@ -14,13 +14,12 @@ use pando_rpc::RpcError;
 use pando_types::comparison::{Comparison, DigestProgress};
 use pando_types::request::ContinueDigest;
 use pando_types::{Command, FsError, NodeId, ShardId};
-use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use crate::gc::Pace;
-use crate::replicas::Replicas;
-use crate::shard::Shard;
+use crate::node::LocalNode;
+use crate::replica::Replica;
+use crate::tasks::Pace;
 
 /// The time between two background comparisons of a shard.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(3600);
@@ -29,7 +28,7 @@ const DIVERGED_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a node checks whether a comparison is due.
 const TICK: Duration = Duration::from_secs(2);
 /// A replica that makes no progress for this long is skipped.
-const PATIENCE: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two requests to a replica that is not ready.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// In the background, a replica pauses this many times as long as it has hashed.
@@ -37,79 +36,72 @@ const REST_FACTOR: u32 = 9;
 /// The longest such pause. It is short enough that the replica keeps its view.
 const REST_MAX: Duration = Duration::from_secs(2);
 
-/// Lets one comparison of a shard run at a time; a requested one cancels a background one.
-#[derive(Default)]
-pub(crate) struct ComparisonLock {
-    running: Mutex<()>,
-    requested: Notify,
-}
-
 /// Compares at full speed.
-pub(crate) async fn now(here: &Replicas, shard: ShardId) -> Result<Comparison, FsError> {
-    let shard = here.led(shard)?;
-    shard.comparing.requested.notify_waiters();
-    let _alone = shard.comparing.running.lock().await;
-    compare(here, &shard, Pace::Now).await
+pub(crate) async fn now(node: &LocalNode, shard: ShardId) -> Result<Comparison, FsError> {
+    let replica = node.leading_replica(shard)?;
+    replica.comparing.requested.notify_waiters();
+    let _guard = replica.comparing.running.lock().await;
+    compare(node, &replica, Pace::Now).await
 }
 
 /// Compares the shards that this node leads, one at a time. Runs until it is dropped.
-pub(crate) async fn run(here: Arc<Replicas>, interval: Duration) {
+pub(crate) async fn run(node: Arc<LocalNode>, interval: Duration) {
     let started = Instant::now();
     let mut compared_members = BTreeMap::new();
     loop {
         sleep(TICK.min(interval)).await;
-        let ids: Vec<ShardId> = here.shards().iter().map(|shard| shard.id).collect();
+        let ids: Vec<ShardId> = node.replicas().iter().map(|replica| replica.shard).collect();
         for id in ids {
-            let Some(shard) = here.shard(id).filter(|shard| shard.group.is_leader()) else { continue };
-            let Some(members) = shard.group.settled_at() else { continue };
-            let age = shard.digests.last_taken().unwrap_or(started).elapsed();
-            let is_due = match digest::divergence(&shard.kv.view(), id) {
+            let Some(replica) = node.replica(id).filter(|replica| replica.group.is_leader()) else { continue };
+            let Some(members) = replica.group.settled_at() else { continue };
+            let age = replica.digests.last_taken().unwrap_or(started).elapsed();
+            let is_due = match digest::divergence(&replica.kv.view(), id) {
                 Ok(Some(found)) => {
                     let has_new_members = members > found.index && compared_members.get(&id) != Some(&members);
                     has_new_members || age >= DIVERGED_INTERVAL.min(interval)
                 }
-                _ => age >= interval && shard.group.voters().len() > 1,
+                _ => age >= interval && replica.group.voters().len() > 1,
             };
             if is_due {
                 compared_members.insert(id, members);
-                in_background(&here, &shard).await;
+                in_background(&node, &replica).await;
             }
         }
     }
 }
 
-async fn in_background(here: &Replicas, shard: &Shard) {
-    let requested = shard.comparing.requested.notified();
-    let Ok(_alone) = shard.comparing.running.try_lock() else { return };
+async fn in_background(node: &LocalNode, replica: &Replica) {
+    let requested = replica.comparing.requested.notified();
+    let Ok(_guard) = replica.comparing.running.try_lock() else { return };
     tokio::select! {
         biased;
         () = requested => {}
-        compared = compare(here, shard, Pace::Background) => match compared {
-            Ok(comparison) => for (node, reason) in comparison.skipped {
-                warn!(shard = %shard.id, %node, reason, "a replica was not compared");
+        compared = compare(node, replica, Pace::Background) => match compared {
+            Ok(comparison) => for (voter, reason) in comparison.skipped {
+                warn!(shard = %replica.shard, node = %voter, reason, "a replica was not compared");
             },
-            Err(error) => warn!(shard = %shard.id, %error, "the replicas were not compared"),
+            Err(error) => warn!(shard = %replica.shard, %error, "the replicas were not compared"),
         },
     }
 }
 
-async fn compare(here: &Replicas, shard: &Shard, pace: Pace) -> Result<Comparison, FsError> {
-    let (id, node, voters) = (shard.id, here.cluster.node, shard.group.voters());
-    let comparison = if voters == [node] {
-        shard.read_long(move |view| only_replica(view, id, node)).await?
+async fn compare(node: &LocalNode, replica: &Replica, pace: Pace) -> Result<Comparison, FsError> {
+    let (id, own_id, voters) = (replica.shard, node.id(), replica.group.voters());
+    let comparison = if voters == [own_id] {
+        replica.read_long(move |view| only_replica(view, id, own_id)).await?
     } else {
-        let index = shard.prepare_digests().await?;
-        let digests = join_all(voters.iter().map(|node| digest_of(here, shard, *node, index, pace))).await;
+        let index = replica.prepare_digests().await?;
+        let digests = join_all(voters.iter().map(|voter| digest_of(node, replica, *voter, index, pace))).await;
         let mut comparison = Comparison { shard: id, index, digests: Vec::new(), skipped: Vec::new() };
-        for (node, digest) in voters.into_iter().zip(digests) {
+        for (voter, digest) in voters.into_iter().zip(digests) {
             match digest {
-                Ok(digest) => comparison.digests.push((node, digest)),
-                Err(reason) => comparison.skipped.push((node, reason)),
+                Ok(digest) => comparison.digests.push((voter, digest)),
+                Err(reason) => comparison.skipped.push((voter, reason)),
             }
         }
         comparison
     };
-    record(shard, &comparison).await?;
+    record(replica, &comparison).await?;
     Ok(comparison)
 }
 
@@ -122,23 +114,23 @@ fn only_replica(view: &impl View, shard: ShardId, node: NodeId) -> Result<Compar
     Ok(Comparison { shard, index, digests: Vec::from_iter(digest.map(|digest| (node, digest))), skipped: Vec::new() })
 }
 
-async fn record(shard: &Shard, comparison: &Comparison) -> Result<(), FsError> {
+async fn record(replica: &Replica, comparison: &Comparison) -> Result<(), FsError> {
     if let Some(problem) = comparison.problem() {
         error!("{problem}");
-        shard.proposer.propose_own(Command::SetDivergence(Some(Box::new(comparison.clone())))).await?;
-    } else if shard.divergence().await?.is_some() && comparison.skipped.is_empty() {
-        shard.proposer.propose_own(Command::SetDivergence(None)).await?;
-        info!(shard = %shard.id, "the replicas agree again");
+        replica.proposer.propose_own(Command::SetDivergence(Some(Box::new(comparison.clone())))).await?;
+    } else if replica.divergence().await?.is_some() && comparison.skipped.is_empty() {
+        replica.proposer.propose_own(Command::SetDivergence(None)).await?;
+        info!(shard = %replica.shard, "the replicas agree again");
     }
     Ok(())
 }
 
 /// Requests digest steps from one replica until it is done. The error says why there is no digest.
-async fn digest_of(here: &Replicas, shard: &Shard, node: NodeId, index: u64, pace: Pace) -> Result<u64, String> {
+async fn digest_of(node: &LocalNode, replica: &Replica, voter: NodeId, index: u64, pace: Pace) -> Result<u64, String> {
     let (mut progressed, mut applied) = (Instant::now(), 0);
-    while shard.group.is_leader() {
+    while replica.group.is_leader() {
         let begun = Instant::now();
-        let obstacle = match ask_step(here, shard, node, index).await.ok_or("its node cannot be reached")? {
+        let reason = match ask_step(node, replica, voter, index).await.ok_or("its node cannot be reached")? {
             Ok(DigestProgress::Done(digest)) => return Ok(digest),
             Ok(DigestProgress::Missed) => return Err("it was restarted or rebuilt meanwhile".into()),
             Ok(DigestProgress::Unreadable) => return Err(Comparison::UNREADABLE.into()),
@@ -157,8 +149,8 @@ async fn digest_of(here: &Replicas, shard: &Shard, node: NodeId, index: u64, pac
             }
             Err(error) => error.detail,
         };
-        if progressed.elapsed() > PATIENCE {
-            return Err(obstacle);
+        if progressed.elapsed() > STALL_TIMEOUT {
+            return Err(reason);
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -166,21 +158,19 @@ async fn digest_of(here: &Replicas, shard: &Shard, node: NodeId, index: u64, pac
 }
 
 /// Requests one digest step. Returns `None` if the node accepts no connection.
-async fn ask_step(here: &Replicas, shard: &Shard, node: NodeId, index: u64) -> Option<Result<DigestProgress, FsError>> {
-    if node == here.cluster.node {
-        return Some(shard.digest_step(index).await);
+async fn ask_step(
+    node: &LocalNode,
+    replica: &Replica,
+    voter: NodeId,
+    index: u64,
+) -> Option<Result<DigestProgress, FsError>> {
+    if voter == node.id() {
+        return Some(replica.digest_step(index).await);
     }
-    let request = ContinueDigest { shard: shard.id, index };
-    match here.nodes.send(&here.cluster.address_of(node)?, request).await {
+    let request = ContinueDigest { shard: replica.shard, index };
+    match node.peers.send(&node.cluster.address_of(voter)?, request).await {
         Err(RpcError::Connect { .. }) => None,
         Err(error) => Some(Err(error.into())),
         Ok(answer) => Some(answer.answer_to::<ContinueDigest>()),
-    }
-}
-
-impl Shard {
-    /// The recorded difference between the shard's replicas, if any.
-    pub(crate) async fn divergence(&self) -> Result<Option<Comparison>, FsError> {
-        self.read(|view| digest::divergence(view, self.id)).await
     }
 }

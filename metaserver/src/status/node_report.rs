@@ -11,28 +11,28 @@ use pando_types::shard_map::ShardMap;
 use pando_types::{ErrorKind, FsError, MapEpoch, ShardId};
 use tokio::time::timeout;
 
-use super::WAIT_MAX;
-use crate::replicas::Replicas;
-use crate::service::snapshot_usage;
-use crate::shard::Shard;
+use super::{WAIT_MAX, snapshot_usage};
+use crate::node::LocalNode;
+use crate::replica::Replica;
 
 /// Builds the report within half of [`WAIT_MAX`]. `epoch` is the epoch of the requester's map.
-pub(crate) async fn collect(here: &Replicas, epoch: MapEpoch) -> NodeReport {
-    let led = here.shards().into_iter().filter(|shard| shard.group.is_leader());
-    let reads =
-        join_all(led.map(|shard| async move { (shard.id, timeout(WAIT_MAX / 2, read_led(here, &shard)).await) }));
+pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
+    let led = node.replicas().into_iter().filter(|replica| replica.group.is_leader());
+    let reads = join_all(
+        led.map(|replica| async move { (replica.shard, timeout(WAIT_MAX / 2, read_led(node, &replica)).await) }),
+    );
     let reads = reads.await;
     let mut report = NodeReport {
-        node: here.cluster.node,
+        node: node.id(),
         version: env!("CARGO_PKG_VERSION").into(),
-        newer_map: here.cluster.map().ok().filter(|map| map.epoch > epoch).map(|map| ShardMap::clone(&map)),
-        replicas: here.list(),
+        newer_map: node.cluster.map().ok().filter(|map| map.epoch > epoch).map(|map| ShardMap::clone(&map)),
+        replicas: node.replica_statuses(),
         led: BTreeMap::new(),
         root: None,
         problems: Vec::new(),
         certificate_end: None,
     };
-    add_certificate(here, &mut report);
+    add_certificate(node, &mut report);
     for (shard, read) in reads {
         match read {
             Ok(Ok((figures, root, problems))) => {
@@ -50,32 +50,38 @@ pub(crate) async fn collect(here: &Replicas, epoch: MapEpoch) -> NodeReport {
 }
 
 /// Reads the figures and problems of a shard that this node leads.
-async fn read_led(here: &Replicas, shard: &Shard) -> Result<(ShardFigures, Option<RootFigures>, Vec<String>), FsError> {
-    let mut problems = Vec::from_iter(shard.divergence().await?.and_then(|found| found.problem()));
+async fn read_led(
+    node: &LocalNode,
+    replica: &Replica,
+) -> Result<(ShardFigures, Option<RootFigures>, Vec<String>), FsError> {
+    let mut problems = Vec::from_iter(replica.divergence().await?.and_then(|found| found.problem()));
     let mut root = None;
-    if shard.id == ShardId(0) {
-        problems.extend(snapshot_usage::problem(shard).await?);
+    if replica.shard == ShardId(0) {
+        problems.extend(snapshot_usage::problem(replica).await?);
         let (sessions, staged) =
-            shard.read(|view| Ok((read::sessions(view, shard.id)?.len(), read::staged(view)?))).await?;
+            replica.read(|view| Ok((read::sessions(view, replica.shard)?.len(), read::staged(view)?))).await?;
         let staged: BTreeSet<String> = staged.into_iter().map(|(_, place)| place).collect();
         root = Some(RootFigures {
-            leader: here.cluster.node,
+            leader: node.id(),
             sessions: sessions as u64,
-            applied: shard.group.applied_index(),
-            trim_rate: here.trim_rate,
+            applied: replica.group.applied_index(),
+            trim_rate: node.trim_rate,
             staged: staged.into_iter().collect(),
         });
     }
-    let figures = shard.read(|view| {
-        Ok(ShardFigures { totals: read::totals(view, shard.id)?, snapshots_only: read::kept(view, shard.id)? })
+    let figures = replica.read(|view| {
+        Ok(ShardFigures {
+            totals: read::totals(view, replica.shard)?,
+            snapshots_only: read::kept(view, replica.shard)?,
+        })
     });
     Ok((figures.await?, root, problems))
 }
 
-fn add_certificate(here: &Replicas, report: &mut NodeReport) {
-    let (Some(end), node) = (here.nodes.certificate_end(), report.node) else { return };
+fn add_certificate(node: &LocalNode, report: &mut NodeReport) {
+    let (Some(end), id) = (node.peers.certificate_end(), report.node) else { return };
     report.certificate_end = Some(humantime::format_rfc3339_seconds(end).to_string());
     report.problems.extend(pando_rpc::expiry_warning(end, std::time::SystemTime::now()).map(|warning| {
-        format!("the certificate of node {node} {warning}; make a new one with `pando cert node` and copy it over the old files")
+        format!("the certificate of node {id} {warning}; make a new one with `pando cert node` and copy it over the old files")
     }));
 }

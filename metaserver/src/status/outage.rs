@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use pando_types::NodeId;
 use pando_types::report::silence_notice;
 use pando_types::request::NodeStatus;
 use pando_types::shard_map::{Shard, ShardMap};
+use pando_types::{NodeId, ShardId};
 
-use crate::service::placement::without_log;
+use crate::placement::voters;
 
 /// The votes of one shard.
 struct Votes {
@@ -103,10 +103,21 @@ fn clause(noun: &str, ids: impl IntoIterator<Item = impl Display>, singular: &st
     })
 }
 
+/// The voters of a shard that answer, and have no replica that votes.
+pub(crate) fn without_log(shard: ShardId, nodes: &[NodeStatus]) -> Vec<NodeId> {
+    let all = nodes.iter().flat_map(|node| node.replicas.iter().flatten());
+    let Some(newest) = all.filter(|replica| replica.shard == shard).max_by_key(|r| (r.applied, r.voters.len())) else {
+        return Vec::new();
+    };
+    let is_lost =
+        |node: &&NodeStatus| node.replicas.as_ref().is_some_and(|held| voters::voting(held, node.id, shard).is_none());
+    nodes.iter().filter(is_lost).map(|node| node.id).filter(|id| newest.voters.contains(id)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use pando_types::ShardId;
-    use pando_types::request::Replica;
+    use pando_types::status::Replica as ReplicaStatus;
 
     use super::*;
 
@@ -115,8 +126,16 @@ mod tests {
         let voters: Vec<NodeId> = (1..=states.len() as u64).map(NodeId).collect();
         let node = |(id, state): (&NodeId, char)| {
             let (shard, voters, working) = (ShardId(0), voters.clone(), state != 'f');
-            let replica =
-                Replica { shard, leader: None, term: 1, applied: 1, voters, working, load: None, short_of_room: false };
+            let replica = ReplicaStatus {
+                shard,
+                leader: None,
+                term: 1,
+                applied: 1,
+                voters,
+                working,
+                load: None,
+                short_of_room: false,
+            };
             NodeStatus { id: *id, replicas: (state != 'd').then(|| Vec::from_iter((state != 'l').then_some(replica))) }
         };
         let nodes: Vec<_> = voters.iter().zip(states.chars()).filter(|(_, state)| *state != 'r').map(node).collect();

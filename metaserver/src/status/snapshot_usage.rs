@@ -8,14 +8,16 @@ use pando_engine::read;
 use pando_types::FsError;
 use pando_types::limits::{SNAPSHOTS_MAX, USER_SNAPSHOTS_MAX};
 
-use crate::shard::Shard;
+use crate::replica::Replica;
 
 /// The status warns from this percentage of a limit.
 const WARN_PERCENT: usize = 90;
 
 /// Returns the warning, if one is due. Call it on the leader of shard 0.
-pub(crate) async fn problem(shard: &Shard) -> Result<Option<String>, FsError> {
-    shard.read(|view| Ok(warning(read::snapshots(view, shard.id)?.live.len(), &read::snapshot_owners(view)?))).await
+pub(crate) async fn problem(replica: &Replica) -> Result<Option<String>, FsError> {
+    replica
+        .read(|view| Ok(warning(read::snapshots(view, replica.shard)?.live.len(), &read::snapshot_owners(view)?)))
+        .await
 }
 
 fn warning(total: usize, owners: &[u32]) -> Option<String> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::mem::MemKv;
-use pando_metaserver::{Clock, Node, Parts, Place, Room, ServerError, Service, Transport};
+use pando_metaserver::{Clock, DiskSpace, NodeMembership, NodeParts, RunningNode, ServerError, Service, Transport};
 use pando_raft::{Host, Options};
 use pando_segments::Store;
 use pando_types::hash::fnv1a;
@@ -57,7 +57,7 @@ struct Machine {
 }
 
 struct Up {
-    node: Node,
+    node: RunningNode,
     alive: watch::Sender<bool>,
 }
 
@@ -187,8 +187,9 @@ impl World {
         let parts = self.parts(node, lives);
         let seeds = self.nodes().into_iter().filter(|other| *other != node).map(address).collect();
         let (founding, labels) = (node == NodeId(1) && self.machines()[&node].starts == 1, Labels::default());
-        let place = Place { address: address(node), labels, founding, replicas: 3, seeds, joined, last_map: None };
-        let mut running = match Node::start(parts, place.clone()).await {
+        let membership =
+            NodeMembership { address: address(node), labels, founding, replicas: 3, seeds, joined, last_map: None };
+        let mut running = match RunningNode::start(parts, membership.clone()).await {
             Ok(running) => running,
             Err(ServerError::Join(reason)) => {
                 self.note(&"not up", &(node, reason));
@@ -197,13 +198,13 @@ impl World {
             }
             Err(error) => panic!("node {node} does not start: {error}"),
         };
-        running.serve(&service, place);
+        running.serve(&service, membership);
         self.machines().get_mut(&node).unwrap().up = Some(Up { node: running, alive });
         self.note(&"up", &node);
         true
     }
 
-    fn parts(&self, node: NodeId, lives: watch::Receiver<bool>) -> Parts {
+    fn parts(&self, node: NodeId, lives: watch::Receiver<bool>) -> NodeParts {
         let mut machines = self.machines();
         let machine = machines.get_mut(&node).unwrap();
         machine.starts += 1;
@@ -212,7 +213,7 @@ impl World {
             copy_files(&self.images(node, machine.starts - 1), &images);
         }
         let (began, skew, disk) = (self.began, machine.skew * 1_000_000, machine.disk.clone());
-        Parts {
+        NodeParts {
             node,
             mount: MountInfo { object_store: "file:///nowhere".into(), cluster: "sim".into(), ..MountInfo::default() },
             token: token(),
@@ -223,7 +224,7 @@ impl World {
             clock: Clock::new(move || Timestamp(1_800_000_000_000_000_000 + skew + began.elapsed().as_nanos() as i64)),
             session_ttl: Duration::from_secs(3600),
             trim_rate: 10_000,
-            room: Some(Room::told_by(move || disk.is_nearly_full())),
+            disk_space: Some(DiskSpace::with_probe(move || disk.is_nearly_full())),
         }
     }
 

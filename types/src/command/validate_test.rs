@@ -1,4 +1,4 @@
-//! Tests each rule with a command that breaks it.
+//! Each rule, and one command that breaks it.
 
 use super::*;
 use crate::command::{Command, NewSegment, XattrMode};

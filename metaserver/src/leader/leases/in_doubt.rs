@@ -5,19 +5,18 @@
 //! this replica has lost leadership.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use pando_types::{Command, InodeId, SessionId};
 
-use super::{Leases, Way};
-use crate::peers::ASK_TIMEOUT;
-use crate::replicas::Replicas;
-use crate::shard::Shard;
+use super::{ChangeGuard, Leases};
+use crate::leader::Leader;
 
 /// How often blocked directories are released. Until then clients only cache less.
 const INTERVAL: Duration = Duration::from_millis(300);
+/// A release that takes longer is cancelled, and repeated in the next round.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The inodes that changes in doubt touch. Each directory counts as being changed by the leader.
 #[derive(Default)]
@@ -28,7 +27,7 @@ pub(super) struct InDoubt {
 
 impl Leases {
     pub(super) fn keep_blocked(&self, directories: &[InodeId], files: &[InodeId]) {
-        let mut in_doubt = self.in_doubt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_doubt = self.in_doubt.lock();
         in_doubt.files.extend(files);
         for &directory in directories {
             if in_doubt.directories.insert(directory) {
@@ -39,27 +38,25 @@ impl Leases {
 }
 
 /// Periodically releases the blocked directories. Runs until it is dropped.
-pub(crate) async fn run(here: Arc<Replicas>) {
+pub(crate) async fn run(leader: Arc<Leader>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let shards = here.shards();
-        join_all(shards.iter().map(|shard| tokio::time::timeout(ASK_TIMEOUT, release(shard)))).await;
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, release(&leader)).await;
     }
 }
 
 /// If this fails or is cancelled, dropping the guard blocks the directories again.
-async fn release(shard: &Shard) {
-    let leases = &shard.leases;
-    let InDoubt { directories, files } =
-        std::mem::take(&mut *leases.in_doubt.lock().unwrap_or_else(PoisonError::into_inner));
+async fn release(leader: &Leader) {
+    let leases = &leader.leases;
+    let InDoubt { directories, files } = std::mem::take(&mut *leases.in_doubt.lock());
     if directories.is_empty() && files.is_empty() {
         return;
     }
     let (directories, files) = (Vec::from_iter(directories), Vec::from_iter(files));
-    let mut way = Way { leases, directories, files, by: SessionId::LEADER, is_in_doubt: shard.group.is_leader() };
+    let mut guard = ChangeGuard { leases, directories, files, by: SessionId::LEADER, is_in_doubt: leader.is_active() };
     // A no-op. Proposals are applied in order, so its reply shows that all earlier ones are done.
     let barrier = Command::Forget { intents: Vec::new() };
-    if way.is_in_doubt && shard.proposer.propose_own(barrier).await.is_ok() {
-        shard.follow_moved(&mut way).await;
+    if guard.is_in_doubt && leader.replica.proposer.propose_own(barrier).await.is_ok() {
+        leader.complete_change(&mut guard).await;
     }
 }

@@ -77,11 +77,11 @@ async fn until(what: impl Fn() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    panic!("it never happened");
+    panic!("timed out waiting for a condition");
 }
 
 #[tokio::test]
-async fn what_arrives_during_an_fsync_goes_into_few_entries() {
+async fn commands_that_arrive_during_an_fsync_share_entries() {
     let log = GatedLog::new(0);
     let (proposer, _task) = Proposer::start(log.clone(), Clock::system());
     let mut calls = Vec::new();
@@ -93,7 +93,7 @@ async fn what_arrives_during_an_fsync_goes_into_few_entries() {
         }
     }
     tokio::time::sleep(Duration::from_millis(20)).await;
-    assert_eq!(log.started(), ENTRIES_IN_FLIGHT, "two entries are under way, not more");
+    assert_eq!(log.started(), ENTRIES_IN_FLIGHT, "the entries in flight are limited");
     log.gate.add_permits(1000);
     for call in calls {
         let (sequence, reply) = call.await.unwrap();
@@ -116,7 +116,7 @@ async fn what_arrives_during_an_fsync_goes_into_few_entries() {
 }
 
 #[tokio::test]
-async fn an_entry_holds_at_most_its_bytes_but_always_one_command() {
+async fn entry_respects_the_byte_limit_but_holds_at_least_one_command() {
     let log = GatedLog::new(0);
     let (proposer, _task) = Proposer::start(log.clone(), Clock::system());
     let mut calls = Vec::new();
@@ -187,9 +187,10 @@ async fn a_failed_entry_fails_each_of_its_commands() {
     task.await.unwrap();
 }
 
-/// The bound must hold for every command: an entry that is larger than thought is refused by the log.
+/// The bound must hold for every command: an entry that is larger than thought is refused by the
+/// log.
 #[test]
-fn the_size_bound_is_one() {
+fn size_bound_covers_the_encoded_command() {
     let longest = FileName::new(&[b'x'; 255]).unwrap();
     let mut rename = unlink(u64::MAX).command;
     if let Command::Unlink { parent, .. } = rename {

@@ -1,0 +1,10 @@
+//! Work that involves several shards, coordinated by the leader of one of them.
+//!
+//! Invariant: all progress is recorded in the shards' logs, so another leader can finish the work.
+
+mod attempt;
+pub(crate) mod change;
+pub(crate) mod fragments;
+pub(crate) mod outcome;
+pub(crate) mod schedules;
+pub(crate) mod snapshots;

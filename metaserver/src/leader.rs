@@ -1,0 +1,73 @@
+//! A shard leader's memory of its clients: sessions, leases, delegations, locks and open files.
+//!
+//! Every replica has a [`Leader`], which gets requests only while the replica leads. Not here:
+//! other shards and nodes. Invariant: none of this memory is replicated; a new leader rebuilds it
+//! from the state and from its clients' requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::replica::Replica;
+use crate::tasks::Tasks;
+use clients::Clients;
+use delegations::DelegationWaits;
+use file_locks::LockWaits;
+use hot_directories::HotDirectories;
+use leases::Leases;
+use load::Load;
+use open_files::OpenFiles;
+
+mod change;
+mod clients;
+mod delegations;
+mod file_locks;
+mod hot_directories;
+pub(crate) mod leases;
+mod load;
+mod open_files;
+mod read;
+mod recall_queue;
+mod recalls;
+mod sessions;
+mod snapshot_reads;
+mod sweep;
+
+pub(crate) use change::final_reply;
+
+/// A replica, and the memory that it needs to serve clients.
+pub(crate) struct Leader {
+    pub replica: Arc<Replica>,
+    pub clients: Clients,
+    pub open_files: OpenFiles,
+    pub hot_directories: HotDirectories,
+    pub load: Load,
+    leases: Leases,
+    delegation_waits: DelegationWaits,
+    lock_waits: LockWaits,
+}
+
+impl Leader {
+    pub fn new(replica: Replica) -> Leader {
+        Leader {
+            replica: Arc::new(replica),
+            clients: Clients::default(),
+            open_files: OpenFiles::default(),
+            hot_directories: HotDirectories::default(),
+            load: Load::default(),
+            leases: Leases::default(),
+            delegation_waits: DelegationWaits::default(),
+            lock_waits: LockWaits::default(),
+        }
+    }
+
+    /// Whether the replica believes that it leads. Only a read fence or a log entry confirms it.
+    pub fn is_active(&self) -> bool {
+        self.replica.group.is_leader()
+    }
+
+    /// Spawns the tasks that expire sessions and unblock leases.
+    pub fn spawn_tasks(self: &Arc<Self>, session_ttl: Duration, tasks: &mut Tasks) {
+        tasks.spawn(sessions::expire(self.clone(), session_ttl));
+        tasks.spawn(leases::in_doubt::run(self.clone()));
+    }
+}

@@ -1,0 +1,222 @@
+//! The table of a shard's clients, which answers whether a client is alive.
+//!
+//! There are two degrees of being alive, both measured on the monotonic clock:
+//! - A client that has polled for recalls within [`POLL_TTL`] keeps its leases and delegations.
+//! - A client that was active within the session TTL keeps its session, file locks and orphans.
+//!
+//! Not here: closing sessions (`sessions.rs`), the content of a poll (`recalls.rs`).
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use dashmap::DashMap;
+use pando_types::SessionId;
+use pando_types::limits::DELEGATION_TTL_MS;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::recall_queue::RecallQueue;
+
+/// How long a client may rely on its leases and delegations after it has sent a poll.
+pub(super) const POLL_TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
+/// A client's recall queue is dropped after this long without a poll.
+const QUEUE_IDLE_MAX: Duration = Duration::from_secs(60);
+/// The least time between two searches for idle recall queues.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The leader's memory of each client.
+#[derive(Default)]
+pub(crate) struct Clients {
+    table: DashMap<SessionId, Client>,
+    /// The number of clients whose `last_active` is set.
+    session_count: AtomicUsize,
+    last_sweep: Mutex<Option<Instant>>,
+    /// Notified when a client polls or its session ends.
+    pub(super) progress: Notify,
+    /// Counts the attachment numbers given to clients.
+    pub(super) attachments: AtomicU64,
+}
+
+#[derive(Default)]
+struct Client {
+    /// When the session was last renewed. `None` unless this replica leads and knows it to be open.
+    last_active: Option<Instant>,
+    /// `None` if the client has not polled this replica, or not for a long time.
+    queue: Option<RecallQueue>,
+}
+
+impl Clients {
+    /// Renews a session. Returns false if the session is unknown.
+    pub fn renew(&self, session: SessionId) -> bool {
+        let Some(mut client) = self.table.get_mut(&session) else { return false };
+        client.last_active.as_mut().map(|at| *at = Instant::now()).is_some()
+    }
+
+    /// Adds or renews a session.
+    pub fn add_session(&self, session: SessionId) {
+        self.set_last_active(&mut self.table.entry(session).or_default(), Some(Instant::now()));
+    }
+
+    /// Removes a session. Its recall queue stays, because the client may still rely on its leases.
+    pub fn remove_session(&self, session: SessionId) {
+        self.table.remove_if_mut(&session, |_, client| {
+            self.set_last_active(client, None);
+            client.queue.is_none()
+        });
+    }
+
+    pub fn session_count(&self) -> usize {
+        self.session_count.load(Ordering::Relaxed)
+    }
+
+    /// The sessions that have been silent for longer than `ttl`, in order.
+    pub(super) fn expired(&self, now: Instant, ttl: Duration) -> Vec<SessionId> {
+        let is_expired = |at: Instant| now.saturating_duration_since(at) > ttl;
+        let expired = self.table.iter().filter(|client| client.last_active.is_some_and(is_expired));
+        let mut sessions: Vec<SessionId> = expired.map(|client| *client.key()).collect();
+        sessions.sort_unstable();
+        sessions
+    }
+
+    /// Makes the sessions equal to the sorted list `open`. Added sessions get a full TTL.
+    pub(super) fn set_sessions(&self, open: &[SessionId]) {
+        self.update_all(|session, client| {
+            if open.binary_search(&session).is_err() {
+                self.set_last_active(client, None);
+            }
+        });
+        let now = Instant::now();
+        for session in open {
+            let mut client = self.table.entry(*session).or_default();
+            if client.last_active.is_none() {
+                self.set_last_active(&mut client, Some(now));
+            }
+        }
+    }
+
+    pub(super) fn renew_all(&self) {
+        let now = Instant::now();
+        self.update_all(|_, client| client.last_active = client.last_active.and(Some(now)));
+    }
+
+    /// Whether the client has polled within [`POLL_TTL`].
+    pub(super) fn is_polling(&self, session: SessionId, now: Instant) -> bool {
+        self.with_queue(session, |queue| queue.is_polled(now)).unwrap_or(false)
+    }
+
+    /// Selects the sessions that poll for recalls, or may be about to. Sessions that have not
+    /// contacted this replica are selected if `include_unknown` is set.
+    pub(super) fn pollers(&self, mut sessions: Vec<SessionId>, include_unknown: bool) -> Vec<SessionId> {
+        let polls = |queue: &mut RecallQueue| queue.has_polled || queue.is_polled(Instant::now());
+        sessions.retain(|session| self.with_queue(*session, polls).unwrap_or(include_unknown));
+        sessions
+    }
+
+    /// Calls `access` with the client's recall queue, if it has one. A part of the table is locked
+    /// meanwhile.
+    pub(super) fn with_queue<T>(&self, session: SessionId, access: impl FnOnce(&mut RecallQueue) -> T) -> Option<T> {
+        self.table.get_mut(&session)?.queue.as_mut().map(access)
+    }
+
+    /// Like [`Clients::with_queue`], but creates a missing queue.
+    pub(super) fn with_queue_or_new<T>(&self, session: SessionId, access: impl FnOnce(&mut RecallQueue) -> T) -> T {
+        access(self.table.entry(session).or_default().queue.get_or_insert_with(|| RecallQueue::new(Instant::now())))
+    }
+
+    /// Drops the recall queue of a closed session, and wakes the changes that wait for it.
+    pub(super) fn remove_queue(&self, session: SessionId) {
+        self.table.remove_if_mut(&session, |_, client| {
+            client.queue = None;
+            client.last_active.is_none()
+        });
+        self.progress.notify_waiters();
+    }
+
+    /// Drops idle recall queues, at most once per [`SWEEP_INTERVAL`].
+    pub(super) fn sweep_queues(&self, now: Instant) {
+        let mut last_sweep = self.last_sweep.lock();
+        if last_sweep.is_none_or(|at| now >= at + SWEEP_INTERVAL) {
+            *last_sweep = Some(now);
+            self.update_all(|_, client| {
+                client.queue.take_if(|queue| now.saturating_duration_since(queue.last_poll) > QUEUE_IDLE_MAX);
+            });
+        }
+    }
+
+    /// Updates every client, and removes those that have neither a session nor a queue.
+    fn update_all(&self, update: impl Fn(SessionId, &mut Client)) {
+        self.table.retain(|session, client| {
+            update(*session, client);
+            client.last_active.is_some() || client.queue.is_some()
+        });
+    }
+
+    fn set_last_active(&self, client: &mut Client, at: Option<Instant>) {
+        match (std::mem::replace(&mut client.last_active, at), at) {
+            (None, Some(_)) => _ = self.session_count.fetch_add(1, Ordering::Relaxed),
+            (Some(_), None) => _ = self.session_count.fetch_sub(1, Ordering::Relaxed),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn session_expires_one_ttl_after_its_last_renewal() {
+        let clients = Clients::default();
+        let ttl = Duration::from_secs(30);
+        clients.add_session(SessionId(1));
+        clients.add_session(SessionId(2));
+        let later = Instant::now() + ttl + Duration::from_millis(1);
+        assert_eq!(clients.expired(Instant::now(), ttl), []);
+        assert_eq!(clients.expired(later, ttl).len(), 2);
+        assert!(clients.renew(SessionId(2)) && !clients.renew(SessionId(3)));
+        clients.remove_session(SessionId(1));
+        assert!(!clients.renew(SessionId(1)));
+    }
+
+    #[test]
+    fn renewing_all_sessions_after_a_stall_prevents_their_expiry() {
+        let clients = Clients::default();
+        clients.add_session(SessionId(1));
+        std::thread::sleep(Duration::from_millis(20));
+        let (now, ttl) = (Instant::now(), Duration::from_millis(10));
+        assert_eq!(clients.expired(now, ttl), [SessionId(1)]);
+        clients.renew_all();
+        assert_eq!(clients.expired(now, ttl), []);
+    }
+
+    #[test]
+    fn new_leader_grants_a_full_ttl() {
+        let clients = Clients::default();
+        clients.add_session(SessionId(1));
+        let old = Instant::now();
+        std::thread::sleep(Duration::from_millis(2));
+        clients.set_sessions(&[SessionId(2), SessionId(3)]);
+        assert_eq!(clients.session_count(), 2);
+        assert!(!clients.renew(SessionId(1)));
+        assert_eq!(clients.expired(old + Duration::from_secs(30), Duration::from_secs(30)), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn session_and_recall_queue_expire_independently() {
+        let (clients, session) = (Clients::default(), SessionId(1));
+        clients.add_session(session);
+        clients.with_queue_or_new(session, |_| ());
+        clients.set_sessions(&[]);
+        assert!(clients.is_polling(session, Instant::now()), "it may still rely on its leases");
+        assert!(!clients.renew(session) && clients.session_count() == 0);
+
+        clients.add_session(session);
+        tokio::time::advance(QUEUE_IDLE_MAX * 2).await;
+        assert!(clients.renew(session) && !clients.is_polling(session, Instant::now()));
+        clients.sweep_queues(Instant::now());
+        assert!(clients.renew(session));
+        clients.remove_session(session);
+        assert!(clients.table.is_empty());
+    }
+}

@@ -1,0 +1,96 @@
+//! Takes a delegated directory back from its client when another client needs it.
+//!
+//! Waiting clients repeat their requests, so a new leader needs no list of them. Not here: granting
+//! a delegation (engine). Invariant: a client that polls gets [`RETURN_TIME_MAX`] to return a
+//! directory, and a silent one [`POLL_TTL`].
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use pando_engine::{Kv, ReadError, read};
+use pando_metrics::Wait;
+use pando_types::{Command, FsError, InodeId, SessionId};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tracing::info;
+
+use super::clients::POLL_TTL;
+use super::sessions::is_open;
+use super::{Leader, sweep};
+
+/// The first pause before checking whether a directory is returned. It doubles up to [`PAUSE_MAX`].
+const PAUSE_FIRST: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A waiting request fails as unavailable after this, and its client retries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a live client may take to commit the closed files of a recalled directory. It is below
+/// the 30 s after which waiting clients give up.
+const RETURN_TIME_MAX: Duration = Duration::from_secs(20);
+/// After a gap of this length between waiting requests, the waiting time starts again from zero.
+const GAP_MAX: Duration = Duration::from_secs(1);
+
+/// For each recalled directory, when requests first and last waited for it.
+#[derive(Default)]
+pub(super) struct DelegationWaits(Mutex<HashMap<InodeId, (Instant, Instant)>>);
+
+impl DelegationWaits {
+    /// Records a waiting request. Returns how long requests have waited for the directory so far.
+    fn record(&self, directory: InodeId, now: Instant) -> Duration {
+        let mut waits = self.0.lock();
+        sweep::before_insert(&mut waits, |(_, last)| now.saturating_duration_since(*last) < GAP_MAX);
+        let (first, last) = waits.entry(directory).or_insert((now, now));
+        if now.saturating_duration_since(*last) >= GAP_MAX {
+            *first = now;
+        }
+        *last = now;
+        now.saturating_duration_since(*first)
+    }
+}
+
+impl Leader {
+    /// Waits until `holder` has returned the directory. Revokes the delegation if that takes too
+    /// long or the session has ended.
+    pub async fn recall_delegation(&self, directory: InodeId, holder: SessionId) -> Result<(), FsError> {
+        let (replica, begun) = (&self.replica, Instant::now());
+        let mut pause = PAUSE_FIRST;
+        loop {
+            let (is_held, has_session) = {
+                let view = replica.kv.view();
+                let held = read::refuse_held(&view, directory, SessionId::LEADER);
+                let is_held = matches!(held, Err(ReadError::Held { holder: found, .. }) if found == holder);
+                (is_held, is_open(&view, replica.shard, holder).map_err(|e| FsError::unavailable(e.to_string()))?)
+            };
+            if !is_held {
+                return Ok(());
+            }
+            let now = Instant::now();
+            let allowed = if self.clients.is_polling(holder, now) { RETURN_TIME_MAX } else { POLL_TTL };
+            if !has_session || self.delegation_waits.record(directory, now) > allowed {
+                info!(shard = %replica.shard, %directory, session = %holder, "took back a directory that its client did not give back in time");
+                return replica.proposer.propose_own(Command::Revoke { directory, holder }).await.map(|_| ());
+            }
+            if begun.elapsed() > REQUEST_TIMEOUT {
+                return Err(FsError::unavailable("the directory is being recalled from another client"));
+            }
+            self.clients.recall_delegation(holder, directory);
+            Wait::Recall.during(tokio::time::sleep(pause)).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_time_adds_up_over_requests_and_restarts_after_a_gap() {
+        let waits = DelegationWaits::default();
+        let (begin, step) = (Instant::now(), GAP_MAX / 2);
+        assert_eq!(waits.record(InodeId(5), begin), Duration::ZERO);
+        assert_eq!(waits.record(InodeId(5), begin + step), step);
+        assert_eq!(waits.record(InodeId(6), begin + step), Duration::ZERO);
+        assert_eq!(waits.record(InodeId(5), begin + step * 2), step * 2);
+        assert_eq!(waits.record(InodeId(5), begin + step * 2 + GAP_MAX), Duration::ZERO);
+    }
+}

@@ -1,0 +1,89 @@
+//! Answers a client's reads of live inodes.
+//!
+//! Invariants: a read waits for the intent locks on its records; a directory that is delegated to
+//! another client is recalled first, because the shard's copy of it is outdated.
+
+use pando_engine::keys::slots::Slots;
+use pando_engine::kv::any::AnyView;
+use pando_engine::{Locks, ReadError, View, read};
+use pando_types::caller::Caller;
+use pando_types::fragments::{Cut, Fragments};
+use pando_types::request::{InodeQuery, InodeRef, Located, Partial, Query, Response};
+use pando_types::{Attr, FileKind, FsError, InodeId, SlotId};
+
+use super::Leader;
+
+impl Leader {
+    /// Answers a query about an inode of this shard.
+    pub async fn read_live(&self, caller: &Caller, inode: InodeId, query: &Query) -> Result<Response, FsError> {
+        let is_locked = |locks: &Locks| match query {
+            Query::Lookup(lookup) => locks.is_name_locked(inode, &lookup.name),
+            Query::GetAttr(_) | Query::ReadParent(_) => locks.is_inode_locked(inode),
+            Query::ReadDir(_) => locks.has_names_in(inode),
+            // No cross-shard change affects these answers.
+            Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
+        };
+        let read = |view: &AnyView<'_>, slots: &Slots| {
+            run_query(view, slots, inode, query, |directory| read::refuse_held(view, directory, caller.session))
+        };
+        self.read_slot(inode.slot(), is_locked, read).await
+    }
+
+    /// Reads from a slot of this shard, and recalls each delegation that `read` reports.
+    pub(super) async fn read_slot<T>(
+        &self,
+        slot: SlotId,
+        is_locked: impl Fn(&Locks) -> bool,
+        read: impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
+    ) -> Result<T, FsError> {
+        loop {
+            match self.replica.read_slot(slot, &is_locked, &read).await? {
+                Err(ReadError::Held { directory, holder }) => self.recall_delegation(directory, holder).await?,
+                result => return result.map_err(|e| self.replica.read_error(e)),
+            }
+        }
+    }
+}
+
+/// Answers a query from a view. Calls `check_directory` for each directory that the query looks
+/// into or returns.
+pub(super) fn run_query(
+    view: &impl View,
+    slots: &Slots,
+    inode: InodeId,
+    query: &Query,
+    check_directory: impl Fn(InodeId) -> Result<(), ReadError>,
+) -> Result<Response, ReadError> {
+    let check_attr = |attr: &Attr| if attr.kind == FileKind::Directory { check_directory(attr.inode) } else { Ok(()) };
+    Ok(match query {
+        Query::Lookup(query) => {
+            check_directory(inode)?;
+            let located = read::lookup(view, slots, inode, &query.name)?;
+            if let Located::Inode(InodeRef::Here(attr)) = &located {
+                check_attr(attr)?;
+            }
+            query.respond(located)
+        }
+        Query::GetAttr(query) => {
+            let (attr, fragments) = read::getattr_and_map(view, inode)?;
+            check_attr(&attr)?;
+            query.respond(partial(attr, fragments))
+        }
+        Query::ReadDir(query) => {
+            check_directory(inode)?;
+            let page = read::readdir(view, slots, inode, query.after.as_ref(), query.plus, query.limit)?;
+            query.respond(partial(page, read::map(view, inode)?))
+        }
+        Query::ReadContent(query) => query.respond(read::content(view, inode, query.offset)?),
+        Query::ReadLink(query) => query.respond(read::readlink(view, inode)?),
+        Query::GetXattr(query) => query.respond(read::getxattr(view, inode, &query.name)?),
+        Query::ListXattr(query) => query.respond(read::listxattr(view, inode)?),
+        Query::ReadParent(query) => query.respond(read::parent(view, slots, inode)?),
+    })
+}
+
+/// Adds a directory's fragments to its own part of an answer. They are omitted until the first name
+/// has moved, because they may not exist before that.
+fn partial<T>(own: T, fragments: Option<Fragments>) -> Partial<T> {
+    Partial { own, fragments: fragments.filter(|map| map.moved > Cut::Start) }
+}

@@ -1,0 +1,127 @@
+//! The recalls that wait for one client, and how far the client has acknowledged them.
+//!
+//! Not here: waiting (`recalls.rs`). Invariant: a numbered message is sent with every answer until
+//! the client acknowledges it.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use pando_types::InodeId;
+use pando_types::limits::RECALLS_PER_ANSWER_MAX;
+use pando_types::request::{Listener, Recalled};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::clients::POLL_TTL;
+
+pub(super) struct RecallQueue {
+    /// The delegations to recall. They are sent once, because a waiting request adds them again.
+    delegations: BTreeSet<InodeId>,
+    /// The unacknowledged messages, by number.
+    messages: BTreeMap<u64, Message>,
+    /// The orphans in `messages`.
+    orphans: HashSet<InodeId>,
+    last_number: u64,
+    /// The client's state in its last poll, with the attachment number that it must use.
+    pub listener: Listener,
+    /// The client has confirmed its attachment number, so it has dropped all earlier leases.
+    pub is_attached: bool,
+    /// The term of the last poll. The client may have leases from the leaders of later terms.
+    pub term: u64,
+    pub has_polled: bool,
+    /// The time of the last poll, or of the queue's creation.
+    pub last_poll: Instant,
+    /// Wakes the waiting poll.
+    pub wake: Arc<Notify>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Message {
+    /// The client must drop its cache of this directory.
+    Lease(InodeId),
+    /// The client must report whether it has this orphan open.
+    Orphan(InodeId),
+}
+
+impl RecallQueue {
+    pub fn new(now: Instant) -> RecallQueue {
+        RecallQueue {
+            delegations: BTreeSet::new(),
+            messages: BTreeMap::new(),
+            orphans: HashSet::new(),
+            last_number: 0,
+            listener: Listener::default(),
+            is_attached: false,
+            term: 0,
+            has_polled: false,
+            last_poll: now,
+            wake: Arc::default(),
+        }
+    }
+
+    /// Whether the last poll is at most [`POLL_TTL`] old.
+    pub fn is_polled(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.last_poll) <= POLL_TTL
+    }
+
+    /// Whether the client may still rely on its leases.
+    pub fn has_valid_leases(&self, now: Instant) -> bool {
+        self.is_attached && self.is_polled(now)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.delegations.is_empty()
+    }
+
+    /// Queues the recall of a lease, and returns the number of the message.
+    pub fn push_lease(&mut self, directory: InodeId) -> u64 {
+        self.push(Message::Lease(directory))
+    }
+
+    pub fn push_orphan(&mut self, inode: InodeId) {
+        if self.orphans.insert(inode) {
+            self.push(Message::Orphan(inode));
+        }
+    }
+
+    pub fn push_delegation(&mut self, directory: InodeId) {
+        self.delegations.insert(directory);
+        self.wake.notify_one();
+    }
+
+    fn push(&mut self, message: Message) -> u64 {
+        self.last_number += 1;
+        self.messages.insert(self.last_number, message);
+        self.wake.notify_one();
+        self.last_number
+    }
+
+    /// Removes the messages up to `number`, and returns the orphans in them.
+    pub fn acknowledge(&mut self, number: u64) -> Vec<InodeId> {
+        let rest = self.messages.split_off(&number.saturating_add(1));
+        let orphans = std::mem::replace(&mut self.messages, rest).into_values().filter_map(|message| match message {
+            Message::Orphan(inode) => Some(inode),
+            Message::Lease(_) => None,
+        });
+        let orphans: Vec<InodeId> = orphans.collect();
+        for inode in &orphans {
+            self.orphans.remove(inode);
+        }
+        orphans
+    }
+
+    /// Builds the answer to a poll.
+    pub fn next_answer(&mut self) -> Recalled {
+        let delegations = std::mem::take(&mut self.delegations).into_iter().collect();
+        let Listener { attachment, dropped, .. } = self.listener;
+        let mut recalled = Recalled { attachment, number: dropped, delegations, ..Recalled::default() };
+        for (number, message) in self.messages.iter().take(RECALLS_PER_ANSWER_MAX) {
+            recalled.number = *number;
+            match message {
+                Message::Lease(directory) => recalled.leases.push(*directory),
+                Message::Orphan(inode) => recalled.nameless.push(*inode),
+            }
+        }
+        recalled
+    }
+}

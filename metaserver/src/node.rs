@@ -1,0 +1,109 @@
+//! This node: its replicas, and its connections to the other nodes.
+//!
+//! Not here: which replicas it should have (`placement/`), its background tasks
+//! (`server/running_node.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use pando_engine::kv::any::AnyKv;
+use pando_raft::Host;
+use pando_segments::Store;
+use pando_types::request::ListReplicas;
+use pando_types::status::Replica as ReplicaStatus;
+use pando_types::{NodeId, ShardId};
+use tokio::sync::watch;
+
+use crate::cluster::Cluster;
+use crate::leader::Leader;
+use crate::replica::Replica;
+use disk_space::DiskSpace;
+use peers::PeerClient;
+use replicas::RunningReplicas;
+
+pub(crate) mod clock_survey;
+pub(crate) mod disk_space;
+pub(crate) mod peers;
+pub(crate) mod replicas;
+pub(crate) mod routing;
+
+/// A node that does not answer within this time counts as down.
+const PING_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// Each shard's leader and requests per second, where known.
+pub(crate) type Loads = BTreeMap<ShardId, (NodeId, u32)>;
+
+/// The node of this process.
+pub(crate) struct LocalNode {
+    pub cluster: Arc<Cluster>,
+    pub peers: Arc<PeerClient>,
+    pub host: Host,
+    pub kv: Arc<AnyKv>,
+    pub store: Store,
+    pub running: RunningReplicas,
+    /// The loads of all shards. Kept current while this node leads a shard.
+    pub loads: watch::Sender<Arc<Loads>>,
+    /// The nodes whose disks are nearly full. Kept current while this node leads a shard.
+    pub nodes_low_on_space: watch::Sender<BTreeSet<NodeId>>,
+    /// `None` if the log and the state are not on a disk.
+    pub disk_space: Option<DiskSpace>,
+    /// The configured rate of history collection, for the status.
+    pub trim_rate: u32,
+}
+
+impl LocalNode {
+    pub fn id(&self) -> NodeId {
+        self.cluster.node
+    }
+
+    pub fn is_low_on_space(&self) -> bool {
+        self.disk_space.as_ref().is_some_and(DiskSpace::is_low)
+    }
+
+    /// This node's replica of a shard, whether it leads or not.
+    pub fn replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
+        self.running.find(shard, |leader| leader.replica.clone())
+    }
+
+    pub fn replicas(&self) -> Vec<Arc<Replica>> {
+        self.running.all().iter().map(|leader| leader.replica.clone()).collect()
+    }
+
+    /// The leaders of the shards that this node leads.
+    pub fn leaders(&self) -> Vec<Arc<Leader>> {
+        self.running.all().into_iter().filter(|leader| leader.is_active()).collect()
+    }
+
+    /// Updates each replica's load average. Call it about once per second.
+    pub fn sample_loads(&self) {
+        self.running.all().iter().for_each(|leader| leader.load.observe(leader.is_active()));
+    }
+
+    /// The status of each replica on this node.
+    pub fn replica_statuses(&self) -> Vec<ReplicaStatus> {
+        let short_of_room = self.is_low_on_space();
+        let status = |leader: &Arc<Leader>| {
+            let group = &leader.replica.group;
+            ReplicaStatus {
+                shard: leader.replica.shard,
+                leader: group.leader(),
+                term: group.term(),
+                applied: group.applied_index(),
+                voters: group.voters(),
+                working: group.is_working(),
+                load: leader.load.per_second(),
+                short_of_room,
+            }
+        };
+        self.running.all().iter().map(status).collect()
+    }
+
+    /// The status of each replica on any node. Returns `None` if that node does not answer.
+    pub async fn replica_statuses_of(&self, node: NodeId) -> Option<Vec<ReplicaStatus>> {
+        if node == self.id() {
+            return Some(self.replica_statuses());
+        }
+        tokio::time::timeout(PING_TIMEOUT, self.peers.ask(node, ListReplicas)).await.ok()?.ok()
+    }
+}

@@ -1,0 +1,117 @@
+//! Finds the leader that must answer a request, on this node or on another.
+//!
+//! Invariant: a request about an inode is executed only if it was routed with this node's version
+//! of the shard map.
+
+use std::sync::Arc;
+
+use pando_engine::read;
+use pando_types::request::{Ask, ReadTotals, TakePart, Totals};
+use pando_types::shard_map::ShardMap;
+use pando_types::{Command, Errno, ErrorKind, FsError, InodeId, MapEpoch, Reply, SessionId, ShardId};
+
+use super::LocalNode;
+use super::peers::ASK_TIMEOUT;
+use crate::leader::Leader;
+use crate::replica::Replica;
+
+impl LocalNode {
+    /// The shard's leader, if it is on this node. Otherwise fails with a redirect.
+    pub fn leader(&self, shard: ShardId) -> Result<Arc<Leader>, FsError> {
+        let local = match self.running.find(shard, Arc::clone) {
+            Some(leader) if leader.is_active() => return Ok(leader),
+            follower => follower,
+        };
+        let map = self.cluster.map()?;
+        let hint = match local {
+            Some(follower) => follower.replica.group.leader().filter(|leader| *leader != self.id()),
+            None => map.shard(shard).and_then(|shard| shard.leader.or(shard.replicas.first().copied())),
+        };
+        match hint {
+            Some(_) => Err(redirect(ShardMap::clone(&map).led_by(shard, hint))),
+            None => Err(FsError::unavailable(format!("shard {shard} is electing a leader"))),
+        }
+    }
+
+    /// Like [`LocalNode::leader`], for work that involves no client.
+    pub fn leading_replica(&self, shard: ShardId) -> Result<Arc<Replica>, FsError> {
+        self.leader(shard).map(|leader| leader.replica.clone())
+    }
+
+    /// The leader of an inode's shard. Counts the request towards that shard's load.
+    pub fn route(&self, epoch: MapEpoch, inode: InodeId) -> Result<Arc<Leader>, FsError> {
+        let map = self.check_epoch(epoch)?;
+        let shard = map.shard_of(inode.slot()).ok_or_else(|| FsError::bug("the shard map has a gap"))?;
+        self.leader(shard.id).inspect(|leader| leader.load.add())
+    }
+
+    /// The leader of the shard that owns all `inodes`, or of shard 0 if there are none. Fails with
+    /// EXDEV if they are in different shards.
+    pub fn route_all(&self, epoch: MapEpoch, inodes: impl Iterator<Item = InodeId>) -> Result<Arc<Leader>, FsError> {
+        let mut common: Option<Arc<Leader>> = None;
+        for inode in inodes {
+            let leader = self.route(epoch, inode)?;
+            if common.as_ref().is_some_and(|other| other.replica.shard != leader.replica.shard) {
+                return Err(FsError::user(Errno::EXDEV));
+            }
+            common = Some(leader);
+        }
+        common.map_or_else(|| self.leader(ShardId(0)), Ok)
+    }
+
+    /// Returns the map if its epoch is `epoch`. Redirects a sender that has an older one.
+    pub fn check_epoch(&self, epoch: MapEpoch) -> Result<Arc<ShardMap>, FsError> {
+        let map = self.cluster.map()?;
+        if epoch > map.epoch {
+            self.cluster.map_outdated.notify_one();
+            return Err(FsError::unavailable("this server does not have the newest shard map yet"));
+        }
+        if epoch < map.epoch { Err(redirect(self.hinted_map()?)) } else { Ok(map) }
+    }
+
+    /// The map, with the leaders that this node's replicas know.
+    pub fn hinted_map(&self) -> Result<ShardMap, FsError> {
+        let map = ShardMap::clone(&*self.cluster.map()?);
+        Ok(self.replicas().iter().fold(map, |map, replica| map.led_by(replica.shard, replica.group.leader())))
+    }
+
+    /// Grants leases on the directories whose shards this node leads. Returns the granted ones.
+    pub fn grant_leases(&self, session: SessionId, directories: impl Iterator<Item = InodeId>) -> Vec<InodeId> {
+        let Ok(map) = self.cluster.map() else { return Vec::new() };
+        let grant = |directory: &InodeId| {
+            let leader = map.shard_of(directory.slot()).and_then(|shard| self.running.find(shard.id, Arc::clone));
+            leader.is_some_and(|leader| leader.is_active() && leader.grant_lease(session, *directory))
+        };
+        directories.filter(grant).collect()
+    }
+
+    /// Sends a request to a shard's leader on another node. A local replica supplies the hint.
+    pub async fn ask_shard<R: Ask>(&self, shard: ShardId, request: R) -> Result<R::Answer, FsError> {
+        let hint = self.replica(shard).and_then(|replica| replica.group.leader()).filter(|node| *node != self.id());
+        self.peers.ask_shard(shard, hint, request).await
+    }
+
+    /// Reads a shard's totals at its leader, local or remote.
+    pub async fn totals(&self, shard: ShardId) -> Result<Totals, FsError> {
+        match self.leading_replica(shard) {
+            Ok(replica) => replica.read(|view| read::totals(view, shard)).await,
+            Err(_) => self.ask_shard(shard, ReadTotals { shard }).await,
+        }
+    }
+
+    /// Proposes a shard's part of a cross-shard change at its leader, local or remote.
+    pub async fn propose_part(&self, shard: ShardId, command: Command) -> Result<Reply, FsError> {
+        let Ok(leader) = self.leader(shard) else { return self.ask_shard(shard, TakePart { shard, command }).await };
+        // A replica that has lost leadership without noticing would get no reply.
+        let proposed = tokio::time::timeout(ASK_TIMEOUT, leader.propose_part(command)).await;
+        proposed.unwrap_or_else(|_| {
+            Err(FsError::unavailable(format!("shard {shard} does not accept changes at the moment")))
+        })
+    }
+}
+
+/// The error that makes a client retry with `map`.
+pub(crate) fn redirect(map: ShardMap) -> FsError {
+    let kind = ErrorKind::Redirect(Box::new(map));
+    FsError { kind, errno: Errno::EIO, detail: "routed by an old shard map, or to a replica that does not lead".into() }
+}

@@ -1,0 +1,12 @@
+//! Where directories, replicas and leaders go, and how they get there.
+//!
+//! The shard map describes the target. The planner and the operator change the map, and the leader
+//! of each shard then makes its group's slots and voters match it.
+
+pub(crate) mod map;
+pub(crate) mod membership;
+pub(crate) mod mover;
+pub(crate) mod planner;
+pub(crate) mod shards;
+pub(crate) mod slots;
+pub(crate) mod voters;

@@ -1,0 +1,153 @@
+//! The state machine of a replica: applies committed log entries with the engine.
+//!
+//! Invariants: an engine error halts this replica, never the process; effects may be dropped,
+//! because the collector's scans find the same work.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use pando_engine::kv::any::AnyKv;
+use pando_engine::{Applied, Effect, Engine, EngineError, Kv, read};
+use pando_raft::{Flusher, ImageSource, Machine, MachineError};
+use pando_types::{LogEntry, Reply, codec};
+use tokio::sync::{mpsc, watch};
+use tracing::{error, warn};
+
+use super::digest::{self, DigestSlot};
+use super::{ShardSummary, image};
+use crate::cluster::Cluster;
+use crate::tasks::run_blocking;
+
+/// The first pause after a failed read of the state. It doubles with each retry.
+const READ_PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The last pause before the replica halts.
+const READ_PAUSE_MAX: Duration = Duration::from_millis(12_800);
+
+/// The shard's state machine, driven by its group.
+pub(super) struct StateMachine {
+    pub engine: Engine<AnyKv>,
+    pub summary: watch::Sender<Arc<ShardSummary>>,
+    pub effects: mpsc::Sender<Effect>,
+    pub cluster: Arc<Cluster>,
+    pub digests: Arc<DigestSlot>,
+    /// The shard's time, shared with the proposer.
+    pub time: Arc<AtomicI64>,
+}
+
+impl StateMachine {
+    /// Passes the shard map in the state, if there is one, to the node.
+    pub fn adopt_map(&self) -> Result<(), MachineError> {
+        if let Some(map) = read::shard_map(&self.engine.kv().view()).map_err(MachineError::new)? {
+            self.cluster.adopt(map);
+        }
+        Ok(())
+    }
+
+    /// Applies entries, and retries after read errors so that a brief disk fault does not halt the
+    /// replica.
+    fn apply_with_retries(&mut self, mark: &[u8], entries: &[LogEntry]) -> Result<Applied, EngineError> {
+        let mut pause = READ_PAUSE_MIN;
+        loop {
+            match self.engine.apply(mark, entries) {
+                Err(EngineError::Kv(error)) if !self.engine.has_halted() && pause <= READ_PAUSE_MAX => {
+                    warn!(shard = %self.engine.shard(), %error, "the state cannot be read; it is tried again");
+                    run_blocking(|| std::thread::sleep(pause));
+                    pause *= 2;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Publishes slots, locks and snapshots to readers. Call after the batch is written, so that a
+    /// reader that finds no lock sees the new state.
+    pub fn publish(&self) {
+        self.time.store(self.engine.time().0, Ordering::Relaxed);
+        let (slots, locks, snapshots) = (self.engine.slots(), self.engine.locks(), self.engine.snapshots());
+        self.summary.send_if_modified(|published| {
+            let changed = published.slots != *slots
+                || !Arc::ptr_eq(&published.locks, locks)
+                || !Arc::ptr_eq(&published.snapshots, snapshots);
+            if changed {
+                let (slots, locks, snapshots) = (slots.clone(), locks.clone(), snapshots.clone());
+                *published = Arc::new(ShardSummary { slots, locks, snapshots });
+            }
+            changed
+        });
+    }
+}
+
+impl Machine for StateMachine {
+    fn applied(&self) -> Option<Vec<u8>> {
+        self.engine.applied().map(<[u8]>::to_vec)
+    }
+
+    fn apply(&mut self, mark: &[u8], payloads: &[Bytes]) -> Result<Vec<Bytes>, MachineError> {
+        let entries = payloads.iter().map(|p| codec::decode(p)).collect::<Result<Vec<LogEntry>, _>>();
+        let applied = entries
+            .map_err(MachineError::new)
+            .and_then(|entries| {
+                // Advance first, so that an answer that shows the change also carries its
+                // generation.
+                entries.iter().for_each(|entry| self.cluster.clock.advance_to(entry.generation));
+                self.apply_with_retries(mark, &entries).map_err(MachineError::new)
+            })
+            .inspect_err(|error| error!(shard = %self.engine.shard(), %error, "this shard's replica halts"))?;
+        self.cluster.clock.advance_to(self.engine.generation());
+        self.publish();
+        if applied.effects.contains(&Effect::ShardMapChanged) {
+            self.adopt_map()?;
+        }
+        if applied.effects.iter().any(|effect| matches!(effect, Effect::Split(_))) {
+            self.cluster.split_applied.notify_one();
+        }
+        for effect in applied.effects {
+            if self.effects.try_send(effect).is_err() {
+                break;
+            }
+        }
+        let mut answers: Vec<Bytes> =
+            applied.replies.iter().map(|replies: &Vec<Reply>| codec::encode(replies).into()).collect();
+        if payloads.last().is_some_and(|last| digest::is_entry(last))
+            && let (Some(index), Some(answer)) = (pando_raft::index_of_mark(mark), answers.last_mut())
+        {
+            self.digests.take_view(self.engine.kv().clone(), self.engine.shard(), index);
+            *answer = codec::encode(&index).into();
+        }
+        Ok(answers)
+    }
+
+    fn ends_batch(&self) -> fn(&[u8]) -> bool {
+        digest::is_entry
+    }
+
+    fn flush(&mut self) -> Result<(), MachineError> {
+        self.engine.kv().flush().map_err(MachineError::new)
+    }
+
+    fn flusher(&mut self) -> Option<Flusher> {
+        let kv = self.engine.kv().clone();
+        Some(Box::new(move || kv.flush().map_err(MachineError::new)))
+    }
+
+    fn write_image(&mut self) -> Result<Box<dyn ImageSource>, MachineError> {
+        image::write(self.engine.kv().clone(), self.engine.shard())
+    }
+
+    fn read_image(
+        &mut self,
+        mark: &[u8],
+        chunks: &mut dyn Iterator<Item = Result<Bytes, MachineError>>,
+    ) -> Result<(), MachineError> {
+        image::read(self.engine.kv(), self.engine.shard(), chunks)?;
+        self.engine = Engine::open(self.engine.kv().clone(), self.engine.shard()).map_err(MachineError::new)?;
+        // The mark comes last: a crash before it leaves a state without one, and the image is read
+        // again.
+        self.engine.apply(mark, &[]).map_err(MachineError::new)?;
+        self.cluster.clock.advance_to(self.engine.generation());
+        self.publish();
+        self.adopt_map()
+    }
+}
