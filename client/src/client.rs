@@ -81,7 +81,7 @@ struct SharedClient {
 
 /// Calls fail with the errno that the system call should report.
 impl Client {
-    /// Connects to the cluster that the metadata server at `meta_addr` (`host:port`) belongs to, and to its object store.
+    /// Connects to a cluster and to its object store. `meta_addr` is as for [`Meta::connect`].
     pub fn connect(meta_addr: &str, config: ClientConfig) -> BoxFuture<'_, Result<Client, FsError>> {
         Box::pin(async move {
             let pool = config.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.tls.clone());

@@ -22,7 +22,7 @@ use pando_types::{
 };
 
 use crate::file::{Committed, Metadata};
-use delegation::{CachedLookup, Delegation, Delegations, LocalOutcome};
+use delegation::{DelegatedLookup, Delegation, Delegations, LocalOutcome};
 use name_hints::NameHints;
 
 /// The namespace of a client. Clones share the delegations and hints.
@@ -103,9 +103,9 @@ impl Namespace {
     pub(crate) async fn lookup(&self, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         if let Some(delegation) = self.delegations().of(parent) {
             match delegation.lookup(parent, name) {
-                Some(CachedLookup::Cached(attr)) => return Ok(attr),
-                Some(CachedLookup::Absent) => return Err(FsError::user(Errno::ENOENT)),
-                Some(CachedLookup::NameOnly(inode, _)) => return self.getattr(inode).await,
+                Some(DelegatedLookup::Cached(attr)) => return Ok(attr),
+                Some(DelegatedLookup::Absent) => return Err(FsError::user(Errno::ENOENT)),
+                Some(DelegatedLookup::NameOnly(inode, _)) => return self.getattr(inode).await,
                 None => delegation.deliver().await,
             }
         }
@@ -221,7 +221,7 @@ impl Namespace {
         let found = self.delegations().of(parent).and_then(|delegation| delegation.lookup(parent, name));
         let removed = self.meta.rmdir(parent, name).await;
         if removed.is_ok() {
-            if let Some(CachedLookup::NameOnly(inode, _) | CachedLookup::Cached(Attr { inode, .. })) = found {
+            if let Some(DelegatedLookup::NameOnly(inode, _) | DelegatedLookup::Cached(Attr { inode, .. })) = found {
                 self.evict(inode);
             }
             self.set_entry(parent, name, None);
@@ -269,8 +269,8 @@ impl Namespace {
     /// inode without recalling the delegation.
     fn evict_named(&self, parent: InodeId, name: &FileName) -> Option<(InodeId, FileKind)> {
         match self.delegations().of(parent)?.lookup(parent, name)? {
-            CachedLookup::Absent => None,
-            CachedLookup::NameOnly(inode, kind) | CachedLookup::Cached(Attr { inode, kind, .. }) => {
+            DelegatedLookup::Absent => None,
+            DelegatedLookup::NameOnly(inode, kind) | DelegatedLookup::Cached(Attr { inode, kind, .. }) => {
                 self.evict(inode);
                 Some((inode, kind))
             }
@@ -424,15 +424,15 @@ impl Namespace {
     /// Sends a commit directly to the shard, and caches the results in the files' delegations.
     async fn commit_at_shard(&self, commit: Commit) -> Committed {
         let delegations: Vec<_> = commit.files.iter().map(|file| self.delegations().of(file.inode)).collect();
-        let change_count: Vec<_> = delegations
+        let counted: Vec<_> = delegations
             .into_iter()
             .map(|delegation| delegation.map(|delegation| (delegation.change_count(), delegation)))
             .collect();
-        for (_, delegation) in change_count.iter().flatten() {
+        for (_, delegation) in counted.iter().flatten() {
             delegation.deliver().await;
         }
         let results = self.meta.commit(commit).await?;
-        for (delegation, attr) in change_count.iter().zip(&results) {
+        for (delegation, attr) in counted.iter().zip(&results) {
             if let (Some((change_count, delegation)), Ok(attr)) = (delegation, attr) {
                 delegation.record_commit(*change_count, attr);
             }

@@ -1,7 +1,7 @@
 //! What the client does when a shard recalls a client lease or a delegation.
 //!
-//! Not here: polling the shards (`metaclient`). Invariant: before a delegation is given back, its
-//! closed files are committed and the front end has dropped what it cached under it.
+//! Not here: polling the shards (`metaclient`). Invariant: before a delegation is given back, the
+//! client tries to commit its closed files, and the front end drops the answers cached under it.
 
 use std::sync::{Arc, OnceLock};
 

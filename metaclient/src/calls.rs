@@ -52,7 +52,7 @@ impl Calls {
         T::from_reply(self.apply(slot, command).await?)
     }
 
-    /// Sends a change until it ends. Every attempt has the same op id. The change is sent again in
+    /// Sends a change with retries. Every attempt has the same op id. The change is sent again in
     /// a new session only if it is repeatable or cannot have been applied.
     async fn apply(&self, slot: SlotId, command: Command) -> Result<Reply, FsError> {
         if changes_snapshot(&command) {

@@ -91,14 +91,14 @@ impl SnapshotInodes {
     /// The index of a snapshot, and whether it was just taken over from another snapshot. ENFILE if
     /// all indexes are referenced.
     pub(crate) fn assign_index(&self, snapshot: Snapshot) -> Result<(u64, bool), FsError> {
-        let known = |table: &SnapshotTable| {
-            table.all.iter().position(|of| of.snapshot == snapshot).map(|at| (at as u64 + 1, false))
+        let find = |table: &SnapshotTable| {
+            table.all.iter().position(|visited| visited.snapshot == snapshot).map(|at| (at as u64 + 1, false))
         };
-        if let Some(found) = known(&self.0.read()) {
+        if let Some(found) = find(&self.0.read()) {
             return Ok(found);
         }
         let mut table = self.0.write();
-        if let Some(found) = known(&table) {
+        if let Some(found) = find(&table) {
             return Ok(found);
         }
         let count = table.all.len();
@@ -115,8 +115,8 @@ impl SnapshotInodes {
 
     pub(crate) fn hold(&self, number: InodeId, delta: i64) {
         let mut table = self.0.write();
-        if let Some(known) = snapshot_index(number).checked_sub(1).and_then(|at| table.all.get_mut(at as usize)) {
-            known.references += delta;
+        if let Some(visited) = snapshot_index(number).checked_sub(1).and_then(|at| table.all.get_mut(at as usize)) {
+            visited.references += delta;
         }
     }
 
@@ -131,15 +131,15 @@ impl SnapshotInodes {
         table
             .all
             .get_mut(snapshot_index(number).checked_sub(1)? as usize)
-            .filter(|known| known.snapshot == snapshot)
+            .filter(|visited| visited.snapshot == snapshot)
             .map(visit)
     }
 
     pub(crate) fn decode(&self, number: InodeId) -> Result<SnapshotInode, FsError> {
         let (index, inode) = (snapshot_index(number), server_inode(number));
         let Some(at) = index.checked_sub(1) else { return Ok(SnapshotInode::SnapDirectory(inode)) };
-        let table = self.0.read().all.get(at as usize).map(|of| of.snapshot);
-        table.map(|of| SnapshotInode::File(of, inode)).ok_or_else(|| FsError::user(Errno::ESTALE))
+        let snapshot = self.0.read().all.get(at as usize).map(|visited| visited.snapshot);
+        snapshot.map(|snapshot| SnapshotInode::File(snapshot, inode)).ok_or_else(|| FsError::user(Errno::ESTALE))
     }
 }
 
@@ -148,7 +148,7 @@ pub(crate) fn translate_answer(index: u64, answer: Response) -> Result<Response,
     let number = |inode: InodeId| pack(index, inode);
     let attr = |attr: Attr| Ok::<_, FsError>(Attr { inode: number(attr.inode)?, ..attr });
     let inode_ref = |found| match found {
-        InodeRef::Here(of) => attr(of).map(InodeRef::Here),
+        InodeRef::Here(found) => attr(found).map(InodeRef::Here),
         InodeRef::Elsewhere(inode) => number(inode).map(InodeRef::Elsewhere),
     };
     let map = |map: Fragments| {

@@ -61,7 +61,8 @@ impl Client {
         self.shared.files.local_copy(handle)
     }
 
-    /// Up to `length` bytes from `offset`, at most 8 MiB at a time; fewer only at the end of the file.
+    /// Reads up to `length` bytes from `offset`, at most 8 MiB. Returns fewer only at the end of
+    /// the file.
     pub async fn read(&self, handle: HandleId, offset: u64, length: usize) -> Result<Bytes, FsError> {
         self.shared.files.read(handle, offset, length).await
     }

@@ -24,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use directory::{Delegation, LocalOutcome};
 use lost_changes::LostChanges;
-pub(crate) use tree::CachedLookup;
+pub(crate) use tree::DelegatedLookup;
 
 /// The most delegations of one client. Further directories are created without one.
 const DIRECTORIES_MAX: usize = 1024;

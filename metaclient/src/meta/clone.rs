@@ -167,7 +167,7 @@ impl TreeClone<'_> {
             after = page.entries.last().map(|entry| entry.name.clone());
             // Skip the scratch directory, which may be inside the source.
             let is_outside_scratch = |entry: &DirectoryEntry| {
-                self.meta.decode_snapshot_inode(entry.inode).is_none_or(|(_, of)| of != self.scratch)
+                self.meta.decode_snapshot_inode(entry.inode).is_none_or(|(_, original)| original != self.scratch)
             };
             page.entries.retain(is_outside_scratch);
             subdirectories.extend(self.clone_entries(copy, page.entries).await?);
@@ -285,12 +285,12 @@ impl TreeClone<'_> {
     }
 
     async fn temporary_directory(&self, slot: SlotId) -> Result<InodeId, FsError> {
-        let mut known = self.temporary.lock().await;
-        if let Some(temporary) = known.get(&slot) {
+        let mut by_slot = self.temporary.lock().await;
+        if let Some(temporary) = by_slot.get(&slot) {
             return Ok(*temporary);
         }
         let temporary = self.create_near(self.scratch, &temporary_directory_name(slot)?, slot).await?;
-        known.insert(slot, temporary);
+        by_slot.insert(slot, temporary);
         Ok(temporary)
     }
 

@@ -2,7 +2,7 @@
 //! gathered from all fragments.
 //!
 //! Invariant: a listing shows exactly once every name that existed all the time. For this the
-//! directory itself is read before its fragments, because names move only in that direction.
+//! directory itself is read before its fragments, because names only move to fragments.
 
 use futures::future::{join_all, try_join_all};
 use pando_types::request::{DirectoryPage, GetAttr, InodeRef, Located, Lookup, Partial, ReadDir};

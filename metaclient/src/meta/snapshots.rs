@@ -155,8 +155,8 @@ impl Meta {
     }
 
     /// The snapshots of these directories, ordered by directory and name. An empty list means all.
-    pub async fn snapshots_of_directories(&self, of: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
-        self.calls.ask(ROOT_SLOT, ListSnapshots { of }).await
+    pub async fn snapshots_of_directories(&self, directories: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
+        self.calls.ask(ROOT_SLOT, ListSnapshots { of: directories }).await
     }
 
     /// The `wanted` snapshots that contain a directory, in name order: its own, and those of its
@@ -166,15 +166,15 @@ impl Meta {
         directory: InodeId,
         wanted: impl Fn(&NamedSnapshot) -> bool + Send,
     ) -> Result<Vec<NamedSnapshot>, FsError> {
-        let mut of = vec![directory];
-        while let Some(last) = of.last().copied().filter(|last| *last != InodeId::ROOT) {
-            of.push(self.parent(last).await?.inode);
+        let mut directories = vec![directory];
+        while let Some(last) = directories.last().copied().filter(|last| *last != InodeId::ROOT) {
+            directories.push(self.parent(last).await?.inode);
         }
-        let all = self.snapshots_of_directories(of).await?;
+        let all = self.snapshots_of_directories(directories).await?;
         let mut visible: Vec<NamedSnapshot> = Vec::new();
         for snapshot in all.into_iter().filter(wanted) {
             // If names are equal, the snapshot of the nearer directory comes first and wins.
-            let is_new = visible.iter().all(|known| known.name != snapshot.name);
+            let is_new = visible.iter().all(|entry| entry.name != snapshot.name);
             if is_new && self.was_in(directory, &snapshot).await? {
                 visible.push(snapshot);
             }
@@ -191,8 +191,8 @@ impl Meta {
             Some(SnapshotInode::File(snapshot, inode)) if snapshot.directory == inode => snapshot,
             _ => return Err(absent()),
         };
-        let of = |known: &NamedSnapshot| known.snapshot.generation == snapshot.generation;
-        self.visible_snapshots(snapshot.directory, of).await?.pop().map(|known| known.created).ok_or_else(absent)
+        let is_same = |entry: &NamedSnapshot| entry.snapshot.generation == snapshot.generation;
+        self.visible_snapshots(snapshot.directory, is_same).await?.pop().map(|entry| entry.created).ok_or_else(absent)
     }
 
     /// For the inode of `E/.snap/NAME`: the directories that were above E, nearest first, up to
@@ -201,7 +201,7 @@ impl Meta {
         let (generation, directory) = self.decode_snapshot_inode(number).ok_or(Errno::ESTALE)?;
         let snapshot = Snapshot { generation, directory };
         if let Some(cached) =
-            self.connection().snapshots.with_entry(number, snapshot, |known| known.ancestors.clone()).flatten()
+            self.connection().snapshots.with_entry(number, snapshot, |entry| entry.ancestors.clone()).flatten()
         {
             return Ok(cached);
         }
@@ -209,7 +209,7 @@ impl Meta {
         let top = named.ok_or(Errno::ENOENT)?.snapshot.directory;
         let ancestors: Arc<[SnapshotAncestor]> = self.read_ancestors(number, top).await?.into();
         if ancestors.len() <= CACHED_SNAPSHOT_ANCESTORS_MAX {
-            self.connection().snapshots.with_entry(number, snapshot, |known| known.ancestors = Some(ancestors.clone()));
+            self.connection().snapshots.with_entry(number, snapshot, |entry| entry.ancestors = Some(ancestors.clone()));
         }
         Ok(ancestors)
     }

@@ -24,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use super::lost_changes::{LostChanges, affected_inodes};
-use super::tree::{CachedLookup, DelegatedTree};
+use super::tree::{DelegatedLookup, DelegatedTree};
 use crate::detached::detached;
 use crate::file::Committed;
 
@@ -162,7 +162,7 @@ impl Delegation {
     }
 
     /// Looks a name up locally. `None` if the shard must be asked.
-    pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<CachedLookup> {
+    pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<DelegatedLookup> {
         self.lock_if_active()?.tree.lookup(parent, name)
     }
 

@@ -36,7 +36,7 @@ pub(crate) struct DelegatedTree {
 
 /// The result of a lookup in a cached directory.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum CachedLookup {
+pub(crate) enum DelegatedLookup {
     /// The name does not exist.
     Absent,
     /// The name exists and its attributes are cached.
@@ -77,9 +77,14 @@ impl DelegatedTree {
     }
 
     /// Looks a name up. `None` if the directory is not cached.
-    pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<CachedLookup> {
-        let Some((inode, kind)) = self.directories.get(&parent)?.get(name) else { return Some(CachedLookup::Absent) };
-        Some(self.attr(*inode).map_or(CachedLookup::NameOnly(*inode, *kind), |attr| CachedLookup::Cached(attr.clone())))
+    pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<DelegatedLookup> {
+        let Some((inode, kind)) = self.directories.get(&parent)?.get(name) else {
+            return Some(DelegatedLookup::Absent);
+        };
+        Some(
+            self.attr(*inode)
+                .map_or(DelegatedLookup::NameOnly(*inode, *kind), |attr| DelegatedLookup::Cached(attr.clone())),
+        )
     }
 
     /// Creates a name and an inode in a cached directory, as the engine does without ACLs. EEXIST,
@@ -287,8 +292,8 @@ mod tests {
         assert_eq!((sub.mode, sub.gid, sub.nlink), (0o2644, 9, 2), "sgid is inherited");
         let file = tree.create(&create(sub.inode, "file", NewNode::File), InodeId(12), NOW).unwrap();
         assert_eq!(tree.create(&create(sub.inode, "file", NewNode::File), InodeId(13), NOW), Err(Errno::EEXIST));
-        assert_eq!(tree.lookup(sub.inode, &name("file")), Some(CachedLookup::Cached(file)));
-        assert_eq!(tree.lookup(sub.inode, &name("other")), Some(CachedLookup::Absent));
+        assert_eq!(tree.lookup(sub.inode, &name("file")), Some(DelegatedLookup::Cached(file)));
+        assert_eq!(tree.lookup(sub.inode, &name("other")), Some(DelegatedLookup::Absent));
         assert_eq!(tree.lookup(InodeId(99), &name("other")), None);
         let root = tree.attr(ROOT).unwrap();
         assert_eq!((root.size, root.nlink, root.mtime), (1, 3, NOW));
@@ -301,7 +306,7 @@ mod tests {
         let file = tree.create(&create(ROOT, "a", NewNode::File), InodeId(11), NOW).unwrap();
         tree.set_entry(ROOT, &name("b"), Some((file.inode, FileKind::File)));
         tree.set_entry(ROOT, &name("a"), None);
-        assert_eq!(tree.lookup(ROOT, &name("a")), Some(CachedLookup::Absent));
+        assert_eq!(tree.lookup(ROOT, &name("a")), Some(DelegatedLookup::Absent));
         assert_eq!((tree.attr(ROOT), tree.len()), (None, 1));
         let fetched = Attr { mtime: Timestamp(700), ..tree.inodes[&ROOT].clone() };
         assert_eq!(fetched.size, 1);
@@ -319,7 +324,7 @@ mod tests {
         evicted.sort();
         assert_eq!(evicted, [InodeId(11), InodeId(12), InodeId(13)]);
         assert_eq!((tree.len(), tree.has_directory(ROOT)), (1, true));
-        assert_eq!(tree.lookup(ROOT, &name("sub")), Some(CachedLookup::NameOnly(InodeId(11), FileKind::Directory)));
+        assert_eq!(tree.lookup(ROOT, &name("sub")), Some(DelegatedLookup::NameOnly(InodeId(11), FileKind::Directory)));
         assert_eq!(tree.oldest(ROOT), None);
     }
 
