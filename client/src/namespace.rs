@@ -22,7 +22,7 @@ use pando_types::{
 };
 
 use crate::file::{Committed, Metadata};
-use delegation::{DelegatedLookup, Delegation, Delegations, LocalOutcome};
+use delegation::{DelegatedLookup, Delegations, HeldDelegation, LocalOutcome};
 use name_hints::NameHints;
 
 /// The namespace of a client. Clones share the delegations and hints.
@@ -182,7 +182,7 @@ impl Namespace {
         Ok(attr)
     }
 
-    async fn create_locally(&self, delegation: &Arc<Delegation>, create: &Create) -> Result<Option<Attr>, FsError> {
+    async fn create_locally(&self, delegation: &Arc<HeldDelegation>, create: &Create) -> Result<Option<Attr>, FsError> {
         loop {
             match delegation.create(create)? {
                 LocalOutcome::Done(attr) => {
@@ -394,7 +394,7 @@ impl Namespace {
     /// the error if there is no such delegation.
     async fn commit_through_delegation(&self, commit: Commit) -> Result<Committed, Commit> {
         let delegations: Vec<_> = commit.files.iter().map(|file| self.delegations().of(file.inode)).collect();
-        let is_same = |delegation: &Arc<Delegation>, other: &Option<Arc<Delegation>>| {
+        let is_same = |delegation: &Arc<HeldDelegation>, other: &Option<Arc<HeldDelegation>>| {
             other.as_ref().is_some_and(|other| Arc::ptr_eq(other, delegation))
         };
         let common = delegations

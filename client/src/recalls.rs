@@ -10,7 +10,7 @@ use pando_types::{InodeId, SessionId, ShardId};
 
 use crate::file::Files;
 use crate::namespace::Namespace;
-use crate::namespace::delegation::Delegation;
+use crate::namespace::delegation::HeldDelegation;
 
 /// A front end that caches names and attributes, such as the kernel behind a mount.
 pub trait Keeper: Send + Sync {
@@ -39,7 +39,7 @@ impl ClientRecalls {
         let _ = self.keeper.set(keeper);
     }
 
-    async fn give_back(self: Arc<Self>, delegation: Arc<Delegation>) {
+    async fn give_back(self: Arc<Self>, delegation: Arc<HeldDelegation>) {
         let _expedite = delegation.expedite();
         // A failed commit is logged, and is later retried directly at the shard.
         let _ = self.files.commit_closed().await;

@@ -18,7 +18,7 @@ use crate::previous_session::SessionFile;
 use crate::recall_loop::{self, keep_alive};
 use crate::reply::FromReply;
 use crate::retry::CallFailure;
-use crate::session::Session;
+use crate::session::ClientSession;
 use crate::snapshot_inodes::changes_snapshot;
 
 /// The time allowed for closing a session. A shard that misses the request lets the session expire.
@@ -94,7 +94,7 @@ impl Calls {
     }
 
     /// Returns the live session, after opening it and joining the slot's shard if necessary.
-    pub(crate) async fn session(&self, slot: SlotId, deadline: Instant) -> Result<Arc<Session>, FsError> {
+    pub(crate) async fn session(&self, slot: SlotId, deadline: Instant) -> Result<Arc<ClientSession>, FsError> {
         let shard = self.connection.router.shard(slot);
         if let Some(session) = self.connection.sessions.live().filter(|session| session.has_joined(shard)) {
             return Ok(session);
@@ -114,11 +114,11 @@ impl Calls {
         Ok(session)
     }
 
-    async fn open_session(&self, deadline: Instant) -> Result<Arc<Session>, FsError> {
+    async fn open_session(&self, deadline: Instant) -> Result<Arc<ClientSession>, FsError> {
         let connection = &self.connection;
         let file = connection.session_file.lock().clone();
         let client_key = file.as_ref().map_or(0, |file| file.client_key);
-        let session = Session::new(connection.call(ROOT_SLOT, OpenSession { client_key }, deadline).await?);
+        let session = ClientSession::new(connection.call(ROOT_SLOT, OpenSession { client_key }, deadline).await?);
         if let Some(file) = file {
             file.write(session.id);
         }

@@ -17,7 +17,7 @@ use pando_types::{ErrorKind, FsError, InodeId, ShardId};
 
 use crate::boot_clock::BootInstant;
 use crate::connection::ClusterConnection;
-use crate::session::Session;
+use crate::session::ClientSession;
 
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
 /// Caches are dropped this long before the leader may assume that they are.
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Starts polling a shard for as long as the session lives, unless a loop is running already.
-pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<Session>, shard: ShardId) {
+pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>, shard: ShardId) {
     if session.start_polling(shard) {
         let recalls = RecallLoop { session: session.clone(), shard, listener: Listener::default(), open: Vec::new() };
         tokio::spawn(recalls.run(Arc::downgrade(connection)));
@@ -37,7 +37,7 @@ pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<Session>,
 
 /// The polls of one session at one shard.
 struct RecallLoop {
-    session: Arc<Session>,
+    session: Arc<ClientSession>,
     shard: ShardId,
     /// The recalls that the next poll confirms.
     listener: Listener,

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 /// The client's side of one session.
-pub(crate) struct Session {
+pub(crate) struct ClientSession {
     pub(crate) id: SessionId,
     /// The shards that know the session.
     joined: RwLock<BTreeSet<ShardId>>,
@@ -45,18 +45,18 @@ impl Window {
 
 /// An operation in progress; dropping it acknowledges its reply.
 pub(crate) struct PendingOp {
-    session: Arc<Session>,
+    session: Arc<ClientSession>,
     sequence: u64,
 }
 
-impl Session {
+impl ClientSession {
     /// A session that shard 0 has just opened.
-    pub(crate) fn new(id: SessionId) -> Arc<Session> {
+    pub(crate) fn new(id: SessionId) -> Arc<ClientSession> {
         let window = Mutex::new(Window { next: 1, in_progress: BTreeSet::new() });
         let (ended, segments) = (AtomicBool::new(false), AtomicU64::new(0));
         let joined = RwLock::new(BTreeSet::from([ShardId(0)]));
         let polled = Mutex::default();
-        Arc::new(Session { id, joined, polled, window, freed: Notify::new(), ended, segments })
+        Arc::new(ClientSession { id, joined, polled, window, freed: Notify::new(), ended, segments })
     }
 
     /// Takes the next op id; waits, until `deadline` at most, while the window is full.
@@ -143,18 +143,18 @@ impl Drop for PendingOp {
 /// Holds the session in use, if there is one.
 #[derive(Default)]
 pub(crate) struct CurrentSession {
-    live: RwLock<Option<Arc<Session>>>,
+    live: RwLock<Option<Arc<ClientSession>>>,
     /// Held while a session is opened or joins a shard, so that concurrent calls open only one.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
 
 impl CurrentSession {
-    pub(crate) fn live(&self) -> Option<Arc<Session>> {
+    pub(crate) fn live(&self) -> Option<Arc<ClientSession>> {
         let live = self.live.read();
         live.as_ref().filter(|s| !s.has_ended()).cloned()
     }
 
-    pub(crate) fn replace(&self, session: Arc<Session>) {
+    pub(crate) fn replace(&self, session: Arc<ClientSession>) {
         *self.live.write() = Some(session);
     }
 }
@@ -166,7 +166,7 @@ mod tests {
 
     #[tokio::test]
     async fn acked_is_the_oldest_in_progress() {
-        let session = Session::new(SessionId(4));
+        let session = ClientSession::new(SessionId(4));
         let deadline = Instant::now() + Duration::from_secs(5);
         let first = session.begin(deadline).await.unwrap();
         let second = session.begin(deadline).await.unwrap();
@@ -179,7 +179,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_window_is_never_exceeded() {
-        let session = Session::new(SessionId(4));
+        let session = ClientSession::new(SessionId(4));
         let soon = Instant::now() + Duration::from_millis(20);
         let mut ops = Vec::new();
         for _ in 0..SESSION_WINDOW_OPS {
@@ -200,7 +200,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn every_waiter_gets_an_op_id() {
-        let session = Session::new(SessionId(4));
+        let session = ClientSession::new(SessionId(4));
         let deadline = Instant::now() + Duration::from_secs(20);
         let operations = (0..5 * SESSION_WINDOW_OPS).map(|n| {
             let session = session.clone();

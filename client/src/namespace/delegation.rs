@@ -22,7 +22,7 @@ use pando_types::delegation::Delivery;
 use pando_types::{Attr, FsError, InodeId, SessionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 
-pub(crate) use directory::{Delegation, LocalOutcome};
+pub(crate) use directory::{HeldDelegation, LocalOutcome};
 use lost_changes::LostChanges;
 pub(crate) use tree::DelegatedLookup;
 
@@ -36,10 +36,10 @@ pub(crate) struct Delegations {
     /// Acts for no user: one delivery may hold the changes of several.
     meta: Meta,
     /// The delegation that caches each inode.
-    by_inode: DashMap<InodeId, Arc<Delegation>>,
+    by_inode: DashMap<InodeId, Arc<HeldDelegation>>,
     /// The length of `by_inode`, whose own `len` would lock every part of the map.
     inode_count: AtomicUsize,
-    roots: Mutex<BTreeMap<InodeId, Arc<Delegation>>>,
+    roots: Mutex<BTreeMap<InodeId, Arc<HeldDelegation>>>,
     pub(crate) lost: Arc<LostChanges>,
 }
 
@@ -54,12 +54,12 @@ impl Delegations {
         }
     }
 
-    fn roots(&self) -> MutexGuard<'_, BTreeMap<InodeId, Arc<Delegation>>> {
+    fn roots(&self) -> MutexGuard<'_, BTreeMap<InodeId, Arc<HeldDelegation>>> {
         self.roots.lock()
     }
 
     /// The delegation that caches an inode.
-    pub(crate) fn of(&self, inode: InodeId) -> Option<Arc<Delegation>> {
+    pub(crate) fn of(&self, inode: InodeId) -> Option<Arc<HeldDelegation>> {
         self.by_inode.get(&inode).map(|delegation| delegation.clone())
     }
 
@@ -72,14 +72,14 @@ impl Delegations {
     pub(crate) fn begin(&self, attr: Attr, begun: BootInstant) {
         let root = attr.inode;
         let Some(session) = self.meta.session() else { return };
-        let delegation = Arc::new(Delegation::new(self.meta.clone(), attr, session, begun, self.lost.clone()));
+        let delegation = Arc::new(HeldDelegation::new(self.meta.clone(), attr, session, begun, self.lost.clone()));
         self.index(root, &delegation);
         self.roots().insert(root, delegation);
         self.meta.start_recall_loop(self.meta.shard(root));
     }
 
     /// Records an inode created in a delegation, and evicts others if the cache is too large.
-    pub(crate) fn record_created(&self, inode: InodeId, delegation: &Arc<Delegation>) {
+    pub(crate) fn record_created(&self, inode: InodeId, delegation: &Arc<HeldDelegation>) {
         self.index(inode, delegation);
         self.unindex(delegation.shrink());
         if self.inode_count.load(Ordering::Relaxed) > INODES_MAX {
@@ -87,7 +87,7 @@ impl Delegations {
         }
     }
 
-    fn index(&self, inode: InodeId, delegation: &Arc<Delegation>) {
+    fn index(&self, inode: InodeId, delegation: &Arc<HeldDelegation>) {
         if self.by_inode.insert(inode, delegation.clone()).is_none() {
             self.inode_count.fetch_add(1, Ordering::Relaxed);
         }
@@ -131,12 +131,12 @@ impl Delegations {
     }
 
     /// The delegation whose top directory is `root`.
-    pub(crate) fn with_root(&self, root: InodeId) -> Option<Arc<Delegation>> {
+    pub(crate) fn with_root(&self, root: InodeId) -> Option<Arc<HeldDelegation>> {
         self.roots().get(&root).cloned()
     }
 
     /// Delivers the last changes of a recalled delegation and gives it back.
-    pub(crate) async fn give_back(&self, delegation: &Delegation) {
+    pub(crate) async fn give_back(&self, delegation: &HeldDelegation) {
         let evicted = delegation.give_back().await;
         self.unindex(evicted);
         self.unindex(vec![delegation.root]);

@@ -10,13 +10,13 @@ use pando_types::{ShardId, SlotId};
 
 use crate::connection::ClusterConnection;
 use crate::retry::CallFailure;
-use crate::session::Session;
+use crate::session::ClientSession;
 
 /// Two of three keep-alives may be lost.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(SESSION_TTL_MS / 3);
 
 /// Renews the session periodically, until it ends or the connection is dropped.
-pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<Session>) {
+pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<ClientSession>) {
     let connection = Arc::downgrade(connection);
     tokio::spawn(async move {
         loop {
@@ -28,14 +28,14 @@ pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<Session>) 
 }
 
 /// Renews the session at all shards.
-pub(super) async fn renew_all(connection: &Arc<ClusterConnection>, session: &Arc<Session>) {
+pub(super) async fn renew_all(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>) {
     let shards = connection.router.shards();
     join_all(shards.into_iter().map(|(shard, slot)| renew(connection, session, shard, slot))).await;
 }
 
 /// Renews the session at one shard. A shard may know a session that has not joined it: after a
 /// split, or if a cross-shard change left an orphan there.
-async fn renew(connection: &Arc<ClusterConnection>, session: &Arc<Session>, shard: ShardId, slot: SlotId) {
+async fn renew(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>, shard: ShardId, slot: SlotId) {
     let mut message = connection.message(KeepAlive { shard, session: session.id });
     let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
     match connection.send(slot, &mut message, deadline).await {

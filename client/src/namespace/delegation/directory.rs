@@ -39,7 +39,7 @@ const NAMES_MAX: usize = 64 << 10;
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
 
 /// The delegation of the directory `root` and everything created below it.
-pub(crate) struct Delegation {
+pub(crate) struct HeldDelegation {
     meta: Meta,
     pub(crate) root: InodeId,
     /// The session that holds the delegation. The delegation ends with it.
@@ -104,7 +104,7 @@ pub(crate) enum LocalOutcome<T> {
     Remote,
 }
 
-impl Delegation {
+impl HeldDelegation {
     /// The delegation of a new directory, whose create request was sent at `begun`.
     pub(crate) fn new(
         meta: Meta,
@@ -112,7 +112,7 @@ impl Delegation {
         session: SessionId,
         begun: BootInstant,
         lost: Arc<LostChanges>,
-    ) -> Delegation {
+    ) -> HeldDelegation {
         let state = DelegationState {
             phase: Phase::New,
             clock: (attr.ctime, BootInstant::now()),
@@ -124,7 +124,7 @@ impl Delegation {
             is_delivery_scheduled: false,
             tree: DelegatedTree::new(attr.clone()),
         };
-        Delegation {
+        HeldDelegation {
             meta,
             root: attr.inode,
             session,
@@ -514,8 +514,8 @@ impl DelegationState {
     }
 }
 
-/// See [`Delegation::expedite`].
-pub(crate) struct ExpediteGuard(Arc<Delegation>);
+/// See [`HeldDelegation::expedite`].
+pub(crate) struct ExpediteGuard(Arc<HeldDelegation>);
 
 impl Drop for ExpediteGuard {
     fn drop(&mut self) {
