@@ -18,8 +18,8 @@ pub const HELP_COLUMNS_MAX: usize = 80;
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between progress reports in a log, where each report takes a line.
 pub const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// Work that ends within this shows no progress, so its total is not counted.
-pub const PROGRESS_COUNT_DELAY: Duration = Duration::from_millis(500);
+/// Failed files that a verb names, so that the list fits on a screen. The others are counted.
+pub const FAILED_FILES_NAMED_MAX: u64 = 10;
 /// How long a line of /etc/fstab is retried by default, as in nfs(5).
 pub const MOUNT_RETRY_FSTAB: Duration = Duration::from_secs(2 * 60);
 /// How long a mount with `bg` is retried by default, as in nfs(5): about a week.
@@ -36,5 +36,3 @@ pub const MOUNT_ATTEMPT_TIME_MAX: Duration = Duration::from_secs(180);
 pub const NOTIFY_TIME_MAX: Duration = Duration::from_secs(5);
 /// A FUSE session ends with its last mount. If it lasts longer than this, another mount exists.
 pub const SESSION_END_TIME_MAX: Duration = Duration::from_secs(2);
-/// Longest line of a list of paths, in bytes: Linux opens no longer path (`PATH_MAX`).
-pub const LIST_LINE_BYTES_MAX: usize = 4096;

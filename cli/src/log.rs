@@ -4,13 +4,14 @@
 //! one error message.
 
 use std::io::{self, Write};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing_subscriber::EnvFilter;
 
-use crate::escape;
-use repeats::Repeats;
+use crate::output::escape;
+use repeats::RepeatedLines;
 
 pub mod file;
 mod repeats;
@@ -18,18 +19,18 @@ mod repeats;
 /// The target of the lines about a process's start, signals and end.
 pub const PROCESS: &str = "pando::process";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const STARTING: &str =
-    "error,pando::mountpoint=warn,pando_metaserver::server::token_file=warn,pando_metaserver::server::reserve=warn";
+const STARTING_FILTER: &str =
+    "error,pando::mounting::target=warn,pando_metaserver::server::token_file=warn,pando_metaserver::server::reserve=warn";
 /// Warnings of Pando's crates (a target is a prefix), and errors of libraries.
-const SERVING: &str = "error,pando=warn,pando::process=info";
+const SERVING_FILTER: &str = "error,pando=warn,pando::process=info";
 
 /// Switches to the filter for a serving process.
-static RAISE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
+static USE_SERVING_FILTER: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 /// The role of this process, like `server at HOST:PORT`, once it serves.
 static ROLE: OnceLock<String> = OnceLock::new();
 /// Set once the log has its final destination.
 pub static STARTED: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
-static REPEATS: Mutex<Repeats> = Mutex::new(Repeats::new());
+static REPEATS: Mutex<RepeatedLines> = Mutex::new(RepeatedLines::new());
 
 /// Writes each event as one safe line. The subscriber hands over a whole event in one call.
 struct EscapedStderr;
@@ -37,7 +38,7 @@ struct EscapedStderr;
 impl Write for EscapedStderr {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let line = escape::message(String::from_utf8_lossy(event).trim_end());
-        if repeats().admit(&line, Instant::now()) {
+        if REPEATS.lock().admit(&line, Instant::now()) {
             write_line(line);
         }
         Ok(event.len())
@@ -46,10 +47,6 @@ impl Write for EscapedStderr {
     fn flush(&mut self) -> io::Result<()> {
         io::stderr().flush()
     }
-}
-
-fn repeats() -> MutexGuard<'static, Repeats> {
-    REPEATS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Ignores a full disk or a closed pipe, because the subscriber panics on a write error.
@@ -74,25 +71,25 @@ pub fn start() -> anyhow::Result<()> {
         Err(_) => None,
     };
     let fixed = chosen.is_some();
-    let filter = chosen.unwrap_or_else(|| EnvFilter::new(STARTING));
+    let filter = chosen.unwrap_or_else(|| EnvFilter::new(STARTING_FILTER));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| EscapedStderr).with_ansi(false);
     let builder = builder.with_filter_reloading();
     let handle = builder.reload_handle();
     builder.init();
     if !fixed {
-        let raise = move || {
+        let switch = move || {
             // This fails only if the subscriber has been dropped.
-            handle.reload(EnvFilter::new(SERVING)).ok();
+            handle.reload(EnvFilter::new(SERVING_FILTER)).ok();
         };
-        RAISE.set(Box::new(raise)).ok();
+        USE_SERVING_FILTER.set(Box::new(switch)).ok();
     }
     Ok(())
 }
 
 /// Enables warnings. A serving process can report problems only through its log.
 pub fn serving() {
-    if let Some(raise) = RAISE.get() {
-        raise();
+    if let Some(switch) = USE_SERVING_FILTER.get() {
+        switch();
     }
 }
 
@@ -110,16 +107,16 @@ pub fn maintain() {
 }
 
 /// Writes the last log lines. `signal` is the signal that stopped the process, if any.
-pub fn stopped(is_clean: bool) {
+pub fn stopped(is_clean: bool, signal: Option<&str>) {
     write_summaries(Duration::ZERO);
     if let Some(role) = ROLE.get() {
-        let cause = crate::stop::received().map(|signal| format!(" by {signal}")).unwrap_or_default();
+        let cause = signal.map(|signal| format!(" by {signal}")).unwrap_or_default();
         let outcome = if is_clean { "" } else { " with an error" };
         tracing::info!(target: PROCESS, pid = std::process::id(), "pando {VERSION} stopped{cause}{outcome}: {role}");
     }
 }
 
 fn write_summaries(age_min: Duration) {
-    let lines = repeats().summaries(Instant::now(), age_min);
+    let lines = REPEATS.lock().summaries(Instant::now(), age_min);
     lines.into_iter().for_each(write_line);
 }

@@ -23,7 +23,7 @@ const READY_TIMEOUT: Duration = Duration::from_millis(800);
 
 // The flags of `server`, `mount` and `up`.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct MonitorArgs {
+pub struct MonitorFlags {
     /// Serve /metrics, /healthz and /readyz at HOST:PORT, like 127.0.0.1:7480
     #[arg(long, value_name = "ADDRESS", value_parser = with_port, env = "PANDO_HTTP", help_heading = "Monitoring")]
     pub http: Option<String>,
@@ -80,13 +80,13 @@ impl Monitored for pando_client_fuse::MountProbe {
 
 /// Serves HTTP until it is dropped, if `--http` is given.
 pub struct Monitor {
-    process: Arc<Process>,
+    process: Arc<MonitoredProcess>,
     parts: Vec<Arc<dyn Monitored>>,
     _serving: JoinSet<()>,
 }
 
 /// The source of the answers to HTTP requests.
-struct Process {
+struct MonitoredProcess {
     started: SystemTime,
     /// Set once all parts run.
     parts: OnceLock<Vec<Arc<dyn Monitored>>>,
@@ -94,9 +94,9 @@ struct Process {
 
 impl Monitor {
     /// Opens the port. `/readyz` fails until [`Monitor::started`].
-    pub async fn start(args: &MonitorArgs) -> anyhow::Result<Monitor> {
+    pub async fn start(args: &MonitorFlags) -> anyhow::Result<Monitor> {
         pando_metrics::log_slower_than(args.slow_operation.unwrap_or(SLOW_OPERATION_DEFAULT));
-        let process = Arc::new(Process { started: SystemTime::now(), parts: OnceLock::new() });
+        let process = Arc::new(MonitoredProcess { started: SystemTime::now(), parts: OnceLock::new() });
         let mut serving = JoinSet::new();
         if let Some(address) = &args.http {
             let listener = TcpListener::bind(&resolve(address, args.http_allow_remote)?[..]).await;
@@ -129,7 +129,7 @@ fn resolve(address: &str, allow_remote: bool) -> anyhow::Result<Vec<SocketAddr>>
     Ok(found)
 }
 
-impl Process {
+impl MonitoredProcess {
     fn metrics(&self) -> String {
         let mut page = Page::default();
         page.version(env!("CARGO_PKG_VERSION"));

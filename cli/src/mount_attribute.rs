@@ -2,35 +2,52 @@
 //!
 //! Invariant: no name inside a mount is looked up, because that needs a server.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// Linux returns no larger attribute.
-const VALUE_BYTES_MAX: usize = 64 << 10;
+use anyhow::{Context, bail};
+use pando_client::pando_attributes::{FileOrigin, PandoAttribute};
+use pando_workflows::attributes;
+use serde_json::Number;
+
 /// A mount answers from its memory; one that takes longer is stopped or stuck.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The attribute `pando.NAME` of the mount that `path` is in.
-pub fn read(path: &Path, name: &str) -> io::Result<String> {
-    let (path, name) =
-        (enclosing(path).map_or_else(|| path.to_owned(), |(point, _)| point), format!("system.pando.{name}"));
+/// Metric values by name, without the `pando_` prefix and without histogram buckets.
+pub type MetricSample = BTreeMap<String, Number>;
+
+/// The origin of the mount that contains `path`, which has the addresses of its cluster.
+pub fn origin(path: &Path) -> io::Result<FileOrigin> {
+    FileOrigin::parse(&read(path, PandoAttribute::Origin)?).map_err(io::Error::other)
+}
+
+/// The metrics of the mount that contains `path`.
+pub fn metrics(path: &Path) -> anyhow::Result<MetricSample> {
+    let text = match read(path, PandoAttribute::Metrics) {
+        Err(error) if attributes::is_absent(&error) => bail!("{} is not in a mount of Pando", path.display()),
+        result => result.with_context(|| format!("cannot ask the mount at {}", path.display()))?,
+    };
+    let text = String::from_utf8_lossy(&text);
+    let lines = text.lines().filter_map(|line| line.strip_prefix("pando_")?.split_once(' '));
+    let lines = lines.filter(|(name, _)| !name.contains("_bucket{"));
+    Ok(lines.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
+}
+
+fn read(path: &Path, attribute: PandoAttribute) -> io::Result<Vec<u8>> {
+    let path = enclosing(path).map_or_else(|| path.to_owned(), |(point, _)| point);
+    let name = attribute.system_name().unwrap_or(attribute.name());
     let (sender, answer) = mpsc::sync_channel(1);
-    std::thread::Builder::new().spawn(move || {
-        let mut value = vec![0; VALUE_BYTES_MAX];
-        let length = rustix::fs::getxattr(&path, &name, &mut value);
-        sender.send(length.map(|length| String::from_utf8_lossy(&value[..length]).into_owned())).ok();
-    })?;
-    Ok(answer.recv_timeout(ANSWER_TIME_MAX).map_err(|_| io::Error::other("its process does not answer"))??)
+    std::thread::Builder::new().spawn(move || sender.send(attributes::read(&path, name)).ok())?;
+    answer.recv_timeout(ANSWER_TIME_MAX).map_err(|_| io::Error::other("its process does not answer"))?
 }
 
 /// Mount point and source of the Pando mount that contains `path`. Reads only the mount table.
 #[cfg(feature = "mount")]
 pub fn enclosing(path: &Path) -> Option<(PathBuf, String)> {
-    let path = std::path::absolute(path).ok().filter(|path| path.iter().all(|name| name != ".."))?;
-    let mount = path.ancestors().find_map(|above| crate::mounts::at(above).ok().flatten())?;
-    mount.is_pando().then_some((mount.point, mount.source))
+    pando_client_fuse::mount_table::enclosing(path).map(|mount| (mount.point, mount.source))
 }
 
 #[cfg(not(feature = "mount"))]

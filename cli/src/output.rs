@@ -3,6 +3,14 @@
 //! Invariants: all text passes through `output/escape.rs`, and only [`Text`] makes line breaks, so
 //! a verb cannot forget to escape a name. A closed pipe (`pando status | head -1`) is not an error.
 
+pub mod errors;
+pub mod escape;
+pub mod file_walk;
+pub mod human;
+pub mod nodes;
+pub mod progress;
+pub mod size;
+
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -10,9 +18,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::escape;
-use crate::progress::CLEAR_LINE;
-
+/// Clears a terminal's line from the cursor on.
+const CLEAR_LINE: &str = "\x1b[K";
 /// Moves a terminal's cursor to the upper left and clears everything after it.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
 
@@ -52,7 +59,7 @@ impl<S: AsRef<str>> FromIterator<S> for Text {
 
 /// How a verb prints a list of names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
+pub enum ListFormat {
     Text,
     Json,
     /// Raw bytes, with a NUL after each field.
@@ -61,20 +68,20 @@ pub enum Format {
 
 // The flag of verbs that list names. A doc comment here would become their help text.
 #[derive(Debug, clap::Args)]
-pub struct Listing {
+pub struct NullFlag {
     /// Print names unescaped, with a NUL after each, as `xargs -0` reads them
     #[arg(short = 'z', long, env = "PANDO_NULL")]
     null: bool,
 }
 
-impl Listing {
+impl NullFlag {
     /// The format that the flags ask for.
-    pub fn format(&self, as_json: bool) -> anyhow::Result<Format> {
+    pub fn format(&self, as_json: bool) -> anyhow::Result<ListFormat> {
         match (self.null, as_json) {
             (true, true) => anyhow::bail!("-z and --json are two output formats; give one of them"),
-            (true, false) => Ok(Format::Null),
-            (false, true) => Ok(Format::Json),
-            (false, false) => Ok(Format::Text),
+            (true, false) => Ok(ListFormat::Null),
+            (false, true) => Ok(ListFormat::Json),
+            (false, false) => Ok(ListFormat::Text),
         }
     }
 }
@@ -93,12 +100,12 @@ pub fn print_path(as_json: bool, path: &Path) -> anyhow::Result<()> {
     write(&[path.as_os_str().as_bytes(), b"\n"].concat())
 }
 
-/// Prints names in [`Format::Null`].
+/// Prints names in [`ListFormat::Null`].
 pub fn print_null(names: impl IntoIterator<Item = impl AsRef<OsStr>>) -> anyhow::Result<()> {
     write(&null_terminated(names))
 }
 
-/// Fields in [`Format::Null`].
+/// Fields in [`ListFormat::Null`].
 pub fn null_terminated(fields: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Vec<u8> {
     fields.into_iter().flat_map(|field| [field.as_ref().as_bytes(), b"\0"].concat()).collect()
 }

@@ -1,24 +1,10 @@
 //! Processes of this machine, as `/proc` shows them.
 
-use std::env;
-use std::fs;
-use std::iter::successors;
-use std::time::{Duration, SystemTime};
+pub mod rank;
 
-/// Variables that mark a process as a rank: of torchrun, PyTorch, Open MPI, PMI and Slurm. torchrun
-/// comes first, because Kubernetes operators set RANK for a whole pod, inside which torchrun
-/// restarts the ranks.
-const RANK_VARIABLES: [&str; 5] = ["TORCHELASTIC_RUN_ID", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"];
-/// The variables for (rank, number of ranks) of launchers other than PyTorch. Slurm comes last,
-/// because other launchers run inside its jobs. A Slurm batch script, which runs once, has only the
-/// first variable of its pair.
-const PLACES: [(&str, &str); 3] = [
-    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
-    ("PMI_RANK", "PMI_SIZE"),
-    ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
-];
-/// Names of shells. A shell may have been started for a single command.
-const SHELLS: [&str; 5] = ["sh", "dash", "bash", "zsh", "ksh"];
+use std::fs;
+use std::time::Duration;
+
 /// The unit of times in `/proc`: USER_HZ, which is 100 on all supported architectures.
 const TICKS_PER_SECOND: u64 = 100;
 
@@ -73,8 +59,8 @@ impl Process {
             own_pid() == Some(std::process::id()),
             "process {pid} is outside this PID namespace; run `kill {pid}` there"
         );
-        match self.lives().then(|| kill(nix::unistd::Pid::from_raw(pid as i32), Signal::SIGTERM)) {
-            Some(Err(error)) if self.lives() => {
+        match self.is_running().then(|| kill(nix::unistd::Pid::from_raw(pid as i32), Signal::SIGTERM)) {
+            Some(Err(error)) if self.is_running() => {
                 anyhow::bail!("cannot stop process {pid} ({}); run `kill {pid}` as root", error.desc())
             }
             _ => Ok(()),
@@ -82,11 +68,11 @@ impl Process {
     }
 
     #[cfg(feature = "mount")]
-    pub fn lives(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         Process::find(self.pid).is_some_and(|now| now.started == self.started)
     }
 
-    fn has(&self, variable: &str) -> bool {
+    fn has_variable(&self, variable: &str) -> bool {
         let all = fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
         let value = |one: &[u8]| one.strip_prefix(variable.as_bytes()).is_some_and(|rest| rest.starts_with(b"="));
         all.split(|byte| *byte == 0).any(value)
@@ -102,29 +88,6 @@ impl Process {
 /// The id under which `/proc` shows this process.
 fn own_pid() -> Option<u32> {
     fs::read_link("/proc/self").ok()?.to_str()?.parse().ok()
-}
-
-/// (rank, number of ranks) from the launcher's environment variables.
-pub fn rank_of_launcher() -> Option<(u32, u32)> {
-    let number = |name: &str| env::var(name).ok()?.parse().ok();
-    PLACES.into_iter().find_map(|(rank, ranks)| number(rank).zip(number(ranks)))
-}
-
-/// The start time of the rank that runs this command. The rank is the topmost of the consecutive
-/// ancestors that were started with a rank variable.
-pub fn rank_started() -> Option<SystemTime> {
-    let parent = Process::find(std::os::unix::process::parent_id())?;
-    let told = |variable| {
-        let above = successors(Some(parent.clone()), |process| Process::find(process.parent));
-        above.take_while(|process| process.has(variable)).last()
-    };
-    let mut variables = RANK_VARIABLES.into_iter().filter(|name| env::var_os(name).is_some()).peekable();
-    variables.peek()?;
-    // The parent may have set the variable itself. A shell does not count, because it may have been
-    // started only for this command.
-    let itself = || Some(&parent).filter(|parent| !SHELLS.contains(&parent.name.as_str())).cloned();
-    let rank = variables.find_map(told).or_else(itself)?;
-    SystemTime::now().checked_sub(rank.age()?)
 }
 
 /// Parses `/proc/PID/stat`; `None` for a zombie. The name may contain spaces and parentheses.
@@ -146,12 +109,12 @@ mod tests {
 
     #[test]
     fn start_time_distinguishes_processes_with_the_same_pid() {
-        let me = Process::find(std::process::id()).expect("this process lives");
+        let me = Process::find(std::process::id()).expect("this process is running");
         assert_eq!(me.parent, std::os::unix::process::parent_id());
         assert!(me.age().is_some_and(|age| age < Duration::from_secs(3600)));
-        assert!(me.has("PATH") && !me.has("PAT"));
+        assert!(me.has_variable("PATH") && !me.has_variable("PAT"));
         #[cfg(feature = "mount")]
-        assert!(me.lives() && !Process { started: me.started + 1, ..me }.lives());
+        assert!(me.is_running() && !Process { started: me.started + 1, ..me }.is_running());
         let stat = |state: &str| format!("7 (a) b) {state} 5 {} 99 0", "1 ".repeat(17).trim_end());
         let found = parse(7, stat("S").as_bytes()).expect("it is well formed");
         assert_eq!((found.name.as_str(), found.parent, found.started), ("a) b", 5, 99));

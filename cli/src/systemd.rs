@@ -8,8 +8,8 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use crate::escape;
 use crate::limits::{MOUNT_ATTEMPT_TIME_MAX, NOTIFY_TIME_MAX};
+use crate::output::escape;
 
 /// Names systemd's socket: a path, or `@` and an abstract name.
 pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";

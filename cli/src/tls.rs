@@ -9,27 +9,29 @@ use pando_client::{Tls, TlsFiles};
 
 /// The `--tls` flag.
 #[derive(Debug, Default, Clone, clap::Args)]
-pub struct Certificates {
+pub struct TlsFlag {
     /// Directory with ca.pem, cert.pem and key.pem, if the cluster uses TLS; `pando cert` creates
     /// it
     #[arg(long, value_name = "DIR", env = "PANDO_TLS", global = true)]
     tls: Option<PathBuf>,
 }
 
-impl Certificates {
+impl TlsFlag {
     /// The absolute paths of the files. A daemon rereads them after changing its working directory.
     pub fn files(&self) -> anyhow::Result<Option<TlsFiles>> {
-        let absolute = |folder: &Path| {
-            let folder =
-                std::path::absolute(folder).with_context(|| format!("{} is not a valid path", folder.display()))?;
-            Ok(TlsFiles::in_folder(&folder))
+        let absolute = |directory: &Path| {
+            let directory = std::path::absolute(directory)
+                .with_context(|| format!("{} is not a valid path", directory.display()))?;
+            Ok(TlsFiles::in_folder(&directory))
         };
         self.tls.as_deref().map(absolute).transpose()
     }
 
     /// ` --tls DIR` for a suggested command, or an empty string without the flag.
     pub fn as_flag(&self) -> String {
-        self.tls.as_ref().map_or_else(String::new, |folder| format!(" --tls {}", crate::escape::shell(folder)))
+        self.tls
+            .as_ref()
+            .map_or_else(String::new, |directory| format!(" --tls {}", crate::output::escape::shell(directory)))
     }
 
     /// Loads the certificates.

@@ -2,12 +2,19 @@
 //!
 //! Not here: tests that mount (tests/tests/e2e).
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
 /// Runs `pando` without any `PANDO_*` environment variable.
 fn pando(data: &Path, args: &[&str]) -> Output {
+    run_as("pando", data, args)
+}
+
+/// Like [`pando`], under the program name `name`.
+fn run_as(name: &str, data: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pando"));
+    command.arg0(name);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("PANDO_") {
             command.env_remove(name);
@@ -56,4 +63,31 @@ fn failures_exit_with_1_and_change_nothing() {
     fails(&pando(dir.path(), &["server", "--config", &path("bad.toml")]), 1, "nonsense");
     std::fs::remove_file(path("bad.toml")).expect("removed");
     assert!(std::fs::read_dir(dir.path()).expect("the directory exists").next().is_none(), "nothing was made");
+}
+
+#[test]
+fn fake_mount_checks_its_options_and_changes_nothing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let point = dir.path().join("mnt");
+    let fake = |options| {
+        let args = ["127.0.0.1:1", point.to_str().expect("a plain path"), "-f", "-o", options];
+        run_as("/sbin/mount.pando", dir.path(), &args)
+    };
+    for options in ["rw,retry=0", "remount,ro"] {
+        let output = fake(options);
+        assert!(output.status.success() && output.stdout.is_empty() && output.stderr.is_empty(), "{output:?}");
+    }
+    fails(&fake("rw,quota"), 2, "`quota` is not known");
+    fails(&fake("rw,memory_max=lots"), 2, "lots");
+    assert!(!point.exists());
+}
+
+#[test]
+fn mount_helper_explains_a_source_without_a_port() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let point = dir.path().to_str().expect("a plain path");
+    // The second host has the name of a verb.
+    for (name, source, options) in [("pando", "localhost", "ro,dev,suid"), ("/sbin/mount.fuse.pando", "server", "ro")] {
+        fails(&run_as(name, dir.path(), &[source, point, "-o", options]), 2, "has no port; write HOST:PORT");
+    }
 }

@@ -23,12 +23,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("client", &["types", "metrics", "rpc", "segments", "metaclient"]),
     ("vfs", &["types", "metrics", "client"]),
     ("client-fuse", &["types", "metrics", "client", "vfs"]),
-    ("cli", &["metrics", "metaserver", "client", "client-fuse"]),
+    ("workflows", &["types", "client"]),
+    ("cli", &["metrics", "metaserver", "client", "client-fuse", "workflows"]),
     ("tests", ALL),
     ("benches", &["types", "rpc", "engine", "segments", "raft", "metaserver", "client", "client-fuse", "cli", "tests"]),
 ];
 const ALL: &[&str] =
-    &["types", "rpc", "engine", "segments", "raft", "metaserver", "client", "vfs", "client-fuse", "cli"];
+    &["types", "rpc", "engine", "segments", "raft", "metaserver", "client", "vfs", "client-fuse", "workflows", "cli"];
 
 /// Crates, and the only folders that may name them.
 const FENCES: &[(&str, &[&str])] = &[

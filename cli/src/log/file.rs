@@ -74,8 +74,8 @@ fn metadata(stream: impl AsFd) -> io::Result<fs::Metadata> {
 }
 
 fn open_log(log: &Path) -> io::Result<fs::File> {
-    if let Some(folder) = log.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(directory) = log.parent() {
+        fs::create_dir_all(directory)?;
     }
     let mut old = log.as_os_str().to_owned();
     old.push(".old");

@@ -11,7 +11,7 @@ use crate::limits::LOG_LINES_COUNTED_MAX;
 pub const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Recently written lines and their repetition counts.
-pub struct Repeats(BTreeMap<String, Repeated>);
+pub struct RepeatedLines(BTreeMap<String, Repeated>);
 
 struct Repeated {
     since: Instant,
@@ -20,9 +20,9 @@ struct Repeated {
     last_line: String,
 }
 
-impl Repeats {
-    pub const fn new() -> Repeats {
-        Repeats(BTreeMap::new())
+impl RepeatedLines {
+    pub const fn new() -> RepeatedLines {
+        RepeatedLines(BTreeMap::new())
     }
 
     /// Whether to write this line, `TIME LEVEL TEXT`. Otherwise it is counted.
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn lasting_fault_costs_one_line_an_interval() {
-        let (mut repeats, start) = (Repeats::new(), Instant::now());
+        let (mut repeats, start) = (RepeatedLines::new(), Instant::now());
         let line = |n: u32| format!("T{n}  WARN no answer within {n} ms shard=1");
         assert_eq!((0..9).filter(|n| repeats.admit(&line(*n), start)).count(), 1);
         for other in ["T  WARN no answer within 5 ms shard=2", "T  INFO same", "T  INFO same"] {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn distinct_lines_are_all_written_in_bounded_memory() {
-        let mut repeats = Repeats::new();
+        let mut repeats = RepeatedLines::new();
         assert!((0..2 * LOG_LINES_COUNTED_MAX).all(|n| repeats.admit(&format!("T ERROR file {n}"), Instant::now())));
         assert_eq!(repeats.0.len(), LOG_LINES_COUNTED_MAX);
     }

@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
-use super::Process;
+use super::MonitoredProcess;
 use crate::limits::{HTTP_CONNECTIONS_MAX, HTTP_HEAD_BYTES_MAX};
 
 /// The default scrape timeout of Prometheus.
@@ -25,7 +25,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const PLAIN: &str = "text/plain; charset=utf-8";
 
 /// Serves until it is dropped.
-pub(super) async fn serve(listener: TcpListener, process: Arc<Process>) {
+pub(super) async fn serve(listener: TcpListener, process: Arc<MonitoredProcess>) {
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -42,7 +42,7 @@ pub(super) async fn serve(listener: TcpListener, process: Arc<Process>) {
     }
 }
 
-async fn serve_connection(stream: TcpStream, process: Arc<Process>) {
+async fn serve_connection(stream: TcpStream, process: Arc<MonitoredProcess>) {
     let service = service_fn(|request: Request<_>| answer(request.map(drop), process.clone()));
     let mut builder = http1::Builder::new();
     builder.keep_alive(false).half_close(true).max_buf_size(HTTP_HEAD_BYTES_MAX);
@@ -50,7 +50,7 @@ async fn serve_connection(stream: TcpStream, process: Arc<Process>) {
     let _ = tokio::time::timeout(CONNECTION_TIMEOUT, builder.serve_connection(TokioIo::new(stream), service)).await;
 }
 
-async fn answer(request: Request<()>, process: Arc<Process>) -> hyper::http::Result<Response<String>> {
+async fn answer(request: Request<()>, process: Arc<MonitoredProcess>) -> hyper::http::Result<Response<String>> {
     let (status, kind, body) = match request.uri().path() {
         _ if ![Method::GET, Method::HEAD].contains(request.method()) => {
             (StatusCode::METHOD_NOT_ALLOWED, PLAIN, "use GET\n".into())

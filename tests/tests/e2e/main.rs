@@ -59,6 +59,7 @@ mod staging;
 mod status;
 mod tls;
 mod verb_output;
+mod workflows;
 
 use std::io;
 use std::path::PathBuf;

@@ -90,7 +90,7 @@ fn messages_use_the_singular_for_one_file() {
         ("flush a", "1 file is in"),
         ("checkpoint verify a", "1 file is intact"),
         ("clone a b", "1 file, 1 directory"),
-        ("snapshot restore a old", "1 file came back, 1 name went"),
+        ("snapshot restore a old", "1 file restored, 1 name removed"),
     ] {
         let said = shown(top, line);
         assert!(said.contains(words), "{line}: {said}");

@@ -1,0 +1,257 @@
+//! Finds and connects to the cluster of a verb: by address, by mount or by data directory.
+//!
+//! Invariants: a temporary server is started only on a data directory that no server uses, and is
+//! stopped before the verb ends. The address that a killed server left behind is ignored if a
+//! server of another cluster has taken its port.
+
+pub mod drain;
+pub mod lost_staging;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use pando_client::report::{self, ClusterReport, ReportError};
+use pando_client::{FsError, Meta, Pool, RetryPolicy};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use crate::data_directory::DataDirectory;
+use crate::mount_attribute;
+use crate::tls::TlsFlag;
+
+/// A server on this machine that does not accept a connection within this time counts as stopped.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+/// Interval between health checks while a verb waits for a working cluster.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay before the first health check, and after a check that found an outage.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(300);
+/// A verb fails after this many consecutive checks found an outage. A single one may be a delay.
+const OUTAGES_MAX: u32 = 3;
+
+/// A command line error that clap cannot detect. It ends the program with exit code 2.
+#[derive(Debug)]
+pub struct UsageError(String);
+
+impl fmt::Display for UsageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The arguments that select a cluster.
+#[derive(Debug, Clone, clap::Args)]
+pub struct ClusterArgs {
+    /// HOST:PORT of metadata servers, or a mount point [default: the server that runs on --data]
+    #[arg(value_name = "META", env = "PANDO_META")]
+    meta: Option<String>,
+    /// Data directory [default: ~/.local/share/pando]
+    #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    certificates: TlsFlag,
+}
+
+/// A cluster in which at least one node answers.
+struct ReachedCluster {
+    address: String,
+    pool: Pool,
+    report: Result<ClusterReport, ReportError>,
+}
+
+impl ClusterArgs {
+    /// Returns the address that was asked and the state of the cluster. Needs no majority.
+    pub async fn report(&self) -> anyhow::Result<(String, ClusterReport)> {
+        let reached = self.must_reach().await?;
+        Ok((reached.address, reached.report?))
+    }
+
+    /// Separates the numeric ids of a verb from META, which may come before or after them.
+    pub fn with_ids<const N: usize>(&self, words: [&str; N]) -> anyhow::Result<(ClusterArgs, [u32; N])> {
+        let is_id = |word: &str| word.parse::<u32>().is_ok();
+        let (cluster, words) = self.reordered(words, |first, last| !is_id(first) && is_id(last));
+        let mut ids = [0; N];
+        for (id, word) in ids.iter_mut().zip(words) {
+            let hint = "give the number that `pando node list` or `pando shard list` shows";
+            *id = word.parse().map_err(|_| anyhow::Error::msg(UsageError(format!("'{word}' is not an id; {hint}"))))?;
+        }
+        Ok((cluster, ids))
+    }
+
+    /// Separates the directory argument of a verb from META, which may come before or after it.
+    pub fn with_directory<'a>(&'a self, word: &'a str) -> (ClusterArgs, &'a str) {
+        let (cluster, [word]) =
+            self.reordered([word], |first, last| servers(first).is_some() && servers(last).is_none());
+        (cluster, word)
+    }
+
+    fn reordered<'a, const N: usize>(
+        &'a self,
+        mut words: [&'a str; N],
+        is_meta_first: impl Fn(&str, &str) -> bool,
+    ) -> (ClusterArgs, [&'a str; N]) {
+        let mut cluster = self.clone();
+        if let Some(last) = self.meta.as_deref().filter(|last| is_meta_first(words[0], last)) {
+            cluster.meta = Some(std::mem::replace(&mut words[0], last).to_owned());
+            words.rotate_left(1);
+        }
+        (cluster, words)
+    }
+
+    async fn must_reach(&self) -> anyhow::Result<ReachedCluster> {
+        match self.reach().await? {
+            Some(reached) => Ok(reached),
+            None => bail!(
+                "nothing runs on {0}; start it with `pando up --data {0}`",
+                crate::output::escape::shell(self.data()?.path())
+            ),
+        }
+    }
+
+    /// Returns `None` if META is not given and no server runs on the data directory.
+    async fn reach(&self) -> anyhow::Result<Option<ReachedCluster>> {
+        let (address, cluster) = match &self.meta {
+            Some(meta) => (resolve(meta)?, None),
+            None => {
+                let Some(address) = self.data()?.address()? else { return Ok(None) };
+                if !matches!(timeout(CONNECT_TIME_MAX, TcpStream::connect(&address.server)).await, Ok(Ok(_))) {
+                    return Ok(None);
+                }
+                (address.server, Some(address.cluster))
+            }
+        };
+        let pool = Pool::new().with_tls(self.certificates.read()?);
+        match (report::ask(&pool, &address).await, cluster) {
+            (Err(error @ ReportError::Unreachable(_)), _) | (Err(error), Some(_)) => Err(error.into()),
+            (Ok(report), Some(cluster)) if report.mount.cluster != cluster => Ok(None),
+            (report, _) => Ok(Some(ReachedCluster { address, pool, report })),
+        }
+    }
+
+    fn data(&self) -> anyhow::Result<DataDirectory> {
+        DataDirectory::at(self.data.as_deref())
+    }
+}
+
+/// The addresses in `HOST:PORT[,HOST:PORT][/DIRECTORY]`, if `meta` has that form.
+fn servers(meta: &str) -> Option<&str> {
+    let has_port = |address: &str| {
+        address.trim().rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+    };
+    meta.split('/').next().map(|list| list.trim_matches(',')).filter(|list| list.split(',').all(has_port))
+}
+
+/// The addresses that META stands for.
+fn resolve(meta: &str) -> anyhow::Result<String> {
+    if let Some(addresses) = servers(meta) {
+        return Ok(addresses.to_owned());
+    }
+    let path = Path::new(meta);
+    let mount = mount_attribute::enclosing(path);
+    // A host name without a port is not a relative path, even if the working directory is in a
+    // mount.
+    let is_path = meta.contains('/') || meta == "." || mount.as_ref().is_none_or(|(point, _)| point.ends_with(path));
+    match (mount_attribute::origin(path), mount) {
+        (Ok(origin), _) if is_path => Ok(origin.addresses),
+        (Err(error), Some((point, source))) if is_path => bail!(
+            "cannot ask the mount at {}: {error}; give {} instead to ask its servers",
+            point.display(),
+            servers(&source).unwrap_or("HOST:PORT")
+        ),
+        _ => bail!(
+            "'{meta}' is neither HOST:PORT nor a mount of Pando; give an address like meta-1:7420, a mount point, \
+             or a data directory with --data"
+        ),
+    }
+}
+
+/// A connection to a cluster, with the temporary server if one was started.
+pub struct ClusterConnection {
+    pub meta: Meta,
+    #[cfg(feature = "server")]
+    server: Option<pando_metaserver::MetadataServer>,
+}
+
+impl ClusterConnection {
+    /// Connects to a running cluster.
+    pub async fn open(cluster: &ClusterArgs) -> anyhow::Result<ClusterConnection> {
+        let reached = cluster.must_reach().await?;
+        ClusterConnection::to(reached.address, reached.pool).await
+    }
+
+    /// Connects to a running cluster, or starts a temporary server on the data directory.
+    pub async fn open_or_start(cluster: &ClusterArgs) -> anyhow::Result<ClusterConnection> {
+        match cluster.reach().await? {
+            Some(reached) => ClusterConnection::to(reached.address, reached.pool).await,
+            None => ClusterConnection::start(&cluster.data()?).await,
+        }
+    }
+
+    /// Waits for `call`. Fails early, with the cause, if the cluster loses its majority.
+    pub async fn watch<T>(&self, call: impl Future<Output = Result<T, FsError>>) -> anyhow::Result<T> {
+        tokio::select! {
+            done = call => done.map_err(|e| anyhow!(e.detail)),
+            cause = self.outage() => Err(anyhow!(cause)),
+        }
+    }
+
+    async fn outage(&self) -> String {
+        let (mut outages, mut pause) = (0, RECHECK_INTERVAL);
+        loop {
+            sleep(pause).await;
+            (outages, pause) =
+                match self.meta.report().await.map_or_else(|e| Some(e.to_string()), |report| report.outage) {
+                    Some(cause) if outages + 1 == OUTAGES_MAX => return cause,
+                    Some(_) => (outages + 1, RECHECK_INTERVAL),
+                    None => (0, WATCH_INTERVAL),
+                };
+        }
+    }
+
+    async fn to(address: String, pool: Pool) -> anyhow::Result<ClusterConnection> {
+        let meta = Meta::connect_by(pool, &address, RetryPolicy::default()).await;
+        let meta = meta.map_err(|e| anyhow!(e.detail))?;
+        #[cfg(feature = "server")]
+        return Ok(ClusterConnection { meta, server: None });
+        #[cfg(not(feature = "server"))]
+        Ok(ClusterConnection { meta })
+    }
+
+    #[cfg(feature = "server")]
+    async fn start(data: &DataDirectory) -> anyhow::Result<ClusterConnection> {
+        data.must_exist()?;
+        let config = crate::server_flags::ServerFlags::default().for_data(data)?;
+        let server = pando_metaserver::MetadataServer::start(config).await?;
+        match ClusterConnection::to(server.address().to_string(), Pool::with_local(server.local())).await {
+            Ok(connection) => Ok(ClusterConnection { server: Some(server), ..connection }),
+            Err(error) => {
+                server.shutdown().await?;
+                Err(error)
+            }
+        }
+    }
+
+    #[cfg(not(feature = "server"))]
+    async fn start(data: &DataDirectory) -> anyhow::Result<ClusterConnection> {
+        anyhow::bail!(
+            "nothing runs on {}, and this pando is built without a server; give the address of one",
+            data.path().display()
+        )
+    }
+
+    /// Ends the session and stops the temporary server, if any.
+    pub async fn close(self) -> anyhow::Result<()> {
+        self.meta.close().await;
+        #[cfg(feature = "server")]
+        if let Some(server) = self.server {
+            server.shutdown().await?;
+        }
+        Ok(())
+    }
+}
+
+/// Fails with the cause of the outage, if a shard has no majority.
+pub fn must_be_available(report: ClusterReport) -> anyhow::Result<()> {
+    report.outage.map_or(Ok(()), |cause| Err(anyhow!(cause)))
+}

@@ -1,0 +1,27 @@
+//! Gives up the data that was staged on a lost machine, for `pando gc --give-up`.
+
+use std::time::{Duration, Instant};
+
+use super::ClusterConnection;
+use crate::output::escape;
+
+/// How long to watch for a live mount, which registers its staged data again within 2 s.
+const WATCH_TIME: Duration = Duration::from_secs(5);
+
+/// Unregisters the staged data at `location`. Fails if its mount turns out to be alive.
+pub async fn give_up(connection: &ClusterConnection, location: &str) -> anyhow::Result<()> {
+    let staged = connection.watch(connection.meta.staged()).await?;
+    let lost: Vec<_> = staged.into_iter().filter(|(_, at)| escape::line(at) == escape::line(location)).collect();
+    anyhow::ensure!(!lost.is_empty(), "no data is staged on {location}; `pando status` lists the locations");
+    for (session, _) in lost {
+        connection.watch(connection.meta.stage(session, None)).await?;
+    }
+    let until = Instant::now() + WATCH_TIME;
+    while Instant::now() < until {
+        tokio::time::sleep(WATCH_TIME / 10).await;
+        let staged = connection.watch(connection.meta.staged()).await?;
+        let is_back = staged.iter().any(|(_, at)| escape::line(at) == escape::line(location));
+        anyhow::ensure!(!is_back, "the mount that uses {location} is alive and uploading; nothing was given up");
+    }
+    Ok(())
+}

@@ -1,0 +1,113 @@
+//! The list of verbs, and the dispatch to them.
+//!
+//! Not here: the flags of a verb (its file in `verbs/`).
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser, Subcommand};
+
+use crate::runtime::block_on;
+use crate::verbs;
+
+mod help;
+pub mod usage;
+
+/// A distributed file system for AI training
+#[derive(Debug, Parser)]
+#[command(name = "pando", version, propagate_version = true, disable_help_subcommand = false)]
+pub struct Cli {
+    /// Print JSON instead of text
+    ///
+    /// Errors and progress stay plain text on stderr.
+    #[arg(long, global = true, env = "PANDO_JSON")]
+    json: bool,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    #[cfg(all(feature = "mount", feature = "server"))]
+    Up(verbs::up::UpArgs),
+    #[cfg(feature = "server")]
+    Server(verbs::server::ServerArgs),
+    #[cfg(feature = "mount")]
+    Mount(verbs::mount::MountArgs),
+    #[cfg(feature = "mount")]
+    Umount(verbs::umount::UmountArgs),
+    #[cfg(feature = "mount")]
+    #[command(hide = true)]
+    Remount(verbs::remount::RemountArgs),
+    Status(verbs::status::StatusArgs),
+    Top(verbs::top::TopArgs),
+    Snapshot(verbs::snapshot::SnapshotArgs),
+    Clone(verbs::clone::CloneArgs),
+    Trash(verbs::trash::TrashArgs),
+    Node(verbs::node::NodeArgs),
+    Shard(verbs::shard::ShardArgs),
+    Checkpoint(verbs::checkpoint::CheckpointArgs),
+    Warm(verbs::warm::WarmArgs),
+    Flush(verbs::flush::FlushArgs),
+    Cert(verbs::cert::CertArgs),
+    Fsck(verbs::fsck::FsckArgs),
+    Gc(verbs::gc::GcArgs),
+    Completions(verbs::completions::CompletionsArgs),
+    #[command(hide = true)]
+    ManPages(verbs::man_pages::ManPagesArgs),
+}
+
+/// The definition of the whole command line, with its help laid out.
+fn definition() -> clap::Command {
+    help::lay_out(Cli::command())
+}
+
+/// Runs the chosen verb.
+pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
+    match &cli.verb {
+        #[cfg(all(feature = "mount", feature = "server"))]
+        Verb::Up(args) => verbs::up::run(args, cli.json),
+        #[cfg(feature = "server")]
+        Verb::Server(args) => block_on(verbs::server::run(args, Cli::command(), cli.json)),
+        #[cfg(feature = "mount")]
+        Verb::Mount(args) => verbs::mount::run(args, cli.json),
+        #[cfg(feature = "mount")]
+        Verb::Umount(args) => verbs::umount::run(args),
+        #[cfg(feature = "mount")]
+        Verb::Remount(args) => verbs::remount::run(args),
+        Verb::Status(args) => block_on(verbs::status::run(args, cli.json)),
+        Verb::Top(args) => verbs::top::run(args, cli.json),
+        Verb::Snapshot(args) => verbs::snapshot::run(args, cli.json),
+        Verb::Clone(args) => block_on(verbs::clone::run(args, cli.json)),
+        Verb::Trash(args) => block_on(verbs::trash::run(args, cli.json)),
+        Verb::Node(args) => block_on(verbs::node::run(args, cli.json)),
+        Verb::Shard(args) => block_on(verbs::shard::run(args, cli.json)),
+        Verb::Checkpoint(args) => verbs::checkpoint::run(args, cli.json),
+        Verb::Warm(args) => verbs::warm::run(args, cli.json),
+        Verb::Flush(args) => verbs::flush::run(args, cli.json),
+        Verb::Cert(args) => verbs::cert::run(args, cli.json),
+        Verb::Fsck(args) => block_on(verbs::fsck::run(args, cli.json)),
+        Verb::Gc(args) => block_on(verbs::gc::run(args, cli.json)),
+        Verb::Completions(args) => verbs::completions::run(args, definition()),
+        Verb::ManPages(args) => verbs::man_pages::run(args, definition()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_flag_has_an_environment_variable() {
+        for verb in Cli::command().get_subcommands() {
+            for flag in verb.get_arguments().filter(|a| a.get_long().is_some() && !a.is_global_set()) {
+                let is_exempt = ["help", "version", "force"].contains(&flag.get_id().as_str());
+                assert!(is_exempt || flag.get_env().is_some(), "{} --{}", verb.get_name(), flag.get_id());
+            }
+        }
+    }
+}

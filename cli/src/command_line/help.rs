@@ -1,0 +1,85 @@
+//! The layout of help: its width, groups of flags, and examples.
+//!
+//! Not here: the text of each flag (the file of its verb), usage errors (`usage.rs`).
+
+use clap::{Arg, Command};
+
+use crate::limits::HELP_COLUMNS_MAX;
+
+/// Verbs with so many flags that they are shown in groups.
+const GROUPED_VERBS: [&str; 3] = ["up", "mount", "server"];
+/// Headings and their flags. Other flags appear under "Options".
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Starting", &["daemon", "retry", "bg"]),
+    (
+        "Memory and caches",
+        &["memory_max", "memory_log", "cache_memory", "local_cache", "local_cache_size", "no_passthrough", "no_cache"],
+    ),
+    ("Writing", &["staging", "staging_size", "staged", "sync_names", "async_close"]),
+    ("Access", &["tls", "root_squash", "all_squash", "options"]),
+    ("Network", &["listen", "advertise", "allow_remote"]),
+    ("Object store", &["object_store", "s3_endpoint"]),
+    ("Cluster", &["join", "token_file", "zone", "rack", "machine", "replicas", "confirm_reads"]),
+];
+
+const EXAMPLES: [(&str, &[&str]); 7] = [
+    ("up", &["pando up --data ~/pando ~/mnt --daemon"]),
+    ("server", &["pando server --config /etc/pando/server.toml"]),
+    (
+        "mount",
+        &[
+            "pando mount meta-1:7420,meta-2:7420 /data --tls /etc/pando/client --daemon",
+            "pando mount meta-1:7420/datasets /datasets -o ro --local-cache /nvme/pando",
+            "pando mount meta-1:7420 /data --retry forever",
+        ],
+    ),
+    ("snapshot", &["pando snapshot create /data/run before", "pando snapshot diff /data/run before"]),
+    ("checkpoint", &["pando checkpoint list /data/run", "pando checkpoint prune /data/run --keep 3 --dry-run"]),
+    ("warm", &["pando warm /datasets/images", "pando warm /datasets/images --list epoch-1.txt"]),
+    ("completions", &["pando completions bash > ~/.local/share/bash-completion/completions/pando"]),
+];
+
+/// Adds the layout to the definition of the command line.
+pub fn lay_out(command: Command) -> Command {
+    command.max_term_width(HELP_COLUMNS_MAX).mut_subcommands(with_groups_and_examples)
+}
+
+fn with_groups_and_examples(mut verb: Command) -> Command {
+    if GROUPED_VERBS.contains(&verb.get_name()) {
+        verb = verb.mut_args(with_heading);
+    }
+    match EXAMPLES.iter().find(|(name, _)| *name == verb.get_name()) {
+        Some((_, lines)) => verb.after_long_help(format!("Examples:\n  {}", lines.join("\n  "))),
+        None => verb,
+    }
+}
+
+fn with_heading(flag: Arg) -> Arg {
+    match GROUPS.iter().find(|(_, flags)| flags.contains(&flag.get_id().as_str())) {
+        Some((heading, _)) => flag.help_heading(*heading),
+        None => flag,
+    }
+}
+
+#[cfg(all(test, feature = "mount", feature = "server"))]
+mod tests {
+    use super::*;
+    use crate::command_line::definition;
+
+    #[test]
+    fn examples_are_accepted() {
+        for line in EXAMPLES.iter().flat_map(|(_, lines)| *lines) {
+            let parsed = definition().try_get_matches_from(line.split(' ').take_while(|word| *word != ">"));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+        }
+    }
+
+    #[test]
+    fn grouped_flags_exist() {
+        let command = definition();
+        for name in GROUPS.iter().flat_map(|(_, flags)| *flags) {
+            let mut flags = command.get_subcommands().flat_map(Command::get_arguments);
+            assert!(flags.any(|flag| flag.get_id() == name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! The life of a mount process: its flags, its start, serving, remounting and unmounting.
+//!
+//! Not here: FUSE, the mount table and dead mounts (`pando_client_fuse`).
+
+mod copies;
+pub mod daemon;
+pub mod flags;
+pub mod fstab;
+pub mod processes;
+pub mod ready;
+pub mod remount;
+mod reservation;
+pub mod retry;
+pub mod serve;
+pub mod target;
+pub mod unmount;

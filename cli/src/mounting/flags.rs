@@ -1,0 +1,120 @@
+//! The flags of a mount, and their translation into the settings of the client and of FUSE.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use pando_client::{BUFFER_BYTES_MIN, ClientConfig, LocalCache, Staging};
+use pando_client_fuse::{MountOptions, Squash};
+
+use crate::mounting::fstab::{self, GenericOption};
+use crate::output::size;
+
+/// The flags that `pando mount` and `pando up` share.
+#[derive(Debug, clap::Args)]
+pub struct MountFlags {
+    /// Memory limit for file data buffers, like 2G; the mount uses less under memory pressure
+    /// [default: a small share of the host's memory]
+    #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
+    memory_max: Option<u64>,
+    /// Cache files in this directory on a local disk; with `-o ro`, as root, the kernel reads the
+    /// cached files directly
+    #[arg(long, value_name = "DIR", env = "PANDO_LOCAL_CACHE")]
+    local_cache: Option<PathBuf>,
+    /// Size limit of the local cache
+    #[arg(long, value_name = "SIZE", value_parser = size::parse, default_value = "16G", env = "PANDO_LOCAL_CACHE_SIZE")]
+    local_cache_size: u64,
+    /// Do not let the kernel read cached files directly: slower, but every read verifies checksums
+    #[arg(long, requires = "local_cache", env = "PANDO_NO_PASSTHROUGH")]
+    no_passthrough: bool,
+    /// When memory is short, buffer written data in this directory on a local disk until the object
+    /// store has it
+    #[arg(long, value_name = "DIR", env = "PANDO_STAGING")]
+    staging: Option<PathBuf>,
+    /// Size limit of the staging directory
+    #[arg(long, value_name = "SIZE", value_parser = size::parse, default_value = "64G", env = "PANDO_STAGING_SIZE")]
+    staging_size: u64,
+    /// For files below this directory of the mount, `close` and `fsync` return once the data is in
+    /// the staging directory. If the machine is lost before the upload, the data is lost. May be
+    /// repeated
+    #[arg(long, value_name = "PATH", requires = "staging", value_delimiter = ',', env = "PANDO_STAGED")]
+    staged: Vec<String>,
+    /// Record the host's memory state and the mount's reaction in this file, twice a second
+    #[arg(long, value_name = "FILE", env = "PANDO_MEMORY_LOG")]
+    memory_log: Option<PathBuf>,
+    /// Commit every new name to the servers before the call returns, also in new directories
+    #[arg(long, env = "PANDO_SYNC_NAMES")]
+    sync_names: bool,
+    /// In new directories, store files of up to 1 MiB shortly after `close`: archives unpack
+    /// faster, but a crash may lose the newest files
+    #[arg(long, env = "PANDO_ASYNC_CLOSE", conflicts_with = "sync_names")]
+    async_close: bool,
+    /// Disable the kernel's caching of names, attributes and content: for large trees with random
+    /// access
+    #[arg(long, env = "PANDO_NO_CACHE")]
+    no_cache: bool,
+    /// Map root to this user and group, like 1000:100; without a value, to nobody
+    #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
+        default_missing_value = NOBODY, env = "PANDO_ROOT_SQUASH", conflicts_with = "all_squash")]
+    root_squash: Option<(u32, u32)>,
+    /// Map all users to this user and group; without a value, to nobody
+    #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
+        default_missing_value = NOBODY, env = "PANDO_ALL_SQUASH")]
+    all_squash: Option<(u32, u32)>,
+    /// Options of mount(8): ro, nosuid, nodev, noexec and their opposites. Others, like defaults
+    /// and noatime, are accepted and change nothing
+    #[arg(short = 'o', value_name = "OPTION,...", value_delimiter = ',', value_parser = fstab::generic_option, env = "PANDO_OPTIONS")]
+    options: Vec<GenericOption>,
+    /// Go to the background once the mount is ready
+    #[arg(long, env = "PANDO_DAEMON")]
+    pub daemon: bool,
+}
+
+/// The ids that Linux shows for unmapped users (`/proc/sys/kernel/overflowuid`).
+const NOBODY: &str = "65534:65534";
+
+fn memory(text: &str) -> Result<u64, String> {
+    let bytes = size::parse(text)?;
+    match bytes < BUFFER_BYTES_MIN {
+        true => Err(format!("a mount needs at least {}", size::show(BUFFER_BYTES_MIN))),
+        false => Ok(bytes),
+    }
+}
+
+fn user(text: &str) -> Result<(u32, u32), String> {
+    let ids = text.split_once(':').and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
+    // -1 stands for "none" in system calls.
+    ids.filter(|(uid, gid)| *uid != u32::MAX && *gid != u32::MAX)
+        .ok_or_else(|| "give numeric user and group ids, like 1000:100; `id` shows them".into())
+}
+
+impl MountFlags {
+    /// The client's settings. Paths are absolute, because a daemon changes its working directory.
+    pub fn client_config(&self) -> anyhow::Result<ClientConfig> {
+        let absolute = |path: &Option<PathBuf>| {
+            path.as_ref().map(|path| std::path::absolute(path).with_context(|| path.display().to_string())).transpose()
+        };
+        Ok(ClientConfig {
+            memory_max: self.memory_max,
+            memory_log: absolute(&self.memory_log)?,
+            local_cache: absolute(&self.local_cache)?
+                .map(|folder| LocalCache { folder, bytes_max: self.local_cache_size }),
+            staging: absolute(&self.staging)?.map(|folder| Staging { folder, bytes_max: self.staging_size }),
+            sync_names: self.sync_names,
+            async_close: self.async_close,
+            ..ClientConfig::default()
+        })
+    }
+
+    /// The options for mounting `directory` under the name `source`.
+    pub fn mount_options(&self, source: String, directory: String) -> MountOptions {
+        let (restrictions, squash) = (fstab::restrictions(&self.options), self.squash());
+        let (caches, passthrough) = (!self.no_cache, !self.no_passthrough);
+        let staged = self.staged.clone();
+        MountOptions { source, restrictions, directory, caches, passthrough, squash, staged, ..MountOptions::default() }
+    }
+
+    fn squash(&self) -> Option<Squash> {
+        let (uid, gid) = self.all_squash.or(self.root_squash)?;
+        Some(Squash { everybody: self.all_squash.is_some(), uid, gid })
+    }
+}

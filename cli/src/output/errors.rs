@@ -1,0 +1,60 @@
+//! Prints an error as one line, with advice that names verbs and flags.
+
+use pando_workflows::WorkflowError;
+
+use crate::output::{self, escape};
+
+/// Prints an error on stderr.
+pub fn report(error: &anyhow::Error) {
+    let advice = error.downcast_ref().and_then(advice).map(|advice| format!("; {advice}"));
+    output::report(&(one_line(error) + &advice.unwrap_or_default()));
+}
+
+/// Joins an error and its causes into one line, and skips causes that the line already contains.
+fn one_line(error: &anyhow::Error) -> String {
+    let mut causes: Vec<String> = Vec::new();
+    for cause in error.chain().map(|cause| cause.to_string().split_whitespace().collect::<Vec<_>>().join(" ")) {
+        if !causes.iter().any(|before| before.contains(&cause)) {
+            causes.push(cause);
+        }
+    }
+    causes.join(": ")
+}
+
+/// The command or flag that helps after a workflow has failed.
+fn advice(error: &WorkflowError) -> Option<String> {
+    Some(match error {
+        WorkflowError::RootSquashed { .. } => "use a mount without --root-squash or --all-squash".into(),
+        WorkflowError::NoSnapshot { directory, .. } => {
+            format!("`pando snapshot list {}` lists its snapshots", escape::shell(directory))
+        }
+        WorkflowError::LastScheduledSnapshot { directory, .. } => {
+            format!("`pando snapshot delete {} --all --end-schedules` ends them", escape::shell(directory))
+        }
+        WorkflowError::UserSnapshotLimit(_) => "delete some with `pando snapshot delete`".into(),
+        WorkflowError::ClusterSnapshotLimit(_) => {
+            "`pando status` shows which, and `pando snapshot delete` frees space".into()
+        }
+        WorkflowError::InvalidInterval => "give it with --every, like 1h".into(),
+        WorkflowError::NoSchedule { directory, .. } => {
+            format!("`pando snapshot schedule {}` lists its schedules", escape::shell(directory))
+        }
+        WorkflowError::NoTrash(directory) => {
+            format!("`pando trash keep {} 7days` creates one", escape::shell(directory))
+        }
+        WorkflowError::NotInTrash(_) => "`pando trash list DIRECTORY` lists the deleted files".into(),
+        WorkflowError::RetentionTooLong => "add --every with a longer interval, like 1h".into(),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_line_skips_repeated_causes() {
+        let error = anyhow::anyhow!("no\nroom").context("cannot write x: no room; free some").context("it failed");
+        assert_eq!(one_line(&error), "it failed: cannot write x: no room; free some");
+    }
+}

@@ -1,0 +1,166 @@
+//! The flags that configure a metadata server, and their translation into its configuration.
+//!
+//! Not here: the configuration file (`verbs/server/config_file.rs`).
+
+#[cfg(feature = "mount")]
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use pando_metaserver::Config;
+use pando_metaserver::data_dir::recorded;
+
+use crate::data_directory::DataDirectory;
+use crate::output::size;
+use crate::tls::TlsFlag;
+
+/// The first start takes any free port, unless --listen is given.
+const UP_LISTEN: &str = "127.0.0.1:0";
+
+/// The flags that `pando server` and `pando up` share. An absent flag keeps the configured value.
+#[derive(Debug, Default, clap::Args)]
+pub struct ServerFlags {
+    /// HOST:PORT to listen on; port 0 picks a free port [default: 127.0.0.1:7420; for `pando up`, a
+    /// free port of 127.0.0.1 that later starts reuse]
+    #[arg(long, value_name = "ADDRESS", env = "PANDO_LISTEN")]
+    listen: Option<String>,
+    /// HOST:PORT at which clients and other nodes reach this node [default: the --listen address]
+    #[arg(long, value_name = "ADDRESS", env = "PANDO_ADVERTISE")]
+    advertise: Option<String>,
+    /// Without certificates, permit a --listen address that other machines can reach, and trust
+    /// every user who connects
+    #[arg(long, env = "PANDO_ALLOW_REMOTE")]
+    allow_remote: bool,
+    #[command(flatten)]
+    pub certificates: TlsFlag,
+    /// Where file bytes are stored: s3://BUCKET[/PREFIX] or file:///DIRECTORY
+    #[arg(long, value_name = "URL", env = "PANDO_OBJECT_STORE")]
+    pub object_store: Option<String>,
+    /// Endpoint of an S3-compatible store; credentials come from AWS_* variables or
+    /// ~/.aws/credentials
+    #[arg(long, value_name = "URL", env = "PANDO_S3_ENDPOINT")]
+    pub s3_endpoint: Option<String>,
+    /// Memory for the state database, like 2G [default: 256M]
+    #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_CACHE_MEMORY")]
+    cache_memory: Option<u64>,
+    /// Limit on the records per second that each shard frees after snapshots are deleted [default:
+    /// 10000]
+    #[arg(long, value_name = "RECORDS", value_parser = records, env = "PANDO_TRIM_RATE")]
+    trim_rate: Option<u32>,
+    /// Nodes of the cluster to join, as HOST:PORT, separated by commas
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "PANDO_JOIN")]
+    join: Vec<String>,
+    /// File with the token of the cluster to join
+    #[arg(long, value_name = "FILE", env = "PANDO_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+    /// Zone of this node: replicas are spread over zones, racks and machines
+    #[arg(long, value_name = "NAME", env = "PANDO_ZONE")]
+    zone: Option<String>,
+    /// Rack of this node
+    #[arg(long, value_name = "NAME", env = "PANDO_RACK")]
+    rack: Option<String>,
+    /// Machine of this node, if several nodes share a machine
+    #[arg(long, value_name = "NAME", env = "PANDO_MACHINE")]
+    machine: Option<String>,
+    /// Replicas per shard of a new cluster, once it has enough nodes: 1, 3, 5 or 7 [default: 3]
+    #[arg(long, value_name = "COUNT", value_parser = replicas, env = "PANDO_REPLICAS")]
+    replicas: Option<u8>,
+    /// Confirm every read with a majority: for virtual machines that may be paused or migrated
+    #[arg(long, env = "PANDO_CONFIRM_READS")]
+    confirm_reads: bool,
+}
+
+fn records(text: &str) -> Result<u32, &'static str> {
+    text.trim().parse().map_err(|_| "give a whole number of records, like 10000")
+}
+
+fn replicas(text: &str) -> Result<u8, &'static str> {
+    text.trim().parse().map_err(|_| "give 1, 3, 5 or 7")
+}
+
+impl ServerFlags {
+    /// The configuration for a data directory. The object store defaults to the one recorded at the
+    /// first start, else to a local store in the directory.
+    pub fn for_data(&self, data: &DataDirectory) -> anyhow::Result<Config> {
+        let (url, endpoint) = match recorded(&data.meta())? {
+            Some(identity) => (identity.object_store, identity.s3_endpoint),
+            // A joining node learns the object store from the cluster.
+            None if !self.join.is_empty() => (String::new(), None),
+            None => (ServerFlags::local_store(data)?, None),
+        };
+        let mut config = Config::new(data.meta(), url);
+        config.s3_endpoint = endpoint;
+        config.listen = UP_LISTEN.into();
+        self.apply(&mut config)?;
+        Ok(config)
+    }
+
+    /// Like [`Self::for_data`], but reuses the previous port, so that other mounts can reconnect.
+    #[cfg(feature = "mount")]
+    pub fn for_up(&self, data: &DataDirectory) -> anyhow::Result<Config> {
+        let mut config = self.for_data(data)?;
+        // Reuse only a loopback address. Any other address needs --listen.
+        let is_local = |address: &SocketAddr| address.ip().is_loopback() && TcpListener::bind(address).is_ok();
+        if self.listen.is_none()
+            && let Some(last) = data.last_address()?
+            && let Some(last) = last.server.parse().ok().filter(is_local)
+        {
+            config.listen = last.to_string();
+        }
+        Ok(config)
+    }
+
+    /// The URL of the local object store in a data directory.
+    pub fn local_store(data: &DataDirectory) -> anyhow::Result<String> {
+        let path = data.objects();
+        let text = path
+            .to_str()
+            .with_context(|| format!("{} is not UTF-8; give another directory with --data", path.display()))?;
+        Ok(format!("file://{text}"))
+    }
+
+    /// Overrides `config` with the flags that were given, and validates the result.
+    pub fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
+        if let Some(listen) = &self.listen {
+            config.listen.clone_from(listen);
+        }
+        if self.advertise.is_some() {
+            config.advertise.clone_from(&self.advertise);
+        }
+        config.allow_remote |= self.allow_remote;
+        config.confirm_reads |= self.confirm_reads;
+        config.tls = self.certificates.files()?.or(config.tls.take());
+        if let Some(url) = &self.object_store {
+            config.object_store.clone_from(url);
+            config.s3_endpoint = None;
+        }
+        if self.s3_endpoint.is_some() {
+            ensure!(
+                !config.object_store.starts_with("file:"),
+                "--s3-endpoint is for files kept in S3; add --object-store s3://BUCKET, or omit the endpoint"
+            );
+            config.s3_endpoint.clone_from(&self.s3_endpoint);
+        }
+        if let Some(bytes) = self.cache_memory {
+            config.cache_bytes =
+                usize::try_from(bytes).context("--cache-memory is more than this machine can address")?;
+        }
+        if !self.join.is_empty() {
+            config.join = self.join.iter().map(|a| a.trim().to_owned()).filter(|a| !a.is_empty()).collect();
+        }
+        if self.token_file.is_some() {
+            config.token_file.clone_from(&self.token_file);
+        }
+        let labels = &mut config.labels;
+        for (given, label) in
+            [(&self.zone, &mut labels.zone), (&self.rack, &mut labels.rack), (&self.machine, &mut labels.node)]
+        {
+            if let Some(given) = given {
+                label.clone_from(given);
+            }
+        }
+        config.trim_rate = self.trim_rate.unwrap_or(config.trim_rate);
+        config.replicas = self.replicas.unwrap_or(config.replicas);
+        Ok(config.validate()?)
+    }
+}

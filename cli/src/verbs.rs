@@ -1,0 +1,30 @@
+//! One file for each verb: its flags and help, and a `run` that makes the call and prints.
+//!
+//! Not here: the work itself (`pando_workflows`, `cluster/`, `mounting/`, `certificates.rs`).
+//! The doc comments of the clap types are the help texts.
+
+pub mod cert;
+pub mod checkpoint;
+pub mod clone;
+pub mod completions;
+pub mod flush;
+pub mod fsck;
+pub mod gc;
+pub mod man_pages;
+#[cfg(feature = "mount")]
+pub mod mount;
+pub mod node;
+#[cfg(feature = "mount")]
+pub mod remount;
+#[cfg(feature = "server")]
+pub mod server;
+pub mod shard;
+pub mod snapshot;
+pub mod status;
+pub mod top;
+pub mod trash;
+#[cfg(feature = "mount")]
+pub mod umount;
+#[cfg(all(feature = "mount", feature = "server"))]
+pub mod up;
+pub mod warm;

@@ -1,0 +1,86 @@
+//! `pando cert ca|node|admin|client|show`: creates and shows certificates.
+
+mod show;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use pando_client::Role;
+use serde_json::json;
+
+use crate::certificates::{self, CA_KEY, parse_lifetime};
+use crate::output::{self, escape};
+
+/// Create and show the TLS certificates of a cluster
+#[derive(Debug, clap::Args)]
+pub struct CertArgs {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Create a certificate authority (CA) for a cluster
+    Ca(Ca),
+    /// Create a certificate for a metadata server
+    Node(NewCertificate),
+    /// Create a certificate for an administrator, who may change nodes and shards
+    Admin(NewCertificate),
+    /// Create a certificate for mounts
+    Client(NewCertificate),
+    /// Show the role and the validity period of a certificate
+    Show {
+        /// Directory of a certificate or a CA
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Ca {
+    /// Directory to create the CA in
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+}
+
+#[derive(Debug, clap::Args)]
+struct NewCertificate {
+    /// Directory of the CA
+    #[arg(value_name = "DIR")]
+    ca: PathBuf,
+    /// Directory to create the certificate in; pass it to --tls
+    #[arg(value_name = "OUT")]
+    directory: PathBuf,
+    /// Lifetime, like 90d or 8h; a certificate never outlives its CA
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime, default_value = "365d", env = "PANDO_CERT_VALID")]
+    valid: Duration,
+}
+
+pub fn run(args: &CertArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    match &args.verb {
+        Verb::Ca(ca) => create_ca(&ca.directory, as_json),
+        Verb::Node(new) => sign(new, Role::Node, as_json),
+        Verb::Admin(new) => sign(new, Role::Admin, as_json),
+        Verb::Client(new) => sign(new, Role::Client, as_json),
+        Verb::Show { directory } => show::run(directory, as_json),
+    }?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn create_ca(directory: &Path, as_json: bool) -> anyhow::Result<()> {
+    let (shown, until) = (escape::shell(directory), certificates::create_ca(directory)?);
+    let text = output::Text::from_iter([
+        format!("created a CA in {shown}, valid until {until}; keep {CA_KEY} secret: it can sign for any role"),
+        format!("try next: `pando cert node {shown} OUT` for each server, `client` for mounts, `admin` for yourself"),
+    ]);
+    output::print(as_json, &output::with_name(json!({ "valid_until": until }), "folder", directory), text)
+}
+
+fn sign(args: &NewCertificate, role: Role, as_json: bool) -> anyhow::Result<()> {
+    let until = certificates::sign(&args.ca, &args.directory, role, args.valid)?;
+    let (shown, name) = (escape::shell(&args.directory), role.name());
+    let text = format!("created a certificate for {name} in {shown}, valid until {until}; use it with --tls {shown}");
+    let json = output::with_name(json!({ "role": name, "valid_until": until }), "folder", &args.directory);
+    output::print(as_json, &json, &text)
+}

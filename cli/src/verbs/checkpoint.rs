@@ -1,0 +1,147 @@
+//! `pando checkpoint ...`: checkpoints that many ranks write and that appear atomically.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::UNIX_EPOCH;
+
+use pando_client::checkpoint::Progress;
+use pando_workflows::checkpoint;
+use serde_json::json;
+
+use crate::output::{self, ListFormat, NullFlag, Text, escape, file_walk, human, size, with_name};
+use crate::process::rank;
+
+/// Publish, list, verify and delete checkpoints that many ranks write
+#[derive(Debug, clap::Args)]
+pub struct CheckpointArgs {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Print the directory to write a checkpoint into; every rank may call this
+    Begin {
+        /// The checkpoint, as DIRECTORY/NAME
+        path: PathBuf,
+    },
+    /// Mark a rank as finished; the last rank publishes the checkpoint atomically
+    Done {
+        /// The checkpoint, as DIRECTORY/NAME
+        path: PathBuf,
+        /// Number of this rank, from 0 [default: from Slurm, Open MPI or PMI, else 0]
+        #[arg(long, env = "RANK")]
+        rank: Option<u32>,
+        /// Number of ranks [default: from Slurm, Open MPI or PMI, else 1]
+        #[arg(long, env = "WORLD_SIZE")]
+        ranks: Option<u32>,
+    },
+    /// List the checkpoints of a directory, newest first
+    List {
+        /// Directory that holds the checkpoints
+        directory: PathBuf,
+        #[command(flatten)]
+        listing: NullFlag,
+    },
+    /// Read a whole checkpoint, bypassing caches, and verify its checksums
+    Verify {
+        /// The checkpoint, as DIRECTORY/NAME
+        path: PathBuf,
+    },
+    /// Delete the unfinished checkpoints of a directory; do not run this while ranks write
+    Discard {
+        /// Directory that holds the checkpoints
+        directory: PathBuf,
+        /// Show what would be deleted, and delete nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Delete all but the newest checkpoints of a directory
+    Prune {
+        /// Directory that holds the checkpoints
+        directory: PathBuf,
+        /// Number of checkpoints to keep
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), env = "PANDO_CHECKPOINT_KEEP")]
+        keep: u32,
+        /// Show what would be deleted, and delete nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+pub fn run(args: &CheckpointArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    match &args.verb {
+        Verb::Begin { path } => output::print_path(as_json, &checkpoint::begin(path, rank::start_time())?)?,
+        Verb::Done { path, rank, ranks } => {
+            let (rank, ranks) = rank::resolve(*rank, *ranks)?;
+            let (published, text) = match checkpoint::done(path, rank, ranks, rank::start_time())? {
+                Progress::Published => (true, format!("{} is published", path.display())),
+                Progress::Waiting(done) => {
+                    (false, format!("{done} of {ranks} ranks {} done", if done == 1 { "is" } else { "are" }))
+                }
+            };
+            output::print(as_json, &json!({ "published": published }), &text)?;
+        }
+        Verb::List { directory, listing } => list(directory, listing.format(as_json)?)?,
+        Verb::Verify { path } => return verify(path, as_json),
+        Verb::Discard { directory, dry_run } => {
+            print_deleted(&checkpoint::discard(directory, *dry_run)?, *dry_run, as_json)?;
+        }
+        Verb::Prune { directory, keep, dry_run } => {
+            print_deleted(&checkpoint::prune(directory, *keep as usize, *dry_run)?, *dry_run, as_json)?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn name(path: &Path) -> String {
+    escape::name(path.file_name().unwrap_or_default())
+}
+
+fn print_deleted(deleted: &[PathBuf], dry_run: bool, as_json: bool) -> anyhow::Result<()> {
+    let names: Vec<_> = deleted.iter().map(|path| path.to_string_lossy()).collect();
+    let (key, outcome) = if dry_run { ("would_delete", "would be deleted") } else { ("deleted", "deleted") };
+    let mut text = Text::from(&format!("{} {outcome}", human::count(names.len(), "checkpoint")));
+    text.push(Text::from_iter(deleted.iter().map(|path| format!("  {}", name(path)))));
+    output::print(as_json, &json!({ key: names }), text)
+}
+
+fn list(directory: &Path, format: ListFormat) -> anyhow::Result<()> {
+    let (published, unfinished) = checkpoint::list(directory)?;
+    if format == ListFormat::Null {
+        return output::print_null(published.iter().map(|item| &item.path));
+    }
+    let sizes: Vec<Option<u64>> = published.iter().map(|item| checkpoint::size(&item.path)).collect();
+    let mut rows = vec![["checkpoint", "ranks", "size", "made", "age"].map(str::to_owned)];
+    for (item, bytes) in published.iter().zip(&sizes) {
+        let size = bytes.map_or("?".into(), size::show);
+        rows.push([name(&item.path), item.ranks.to_string(), size, human::date(item.time), human::ago(item.time)]);
+    }
+    for item in &unfinished {
+        rows.push([name(&item.path), format!("{} so far", item.done), "-".into(), "-".into(), "being written".into()]);
+    }
+    let mut text =
+        Text::from(&format!("{} in {}", human::count(published.len(), "checkpoint"), escape::name(directory)));
+    text.push(output::columns(&rows));
+    let published = published.iter().zip(sizes).map(|(item, bytes)| {
+        let seconds = item.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        with_name(json!({ "ranks": item.ranks, "time": seconds, "bytes": bytes }), "path", &item.path)
+    });
+    let unfinished = unfinished.iter().map(|item| with_name(json!({ "done": item.done }), "path", &item.path));
+    let json = json!({ "checkpoints": published.collect::<Vec<_>>(), "staged": unfinished.collect::<Vec<_>>() });
+    output::print(format == ListFormat::Json, &json, text)
+}
+
+fn verify(path: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
+    let total = file_walk::with_progress(|on_event| checkpoint::verify(path, on_event))?;
+    let text = match total.failed {
+        0 if total.files == 1 => format!("1 file is intact, {}", size::show(total.bytes)),
+        0 => format!("all {} files are intact, {}", total.files, size::show(total.bytes)),
+        failed => format!(
+            "{} damaged or cannot be read; {} intact",
+            human::count_as(failed, "file is", "files are"),
+            human::count_as(total.files, "is", "are")
+        ),
+    };
+    file_walk::print(as_json, total, &text)
+}

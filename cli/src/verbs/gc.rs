@@ -1,0 +1,54 @@
+//! `pando gc [META]`: collects unreferenced data without waiting for the background collector.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::cluster::lost_staging::give_up;
+use crate::cluster::{ClusterArgs, ClusterConnection};
+use crate::output;
+use crate::output::human::count;
+
+/// Delete unreferenced data immediately instead of in the background
+#[derive(Debug, clap::Args)]
+pub struct GcArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Time limit in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_GC_TIMEOUT")]
+    timeout: u64,
+    /// Give up the staged data of a lost machine, named as in `pando status`; files that need this
+    /// data become unreadable
+    #[arg(long, value_name = "HOST:FOLDER", env = "PANDO_GC_GIVE_UP")]
+    give_up: Option<String>,
+}
+
+pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let connection = ClusterConnection::open_or_start(&args.cluster).await?;
+    if let Some(location) = &args.give_up {
+        let given_up = give_up(&connection, location).await;
+        if let Err(error) = given_up {
+            connection.close().await?;
+            return Err(error);
+        }
+    }
+    let collected = connection.watch(connection.meta.collect(Duration::from_secs(args.timeout))).await;
+    connection.close().await?;
+    let collected = collected?;
+    let json = json!({
+        "orphans": collected.orphans,
+        "dead_segments": collected.dead_segments,
+        "leaked_segments": collected.leaked_segments,
+        "objects": collected.objects,
+    });
+    let text = format!(
+        "{} checked; deleted {}, {}, {}",
+        count(collected.objects, "object"),
+        count(collected.orphans, "orphaned inode"),
+        count(collected.dead_segments, "dead segment"),
+        count(collected.leaked_segments, "leaked segment")
+    );
+    output::print(as_json, &json, &text)?;
+    Ok(ExitCode::SUCCESS)
+}

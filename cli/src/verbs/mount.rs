@@ -1,0 +1,101 @@
+//! `pando mount META DIR`: mounts a running cluster.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use serde_json::json;
+
+use crate::data_directory;
+use crate::monitor::{Monitor, MonitorFlags};
+use crate::mounting::flags::MountFlags;
+use crate::mounting::ready::{ReadyMessage, program};
+use crate::mounting::retry::RetryFlags;
+use crate::mounting::serve::{MountSource, serve};
+use crate::mounting::target::MountTarget;
+use crate::mounting::{daemon, processes};
+use crate::output::{Text, escape, with_name};
+use crate::runtime::block_on;
+use crate::signals::StopSignal;
+use crate::tls::TlsFlag;
+
+/// Mount a running cluster
+#[derive(Debug, clap::Args)]
+pub struct MountArgs {
+    /// Metadata servers as HOST:PORT, separated by commas; append /DIRECTORY to mount only that
+    /// directory
+    #[arg(value_name = "META", env = "PANDO_META", value_parser = with_ports)]
+    meta: String,
+    /// Mount point: an empty directory, or a path to create
+    #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT")]
+    mountpoint: PathBuf,
+    #[command(flatten)]
+    retry: RetryFlags,
+    #[command(flatten)]
+    mount: MountFlags,
+    #[command(flatten)]
+    certificates: TlsFlag,
+    /// Log file for --daemon [default: ~/.local/share/pando/mount.log]
+    #[arg(long, value_name = "FILE", env = "PANDO_LOG_FILE")]
+    log: Option<PathBuf>,
+    #[command(flatten)]
+    monitor: MonitorFlags,
+}
+
+fn with_ports(meta: &str) -> Result<String, String> {
+    let (addresses, _) = meta.split_once('/').unwrap_or((meta, ""));
+    let has_port = |address: &&str| {
+        let parts = address.trim().rsplit_once(':');
+        parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+    };
+    match addresses.split(',').find(|address| !has_port(address)) {
+        Some(address) => Err(format!("\"{address}\" is not HOST:PORT; `pando status` shows where a server listens")),
+        None => Ok(meta.to_owned()),
+    }
+}
+
+pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    if args.mount.daemon && !daemon::is_child() {
+        let is_repeated = processes::is_repeated(&args.meta, &args.mountpoint, args.retry.bg)?;
+        return if is_repeated { Ok(ExitCode::SUCCESS) } else { daemon::start() };
+    }
+    if args.mount.daemon {
+        daemon::leave_terminal()?;
+    }
+    let log = match &args.log {
+        Some(log) => std::path::absolute(log)?,
+        None => data_directory::default_path()?.join("mount.log"),
+    };
+    let point = MountTarget::check(&args.mountpoint)?;
+    pando_client_fuse::protect_process();
+    pando_client_fuse::share_memory();
+    let (address, directory) = args.meta.split_once('/').unwrap_or((&args.meta, ""));
+    let (tls, session_file) = (args.certificates.read()?, None);
+    let (source, retry) = (args.meta.clone(), args.retry);
+    let mount_source = MountSource {
+        source,
+        retry,
+        address: address.into(),
+        directory: directory.into(),
+        local: None,
+        tls,
+        session_file,
+    };
+    let shown = escape::shell(point.path());
+    let json = json!({ "ready": true, "address": args.meta, "pid": std::process::id() });
+    let ready = ReadyMessage {
+        text: Text::from(&format!(
+            "pando is ready at {shown} (metadata server {}); stop it with `{} umount {shown}`",
+            args.meta,
+            program()
+        )),
+        json: with_name(json, "mountpoint", point.path()),
+        as_json,
+        log,
+    };
+    block_on(async {
+        let mut stop = StopSignal::listen()?;
+        let mut monitor = Monitor::start(&args.monitor).await?;
+        serve(&args.mount, mount_source, &point, &ready, &mut stop, &mut monitor).await
+    })?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,112 @@
+//! `pando status [META]`: a cluster's state and health in one screen.
+//!
+//! Invariant: a figure that is not known is left out of the text and is `null` in JSON, never 0.
+
+use std::process::ExitCode;
+
+use pando_client::report::ClusterReport;
+use serde_json::{Value, json};
+
+use crate::cluster::ClusterArgs;
+use crate::output::human::count;
+use crate::output::{self, nodes, size};
+
+/// The exit code of `--check` for a cluster that works and has problems.
+const PROBLEMS: u8 = 3;
+
+/// Show the state of a running cluster
+#[derive(Debug, clap::Args)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Exit with 3 if the cluster works but has problems; 0 is healthy, 1 is unavailable
+    #[arg(long, env = "PANDO_STATUS_CHECK")]
+    check: bool,
+}
+
+pub async fn run(args: &StatusArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let (address, report) = args.cluster.report().await?;
+    output::print(as_json, &as_value(&address, &report), as_text(&address, &report))?;
+    Ok(match health(&report) {
+        "unavailable" => ExitCode::FAILURE,
+        "problems" if args.check => ExitCode::from(PROBLEMS),
+        _ => ExitCode::SUCCESS,
+    })
+}
+
+fn health(report: &ClusterReport) -> &'static str {
+    if report.outage.is_some() || report.root.is_none() {
+        "unavailable"
+    } else if report.problems.is_empty() {
+        "ok"
+    } else {
+        "problems"
+    }
+}
+
+fn as_value(address: &str, report: &ClusterReport) -> Value {
+    let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
+    json!({
+        "address": address,
+        "reported_by": report.reporter.0,
+        "version": report.versions.get(&report.reporter),
+        "cluster": report.mount.cluster,
+        "object_store": report.mount.object_store,
+        "inodes": figures.map(|all| all.totals.inodes),
+        "bytes": figures.map(|all| all.totals.bytes),
+        "snapshots_only": {
+            "inodes": figures.map(|all| all.snapshots_only.inodes),
+            "bytes": figures.map(|all| all.snapshots_only.bytes),
+            "trim_rate": root.map(|root| root.trim_rate),
+        },
+        "sessions": root.map(|root| root.sessions),
+        "applied": root.map(|root| root.applied),
+        "map_epoch": report.shard_map.epoch.0,
+        "shards": report.shard_map.shards.len(),
+        "leader": root.map(|root| root.leader.0),
+        "nodes": nodes::as_values(report),
+        "staged": root.map(|root| &root.staged),
+        "health": health(report),
+        "problems": report.problems,
+    })
+}
+
+fn as_text(address: &str, report: &ClusterReport) -> output::Text {
+    let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
+    let health = match health(report) {
+        "problems" => count(report.problems.len() as u64, "problem"),
+        "unavailable" => format!("unavailable, as node {} sees it", report.reporter),
+        word => word.to_owned(),
+    };
+    let snapshots_only = figures.zip(root).map(|(all, root)| {
+        let (bytes, files) = (size::show(all.snapshots_only.bytes), count(all.snapshots_only.inodes, "deleted file"));
+        format!("{bytes}, {files}; freed at {} records/s once nothing needs them", root.trim_rate)
+    });
+    let rows = [
+        ("health", Some(health)),
+        ("address", Some(address.to_owned())),
+        ("version", report.versions.get(&report.reporter).cloned()),
+        ("cluster", Some(report.mount.cluster.clone())),
+        ("object store", Some(report.mount.object_store.clone())),
+        ("inodes", figures.map(|all| all.totals.inodes.to_string())),
+        ("data", figures.map(|all| size::show(all.totals.bytes))),
+        ("only in snapshots", snapshots_only),
+        ("sessions", root.map(|root| root.sessions.to_string())),
+        ("log applied", root.map(|root| root.applied.to_string())),
+        ("nodes", Some(report.nodes.len().to_string())),
+        ("shards", Some(report.shard_map.shards.len().to_string())),
+    ];
+    let known: Vec<_> = rows.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+    let mut text = output::table(&known);
+    if report.nodes.len() > 1 {
+        text.push("");
+        text.push(nodes::as_table(report));
+    }
+    for location in root.iter().flat_map(|root| &root.staged) {
+        text.push(&format!("bytes of files are only on {location}"));
+    }
+    for problem in &report.problems {
+        text.push(&format!("! {problem}"));
+    }
+    text
+}

@@ -1,0 +1,27 @@
+//! `pando umount DIR`: unmounts, and waits until all written data is stored.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use crate::mounting::unmount::unmount;
+
+/// Unmount, and wait until all written data is stored
+#[derive(Debug, clap::Args)]
+pub struct UmountArgs {
+    /// The mount point
+    #[arg(value_name = "DIR")]
+    mountpoint: PathBuf,
+    /// Unmount even if the mount is busy or closed files cannot be stored. Open files keep working
+    /// until they are closed; unstored data may be lost
+    #[arg(long)]
+    force: bool,
+    /// Seconds to wait for the serving process
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, env = "PANDO_UMOUNT_TIMEOUT")]
+    timeout: u64,
+}
+
+pub fn run(args: &UmountArgs) -> anyhow::Result<ExitCode> {
+    unmount(&args.mountpoint, args.force, Duration::from_secs(args.timeout))?;
+    Ok(ExitCode::SUCCESS)
+}

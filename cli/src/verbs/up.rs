@@ -1,0 +1,110 @@
+//! `pando up [MOUNTPOINT]`: a metadata server, a local object store and a mount in one process.
+//!
+//! Startup order: check the arguments, start the server, mount.
+//! Shutdown order: unmount, store the remaining data, stop the server.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use pando_client::Tls;
+use pando_metaserver::{Config, MetadataServer};
+use serde_json::json;
+
+use crate::data_directory::DataDirectory;
+use crate::monitor::{Monitor, MonitorFlags};
+use crate::mounting::daemon;
+use crate::mounting::flags::MountFlags;
+use crate::mounting::ready::{ReadyMessage, program};
+use crate::mounting::retry::RetryFlags;
+use crate::mounting::serve::{MountSource, serve};
+use crate::mounting::target::MountTarget;
+use crate::output::{Text, escape, with_name};
+use crate::runtime::block_on;
+use crate::server_flags::ServerFlags;
+use crate::signals::StopSignal;
+
+/// Run a metadata server and a mount on this machine, in one process
+#[derive(Debug, clap::Args)]
+pub struct UpArgs {
+    /// Mount point: an empty directory, or a path to create
+    #[arg(value_name = "MOUNTPOINT", default_value = "./mnt", env = "PANDO_MOUNTPOINT")]
+    mountpoint: PathBuf,
+    /// Directory for the metadata and, without --object-store, for file data [default:
+    /// ~/.local/share/pando]
+    #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    settings: ServerFlags,
+    #[command(flatten)]
+    mount: MountFlags,
+    #[command(flatten)]
+    monitor: MonitorFlags,
+}
+
+pub fn run(args: &UpArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    if args.mount.daemon && !daemon::is_child() {
+        return daemon::start();
+    }
+    if args.mount.daemon {
+        daemon::leave_terminal()?;
+    }
+    let data = DataDirectory::at(args.data.as_deref())?;
+    let point = MountTarget::check(&args.mountpoint)?;
+    pando_client_fuse::protect_process();
+    point.must_not_hide(data.path())?;
+    let config = args.settings.for_up(&data)?;
+    block_on(start_and_serve(args, &data, &point, config, as_json))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn start_and_serve(
+    args: &UpArgs,
+    data: &DataDirectory,
+    point: &MountTarget,
+    config: Config,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let mut stop = StopSignal::listen()?;
+    let mut monitor = Monitor::start(&args.monitor).await?;
+    let first_start = data.prepare(config.object_store == ServerFlags::local_store(data)?)?;
+    let tls = config.tls.as_ref().map(Tls::read).transpose()?;
+    let server = MetadataServer::start(config).await?;
+    drop(first_start);
+    monitor.add(server.service());
+    let served = async {
+        let address = server.address().to_string();
+        let _published = data.publish(&address, server.cluster())?;
+        let ready = ready(args, data, point, &address, as_json);
+        let session_file = Some(data.session());
+        let (source, retry) = (address.clone(), RetryFlags::default());
+        let mount_source = MountSource {
+            source,
+            retry,
+            address,
+            directory: String::new(),
+            local: Some(server.local()),
+            tls,
+            session_file,
+        };
+        serve(&args.mount, mount_source, point, &ready, &mut stop, &mut monitor).await
+    };
+    let served = served.await;
+    let stopped = server.shutdown().await;
+    served?;
+    Ok(stopped?)
+}
+
+fn ready(args: &UpArgs, data: &DataDirectory, point: &MountTarget, address: &str, as_json: bool) -> ReadyMessage {
+    let (shown, folder, pando) = (escape::shell(point.path()), escape::shell(data.path()), program());
+    let stop = if args.mount.daemon { String::new() } else { "Ctrl-C, or ".into() };
+    let tls = args.settings.certificates.as_flag();
+    let ready = format!(
+        "pando is ready at {shown}: data in {folder}, metadata server at {address}; stop it with {stop}`{pando} umount {shown}`"
+    );
+    let next = format!(
+        "try next: copy something in with `cp -r`, then `{pando} status --data {folder}{tls}`; a second mount: `{pando} mount {address} DIR{tls}`"
+    );
+    let json = json!({ "ready": true, "address": address, "pid": std::process::id() });
+    let json = with_name(with_name(json, "mountpoint", point.path()), "data", data.path());
+    ReadyMessage { text: Text::from_iter([ready, next]), json, as_json, log: data.log() }
+}

@@ -1,0 +1,76 @@
+//! Publishes, lists, verifies and deletes checkpoints that many ranks write.
+//!
+//! Not here: the protocol between the ranks (`pando_client::checkpoint`). This file adds the check
+//! for a mount, sizes, verification and dry runs.
+//! Invariant: counts and sizes cover the files of the job, without the checkpoint's marker file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::SystemTime;
+
+use pando_client::checkpoint::{self, Checkpoint, MARKER_FILE, Progress, Staged};
+
+use crate::error::{PathContext, Result};
+use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, WalkEvent, WalkWorker, measure, search_tree};
+use crate::limits::WALK_THREADS;
+use crate::mount_path::must_be_mounted;
+
+/// Returns the directory to write the checkpoint `path` into. Attempts that began before
+/// `rank_started` belong to an earlier run of the job, and are not continued.
+pub fn begin(path: &Path, rank_started: Option<SystemTime>) -> Result<PathBuf> {
+    must_be_mounted(path)?;
+    checkpoint::begin(path, rank_started).context("begin", path)
+}
+
+/// Marks rank `rank` of `ranks` as finished. The last rank publishes the checkpoint.
+pub fn done(path: &Path, rank: u32, ranks: u32, rank_started: Option<SystemTime>) -> Result<Progress> {
+    must_be_mounted(path)?;
+    checkpoint::done(path, rank, ranks, rank_started).context("finish", path)
+}
+
+/// The published checkpoints of a directory, newest first, and the unfinished ones.
+pub fn list(directory: &Path) -> Result<(Vec<Checkpoint>, Vec<Staged>)> {
+    checkpoint::list(directory).context("list", directory)
+}
+
+/// The size of a checkpoint in bytes, or `None` if a part of it is not accessible.
+pub fn size(path: &Path) -> Option<u64> {
+    let total = measure(|visit| search_job_files(path, visit), &AtomicBool::new(false)).ok()?;
+    (total.failed == 0).then_some(total.bytes)
+}
+
+/// Reads a checkpoint without caches, which makes the mount verify all its checksums.
+pub fn verify(path: &Path, on_event: OnWalkEvent) -> Result<FileCounts> {
+    let mut counts = FileWalk { threads: WALK_THREADS, skip_missing: false, is_repeatable: true, on_event }
+        .run(|visit| search_job_files(path, visit), |worker, file| worker.read_direct(file))
+        .context("read", path)?;
+    // An unreadable marker is a failure, because it hides the checkpoint from `list`.
+    let marker = path.join(MARKER_FILE);
+    if marker.is_file()
+        && let Err(error) = WalkWorker::new(&AtomicU64::new(0)).read_direct(&marker)
+    {
+        counts.failed += 1;
+        on_event(WalkEvent::Failed { path: &marker, error });
+    }
+    Ok(counts)
+}
+
+/// Deletes the unfinished checkpoints of a directory, and returns their paths.
+pub fn discard(directory: &Path, dry_run: bool) -> Result<Vec<PathBuf>> {
+    if dry_run {
+        return Ok(list(directory)?.1.into_iter().map(|unfinished| unfinished.path).collect());
+    }
+    checkpoint::discard(directory).context("discard the checkpoints of", directory)
+}
+
+/// Deletes all but the newest `keep` checkpoints of a directory, and returns the deleted paths.
+pub fn prune(directory: &Path, keep: usize, dry_run: bool) -> Result<Vec<PathBuf>> {
+    let prune = if dry_run { checkpoint::prunable } else { checkpoint::prune };
+    prune(directory, keep).context("prune", directory)
+}
+
+fn search_job_files(checkpoint: &Path, visit: VisitPath) -> io::Result<()> {
+    let marker = checkpoint.join(MARKER_FILE);
+    search_tree(checkpoint, &mut |path| path == marker || visit(path))
+}

@@ -1,0 +1,28 @@
+//! Tasks on whole trees: checkpoints, clones, snapshots, restore, trash, diff, warm and flush.
+//!
+//! Every workflow takes paths in a mount, returns its result as a value, and reports progress to a
+//! callback. The async workflows also connect to the mount's cluster. They need root, and they make
+//! blocking system calls on the mount, so do not run them on the threads that serve that mount.
+//!
+//! Not here: parsing arguments, printing and signals (`cli`); the tree algorithms (`pando_client`).
+
+pub mod attributes;
+pub mod checkpoint;
+pub mod clone;
+mod clone_directory;
+mod clone_watch;
+pub mod diff;
+mod error;
+mod file_walk;
+pub mod flush;
+mod limits;
+mod mount_path;
+pub mod restore;
+pub mod schedule;
+pub mod snapshot;
+pub mod trash;
+pub mod warm;
+
+pub use clone_watch::{CloneCounts, CloneWatch};
+pub use error::WorkflowError;
+pub use file_walk::{FileCounts, OnWalkEvent, WalkEvent};

@@ -1,0 +1,86 @@
+//! Reads files before a job needs them.
+//!
+//! The data stays in the mount's local cache, if it has one, and in the kernel's page cache.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use crate::error::{PathContext, Result};
+use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, search_tree};
+use crate::limits::LIST_LINE_BYTES_MAX;
+use crate::mount_path::must_be_mounted;
+
+/// The files to warm. A list has one relative path per line, and is read in order.
+pub enum WarmSelection<'a> {
+    /// The whole tree. Files that are deleted in the meantime are skipped.
+    Tree,
+    /// The list in this file.
+    ListFile(&'a Path),
+    /// The list from this reader. Progress has no expected total.
+    ListReader(&'a mut (dyn Read + Send)),
+}
+
+/// Reads the selected files below `top`, `threads` of them in parallel.
+pub fn warm(top: &Path, selection: WarmSelection, threads: usize, on_event: OnWalkEvent) -> Result<FileCounts> {
+    must_be_mounted(top)?;
+    let skip_missing = matches!(selection, WarmSelection::Tree);
+    let read = |is_repeatable, search: &(dyn Fn(VisitPath) -> io::Result<()> + Sync)| {
+        FileWalk { threads, skip_missing, is_repeatable, on_event }.run(search, |worker, path| worker.read(path))
+    };
+    match selection {
+        WarmSelection::Tree => read(true, &|visit| search_tree(top, visit)).context("read", top),
+        WarmSelection::ListFile(list) => {
+            read(list.is_file(), &|visit| search_list(File::open(list)?, top, visit)).context("read the list", list)
+        }
+        WarmSelection::ListReader(reader) => {
+            let reader = Mutex::new(reader);
+            read(false, &|visit| search_list(&mut *reader.lock(), top, visit)).context("read the list for", top)
+        }
+    }
+}
+
+/// Visits the path below `top` that each line names.
+fn search_list(list: impl Read, top: &Path, visit: VisitPath) -> io::Result<()> {
+    let (mut lines, mut line) = (BufReader::new(list), Vec::new());
+    for number in 1u64.. {
+        line.clear();
+        if lines.by_ref().take(LIST_LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+            break;
+        }
+        let name = line.strip_suffix(b"\n").unwrap_or(&line);
+        if name.contains(&0) {
+            let message =
+                format!("line {number} has a NUL byte, as UTF-16 has; save the list as UTF-8, one path a line");
+            return Err(io::Error::other(message));
+        }
+        // A list with CR line ends is one line without a line feed.
+        let is_whole_list = number == 1 && name == line;
+        if is_whole_list && name.trim_ascii().contains(&b'\r') && !top.join(OsStr::from_bytes(name)).exists() {
+            return Err(io::Error::other("its lines end with CR alone; save it with LF or CRLF line ends"));
+        }
+        if name.len() > LIST_LINE_BYTES_MAX {
+            let message = format!("line {number} is longer than {LIST_LINE_BYTES_MAX} bytes; give one path a line");
+            return Err(io::Error::other(message));
+        }
+        if listed_path(top, name).is_some_and(|path| !visit(path)) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The path that a line names, or `None` for a blank line. A byte order mark, a carriage return and
+/// spaces around the name are dropped, unless a file has them in its name.
+fn listed_path(top: &Path, line: &[u8]) -> Option<PathBuf> {
+    let plain = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
+    let plain = plain.strip_suffix(b"\r").unwrap_or(plain);
+    let trimmed = plain.trim_ascii();
+    let path = |name: &[u8]| top.join(OsStr::from_bytes(name));
+    let mut exact = [line, plain].into_iter().filter(|name| *name != trimmed).map(path);
+    exact.find(|path| path.exists()).or_else(|| (!trimmed.is_empty()).then(|| path(trimmed)))
+}
