@@ -167,24 +167,24 @@ fn resolve(meta: &str) -> anyhow::Result<String> {
 }
 
 /// A connection to a cluster, with the temporary server if one was started.
-pub struct ClusterConnection {
+pub struct AdminConnection {
     pub meta: Meta,
     #[cfg(feature = "server")]
     server: Option<pando_metaserver::MetadataServer>,
 }
 
-impl ClusterConnection {
+impl AdminConnection {
     /// Connects to a running cluster.
-    pub async fn open(cluster: &ClusterArgs) -> anyhow::Result<ClusterConnection> {
+    pub async fn open(cluster: &ClusterArgs) -> anyhow::Result<AdminConnection> {
         let reached = cluster.must_reach().await?;
-        ClusterConnection::to(reached.address, reached.pool).await
+        AdminConnection::to(reached.address, reached.pool).await
     }
 
     /// Connects to a running cluster, or starts a temporary server on the data directory.
-    pub async fn open_or_start(cluster: &ClusterArgs) -> anyhow::Result<ClusterConnection> {
+    pub async fn open_or_start(cluster: &ClusterArgs) -> anyhow::Result<AdminConnection> {
         match cluster.reach().await? {
-            Some(reached) => ClusterConnection::to(reached.address, reached.pool).await,
-            None => ClusterConnection::start(&cluster.data()?).await,
+            Some(reached) => AdminConnection::to(reached.address, reached.pool).await,
+            None => AdminConnection::start(&cluster.data()?).await,
         }
     }
 
@@ -209,22 +209,22 @@ impl ClusterConnection {
         }
     }
 
-    async fn to(address: String, pool: Pool) -> anyhow::Result<ClusterConnection> {
+    async fn to(address: String, pool: Pool) -> anyhow::Result<AdminConnection> {
         let meta = Meta::connect_by(pool, &address, RetryPolicy::default()).await;
         let meta = meta.map_err(|e| anyhow!(e.detail))?;
         #[cfg(feature = "server")]
-        return Ok(ClusterConnection { meta, server: None });
+        return Ok(AdminConnection { meta, server: None });
         #[cfg(not(feature = "server"))]
-        Ok(ClusterConnection { meta })
+        Ok(AdminConnection { meta })
     }
 
     #[cfg(feature = "server")]
-    async fn start(data: &DataDirectory) -> anyhow::Result<ClusterConnection> {
+    async fn start(data: &DataDirectory) -> anyhow::Result<AdminConnection> {
         data.must_exist()?;
         let config = crate::server_flags::ServerFlags::default().for_data(data)?;
         let server = pando_metaserver::MetadataServer::start(config).await?;
-        match ClusterConnection::to(server.address().to_string(), Pool::with_local(server.local())).await {
-            Ok(connection) => Ok(ClusterConnection { server: Some(server), ..connection }),
+        match AdminConnection::to(server.address().to_string(), Pool::with_local(server.local())).await {
+            Ok(connection) => Ok(AdminConnection { server: Some(server), ..connection }),
             Err(error) => {
                 server.shutdown().await?;
                 Err(error)
@@ -233,7 +233,7 @@ impl ClusterConnection {
     }
 
     #[cfg(not(feature = "server"))]
-    async fn start(data: &DataDirectory) -> anyhow::Result<ClusterConnection> {
+    async fn start(data: &DataDirectory) -> anyhow::Result<AdminConnection> {
         anyhow::bail!(
             "nothing runs on {}, and this pando is built without a server; give the address of one",
             data.path().display()

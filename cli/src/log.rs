@@ -19,8 +19,7 @@ mod repeats;
 /// The target of the lines about a process's start, signals and end.
 pub const PROCESS: &str = "pando::process";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const STARTING_FILTER: &str =
-    "error,pando::mounting::target=warn,pando_metaserver::server::token_file=warn,pando_metaserver::server::reserve=warn";
+const STARTING_FILTER: &str = "error,pando::mounting::target=warn,pando_metaserver::server::token_file=warn,pando_metaserver::server::reserve=warn";
 /// Warnings of Pando's crates (a target is a prefix), and errors of libraries.
 const SERVING_FILTER: &str = "error,pando=warn,pando::process=info";
 
@@ -63,9 +62,21 @@ fn own_crates(filter: &str) -> String {
     filter.split(',').map(scoped).collect::<Vec<_>>().join(",")
 }
 
+/// Extends a directive for the client or the mount to the crates that they are built from. The
+/// added directives come first, so that an explicit one overrides them.
+fn with_lower_crates(filter: &str) -> String {
+    let pairs =
+        [("pando_client", "pando_metaclient"), ("pando_client", "pando_vfs"), ("pando_client_fuse", "pando_vfs")];
+    let added = pairs.into_iter().flat_map(|(upper, lower)| {
+        let levels = filter.split(',').filter_map(move |directive| directive.trim().strip_prefix(upper));
+        levels.filter(|level| level.is_empty() || level.starts_with('=')).map(move |level| format!("{lower}{level},"))
+    });
+    added.collect::<String>() + filter
+}
+
 pub fn start() -> anyhow::Result<()> {
     let chosen = match std::env::var("PANDO_LOG") {
-        Ok(text) => Some(EnvFilter::try_new(own_crates(&text)).map_err(|e| {
+        Ok(text) => Some(EnvFilter::try_new(own_crates(&with_lower_crates(&text))).map_err(|e| {
             anyhow::anyhow!("PANDO_LOG is invalid ({e}); write it like `info` or `warn,pando_client=debug`")
         })?),
         Err(_) => None,
@@ -119,4 +130,17 @@ pub fn stopped(is_clean: bool, signal: Option<&str>) {
 fn write_summaries(age_min: Duration) {
     let lines = REPEATS.lock().summaries(Instant::now(), age_min);
     lines.into_iter().for_each(write_line);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_for_the_client_includes_its_lower_crates() {
+        let expected = "pando_metaclient=debug,pando_vfs=debug,warn,pando_client=debug";
+        assert_eq!(with_lower_crates("warn,pando_client=debug"), expected);
+        assert_eq!(with_lower_crates("pando_client_fuse"), "pando_vfs,pando_client_fuse");
+        assert_eq!(with_lower_crates("pando_client::file=info"), "pando_client::file=info");
+    }
 }

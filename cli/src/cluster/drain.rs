@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use pando_client::NodeId;
 
-use super::ClusterConnection;
+use super::AdminConnection;
 use crate::output;
 use crate::output::human::count;
 
@@ -13,7 +13,7 @@ use crate::output::human::count;
 const DRAIN_POLL: Duration = Duration::from_millis(500);
 
 /// Waits until no shard needs `node`, and reports progress on stderr.
-pub async fn until_drained(connection: &ClusterConnection, node: NodeId, timeout_s: u64) -> anyhow::Result<()> {
+pub async fn until_drained(connection: &AdminConnection, node: NodeId, timeout_s: u64) -> anyhow::Result<()> {
     let (start, mut reported) = (Instant::now(), 0);
     loop {
         // The shard map is known to be current only if the leader of shard 0 answered.

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use super::ClusterConnection;
+use super::AdminConnection;
 use crate::output::escape;
 
 /// How long to watch for a live mount, which registers its staged data again within 2 s.
 const WATCH_TIME: Duration = Duration::from_secs(5);
 
 /// Unregisters the staged data at `location`. Fails if its mount turns out to be alive.
-pub async fn give_up(connection: &ClusterConnection, location: &str) -> anyhow::Result<()> {
+pub async fn give_up(connection: &AdminConnection, location: &str) -> anyhow::Result<()> {
     let staged = connection.watch(connection.meta.staged()).await?;
     let lost: Vec<_> = staged.into_iter().filter(|(_, at)| escape::line(at) == escape::line(location)).collect();
     anyhow::ensure!(!lost.is_empty(), "no data is staged on {location}; `pando status` lists the locations");

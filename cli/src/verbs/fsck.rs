@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pando_client::Comparison;
 use serde_json::{Value, json};
 
-use crate::cluster::{ClusterArgs, ClusterConnection};
+use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output;
 use crate::output::human::count;
 
@@ -22,7 +22,7 @@ pub struct FsckArgs {
 
 /// The exit code is 1 if the check finds damage.
 pub async fn run(args: &FsckArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = ClusterConnection::open_or_start(&args.cluster).await?;
+    let connection = AdminConnection::open_or_start(&args.cluster).await?;
     let (start, time_max) = (Instant::now(), Duration::from_secs(args.timeout));
     let checked = connection.watch(async {
         let report = connection.meta.fsck(time_max).await?;

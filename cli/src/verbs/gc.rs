@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::cluster::lost_staging::give_up;
-use crate::cluster::{ClusterArgs, ClusterConnection};
+use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output;
 use crate::output::human::count;
 
@@ -25,7 +25,7 @@ pub struct GcArgs {
 }
 
 pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let connection = ClusterConnection::open_or_start(&args.cluster).await?;
+    let connection = AdminConnection::open_or_start(&args.cluster).await?;
     if let Some(location) = &args.give_up {
         let given_up = give_up(&connection, location).await;
         if let Err(error) = given_up {

@@ -8,7 +8,7 @@ use pando_client::{NodeChange, NodeId};
 use serde_json::json;
 
 use crate::cluster::drain::until_drained;
-use crate::cluster::{ClusterArgs, ClusterConnection, must_be_available};
+use crate::cluster::{AdminConnection, ClusterArgs, must_be_available};
 use crate::data_directory::DataDirectory;
 use crate::output::{self, nodes};
 
@@ -119,9 +119,9 @@ async fn change(one: &OneNode, change: NodeChange, as_json: bool) -> anyhow::Res
     Ok(ExitCode::SUCCESS)
 }
 
-async fn request(one: &OneNode, change: NodeChange) -> anyhow::Result<(ClusterConnection, NodeId)> {
+async fn request(one: &OneNode, change: NodeChange) -> anyhow::Result<(AdminConnection, NodeId)> {
     let (cluster, [node]) = one.cluster.with_ids([&one.node])?;
-    let (connection, node) = (ClusterConnection::open(&cluster).await?, NodeId(node.into()));
+    let (connection, node) = (AdminConnection::open(&cluster).await?, NodeId(node.into()));
     connection.watch(connection.meta.change_node(node, change)).await?;
     Ok((connection, node))
 }

@@ -7,7 +7,7 @@ use pando_client::report::ClusterReport;
 use pando_client::{NodeId, Replica, ShardId};
 use serde_json::{Value, json};
 
-use crate::cluster::{ClusterArgs, ClusterConnection, must_be_available};
+use crate::cluster::{AdminConnection, ClusterArgs, must_be_available};
 use crate::output;
 
 /// List and split shards, move their replicas, and change their leaders
@@ -145,7 +145,7 @@ fn table(status: &ClusterReport) -> output::Text {
 
 async fn split(args: &Split, as_json: bool) -> anyhow::Result<ExitCode> {
     let (cluster, [shard]) = args.cluster.with_ids([&args.shard])?;
-    let connection = ClusterConnection::open(&cluster).await?;
+    let connection = AdminConnection::open(&cluster).await?;
     let split = connection.watch(connection.meta.split_shard(ShardId(shard))).await;
     connection.close().await?;
     let new = split?.shards.last().map_or(0, |shard| shard.id.0);
@@ -156,7 +156,7 @@ async fn split(args: &Split, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn fragment(args: &Fragment, as_json: bool) -> anyhow::Result<ExitCode> {
     let (cluster, directory) = args.cluster.with_directory(&args.directory);
-    let connection = ClusterConnection::open(&cluster).await?;
+    let connection = AdminConnection::open(&cluster).await?;
     let result = connection.watch(async { Ok(connection.meta.fragment(directory).await) }).await;
     connection.close().await?;
     result?.map_err(|e| anyhow!("{directory}: {e}"))?;
@@ -167,7 +167,7 @@ async fn fragment(args: &Fragment, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn move_replica(args: &Move, as_json: bool) -> anyhow::Result<ExitCode> {
     let (cluster, [shard, from, to]) = args.cluster.with_ids([&args.shard, &args.from, &args.to])?;
-    let connection = ClusterConnection::open(&cluster).await?;
+    let connection = AdminConnection::open(&cluster).await?;
     let result = connection.meta.move_replica(ShardId(shard), NodeId(from.into()), NodeId(to.into()));
     let result = connection.watch(result).await;
     connection.close().await?;
@@ -179,7 +179,7 @@ async fn move_replica(args: &Move, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn transfer_leader(transfer: &Transfer, as_json: bool) -> anyhow::Result<ExitCode> {
     let (cluster, [shard, to]) = transfer.cluster.with_ids([&transfer.shard, &transfer.to])?;
-    let connection = ClusterConnection::open(&cluster).await?;
+    let connection = AdminConnection::open(&cluster).await?;
     let (shard, to) = (ShardId(shard), NodeId(to.into()));
     let result = async {
         let leader = connection.meta.status().await?.shard_map.shard(shard).and_then(|shard| shard.leader);

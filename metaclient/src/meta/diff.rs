@@ -98,6 +98,7 @@ struct TreeDiff<'m, 'a> {
     added: UnmatchedEntries,
     /// Directories already reported. A later comparison of their parents must skip them.
     reported: HashSet<InodeId>,
+    /// Not `Sync`, so the async methods take `&mut self` to keep their futures `Send`.
     report: &'m mut Tell<'a>,
 }
 
@@ -376,7 +377,7 @@ impl TreeDiff<'_, '_> {
     }
 
     /// Whether an inode of one side is also on the other.
-    async fn exists(&self, side: Side, original: InodeId) -> Result<bool, FsError> {
+    async fn exists(&mut self, side: Side, original: InodeId) -> Result<bool, FsError> {
         let other_top = if side == Side::Before { self.tops.1 } else { self.tops.0 };
         let inode = if self.meta.decode_snapshot_inode(other_top).is_some() {
             self.meta.in_same_snapshot(other_top, original)?
@@ -392,7 +393,7 @@ impl TreeDiff<'_, '_> {
 
     /// Whether two entries of one kind differ, ignoring a directory's children. `is_same`: both are
     /// the same inode.
-    async fn differ(&self, old: &DirectoryEntry, new: &DirectoryEntry, is_same: bool) -> Result<bool, FsError> {
+    async fn differ(&mut self, old: &DirectoryEntry, new: &DirectoryEntry, is_same: bool) -> Result<bool, FsError> {
         let (Some(before), Some(after)) = (&old.attr, &new.attr) else { return Ok(false) };
         let permissions = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
         let content = |attr: &Attr| match (old.kind, is_same) {
