@@ -10,11 +10,11 @@ use pando_types::{Envelope, Generation, LogEntry, Reply, ShardId, Snapshots, Tim
 
 use crate::effect::Effect;
 use crate::error::EngineError;
+use crate::intent_locks::Locks;
 use crate::keys::shard::{self, State};
 use crate::keys::slots::{self, Slots};
 use crate::keys::snapshots;
 use crate::kv::{Kv, View};
-use crate::locks::Locks;
 use crate::ops;
 use crate::txn::{Finished, Txn};
 
@@ -154,3 +154,31 @@ pub fn rehearse(
     txn.begin_entry(Timestamp(i64::MIN), Generation::FIRST);
     ops::apply(&mut txn, envelope)
 }
+
+// Tests that apply log entries through an `Engine`.
+#[cfg(test)]
+mod access_test;
+#[cfg(test)]
+mod append_test;
+#[cfg(test)]
+mod data_test;
+#[cfg(test)]
+mod delegation_test;
+#[cfg(test)]
+mod digest_test;
+#[cfg(test)]
+mod file_lock_test;
+#[cfg(test)]
+mod fragment_test;
+#[cfg(test)]
+mod fsck_test;
+#[cfg(test)]
+mod harness_test;
+#[cfg(test)]
+mod intent_test;
+#[cfg(test)]
+mod names_test;
+#[cfg(test)]
+mod snapshots_test;
+#[cfg(test)]
+mod time_test;

@@ -212,7 +212,3 @@ impl<'v, V: View> Check<'v, V> {
         Ok(())
     }
 }
-
-#[cfg(test)]
-#[path = "fsck/fsck_test.rs"]
-mod tests;

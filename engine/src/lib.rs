@@ -9,14 +9,11 @@ pub mod effect;
 pub mod engine;
 pub mod error;
 pub mod fsck;
+pub mod intent_locks;
 pub mod keys;
 pub mod kv;
-pub mod locks;
 pub mod read;
 
-#[cfg(test)]
-#[path = "harness_test.rs"]
-mod harness;
 mod ops;
 mod txn;
 
@@ -24,5 +21,5 @@ pub use effect::Effect;
 pub use engine::{Applied, Engine, rehearse};
 pub use error::{Corrupt, EngineError, ReadError};
 pub use fsck::fsck;
+pub use intent_locks::Locks;
 pub use kv::{Batch, Kv, KvError, View};
-pub use locks::Locks;

@@ -10,7 +10,7 @@ mod directory;
 mod file_lock;
 mod history;
 mod inode;
-mod past;
+mod snapshot_view;
 mod xattr;
 
 pub use admin::{
@@ -23,5 +23,5 @@ pub use directory::{directory_named, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
 pub use history::idle_history;
 pub use inode::{covered_by, getattr, getattr_and_map, is_held_by, is_leasable, is_whole, map, refuse_held};
-pub use past::Past;
+pub use snapshot_view::Past;
 pub use xattr::{getxattr, listxattr};

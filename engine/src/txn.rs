@@ -13,20 +13,20 @@ use pando_types::{Generation, InodeId, SessionId, ShardId, SlotId, Snapshots, Ti
 
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
+use crate::intent_locks::Locks;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::shard::{self, State};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::{self, Usage};
 use crate::keys::{counter, layout};
 use crate::kv::{Batch, View};
-use crate::locks::Locks;
 
-mod abroad;
 mod history;
+mod remote_facts;
 mod sessions;
 mod view;
 
-pub(crate) use abroad::Abroad;
+pub(crate) use remote_facts::Abroad;
 pub(crate) use sessions::Admission;
 
 /// The staged writes and caches of one batch.

@@ -17,8 +17,8 @@ mod hostile;
 mod random;
 #[path = "model/reference.rs"]
 mod reference;
-#[path = "model/several.rs"]
-mod several;
+#[path = "model/shards.rs"]
+mod shards;
 #[path = "model/snapshots.rs"]
 mod snapshots;
 

@@ -52,7 +52,7 @@ pub(super) fn create<V: View>(
 }
 
 /// Whether a user may make another snapshot. `owners` has a uid for each snapshot of a user.
-pub(super) fn has_share(uid: u32, owners: &[u32], total: usize) -> bool {
+fn has_share(uid: u32, owners: &[u32], total: usize) -> bool {
     owners.iter().filter(|owner| **owner == uid).count() < SNAPSHOTS_PER_USER_MAX
         && owners.len() < USER_SNAPSHOTS_MAX
         && total < SNAPSHOTS_MAX - SNAPSHOTS_RESERVED
@@ -150,4 +150,17 @@ pub(super) fn drop_history<V: View>(txn: &mut Txn<'_, V>, records: &[Vec<u8>]) -
         }
     }
     Ok(Reply::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_together_leave_snapshots_for_root() {
+        let owners: Vec<u32> = (0..USER_SNAPSHOTS_MAX as u32).collect();
+        assert!(has_share(7, &owners[1..], owners.len()) && !has_share(7, &owners, owners.len()));
+        let open = SNAPSHOTS_MAX - SNAPSHOTS_RESERVED;
+        assert!(has_share(7, &[], open - 1) && !has_share(7, &[], open));
+    }
 }

@@ -1,7 +1,6 @@
 //! Tests of staged reads and writes, clocks and inode counters.
 
 use super::*;
-use crate::harness::{Dump, dump};
 use crate::kv::Kv;
 use crate::kv::mem::MemKv;
 
@@ -67,9 +66,9 @@ fn a_batch_without_entries_writes_the_mark_alone() {
     let kv = MemKv::new();
     let view = kv.view();
     let finished = Txn::new(&view, ShardId(0), None, Slots::all(), Arc::default()).finish(b"m").unwrap();
-    kv.write(finished.batch).unwrap();
-    let expected: Dump = vec![(shard::applied_key(ShardId(0)), shard::encode_applied(b"m"))];
-    assert_eq!(dump(&kv.view()), expected);
+    let mut expected = Batch::default();
+    expected.put(shard::applied_key(ShardId(0)), shard::encode_applied(b"m"));
+    assert_eq!(finished.batch, expected);
     assert!(finished.state.is_none());
 }
 

@@ -13,7 +13,7 @@ use pando_types::{
 };
 
 use crate::reference::Model;
-use crate::several::Several;
+use crate::shards::Several;
 
 /// The number of fragments of a fragmented directory.
 const SLOTS: u32 = 4;

@@ -3,8 +3,8 @@
 use pando_types::command::{NewNode, XattrMode};
 use pando_types::{FileKind, Generation, InodeId, SegmentId, SessionId, SlotId, Timestamp};
 
-use super::fsck;
-use crate::harness::{ROOT, SHARD, World, name};
+use super::harness_test::{ROOT, SHARD, World, name};
+use crate::fsck::fsck;
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{self, HAS_DEFAULT_ACL, Head, Inode};
 use crate::keys::orphan::{self, Orphan};
@@ -179,12 +179,12 @@ fn files() {
     });
     broken("inline data under", |s| s.edit(s.file, |inode| inode.tail = vec![7; 11]));
     broken("overlapping", |s| {
-        let whole = crate::harness::extent(25, 10, s.segment(1), 0);
+        let whole = super::harness_test::extent(25, 10, s.segment(1), 0);
         s.put(extent::key(s.file, 25), extent::encode(&whole, Generation::FIRST));
     });
     broken("kind Extent belongs to", |s| s.head(s.big, |head| head.allocated = 0));
     broken("kind Extent belongs to", |s| {
-        let whole = crate::harness::extent(0, 10, s.segment(1), 0);
+        let whole = super::harness_test::extent(0, 10, s.segment(1), 0);
         s.put(extent::key(s.dir, 0), extent::encode(&whole, Generation::FIRST));
     });
 }

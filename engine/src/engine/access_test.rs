@@ -1,10 +1,9 @@
 //! Users' shares of snapshots, and which folder may change a record of staged segments.
 
-use pando_types::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED, USER_SNAPSHOTS_MAX};
+use pando_types::limits::SNAPSHOTS_PER_USER_MAX;
 use pando_types::{Command, Errno, Reply, SessionId};
 
-use super::snapshots::has_share;
-use crate::harness::{ROOT, World, name};
+use super::harness_test::{ROOT, World, name};
 use crate::read;
 
 #[test]
@@ -19,14 +18,6 @@ fn user_at_snapshot_limit_is_refused_until_one_is_deleted() {
     assert_eq!(world.run(Command::DeleteSnapshot { directory: ROOT, name: name("0") }), Reply::Done);
     assert!(matches!(world.run(create("more", 7)), Reply::Snapshot(_)));
     world.fsck();
-}
-
-#[test]
-fn users_together_leave_snapshots_for_root() {
-    let owners: Vec<u32> = (0..USER_SNAPSHOTS_MAX as u32).collect();
-    assert!(has_share(7, &owners[1..], owners.len()) && !has_share(7, &owners, owners.len()));
-    let open = SNAPSHOTS_MAX - SNAPSHOTS_RESERVED;
-    assert!(has_share(7, &[], open - 1) && !has_share(7, &[], open));
 }
 
 #[test]

@@ -4,8 +4,8 @@ use pando_types::command::{AttrChange, Commit, CommitContent, FileCommit, NewNod
 use pando_types::limits::{EXTENTS_PER_RECLAIM_MAX, FILE_BYTES_MAX, INLINE_BYTES_MAX, XATTRS_PER_INODE_MAX};
 use pando_types::{Command, Errno, FileRange, InodeId, Reply, SegmentId, SessionId, SlotId, Timestamp};
 
+use super::harness_test::{ROOT, SHARD, World, extent, no_change, xname};
 use crate::effect::Effect;
-use crate::harness::{ROOT, SHARD, World, extent, no_change, xname};
 use crate::read;
 
 const ANY: XattrMode = XattrMode::Any;

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use pando_types::command::{Create, NewNode};
 use pando_types::intent::{IntentId, Want};
-use pando_types::{Command, Envelope, Generation, LogEntry, OpId, SessionId, SlotId, Timestamp};
+use pando_types::{Command, Envelope, Generation, LogEntry, OpId, SessionId, ShardId, SlotId, Timestamp};
 
-use super::*;
-use crate::harness::{ROOT, dump, name};
+use super::Engine;
+use super::harness_test::{ROOT, dump, name};
+use crate::digest::Digest;
+use crate::keys::{self, KeyKind};
 use crate::kv::mem::MemKv;
-use crate::{Batch, Engine, Kv};
+use crate::kv::{Batch, Kv};
 
 /// A store after some files, an aborted mkdir in an empty slot, and a split that hands it over.
 fn store(entries_per_batch: usize) -> Arc<MemKv> {

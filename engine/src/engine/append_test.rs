@@ -4,7 +4,7 @@ use pando_types::command::{CommitContent, FileCommit};
 use pando_types::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX};
 use pando_types::{Attr, Errno, FileRange, InodeId, Reply};
 
-use crate::harness::{ROOT, World, extent, no_change};
+use super::harness_test::{ROOT, World, extent, no_change};
 
 /// Commits one segment to these ranges. The bytes at and after `from` are appended.
 fn append(

@@ -5,8 +5,8 @@ use pando_types::command::{NewNode, RenameMode};
 use pando_types::intent::{Fact, IntentId, Want};
 use pando_types::{Command, Envelope, Errno, InodeId, Reply, SessionId, ShardId, SlotId};
 
+use super::harness_test::{ROOT, SHARD, World, name};
 use crate::engine::Engine;
-use crate::harness::{ROOT, SHARD, World, name};
 use crate::keys::intent::decided_key;
 use crate::kv::View;
 use crate::kv::mem::MemKv;

@@ -5,8 +5,8 @@ use pando_types::command::{AttrChange, Commit, CommitContent, Create, FileCommit
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::{Command, Errno, InodeId, Reply, SessionId, SlotId, Timestamp};
 
+use super::harness_test::{ROOT, World, name, no_change};
 use crate::error::ReadError;
-use crate::harness::{ROOT, World, name, no_change};
 use crate::read;
 
 fn new(parent: InodeId, text: &str, node: NewNode) -> Create {

@@ -4,8 +4,8 @@ use pando_types::command::{Create, NewNode, RenameMode};
 use pando_types::limits::{LINKS_MAX, SUBDIRECTORIES_MAX};
 use pando_types::{Command, Errno, FileKind, InodeId, Reply, SessionId, SlotId, Timestamp};
 
+use super::harness_test::{ROOT, World, name};
 use crate::effect::Effect;
-use crate::harness::{ROOT, World, name};
 use crate::keys::inode::{Inode, key};
 use crate::kv::{Batch, Kv, View};
 use crate::read;
@@ -117,7 +117,7 @@ fn unlink_keeps_what_a_session_holds() {
     assert_eq!(world.rmdir(ROOT, "d"), refused(Errno::ENOTEMPTY));
     assert_eq!(world.rmdir(dir, "x"), refused(Errno::ENOTDIR));
     world.fsck();
-    assert!(read::free_orphans(&world.view(), crate::harness::SHARD, 9).unwrap().is_empty());
+    assert!(read::free_orphans(&world.view(), super::harness_test::SHARD, 9).unwrap().is_empty());
     assert_eq!(world.run(Command::ReleaseOrphans { inodes: vec![held, wrong, ROOT, InodeId(77)] }), Reply::Done);
     assert_eq!((world.attr(held), world.attr(wrong)), (None, None));
     world.fsck();
@@ -260,7 +260,7 @@ fn a_closed_session_leaves_its_orphans_free() {
     assert_eq!(world.lead(Command::CloseSession { session }), Reply::Done);
     assert_eq!(world.lead(Command::CloseSession { session }), Reply::Done, "also for an unknown session");
     assert!(world.effects.ends_with(&[Effect::SessionClosed(session)]));
-    assert_eq!(read::free_orphans(&world.view(), crate::harness::SHARD, 9).unwrap(), [held]);
+    assert_eq!(read::free_orphans(&world.view(), super::harness_test::SHARD, 9).unwrap(), [held]);
     world.fsck();
     assert_eq!(world.lead(Command::Reclaim { inodes: vec![held] }), Reply::Reclaimed { inodes: 1 });
     assert_eq!(world.attr(held), None);
@@ -342,5 +342,5 @@ fn clients_may_not_lead() {
     }
     let session = world.session;
     assert_eq!(world.run(Command::CloseSession { session }), Reply::Done, "but end themselves");
-    assert_eq!(read::sessions(&world.view(), crate::harness::SHARD).unwrap(), [other]);
+    assert_eq!(read::sessions(&world.view(), super::harness_test::SHARD).unwrap(), [other]);
 }

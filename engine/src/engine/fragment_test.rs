@@ -5,8 +5,8 @@ use pando_types::fragments::{Cut, Fragments, MovedName};
 use pando_types::limits::DIR_ENTRIES_WHOLE_MAX;
 use pando_types::{Command, Errno, InodeId, Reply, ShardId, SlotId, Timestamp};
 
+use super::harness_test::{ROOT, World, name};
 use crate::effect::Effect;
-use crate::harness::{ROOT, World, name};
 use crate::keys::inode::{self, Inode};
 use crate::kv::{Batch, Kv, View};
 use crate::read;

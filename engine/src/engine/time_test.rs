@@ -3,7 +3,7 @@
 use pando_types::command::{AttrChange, SetTime};
 use pando_types::{Command, Errno, Reply, Timestamp};
 
-use crate::harness::{ROOT, World};
+use super::harness_test::{ROOT, World};
 
 fn touch(world: &mut World) -> Timestamp {
     let change = AttrChange { mtime: Some(SetTime::Now), ..AttrChange::default() };

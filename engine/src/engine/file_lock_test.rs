@@ -3,7 +3,7 @@
 use pando_types::locks::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
 use pando_types::{Command, Errno, InodeId, Reply, SessionId};
 
-use crate::harness::{ROOT, SHARD, World};
+use super::harness_test::{ROOT, SHARD, World};
 use crate::keys::file_lock::FileLocks;
 use crate::read;
 

@@ -5,7 +5,7 @@ use pando_types::intent::IntentId;
 use pando_types::request::{InodeRef, Located};
 use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId, Snapshot, Snapshots};
 
-use crate::harness::{ROOT, SHARD, World, name};
+use super::harness_test::{ROOT, SHARD, World, name};
 use crate::kv::View;
 use crate::read::{self, Past};
 
