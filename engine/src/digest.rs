@@ -9,7 +9,7 @@ use pando_types::ShardId;
 use pando_types::comparison::Comparison;
 
 use crate::error::ReadError;
-use crate::keys::usage::Usage;
+use crate::keys::usage::SlotUsage;
 use crate::keys::{self, KeyKind};
 use crate::kv::View;
 use crate::read;
@@ -63,7 +63,7 @@ pub fn divergence(view: &impl View, shard: ShardId) -> Result<Option<Comparison>
 /// A usage of zero means the same as none. Whether a split writes one for a slot that has only a
 /// counter depends on how entries were batched.
 fn is_empty_usage(key: &[u8], value: &[u8]) -> bool {
-    matches!(keys::split(key), Ok((_, KeyKind::Usage, ..))) && value == Usage::default().encode()
+    matches!(keys::split(key), Ok((_, KeyKind::Usage, ..))) && value == SlotUsage::default().encode()
 }
 
 fn absorb(hash: u64, bytes: &[u8]) -> u64 {

@@ -11,18 +11,18 @@ use pando_types::{Envelope, Generation, LogEntry, Reply, ShardId, Snapshots, Tim
 use crate::effect::Effect;
 use crate::error::EngineError;
 use crate::intent_locks::Locks;
-use crate::keys::shard::{self, State};
+use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::snapshots;
 use crate::kv::{Kv, View};
 use crate::ops;
-use crate::txn::{Finished, Txn};
+use crate::txn::{FinishedBatch, Txn};
 
 /// A shard's engine over a node's store.
 pub struct Engine<K: Kv> {
     kv: Arc<K>,
     shard: ShardId,
-    state: Option<State>,
+    state: Option<ShardState>,
     slots: Slots,
     locks: Arc<Locks>,
     snapshots: Arc<Snapshots>,
@@ -43,7 +43,7 @@ impl<K: Kv> Engine<K> {
     /// Loads the shard's state. Writes nothing: the first entry creates the root directory.
     pub fn open(kv: Arc<K>, shard: ShardId) -> Result<Engine<K>, EngineError> {
         let view = kv.view();
-        let state = view.get(&shard::state_key(shard))?.map(|value| State::decode(&value)).transpose()?;
+        let state = view.get(&shard::state_key(shard))?.map(|value| ShardState::decode(&value)).transpose()?;
         let applied = match view.get(&shard::applied_key(shard))? {
             Some(value) => Some(shard::decode_applied(&value)?.to_vec()),
             None => None,
@@ -87,7 +87,7 @@ impl<K: Kv> Engine<K> {
 
     /// The time of the shard's last change.
     pub fn time(&self) -> Timestamp {
-        self.state.unwrap_or(State::EMPTY).time
+        self.state.unwrap_or(ShardState::EMPTY).time
     }
 
     /// The shard's copy of the list of snapshots.
@@ -103,9 +103,9 @@ impl<K: Kv> Engine<K> {
         if self.halted {
             return Err(EngineError::Halted);
         }
-        let worked_out = self.work_out(mark, entries);
-        self.halted = !matches!(worked_out, Err(EngineError::Kv(_)));
-        let (replies, finished) = worked_out?;
+        let computed = self.compute(mark, entries);
+        self.halted = !matches!(computed, Err(EngineError::Kv(_)));
+        let (replies, finished) = computed?;
         self.kv.write(finished.batch)?;
         self.halted = false;
         self.state = finished.state;
@@ -122,7 +122,7 @@ impl<K: Kv> Engine<K> {
     }
 
     /// Computes the replies and the write batch for entries, without writing.
-    fn work_out(&self, mark: &[u8], entries: &[LogEntry]) -> Result<(Vec<Vec<Reply>>, Finished), EngineError> {
+    fn compute(&self, mark: &[u8], entries: &[LogEntry]) -> Result<(Vec<Vec<Reply>>, FinishedBatch), EngineError> {
         let view = self.kv.view();
         let txn = Txn::new(&view, self.shard, self.state, self.slots.clone(), self.locks.clone());
         let mut txn = txn.with_snapshots(self.snapshots.clone());
@@ -149,7 +149,7 @@ pub fn rehearse(
     (slots, locks): (&Slots, &Arc<Locks>),
     envelope: &Envelope,
 ) -> Result<Reply, EngineError> {
-    let state = view.get(&shard::state_key(shard))?.map(|value| State::decode(&value)).transpose()?;
+    let state = view.get(&shard::state_key(shard))?.map(|value| ShardState::decode(&value)).transpose()?;
     let mut txn = Txn::new(view, shard, state, slots.clone(), locks.clone());
     txn.begin_entry(Timestamp(i64::MIN), Generation::FIRST);
     ops::apply(&mut txn, envelope)

@@ -11,9 +11,9 @@ use pando_types::{InodeId, SegmentId, ShardId, SlotId};
 
 use crate::error::{Corrupt, EngineError, ReadError};
 use crate::keys::inode::Inode;
-use crate::keys::shard::State;
+use crate::keys::shard::ShardState;
 use crate::keys::slots::Slots;
-use crate::keys::usage::Usage;
+use crate::keys::usage::SlotUsage;
 use crate::keys::{self, KeyKind, SHARD_SLOT, counter};
 use crate::kv::{KvError, View};
 
@@ -30,7 +30,7 @@ pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
     let mut check = Check::new(view, shard);
     check.slots = crate::read::slots(view, shard)?;
     let state = view.get(&keys::shard::state_key(shard))?;
-    match state.as_deref().map(State::decode).transpose() {
+    match state.as_deref().map(ShardState::decode).transpose() {
         Ok(state) => check.state = state,
         Err(error) => check.problem(error.0),
     }
@@ -58,7 +58,7 @@ struct Check<'v, V: View> {
     shard: ShardId,
     slots: Slots,
     report: FsckReport,
-    state: Option<State>,
+    state: Option<ShardState>,
     /// The current slot, its next inode sequence, and the referenced bytes of each of its segments.
     slot: u32,
     next: u64,
@@ -68,17 +68,17 @@ struct Check<'v, V: View> {
     /// The last result of `has_names_here`, cached.
     parent: Option<(InodeId, bool)>,
     /// Inodes that have links, directories, and inodes whose first dentry was seen.
-    linked: bits::Bits,
-    directories: bits::Bits,
-    named: bits::Bits,
+    linked: bits::InodeSet,
+    directories: bits::InodeSet,
+    named: bits::InodeSet,
     bytes: u64,
     /// The current slot's usage as recorded, and as counted by the pass.
-    usage: Usage,
-    found: Usage,
+    usage: SlotUsage,
+    counted: SlotUsage,
     /// The snapshot-only usage as recorded and as counted, and the last removed inode counted.
-    kept: Usage,
-    found_kept: Usage,
-    gone: Option<InodeId>,
+    snapshot_usage: SlotUsage,
+    counted_snapshot_usage: SlotUsage,
+    last_removed: Option<InodeId>,
 }
 
 impl<'v, V: View> Check<'v, V> {
@@ -94,15 +94,15 @@ impl<'v, V: View> Check<'v, V> {
             live: BTreeMap::new(),
             owner: None,
             parent: None,
-            linked: bits::Bits::default(),
-            directories: bits::Bits::default(),
-            named: bits::Bits::default(),
+            linked: bits::InodeSet::default(),
+            directories: bits::InodeSet::default(),
+            named: bits::InodeSet::default(),
             bytes: 0,
-            usage: Usage::default(),
-            found: Usage::default(),
-            kept: Usage::default(),
-            found_kept: Usage::default(),
-            gone: None,
+            usage: SlotUsage::default(),
+            counted: SlotUsage::default(),
+            snapshot_usage: SlotUsage::default(),
+            counted_snapshot_usage: SlotUsage::default(),
+            last_removed: None,
         }
     }
 
@@ -137,17 +137,17 @@ impl<'v, V: View> Check<'v, V> {
         }
         let of_shard = kind >= KeyKind::State;
         if of_shard != (slot == SHARD_SLOT) || (!of_shard && slot >= SlotId::COUNT) {
-            return Err(Corrupt("it lies in a slot where its kind has no place".into()).into());
+            return Err(Corrupt("its kind is not allowed in its slot".into()).into());
         }
         if of_shard && id != u64::from(self.shard.0) {
-            return Err(Corrupt(format!("it is of shard {id}")).into());
+            return Err(Corrupt(format!("it belongs to shard {id}")).into());
         }
         match kind {
             KeyKind::Counter => self.next = counter::decode(value)?,
-            KeyKind::Usage => self.usage = Usage::decode(value)?,
-            KeyKind::Kept => self.kept = Usage::decode(value)?,
+            KeyKind::Usage => self.usage = SlotUsage::decode(value)?,
+            KeyKind::SnapshotUsage => self.snapshot_usage = SlotUsage::decode(value)?,
             KeyKind::History => self.history(key, value)?,
-            KeyKind::HistoryByTime => self.history_by_time(key)?,
+            KeyKind::HistoryIndex => self.history_index(key)?,
             KeyKind::Inode => self.inode(InodeId(id), value)?,
             KeyKind::Dentry => self.dentry(key, value)?,
             KeyKind::Extent | KeyKind::Xattr => self.owned(kind, key)?,
@@ -155,7 +155,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Orphan => self.orphan(InodeId(id), value)?,
             KeyKind::Segment => self.segment(key, value)?,
             KeyKind::DeadSegment => self.dead_segment(key, value)?,
-            KeyKind::OrphanOf => self.orphan_of(key)?,
+            KeyKind::OrphanIndex => self.orphan_index(key)?,
             KeyKind::FileLock => self.file_lock(InodeId(id), value)?,
             KeyKind::State | KeyKind::Applied => {}
             KeyKind::Session => self.session(rest, value)?,
@@ -187,13 +187,17 @@ impl<'v, V: View> Check<'v, V> {
         for (id, bytes) in std::mem::take(&mut self.live) {
             self.problem(format!("segment {id} has {bytes} bytes of extents in slot {slot} and no record"));
         }
-        let pairs =
-            [(&mut self.usage, &mut self.found, ""), (&mut self.kept, &mut self.found_kept, " in snapshots only")];
-        for (usage, found, of) in pairs.map(|(usage, found, of)| (std::mem::take(usage), std::mem::take(found), of)) {
-            self.expect(usage == found, || {
-                let Usage { inodes, bytes } = found;
-                let (said, more) = (usage.inodes, usage.bytes);
-                format!("slot {slot} says {said} inodes and {more} bytes{of}, there are {inodes} and {bytes}")
+        let pairs = [
+            (&mut self.usage, &mut self.counted, ""),
+            (&mut self.snapshot_usage, &mut self.counted_snapshot_usage, " in snapshots only"),
+        ];
+        for (usage, counted, scope) in
+            pairs.map(|(usage, counted, scope)| (std::mem::take(usage), std::mem::take(counted), scope))
+        {
+            self.expect(usage == counted, || {
+                let SlotUsage { inodes, bytes } = counted;
+                let (recorded_inodes, recorded_bytes) = (usage.inodes, usage.bytes);
+                format!("slot {slot} says {recorded_inodes} inodes and {recorded_bytes} bytes{scope}, there are {inodes} and {bytes}")
             });
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use pando_types::fragments::Cut;
-use pando_types::intent::{IntentId, Lock};
+use pando_types::intent::{IntentId, IntentLock};
 use pando_types::{FileName, InodeId, OpId, ShardId};
 
 use crate::error::EngineError;
@@ -20,10 +20,10 @@ use crate::kv::{KvError, Record, View};
 pub struct Locks {
     names: BTreeMap<InodeId, BTreeMap<FileName, IntentId>>,
     inodes: BTreeMap<InodeId, IntentId>,
-    places: BTreeMap<InodeId, BTreeSet<IntentId>>,
-    held: BTreeMap<IntentId, Vec<Lock>>,
+    positions: BTreeMap<InodeId, BTreeSet<IntentId>>,
+    held: BTreeMap<IntentId, Vec<IntentLock>>,
     decided: BTreeMap<IntentId, OpId>,
-    held_names: BTreeMap<InodeId, Cut>,
+    frozen_names: BTreeMap<InodeId, Cut>,
 }
 
 impl Locks {
@@ -39,7 +39,7 @@ impl Locks {
             locks.decide(intent::parse(&key)?, intent::decode_decided(&value)?.op);
         }
         for (key, value) in records(view, &moving::prefix(shard))? {
-            locks.hold(moving::parse(&key)?, Some(moving::decode(&value)?));
+            locks.freeze(moving::parse(&key)?, Some(moving::decode(&value)?));
         }
         Ok(locks)
     }
@@ -66,12 +66,12 @@ impl Locks {
 
     /// The directories whose names are moving to fragments, each with the end of its frozen batch.
     pub fn moving(&self) -> impl Iterator<Item = (InodeId, &Cut)> {
-        self.held_names.iter().map(|(directory, held)| (*directory, held))
+        self.frozen_names.iter().map(|(directory, held)| (*directory, held))
     }
 
     /// The end of a directory's frozen batch, if its names are moving to fragments.
     pub fn held(&self, directory: InodeId) -> Option<&Cut> {
-        self.held_names.get(&directory)
+        self.frozen_names.get(&directory)
     }
 
     /// Whether a cross-shard change has locked this inode.
@@ -80,8 +80,8 @@ impl Locks {
     }
 
     /// Whether a directory must not be moved or removed.
-    pub fn is_place_locked(&self, directory: InodeId) -> bool {
-        self.places.contains_key(&directory)
+    pub fn is_position_locked(&self, directory: InodeId) -> bool {
+        self.positions.contains_key(&directory)
     }
 
     /// The attempts that are prepared in this shard.
@@ -96,22 +96,23 @@ impl Locks {
     }
 
     /// The locks of an attempt; `None` if it is not prepared here.
-    pub(crate) fn of(&self, id: IntentId) -> Option<&[Lock]> {
+    pub(crate) fn held_by(&self, id: IntentId) -> Option<&[IntentLock]> {
         self.held.get(&id).map(Vec::as_slice)
     }
 
     /// Whether another attempt holds a conflicting lock.
-    pub(crate) fn refuses(&self, id: IntentId, lock: &Lock) -> bool {
+    pub(crate) fn conflicts(&self, id: IntentId, lock: &IntentLock) -> bool {
         let other = |holder: Option<&IntentId>| holder.is_some_and(|holder| *holder != id);
         match lock {
-            Lock::Name(parent, name) => {
+            IntentLock::Name(parent, name) => {
                 other(self.names.get(parent).and_then(|names| names.get(name))) || other(self.inodes.get(parent))
             }
-            Lock::Inode(inode) => {
-                let placed = self.places.get(inode).is_some_and(|holders| holders.iter().any(|holder| *holder != id));
-                other(self.inodes.get(inode)) || placed
+            IntentLock::Inode(inode) => {
+                let is_position_locked =
+                    self.positions.get(inode).is_some_and(|holders| holders.iter().any(|holder| *holder != id));
+                other(self.inodes.get(inode)) || is_position_locked
             }
-            Lock::Place(inode) => other(self.inodes.get(inode)),
+            IntentLock::Position(inode) => other(self.inodes.get(inode)),
         }
     }
 
@@ -121,11 +122,11 @@ impl Locks {
     }
 
     /// Takes a lock; the caller has checked for conflicts. Taking it again does nothing.
-    pub(crate) fn take(&mut self, id: IntentId, lock: Lock) {
+    pub(crate) fn take(&mut self, id: IntentId, lock: IntentLock) {
         let new = match &lock {
-            Lock::Name(parent, name) => self.names.entry(*parent).or_default().insert(name.clone(), id).is_none(),
-            Lock::Inode(inode) => self.inodes.insert(*inode, id).is_none(),
-            Lock::Place(inode) => self.places.entry(*inode).or_default().insert(id),
+            IntentLock::Name(parent, name) => self.names.entry(*parent).or_default().insert(name.clone(), id).is_none(),
+            IntentLock::Inode(inode) => self.inodes.insert(*inode, id).is_none(),
+            IntentLock::Position(inode) => self.positions.entry(*inode).or_default().insert(id),
         };
         let held = self.held.entry(id).or_default();
         if new {
@@ -137,19 +138,19 @@ impl Locks {
     pub(crate) fn release(&mut self, id: IntentId) {
         for lock in self.held.remove(&id).unwrap_or_default() {
             match lock {
-                Lock::Name(parent, name) => {
+                IntentLock::Name(parent, name) => {
                     let names = self.names.entry(parent).or_default();
                     names.remove(&name);
                     if names.is_empty() {
                         self.names.remove(&parent);
                     }
                 }
-                Lock::Inode(inode) => drop(self.inodes.remove(&inode)),
-                Lock::Place(inode) => {
-                    let holders = self.places.entry(inode).or_default();
+                IntentLock::Inode(inode) => drop(self.inodes.remove(&inode)),
+                IntentLock::Position(inode) => {
+                    let holders = self.positions.entry(inode).or_default();
                     holders.remove(&id);
                     if holders.is_empty() {
-                        self.places.remove(&inode);
+                        self.positions.remove(&inode);
                     }
                 }
             }
@@ -161,10 +162,10 @@ impl Locks {
     }
 
     /// Freezes the names before a cut. `None` ends the move.
-    pub(crate) fn hold(&mut self, directory: InodeId, held: Option<Cut>) {
+    pub(crate) fn freeze(&mut self, directory: InodeId, held: Option<Cut>) {
         match held {
-            Some(cut) => self.held_names.insert(directory, cut),
-            None => self.held_names.remove(&directory),
+            Some(cut) => self.frozen_names.insert(directory, cut),
+            None => self.frozen_names.remove(&directory),
         };
     }
 

@@ -56,11 +56,11 @@ pub enum KeyKind {
     /// Inodes and bytes of a slot.
     Usage = 0x11,
     /// Inodes and bytes of a slot that only snapshots hold.
-    Kept = 0x12,
+    SnapshotUsage = 0x12,
     /// An old version of a record.
     History = 0x1e,
     /// Index of old versions by generation.
-    HistoryByTime = 0x1f,
+    HistoryIndex = 0x1f,
     /// Attributes, inline data or link target.
     Inode = 0x20,
     /// (parent, name) -> inode.
@@ -78,7 +78,7 @@ pub enum KeyKind {
     /// A segment without live bytes, to be deleted.
     DeadSegment = 0x27,
     /// Orphans by holder.
-    OrphanOf = 0x28,
+    OrphanIndex = 0x28,
     /// The locks of a file, or the session that manages them.
     FileLock = 0x29,
     /// Clock, generation, session counter and totals of a shard.
@@ -122,9 +122,9 @@ impl KeyKind {
         [
             Counter,
             Usage,
-            Kept,
+            SnapshotUsage,
             History,
-            HistoryByTime,
+            HistoryIndex,
             Inode,
             Dentry,
             Extent,
@@ -133,7 +133,7 @@ impl KeyKind {
             Orphan,
             Segment,
             DeadSegment,
-            OrphanOf,
+            OrphanIndex,
             FileLock,
             State,
             Applied,
@@ -220,7 +220,7 @@ pub fn whole() -> (Vec<u8>, Vec<u8>) {
 
 /// A key's slot, kind, id and rest.
 pub fn split(key: &[u8]) -> Result<(u32, KeyKind, u64, &[u8]), Corrupt> {
-    let damaged = || Corrupt(format!("key \"{}\" is of no known kind", key.escape_ascii()));
+    let damaged = || Corrupt(format!("key \"{}\" has an unknown kind", key.escape_ascii()));
     let (prefix, rest) = key.split_at_checked(PREFIX_BYTES).ok_or_else(damaged)?;
     let slot = u32::from_be_bytes(prefix[..4].try_into().expect("four bytes"));
     let kind = KeyKind::from_byte(prefix[4]).ok_or_else(damaged)?;
@@ -233,7 +233,7 @@ pub(crate) fn owner(key: &[u8]) -> Result<(InodeId, &[u8]), Corrupt> {
     let (slot, _, id, rest) = split(key)?;
     let inode = InodeId(id);
     if inode.slot() != SlotId(slot) {
-        return Err(Corrupt(format!("key \"{}\" lies in another slot than its inode", key.escape_ascii())));
+        return Err(Corrupt(format!("key \"{}\" is not in the slot of its inode", key.escape_ascii())));
     }
     Ok((inode, rest))
 }

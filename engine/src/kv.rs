@@ -22,7 +22,7 @@ pub enum KvError {
 }
 
 /// The callback of [`View::scan`], called with key and value. `Break` ends the scan.
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// A key with its value.
 pub type Record = (Vec<u8>, Vec<u8>);
@@ -36,10 +36,10 @@ pub trait View {
     fn multi_get(&self, keys: &[Vec<u8>]) -> Result<Vec<Option<Vec<u8>>>, KvError>;
 
     /// Visits the keys of `[from, to)` in ascending order.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError>;
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError>;
 
     /// As [`View::scan`], for a long pass that must not push hot records out of a cache.
-    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         self.scan(from, to, visit)
     }
 
@@ -65,7 +65,7 @@ pub trait Kv: Send + Sync + 'static {
 
 /// One change of a [`Batch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum BatchWrite {
     Put(Vec<u8>, Vec<u8>),
     Delete(Vec<u8>),
     /// Deletes all keys in `[from, to)`.
@@ -74,21 +74,21 @@ pub enum Change {
 
 /// Changes that are written atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Batch(pub Vec<Change>);
+pub struct Batch(pub Vec<BatchWrite>);
 
 impl Batch {
     /// Sets a value.
     pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.0.push(Change::Put(key, value));
+        self.0.push(BatchWrite::Put(key, value));
     }
 
     /// Removes a key, which may be absent.
     pub fn delete(&mut self, key: Vec<u8>) {
-        self.0.push(Change::Delete(key));
+        self.0.push(BatchWrite::Delete(key));
     }
 
     /// Removes every key of `[from, to)`.
     pub fn delete_range(&mut self, from: Vec<u8>, to: Vec<u8>) {
-        self.0.push(Change::DeleteRange(from, to));
+        self.0.push(BatchWrite::DeleteRange(from, to));
     }
 }

@@ -11,7 +11,7 @@ use crate::error::{Corrupt, EngineError};
 use crate::keys::inode::{Head, Inode};
 use crate::keys::slots::Slots;
 use crate::kv::View;
-use crate::txn::{Admission, Txn};
+use crate::txn::{Dedup, Txn};
 
 mod acl;
 mod clone;
@@ -103,19 +103,19 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
         if txn.is_behind && facts.waits_for_generation {
             return Ok(Reply::Busy);
         }
-        return carry_out(txn, op, &envelope.command);
+        return execute(txn, op, &envelope.command);
     }
-    match txn.admit(op, envelope.acked)? {
-        Admission::Known(reply) => Ok(reply),
-        Admission::Stale => Ok(Reply::Stale),
-        Admission::New => {
+    match txn.deduplicate(op, envelope.acked)? {
+        Dedup::Applied(reply) => Ok(reply),
+        Dedup::Stale => Ok(Reply::Stale),
+        Dedup::New => {
             if txn.is_behind && facts.waits_for_generation {
                 return Ok(Reply::Busy);
             }
             if facts.home.iter().any(|inode| !txn.owns(inode.slot())) {
                 return Ok(Reply::Elsewhere);
             }
-            let reply = carry_out(txn, op, &envelope.command)?;
+            let reply = execute(txn, op, &envelope.command)?;
             if reply.is_final() {
                 txn.record(op, &reply)?;
             }
@@ -124,7 +124,7 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
     }
 }
 
-fn carry_out<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
+fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
     let session = op.session;
     txn.client = session;
     let result = match command {

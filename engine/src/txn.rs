@@ -15,9 +15,9 @@ use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
 use crate::intent_locks::Locks;
 use crate::keys::inode::{self, Head, Inode};
-use crate::keys::shard::{self, State};
+use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
-use crate::keys::usage::{self, Usage};
+use crate::keys::usage::{self, SlotUsage};
 use crate::keys::{counter, layout};
 use crate::kv::{Batch, View};
 
@@ -26,30 +26,30 @@ mod remote_facts;
 mod sessions;
 mod view;
 
-pub(crate) use remote_facts::Abroad;
-pub(crate) use sessions::Admission;
+pub(crate) use remote_facts::RemoteFacts;
+pub(crate) use sessions::Dedup;
 
 /// The staged writes and caches of one batch.
 pub(crate) struct Txn<'v, V: View> {
     view: &'v V,
     shard: ShardId,
     fresh: bool,
-    state: State,
+    state: ShardState,
     now: Timestamp,
     staged: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    inodes: BTreeMap<InodeId, Cached>,
+    inodes: BTreeMap<InodeId, CachedInode>,
     counters: BTreeMap<SlotId, Counter>,
-    usages: BTreeMap<SlotId, Usage>,
+    usages: BTreeMap<SlotId, SlotUsage>,
     /// The usage that only snapshots hold.
-    kept: BTreeMap<SlotId, Usage>,
+    snapshot_usages: BTreeMap<SlotId, SlotUsage>,
     slots: Slots,
     locks: Arc<Locks>,
     snapshots: Arc<Snapshots>,
-    changed: Vec<history::Changed>,
+    changed: Vec<history::PendingVersion>,
     /// The entry has a newer generation, which a prepared change keeps this shard from entering.
     pub is_behind: bool,
     /// The other shards' part of the current command.
-    pub abroad: Abroad,
+    pub remote: RemoteFacts,
     /// The session of the current command.
     pub client: SessionId,
     sessions: sessions::Cache,
@@ -57,7 +57,7 @@ pub(crate) struct Txn<'v, V: View> {
 }
 
 /// A cached inode; `None` if it does not exist.
-struct Cached {
+struct CachedInode {
     inode: Option<Inode>,
     dirty: bool,
 }
@@ -68,9 +68,9 @@ struct Counter {
 }
 
 /// The result of [`Txn::finish`].
-pub(crate) struct Finished {
+pub(crate) struct FinishedBatch {
     pub batch: Batch,
-    pub state: Option<State>,
+    pub state: Option<ShardState>,
     pub slots: Slots,
     pub locks: Arc<Locks>,
     pub snapshots: Arc<Snapshots>,
@@ -79,24 +79,24 @@ pub(crate) struct Finished {
 
 impl<'v, V: View> Txn<'v, V> {
     /// Begins a batch; `state` is `None` before the shard's first entry.
-    pub fn new(view: &'v V, shard: ShardId, state: Option<State>, slots: Slots, locks: Arc<Locks>) -> Txn<'v, V> {
+    pub fn new(view: &'v V, shard: ShardId, state: Option<ShardState>, slots: Slots, locks: Arc<Locks>) -> Txn<'v, V> {
         Txn {
             view,
             shard,
             fresh: state.is_none(),
-            state: state.unwrap_or(State::EMPTY),
+            state: state.unwrap_or(ShardState::EMPTY),
             now: Timestamp::default(),
             staged: BTreeMap::new(),
             inodes: BTreeMap::new(),
             counters: BTreeMap::new(),
             usages: BTreeMap::new(),
-            kept: BTreeMap::new(),
+            snapshot_usages: BTreeMap::new(),
             slots,
             locks,
             snapshots: Arc::default(),
             changed: Vec::new(),
             is_behind: false,
-            abroad: Abroad::default(),
+            remote: RemoteFacts::default(),
             client: SessionId::LEADER,
             sessions: sessions::Cache::default(),
             effects: Vec::new(),
@@ -112,7 +112,7 @@ impl<'v, V: View> Txn<'v, V> {
     /// entry.
     pub fn begin_entry(&mut self, time: Timestamp, generation: Generation) -> bool {
         self.state.time = self.state.time.max(time);
-        self.is_behind = !self.raise(generation);
+        self.is_behind = !self.advance_generation(generation);
         self.now = self.state.time;
         std::mem::take(&mut self.fresh)
     }
@@ -179,12 +179,12 @@ impl<'v, V: View> Txn<'v, V> {
     }
 
     pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.keep_changed(&key);
+        self.save_before_change(&key);
         self.staged.insert(key, Some(value));
     }
 
     pub fn delete(&mut self, key: Vec<u8>) {
-        self.keep_changed(&key);
+        self.save_before_change(&key);
         self.staged.insert(key, None);
     }
 
@@ -224,8 +224,8 @@ impl<'v, V: View> Txn<'v, V> {
     /// Marks an existing inode as changed and returns it. Only [`Txn::allocate`] may change
     /// `allocated`.
     pub fn inode_mut(&mut self, id: InodeId) -> Result<&mut Inode, EngineError> {
-        if self.keeps() {
-            self.keep_inode(id)?;
+        if self.needs_history() {
+            self.save_inode(id)?;
         }
         let birth = self.generation();
         let cached = self.load(id)?;
@@ -251,7 +251,7 @@ impl<'v, V: View> Txn<'v, V> {
     pub fn insert(&mut self, id: InodeId, inode: Inode) -> Result<(), EngineError> {
         self.state.inodes += 1;
         self.usage(id.slot())?.inodes += 1;
-        self.inodes.insert(id, Cached { inode: Some(inode), dirty: true });
+        self.inodes.insert(id, CachedInode { inode: Some(inode), dirty: true });
         Ok(())
     }
 
@@ -259,22 +259,22 @@ impl<'v, V: View> Txn<'v, V> {
     pub fn remove(&mut self, id: InodeId) -> Result<(), EngineError> {
         let allocated = self.inode_mut(id)?.head.allocated;
         self.allocate(id, 0, allocated)?;
-        self.keep_removed(id)?;
+        self.count_removed_inode(id)?;
         let wrong = || Corrupt("there are more inodes than the total".into());
         self.state.inodes = self.state.inodes.checked_sub(1).ok_or_else(wrong)?;
         let usage = self.usage(id.slot())?;
         usage.inodes = usage.inodes.checked_sub(1).ok_or_else(wrong)?;
-        self.inodes.insert(id, Cached { inode: None, dirty: true });
+        self.inodes.insert(id, CachedInode { inode: None, dirty: true });
         Ok(())
     }
 
-    fn load(&mut self, id: InodeId) -> Result<&mut Cached, EngineError> {
+    fn load(&mut self, id: InodeId) -> Result<&mut CachedInode, EngineError> {
         use std::collections::btree_map::Entry;
         match self.inodes.entry(id) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
                 let inode = self.view.get(&inode::key(id))?.map(|value| Inode::decode(&value)).transpose()?;
-                Ok(entry.insert(Cached { inode, dirty: false }))
+                Ok(entry.insert(CachedInode { inode, dirty: false }))
             }
         }
     }
@@ -291,26 +291,26 @@ impl<'v, V: View> Txn<'v, V> {
     }
 
     /// Subtracts a slot's usage from the shard's totals, and returns that usage.
-    pub fn give(&mut self, slot: SlotId) -> Result<Usage, EngineError> {
+    pub fn subtract_usage(&mut self, slot: SlotId) -> Result<SlotUsage, EngineError> {
         let usage = *self.usage(slot)?;
-        let wrong = || Corrupt(format!("slot {slot} has more than its shard"));
+        let wrong = || Corrupt(format!("slot {slot} has a higher usage than its shard"));
         self.state.inodes = self.state.inodes.checked_sub(usage.inodes).ok_or_else(wrong)?;
         self.state.bytes = self.state.bytes.checked_sub(usage.bytes).ok_or_else(wrong)?;
         Ok(usage)
     }
 
     /// Clocks and totals.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> ShardState {
         self.state
     }
 
     /// A slot's usage, to be changed.
-    fn usage(&mut self, slot: SlotId) -> Result<&mut Usage, EngineError> {
+    fn usage(&mut self, slot: SlotId) -> Result<&mut SlotUsage, EngineError> {
         use std::collections::btree_map::Entry;
         match self.usages.entry(slot) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
-                let stored = self.view.get(&usage::key(slot))?.map(|value| Usage::decode(&value)).transpose()?;
+                let stored = self.view.get(&usage::key(slot))?.map(|value| SlotUsage::decode(&value)).transpose()?;
                 Ok(entry.insert(stored.unwrap_or_default()))
             }
         }
@@ -328,7 +328,7 @@ impl<'v, V: View> Txn<'v, V> {
             let next = stored.map_or(Ok(counter::first(slot)), |value| counter::decode(&value))?;
             self.counters.insert(slot, Counter { next, dirty: false });
         }
-        let counter = self.counters.get_mut(&slot).expect("it was just put there");
+        let counter = self.counters.get_mut(&slot).expect("it was just inserted");
         let end = counter.next + u64::from(count);
         if (end - 1) >> InodeId::SEQUENCE_BITS != 0 {
             return Ok(None);
@@ -339,9 +339,9 @@ impl<'v, V: View> Txn<'v, V> {
     }
 
     /// Everything staged as one batch in key order, with the applied mark.
-    pub fn finish(mut self, mark: &[u8]) -> Result<Finished, EngineError> {
+    pub fn finish(mut self, mark: &[u8]) -> Result<FinishedBatch, EngineError> {
         self.stage_sessions();
-        self.keep_rest()?;
+        self.save_pending_versions()?;
         let mut staged = std::mem::take(&mut self.staged);
         for (id, cached) in std::mem::take(&mut self.inodes).into_iter().filter(|(_, cached)| cached.dirty) {
             staged.insert(inode::key(id), cached.inode.map(|inode| inode.encode()));
@@ -352,8 +352,8 @@ impl<'v, V: View> Txn<'v, V> {
         for (slot, usage) in std::mem::take(&mut self.usages) {
             staged.insert(usage::key(slot), Some(usage.encode()));
         }
-        for (slot, kept) in std::mem::take(&mut self.kept) {
-            staged.insert(usage::kept_key(slot), (kept != Usage::default()).then(|| kept.encode()));
+        for (slot, usage) in std::mem::take(&mut self.snapshot_usages) {
+            staged.insert(usage::snapshot_usage_key(slot), (usage != SlotUsage::default()).then(|| usage.encode()));
         }
         let state = (!self.fresh).then_some(self.state);
         if let Some(state) = &state {
@@ -369,7 +369,7 @@ impl<'v, V: View> Txn<'v, V> {
             }
         }
         let Txn { slots, locks, snapshots, effects, .. } = self;
-        Ok(Finished { batch, state, slots, locks, snapshots, effects })
+        Ok(FinishedBatch { batch, state, slots, locks, snapshots, effects })
     }
 }
 

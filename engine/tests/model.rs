@@ -75,14 +75,14 @@ struct Run {
 type Coverage = BTreeMap<String, (u64, u64)>;
 
 /// The commands that were answered, with their replies, for retries.
-pub type Given = BTreeMap<OpId, (Envelope, Reply)>;
+pub type Answered = BTreeMap<OpId, (Envelope, Reply)>;
 
 fn run(seed: u64) -> Run {
     let kv = Arc::new(MemKv::new());
     let mut engine = Engine::open(kv.clone(), SHARD).unwrap();
     let mut generator = Generator::new(seed);
     let mut model = Model::default();
-    let mut given = Given::new();
+    let mut given = Answered::new();
     let mut log = Vec::new();
     let mut effects: Vec<Effect> = Vec::new();
     let mut coverage = Coverage::new();
@@ -112,7 +112,7 @@ fn run(seed: u64) -> Run {
     Run { log, kv, model, coverage }
 }
 
-pub fn check_reply(model: &mut Model, given: &mut Given, envelope: &Envelope, reply: &Reply, seed: u64) {
+pub fn check_reply(model: &mut Model, given: &mut Answered, envelope: &Envelope, reply: &Reply, seed: u64) {
     let op = envelope.op;
     if let Some((_, first)) = given.get(&op) {
         let expected = if model.sessions.contains_key(&op.session) { first } else { &Reply::Stale };
@@ -146,7 +146,7 @@ pub fn last_mark(seed: u64) -> Vec<u8> {
 }
 
 #[test]
-fn random_commands_do_what_the_reference_tree_does() {
+fn random_commands_match_the_reference_model() {
     let mut coverage = Coverage::new();
     for seed in seeds(SEEDS) {
         let run = run(seed);
@@ -190,7 +190,7 @@ fn the_store_on_disk_has_the_same_bytes_also_when_opened_again() {
 }
 
 #[test]
-fn what_could_not_be_read_is_tried_again() {
+fn batch_can_be_retried_after_a_failed_read() {
     let run = run(3);
     let (kv, whole) = (Arc::new(MemKv::new()), Arc::new(MemKv::new()));
     let mut engine = Engine::open(kv.clone(), SHARD).unwrap();

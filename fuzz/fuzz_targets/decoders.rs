@@ -12,7 +12,7 @@ use libfuzzer_sys::fuzz_target;
 use pando_types::request::{ApplyChange, RequestMessage, Response, ResponseMessage};
 use pando_types::acl::Acl;
 use pando_engine::keys::{self, KeyKind};
-use pando_fuzz::{begin_with, memory, samples};
+use pando_fuzz::{seed_with, memory, samples};
 use pando_types::limits::FRAME_BYTES_MAX;
 use pando_types::shard_map::ShardMap;
 use pando_types::{
@@ -48,10 +48,10 @@ const DECODERS: [fn(&[u8]); 9] = [
     frames,
 ];
 
-begin_with!(|| {
+seed_with!(|| {
     let with = |first: u8, rest: &[u8]| [&[first][..], rest].concat();
     let mut all = Vec::new();
-    for (at, command) in samples::commands().into_iter().enumerate() {
+    for (at, command) in samples::commands().into_iter().chain(samples::every_command()).enumerate() {
         let entry = samples::entry(at as u64 + 1, command.clone());
         let request = ApplyChange::first_try(entry.commands[0].clone());
         let map = ShardMap::single(NodeId(1), "host:1".into());
@@ -110,11 +110,11 @@ macro_rules! round_trip {
 fn value(kind: KeyKind, bytes: &[u8]) {
     use keys::{
         counter, dentry::Dentry, file_lock::FileLocks, history, inode::Inode, intent, moving, op_result::OpResults, orphan::Orphan, schedule, segment, session,
-        shard, shard_map, slots::Slots, snapshot_name, snapshot_owner, snapshots, staged, usage::Usage, xattr,
+        shard, shard_map, slots::Slots, snapshot_name, snapshot_owner, snapshots, staged, usage::SlotUsage, xattr,
     };
     match kind {
         KeyKind::Counter => round_trip!(bytes, counter::decode, |next: &u64| counter::encode(*next)),
-        KeyKind::Usage | KeyKind::Kept => round_trip!(bytes, Usage::decode, Usage::encode),
+        KeyKind::Usage | KeyKind::SnapshotUsage => round_trip!(bytes, SlotUsage::decode, SlotUsage::encode),
         KeyKind::Inode => {
             round_trip!(bytes, Inode::decode, Inode::encode);
             let _ = Inode::decode(bytes).map(|inode| keys::delegation::Delegation::decode(&inode.tail));
@@ -126,10 +126,10 @@ fn value(kind: KeyKind, bytes: &[u8]) {
             round_trip!(bytes, decode, |(_, extent, birth): &(_, _, Generation)| keys::extent::encode(extent, *birth));
         }
         KeyKind::Xattr | KeyKind::Backlink => drop(xattr::decode(bytes.to_vec())),
-        KeyKind::Orphan | KeyKind::OrphanOf => round_trip!(bytes, Orphan::decode, Orphan::encode),
+        KeyKind::Orphan | KeyKind::OrphanIndex => round_trip!(bytes, Orphan::decode, Orphan::encode),
         KeyKind::Segment => round_trip!(bytes, segment::Segment::decode, segment::Segment::encode),
         KeyKind::DeadSegment => round_trip!(bytes, segment::decode_dead, |length: &u64| segment::encode_dead(*length)),
-        KeyKind::State => round_trip!(bytes, shard::State::decode, shard::State::encode),
+        KeyKind::State => round_trip!(bytes, shard::ShardState::decode, shard::ShardState::encode),
         KeyKind::Applied | KeyKind::Removed => drop(shard::decode_applied(bytes)),
         KeyKind::Session => round_trip!(bytes, session::Session::decode, session::Session::encode),
         KeyKind::OpResult => round_trip!(bytes, OpResults::decode, OpResults::encode),
@@ -141,7 +141,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Moving => round_trip!(bytes, moving::decode, moving::encode),
         KeyKind::Staged => round_trip!(bytes, staged::decode, |place: &String| staged::encode(place)),
         KeyKind::Snapshots => round_trip!(bytes, snapshots::decode, snapshots::encode),
-        KeyKind::History | KeyKind::HistoryByTime => drop(history::decode(bytes)),
+        KeyKind::History | KeyKind::HistoryIndex => drop(history::decode(bytes)),
         KeyKind::SnapshotName => drop((snapshot_name::decode(bytes, &[1; 17]), snapshot_name::decode(b"directory", bytes))),
         KeyKind::Divergence => drop(keys::divergence::decode(bytes)),
         KeyKind::SnapshotOwner => drop((snapshot_owner::parse(bytes), snapshot_owner::decode(bytes))),
@@ -155,7 +155,7 @@ fn key(bytes: &[u8]) {
     let _ = (keys::segment::parse(bytes), keys::orphan::parse_index(bytes), keys::intent::parse(bytes));
     let _ = (keys::moving::parse(bytes), keys::session::parse(rest), keys::op_result::parse(rest));
     let _ = (keys::extent::decode(bytes, &[1; 33]), keys::staged::parse(rest));
-    let _ = (keys::history::parse(bytes), keys::history::parse_by_time(bytes));
+    let _ = (keys::history::parse(bytes), keys::history::parse_index(bytes));
 }
 
 fn acl(bytes: &[u8]) {

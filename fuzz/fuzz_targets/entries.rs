@@ -7,18 +7,20 @@ use std::sync::Arc;
 use libfuzzer_sys::fuzz_target;
 use pando_engine::kv::mem::MemKv;
 use pando_engine::{Engine, Kv, fsck};
-use pando_fuzz::{begin_with, samples};
+use pando_fuzz::{seed_with, samples};
 use pando_types::{Command, LogEntry, SessionId, codec};
 
-begin_with!(|| {
+seed_with!(|| {
     let all = samples::entries();
-    (1..=all.len()).map(|end| codec::encode(&all[..end])).collect()
+    let followed_by = |command| codec::encode(&[&all[..], &[samples::entry(all.len() as u64, command)]].concat());
+    let prefixes = (1..=all.len()).map(|end| codec::encode(&all[..end]));
+    prefixes.chain(samples::every_command().into_iter().map(followed_by)).collect()
 });
 
 fuzz_target!(|data: &[u8]| {
     let Ok(mut entries) = codec::decode::<Vec<LogEntry>>(data) else { return };
     // The engine trusts the arguments of the other commands of a leader.
-    entries.iter_mut().for_each(|entry| entry.commands.retain(|c| c.op.session != SessionId::LEADER || is_harmless(&c.command)));
+    entries.iter_mut().for_each(|entry| entry.commands.retain(|c| c.op.session != SessionId::LEADER || accepts_any_arguments(&c.command)));
     let kv = Arc::new(MemKv::new());
     let mut engine = Engine::open(kv.clone(), samples::SHARD).expect("an empty store");
     engine.apply(b"", &[samples::opening()]).expect("a session is opened");
@@ -29,7 +31,7 @@ fuzz_target!(|data: &[u8]| {
     assert!(report.problems.is_empty(), "{:?}", report.problems);
 });
 
-fn is_harmless(command: &Command) -> bool {
+fn accepts_any_arguments(command: &Command) -> bool {
     matches!(
         command,
         Command::OpenSession

@@ -7,7 +7,7 @@ pub mod samples;
 
 /// Defines a mutator that sometimes returns a sample, and otherwise uses libFuzzer's own.
 #[macro_export]
-macro_rules! begin_with {
+macro_rules! seed_with {
     ($samples:expr) => {
         libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
             static SAMPLES: std::sync::OnceLock<Vec<Vec<u8>>> = std::sync::OnceLock::new();

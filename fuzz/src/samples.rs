@@ -12,7 +12,7 @@ use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::locks::{Flavour, Lock, LockChange, Owner};
 use pando_types::{
     Command, Envelope, Extent, FileName, FileRange, Generation, InodeId, LogEntry, OpId, SegmentId, SessionId, ShardId,
-    Schedule, SlotId, Snapshot, Snapshots, Timestamp, XattrName,
+    Schedule, SlotId, Snapshot, Snapshots, Timestamp, XattrName, codec,
 };
 
 /// The shard of all samples.
@@ -30,10 +30,10 @@ pub fn entry(sequence: u64, command: Command) -> LogEntry {
 
 /// The entry that opens the client's session.
 pub fn opening() -> LogEntry {
-    led(Command::OpenSession)
+    leader_entry(Command::OpenSession)
 }
 
-fn led(command: Command) -> LogEntry {
+fn leader_entry(command: Command) -> LogEntry {
     let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command };
     LogEntry { time: Timestamp(1000), generation: Generation::FIRST, commands: vec![envelope] }
 }
@@ -116,7 +116,7 @@ pub fn entries() -> Vec<LogEntry> {
     let mut entries: Vec<LogEntry> = commands.map(|(at, command)| entry(at as u64 + 1, command)).collect();
     let (version, upto) = (1, Generation::FIRST);
     let live = vec![Snapshot { generation: upto, directory: ROOT }];
-    entries.insert(entries.len() / 2, led(Command::SetSnapshots(Box::new(Snapshots { version, upto, live }))));
+    entries.insert(entries.len() / 2, leader_entry(Command::SetSnapshots(Box::new(Snapshots { version, upto, live }))));
     entries
 }
 
@@ -137,4 +137,14 @@ pub fn records() -> Vec<(Vec<u8>, Vec<u8>)> {
     records.sort();
     records.dedup();
     records
+}
+
+/// One command of every variant, so that a new command needs no sample of its own.
+///
+/// Bytes of 1 decode as any field: the number 1, `Some`, a list of one, an enum's second variant.
+pub fn every_command() -> Vec<Command> {
+    let with_tag = |tag: u8| {
+        (0..256).find_map(|ones| codec::decode(&[vec![codec::VERSION, tag], vec![1; ones]].concat()).ok())
+    };
+    (0..128).filter_map(with_tag).collect()
 }

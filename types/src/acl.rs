@@ -48,7 +48,7 @@ impl Tag {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Entry {
+struct AclEntry {
     tag: Tag,
     permissions: u16,
     id: u32,
@@ -57,7 +57,7 @@ struct Entry {
 /// A valid ACL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acl {
-    entries: Vec<Entry>,
+    entries: Vec<AclEntry>,
 }
 
 impl Acl {
@@ -131,11 +131,11 @@ impl Acl {
     /// As [`Acl::permits`], for a user with several groups.
     pub fn permits_groups(&self, uid: u32, gids: &[u32], owning_group: u32, wanted: u32) -> bool {
         let mask = self.find(Mask).map_or(7, |entry| u32::from(entry.permissions));
-        let grants = |entry: &Entry| u32::from(entry.permissions) & wanted == wanted;
+        let grants = |entry: &AclEntry| u32::from(entry.permissions) & wanted == wanted;
         if let Some(entry) = self.entries.iter().find(|entry| entry.tag == User && entry.id == uid) {
             return grants(entry) && mask & wanted == wanted;
         }
-        let of_group = |entry: &&Entry| match entry.tag {
+        let of_group = |entry: &&AclEntry| match entry.tag {
             OwningGroup => gids.contains(&owning_group),
             Group => gids.contains(&entry.id),
             _ => false,
@@ -161,7 +161,7 @@ impl Acl {
         }
     }
 
-    fn find(&self, tag: Tag) -> Option<&Entry> {
+    fn find(&self, tag: Tag) -> Option<&AclEntry> {
         self.entries.iter().find(|entry| entry.tag == tag)
     }
 
@@ -170,17 +170,17 @@ impl Acl {
     }
 }
 
-fn decode_entry(bytes: &[u8]) -> Option<Entry> {
+fn decode_entry(bytes: &[u8]) -> Option<AclEntry> {
     let tag = Tag::from_wire(u16::from_le_bytes([bytes[0], bytes[1]]))?;
     let id = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
     let named = matches!(tag, User | Group);
     let entry =
-        Entry { tag, permissions: u16::from_le_bytes([bytes[2], bytes[3]]), id: if named { id } else { NO_ID } };
+        AclEntry { tag, permissions: u16::from_le_bytes([bytes[2], bytes[3]]), id: if named { id } else { NO_ID } };
     (!named || id != NO_ID).then_some(entry)
 }
 
 /// `posix_acl_valid`: owner, users, owning group, groups, mask, others, in this order.
-fn is_valid(entries: &[Entry]) -> bool {
+fn is_valid(entries: &[AclEntry]) -> bool {
     let count = |tag| entries.iter().filter(|entry| entry.tag == tag).count();
     let named = count(User) + count(Group) > 0;
     let once = [Owner, OwningGroup, Other].into_iter().all(|tag| count(tag) == 1);
@@ -206,7 +206,7 @@ mod tests {
     const NONE: u32 = u32::MAX;
 
     #[test]
-    fn reads_what_setfacl_writes_and_writes_it_back() {
+    fn setfacl_bytes_round_trip() {
         // setfacl -m u:1000:rw file (mode 0644), as getfattr -e hex shows it.
         let bytes = acl(&[(1, 6, NONE), (2, 6, 1000), (4, 4, NONE), (16, 6, NONE), (32, 4, NONE)]);
         let parsed = Acl::decode(&bytes).unwrap().unwrap();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_linux_refuses() {
+    fn invalid_acl_is_refused_as_on_linux() {
         let base = [(1, 6, NONE), (4, 4, NONE), (32, 4, NONE)];
         let bad: [&[(u16, u16, u32)]; 9] = [
             &[(1, 6, NONE), (4, 4, NONE)],
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_default_acl_limits_what_the_mode_asks() {
+    fn default_acl_limits_the_requested_mode() {
         let default = acl(&[(1, 7, NONE), (2, 7, 9), (4, 5, NONE), (16, 7, NONE), (32, 5, NONE)]);
         let (access, mode) = Acl::decode(&default).unwrap().unwrap().inherit(0o640);
         assert_eq!(mode, 0o640);
@@ -255,10 +255,10 @@ mod tests {
     fn a_named_entry_comes_before_groups_and_groups_before_others() {
         let entries = [(1, 7, NONE), (2, 6, 9), (4, 4, NONE), (8, 3, 20), (16, 6, NONE), (32, 1, NONE)];
         let acl = Acl::decode(&acl(&entries)).unwrap().unwrap();
-        let granted = |who| (0..8).filter(|wanted| acl.permits(who, 10, *wanted)).collect::<Vec<_>>();
+        let granted = |user| (0..8).filter(|wanted| acl.permits(user, 10, *wanted)).collect::<Vec<_>>();
         assert_eq!(granted((9, 20)), [0, 2, 4, 6], "as the user, not by the group");
         assert_eq!(granted((5, 10)), [0, 4]);
-        assert_eq!(granted((5, 20)), [0, 2], "the mask takes the rest");
+        assert_eq!(granted((5, 20)), [0, 2], "the mask removes the other bits");
         assert_eq!(granted((5, 5)), [0, 1], "no mask for others");
     }
 

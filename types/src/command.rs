@@ -303,8 +303,30 @@ pub struct Decide {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec;
+    use crate::codec::{self, VERSION, decode, encode};
     use crate::extent::Extent;
+
+    /// The encodings of `inner` wrapped in `outer` a million times, and once.
+    fn repeated(inner: &[u8], outer: &[u8]) -> (Vec<u8>, Vec<u8>) {
+        let around = outer.strip_suffix(&inner[1..]).expect("the inner value comes last")[1..].to_vec();
+        let nested = |levels: usize| [&[VERSION][..], &around.repeat(levels), &inner[1..]].concat();
+        (nested(1_000_000), nested(1))
+    }
+
+    #[test]
+    fn deeply_nested_value_is_refused() {
+        let command = |command| {
+            let intent = IntentId { shard: ShardId(1), term: 2, number: 3 };
+            Command::Decide(Box::new(Decide { intent, facts: Vec::new(), command }))
+        };
+        let (deep, once) = repeated(&encode(&Command::OpenSession), &encode(&command(Command::OpenSession)));
+        assert!(decode::<Command>(&deep).is_err());
+        assert_eq!(decode(&once), Ok(command(Command::OpenSession)), "also after a refusal");
+        let delivered = Reply::Delivered(vec![Reply::Done]);
+        let (deep, once) = repeated(&encode(&Reply::Done), &encode(&delivered));
+        assert!(decode::<Reply>(&deep).is_err());
+        assert_eq!(decode(&once), Ok(delivered));
+    }
 
     /// The log is a stored format: these bytes must never change.
     #[test]

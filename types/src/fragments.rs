@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_lies_between_names() {
+    fn cut_is_ordered_between_names() {
         let cut = Cut::After(name("m"));
         assert!(cut.covers(&name("a")) && cut.covers(&name("m")) && !cut.covers(&name("m1")));
         assert!(Cut::Start < cut && cut < Cut::After(name("m1")) && cut < Cut::End);
@@ -84,16 +84,18 @@ mod tests {
     }
 
     #[test]
-    fn names_are_spread_evenly_and_for_good() {
+    fn name_hash_is_even_and_stable() {
         let fragments = Fragments { parts: (10..26).map(InodeId).collect(), moved: Cut::After(name("rank-5")) };
         let mut counts: BTreeMap<InodeId, u32> = BTreeMap::new();
         for n in 0..16_000 {
-            *counts.entry(fragments.part(&name(&format!("rank-{n:06}.pt"))).expect("there are some")).or_default() += 1;
+            *counts
+                .entry(fragments.part(&name(&format!("rank-{n:06}.pt"))).expect("the map has fragments"))
+                .or_default() += 1;
         }
         assert_eq!(counts.len(), 16);
         assert!(counts.values().all(|count| (800..1200).contains(count)), "{counts:?}");
         let golden = ["a", "b", "model.safetensors"].map(|text| fragments.part(&name(text)).map(|id| id.0));
-        assert_eq!(golden, [Some(13), Some(23), Some(15)], "where stored names lie");
+        assert_eq!(golden, [Some(13), Some(23), Some(15)], "the hash is a stored format");
         assert_eq!(fragments.home(InodeId(1), &name("z")), InodeId(1));
         assert_eq!(Some(fragments.home(InodeId(1), &name("a"))), fragments.part(&name("a")));
         assert_eq!(Fragments { parts: Vec::new(), moved: Cut::End }.home(InodeId(1), &name("a")), InodeId(1));

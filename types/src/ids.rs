@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_id_reads_back() {
+    fn segment_id_round_trips_as_text() {
         let id = SegmentId { session: SessionId(0x1f), sequence: 0xabc };
         assert_eq!(SegmentId::parse(&id.to_string()), Some(id));
         assert_eq!(SegmentId::new(SessionId(1), SlotId(7), 9).slot(), SlotId(7));

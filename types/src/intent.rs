@@ -83,22 +83,22 @@ pub enum Fact {
 
 /// A lock that a prepared cross-shard change holds in a participant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Lock {
+pub enum IntentLock {
     /// Locks a dentry, present or absent.
     Name(InodeId, FileName),
     /// Locks an inode's links, and all names in it if it is a directory.
     Inode(InodeId),
     /// Prevents moving or removing a directory. Several changes may share this lock.
-    Place(InodeId),
+    Position(InodeId),
 }
 
 /// One action of a participant for a decided change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     /// Creates or replaces a dentry.
-    Point { parent: InodeId, name: FileName, inode: InodeId, kind: FileKind },
+    PutDentry { parent: InodeId, name: FileName, inode: InodeId, kind: FileKind },
     /// Removes a dentry.
-    Unpoint { parent: InodeId, name: FileName },
+    RemoveDentry { parent: InodeId, name: FileName },
     /// Adds to a directory's counts of entries and subdirectories, and updates its times.
     Touch { directory: InodeId, entries: i64, subdirectories: i32 },
     /// Adds a link to an inode.
@@ -131,7 +131,7 @@ pub enum Step {
         xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     },
     /// Copies a change of a directory's attributes to one of its fragments.
-    Repeat {
+    UpdateFragment {
         fragment: InodeId,
         change: AttrChange,
         /// The new default ACL in xattr form. Empty removes it; `None` keeps it.
@@ -143,15 +143,15 @@ impl Step {
     /// The slot that the step changes.
     pub fn slot(&self) -> SlotId {
         match self {
-            Step::Point { parent: inode, .. }
-            | Step::Unpoint { parent: inode, .. }
+            Step::PutDentry { parent: inode, .. }
+            | Step::RemoveDentry { parent: inode, .. }
             | Step::Touch { directory: inode, .. }
             | Step::AddLink { inode, .. }
             | Step::MoveLink { inode, .. }
             | Step::DropLink { inode, .. }
             | Step::RemoveDirectory { inode }
             | Step::InsertDirectory { inode, .. }
-            | Step::Repeat { fragment: inode, .. } => inode.slot(),
+            | Step::UpdateFragment { fragment: inode, .. } => inode.slot(),
         }
     }
 }

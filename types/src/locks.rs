@@ -65,7 +65,7 @@ impl Lock {
         self.flavour == other.flavour && self.start <= other.end && other.start <= self.end
     }
 
-    fn excludes(&self, other: &Lock) -> bool {
+    fn conflicts_with(&self, other: &Lock) -> bool {
         self.owner != other.owner && (self.exclusive || other.exclusive) && self.overlaps(other)
     }
 }
@@ -117,7 +117,7 @@ impl Table {
 
     /// The locks that conflict with `wanted`.
     pub fn blockers<'a>(&'a self, wanted: &'a Lock) -> impl Iterator<Item = &'a Lock> {
-        self.0.iter().filter(|held| held.excludes(wanted))
+        self.0.iter().filter(|held| held.conflicts_with(wanted))
     }
 
     /// The first lock that conflicts with `wanted`.
@@ -149,25 +149,25 @@ impl Table {
 
     /// Releases the owner's locks of this flavour in a range. Returns whether there were any.
     pub fn release(&mut self, range: &Lock) -> bool {
-        let mut rests = Vec::new();
+        let mut remainders = Vec::new();
         let before = self.0.len();
         self.0.retain(|held| {
             let hit = held.owner == range.owner && held.overlaps(range);
             if hit && held.start < range.start {
-                rests.push(Lock { end: range.start - 1, ..*held });
+                remainders.push(Lock { end: range.start - 1, ..*held });
             }
             if hit && held.end > range.end {
-                rests.push(Lock { start: range.end + 1, ..*held });
+                remainders.push(Lock { start: range.end + 1, ..*held });
             }
             !hit
         });
         let any = self.0.len() < before;
-        self.0.append(&mut rests);
+        self.0.append(&mut remainders);
         any
     }
 
     /// Whether all locks belong to this session.
-    pub fn is_of(&self, session: SessionId) -> bool {
+    pub fn belongs_to(&self, session: SessionId) -> bool {
         self.0.iter().all(|held| held.owner.session == session)
     }
 
@@ -200,7 +200,11 @@ impl Table {
 /// The wait-for graph of lock owners; a cycle is a deadlock. An owner with several threads may wait
 /// several times.
 #[derive(Debug, Default)]
-pub struct Waits(Vec<(u64, Owner, BTreeSet<Owner>)>, u64);
+pub struct Waits {
+    /// Number, waiter and blockers of each wait.
+    edges: Vec<(u64, Owner, BTreeSet<Owner>)>,
+    last_number: u64,
+}
 
 impl Waits {
     /// Records a wait and returns its number for `end`. `None` if the wait would be a deadlock.
@@ -211,17 +215,18 @@ impl Waits {
             if owner == waiter {
                 return None;
             }
-            let further = self.0.iter().filter(|(_, of, _)| *of == owner).flat_map(|(_, _, blockers)| blockers);
+            let further =
+                self.edges.iter().filter(|(_, waiting, _)| *waiting == owner).flat_map(|(_, _, blockers)| blockers);
             next.extend(further.filter(|owner| seen.insert(**owner)));
         }
-        self.1 += 1;
-        self.0.push((self.1, waiter, blockers));
-        Some(self.1)
+        self.last_number += 1;
+        self.edges.push((self.last_number, waiter, blockers));
+        Some(self.last_number)
     }
 
     /// Removes a wait.
     pub fn end(&mut self, number: u64) {
-        self.0.retain(|(of, _, _)| *of != number);
+        self.edges.retain(|(wait, _, _)| *wait != number);
     }
 }
 
@@ -242,20 +247,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_table_is_what_each_byte_says(steps in steps()) {
+        fn lock_table_matches_a_per_byte_model(steps in steps()) {
             let mut table = Table::default();
             // Each owner's lock on each byte: 0 none, 1 shared, 2 exclusive.
             let mut bytes = [[0u8; 12]; 3];
-            for (id, a, b, what) in steps {
-                let lock = range(id, a.min(b), a.max(b), what == 2);
+            for (id, a, b, action) in steps {
+                let lock = range(id, a.min(b), a.max(b), action == 2);
                 let covered = lock.start as usize..=lock.end as usize;
                 let others = (0..3).filter(|other| *other != id as usize);
-                let blocked = what != 0
-                    && others.into_iter().any(|o| bytes[o][covered.clone()].iter().any(|has| *has > 0 && has + what > 2));
-                prop_assert_eq!(blocked, what != 0 && table.blockers(&lock).next().is_some());
+                let blocked = action != 0
+                    && others.into_iter().any(|o| bytes[o][covered.clone()].iter().any(|has| *has > 0 && has + action > 2));
+                prop_assert_eq!(blocked, action != 0 && table.blockers(&lock).next().is_some());
                 if !blocked {
-                    bytes[id as usize][covered].fill(what);
-                    if what == 0 {
+                    bytes[id as usize][covered].fill(action);
+                    if action == 0 {
                         table.release(&lock);
                     } else {
                         table.take(lock);
@@ -285,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_of_waits_is_refused_and_may_begin_again_once_it_is_broken() {
+    fn deadlock_is_refused_until_the_cycle_is_broken() {
         let owner = |id| Owner { session: SessionId(id % 2), id };
         let mut waits = Waits::default();
         let first = waits.begin(owner(1), [owner(2), owner(5)].into()).unwrap();

@@ -93,7 +93,7 @@ mod tests {
     use crate::codec;
 
     #[test]
-    fn only_valid_names_exist() {
+    fn invalid_file_name_is_refused() {
         assert!(FileName::new(&[b'a'; 255]).is_ok());
         assert!(FileName::new(b"\xff\xfe \n").is_ok());
         for (bad, errno) in [
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_checks_too() {
+    fn decoding_refuses_an_invalid_name() {
         let bad = codec::encode(&b"a/b".to_vec());
         assert!(codec::decode::<FileName>(&bad).is_err());
     }

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_hands_over_what_was_the_shards() {
+    fn split_moves_only_slots_of_the_source_shard() {
         let mut map = ShardMap::single(NodeId(1), "127.0.0.1:1".into());
         assert_eq!(map.split(ShardId(0), &[(SlotId(500), SlotId(SlotId::COUNT - 1))]), Some(ShardId(1)));
         assert_eq!(map.validate(), Ok(()));

@@ -84,7 +84,7 @@ impl Snapshots {
     }
 
     /// Whether changes in this generation need no history, whatever the age of the records.
-    pub fn need_nothing(&self, generation: Generation) -> bool {
+    pub fn need_no_history(&self, generation: Generation) -> bool {
         self.live.is_empty() && self.upto.next() >= generation
     }
 
@@ -94,7 +94,7 @@ impl Snapshots {
     }
 
     /// Whether a directory has a snapshot.
-    pub fn are_of(&self, directory: InodeId) -> bool {
+    pub fn include_directory(&self, directory: InodeId) -> bool {
         self.live.iter().any(|snapshot| snapshot.directory == directory)
     }
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schedule_knows_its_snapshots_by_their_names() {
+    fn schedule_recognizes_its_snapshots_by_name() {
         let name = |text: &str| FileName::new(text.as_bytes()).unwrap();
         let daily = Schedule { directory: InodeId::ROOT, name: name("daily"), every: 86400, keep: 7 };
         let made = daily.name_at(Timestamp(1_797_570_000_999_999_999)).unwrap();
@@ -127,6 +127,8 @@ mod tests {
         let lost = |generation| snapshots.have_lost(Generation(generation));
         assert!(lost(1) && lost(7) && !lost(2) && !lost(5) && !lost(8));
         assert!(!Snapshots::default().cover(Generation(1), Generation(1)));
-        assert!(Snapshots::default().need_nothing(Generation(1)) && !Snapshots::default().need_nothing(Generation(2)));
+        assert!(
+            Snapshots::default().need_no_history(Generation(1)) && !Snapshots::default().need_no_history(Generation(2))
+        );
     }
 }

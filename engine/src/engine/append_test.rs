@@ -40,7 +40,7 @@ fn result(reply: Reply) -> Result<Attr, Errno> {
 }
 
 #[test]
-fn two_who_append_to_the_same_end_are_both_kept() {
+fn two_appends_at_the_same_offset_are_both_kept() {
     let mut world = World::new();
     let file = world.file(ROOT, "log");
     world.write(file, &[(0, 100)]);
@@ -59,7 +59,7 @@ fn two_who_append_to_the_same_end_are_both_kept() {
 }
 
 #[test]
-fn what_was_written_at_a_position_stays_there() {
+fn positioned_write_in_an_append_commit_keeps_its_offset() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     world.write(file, &[(0, 200)]);
@@ -98,7 +98,7 @@ fn small_files_grow_in_their_inode() {
 }
 
 #[test]
-fn appends_that_contradict_themselves_or_have_no_room_are_refused() {
+fn inconsistent_or_oversized_append_is_refused() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     world.setattr(file, Default::default(), Some(FILE_BYTES_MAX - 10)).unwrap();

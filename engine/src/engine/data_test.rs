@@ -22,7 +22,7 @@ fn results(reply: Reply) -> Vec<Result<u64, Errno>> {
 }
 
 #[test]
-fn an_overwrite_cuts_what_it_covers() {
+fn overwrite_clips_the_covered_extents() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     world.write(file, &[(0, 100), (200, 100)]);
@@ -60,7 +60,7 @@ fn dead_segments_wait_until_they_are_forgotten() {
 }
 
 #[test]
-fn a_segment_shared_by_files_dies_with_the_last_and_is_of_one_slot() {
+fn shared_segment_has_one_slot_and_dies_with_its_last_extent() {
     let mut world = World::new();
     let dir = world.make(ROOT, "d", NewNode::Directory { slot: SlotId(5) }).unwrap().inode;
     let (a, b, elsewhere) = (world.file(ROOT, "a"), world.file(ROOT, "b"), world.file(dir, "c"));
@@ -106,7 +106,7 @@ fn truncation_works_both_ways_on_both_kinds_of_content() {
 }
 
 #[test]
-fn extents_win_over_inline_data_for_ever() {
+fn extent_erases_the_inline_data_under_it() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     world.write_inline(file, b"0123456789");
@@ -156,7 +156,7 @@ fn a_commit_applies_its_fields_in_order() {
 }
 
 #[test]
-fn a_file_that_is_gone_does_not_keep_the_others_from_being_committed() {
+fn missing_file_does_not_fail_the_rest_of_a_commit() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     let (kept, lost) = (world.segment(10), world.segment(10));
@@ -172,7 +172,7 @@ fn a_file_that_is_gone_does_not_keep_the_others_from_being_committed() {
 }
 
 #[test]
-fn commits_that_contradict_themselves_are_refused() {
+fn inconsistent_commit_is_refused() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     let good = world.segment(100);
@@ -282,7 +282,7 @@ fn owners_and_modes_follow_linux() {
 }
 
 #[test]
-fn a_change_of_hands_or_content_drops_capabilities() {
+fn change_of_owner_or_content_drops_capabilities() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     for change in [
@@ -347,7 +347,7 @@ fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
 }
 
 #[test]
-fn an_access_acl_and_the_mode_are_one() {
+fn access_acl_and_mode_stay_consistent() {
     const ACCESS: &str = "system.posix_acl_access";
     let mut world = World::new();
     let file = world.file(ROOT, "f");
@@ -360,7 +360,7 @@ fn an_access_acl_and_the_mode_are_one() {
     assert_eq!(world.getxattr(file, ACCESS), Some(changed), "chmod sets the mask, not the group");
     world.fsck();
     assert_eq!(world.setxattr(file, ACCESS, &acl(&[(1, 6, NONE), (4, 0, NONE), (32, 4, NONE)]), ANY), Reply::Done);
-    assert_eq!((world.attr(file).unwrap().mode, world.getxattr(file, ACCESS)), (0o604, None), "the mode says it all");
+    assert_eq!((world.attr(file).unwrap().mode, world.getxattr(file, ACCESS)), (0o604, None), "the mode is equivalent");
     world.setxattr(file, ACCESS, &named, ANY);
     assert_eq!(world.removexattr(file, ACCESS), Reply::Done);
     assert_eq!(world.removexattr(file, ACCESS), Reply::Done, "twice is fine");
@@ -405,7 +405,7 @@ fn a_default_acl_is_inherited_instead_of_the_umask() {
 }
 
 #[test]
-fn content_that_was_made_from_another_version_is_refused() {
+fn commit_with_a_stale_base_version_is_refused() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     let version = world.write_inline(file, b"one").version;
@@ -419,7 +419,7 @@ fn content_that_was_made_from_another_version_is_refused() {
 }
 
 #[test]
-fn content_that_moves_to_a_segment_is_not_changed_by_it() {
+fn moving_inline_data_to_a_segment_keeps_the_attributes() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     world.write_inline(file, b"0123456789");

@@ -46,7 +46,7 @@ fn other(world: &mut World, command: Command) -> Reply {
 }
 
 #[test]
-fn what_is_delivered_is_there_with_its_times() {
+fn delivered_changes_are_applied_with_their_times() {
     let mut world = World::new();
     let (d, first) = delegated(&mut world);
     let (sub, file) = (first, InodeId(first.0 + 1));
@@ -76,7 +76,7 @@ fn what_is_delivered_is_there_with_its_times() {
 }
 
 #[test]
-fn an_id_must_be_reserved_and_is_given_once() {
+fn delivered_inode_id_must_be_reserved_and_unused() {
     let mut world = World::new();
     let (d, first) = delegated(&mut world);
     let one = |text: &str, inode| vec![create(1, new(d, text, NewNode::File), inode)];
@@ -94,7 +94,7 @@ fn an_id_must_be_reserved_and_is_given_once() {
 }
 
 #[test]
-fn others_are_refused_until_it_is_given_back() {
+fn other_clients_are_refused_until_the_delegation_is_returned() {
     let mut world = World::new();
     let (d, first) = delegated(&mut world);
     let held = Reply::Held { directory: d, holder: world.session };
@@ -104,7 +104,7 @@ fn others_are_refused_until_it_is_given_back() {
     let session = world.session;
     assert!(matches!(read::refuse_held(&world.view(), d, SessionId(99)), Err(ReadError::Held { .. })));
     assert!(read::refuse_held(&world.view(), d, session).is_ok());
-    assert_eq!(world.file(d, "own").slot(), d.slot(), "its client may ask too");
+    assert_eq!(world.file(d, "own").slot(), d.slot(), "the holder may also send commands");
     let last = vec![create(1, new(d, "late", NewNode::File), first)];
     assert_eq!(deliver(&mut world, d, last, true), Reply::Delivered(vec![Reply::Done]));
     assert!(matches!(other(&mut world, file()), Reply::Inode(_)));
@@ -113,7 +113,7 @@ fn others_are_refused_until_it_is_given_back() {
 }
 
 #[test]
-fn what_comes_after_a_revocation_is_still_taken_but_gives_way() {
+fn delivery_after_revocation_is_applied_except_for_conflicts() {
     let mut world = World::new();
     let (d, first) = delegated(&mut world);
     let holder = world.session;
@@ -135,7 +135,7 @@ fn what_comes_after_a_revocation_is_still_taken_but_gives_way() {
 }
 
 #[test]
-fn a_directory_with_acls_is_not_delegated_and_one_that_moves_stays_so() {
+fn inherited_acl_prevents_delegation_and_rename_keeps_it() {
     let mut world = World::new();
     let above = world.dir(ROOT, "above");
     let acl = [2u32.to_le_bytes().to_vec(), acl_entry(1, 7), acl_entry(4, 5), acl_entry(32, 0)].concat();

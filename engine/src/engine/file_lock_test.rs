@@ -32,7 +32,7 @@ fn as_other(world: &mut World) -> (SessionId, SessionId) {
 }
 
 #[test]
-fn the_first_client_decides_alone_until_it_hands_its_locks_back() {
+fn first_client_manages_file_locks_until_it_hands_them_back() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     let lock = range(1, 0, 9, true);
@@ -54,7 +54,7 @@ fn the_first_client_decides_alone_until_it_hands_its_locks_back() {
     assert_eq!(change(&mut world, file, LockChange::Release(range(1, 0, LAST_BYTE, false))), Reply::Done);
     world.session = second;
     let locks = Some(vec![range(1, 10, 20, false).of(second)]);
-    assert_eq!(take(&mut world, file, lock), LockReply::Home { session: second, locks }, "no other had one any more");
+    assert_eq!(take(&mut world, file, lock), LockReply::Home { session: second, locks }, "no other client has a lock");
     assert_eq!(change(&mut world, file, LockChange::HandBack(vec![])), Reply::Done);
     assert_eq!(read::file_locks(&world.view(), SHARD, file).unwrap(), None);
     world.fsck();
@@ -82,7 +82,7 @@ fn locks_end_with_their_session_and_with_their_file() {
 }
 
 #[test]
-fn what_cannot_be_locked_is_refused() {
+fn lock_on_a_directory_or_invalid_range_is_refused() {
     let mut world = World::new();
     let (file, dir) = (world.file(ROOT, "f"), world.dir(ROOT, "d"));
     let lock = range(1, 0, 9, true);

@@ -72,7 +72,7 @@ fn finish(world: &mut World, directory: InodeId) {
 }
 
 #[test]
-fn names_go_to_their_fragments_a_few_at_a_time() {
+fn names_move_to_fragments_in_batches() {
     let mut world = World::new();
     let directory = begin(&mut world);
     world.fsck();
@@ -129,7 +129,7 @@ fn names_wait_for_a_fragment_that_is_not_there_yet() {
 }
 
 #[test]
-fn links_and_renames_know_the_directory_and_not_its_fragments() {
+fn links_record_the_directory_and_not_its_fragment() {
     let mut world = World::new();
     let directory = begin(&mut world);
     finish(&mut world, directory);
@@ -155,7 +155,7 @@ fn links_and_renames_know_the_directory_and_not_its_fragments() {
 }
 
 #[test]
-fn fragments_repeat_what_new_names_inherit() {
+fn fragments_copy_the_inheritable_attributes() {
     let mut world = World::new();
     let directory = begin(&mut world);
     step(&mut world, directory);
@@ -183,7 +183,7 @@ fn fragments_repeat_what_new_names_inherit() {
 }
 
 #[test]
-fn a_directory_goes_with_its_fragments_once_all_are_empty() {
+fn rmdir_removes_the_fragments_once_all_are_empty() {
     let mut world = World::new();
     let directory = begin(&mut world);
     step(&mut world, directory);
@@ -224,7 +224,7 @@ fn a_shard_is_not_split_while_names_move() {
 }
 
 #[test]
-fn a_whole_directory_tells_that_it_is_very_large() {
+fn large_unfragmented_directory_causes_an_effect() {
     let mut world = World::new();
     let directory = world.dir(ROOT, "d");
     let set = |world: &World, size: u64| {
@@ -234,11 +234,11 @@ fn a_whole_directory_tells_that_it_is_very_large() {
         batch.put(inode::key(directory), inode.encode());
         world.engine.kv().write(batch).unwrap();
     };
-    let is_told = |world: &World| world.effects.contains(&Effect::DirectoryLarge(directory));
+    let has_effect = |world: &World| world.effects.contains(&Effect::DirectoryLarge(directory));
     set(&world, DIR_ENTRIES_WHOLE_MAX - 1);
     world.file(directory, "a");
-    assert!(!is_told(&world));
+    assert!(!has_effect(&world));
     set(&world, DIR_ENTRIES_WHOLE_MAX + 1023);
     world.file(directory, "b");
-    assert!(is_told(&world));
+    assert!(has_effect(&world));
 }

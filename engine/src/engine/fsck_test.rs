@@ -9,8 +9,8 @@ use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{self, HAS_DEFAULT_ACL, Head, Inode};
 use crate::keys::orphan::{self, Orphan};
 use crate::keys::segment::{self, Segment};
-use crate::keys::shard::{State, state_key};
-use crate::keys::usage::{self, Usage};
+use crate::keys::shard::{ShardState, state_key};
+use crate::keys::usage::{self, SlotUsage};
 use crate::keys::{backlink, counter, extent, op_result, session, xattr};
 use crate::kv::{Batch, Kv, View};
 
@@ -99,34 +99,34 @@ fn the_sample_is_clean_and_counted() {
 }
 
 #[test]
-fn names() {
+fn damaged_names_are_reported() {
     let link = name("link");
     broken("does not exist", |s| s.put(dentry::key(ROOT, &name("x")), entry(InodeId(99), FileKind::File)));
-    broken("is no directory", |s| s.put(dentry::key(s.big, &name("x")), entry(s.file, FileKind::File)));
+    broken("is not a directory", |s| s.put(dentry::key(s.big, &name("x")), entry(s.file, FileKind::File)));
     broken("another kind", |s| s.put(dentry::key(ROOT, &name("f")), entry(s.file, FileKind::Fifo)));
-    broken("a further one", |s| s.put(dentry::key(ROOT, &name("f2")), entry(s.file, FileKind::File)));
+    broken("a second name", |s| s.put(dentry::key(ROOT, &name("f2")), entry(s.file, FileKind::File)));
     broken("whose parent is", |s| s.put(dentry::key(s.dir, &name("f2")), entry(s.file, FileKind::File)));
     broken("has no links", |s| s.put(dentry::key(ROOT, &name("f2")), entry(s.orphan, FileKind::File)));
-    broken("means the root", |s| s.put(dentry::key(s.dir, &name("r")), entry(ROOT, FileKind::Directory)));
+    broken("refers to the root", |s| s.put(dentry::key(s.dir, &name("r")), entry(ROOT, FileKind::Directory)));
     broken("links and no name", |s| s.delete(dentry::key(ROOT, &name("f"))));
     broken("links and no name", |s| s.delete(dentry::key(ROOT, &name("d"))));
-    broken("which is not its", |s| s.delete(dentry::key(s.dir, &link)));
+    broken("which does not refer to it", |s| s.delete(dentry::key(s.dir, &link)));
     broken("back-links", |s| s.delete(backlink::key(s.file, s.dir, &link)));
     broken("a back-link belongs to", |s| {
         s.put(backlink::key(s.dir, ROOT, &name("d")), backlink::encode(Generation::FIRST));
     });
-    broken("of no known kind", |s| s.put(vec![0, 0, 0, 0, 0x77, 0, 0, 0, 0, 0, 0, 0, 1], vec![1]));
-    broken("no place", |s| s.put(vec![0, 0, 0, 0, 0x42, 0, 0, 0, 0, 0, 0, 0, 1], vec![1]));
+    broken("unknown kind", |s| s.put(vec![0, 0, 0, 0, 0x77, 0, 0, 0, 0, 0, 0, 0, 1], vec![1]));
+    broken("not allowed in its slot", |s| s.put(vec![0, 0, 0, 0, 0x42, 0, 0, 0, 0, 0, 0, 0, 1], vec![1]));
 }
 
 #[test]
-fn directories() {
+fn damaged_directories_are_reported() {
     broken("entries", |s| s.head(ROOT, |head| head.size += 1));
     broken("subdirectories", |s| s.head(s.dir, |head| head.nlink += 1));
     broken("has parent", |s| s.head(ROOT, |head| head.parent = InodeId(2)));
     broken("content of its own", |s| s.edit(s.dir, |inode| inode.tail.push(1)));
     broken("no root directory", |s| s.delete(inode::key(ROOT)));
-    broken("does not hang under the root", |s| {
+    broken("is not reachable from the root", |s| {
         let below = dentry::key(s.dir, &name("loop"));
         s.delete(dentry::key(ROOT, &name("d")));
         s.put(below, entry(s.dir, FileKind::Directory));
@@ -135,13 +135,13 @@ fn directories() {
 }
 
 #[test]
-fn inodes() {
+fn damaged_inodes_are_reported() {
     broken("is not below its slot's counter", |s| s.put(counter::key(SlotId(0)), counter::encode(3)));
     broken("has not begun", |s| s.head(s.file, |head| head.birth = Generation(9)));
     broken("totals", |s| s.put(inode::key(InodeId::new(SlotId(0), 3)), vec![1]));
     broken("totals", |s| {
-        let state = State::decode(&s.world.view().get(&state_key(SHARD)).unwrap().unwrap()).unwrap();
-        s.put(state_key(SHARD), State { bytes: state.bytes + 1, ..state }.encode());
+        let state = ShardState::decode(&s.world.view().get(&state_key(SHARD)).unwrap().unwrap()).unwrap();
+        s.put(state_key(SHARD), ShardState { bytes: state.bytes + 1, ..state }.encode());
     });
     broken("no shard state", |s| s.delete(state_key(SHARD)));
     broken("bytes of target", |s| s.edit(s.world.lookup(ROOT, "s").unwrap(), |inode| inode.tail.push(b'y')));
@@ -159,18 +159,18 @@ fn inodes() {
 }
 
 #[test]
-fn orphans() {
+fn damaged_orphans_are_reported() {
     broken("no links and no orphan record", |s| s.delete(orphan::key(s.orphan)));
-    broken("missing among those", |s| s.delete(orphan::index_key(s.world.session, s.orphan)));
+    broken("missing in the index", |s| s.delete(orphan::index_key(s.world.session, s.orphan)));
     broken("has 1 links", |s| {
         s.put(orphan::key(s.big), Orphan { holder: SessionId(0), birth: Generation::FIRST }.encode());
     });
     broken("has no inode", |s| s.delete(inode::key(s.orphan)));
-    broken("which is not so", |s| s.put(orphan::index_key(SessionId(0), s.big), orphan::index_value()));
+    broken("which it does not hold", |s| s.put(orphan::index_key(SessionId(0), s.big), orphan::index_value()));
 }
 
 #[test]
-fn files() {
+fn damaged_files_are_reported() {
     broken("says it occupies", |s| s.head(s.big, |head| head.allocated -= 1));
     broken("beyond its size", |s| s.head(s.big, |head| head.size = 49));
     broken("has size", |s| s.head(s.big, |head| head.size = u64::MAX));
@@ -190,20 +190,22 @@ fn files() {
 }
 
 #[test]
-fn segments() {
+fn damaged_segments_are_reported() {
     let live = |live| Segment { length: 10, live, birth: Generation::FIRST }.encode();
     broken("says 9 live bytes", |s| s.put(segment::key(s.segment(1)), live(9)));
     broken("says 11 live bytes", |s| s.put(segment::key(s.segment(1)), live(11)));
     broken("and no record", |s| s.delete(segment::key(s.segment(1))));
     broken("dead and in use", |s| s.put(segment::dead_key(s.segment(1)), segment::encode_dead(10)));
-    broken("slot 0 says", |s| s.put(usage::key(SlotId(0)), Usage { inodes: 1, bytes: 1 }.encode()));
-    broken("in snapshots only", |s| s.put(usage::kept_key(SlotId(0)), Usage { inodes: 1, bytes: 1 }.encode()));
+    broken("slot 0 says", |s| s.put(usage::key(SlotId(0)), SlotUsage { inodes: 1, bytes: 1 }.encode()));
+    broken("in snapshots only", |s| {
+        s.put(usage::snapshot_usage_key(SlotId(0)), SlotUsage { inodes: 1, bytes: 1 }.encode())
+    });
 }
 
 #[test]
-fn sessions() {
-    let opened = session::Session { acked: 500, opened: Timestamp(0), place: 0 };
-    broken("never given out", |s| s.put(session::key(SHARD, SessionId(9)), opened.encode()));
+fn damaged_sessions_are_reported() {
+    let opened = session::Session { acked: 500, opened: Timestamp(0), mount_id: 0 };
+    broken("never opened", |s| s.put(session::key(SHARD, SessionId(9)), opened.encode()));
     broken("outside its window", |s| s.put(session::key(SHARD, s.world.session), opened.encode()));
     broken("is not open", |s| s.delete(session::key(SHARD, s.world.session)));
     broken("cannot be read", |s| {

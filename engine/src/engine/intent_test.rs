@@ -14,22 +14,22 @@ use crate::kv::mem::MemKv;
 const OTHER: ShardId = ShardId(1);
 
 /// Shard 0 with the root, and shard 1 with a directory `far` in slot 7 that contains one file.
-struct Two {
+struct TwoShards {
     world: World,
     far: InodeId,
     file: InodeId,
 }
 
-fn two() -> Two {
+fn two() -> TwoShards {
     let mut world = World::new();
     let far = world.make(ROOT, "far", NewNode::Directory { slot: SlotId(7) }).unwrap().inode;
     let file = world.file(far, "file");
     let split = Command::Split { shard: OTHER, slots: vec![(SlotId(7), SlotId(7))], mark: b"first".to_vec() };
     assert_eq!(world.lead(split), Reply::Done);
-    Two { world, far, file }
+    TwoShards { world, far, file }
 }
 
-impl Two {
+impl TwoShards {
     /// A command of the other shard's leader.
     fn other(&mut self, command: Command) -> Reply {
         let mut engine: Engine<MemKv> = Engine::open(self.world.engine.kv().clone(), OTHER).unwrap();
@@ -58,7 +58,7 @@ fn id(number: u64) -> IntentId {
     IntentId { shard: SHARD, term: 1, number }
 }
 
-fn place(parent: InodeId, text: &str) -> Want {
+fn want_name(parent: InodeId, text: &str) -> Want {
     Want::Name { parent, name: name(text) }
 }
 
@@ -85,22 +85,22 @@ fn a_shard_changes_nothing_that_it_does_not_own() {
     assert_eq!(two.world.run(create(far, "x")), Reply::Elsewhere);
     assert_eq!(two.other(Command::Prepare { intent: id(1), wants: vec![Want::Inode(ROOT)] }), Reply::Elsewhere);
     let revoke = Command::Revoke { directory: far, holder: two.world.session };
-    assert_eq!(two.world.lead(revoke), Reply::Elsewhere, "the delegation would go on");
+    assert_eq!(two.world.lead(revoke), Reply::Elsewhere, "only the owner can revoke");
     let wanted = two.world.run(Command::Rmdir { parent: ROOT, name: name("far") });
     assert_eq!(wanted, Reply::Wants(vec![Want::Inode(far)]));
     two.world.fsck();
 }
 
 #[test]
-fn what_is_locked_is_refused_until_the_change_is_over_and_the_rest_goes_on() {
+fn intent_lock_blocks_only_its_records_until_finish() {
     let mut two = two();
     let (far, file) = (two.far, two.file);
-    let Reply::Facts(facts) = two.prepare(1, vec![place(far, "file")]) else { panic!("not prepared") };
+    let Reply::Facts(facts) = two.prepare(1, vec![want_name(far, "file")]) else { panic!("not prepared") };
     assert!(facts.iter().any(|fact| matches!(fact, Fact::Inode { inode, record: Some(_) } if *inode == file)));
-    assert_eq!(two.prepare(2, vec![place(far, "file")]), Reply::Busy);
+    assert_eq!(two.prepare(2, vec![want_name(far, "file")]), Reply::Busy);
     assert_eq!(two.prepare(2, vec![Want::Inode(file)]), Reply::Busy);
     assert_eq!(two.prepare(2, vec![Want::Inode(far)]), Reply::Busy, "its directory must stay");
-    assert!(matches!(two.prepare(3, vec![place(far, "another"), Want::Path(far)]), Reply::Facts(_)));
+    assert!(matches!(two.prepare(3, vec![want_name(far, "another"), Want::Path(far)]), Reply::Facts(_)));
     assert_eq!(two.change(unlink(far, "file")), Reply::Busy);
     assert!(matches!(two.change(create(far, "new")), Reply::Inode(_)), "another name of the directory is free");
     let split = Command::Split { shard: ShardId(2), slots: vec![(SlotId(7), SlotId(7))], mark: Vec::new() };
@@ -114,7 +114,7 @@ fn what_is_locked_is_refused_until_the_change_is_over_and_the_rest_goes_on() {
 }
 
 #[test]
-fn a_directory_on_the_way_to_a_moving_one_is_neither_moved_nor_removed() {
+fn directory_on_a_locked_path_is_neither_moved_nor_removed() {
     let mut two = two();
     let far = two.far;
     let made = two.change(Command::Create(pando_types::command::Create {
@@ -142,7 +142,7 @@ fn a_directory_on_the_way_to_a_moving_one_is_neither_moved_nor_removed() {
 }
 
 #[test]
-fn an_attempt_that_was_given_up_is_never_decided() {
+fn aborted_attempt_is_never_decided() {
     let mut two = two();
     let far = two.far;
     let Reply::Facts(facts) = two.prepare(1, vec![Want::Inode(far)]) else { panic!("not prepared") };
@@ -164,7 +164,7 @@ fn an_attempt_that_was_given_up_is_never_decided() {
 }
 
 #[test]
-fn clients_take_no_part_in_the_protocol() {
+fn cross_shard_commands_from_a_client_are_refused() {
     let mut two = two();
     let session = two.world.session;
     for command in [

@@ -27,7 +27,7 @@ fn set_nlink(world: &World, id: InodeId, nlink: u32) {
 }
 
 #[test]
-fn the_root_comes_with_the_first_entry_at_its_time() {
+fn first_entry_creates_the_root_with_its_time() {
     let world = World::new();
     let root = world.attr(ROOT).unwrap();
     assert_eq!((root.kind, root.mode, root.nlink, root.uid), (FileKind::Directory, 0o755, 2, 0));
@@ -61,7 +61,7 @@ fn create_makes_every_kind() {
 }
 
 #[test]
-fn create_refuses_what_linux_refuses() {
+fn create_errors_match_linux() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     let dir = world.dir(ROOT, "d");
@@ -80,7 +80,7 @@ fn create_refuses_what_linux_refuses() {
 }
 
 #[test]
-fn a_sgid_directory_hands_down_its_group() {
+fn children_inherit_the_group_of_a_setgid_directory() {
     let mut world = World::new();
     let create =
         |parent, text: &str, node, mode| Create { parent, name: name(text), node, mode, umask: 0, uid: 1, gid: 2 };
@@ -97,7 +97,7 @@ fn a_sgid_directory_hands_down_its_group() {
 }
 
 #[test]
-fn unlink_keeps_what_a_session_holds() {
+fn unlink_keeps_an_open_file_as_an_orphan() {
     let mut world = World::new();
     let held = world.file(ROOT, "held");
     assert_eq!(world.unlink(ROOT, "held", None), Reply::Unlinked { inode: held, held: true });
@@ -124,7 +124,7 @@ fn unlink_keeps_what_a_session_holds() {
 }
 
 #[test]
-fn links_come_and_go_in_any_order() {
+fn hard_links_can_be_removed_in_any_order() {
     let mut world = World::new();
     let dir = world.dir(ROOT, "d");
     let file = world.file(ROOT, "a");
@@ -148,7 +148,7 @@ fn links_come_and_go_in_any_order() {
 }
 
 #[test]
-fn link_refuses_what_linux_refuses() {
+fn link_errors_match_linux() {
     let mut world = World::new();
     let dir = world.dir(ROOT, "d");
     let file = world.file(ROOT, "f");
@@ -270,7 +270,7 @@ fn a_closed_session_leaves_its_orphans_free() {
 }
 
 #[test]
-fn a_session_ends_the_one_before_it_in_its_place() {
+fn reopen_ends_the_previous_session_of_the_mount() {
     let mut world = World::new();
     let mut reopen = |place| match world.lead(Command::ReopenSession { place }) {
         Reply::Session(session) => session,
@@ -286,7 +286,7 @@ fn a_session_ends_the_one_before_it_in_its_place() {
 }
 
 #[test]
-fn where_the_segments_of_a_session_are_is_told_until_they_are_in_the_store() {
+fn staging_folder_is_recorded_until_the_segments_are_stored() {
     let mut world = World::new();
     let mut stage = |session, place: Option<&str>| {
         world.run(Command::Stage { session: SessionId(session), place: place.map(str::to_owned) })
@@ -329,7 +329,7 @@ fn operations_of_unknown_sessions_and_outside_the_window_are_stale() {
 }
 
 #[test]
-fn clients_may_not_lead() {
+fn leader_commands_from_a_client_are_refused() {
     let mut world = World::new();
     let other = world.open_session();
     for command in [
@@ -341,6 +341,6 @@ fn clients_may_not_lead() {
         assert_eq!(world.run(command), refused(Errno::EPERM));
     }
     let session = world.session;
-    assert_eq!(world.run(Command::CloseSession { session }), Reply::Done, "but end themselves");
+    assert_eq!(world.run(Command::CloseSession { session }), Reply::Done, "a client may end its own session");
     assert_eq!(read::sessions(&world.view(), super::harness_test::SHARD).unwrap(), [other]);
 }

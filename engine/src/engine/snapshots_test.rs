@@ -32,7 +32,7 @@ fn lookup(view: &impl View, world: &World, text: &str) -> Option<InodeId> {
 }
 
 #[test]
-fn a_name_that_is_made_again_does_not_hide_what_it_meant() {
+fn recreated_name_keeps_its_old_inode_in_a_snapshot() {
     let mut world = World::new();
     let old = world.file(ROOT, "name");
     world.write(old, &[(0, 100)]);
@@ -51,7 +51,7 @@ fn a_name_that_is_made_again_does_not_hide_what_it_meant() {
 }
 
 #[test]
-fn what_leaves_the_directory_is_still_in_its_snapshot() {
+fn unlinked_and_moved_names_stay_in_a_snapshot() {
     let mut world = World::new();
     let (inside, outside) = (world.dir(ROOT, "inside"), world.dir(ROOT, "outside"));
     let (file, moved) = (world.file(inside, "file"), world.dir(inside, "moved"));
@@ -84,7 +84,7 @@ fn a_directory_with_snapshots_is_not_removed() {
 }
 
 #[test]
-fn a_generation_does_not_end_while_a_change_of_several_shards_is_under_way() {
+fn prepared_cross_shard_change_delays_the_next_generation() {
     let mut world = World::new();
     let intent = IntentId { shard: ShardId(1), term: 1, number: 1 };
     assert!(matches!(world.lead(Command::Prepare { intent, wants: vec![] }), Reply::Facts(_)));
@@ -100,7 +100,7 @@ fn a_generation_does_not_end_while_a_change_of_several_shards_is_under_way() {
 }
 
 #[test]
-fn changes_outside_the_directories_of_snapshots_are_not_kept_for_long() {
+fn history_outside_snapshot_directories_is_unneeded() {
     let mut world = World::new();
     let (inside, outside) = (world.dir(ROOT, "inside"), world.dir(ROOT, "outside"));
     let deep = world.dir(inside, "deep");
@@ -117,7 +117,7 @@ fn changes_outside_the_directories_of_snapshots_are_not_kept_for_long() {
     world.unlink(outside, "gone", Some(gone));
     let all = (Generation(0), Generation(u64::MAX));
     let (idle, _) = read::idle_history(&world.view(), SHARD, all, None, 99).unwrap();
-    let of = |record: &Vec<u8>| crate::keys::owner(&crate::keys::history::parse_by_time(record).unwrap().0).unwrap().0;
+    let of = |record: &Vec<u8>| crate::keys::owner(&crate::keys::history::parse_index(record).unwrap().0).unwrap().0;
     let files: std::collections::BTreeSet<InodeId> = idle.iter().map(of).collect();
     assert_eq!(files, [outside, gone].into(), "a directory, and a file that is nowhere else");
     assert_eq!(world.lead(Command::DropHistory { records: idle }), Reply::Done);

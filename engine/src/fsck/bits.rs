@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 const BLOCK_BITS: u64 = 4096;
 
 #[derive(Default)]
-pub(super) struct Bits {
+pub(super) struct InodeSet {
     blocks: BTreeMap<u64, [u64; BLOCK_BITS as usize / 64]>,
 }
 
-impl Bits {
+impl InodeSet {
     /// Adds an id. Returns whether it is new.
     pub fn set(&mut self, id: u64) -> bool {
         let block = self.blocks.entry(id / BLOCK_BITS).or_insert([0; BLOCK_BITS as usize / 64]);
@@ -37,11 +37,11 @@ impl Bits {
 
 #[cfg(test)]
 mod tests {
-    use super::Bits;
+    use super::InodeSet;
 
     #[test]
     fn remembers_ids() {
-        let mut bits = Bits::default();
+        let mut bits = InodeSet::default();
         for id in [u64::MAX, 5, 4096, 63, 64] {
             assert!(bits.set(id) && !bits.set(id) && bits.has(id));
         }

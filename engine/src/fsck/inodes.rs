@@ -20,15 +20,15 @@ impl<V: View> Check<'_, V> {
         let head = inode.head;
         self.report.inodes += 1;
         self.bytes = self.bytes.saturating_add(head.allocated);
-        self.found.inodes += 1;
-        self.found.bytes = self.found.bytes.saturating_add(head.allocated);
+        self.counted.inodes += 1;
+        self.counted.bytes = self.counted.bytes.saturating_add(head.allocated);
         let next = self.next;
         let slot_known = id.slot().0 == self.slot;
-        self.expect(slot_known, || format!("inode {id} lies in another slot than its id says"));
+        self.expect(slot_known, || format!("inode {id} is stored in the wrong slot"));
         self.expect(id.sequence() < next, || format!("inode {id} is not below its slot's counter, {next}"));
         let generation = self.state.map_or(head.birth, |state| state.generation);
         self.expect(head.birth <= generation, || {
-            format!("inode {id} was born in generation {}, which has not begun", head.birth.0)
+            format!("inode {id} was written in generation {}, which has not begun", head.birth.0)
         });
         match head.kind {
             FileKind::Directory => self.directory(id, &inode)?,
@@ -187,8 +187,8 @@ impl<V: View> Check<'_, V> {
         self.expect(count == u64::from(head.xattrs) && count <= XATTRS_PER_INODE_MAX as u64, || {
             format!("inode {id} has {count} xattrs and says {}", head.xattrs)
         });
-        let told = head.flags & (HAS_ACCESS_ACL | HAS_DEFAULT_ACL);
-        self.expect(flags == told, || format!("inode {id} has ACL flags {told} and ACLs {flags}"));
+        let recorded = head.flags & (HAS_ACCESS_ACL | HAS_DEFAULT_ACL);
+        self.expect(flags == recorded, || format!("inode {id} has ACL flags {recorded} and ACLs {flags}"));
         self.expect(readable, || format!("inode {id} has an xattr or ACL that cannot be read"));
         Ok(())
     }

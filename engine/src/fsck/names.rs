@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use pando_types::{FileKind, InodeId};
 
 use super::Check;
-use super::bits::Bits;
+use super::bits::InodeSet;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{self, Head, Inode};
@@ -33,7 +33,7 @@ impl<V: View> Check<'_, V> {
         let dentry = Dentry::decode(value)?;
         let id = dentry.inode;
         let Some(directory) = self.owner(parent)?.map(|inode| inode.head).filter(Head::is_dir) else {
-            return Err(Corrupt(format!("name {name} lies in inode {parent}, which is no directory")).into());
+            return Err(Corrupt(format!("name {name} is in inode {parent}, which is not a directory")).into());
         };
         // An inode records its directory, not the fragment with its name, so only sums are
         // compared.
@@ -42,26 +42,27 @@ impl<V: View> Check<'_, V> {
             return Ok(());
         }
         let Some(head) = self.head(id)? else {
-            return Err(
-                Corrupt(format!("name {name} in directory {parent} means inode {id}, which does not exist")).into()
-            );
+            return Err(Corrupt(format!(
+                "name {name} in directory {parent} refers to inode {id}, which does not exist"
+            ))
+            .into());
         };
         self.expect(head.kind == dentry.kind, || {
-            format!("name {name} in directory {parent} says another kind than inode {id}")
+            format!("name {name} in directory {parent} has another kind than inode {id}")
         });
-        self.expect(id != InodeId::ROOT, || format!("name {name} in directory {parent} means the root directory"));
+        self.expect(id != InodeId::ROOT, || format!("name {name} in directory {parent} refers to the root directory"));
         if !head.is_dir() && head.nlink > 1 && self.view.get(&backlink::key(id, parent, &name))?.is_some() {
             return Ok(());
         }
         self.expect(head.nlink > 0, || {
-            format!("name {name} in directory {parent} means inode {id}, which has no links")
+            format!("name {name} in directory {parent} refers to inode {id}, which has no links")
         });
         self.expect(head.parent == parent, || {
-            format!("name {name} in directory {parent} means inode {id}, whose parent is {}", head.parent)
+            format!("name {name} in directory {parent} refers to inode {id}, whose parent is {}", head.parent)
         });
         let first = self.named.set(id.0);
         self.expect(first, || {
-            format!("name {name} in directory {parent} is a further one of inode {id}, without back-link")
+            format!("name {name} in directory {parent} is a second name of inode {id}, without back-link")
         });
         Ok(())
     }
@@ -74,22 +75,22 @@ impl<V: View> Check<'_, V> {
             KeyKind::Extent => owner.is_some_and(|inode| inode.head.kind == FileKind::File && inode.has_extents()),
             _ => owner.is_some_and(|inode| inode.head.xattrs > 0),
         };
-        self.expect(known, || format!("a record of kind {kind:?} belongs to inode {id}, which does not know of any"));
+        self.expect(known, || format!("a record of kind {kind:?} belongs to inode {id}, which should have none"));
         Ok(())
     }
 
     pub(super) fn backlink(&mut self, key: &[u8]) -> Result<(), EngineError> {
         let (id, parent, name) = backlink::parse(key)?;
         let known = self.owner(id)?.is_some_and(|inode| !inode.head.is_dir() && inode.head.nlink > 1);
-        self.expect(known, || format!("a back-link belongs to inode {id}, which does not know of any"));
+        self.expect(known, || format!("a back-link belongs to inode {id}, which should have none"));
         if !self.has_names_here(parent)? {
             self.report.links_from_others.add(id, parent);
             return Ok(());
         }
         let value = self.view.get(&dentry::key(parent, &name))?;
-        let meant = value.map(|value| Dentry::decode(&value)).transpose()?.map(|dentry| dentry.inode);
-        self.expect(meant == Some(id), || {
-            format!("inode {id} has a back-link to name {name} in directory {parent}, which is not its")
+        let target = value.map(|value| Dentry::decode(&value)).transpose()?.map(|dentry| dentry.inode);
+        self.expect(target == Some(id), || {
+            format!("inode {id} has a back-link to name {name} in directory {parent}, which does not refer to it")
         });
         Ok(())
     }
@@ -111,7 +112,7 @@ impl<V: View> Check<'_, V> {
             self.problem(format!("inode {id} has links and no name"));
         }
         let directories = std::mem::take(&mut self.directories);
-        let mut reached = Bits::default();
+        let mut reached = InodeSet::default();
         reached.set(InodeId::ROOT.0);
         for id in directories.iter() {
             let mut path = BTreeSet::new();
@@ -123,8 +124,8 @@ impl<V: View> Check<'_, V> {
                 }
             }
             // The ancestors of another shard's directory are checked by that shard.
-            let hangs = reached.has(at) || !self.slots.has(InodeId(at).slot());
-            self.expect(hangs, || format!("directory {id} does not hang under the root"));
+            let is_reachable = reached.has(at) || !self.slots.has(InodeId(at).slot());
+            self.expect(is_reachable, || format!("directory {id} is not reachable from the root"));
             for id in path {
                 reached.set(id);
             }

@@ -21,18 +21,18 @@ impl<V: View> Check<'_, V> {
         let links = Head::decode(&value)?.0.nlink;
         self.expect(links == 0, || format!("orphan {id} has {links} links"));
         let indexed = self.view.get(&orphan::index_key(record.holder, id))?.is_some();
-        self.expect(indexed, || format!("orphan {id} is missing among those of session {}", record.holder));
+        self.expect(indexed, || format!("orphan {id} is missing in the index of session {}", record.holder));
         let held =
             record.holder != SessionId::LEADER && self.view.get(&session::key(self.shard, record.holder))?.is_some();
         self.report.orphans += u64::from(!held);
         Ok(())
     }
 
-    pub(super) fn orphan_of(&mut self, key: &[u8]) -> Result<(), EngineError> {
+    pub(super) fn orphan_index(&mut self, key: &[u8]) -> Result<(), EngineError> {
         let (holder, id) = orphan::parse_index(key)?;
         let record = self.view.get(&orphan::key(id))?.map(|value| Orphan::decode(&value)).transpose()?;
         self.expect(record.is_some_and(|record| record.holder == holder), || {
-            format!("session {holder} is said to hold orphan {id}, which is not so")
+            format!("the index of session {holder} lists orphan {id}, which it does not hold")
         });
         Ok(())
     }
@@ -49,28 +49,29 @@ impl<V: View> Check<'_, V> {
         let stored = self.view.get(&inode::key(id))?.map(|value| Inode::decode(&value)).transpose()?;
         let map = stored.map(|inode| inode.map()).transpose()?.flatten();
         let known = self.slots.has(id.slot()) && map.is_some_and(|map| map.moved <= held);
-        self.expect(known, || format!("names of directory {id} are held, which has no fragments for them"));
+        self.expect(known, || format!("directory {id} has frozen names and no matching fragment map"));
         Ok(())
     }
 
     /// Checks a history record, and counts its extent as live bytes of the segment.
     pub(super) fn history(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let (record, last) = history::parse(key)?;
-        let (lost_bytes, said) = history::decode(value)?;
-        self.found_kept.bytes += lost_bytes;
+        let (lost_bytes, old_value) = history::decode(value)?;
+        self.counted_snapshot_usage.bytes += lost_bytes;
         let (id, _) = owner(&record)?;
-        if inode::is_key(&record) && self.gone != Some(id) && self.view.get(&record)?.is_none() {
-            self.gone = Some(id);
-            self.found_kept.inodes += 1;
+        if inode::is_key(&record) && self.last_removed != Some(id) && self.view.get(&record)?.is_none() {
+            self.last_removed = Some(id);
+            self.counted_snapshot_usage.inodes += 1;
         }
-        let (birth, now) = (history::birth(&record, said), self.state.map_or(last.next(), |state| state.generation));
+        let (birth, now) =
+            (history::birth(&record, old_value), self.state.map_or(last.next(), |state| state.generation));
         self.expect(birth <= last && last < now, || {
-            format!("history of \"{}\" is of generations {} to {}", record.escape_ascii(), birth.0, last.0)
+            format!("history of \"{}\" has the invalid generations {} to {}", record.escape_ascii(), birth.0, last.0)
         });
-        let by_time = self.view.get(&history::key_by_time(&record, last))?.is_some();
-        self.expect(by_time, || format!("history of \"{}\" is not known by its time", record.escape_ascii()));
+        let index = self.view.get(&history::index_key(&record, last))?.is_some();
+        self.expect(index, || format!("history of \"{}\" is missing in the index", record.escape_ascii()));
         if extent::is_key(&record) {
-            let (_, extent, _) = extent::decode(&record, said)?;
+            let (_, extent, _) = extent::decode(&record, old_value)?;
             let live = self.live.entry(extent.segment).or_default();
             *live = live.saturating_add(extent.length);
         }
@@ -82,7 +83,10 @@ impl<V: View> Check<'_, V> {
         let listed = self.view.get(&snapshots::key(self.shard))?.map(|value| snapshots::decode(&value)).transpose()?;
         let known = listed.is_some_and(|snapshots| snapshots.live.contains(&named.snapshot));
         self.expect(known, || {
-            format!("snapshot {} of directory {} is in no list", named.name, named.snapshot.directory)
+            format!(
+                "snapshot {} of directory {} is missing in the list of snapshots",
+                named.name, named.snapshot.directory
+            )
         });
         Ok(())
     }
@@ -95,10 +99,10 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    pub(super) fn history_by_time(&mut self, key: &[u8]) -> Result<(), EngineError> {
-        let (record, last) = history::parse_by_time(key)?;
+    pub(super) fn history_index(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        let (record, last) = history::parse_index(key)?;
         let exists = self.view.get(&history::key(&record, last))?.is_some();
-        self.expect(exists, || format!("history of \"{}\" is known by its time and not there", record.escape_ascii()));
+        self.expect(exists, || format!("history of \"{}\" is in the index but has no record", record.escape_ascii()));
         Ok(())
     }
 
@@ -129,7 +133,7 @@ impl<V: View> Check<'_, V> {
         let given = self.state.map_or(0, |state| state.sessions);
         // The id of a joined session is checked by the shard that opened it.
         let known = id.0 >> 32 != u64::from(self.shard.0) || (1..=given).contains(&(id.0 & u64::from(u32::MAX)));
-        self.expect(known, || format!("session {id} was never given out"));
+        self.expect(known, || format!("session {id} was never opened"));
         Ok(())
     }
 

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_used_once_and_those_before_it_never() {
+    fn taking_an_id_drops_it_and_all_lower_ids() {
         let mut delegation = Delegation::new(SessionId(1));
         assert!(delegation.reserve(InodeId(10), 3) && delegation.reserve(InodeId(13), 1));
         assert!(delegation.reserve(InodeId(20), 2));

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_parts_the_entries() {
+    fn cut_divides_the_dentry_keys() {
         let [a, ab, b] = ["a", "ab", "b"].map(|text| FileName::new(text.as_bytes()).unwrap());
         let (from, to) = until(InodeId(1), &Cut::After(a.clone()));
         assert!(from <= key(InodeId(1), &a) && key(InodeId(1), &a) < to && to <= key(InodeId(1), &ab));

@@ -27,7 +27,7 @@ mod tests {
     use pando_types::NodeId;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         let (digests, skipped) = (vec![(NodeId(4), 5)], vec![(NodeId(6), "x".into())]);
         let comparison = Comparison { shard: ShardId(2), index: 3, digests, skipped };
         assert_eq!(key(ShardId(2)), [255, 255, 255, 255, 0x58, 0, 0, 0, 0, 0, 0, 0, 2]);

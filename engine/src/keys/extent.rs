@@ -39,9 +39,9 @@ pub fn encode(extent: &Extent, birth: Generation) -> Vec<u8> {
 /// File, extent and birth of a record.
 pub fn decode(key: &[u8], value: &[u8]) -> Result<(InodeId, Extent, Generation), Corrupt> {
     let (inode, rest) = owner(key)?;
-    let mut place = Fields::key("extent", rest);
-    let offset = place.key_u64()?;
-    place.end()?;
+    let mut key_fields = Fields::key("extent", rest);
+    let offset = key_fields.key_u64()?;
+    key_fields.end()?;
     let mut fields = Fields::value("extent", value)?;
     let length = fields.u64()?;
     let segment = SegmentId { session: SessionId(fields.u64()?), sequence: fields.u64()? };

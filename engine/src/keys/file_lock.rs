@@ -28,7 +28,10 @@ pub fn key(inode: InodeId) -> Vec<u8> {
 
 impl FileLocks {
     /// Drops the locks of sessions that are not `alive`. `None` if nothing is left.
-    pub fn living<E>(self, mut alive: impl FnMut(SessionId) -> Result<bool, E>) -> Result<Option<FileLocks>, E> {
+    pub fn without_ended_sessions<E>(
+        self,
+        mut alive: impl FnMut(SessionId) -> Result<bool, E>,
+    ) -> Result<Option<FileLocks>, E> {
         match self {
             FileLocks::Home(session) => Ok(alive(session)?.then_some(FileLocks::Home(session))),
             FileLocks::Shared(mut table) => {

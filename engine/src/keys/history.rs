@@ -21,7 +21,7 @@ const KIND: usize = 4;
 const AFTER: u8 = 1;
 
 /// Whether records of this key's kind have history.
-pub fn is_kept(key: &[u8]) -> bool {
+pub fn is_versioned(key: &[u8]) -> bool {
     let kinds = [KeyKind::Inode, KeyKind::Dentry, KeyKind::Extent, KeyKind::Xattr, KeyKind::Backlink];
     key.get(KIND).is_some_and(|byte| kinds.iter().any(|kind| *kind as u8 == *byte))
 }
@@ -39,7 +39,7 @@ pub fn birth(key: &[u8], value: &[u8]) -> Generation {
 }
 
 /// The key prefix of a record's old versions.
-fn of(record: &[u8]) -> Vec<u8> {
+fn record_prefix(record: &[u8]) -> Vec<u8> {
     let (head, rest) = record.split_at(PREFIX_BYTES.min(record.len()));
     let mut key = head.to_vec();
     let kind = std::mem::replace(&mut key[KIND], KeyKind::History as u8);
@@ -50,30 +50,30 @@ fn of(record: &[u8]) -> Vec<u8> {
 
 /// The key of the version that was current until generation `last`.
 pub fn key(record: &[u8], last: Generation) -> Vec<u8> {
-    [of(record), last.0.to_be_bytes().to_vec()].concat()
+    [record_prefix(record), last.0.to_be_bytes().to_vec()].concat()
 }
 
 /// The key range `[from, to)` of a record's versions that ended in `generation` or later.
 pub fn since(record: &[u8], generation: Generation) -> (Vec<u8>, Vec<u8>) {
-    (key(record, generation), [of(record), vec![AFTER]].concat())
+    (key(record, generation), [record_prefix(record), vec![AFTER]].concat())
 }
 
 /// The key range of the history of the records in `[from, to)`, which share inode and kind.
 pub fn of_range(from: &[u8], to: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let prefix = &from[..PREFIX_BYTES];
-    (bound(from), if to.starts_with(prefix) { bound(to) } else { after(&of(prefix)) })
+    (bound(from), if to.starts_with(prefix) { bound(to) } else { after(&record_prefix(prefix)) })
 }
 
 /// The end of the history of all records before a key. The key may be a record's key plus NUL,
 /// which is the first possible key after that record.
 fn bound(before: &[u8]) -> Vec<u8> {
-    let mut bound = of(before);
+    let mut bound = record_prefix(before);
     let fixed = match KeyKind::from_byte(before[KIND]) {
         Some(KeyKind::Extent | KeyKind::Backlink) => 8,
         _ => 0,
     };
     if before.len() > PREFIX_BYTES + fixed && before.ends_with(&[0]) {
-        *bound.last_mut().expect("it was just put there") = AFTER;
+        *bound.last_mut().expect("it was just inserted") = AFTER;
     }
     bound
 }
@@ -81,7 +81,7 @@ fn bound(before: &[u8]) -> Vec<u8> {
 /// Returns the record's key, and the last generation in which the version was current.
 pub fn parse(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
     let (slot, _, id, rest) = split(key)?;
-    let damaged = || Corrupt(format!("history key \"{}\" is of no record", key.escape_ascii()));
+    let damaged = || Corrupt(format!("history key \"{}\" contains no valid record key", key.escape_ascii()));
     let (record, last) = rest.split_last_chunk().ok_or_else(damaged)?;
     let (kind, rest) = record.split_first().ok_or_else(damaged)?;
     let kind = KeyKind::from_byte(*kind).ok_or_else(damaged)?;
@@ -89,27 +89,27 @@ pub fn parse(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
 }
 
 /// The index key.
-pub fn key_by_time(record: &[u8], last: Generation) -> Vec<u8> {
+pub fn index_key(record: &[u8], last: Generation) -> Vec<u8> {
     let mut key = record[..KIND].to_vec();
-    key.push(KeyKind::HistoryByTime as u8);
+    key.push(KeyKind::HistoryIndex as u8);
     key.extend_from_slice(&last.0.to_be_bytes());
     key.extend_from_slice(&record[KIND..]);
     key
 }
 
 /// The range of a slot's index keys for the generations `[from, to)`.
-pub fn by_time(slot: SlotId, from: Generation, to: Generation) -> (Vec<u8>, Vec<u8>) {
-    let key = |generation: Generation| prefix(slot.0, KeyKind::HistoryByTime, generation.0, 0);
+pub fn index_range(slot: SlotId, from: Generation, to: Generation) -> (Vec<u8>, Vec<u8>) {
+    let key = |generation: Generation| prefix(slot.0, KeyKind::HistoryIndex, generation.0, 0);
     (key(from), key(to))
 }
 
 /// Like [`parse`], for an index key.
-pub fn parse_by_time(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
+pub fn parse_index(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
     let (slot, _, last, record) = split(key)?;
     let record = [&slot.to_be_bytes(), record].concat();
-    match is_kept(&record) && record.len() >= PREFIX_BYTES {
+    match is_versioned(&record) && record.len() >= PREFIX_BYTES {
         true => Ok((record, Generation(last))),
-        false => Err(Corrupt(format!("history key \"{}\" is of no record", key.escape_ascii()))),
+        false => Err(Corrupt(format!("history key \"{}\" contains no valid record key", key.escape_ascii()))),
     }
 }
 
@@ -122,7 +122,7 @@ pub fn encode(record: &[u8], lost_bytes: u64) -> Vec<u8> {
 }
 
 /// The index value.
-pub fn encode_by_time() -> Vec<u8> {
+pub fn index_value() -> Vec<u8> {
     vec![VERSION]
 }
 
@@ -150,14 +150,14 @@ mod tests {
         let record = dentry::key(InodeId(1), &name("ab"));
         let rest = [&b"\0\0\0\0\0\0\0\x01\x21ab"[..], &[0, 0, 0, 0, 0, 0, 0, 5]].concat();
         assert_eq!(key(&record, Generation(5)), [&[0, 0, 0, 0, 0x1e][..], &rest].concat());
-        let by_time = [&[0, 0, 0, 0, 0x1f, 0, 0, 0, 0, 0, 0, 0, 5, 0x21][..], b"\0\0\0\0\0\0\0\x01ab"].concat();
-        assert_eq!(key_by_time(&record, Generation(5)), by_time);
+        let index = [&[0, 0, 0, 0, 0x1f, 0, 0, 0, 0, 0, 0, 0, 5, 0x21][..], b"\0\0\0\0\0\0\0\x01ab"].concat();
+        assert_eq!(index_key(&record, Generation(5)), index);
         assert_eq!(encode(b"v", 3), [1, 3, 0, 0, 0, 0, 0, 0, 0, b'v']);
-        assert_eq!(encode_by_time(), [1]);
+        assert_eq!(index_value(), [1]);
     }
 
     #[test]
-    fn every_kind_tells_its_birth() {
+    fn birth_is_read_from_every_versioned_kind() {
         let (id, birth) = (InodeId(7), Generation(0x0102_0304));
         let head = Head::new(FileKind::File, Timestamp(-1), birth);
         let segment = SegmentId { session: SessionId(u64::MAX), sequence: u64::MAX };
@@ -170,14 +170,14 @@ mod tests {
             (backlink::key(id, id, &name("y")), backlink::encode(birth)),
         ];
         for (key, value) in records {
-            assert!(is_kept(&key));
+            assert!(is_versioned(&key));
             assert_eq!(super::birth(&key, &value), birth, "{}", key.escape_ascii());
         }
-        assert!(!is_kept(&crate::keys::orphan::key(id)) && !is_kept(b""));
+        assert!(!is_versioned(&crate::keys::orphan::key(id)) && !is_versioned(b""));
     }
 
     #[test]
-    fn the_history_of_a_name_lies_before_that_of_longer_ones() {
+    fn history_of_a_name_sorts_before_longer_names() {
         let [a, ab] = ["a", "ab"].map(|text| dentry::key(InodeId(1), &name(text)));
         let (from, to) = since(&a, Generation(2));
         let oldest = key(&ab, Generation(0));
@@ -204,14 +204,14 @@ mod tests {
             let record = dentry::key(InodeId(inode), &FileName::new(&text).unwrap());
             let last = Generation(last);
             prop_assert_eq!(parse(&key(&record, last)).unwrap(), (record.clone(), last));
-            prop_assert_eq!(parse_by_time(&key_by_time(&record, last)).unwrap(), (record.clone(), last));
+            prop_assert_eq!(parse_index(&index_key(&record, last)).unwrap(), (record.clone(), last));
             let value = encode(&text, lost);
             prop_assert_eq!(decode(&value).unwrap(), (lost, &text[..]));
         }
 
         #[test]
         fn any_bytes_decode_or_are_corrupt(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-            let _ = (parse(&bytes), parse_by_time(&bytes), decode(&bytes), birth(&bytes, &bytes));
+            let _ = (parse(&bytes), parse_index(&bytes), decode(&bytes), birth(&bytes, &bytes));
         }
     }
 }

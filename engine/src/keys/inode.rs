@@ -189,7 +189,7 @@ impl Inode {
 
     /// The cut up to which a fragment has received names.
     pub fn taken(&self) -> Result<Cut, Corrupt> {
-        codec::decode(&self.tail).map_err(|error| Corrupt(format!("what a fragment has taken: {error}")))
+        codec::decode(&self.tail).map_err(|error| Corrupt(format!("move position of a fragment: {error}")))
     }
 
     pub fn encode(&self) -> Vec<u8> {

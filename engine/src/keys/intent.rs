@@ -4,7 +4,7 @@
 //! `pando_types::codec`. Value of a decision: version, [`Decided`] in the same codec.
 //! Invariant: the locks of two intents never conflict.
 
-use pando_types::intent::{Decided, IntentId, Lock};
+use pando_types::intent::{Decided, IntentId, IntentLock};
 use pando_types::{ShardId, codec};
 
 use super::layout::{Fields, VERSION};
@@ -48,12 +48,12 @@ pub fn parse(key: &[u8]) -> Result<IntentId, Corrupt> {
 }
 
 /// The value of an intent.
-pub fn encode(locks: &[Lock]) -> Vec<u8> {
+pub fn encode(locks: &[IntentLock]) -> Vec<u8> {
     [vec![VERSION], codec::encode(locks)].concat()
 }
 
 /// Reads an intent's value.
-pub fn decode(bytes: &[u8]) -> Result<Vec<Lock>, Corrupt> {
+pub fn decode(bytes: &[u8]) -> Result<Vec<IntentLock>, Corrupt> {
     let rest = Fields::value("intent", bytes)?.rest();
     codec::decode(rest).map_err(|error| Corrupt(format!("intent: {error}")))
 }
@@ -84,7 +84,8 @@ mod tests {
         assert_eq!(key(ShardId(1), id), [&head(0x49)[..], &rest].concat());
         assert_eq!(decided_key(ShardId(1), id), [&head(0x4a)[..], &rest].concat());
         let name = FileName::new(b"x").unwrap();
-        let locks = [Lock::Name(InodeId(5), name), Lock::Inode(InodeId(6)), Lock::Place(InodeId(7))];
+        let locks =
+            [IntentLock::Name(InodeId(5), name), IntentLock::Inode(InodeId(6)), IntentLock::Position(InodeId(7))];
         assert_eq!(encode(&locks), [1, 1, 3, 0, 5, 1, b'x', 1, 6, 2, 7]);
         let op = OpId { session: SessionId(8), sequence: 9 };
         let step = Step::RemoveDirectory { inode: InodeId(6) };
@@ -97,7 +98,7 @@ mod tests {
         fn round_trip(shard: u32, term: u64, number: u64, inodes in proptest::collection::vec(any::<u64>(), 0..9)) {
             let id = IntentId { shard: ShardId(shard), term, number };
             prop_assert_eq!(parse(&key(ShardId(1), id)).unwrap(), id);
-            let locks: Vec<Lock> = inodes.into_iter().map(|inode| Lock::Place(InodeId(inode))).collect();
+            let locks: Vec<IntentLock> = inodes.into_iter().map(|inode| IntentLock::Position(InodeId(inode))).collect();
             prop_assert_eq!(decode(&encode(&locks)).unwrap(), locks);
         }
 

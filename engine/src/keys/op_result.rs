@@ -24,7 +24,7 @@ pub fn record_of(sequence: u64) -> u64 {
 }
 
 /// The index of an operation within its record.
-pub fn place_of(sequence: u64) -> u8 {
+pub fn index_of(sequence: u64) -> u8 {
     (sequence % OPS_PER_RECORD) as u8
 }
 
@@ -58,8 +58,8 @@ impl OpResults {
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(1 + self.0.values().map(|reply| 5 + reply.len()).sum::<usize>());
         value.push(VERSION);
-        for (place, reply) in &self.0 {
-            value.push(*place);
+        for (index, reply) in &self.0 {
+            value.push(*index);
             value.extend_from_slice(&(reply.len() as u32).to_le_bytes());
             value.extend_from_slice(reply);
         }
@@ -70,9 +70,9 @@ impl OpResults {
         let mut fields = Fields::value("op result", bytes)?;
         let mut results = OpResults::default();
         while !fields.is_empty() {
-            let place = fields.u8()?;
+            let index = fields.u8()?;
             let length = fields.u32()? as usize;
-            results.0.insert(place, fields.bytes(length)?.to_vec());
+            results.0.insert(index, fields.bytes(length)?.to_vec());
         }
         Ok(results)
     }
@@ -90,7 +90,7 @@ mod tests {
             key,
             [255, 255, 255, 255, 0x43, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 2]
         );
-        let results = OpResults([(place_of(35), b"ab".to_vec())].into());
+        let results = OpResults([(index_of(35), b"ab".to_vec())].into());
         assert_eq!(results.encode(), [1, 3, 2, 0, 0, 0, b'a', b'b']);
     }
 

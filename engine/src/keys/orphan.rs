@@ -33,7 +33,7 @@ pub fn index_key(holder: SessionId, inode: InodeId) -> Vec<u8> {
 
 /// The index key prefix of a holder's orphans in a slot.
 pub fn index_prefix(slot: SlotId, holder: SessionId) -> Vec<u8> {
-    prefix(slot.0, KeyKind::OrphanOf, holder.0, 8)
+    prefix(slot.0, KeyKind::OrphanIndex, holder.0, 8)
 }
 
 /// The index's value.

@@ -32,9 +32,9 @@ pub fn encode(schedule: &Schedule) -> Vec<u8> {
 
 /// Decodes a record. `rest` is the part of the key after the id.
 pub fn decode(rest: &[u8], value: &[u8]) -> Result<Schedule, Corrupt> {
-    let mut place = Fields::key("schedule", rest);
-    let directory = place.key_inode()?;
-    let name = FileName::new(place.rest()).map_err(|_| Corrupt("a schedule has an invalid name".into()))?;
+    let mut key_fields = Fields::key("schedule", rest);
+    let directory = key_fields.key_inode()?;
+    let name = FileName::new(key_fields.rest()).map_err(|_| Corrupt("a schedule has an invalid name".into()))?;
     let mut fields = Fields::value("schedule", value)?;
     let (every, keep) = (fields.u32()?, fields.u32()?);
     fields.end()?;
@@ -47,7 +47,7 @@ mod tests {
     use crate::keys::PREFIX_BYTES;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         let schedule = Schedule { directory: InodeId(5), name: FileName::new(b"daily").unwrap(), every: 2, keep: 3 };
         let (key, value) = (key(schedule.directory, &schedule.name), encode(&schedule));
         let rest = [0, 0, 0, 0, 0, 0, 0, 5, b'd', b'a', b'i', b'l', b'y'];

@@ -58,11 +58,7 @@ pub fn parse(key: &[u8]) -> Result<SegmentId, Corrupt> {
     let mut fields = Fields::key("segment", rest);
     let id = SegmentId { session: SessionId(session), sequence: fields.key_u64()? };
     fields.end()?;
-    if id.slot().0 == slot {
-        Ok(id)
-    } else {
-        Err(Corrupt(format!("segment {id} lies in another slot than its id says")))
-    }
+    if id.slot().0 == slot { Ok(id) } else { Err(Corrupt(format!("segment {id} is stored in the wrong slot"))) }
 }
 
 impl Segment {

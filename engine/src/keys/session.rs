@@ -16,7 +16,7 @@ pub struct Session {
     /// When it was opened.
     pub opened: Timestamp,
     /// Identifies the mount across restarts, so that its next session can end this one. 0: none.
-    pub place: u64,
+    pub mount_id: u64,
 }
 
 pub fn key(shard: ShardId, session: SessionId) -> Vec<u8> {
@@ -43,8 +43,8 @@ impl Session {
         let mut value = vec![VERSION];
         value.extend_from_slice(&self.acked.to_le_bytes());
         value.extend_from_slice(&self.opened.0.to_le_bytes());
-        if self.place != 0 {
-            value.extend_from_slice(&self.place.to_le_bytes());
+        if self.mount_id != 0 {
+            value.extend_from_slice(&self.mount_id.to_le_bytes());
         }
         value
     }
@@ -52,9 +52,9 @@ impl Session {
     pub fn decode(bytes: &[u8]) -> Result<Session, Corrupt> {
         let mut fields = Fields::value("session", bytes)?;
         let (acked, opened) = (fields.u64()?, Timestamp(fields.i64()?));
-        let place = if fields.is_empty() { 0 } else { fields.u64()? };
+        let mount_id = if fields.is_empty() { 0 } else { fields.u64()? };
         fields.end()?;
-        Ok(Session { acked, opened, place })
+        Ok(Session { acked, opened, mount_id })
     }
 }
 
@@ -67,16 +67,16 @@ mod tests {
     fn golden() {
         let key = key(ShardId(1), SessionId(2));
         assert_eq!(key, [255, 255, 255, 255, 0x42, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
-        let session = Session { acked: 3, opened: Timestamp(4), place: 0 };
+        let session = Session { acked: 3, opened: Timestamp(4), mount_id: 0 };
         assert_eq!(session.encode(), [1, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     proptest! {
         #[test]
-        fn round_trip(id: u64, acked: u64, opened: i64, place: u64) {
+        fn round_trip(id: u64, acked: u64, opened: i64, mount_id: u64) {
             let key = key(ShardId(0), SessionId(id));
             prop_assert_eq!(parse(&key[super::super::PREFIX_BYTES..]).unwrap(), SessionId(id));
-            let session = Session { acked, opened: Timestamp(opened), place };
+            let session = Session { acked, opened: Timestamp(opened), mount_id };
             prop_assert_eq!(Session::decode(&session.encode()).unwrap(), session);
         }
     }

@@ -12,7 +12,7 @@ use crate::error::Corrupt;
 
 /// The clocks and totals of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct State {
+pub struct ShardState {
     /// The highest time of an entry since the last `RewindTime`.
     pub time: Timestamp,
     /// The highest generation of an entry.
@@ -25,10 +25,10 @@ pub struct State {
     pub bytes: u64,
 }
 
-impl State {
+impl ShardState {
     /// Before the first entry.
-    pub const EMPTY: State =
-        State { time: Timestamp(i64::MIN), generation: Generation::FIRST, sessions: 0, inodes: 0, bytes: 0 };
+    pub const EMPTY: ShardState =
+        ShardState { time: Timestamp(i64::MIN), generation: Generation::FIRST, sessions: 0, inodes: 0, bytes: 0 };
 
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(41);
@@ -40,9 +40,9 @@ impl State {
         value
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<State, Corrupt> {
+    pub fn decode(bytes: &[u8]) -> Result<ShardState, Corrupt> {
         let mut fields = Fields::value("shard state", bytes)?;
-        let state = State {
+        let state = ShardState {
             time: Timestamp(fields.i64()?),
             generation: Generation(fields.u64()?),
             sessions: fields.u64()?,
@@ -86,7 +86,7 @@ mod tests {
     fn golden() {
         assert_eq!(state_key(ShardId(1)), [255, 255, 255, 255, 0x40, 0, 0, 0, 0, 0, 0, 0, 1]);
         assert_eq!(applied_key(ShardId(1)), [255, 255, 255, 255, 0x41, 0, 0, 0, 0, 0, 0, 0, 1]);
-        let state = State { time: Timestamp(1), generation: Generation(2), sessions: 3, inodes: 4, bytes: 5 };
+        let state = ShardState { time: Timestamp(1), generation: Generation(2), sessions: 3, inodes: 4, bytes: 5 };
         let mut expected = vec![1];
         for field in [1u8, 2, 3, 4, 5] {
             expected.extend_from_slice(&[field, 0, 0, 0, 0, 0, 0, 0]);
@@ -99,8 +99,8 @@ mod tests {
         #[test]
         fn round_trip(time: i64, numbers: [u64; 4], mark in proptest::collection::vec(any::<u8>(), 0..40)) {
             let [generation, sessions, inodes, bytes] = numbers;
-            let state = State { time: Timestamp(time), generation: Generation(generation), sessions, inodes, bytes };
-            prop_assert_eq!(State::decode(&state.encode()).unwrap(), state);
+            let state = ShardState { time: Timestamp(time), generation: Generation(generation), sessions, inodes, bytes };
+            prop_assert_eq!(ShardState::decode(&state.encode()).unwrap(), state);
             let applied = encode_applied(&mark);
             prop_assert_eq!(decode_applied(&applied).unwrap(), &mark[..]);
         }

@@ -33,7 +33,7 @@ mod tests {
     use pando_types::NodeId;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         assert_eq!(key(), [255, 255, 255, 255, 0x47, 0, 0, 0, 0, 0, 0, 0, 0]);
         let map = ShardMap::single(NodeId(1), "h:1".into());
         let value = encode(&map);

@@ -57,7 +57,7 @@ impl Slots {
     }
 
     /// The intersection.
-    pub fn both(&self, other: &Slots) -> Slots {
+    pub fn intersection(&self, other: &Slots) -> Slots {
         let shared = |a: (SlotId, SlotId), b: (SlotId, SlotId)| (a.0.max(b.0), a.1.min(b.1));
         Slots::of(self.0.iter().flat_map(|a| other.0.iter().map(move |b| shared(*a, *b))).filter(|(a, b)| a <= b))
     }
@@ -73,7 +73,7 @@ impl Slots {
             next = last.0 + 1;
         }
         gaps.push((SlotId(next), SlotId(u32::MAX)));
-        self.both(&Slots(gaps))
+        self.intersection(&Slots(gaps))
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -115,12 +115,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sets_are_sets(a in proptest::collection::vec((0u32..60, 0u32..60), 0..5),
+        fn set_operations_match_membership(a in proptest::collection::vec((0u32..60, 0u32..60), 0..5),
                          b in proptest::collection::vec((0u32..60, 0u32..60), 0..5)) {
             let (a, b) = (slots(&a), slots(&b));
             prop_assert_eq!(&Slots::decode(&a.encode()).unwrap(), &a);
             for slot in (0..62).map(SlotId) {
-                prop_assert_eq!(a.both(&b).has(slot), a.has(slot) && b.has(slot));
+                prop_assert_eq!(a.intersection(&b).has(slot), a.has(slot) && b.has(slot));
                 prop_assert_eq!(a.without(&b).has(slot), a.has(slot) && !b.has(slot));
             }
         }

@@ -34,9 +34,9 @@ pub fn encode(generation: Generation, created: Timestamp) -> Vec<u8> {
 
 /// Decodes a record. `rest` is the part of the key after the id.
 pub fn decode(rest: &[u8], value: &[u8]) -> Result<NamedSnapshot, Corrupt> {
-    let mut place = Fields::key("snapshot name", rest);
-    let directory = place.key_inode()?;
-    let name = FileName::new(place.rest()).map_err(|_| Corrupt("a snapshot has an invalid name".into()))?;
+    let mut key_fields = Fields::key("snapshot name", rest);
+    let directory = key_fields.key_inode()?;
+    let name = FileName::new(key_fields.rest()).map_err(|_| Corrupt("a snapshot has an invalid name".into()))?;
     let mut fields = Fields::value("snapshot name", value)?;
     let (generation, created) = (Generation(fields.u64()?), Timestamp(fields.i64()?));
     fields.end()?;
@@ -49,7 +49,7 @@ mod tests {
     use crate::keys::PREFIX_BYTES;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         let name = FileName::new(b"daily").unwrap();
         let (key, value) = (key(InodeId(5), &name), encode(Generation(2), Timestamp(3)));
         let rest = [0, 0, 0, 0, 0, 0, 0, 5, b'd', b'a', b'i', b'l', b'y'];

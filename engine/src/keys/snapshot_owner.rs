@@ -44,7 +44,7 @@ mod tests {
     use crate::keys::PREFIX_BYTES;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         let (key, value) = (key(Generation(2)), encode(7));
         assert_eq!(key, [255, 255, 255, 255, 0x59, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]);
         assert_eq!(value, [1, 7, 0, 0, 0]);

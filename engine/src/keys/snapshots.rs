@@ -30,7 +30,7 @@ mod tests {
     use pando_types::{Generation, InodeId, Snapshot};
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         assert_eq!(key(ShardId(2)), [255, 255, 255, 255, 0x4e, 0, 0, 0, 0, 0, 0, 0, 2]);
         let live = vec![Snapshot { generation: Generation(3), directory: InodeId(4) }];
         let snapshots = Snapshots { version: 1, upto: Generation(5), live };

@@ -28,15 +28,15 @@ pub fn parse(rest: &[u8]) -> Result<SessionId, Corrupt> {
     Ok(session)
 }
 
-pub fn encode(place: &str) -> Vec<u8> {
+pub fn encode(folder: &str) -> Vec<u8> {
     let mut value = vec![VERSION];
-    value.extend_from_slice(place.as_bytes());
+    value.extend_from_slice(folder.as_bytes());
     value
 }
 
 pub fn decode(bytes: &[u8]) -> Result<String, Corrupt> {
-    let place = Fields::value("staged", bytes)?.rest();
-    String::from_utf8(place.to_vec()).map_err(|_| Corrupt("staged record is no text".into()))
+    let folder = Fields::value("staged", bytes)?.rest();
+    String::from_utf8(folder.to_vec()).map_err(|_| Corrupt("staged record is not UTF-8".into()))
 }
 
 #[cfg(test)]
@@ -45,7 +45,7 @@ mod tests {
     use crate::keys::PREFIX_BYTES;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         let key = key(SessionId(7));
         assert_eq!(key, [255, 255, 255, 255, 0x4d, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7]);
         assert_eq!(parse(&key[PREFIX_BYTES..]).unwrap(), SessionId(7));

@@ -12,7 +12,7 @@ use super::{KeyKind, prefix};
 use crate::error::Corrupt;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Usage {
+pub struct SlotUsage {
     /// Inodes, orphans included.
     pub inodes: u64,
     /// Bytes of extents and inline data.
@@ -24,11 +24,11 @@ pub fn key(slot: SlotId) -> Vec<u8> {
 }
 
 /// The key of the snapshot-only usage.
-pub fn kept_key(slot: SlotId) -> Vec<u8> {
-    prefix(slot.0, KeyKind::Kept, 0, 0)
+pub fn snapshot_usage_key(slot: SlotId) -> Vec<u8> {
+    prefix(slot.0, KeyKind::SnapshotUsage, 0, 0)
 }
 
-impl Usage {
+impl SlotUsage {
     pub fn encode(&self) -> Vec<u8> {
         let mut value = vec![VERSION];
         value.extend_from_slice(&self.inodes.to_le_bytes());
@@ -36,9 +36,9 @@ impl Usage {
         value
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Usage, Corrupt> {
+    pub fn decode(bytes: &[u8]) -> Result<SlotUsage, Corrupt> {
         let mut fields = Fields::value("usage", bytes)?;
-        let usage = Usage { inodes: fields.u64()?, bytes: fields.u64()? };
+        let usage = SlotUsage { inodes: fields.u64()?, bytes: fields.u64()? };
         fields.end()?;
         Ok(usage)
     }
@@ -52,21 +52,21 @@ mod tests {
     #[test]
     fn golden() {
         assert_eq!(key(SlotId(2)), [0, 0, 0, 2, 0x11, 0, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(kept_key(SlotId(2)), [0, 0, 0, 2, 0x12, 0, 0, 0, 0, 0, 0, 0, 0]);
-        let usage = Usage { inodes: 3, bytes: 4 };
+        assert_eq!(snapshot_usage_key(SlotId(2)), [0, 0, 0, 2, 0x12, 0, 0, 0, 0, 0, 0, 0, 0]);
+        let usage = SlotUsage { inodes: 3, bytes: 4 };
         assert_eq!(usage.encode(), [1, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     proptest! {
         #[test]
         fn round_trip(inodes: u64, bytes: u64) {
-            let usage = Usage { inodes, bytes };
-            prop_assert_eq!(Usage::decode(&usage.encode()).unwrap(), usage);
+            let usage = SlotUsage { inodes, bytes };
+            prop_assert_eq!(SlotUsage::decode(&usage.encode()).unwrap(), usage);
         }
 
         #[test]
         fn any_bytes_decode_or_are_corrupt(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-            let _ = Usage::decode(&bytes);
+            let _ = SlotUsage::decode(&bytes);
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use super::mem::{MemKv, MemView};
 use super::rocks::{RocksKv, RocksView};
-use super::{Batch, Kv, KvError, Record, View, Visit};
+use super::{Batch, Kv, KvError, Record, ScanVisitor, View};
 
 /// Either store.
 pub enum AnyKv {
@@ -69,14 +69,14 @@ impl View for AnyView<'_> {
         }
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         match self {
             AnyView::Rocks(view) => view.scan(from, to, visit),
             AnyView::Mem(view) => view.scan(from, to, visit),
         }
     }
 
-    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         match self {
             AnyView::Rocks(view) => view.scan_uncached(from, to, visit),
             AnyView::Mem(view) => view.scan_uncached(from, to, visit),

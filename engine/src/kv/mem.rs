@@ -8,17 +8,17 @@ use std::ops::Bound::{Excluded, Included};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::{Batch, Change, Kv, KvError, Record, View, Visit};
+use super::{Batch, BatchWrite, Kv, KvError, Record, ScanVisitor, View};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Debug, Default)]
 pub struct MemKv {
-    state: Mutex<State>,
+    state: Mutex<MemState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MemState {
     map: Arc<Map>,
     /// As of the last flush.
     durable: Arc<Map>,
@@ -46,10 +46,10 @@ impl MemKv {
     /// A new store with only the flushed data, as after a crash.
     pub fn after_crash(&self) -> MemKv {
         let durable = self.lock().durable.clone();
-        MemKv { state: Mutex::new(State { map: durable.clone(), durable, ..State::default() }) }
+        MemKv { state: Mutex::new(MemState { map: durable.clone(), durable, ..MemState::default() }) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, MemState> {
         self.state.lock().expect("no code under this lock panics")
     }
 }
@@ -74,10 +74,10 @@ impl Kv for MemKv {
         let map = Arc::make_mut(&mut state.map);
         for change in batch.0 {
             match change {
-                Change::Put(key, value) => drop(map.insert(key, value)),
-                Change::Delete(key) => drop(map.remove(&key)),
-                Change::DeleteRange(from, to) if from < to => drop(map.extract_if(from..to, |_, _| true).count()),
-                Change::DeleteRange(..) => {}
+                BatchWrite::Put(key, value) => drop(map.insert(key, value)),
+                BatchWrite::Delete(key) => drop(map.remove(&key)),
+                BatchWrite::DeleteRange(from, to) if from < to => drop(map.extract_if(from..to, |_, _| true).count()),
+                BatchWrite::DeleteRange(..) => {}
             }
         }
         Ok(())
@@ -109,7 +109,7 @@ impl View for MemView {
         keys.iter().map(|key| self.get(key)).collect()
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         if from < to {
             for (key, value) in self.map.range::<[u8], _>((Included(from), Excluded(to))) {
                 if let ControlFlow::Break(()) = visit(key, value) {

@@ -13,7 +13,7 @@ use rocksdb::{
     ErrorKind, FlushOptions, LogLevel, Options, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
-use super::{Batch, Change, Kv, KvError, Record, View, Visit};
+use super::{Batch, BatchWrite, Kv, KvError, Record, ScanVisitor, View};
 
 /// Bytes per data block: small, since hot reads are single records.
 const BLOCK_BYTES: usize = 4 << 10;
@@ -62,7 +62,7 @@ impl RocksKv {
         self.failure.get().map(String::as_str)
     }
 
-    fn noted(&self, error: rocksdb::Error) -> KvError {
+    fn record_failure(&self, error: rocksdb::Error) -> KvError {
         self.failure.get_or_init(|| error.to_string());
         error.into()
     }
@@ -117,10 +117,10 @@ fn changes(batch: &Batch) -> WriteBatch {
     let mut changes = WriteBatch::default();
     for change in &batch.0 {
         match change {
-            Change::Put(key, value) => changes.put(key, value),
-            Change::Delete(key) => changes.delete(key),
-            Change::DeleteRange(from, to) if from < to => changes.delete_range(from, to),
-            Change::DeleteRange(..) => {}
+            BatchWrite::Put(key, value) => changes.put(key, value),
+            BatchWrite::Delete(key) => changes.delete(key),
+            BatchWrite::DeleteRange(from, to) if from < to => changes.delete_range(from, to),
+            BatchWrite::DeleteRange(..) => {}
         }
     }
     changes
@@ -135,17 +135,17 @@ impl Kv for RocksKv {
 
     fn write(&self, batch: Batch) -> Result<(), KvError> {
         match self.db.write_opt(changes(&batch), &self.without_waiting) {
-            Err(error) if error.kind() == ErrorKind::Incomplete => {
-                (self.run_blocking)(&|| self.db.write_opt(changes(&batch), &write_options()).map_err(|e| self.noted(e)))
-            }
-            written => written.map_err(|error| self.noted(error)),
+            Err(error) if error.kind() == ErrorKind::Incomplete => (self.run_blocking)(&|| {
+                self.db.write_opt(changes(&batch), &write_options()).map_err(|e| self.record_failure(e))
+            }),
+            written => written.map_err(|error| self.record_failure(error)),
         }
     }
 
     fn flush(&self) -> Result<(), KvError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        (self.run_blocking)(&|| self.db.flush_opt(&options).map_err(|error| self.noted(error)))
+        (self.run_blocking)(&|| self.db.flush_opt(&options).map_err(|error| self.record_failure(error)))
     }
 }
 
@@ -156,7 +156,13 @@ pub struct RocksView<'a> {
 }
 
 impl RocksView<'_> {
-    fn visit_range(&self, from: &[u8], to: &[u8], fill_cache: bool, visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn visit_range(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        fill_cache: bool,
+        visit: &mut ScanVisitor<'_>,
+    ) -> Result<(), KvError> {
         if from >= to {
             return Ok(());
         }
@@ -193,11 +199,11 @@ impl View for RocksView<'_> {
         self.db.multi_get_opt(keys, &options).into_iter().map(|value| value.map_err(KvError::from)).collect()
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         self.visit_range(from, to, true, visit)
     }
 
-    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan_uncached(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         self.visit_range(from, to, false, visit)
     }
 

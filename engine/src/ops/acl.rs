@@ -89,7 +89,7 @@ pub(super) fn set<V: View>(
         }
     }
     if stored.is_some() && head.flags & flag == 0 {
-        xattr::check_room(head)?;
+        xattr::check_count(head)?;
     }
     match stored {
         Some(acl) => xattr::put(txn, id, name, &acl.encode())?,

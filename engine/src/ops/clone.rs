@@ -8,7 +8,7 @@ use pando_types::command::{AttrChange, CloneFiles, CloneRange, SetTime};
 use pando_types::limits::{ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_BYTES_MAX};
 use pando_types::{Errno, Extent, FileKind, Generation, InodeId, Reply};
 
-use super::names::{self, Place};
+use super::names::{self, DentryPosition};
 use super::{OpError, extents, segments, setattr, xattr};
 use crate::error::EngineError;
 use crate::keys::inode::{self, Head, Inode};
@@ -17,26 +17,26 @@ use crate::kv::View;
 use crate::read::Past;
 use crate::txn::Txn;
 
-/// Clones a range. If `then` is set, the source is read from the snapshot of that generation.
+/// Clones a range. If `snapshot` is set, the source is read from the snapshot of that generation.
 /// ENOENT, EFBIG; EINVAL for a non-regular file, a live source that is the destination, or a range
 /// outside the source. See also [`pando_types::Command::CloneRange`].
 pub(super) fn clone_range<V: View>(
     txn: &mut Txn<'_, V>,
     range: &CloneRange,
-    then: Option<Generation>,
+    snapshot: Option<Generation>,
 ) -> Result<Reply, OpError> {
     let &CloneRange { from, from_offset, to, to_offset, length } = range;
     if from.slot() != to.slot() {
         return Err(Errno::EXDEV.into());
     }
     let target = txn.head(to)?.ok_or(Errno::ENOENT)?;
-    if target.kind != FileKind::File || length == 0 || (from == to && then.is_none()) {
+    if target.kind != FileKind::File || length == 0 || (from == to && snapshot.is_none()) {
         return Err(Errno::EINVAL.into());
     }
     let from_end = from_offset.checked_add(length).ok_or(Errno::EINVAL)?;
     let to_end = to_offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX).ok_or(Errno::EFBIG)?;
-    let shared = match then {
-        Some(generation) => stored(&past(txn, generation)?, from, (from_offset, from_end))?,
+    let shared = match snapshot {
+        Some(generation) => stored(&snapshot_view(txn, generation)?, from, (from_offset, from_end))?,
         None => stored(txn, from, (from_offset, from_end))?,
     };
     extents::clear(txn, to, to_offset, to_end)?;
@@ -51,7 +51,7 @@ pub(super) fn clone_range<V: View>(
     head.ctime = now;
     setattr::content_changed(txn, to)?;
     setattr::change(txn, to, &AttrChange { mtime: Some(SetTime::Now), ..AttrChange::default() })?;
-    Ok(Reply::Inode(names::child(txn, to)?.attr(to)))
+    Ok(Reply::Inode(names::existing_head(txn, to)?.attr(to)))
 }
 
 /// The extents of a range of a file.
@@ -74,27 +74,30 @@ fn inode_of(view: &impl View, id: InodeId) -> Result<Inode, OpError> {
 }
 
 /// A view of the snapshot of a generation. ESTALE if the snapshot is deleted.
-fn past<'t, 'v, V: View>(txn: &'t mut Txn<'v, V>, then: Generation) -> Result<Past<'t, Txn<'v, V>>, OpError> {
-    if then >= txn.generation() {
+fn snapshot_view<'t, 'v, V: View>(
+    txn: &'t mut Txn<'v, V>,
+    snapshot: Generation,
+) -> Result<Past<'t, Txn<'v, V>>, OpError> {
+    if snapshot >= txn.generation() {
         return Err(OpError::Busy);
     }
-    if txn.snapshots().have_lost(then) {
+    if txn.snapshots().have_lost(snapshot) {
         return Err(Errno::ESTALE.into());
     }
     // The source may have changed earlier in this batch.
-    txn.keep_rest()?;
-    Ok(Past::new(txn, then))
+    txn.save_pending_versions()?;
+    Ok(Past::new(txn, snapshot))
 }
 
 /// The records of a source file.
-struct Original {
+struct SourceFile {
     inode: Inode,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     extents: Vec<Extent>,
 }
 
-impl Original {
-    fn read(view: &impl View, id: InodeId) -> Result<Original, OpError> {
+impl SourceFile {
+    fn read(view: &impl View, id: InodeId) -> Result<SourceFile, OpError> {
         let inode = inode_of(view, id)?;
         if inode.head.is_dir() {
             return Err(Errno::EISDIR.into());
@@ -109,7 +112,7 @@ impl Original {
             view.scan(&prefix, &after(&prefix), take).map_err(EngineError::from)?;
         }
         let xattrs = found.into_iter().map(|(name, value)| Ok((name, xattrs::decode(value)?)));
-        Ok(Original { xattrs: xattrs.collect::<Result<_, OpError>>()?, inode, extents })
+        Ok(SourceFile { xattrs: xattrs.collect::<Result<_, OpError>>()?, inode, extents })
     }
 
     fn bytes(&self) -> usize {
@@ -139,14 +142,14 @@ pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> 
         if source.slot() != parent.slot() {
             return Err(Errno::EXDEV.into());
         }
-        if names::entry(txn, Place { parent: *parent, name })?.is_some() {
+        if names::entry(txn, DentryPosition { parent: *parent, name })?.is_some() {
             return Err(Errno::EEXIST.into());
         }
     }
     let (mut originals, mut extents, mut bytes) = (Vec::with_capacity(files.len()), 0, 0);
-    let then = past(txn, *generation)?;
+    let snapshot = snapshot_view(txn, *generation)?;
     for (_, source) in files {
-        let original = Original::read(&then, *source)?;
+        let original = SourceFile::read(&snapshot, *source)?;
         (extents, bytes) = (extents + original.extents.len(), bytes + original.bytes());
         if extents > EXTENTS_PER_COMMIT_MAX || bytes > ENTRY_BYTES_MAX {
             return Err(Errno::E2BIG.into());
@@ -157,7 +160,7 @@ pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> 
     for (id, (original, (name, _))) in (first.0..).map(InodeId).zip(originals.into_iter().zip(files)) {
         let kind = original.inode.head.kind;
         original.make(txn, id, directory)?;
-        names::point(txn, Place { parent: *parent, name }, id, kind);
+        names::put_dentry(txn, DentryPosition { parent: *parent, name }, id, kind);
     }
     names::touch(txn, *parent, files.len() as i64, 0)?;
     Ok(Reply::Cloned(first))

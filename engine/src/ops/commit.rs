@@ -18,7 +18,7 @@ use crate::kv::View;
 use crate::txn::Txn;
 
 /// Bytes that this commit makes live, per segment.
-type Live = BTreeMap<SegmentId, u64>;
+type LiveBytes = BTreeMap<SegmentId, u64>;
 
 /// EINVAL, EFBIG; ESTALE for segments of a session that has ended, since they may be collected any
 /// moment. Per file: ENOENT, EISDIR, EINVAL, EAGAIN.
@@ -33,7 +33,7 @@ pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<R
             return Err(Errno::EINVAL.into());
         }
     }
-    let mut live = Live::new();
+    let mut live = LiveBytes::new();
     let mut results = Vec::with_capacity(commit.files.len());
     for file in &commit.files {
         results.push(match commit_file(txn, file, &mut live) {
@@ -51,9 +51,12 @@ pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<R
 /// The checks that need no state.
 fn check(commit: &Commit) -> Result<(), Errno> {
     let files: BTreeSet<_> = commit.files.iter().map(|file| file.inode).collect();
-    let mut room: BTreeMap<SegmentId, (u64, u64)> = BTreeMap::new();
+    let mut segment_space: BTreeMap<SegmentId, (u64, u64)> = BTreeMap::new();
     for new in &commit.segments {
-        if new.length == 0 || new.length > SEGMENT_BYTES_MAX as u64 || room.insert(new.id, (new.length, 0)).is_some() {
+        if new.length == 0
+            || new.length > SEGMENT_BYTES_MAX as u64
+            || segment_space.insert(new.id, (new.length, 0)).is_some()
+        {
             return Err(Errno::EINVAL);
         }
     }
@@ -62,13 +65,13 @@ fn check(commit: &Commit) -> Result<(), Errno> {
     }
     let mut ranges = 0;
     for file in &commit.files {
-        ranges += check_file(file, &mut room)?;
+        ranges += check_file(file, &mut segment_space)?;
     }
     if ranges > EXTENTS_PER_COMMIT_MAX { Err(Errno::EINVAL) } else { Ok(()) }
 }
 
 /// Returns the number of punched ranges and extents.
-fn check_file(file: &FileCommit, room: &mut BTreeMap<SegmentId, (u64, u64)>) -> Result<usize, Errno> {
+fn check_file(file: &FileCommit, segment_space: &mut BTreeMap<SegmentId, (u64, u64)>) -> Result<usize, Errno> {
     if file.size > FILE_BYTES_MAX {
         return Err(Errno::EFBIG);
     }
@@ -83,7 +86,7 @@ fn check_file(file: &FileCommit, room: &mut BTreeMap<SegmentId, (u64, u64)>) -> 
         if extent.segment.slot() != file.inode.slot() {
             return Err(Errno::EINVAL);
         }
-        end = check_extent(extent, end, room)?;
+        end = check_extent(extent, end, segment_space)?;
     }
     let alone = file.cut.is_none() && file.punch.is_empty();
     match &file.content {
@@ -98,8 +101,8 @@ fn check_file(file: &FileCommit, room: &mut BTreeMap<SegmentId, (u64, u64)>) -> 
 }
 
 /// Returns the end of the extent. `from` is the end of the previous extent.
-fn check_extent(extent: &Extent, from: u64, room: &mut BTreeMap<SegmentId, (u64, u64)>) -> Result<u64, Errno> {
-    let (length, used) = room.get_mut(&extent.segment).ok_or(Errno::EINVAL)?;
+fn check_extent(extent: &Extent, from: u64, segment_space: &mut BTreeMap<SegmentId, (u64, u64)>) -> Result<u64, Errno> {
+    let (length, used) = segment_space.get_mut(&extent.segment).ok_or(Errno::EINVAL)?;
     let segment_end = extent.segment_offset.checked_add(extent.length).ok_or(Errno::EINVAL)?;
     let end = extent.offset.checked_add(extent.length).ok_or(Errno::EFBIG)?;
     if extent.length == 0 || extent.offset < from || segment_end > *length || extent.length > *length - *used {
@@ -110,7 +113,7 @@ fn check_extent(extent: &Extent, from: u64, room: &mut BTreeMap<SegmentId, (u64,
 }
 
 /// Commits one file, using the time at which the client changed it.
-fn commit_file<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut Live) -> Result<Attr, OpError> {
+fn commit_file<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut LiveBytes) -> Result<Attr, OpError> {
     let now = txn.now();
     if let (Some(changed), Some(old)) = (file.changed, txn.head(file.inode)?)
         && changed > old.ctime
@@ -122,7 +125,7 @@ fn commit_file<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut Live
     done
 }
 
-fn commit_file_now<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut Live) -> Result<Attr, OpError> {
+fn commit_file_now<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut LiveBytes) -> Result<Attr, OpError> {
     let id = file.inode;
     let old = txn.head(id)?.ok_or(Errno::ENOENT)?;
     match old.kind {
@@ -157,7 +160,7 @@ fn commit_file_now<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut 
     }
     let mtime = file.change.mtime.or(changed.then_some(SetTime::Now));
     setattr::change(txn, id, &AttrChange { mtime, ..file.change })?;
-    Ok(names::child(txn, id)?.attr(id))
+    Ok(names::existing_head(txn, id)?.attr(id))
 }
 
 /// Checks that the appended bytes fit within the size limits.
@@ -189,7 +192,7 @@ fn put_content<V: View>(
     txn: &mut Txn<'_, V>,
     file: &FileCommit,
     size: &mut u64,
-    live: &mut Live,
+    live: &mut LiveBytes,
 ) -> Result<bool, EngineError> {
     let id = file.inode;
     match &file.content {
@@ -230,7 +233,7 @@ fn put_extent<V: View>(
     id: InodeId,
     extent: &Extent,
     size: &mut u64,
-    live: &mut Live,
+    live: &mut LiveBytes,
 ) -> Result<(), EngineError> {
     extents::put(txn, id, extent)?;
     *live.entry(extent.segment).or_default() += extent.length;

@@ -6,7 +6,7 @@ use pando_types::intent::{Step, Want};
 use pando_types::limits::{SUBDIRECTORIES_MAX, SYMLINK_BYTES_MAX};
 use pando_types::{Errno, FileKind, InodeId, Reply, SessionId, SlotId};
 
-use super::names::{self, Place};
+use super::names::{self, DentryPosition};
 use super::{OpError, acl};
 use crate::keys::delegation::Delegation;
 use crate::keys::inode::{DELEGATED, Head, Inode};
@@ -32,9 +32,9 @@ pub(super) fn create<V: View>(txn: &mut Txn<'_, V>, create: &Create) -> Result<R
 
 /// Like [`create`], with a given [`Identity`].
 pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity: Identity) -> Result<Reply, OpError> {
-    let place = Place { parent: create.parent, name: &create.name };
+    let position = DentryPosition { parent: create.parent, name: &create.name };
     let parent = names::directory(txn, create.parent)?;
-    if names::entry(txn, place)?.is_some() {
+    if names::entry(txn, position)?.is_some() {
         return Err(Errno::EEXIST.into());
     }
     let slot = check(create, &parent)?;
@@ -42,7 +42,7 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
     let id = match identity {
         Identity::Given(id) => id,
         _ if txn.owns(slot) => txn.next_inode(slot)?.ok_or(Errno::ENOSPC)?,
-        _ => txn.abroad.new_directory(slot).ok_or_else(|| OpError::Wants(vec![Want::NewDirectory(slot)]))?,
+        _ => txn.remote.new_directory(slot).ok_or_else(|| OpError::Wants(vec![Want::NewDirectory(slot)]))?,
     };
 
     let is_dir = create.node.kind() == FileKind::Directory;
@@ -61,13 +61,13 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
     let head = if txn.owns(slot) {
         txn.insert(id, inode)?;
         inherited.store(txn, id)?;
-        names::child(txn, id)?
+        names::existing_head(txn, id)?
     } else {
         let head = inode.head;
-        txn.abroad.step(Step::InsertDirectory { inode: id, record: inode.encode(), xattrs: inherited.xattrs() });
+        txn.remote.step(Step::InsertDirectory { inode: id, record: inode.encode(), xattrs: inherited.xattrs() });
         head
     };
-    names::point(txn, place, id, kind);
+    names::put_dentry(txn, position, id, kind);
     names::touch(txn, create.parent, 1, i32::from(is_dir))?;
     let attr = head.attr(id);
     Ok(if delegated { Reply::Delegated(attr) } else { Reply::Inode(attr) })

@@ -25,10 +25,10 @@ pub(super) fn holder<V: View>(
     if head.flags & DELEGATED == 0 || !txn.owns(id.slot()) {
         return Ok(None);
     }
-    Ok(of(txn, id)?.map(|delegation| delegation.holder))
+    Ok(load(txn, id)?.map(|delegation| delegation.holder))
 }
 
-fn of<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>, EngineError> {
+fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>, EngineError> {
     Ok(txn.inode(id)?.map(Inode::delegation).transpose()?.flatten())
 }
 
@@ -43,7 +43,7 @@ pub(super) fn reserve<V: View>(
     if head.flags & DELEGATED == 0 || count == 0 || count > INODES_PER_RESERVE_MAX {
         return Err(Errno::ESTALE.into());
     }
-    let mut delegation = of(txn, id)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
+    let mut delegation = load(txn, id)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
     let first = txn.next_inodes(id.slot(), count)?.ok_or(Errno::ENOSPC)?;
     if !delegation.reserve(first, count) {
         return Err(Errno::ENOSPC.into());
@@ -60,7 +60,8 @@ pub(super) fn deliver<V: View>(
 ) -> Result<Reply, OpError> {
     let Delivery { directory, changes, last } = delivery;
     names::directory(txn, *directory)?;
-    let mut delegation = of(txn, *directory)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
+    let mut delegation =
+        load(txn, *directory)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
     if changes.len() > CHANGES_PER_DELIVERY_MAX || !changes.iter().all(|delivered| is_within(*directory, delivered)) {
         return Err(Errno::EINVAL.into());
     }
@@ -71,7 +72,7 @@ pub(super) fn deliver<V: View>(
     let mut replies = Vec::with_capacity(changes.len());
     for Delivered { time, change } in changes {
         txn.set_now((*time).min(now));
-        let done = carry_out(txn, &mut delegation, change);
+        let done = execute(txn, &mut delegation, change);
         txn.set_now(now);
         replies.push(match done {
             Ok(reply) => reply,
@@ -96,8 +97,8 @@ fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
     let slot = directory.slot();
     match &delivered.change {
         LocalChange::Create { create, inode } => {
-            let place = if let NewNode::Directory { slot } = &create.node { *slot } else { slot };
-            [create.parent.slot(), inode.slot(), place].iter().all(|other| *other == slot)
+            let children_slot = if let NewNode::Directory { slot } = &create.node { *slot } else { slot };
+            [create.parent.slot(), inode.slot(), children_slot].iter().all(|other| *other == slot)
         }
         LocalChange::SetAttr { inode, .. } => inode.slot() == slot,
         LocalChange::Commit(commit) => commit.files.iter().all(|file| file.inode.slot() == slot),
@@ -111,19 +112,15 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
     matches!(&delivered.change, LocalChange::Create { create, .. } if locked(create.parent, &create.name))
 }
 
-fn carry_out<V: View>(
-    txn: &mut Txn<'_, V>,
-    delegation: &mut Delegation,
-    change: &LocalChange,
-) -> Result<Reply, OpError> {
+fn execute<V: View>(txn: &mut Txn<'_, V>, delegation: &mut Delegation, change: &LocalChange) -> Result<Reply, OpError> {
     match change {
-        LocalChange::Create { create, inode } => give(txn, delegation, create, *inode),
+        LocalChange::Create { create, inode } => create_with_reserved_id(txn, delegation, create, *inode),
         LocalChange::SetAttr { inode, change } => setattr::setattr(txn, *inode, change, None).map(|_| Reply::Done),
         LocalChange::Commit(commit) => commit::commit(txn, commit),
     }
 }
 
-fn give<V: View>(
+fn create_with_reserved_id<V: View>(
     txn: &mut Txn<'_, V>,
     delegation: &mut Delegation,
     create: &Create,
@@ -141,7 +138,7 @@ pub(super) fn revoke<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: Session
     if !txn.owns(id.slot()) {
         return Ok(Reply::Elsewhere);
     }
-    if of(txn, id)?.is_some_and(|delegation| delegation.holder == holder) {
+    if load(txn, id)?.is_some_and(|delegation| delegation.holder == holder) {
         txn.inode_mut(id)?.head.flags &= !DELEGATED;
     }
     Ok(Reply::Done)

@@ -128,9 +128,9 @@ pub(super) fn within<V: View>(
 /// Deletes an extent's record. The file loses `bytes` of it; the caller stores the rest again.
 fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, old: &Extent, bytes: u64) -> Result<(), EngineError> {
     let key = extent::key(id, old.offset);
-    if txn.keeps()
+    if txn.needs_history()
         && let Some(value) = txn.get(&key)?
-        && txn.keep(&key, &value, bytes)?
+        && txn.save_version(&key, &value, bytes)?
     {
         segments::share(txn, old.segment, old.length)?;
     }

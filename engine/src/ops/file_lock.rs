@@ -29,7 +29,7 @@ pub(super) fn change<V: View>(
     if txn.head(id)?.ok_or(Errno::ENOENT)?.kind != FileKind::File {
         return Err(Errno::EINVAL.into());
     }
-    let known = living(txn, id)?;
+    let known = load(txn, id)?;
     match change {
         LockChange::Take(lock) | LockChange::Release(lock) if !lock.is_valid() => Err(Errno::EINVAL.into()),
         LockChange::Take(lock) => take(txn, id, known, lock.of(session)),
@@ -59,7 +59,7 @@ fn take<V: View>(txn: &mut Txn<'_, V>, id: InodeId, known: Option<FileLocks>, lo
         Some(FileLocks::Shared(table)) => table,
         None => Table::default(),
     };
-    if table.is_of(session) {
+    if table.belongs_to(session) {
         txn.put(file_lock::key(id), FileLocks::Home(session).encode());
         return Ok(Reply::Lock(LockReply::Home { session, locks: Some(table.locks().to_vec()) }));
     }
@@ -82,9 +82,9 @@ fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, table: Table) -> Result<Reply
     Ok(Reply::Done)
 }
 
-fn living<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<FileLocks>, EngineError> {
+fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<FileLocks>, EngineError> {
     let Some(value) = txn.get(&file_lock::key(id))? else { return Ok(None) };
-    FileLocks::decode(&value)?.living(|session| txn.session_alive(session))
+    FileLocks::decode(&value)?.without_ended_sessions(|session| txn.session_alive(session))
 }
 
 /// Deletes the locks of an inode that is being removed.

@@ -11,7 +11,7 @@ use pando_types::intent::{Step, Want};
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::{Errno, FileKind, InodeId, Reply, SlotId, codec};
 
-use super::names::{self, Place};
+use super::names::{self, DentryPosition};
 use super::{OpError, acl, setattr, xattr};
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
@@ -30,19 +30,19 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
     if head.flags & (IS_FRAGMENT | IS_FRAGMENTED) != 0 {
         return Ok(Reply::Done);
     }
-    refuse_held_above(txn, id, &head)?;
+    refuse_delegated_ancestor(txn, id, &head)?;
     let twice = slots.iter().enumerate().any(|(at, slot)| slots[..at].contains(slot));
     if slots.is_empty() || twice || slots.iter().any(|slot| slot.0 >= SlotId::COUNT) {
         return Err(Errno::EINVAL.into());
     }
-    let unknown = |slot: &&SlotId| !txn.owns(**slot) && txn.abroad.new_directory(**slot).is_none();
+    let unknown = |slot: &&SlotId| !txn.owns(**slot) && txn.remote.new_directory(**slot).is_none();
     let wants: Vec<Want> = slots.iter().filter(unknown).map(|slot| Want::NewDirectory(*slot)).collect();
     if !wants.is_empty() {
         return Err(OpError::Wants(wants));
     }
     let mut parts = Vec::with_capacity(slots.len());
     for slot in slots {
-        let known = txn.abroad.new_directory(*slot);
+        let known = txn.remote.new_directory(*slot);
         parts.push(known.map_or_else(|| txn.next_inode(*slot), |part| Ok(Some(part)))?.ok_or(Errno::ENOSPC)?);
     }
     let record = empty_fragment(id, &Head { birth: txn.generation(), ..head });
@@ -53,25 +53,25 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
             acl.iter().try_for_each(|acl| xattr::put(txn, *part, DEFAULT_XATTR, acl))?;
         } else {
             let xattrs = acl.iter().map(|acl| (DEFAULT_XATTR.to_vec(), acl.clone())).collect();
-            txn.abroad.step(Step::InsertDirectory { inode: *part, record: record.encode(), xattrs });
+            txn.remote.step(Step::InsertDirectory { inode: *part, record: record.encode(), xattrs });
         }
     }
     let inode = txn.inode_mut(id)?;
     inode.head.flags |= IS_FRAGMENTED;
     inode.tail = codec::encode(&Fragments { parts, moved: Cut::Start });
-    hold(txn, id, Some(Cut::Start));
+    freeze(txn, id, Some(Cut::Start));
     Ok(Reply::Done)
 }
 
 /// A delegation covers all descendants in its slot, so it must be recalled before one is
 /// fragmented.
-fn refuse_held_above<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<(), OpError> {
+fn refuse_delegated_ancestor<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<(), OpError> {
     let mut above = head.parent;
     for _ in 0..ANCESTORS_PER_RENAME_MAX {
         if above.slot() != id.slot() || above == InodeId::ROOT {
             break;
         }
-        let head = names::child(txn, above)?;
+        let head = names::existing_head(txn, above)?;
         names::refuse_held(txn, above, &head)?;
         above = head.parent;
     }
@@ -86,19 +86,19 @@ fn empty_fragment(directory: InodeId, head: &Head) -> Inode {
 }
 
 /// Freezes the names before a cut. `None` ends the move.
-fn hold<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, held: Option<Cut>) {
+fn freeze<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, held: Option<Cut>) {
     let key = moving::key(txn.shard(), directory);
     match &held {
         Some(cut) => txn.put(key, moving::encode(cut)),
         None => txn.delete(key),
     }
-    txn.locks_mut().hold(directory, held);
+    txn.locks_mut().freeze(directory, held);
 }
 
 /// Ends the move of a directory that is being removed.
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, directory: InodeId) {
     if txn.locks().held(directory).is_some() {
-        hold(txn, directory, None);
+        freeze(txn, directory, None);
     }
 }
 
@@ -112,15 +112,15 @@ pub(super) fn take<V: View>(
     if parts.iter().any(|(part, _)| !txn.owns(part.slot())) {
         return Ok(Reply::Elsewhere);
     }
-    let mut takers = Vec::new();
+    let mut receivers = Vec::new();
     for (part, names) in parts {
         names::head(txn, *part)?.filter(|head| head.flags & IS_FRAGMENT != 0).ok_or(OpError::Busy)?;
         let taken = txn.inode(*part)?.ok_or(OpError::Busy)?.taken()?;
         if taken < *upto {
-            takers.push((*part, names));
+            receivers.push((*part, names));
         }
     }
-    for (part, names) in takers {
+    for (part, names) in receivers {
         let birth = txn.generation();
         for MovedName { name, inode, kind } in names {
             txn.put(dentry::key(part, name), Dentry { inode: *inode, kind: *kind, birth }.encode());
@@ -141,24 +141,24 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: InodeId, upto: &Cut, co
     }
     names::head(txn, id)?;
     let mut map = own_map(txn, id)?.ok_or_else(|| Corrupt(format!("names of directory {id} move without a map")))?;
-    let gone = first_names(txn, id, upto, usize::MAX)?;
-    for moved in &gone {
+    let released = first_names(txn, id, upto, usize::MAX)?;
+    for moved in &released {
         txn.delete(dentry::key(id, &moved.name));
     }
     map.moved = upto.clone();
-    let subdirectories = gone.iter().filter(|moved| moved.kind == FileKind::Directory).count();
+    let subdirectories = released.iter().filter(|moved| moved.kind == FileKind::Directory).count();
     let wrong = || Corrupt(format!("directory {id} has fewer entries or links than have moved"));
     let inode = txn.inode_mut(id)?;
-    inode.head.size = inode.head.size.checked_sub(gone.len() as u64).ok_or_else(wrong)?;
+    inode.head.size = inode.head.size.checked_sub(released.len() as u64).ok_or_else(wrong)?;
     inode.head.nlink = inode.head.nlink.checked_sub(subdirectories as u32).ok_or_else(wrong)?;
     inode.tail = codec::encode(&map);
-    let next = if *upto == Cut::End { None } else { Some(next_held(txn, id, upto, count)?) };
-    hold(txn, id, next);
+    let next = if *upto == Cut::End { None } else { Some(next_batch_end(txn, id, upto, count)?) };
+    freeze(txn, id, next);
     Ok(Reply::Done)
 }
 
 /// The end of the next batch: after `count` names, but before the first name with an intent lock.
-fn next_held<V: View>(txn: &Txn<'_, V>, id: InodeId, upto: &Cut, count: usize) -> Result<Cut, EngineError> {
+fn next_batch_end<V: View>(txn: &Txn<'_, V>, id: InodeId, upto: &Cut, count: usize) -> Result<Cut, EngineError> {
     let names = first_names(txn, id, &Cut::End, count)?;
     let next = match names.last() {
         Some(last) if names.len() == count => Cut::After(last.name.clone()),
@@ -181,12 +181,12 @@ fn first_names<V: View>(
 }
 
 /// Fails if the name has moved to a fragment, or is frozen.
-pub(super) fn at_home<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>) -> Result<(), OpError> {
-    let Some(map) = own_map(txn, place.parent)? else { return Ok(()) };
-    if map.moved.covers(place.name) {
-        return Err(OpError::Fragmented(place.parent, map));
+pub(super) fn check_not_moved<V: View>(txn: &mut Txn<'_, V>, position: DentryPosition<'_>) -> Result<(), OpError> {
+    let Some(map) = own_map(txn, position.parent)? else { return Ok(()) };
+    if map.moved.covers(position.name) {
+        return Err(OpError::Fragmented(position.parent, map));
     }
-    let held = txn.locks().held(place.parent).is_some_and(|held| held.covers(place.name));
+    let held = txn.locks().held(position.parent).is_some_and(|held| held.covers(position.name));
     if held { Err(OpError::Busy) } else { Ok(()) }
 }
 
@@ -200,9 +200,9 @@ pub(super) fn parts<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> 
     if !head.is_fragmented() {
         return Ok(Vec::new());
     }
-    let map = if txn.owns(id.slot()) { own_map(txn, id)? } else { txn.abroad.map(id).cloned() };
+    let map = if txn.owns(id.slot()) { own_map(txn, id)? } else { txn.remote.map(id).cloned() };
     let parts = map.ok_or_else(|| Corrupt(format!("directory {id} has lost its map")))?.parts;
-    let unknown = |part: &&InodeId| !txn.owns(part.slot()) && txn.abroad.inode(**part).is_none();
+    let unknown = |part: &&InodeId| !txn.owns(part.slot()) && txn.remote.inode(**part).is_none();
     let wants: Vec<Want> = parts.iter().filter(unknown).map(|part| Want::Inode(*part)).collect();
     if !wants.is_empty() {
         return Err(OpError::Wants(wants));
@@ -211,7 +211,7 @@ pub(super) fn parts<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> 
 }
 
 /// Copies a change of a directory's attributes to its fragments.
-pub(super) fn repeat<V: View>(
+pub(super) fn update_fragments<V: View>(
     txn: &mut Txn<'_, V>,
     parts: &[(InodeId, Head)],
     change: &AttrChange,
@@ -222,17 +222,17 @@ pub(super) fn repeat<V: View>(
     let change = AttrChange { atime: stamp(change.atime), mtime: stamp(change.mtime), ..*change };
     for (part, _) in parts {
         if txn.owns(part.slot()) {
-            repeat_here(txn, *part, &change, default_acl)?;
+            update_local_fragment(txn, *part, &change, default_acl)?;
         } else {
             let default_acl = default_acl.map(<[u8]>::to_vec);
-            txn.abroad.step(Step::Repeat { fragment: *part, change, default_acl });
+            txn.remote.step(Step::UpdateFragment { fragment: *part, change, default_acl });
         }
     }
     Ok(())
 }
 
 /// Copies a change of attributes to one fragment of this shard.
-pub(super) fn repeat_here<V: View>(
+pub(super) fn update_local_fragment<V: View>(
     txn: &mut Txn<'_, V>,
     part: InodeId,
     change: &AttrChange,
@@ -240,7 +240,7 @@ pub(super) fn repeat_here<V: View>(
 ) -> Result<(), OpError> {
     setattr::change(txn, part, change)?;
     if let Some(value) = default_acl {
-        let head = names::child(txn, part)?;
+        let head = names::existing_head(txn, part)?;
         acl::set(txn, part, &head, DEFAULT_XATTR, value)?;
     }
     Ok(())

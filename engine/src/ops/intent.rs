@@ -7,18 +7,18 @@
 //! finished once. Of two conflicting changes, one is refused before it changes anything.
 
 use pando_types::command::Decide;
-use pando_types::intent::{Decided, Fact, IntentId, Lock, Step, Want};
+use pando_types::intent::{Decided, Fact, IntentId, IntentLock, Step, Want};
 use pando_types::limits::{LOCKS_PER_INTENT_MAX, PATH_PER_WANT_MAX};
 use pando_types::{Errno, InodeId, OpId, Reply, SessionId};
 
-use super::names::{self, Place};
-use super::{OpError, carry_out, fragment, session, unlink, xattr};
+use super::names::{self, DentryPosition};
+use super::{OpError, execute, fragment, session, unlink, xattr};
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::Inode;
 use crate::keys::intent;
 use crate::kv::View;
-use crate::txn::{Abroad, Txn};
+use crate::txn::{RemoteFacts, Txn};
 
 /// Locks and reports records. ENOSPC if a slot has no ids left; E2BIG for too many locks.
 pub(super) fn prepare<V: View>(txn: &mut Txn<'_, V>, id: IntentId, wants: &[Want]) -> Result<Reply, OpError> {
@@ -30,13 +30,13 @@ pub(super) fn prepare<V: View>(txn: &mut Txn<'_, V>, id: IntentId, wants: &[Want
     }
     let (mut facts, mut locks) = (Vec::new(), Vec::new());
     for want in wants {
-        tell(txn, want, &mut facts, &mut locks)?;
+        report_and_lock(txn, want, &mut facts, &mut locks)?;
     }
-    let held = txn.locks().of(id).map_or(0, <[Lock]>::len);
+    let held = txn.locks().held_by(id).map_or(0, <[IntentLock]>::len);
     if held + locks.len() > LOCKS_PER_INTENT_MAX {
         return Err(Errno::E2BIG.into());
     }
-    if locks.iter().any(|lock| txn.locks().refuses(id, lock)) {
+    if locks.iter().any(|lock| txn.locks().conflicts(id, lock)) {
         return Err(OpError::Busy);
     }
     for want in wants {
@@ -48,38 +48,38 @@ pub(super) fn prepare<V: View>(txn: &mut Txn<'_, V>, id: IntentId, wants: &[Want
     let all = txn.locks_mut();
     all.begin(id);
     locks.into_iter().for_each(|lock| all.take(id, lock));
-    let value = intent::encode(all.of(id).unwrap_or_default());
+    let value = intent::encode(all.held_by(id).unwrap_or_default());
     txn.put(intent::key(txn.shard(), id), value);
     Ok(Reply::Facts(facts))
 }
 
-fn tell<V: View>(
+fn report_and_lock<V: View>(
     txn: &mut Txn<'_, V>,
     want: &Want,
     facts: &mut Vec<Fact>,
-    locks: &mut Vec<Lock>,
+    locks: &mut Vec<IntentLock>,
 ) -> Result<(), OpError> {
     match want {
         Want::Name { parent, name } => {
-            fragment::at_home(txn, Place { parent: *parent, name })?;
-            locks.extend([Lock::Name(*parent, name.clone()), Lock::Place(*parent)]);
+            fragment::check_not_moved(txn, DentryPosition { parent: *parent, name })?;
+            locks.extend([IntentLock::Name(*parent, name.clone()), IntentLock::Position(*parent)]);
             facts.push(inode_fact(txn, *parent)?);
             let dentry = txn.get(&dentry::key(*parent, name))?.map(|value| Dentry::decode(&value)).transpose()?;
             let entry = dentry.map(|dentry| (dentry.inode, dentry.kind));
             facts.push(Fact::Name { parent: *parent, name: name.clone(), entry });
             if let Some((inode, _)) = entry.filter(|(inode, _)| txn.owns(inode.slot())) {
-                locks.push(Lock::Inode(inode));
+                locks.push(IntentLock::Inode(inode));
                 facts.push(inode_fact(txn, inode)?);
             }
         }
         Want::Inode(inode) => {
-            locks.push(Lock::Inode(*inode));
+            locks.push(IntentLock::Inode(*inode));
             facts.push(inode_fact(txn, *inode)?);
         }
         Want::Path(directory) => {
             let mut at = *directory;
             for _ in 0..PATH_PER_WANT_MAX {
-                locks.push(Lock::Place(at));
+                locks.push(IntentLock::Position(at));
                 facts.push(inode_fact(txn, at)?);
                 match txn.head(at)? {
                     Some(head) if head.parent != at && txn.owns(head.parent.slot()) => at = head.parent,
@@ -114,14 +114,14 @@ pub(super) fn decide<V: View>(txn: &mut Txn<'_, V>, op: OpId, decide: &Decide) -
     if facts.iter().any(|(_, facts)| facts.iter().any(differs)) {
         return Ok(Reply::Busy);
     }
-    txn.abroad = Abroad::new(facts)?;
-    let reply = carry_out(txn, op, command);
-    let abroad = std::mem::take(&mut txn.abroad);
+    txn.remote = RemoteFacts::new(facts)?;
+    let reply = execute(txn, op, command);
+    let remote = std::mem::take(&mut txn.remote);
     let reply = reply?;
     if !reply.is_final() || matches!(reply, Reply::Refused(_)) {
         return Ok(reply);
     }
-    let decided = Decided { op, steps: abroad.into_steps(facts)? };
+    let decided = Decided { op, steps: remote.into_steps(facts)? };
     txn.put(intent::decided_key(txn.shard(), *id), intent::encode_decided(&decided));
     txn.locks_mut().decide(*id, op);
     Ok(reply)
@@ -129,46 +129,47 @@ pub(super) fn decide<V: View>(txn: &mut Txn<'_, V>, op: OpId, decide: &Decide) -
 
 /// Applies the steps and unlocks. An unknown attempt is already finished.
 pub(super) fn finish<V: View>(txn: &mut Txn<'_, V>, id: IntentId, steps: &[Step]) -> Result<Reply, OpError> {
-    if txn.locks().of(id).is_none() {
+    if txn.locks().held_by(id).is_none() {
         return Ok(Reply::Done);
     }
     for step in steps {
-        carry_out_step(txn, step)?;
+        apply_step(txn, step)?;
     }
     txn.locks_mut().release(id);
     txn.delete(intent::key(txn.shard(), id));
     Ok(Reply::Done)
 }
 
-fn carry_out_step<V: View>(txn: &mut Txn<'_, V>, step: &Step) -> Result<(), OpError> {
+fn apply_step<V: View>(txn: &mut Txn<'_, V>, step: &Step) -> Result<(), OpError> {
     if !txn.owns(step.slot()) {
         return Err(Corrupt(format!("a step for slot {} came to a shard that does not own it", step.slot())).into());
     }
     match step {
-        Step::Point { parent, name, inode, kind } => {
-            names::point(txn, Place { parent: *parent, name }, *inode, *kind);
+        Step::PutDentry { parent, name, inode, kind } => {
+            names::put_dentry(txn, DentryPosition { parent: *parent, name }, *inode, *kind);
             Ok(())
         }
-        Step::Unpoint { parent, name } => {
-            names::unpoint(txn, Place { parent: *parent, name });
+        Step::RemoveDentry { parent, name } => {
+            names::remove_dentry(txn, DentryPosition { parent: *parent, name });
             Ok(())
         }
         Step::Touch { directory, entries, subdirectories } => names::touch(txn, *directory, *entries, *subdirectories),
-        Step::AddLink { inode, parent, name } => names::add_link(txn, *inode, Place { parent: *parent, name }),
+        Step::AddLink { inode, parent, name } => names::add_link(txn, *inode, DentryPosition { parent: *parent, name }),
         Step::MoveLink { inode, from, to } => {
-            let (from, to) = (Place { parent: from.0, name: &from.1 }, Place { parent: to.0, name: &to.1 });
+            let (from, to) =
+                (DentryPosition { parent: from.0, name: &from.1 }, DentryPosition { parent: to.0, name: &to.1 });
             names::move_link(txn, *inode, from, to)
         }
         Step::DropLink { inode, parent, name, holder } => {
             if *holder != SessionId::LEADER {
                 session::join(txn, *holder)?;
             }
-            names::drop_link(txn, *inode, Place { parent: *parent, name }, *holder, None).map(|_| ())
+            names::drop_link(txn, *inode, DentryPosition { parent: *parent, name }, *holder, None).map(|_| ())
         }
         Step::RemoveDirectory { inode } => unlink::remove_directory(txn, *inode),
         Step::InsertDirectory { inode, record, xattrs } => insert_directory(txn, *inode, record, xattrs),
-        Step::Repeat { fragment, change, default_acl } => {
-            return fragment::repeat_here(txn, *fragment, change, default_acl.as_deref());
+        Step::UpdateFragment { fragment, change, default_acl } => {
+            return fragment::update_local_fragment(txn, *fragment, change, default_acl.as_deref());
         }
     }?;
     Ok(())
@@ -190,8 +191,8 @@ fn insert_directory<V: View>(
 pub(super) fn abort<V: View>(txn: &mut Txn<'_, V>, id: IntentId) -> Result<Reply, OpError> {
     let key = intent::decided_key(txn.shard(), id);
     if let Some(value) = txn.get(&key)? {
-        let given_up = intent::decode_decided(&value)?.op == Decided::GIVEN_UP;
-        return if given_up { Ok(Reply::Done) } else { Err(Errno::EEXIST.into()) };
+        let aborted = intent::decode_decided(&value)?.op == Decided::GIVEN_UP;
+        return if aborted { Ok(Reply::Done) } else { Err(Errno::EEXIST.into()) };
     }
     let decided = Decided { op: Decided::GIVEN_UP, steps: Vec::new() };
     txn.put(key, intent::encode_decided(&decided));

@@ -4,7 +4,7 @@ use pando_types::limits::LINKS_MAX;
 use pando_types::{Errno, FileName, InodeId, Reply};
 
 use super::OpError;
-use super::names::{self, Place};
+use super::names::{self, DentryPosition};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -15,10 +15,10 @@ pub(super) fn link<V: View>(
     parent: InodeId,
     name: &FileName,
 ) -> Result<Reply, OpError> {
-    let place = Place { parent, name };
+    let position = DentryPosition { parent, name };
     let head = names::head(txn, id)?.ok_or(Errno::ENOENT)?;
     let directory = names::directory(txn, parent)?;
-    if names::entry(txn, place)?.is_some() {
+    if names::entry(txn, position)?.is_some() {
         return Err(Errno::EEXIST.into());
     }
     match head.nlink {
@@ -27,9 +27,9 @@ pub(super) fn link<V: View>(
         n if n >= LINKS_MAX => return Err(Errno::EMLINK.into()),
         _ => {}
     }
-    names::point(txn, place, id, head.kind);
+    names::put_dentry(txn, position, id, head.kind);
     names::touch(txn, parent, 1, 0)?;
-    names::add_link(txn, id, place.of(&directory))?;
+    names::add_link(txn, id, position.as_link(&directory))?;
     let head = names::head(txn, id)?.ok_or(Errno::ENOENT)?;
     Ok(Reply::Inode(head.attr(id)))
 }

@@ -17,16 +17,16 @@ use crate::txn::Txn;
 
 /// The key of a dentry.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place<'a> {
+pub(super) struct DentryPosition<'a> {
     pub parent: InodeId,
     pub name: &'a FileName,
 }
 
-impl Place<'_> {
+impl DentryPosition<'_> {
     /// The position as inodes record it: a fragment is replaced by its directory. `head` is the
     /// head of `self.parent`.
-    pub fn of(self, head: &Head) -> Self {
-        Place { parent: head.directory(self.parent), ..self }
+    pub fn as_link(self, head: &Head) -> Self {
+        DentryPosition { parent: head.directory(self.parent), ..self }
     }
 }
 
@@ -36,13 +36,13 @@ const LARGE_STEP: u64 = 1024;
 /// The head of an inode in any shard. Busy if another change has locked it.
 pub(super) fn head<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Head>, OpError> {
     if !txn.owns(id.slot()) {
-        return txn.abroad.inode(id).ok_or_else(|| OpError::Wants(vec![Want::Inode(id)]));
+        return txn.remote.inode(id).ok_or_else(|| OpError::Wants(vec![Want::Inode(id)]));
     }
     if txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(txn.head(id)?) }
 }
 
 /// A directory that the client may change. ENOENT, ENOTDIR. For a directory of another shard, call
-/// [`reach`] first.
+/// [`require_reported`] first.
 pub(super) fn directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, OpError> {
     let head = head(txn, id)?.ok_or(Errno::ENOENT)?;
     if !head.is_dir() {
@@ -61,58 +61,62 @@ pub(super) fn refuse_held<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Hea
 }
 
 /// Fails with `Wants` if the dentry is in another shard and has not been reported.
-pub(super) fn reach<V: View>(txn: &Txn<'_, V>, place: Place<'_>) -> Result<(), OpError> {
-    if txn.owns(place.parent.slot()) || txn.abroad.name(place.parent, place.name).is_some() {
+pub(super) fn require_reported<V: View>(txn: &Txn<'_, V>, position: DentryPosition<'_>) -> Result<(), OpError> {
+    if txn.owns(position.parent.slot()) || txn.remote.name(position.parent, position.name).is_some() {
         return Ok(());
     }
-    Err(OpError::Wants(vec![Want::Name { parent: place.parent, name: place.name.clone() }]))
+    Err(OpError::Wants(vec![Want::Name { parent: position.parent, name: position.name.clone() }]))
 }
 
 /// Looks up a name in any shard.
-pub(super) fn entry<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>) -> Result<Option<(InodeId, FileKind)>, OpError> {
-    reach(txn, place)?;
-    if let Some(entry) = txn.abroad.name(place.parent, place.name) {
+pub(super) fn entry<V: View>(
+    txn: &mut Txn<'_, V>,
+    position: DentryPosition<'_>,
+) -> Result<Option<(InodeId, FileKind)>, OpError> {
+    require_reported(txn, position)?;
+    if let Some(entry) = txn.remote.name(position.parent, position.name) {
         return Ok(entry);
     }
-    fragment::at_home(txn, place)?;
-    if txn.locks().is_name_locked(place.parent, place.name) {
+    fragment::check_not_moved(txn, position)?;
+    if txn.locks().is_name_locked(position.parent, position.name) {
         return Err(OpError::Busy);
     }
-    let dentry = txn.get(&dentry::key(place.parent, place.name))?.map(|value| Dentry::decode(&value)).transpose()?;
+    let dentry =
+        txn.get(&dentry::key(position.parent, position.name))?.map(|value| Dentry::decode(&value)).transpose()?;
     Ok(dentry.map(|dentry| (dentry.inode, dentry.kind)))
 }
 
 /// An inode of this shard that must exist.
-pub(super) fn child<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, EngineError> {
-    txn.head(id)?.ok_or_else(|| Corrupt(format!("a name means inode {id}, which does not exist")).into())
+pub(super) fn existing_head<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, EngineError> {
+    txn.head(id)?.ok_or_else(|| Corrupt(format!("a name refers to inode {id}, which does not exist")).into())
 }
 
 /// The inode of a dentry whose links the caller will change. Busy if another change has locked it.
 pub(super) fn linked<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, OpError> {
     if txn.owns(id.slot()) {
-        let locked = txn.locks().is_inode_locked(id) || txn.locks().is_place_locked(id);
-        return if locked { Err(OpError::Busy) } else { Ok(child(txn, id)?) };
+        let locked = txn.locks().is_inode_locked(id) || txn.locks().is_position_locked(id);
+        return if locked { Err(OpError::Busy) } else { Ok(existing_head(txn, id)?) };
     }
-    let known = txn.abroad.inode(id).ok_or_else(|| OpError::Wants(vec![Want::Inode(id)]))?;
+    let known = txn.remote.inode(id).ok_or_else(|| OpError::Wants(vec![Want::Inode(id)]))?;
     // The dentry was read before the inode was locked, so the inode may have been removed since.
     known.ok_or(OpError::Busy)
 }
 
 /// Creates or replaces a dentry. The caller updates the directory with [`touch`].
-pub(super) fn point<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>, inode: InodeId, kind: FileKind) {
-    if !txn.owns(place.parent.slot()) {
-        return txn.abroad.step(Step::Point { parent: place.parent, name: place.name.clone(), inode, kind });
+pub(super) fn put_dentry<V: View>(txn: &mut Txn<'_, V>, position: DentryPosition<'_>, inode: InodeId, kind: FileKind) {
+    if !txn.owns(position.parent.slot()) {
+        return txn.remote.step(Step::PutDentry { parent: position.parent, name: position.name.clone(), inode, kind });
     }
     let dentry = Dentry { inode, kind, birth: txn.generation() };
-    txn.put(dentry::key(place.parent, place.name), dentry.encode());
+    txn.put(dentry::key(position.parent, position.name), dentry.encode());
 }
 
 /// Removes a dentry. The caller updates the directory with [`touch`].
-pub(super) fn unpoint<V: View>(txn: &mut Txn<'_, V>, place: Place<'_>) {
-    if !txn.owns(place.parent.slot()) {
-        return txn.abroad.step(Step::Unpoint { parent: place.parent, name: place.name.clone() });
+pub(super) fn remove_dentry<V: View>(txn: &mut Txn<'_, V>, position: DentryPosition<'_>) {
+    if !txn.owns(position.parent.slot()) {
+        return txn.remote.step(Step::RemoveDentry { parent: position.parent, name: position.name.clone() });
     }
-    txn.delete(dentry::key(place.parent, place.name));
+    txn.delete(dentry::key(position.parent, position.name));
 }
 
 /// Adds to a directory's counts of entries and subdirectories, and updates its times and version.
@@ -123,7 +127,7 @@ pub(super) fn touch<V: View>(
     subdirectories: i32,
 ) -> Result<(), EngineError> {
     if !txn.owns(id.slot()) {
-        txn.abroad.step(Step::Touch { directory: id, entries, subdirectories });
+        txn.remote.step(Step::Touch { directory: id, entries, subdirectories });
         return Ok(());
     }
     let now = txn.now();
@@ -145,20 +149,24 @@ pub(super) fn touch<V: View>(
 }
 
 /// Adds a link to a linked inode. Here and in the functions below, positions come from
-/// [`Place::of`].
-pub(super) fn add_link<V: View>(txn: &mut Txn<'_, V>, id: InodeId, place: Place<'_>) -> Result<(), EngineError> {
+/// [`DentryPosition::as_link`].
+pub(super) fn add_link<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    position: DentryPosition<'_>,
+) -> Result<(), EngineError> {
     let (now, birth) = (txn.now(), txn.generation());
     if !txn.owns(id.slot()) {
-        if let Some(head) = txn.abroad.inode_mut(id) {
+        if let Some(head) = txn.remote.inode_mut(id) {
             (head.nlink, head.ctime) = (head.nlink + 1, now);
         }
-        txn.abroad.step(Step::AddLink { inode: id, parent: place.parent, name: place.name.clone() });
+        txn.remote.step(Step::AddLink { inode: id, parent: position.parent, name: position.name.clone() });
         return Ok(());
     }
     let head = &mut txn.inode_mut(id)?.head;
     head.nlink += 1;
     head.ctime = now;
-    txn.put(backlink::key(id, place.parent, place.name), backlink::encode(birth));
+    txn.put(backlink::key(id, position.parent, position.name), backlink::encode(birth));
     Ok(())
 }
 
@@ -166,12 +174,12 @@ pub(super) fn add_link<V: View>(txn: &mut Txn<'_, V>, id: InodeId, place: Place<
 pub(super) fn move_link<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
-    from: Place<'_>,
-    to: Place<'_>,
+    from: DentryPosition<'_>,
+    to: DentryPosition<'_>,
 ) -> Result<(), EngineError> {
     if !txn.owns(id.slot()) {
-        let owned = |place: Place<'_>| (place.parent, place.name.clone());
-        txn.abroad.step(Step::MoveLink { inode: id, from: owned(from), to: owned(to) });
+        let owned = |position: DentryPosition<'_>| (position.parent, position.name.clone());
+        txn.remote.step(Step::MoveLink { inode: id, from: owned(from), to: owned(to) });
         return Ok(());
     }
     let (now, birth) = (txn.now(), txn.generation());
@@ -193,14 +201,14 @@ pub(super) fn move_link<V: View>(
 pub(super) fn drop_link<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
-    place: Place<'_>,
+    position: DentryPosition<'_>,
     session: SessionId,
     unheld: Option<InodeId>,
 ) -> Result<bool, EngineError> {
     let holder = if unheld == Some(id) { SessionId::LEADER } else { session };
     if !txn.owns(id.slot()) {
-        let last = txn.abroad.inode(id).flatten().is_some_and(|head| head.nlink == 1);
-        txn.abroad.step(Step::DropLink { inode: id, parent: place.parent, name: place.name.clone(), holder });
+        let last = txn.remote.inode(id).flatten().is_some_and(|head| head.nlink == 1);
+        txn.remote.step(Step::DropLink { inode: id, parent: position.parent, name: position.name.clone(), holder });
         return Ok(last && holder != SessionId::LEADER);
     }
     let now = txn.now();
@@ -209,9 +217,9 @@ pub(super) fn drop_link<V: View>(
     head.nlink = head.nlink.checked_sub(1).ok_or_else(|| Corrupt(format!("inode {id} has a name and no links")))?;
     if head.nlink == 0 {
         head.parent = InodeId(0);
-        return orphan::bury(txn, id, holder);
+        return orphan::orphan_or_remove(txn, id, holder);
     }
-    let link = backlink::key(id, place.parent, place.name);
+    let link = backlink::key(id, position.parent, position.name);
     if txn.get(&link)?.is_some() {
         txn.delete(link);
         return Ok(false);
@@ -234,17 +242,17 @@ pub(super) fn is_within<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ancestor: In
         if at == InodeId::ROOT {
             return Ok(false);
         }
-        at = above(txn, at)?;
+        at = stable_parent(txn, at)?;
     }
     Err(Errno::ELOOP.into())
 }
 
 /// The parent of a directory. It does not change before this change is decided.
-fn above<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<InodeId, OpError> {
+fn stable_parent<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<InodeId, OpError> {
     if txn.owns(id.slot()) {
-        return if txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(child(txn, id)?.parent) };
+        return if txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(existing_head(txn, id)?.parent) };
     }
-    match txn.abroad.inode(id) {
+    match txn.remote.inode(id) {
         None => Err(OpError::Wants(vec![Want::Path(id)])),
         Some(None) => Err(OpError::Busy),
         Some(Some(head)) => Ok(head.parent),

@@ -13,7 +13,11 @@ use crate::txn::Txn;
 /// Without a holder it is removed at once if it has no other records and no other session can have
 /// it open. Otherwise it becomes a free orphan, and the leader asks the clients before it reclaims
 /// it.
-pub(super) fn bury<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) -> Result<bool, EngineError> {
+pub(super) fn orphan_or_remove<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    holder: SessionId,
+) -> Result<bool, EngineError> {
     if holder != SessionId::LEADER {
         put(txn, id, holder);
         return Ok(true);
@@ -46,7 +50,7 @@ pub(super) fn find<V: View>(txn: &Txn<'_, V>, id: InodeId) -> Result<Option<Orph
 }
 
 /// Deletes an orphan record and its index record.
-pub(super) fn unmark<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) {
+pub(super) fn delete_record<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) {
     txn.delete(orphan::key(id));
     txn.delete(orphan::index_key(holder, id));
 }
@@ -58,8 +62,8 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, session: SessionId, inodes:
             if txn.head(id)?.is_none() {
                 return Err(Corrupt(format!("orphan {id} has no inode")).into());
             }
-            unmark(txn, id, session);
-            bury(txn, id, SessionId::LEADER)?;
+            delete_record(txn, id, session);
+            orphan_or_remove(txn, id, SessionId::LEADER)?;
         }
     }
     Ok(Reply::Done)

@@ -14,10 +14,10 @@ pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Resu
         return Err(Errno::EINVAL.into());
     }
     let mut budget = EXTENTS_PER_RECLAIM_MAX;
-    let mut gone = 0;
+    let mut reclaimed = 0;
     for &id in inodes {
         let Some(record) = orphan::find(txn, id)?.filter(|_| txn.owns(id.slot())) else {
-            gone += 1;
+            reclaimed += 1;
             continue;
         };
         if record.holder != SessionId::LEADER && txn.session_alive(record.holder)? {
@@ -30,9 +30,9 @@ pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Resu
         }
         xattr::drop_all(txn, id)?;
         file_lock::forget(txn, id)?;
-        orphan::unmark(txn, id, record.holder);
+        orphan::delete_record(txn, id, record.holder);
         txn.remove(id)?;
-        gone += 1;
+        reclaimed += 1;
     }
-    Ok(Reply::Reclaimed { inodes: gone })
+    Ok(Reply::Reclaimed { inodes: reclaimed })
 }

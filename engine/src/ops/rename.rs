@@ -5,7 +5,7 @@ use pando_types::command::{Rename, RenameMode};
 use pando_types::limits::SUBDIRECTORIES_MAX;
 use pando_types::{Errno, InodeId, Reply, SessionId};
 
-use super::names::{self, Place};
+use super::names::{self, DentryPosition};
 use super::{OpError, unlink};
 use crate::keys::inode::Head;
 use crate::kv::View;
@@ -13,25 +13,25 @@ use crate::txn::Txn;
 
 /// An inode under one of the two names.
 #[derive(Clone, Copy)]
-struct Named<'a> {
+struct RenameSide<'a> {
     /// The position of the dentry.
-    place: Place<'a>,
-    /// The position as the inode records it; see `Place::of`.
-    link: Place<'a>,
+    position: DentryPosition<'a>,
+    /// The position as the inode records it; see `DentryPosition::as_link`.
+    link: DentryPosition<'a>,
     id: InodeId,
     head: Head,
 }
 
 /// ENOENT, ENOTDIR, EISDIR, EEXIST, ENOTEMPTY, EINVAL (into its own subtree), EMLINK, ELOOP.
 pub(super) fn rename<V: View>(txn: &mut Txn<'_, V>, session: SessionId, rename: &Rename) -> Result<Reply, OpError> {
-    let from = Place { parent: rename.parent, name: &rename.name };
-    let to = Place { parent: rename.new_parent, name: &rename.new_name };
-    names::reach(txn, to)?;
-    let from_link = from.of(&names::directory(txn, from.parent)?);
-    let to_link = to.of(&names::directory(txn, to.parent)?);
+    let from = DentryPosition { parent: rename.parent, name: &rename.name };
+    let to = DentryPosition { parent: rename.new_parent, name: &rename.new_name };
+    names::require_reported(txn, to)?;
+    let from_link = from.as_link(&names::directory(txn, from.parent)?);
+    let to_link = to.as_link(&names::directory(txn, to.parent)?);
     let (id, _) = names::entry(txn, from)?.ok_or(Errno::ENOENT)?;
-    let source = named(txn, from, from_link, id)?;
-    let target = names::entry(txn, to)?.map(|(id, _)| named(txn, to, to_link, id)).transpose()?;
+    let source = side(txn, from, from_link, id)?;
+    let target = names::entry(txn, to)?.map(|(id, _)| side(txn, to, to_link, id)).transpose()?;
     match (rename.mode, target) {
         (RenameMode::NoReplace, Some(_)) => Err(Errno::EEXIST.into()),
         (RenameMode::Exchange, None) => Err(Errno::ENOENT.into()),
@@ -40,23 +40,28 @@ pub(super) fn rename<V: View>(txn: &mut Txn<'_, V>, session: SessionId, rename: 
     }
 }
 
-fn named<'a, V: View>(
+fn side<'a, V: View>(
     txn: &mut Txn<'_, V>,
-    place: Place<'a>,
-    link: Place<'a>,
+    position: DentryPosition<'a>,
+    link: DentryPosition<'a>,
     id: InodeId,
-) -> Result<Named<'a>, OpError> {
-    Ok(Named { place, link, id, head: names::linked(txn, id)? })
+) -> Result<RenameSide<'a>, OpError> {
+    Ok(RenameSide { position, link, id, head: names::linked(txn, id)? })
 }
 
 /// Fails with `errno` if a directory would move into its own subtree.
-fn refuse_cycle<V: View>(txn: &mut Txn<'_, V>, moved: Named<'_>, to: InodeId, errno: Errno) -> Result<(), OpError> {
+fn refuse_cycle<V: View>(
+    txn: &mut Txn<'_, V>,
+    moved: RenameSide<'_>,
+    to: InodeId,
+    errno: Errno,
+) -> Result<(), OpError> {
     let apart = !moved.head.is_dir() || moved.link.parent == to || !names::is_within(txn, to, moved.id)?;
     if apart { Ok(()) } else { Err(errno.into()) }
 }
 
-fn exchange<V: View>(txn: &mut Txn<'_, V>, source: Named<'_>, target: Named<'_>) -> Result<Reply, OpError> {
-    let (from, to) = (source.place, target.place);
+fn exchange<V: View>(txn: &mut Txn<'_, V>, source: RenameSide<'_>, target: RenameSide<'_>) -> Result<Reply, OpError> {
+    let (from, to) = (source.position, target.position);
     refuse_cycle(txn, source, target.link.parent, Errno::EINVAL)?;
     refuse_cycle(txn, target, source.link.parent, Errno::EINVAL)?;
     let reply = Reply::Renamed { inode: source.id, replaced: Some(target.id), held: false };
@@ -69,8 +74,8 @@ fn exchange<V: View>(txn: &mut Txn<'_, V>, source: Named<'_>, target: Named<'_>)
         let gainer = if gain > 0 { to.parent } else { from.parent };
         refuse_full(txn, gainer)?;
     }
-    names::point(txn, from, target.id, target.head.kind);
-    names::point(txn, to, source.id, source.head.kind);
+    names::put_dentry(txn, from, target.id, target.head.kind);
+    names::put_dentry(txn, to, source.id, source.head.kind);
     names::move_link(txn, source.id, source.link, target.link)?;
     names::move_link(txn, target.id, target.link, source.link)?;
     if from.parent == to.parent {
@@ -90,11 +95,11 @@ fn replace<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
     unheld: Option<InodeId>,
-    source: Named<'_>,
-    (to, to_link): (Place<'_>, Place<'_>),
-    target: Option<Named<'_>>,
+    source: RenameSide<'_>,
+    (to, to_link): (DentryPosition<'_>, DentryPosition<'_>),
+    target: Option<RenameSide<'_>>,
 ) -> Result<Reply, OpError> {
-    let from = source.place;
+    let from = source.position;
     refuse_cycle(txn, source, to_link.parent, Errno::EINVAL)?;
     let mut emptied = Vec::new();
     if let Some(target) = target {
@@ -106,7 +111,7 @@ fn replace<V: View>(
         match (source.head.is_dir(), target.head.is_dir()) {
             (true, false) => return Err(Errno::ENOTDIR.into()),
             (false, true) => return Err(Errno::EISDIR.into()),
-            (true, true) => emptied = unlink::empty(txn, target.id, &target.head)?,
+            (true, true) => emptied = unlink::removable_directories(txn, target.id, &target.head)?,
             (false, false) => {}
         }
     }
@@ -123,8 +128,8 @@ fn replace<V: View>(
             held = names::drop_link(txn, target.id, to_link, session, unheld)?;
         }
     }
-    names::unpoint(txn, from);
-    names::point(txn, to, source.id, source.head.kind);
+    names::remove_dentry(txn, from);
+    names::put_dentry(txn, to, source.id, source.head.kind);
     names::move_link(txn, source.id, source.link, to_link)?;
     // The new parent gains a directory with the source, and loses one with the target.
     names::touch(txn, from.parent, -1, -i32::from(moves_dir))?;

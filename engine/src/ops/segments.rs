@@ -17,7 +17,7 @@ pub(super) fn is_known<V: View>(txn: &Txn<'_, V>, id: SegmentId) -> Result<bool,
 /// Records a new segment. It is dead at once if it has no live bytes.
 pub(super) fn add<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64, live: u64) {
     if live == 0 {
-        return bury(txn, id, length);
+        return mark_dead(txn, id, length);
     }
     let birth = txn.generation();
     txn.put(segment::key(id), Segment { length, live, birth }.encode());
@@ -43,12 +43,12 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) 
         txn.put(segment::key(id), Segment { live, birth, ..record }.encode());
     } else {
         txn.delete(segment::key(id));
-        bury(txn, id, record.length);
+        mark_dead(txn, id, record.length);
     }
     Ok(())
 }
 
-fn bury<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64) {
+fn mark_dead<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64) {
     txn.put(segment::dead_key(id), segment::encode_dead(length));
     txn.effect(Effect::SegmentDead(id));
 }

@@ -8,21 +8,21 @@ use crate::kv::View;
 use crate::txn::Txn;
 
 /// ENOSPC when the shard has given out all session ids.
-pub(super) fn open<V: View>(txn: &mut Txn<'_, V>, place: u64) -> Result<Reply, OpError> {
-    let id = txn.open_session(place).ok_or(Errno::ENOSPC)?;
+pub(super) fn open<V: View>(txn: &mut Txn<'_, V>, mount_id: u64) -> Result<Reply, OpError> {
+    let id = txn.open_session(mount_id).ok_or(Errno::ENOSPC)?;
     txn.effect(Effect::SessionOpened(id));
     Ok(Reply::Session(id))
 }
 
 /// Opens a session, and ends the previous session of the same mount. EINVAL for the mount id 0.
-pub(super) fn reopen<V: View>(txn: &mut Txn<'_, V>, place: u64) -> Result<Reply, OpError> {
-    if place == 0 {
+pub(super) fn reopen<V: View>(txn: &mut Txn<'_, V>, mount_id: u64) -> Result<Reply, OpError> {
+    if mount_id == 0 {
         return Err(Errno::EINVAL.into());
     }
-    if let Some(earlier) = txn.session_of(place)? {
+    if let Some(earlier) = txn.session_of_mount(mount_id)? {
         close(txn, earlier)?;
     }
-    open(txn, place)
+    open(txn, mount_id)
 }
 
 /// Registers a session that another shard has opened.

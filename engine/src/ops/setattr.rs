@@ -39,16 +39,16 @@ pub(super) fn setattr<V: View>(
     }
     self::change(txn, id, change)?;
     if !parts.is_empty() {
-        fragment::repeat(txn, &parts, change, None)?;
+        fragment::update_fragments(txn, &parts, change, None)?;
         return Ok(Reply::Done);
     }
-    Ok(Reply::Inode(names::child(txn, id)?.attr(id)))
+    Ok(Reply::Inode(names::existing_head(txn, id)?.attr(id)))
 }
 
 /// Sets a file's size; its times change even if the size does not, as with `O_TRUNC`.
 fn resize<V: View>(txn: &mut Txn<'_, V>, id: InodeId, size: u64) -> Result<(), EngineError> {
     let now = txn.now();
-    let old = names::child(txn, id)?.size;
+    let old = names::existing_head(txn, id)?.size;
     if size < old {
         extents::clear(txn, id, size, u64::MAX)?;
     }
@@ -62,7 +62,7 @@ fn resize<V: View>(txn: &mut Txn<'_, V>, id: InodeId, size: u64) -> Result<(), E
 
 /// Removes the file's capabilities after a change of content by any user, as Linux does.
 pub(super) fn content_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
-    if names::child(txn, id)?.xattrs > 0 {
+    if names::existing_head(txn, id)?.xattrs > 0 {
         xattr::drop_one(txn, id, CAPABILITY)?;
     }
     Ok(())
@@ -70,7 +70,7 @@ pub(super) fn content_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Res
 
 /// Changes the attributes of an existing inode. Never refuses.
 pub(super) fn change<V: View>(txn: &mut Txn<'_, V>, id: InodeId, change: &AttrChange) -> Result<(), EngineError> {
-    let old = names::child(txn, id)?;
+    let old = names::existing_head(txn, id)?;
     let mut new = old;
     let now = txn.now();
     let chown = change.uid.is_some() || change.gid.is_some();

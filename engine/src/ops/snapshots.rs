@@ -39,7 +39,7 @@ pub(super) fn create<V: View>(
             return Err(Errno::EDQUOT.into());
         }
     }
-    if !txn.raise(generation.next()) {
+    if !txn.advance_generation(generation.next()) {
         return Err(OpError::Busy);
     }
     let live = known.live.into_iter().chain([Snapshot { generation, directory }]).collect();
@@ -114,7 +114,7 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, snapshots: &Snapshots) -> Resul
     if txn.shard() == ShardId(0) && has_more(txn, &snapshot_name::all(), 0)? {
         return Err(Errno::EINVAL.into());
     }
-    if !txn.raise(snapshots.upto.next()) {
+    if !txn.advance_generation(snapshots.upto.next()) {
         return Err(OpError::Busy);
     }
     txn.set_snapshots(snapshots.clone());
@@ -124,8 +124,8 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, snapshots: &Snapshots) -> Resul
 /// EINVAL for a key that is not in the form of the history index. Ignores missing records.
 pub(super) fn drop_history<V: View>(txn: &mut Txn<'_, V>, records: &[Vec<u8>]) -> Result<Reply, OpError> {
     // The records may have been created earlier in this batch.
-    txn.keep_rest()?;
-    let parsed: Result<Vec<_>, _> = records.iter().map(|key| history::parse_by_time(key)).collect();
+    txn.save_pending_versions()?;
+    let parsed: Result<Vec<_>, _> = records.iter().map(|key| history::parse_index(key)).collect();
     for (record, last) in parsed.map_err(|_| Errno::EINVAL)? {
         // A split may have moved the slot since the leader listed the record.
         let slot = record.first_chunk().map(|slot| SlotId(u32::from_be_bytes(*slot)));
@@ -140,11 +140,11 @@ pub(super) fn drop_history<V: View>(txn: &mut Txn<'_, V>, records: &[Vec<u8>]) -
             segments::release(txn, extent.segment, extent.length)?;
         }
         txn.delete(key);
-        txn.delete(history::key_by_time(&record, last));
+        txn.delete(history::index_key(&record, last));
         let (id, _) = owner(&record)?;
         let is_gone = inode::is_key(&record) && txn.head(id)?.is_none() && !txn.has_history(id)?;
         if is_gone || lost_bytes > 0 {
-            let kept = txn.kept_of(id.slot())?;
+            let kept = txn.snapshot_usage_mut(id.slot())?;
             kept.inodes = kept.inodes.saturating_sub(is_gone.into());
             kept.bytes = kept.bytes.saturating_sub(lost_bytes);
         }

@@ -9,9 +9,9 @@ use pando_types::{Errno, Reply, ShardId, SlotId};
 use super::OpError;
 use crate::effect::Effect;
 use crate::error::EngineError;
-use crate::keys::shard::{self, State};
+use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
-use crate::keys::usage::Usage;
+use crate::keys::usage::SlotUsage;
 use crate::keys::{after, op_result, session, snapshots};
 use crate::kv::View;
 use crate::txn::Txn;
@@ -27,7 +27,7 @@ pub(super) fn split<V: View>(
     if new == txn.shard() {
         return Err(Errno::EINVAL.into());
     }
-    let moved = txn.slots().both(&Slots::of(runs.iter().copied()));
+    let moved = txn.slots().intersection(&Slots::of(runs.iter().copied()));
     if moved.is_empty() || txn.get(&shard::state_key(new))?.is_some() {
         return Ok(Reply::Done);
     }
@@ -36,8 +36,8 @@ pub(super) fn split<V: View>(
     }
     txn.stage_sessions();
     copy_sessions(txn, new)?;
-    let Usage { inodes, bytes } = give(txn, &moved)?;
-    txn.put(shard::state_key(new), State { sessions: 0, inodes, bytes, ..txn.state() }.encode());
+    let SlotUsage { inodes, bytes } = subtract_usage(txn, &moved)?;
+    txn.put(shard::state_key(new), ShardState { sessions: 0, inodes, bytes, ..txn.state() }.encode());
     txn.put(slots::key(new), moved.encode());
     txn.put(snapshots::key(new), snapshots::encode(txn.snapshots()));
     txn.put(shard::applied_key(new), shard::encode_applied(mark));
@@ -62,12 +62,12 @@ fn copy_sessions<V: View>(txn: &mut Txn<'_, V>, new: ShardId) -> Result<(), Engi
 }
 
 /// Subtracts the usage of these slots from the shard's totals, and returns its sum.
-fn give<V: View>(txn: &mut Txn<'_, V>, slots: &Slots) -> Result<Usage, EngineError> {
-    let mut sum = Usage::default();
+fn subtract_usage<V: View>(txn: &mut Txn<'_, V>, slots: &Slots) -> Result<SlotUsage, EngineError> {
+    let mut sum = SlotUsage::default();
     for &(first, last) in slots.runs() {
         let mut next = first;
         while let Some(slot) = txn.next_slot(next, last)? {
-            let Usage { inodes, bytes } = txn.give(slot)?;
+            let SlotUsage { inodes, bytes } = txn.subtract_usage(slot)?;
             (sum.inodes, sum.bytes) = (sum.inodes + inodes, sum.bytes + bytes);
             if slot == last {
                 break;

@@ -10,13 +10,13 @@ use crate::txn::Txn;
 
 /// EINVAL outside shard 0, or if the folder is empty text or too long. ENOSPC for too many
 /// sessions.
-pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, place: Option<&str>) -> Result<Reply, OpError> {
-    let is_place = place.is_none_or(|place| (1..=STAGED_PLACE_BYTES_MAX).contains(&place.len()));
-    if txn.shard() != ShardId(0) || !is_place {
+pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, folder: Option<&str>) -> Result<Reply, OpError> {
+    let is_valid = folder.is_none_or(|folder| (1..=STAGED_PLACE_BYTES_MAX).contains(&folder.len()));
+    if txn.shard() != ShardId(0) || !is_valid {
         return Err(Errno::EINVAL.into());
     }
     let key = staged::key(session);
-    let Some(place) = place else {
+    let Some(folder) = folder else {
         txn.delete(key);
         return Ok(Reply::Done);
     };
@@ -25,7 +25,7 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, place: Opti
     if others.iter().filter(|is_other| **is_other).count() == STAGED_SESSIONS_MAX {
         return Err(Errno::ENOSPC.into());
     }
-    txn.put(key, staged::encode(place));
+    txn.put(key, staged::encode(folder));
     Ok(Reply::Done)
 }
 
@@ -33,16 +33,16 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, place: Opti
 pub(super) fn report<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
-    place: &str,
+    folder: &str,
     is_stored: bool,
 ) -> Result<Reply, OpError> {
     let recorded = txn.get(&staged::key(session))?.map(|value| staged::decode(&value)).transpose()?;
-    if recorded.is_some_and(|recorded| folder_id(&recorded) != folder_id(place)) {
+    if recorded.is_some_and(|recorded| folder_id(&recorded) != folder_id(folder)) {
         return Err(Errno::EPERM.into());
     }
-    set(txn, session, (!is_stored).then_some(place))
+    set(txn, session, (!is_stored).then_some(folder))
 }
 
-fn folder_id(place: &str) -> &str {
-    place.rsplit_once('#').map_or(place, |(_, id)| id)
+fn folder_id(folder: &str) -> &str {
+    folder.rsplit_once('#').map_or(folder, |(_, id)| id)
 }

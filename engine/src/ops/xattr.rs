@@ -27,9 +27,9 @@ pub(super) fn set<V: View>(
         return Err(Errno::E2BIG.into());
     }
     if is_acl(name.as_bytes()) {
-        let parts = repeating(txn, id, &head, name)?;
+        let parts = fragments_with_copy(txn, id, &head, name)?;
         let reply = acl::set(txn, id, &head, name.as_bytes(), value)?;
-        fragment::repeat(txn, &parts, &AttrChange::default(), Some(value))?;
+        fragment::update_fragments(txn, &parts, &AttrChange::default(), Some(value))?;
         return Ok(reply);
     }
     let exists = txn.get(&xattr::key(id, name.as_bytes()))?.is_some();
@@ -39,7 +39,7 @@ pub(super) fn set<V: View>(
         _ => {}
     }
     if !exists {
-        check_room(&head)?;
+        check_count(&head)?;
     }
     let now = txn.now();
     put(txn, id, name.as_bytes(), value)?;
@@ -51,11 +51,11 @@ pub(super) fn set<V: View>(
 pub(super) fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &XattrName) -> Result<Reply, OpError> {
     let head = txn.head(id)?.ok_or(Errno::ENOENT)?;
     check_name(name, &head)?;
-    let parts = repeating(txn, id, &head, name)?;
+    let parts = fragments_with_copy(txn, id, &head, name)?;
     let now = txn.now();
     if drop_one(txn, id, name.as_bytes())? {
         txn.inode_mut(id)?.head.ctime = now;
-        fragment::repeat(txn, &parts, &AttrChange::default(), Some(&[]))?;
+        fragment::update_fragments(txn, &parts, &AttrChange::default(), Some(&[]))?;
         Ok(Reply::Done)
     } else if is_acl(name.as_bytes()) {
         Ok(Reply::Done)
@@ -65,7 +65,7 @@ pub(super) fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &XattrNam
 }
 
 /// The fragments that need a copy of this attribute. Only the default ACL is copied.
-fn repeating<V: View>(
+fn fragments_with_copy<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
     head: &Head,
@@ -79,7 +79,7 @@ fn is_acl(name: &[u8]) -> bool {
 }
 
 /// ENOSPC if the inode cannot have another attribute.
-pub(super) fn check_room(head: &Head) -> Result<(), Errno> {
+pub(super) fn check_count(head: &Head) -> Result<(), Errno> {
     if usize::from(head.xattrs) >= XATTRS_PER_INODE_MAX { Err(Errno::ENOSPC) } else { Ok(()) }
 }
 
@@ -126,7 +126,7 @@ pub(super) fn get<V: View>(txn: &Txn<'_, V>, id: InodeId, name: &[u8]) -> Result
 /// Removes an attribute. Returns whether it existed.
 pub(super) fn drop_one<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8]) -> Result<bool, EngineError> {
     let key = xattr::key(id, name);
-    if names::child(txn, id)?.xattrs == 0 || txn.get(&key)?.is_none() {
+    if names::existing_head(txn, id)?.xattrs == 0 || txn.get(&key)?.is_none() {
         return Ok(false);
     }
     txn.delete(key);
@@ -138,7 +138,7 @@ pub(super) fn drop_one<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8]) 
 
 /// Removes all attributes; there are at most [`XATTRS_PER_INODE_MAX`].
 pub(super) fn drop_all<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
-    if names::child(txn, id)?.xattrs == 0 {
+    if names::existing_head(txn, id)?.xattrs == 0 {
         return Ok(());
     }
     let prefix = xattr::prefix(id);

@@ -10,9 +10,9 @@ use pando_types::shard_map::ShardMap;
 use pando_types::{Generation, InodeId, NamedSnapshot, Schedule, SegmentId, SessionId, ShardId, SlotId, Snapshots};
 
 use crate::error::{Corrupt, ReadError};
-use crate::keys::shard::{self, State};
+use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
-use crate::keys::usage::{self, Usage};
+use crate::keys::usage::{self, SlotUsage};
 use crate::keys::{
     self, KeyKind, PREFIX_BYTES, after, intent, orphan, schedule, segment, session, shard_map, snapshot_name,
     snapshots, staged,
@@ -22,7 +22,7 @@ use crate::kv::View;
 /// Sums over a shard; zeros before its first entry.
 pub fn totals(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
     let Some(value) = view.get(&shard::state_key(shard))? else { return Ok(Totals::default()) };
-    let state = State::decode(&value)?;
+    let state = ShardState::decode(&value)?;
     Ok(Totals { inodes: state.inodes, bytes: state.bytes })
 }
 
@@ -106,8 +106,8 @@ pub(super) fn each_slot(
 pub fn kept(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
     let mut sum = Totals::default();
     each_slot(view, shard, |slot| {
-        let stored = view.get(&usage::kept_key(slot))?.map(|value| Usage::decode(&value)).transpose()?;
-        let Usage { inodes, bytes } = stored.unwrap_or_default();
+        let stored = view.get(&usage::snapshot_usage_key(slot))?.map(|value| SlotUsage::decode(&value)).transpose()?;
+        let SlotUsage { inodes, bytes } = stored.unwrap_or_default();
         (sum.inodes, sum.bytes) = (sum.inodes + inodes, sum.bytes + bytes);
         Ok(true)
     })?;
@@ -115,8 +115,8 @@ pub fn kept(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
 }
 
 /// The inodes and bytes of a slot.
-pub fn usage(view: &impl View, slot: SlotId) -> Result<Usage, ReadError> {
-    Ok(view.get(&usage::key(slot))?.map(|value| Usage::decode(&value)).transpose()?.unwrap_or_default())
+pub fn usage(view: &impl View, slot: SlotId) -> Result<SlotUsage, ReadError> {
+    Ok(view.get(&usage::key(slot))?.map(|value| SlotUsage::decode(&value)).transpose()?.unwrap_or_default())
 }
 
 /// The highest slots of a shard that hold about half of its inodes. Each slot up to `spread` counts
@@ -136,7 +136,7 @@ pub fn half(view: &impl View, shard: ShardId, spread: SlotId) -> Result<Slots, R
         before += weight;
         found
     });
-    Ok(cut.map_or(Slots::default(), |(slot, _)| all.both(&Slots::of([(slot, SlotId(u32::MAX))]))))
+    Ok(cut.map_or(Slots::default(), |(slot, _)| all.intersection(&Slots::of([(slot, SlotId(u32::MAX))]))))
 }
 
 /// The snapshots of these directories, or all if none is named, by directory and name; in the state
@@ -174,7 +174,7 @@ pub fn snapshots(view: &impl View, shard: ShardId) -> Result<Snapshots, ReadErro
 
 /// The generation that a shard is in.
 pub fn generation(view: &impl View, shard: ShardId) -> Result<Generation, ReadError> {
-    let state = view.get(&shard::state_key(shard))?.map(|value| State::decode(&value)).transpose()?;
+    let state = view.get(&shard::state_key(shard))?.map(|value| ShardState::decode(&value)).transpose()?;
     Ok(state.map_or(Generation::FIRST, |state| state.generation))
 }
 
@@ -196,7 +196,7 @@ pub fn removed_shards(view: &impl View) -> Result<Vec<ShardId>, ReadError> {
 
 fn shards_with(view: &impl View, kind: KeyKind) -> Result<Vec<ShardId>, ReadError> {
     let prefix = keys::slot_prefix(SlotId(keys::SHARD_SLOT), kind);
-    let wrong = |id| Corrupt(format!("there is a record of shard {id}, which is no shard"));
+    let wrong = |id| Corrupt(format!("there is a record of shard {id}, which is not a valid shard id"));
     collect(view, &prefix, &after(&prefix), usize::MAX, |key, _| {
         let (_, _, id, _) = keys::split(key)?;
         u32::try_from(id).map(ShardId).map_err(|_| wrong(id))

@@ -20,13 +20,13 @@ pub fn changed(
     view: &impl View,
     shard: ShardId,
     (from, to): (Generation, Generation),
-    behind: Option<&[u8]>,
+    cursor: Option<&[u8]>,
     limit: usize,
 ) -> Result<(Vec<InodeId>, Option<Vec<u8>>), ReadError> {
     let past = Past::new(view, from);
     let (mut directories, mut seen, mut last) = (BTreeSet::new(), 0, None);
-    each_change(view, shard, (from, to), behind, |key| {
-        let (record, _) = history::parse_by_time(key)?;
+    each_change(view, shard, (from, to), cursor, |key| {
+        let (record, _) = history::parse_index(key)?;
         // Every change of an extent, xattr or back-link also changes its inode.
         if inode::is_key(&record) || dentry::is_key(&record) {
             let (id, _) = owner(&record)?;

@@ -6,7 +6,7 @@ use pando_types::limits::EXTENTS_PER_PAGE_MAX;
 use pando_types::request::Content;
 use pando_types::{Errno, Extent, FileKind, InodeId};
 
-use super::inode::whole;
+use super::inode::head_and_tail;
 use crate::error::{Corrupt, ReadError};
 use crate::keys::{after, extent};
 use crate::kv::View;
@@ -14,7 +14,7 @@ use crate::kv::View;
 /// Attributes, inline data, and one page of the extents that end after `offset`. EISDIR, or EINVAL
 /// for other non-regular files.
 pub fn content(view: &impl View, inode: InodeId, offset: u64) -> Result<Content, ReadError> {
-    let (head, inline) = whole(view, inode)?;
+    let (head, inline) = head_and_tail(view, inode)?;
     match head.kind {
         FileKind::File => {}
         FileKind::Directory => return Err(Errno::EISDIR.into()),
@@ -51,7 +51,7 @@ fn extents(view: &impl View, inode: InodeId, offset: u64) -> Result<(Vec<Extent>
 
 /// A symbolic link's target. EINVAL for anything else.
 pub fn readlink(view: &impl View, inode: InodeId) -> Result<Vec<u8>, ReadError> {
-    match whole(view, inode)? {
+    match head_and_tail(view, inode)? {
         (head, target) if head.kind == FileKind::Symlink => Ok(target),
         _ => Err(Errno::EINVAL.into()),
     }

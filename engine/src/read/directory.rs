@@ -43,7 +43,7 @@ pub fn directory_named(view: &impl View, parent: InodeId, name: &FileName) -> Re
 }
 
 fn dangling(parent: InodeId, name: &FileName, child: InodeId) -> Corrupt {
-    Corrupt(format!("name {name} in directory {parent} means inode {child}, which does not exist"))
+    Corrupt(format!("name {name} in directory {parent} refers to inode {child}, which does not exist"))
 }
 
 /// Up to `limit` entries of a directory in name order, without those in its fragments. ENOENT,

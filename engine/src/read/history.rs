@@ -24,7 +24,7 @@ use crate::kv::View;
 type Keys = Vec<Vec<u8>>;
 
 /// Most records examined in one call, which cannot be interrupted: a few seconds of work.
-const LOOKED_AT_ONCE: usize = 100_000;
+const RECORDS_PER_CALL_MAX: usize = 100_000;
 
 /// Up to `limit` unneeded versions that ended in the generations `[from, to)`, after `cursor`, as
 /// keys for [`pando_types::Command::DropHistory`]. Also returns the next cursor if there may be
@@ -33,20 +33,20 @@ pub fn idle_history(
     view: &impl View,
     shard: ShardId,
     (from, to): (Generation, Generation),
-    behind: Option<&[u8]>,
+    cursor: Option<&[u8]>,
     limit: usize,
 ) -> Result<(Keys, Option<Vec<u8>>), ReadError> {
     let (snapshots, slots) = (snapshots(view, shard)?, slots(view, shard)?);
-    let mut needs = Needs { view, slots, snapshots, within: HashMap::new() };
+    let mut needs = SnapshotNeeds { view, slots, snapshots, within: HashMap::new() };
     let (mut idle, mut looked, mut last) = (Vec::new(), 0, None);
-    each_change(view, shard, (from, to), behind, |key| {
+    each_change(view, shard, (from, to), cursor, |key| {
         if !needs.has(key)? {
             idle.push(key.to_vec());
         }
         looked += 1;
-        let goes_on = idle.len() < limit && looked < LOOKED_AT_ONCE;
-        last = (!goes_on).then(|| key.to_vec());
-        Ok(goes_on)
+        let continues = idle.len() < limit && looked < RECORDS_PER_CALL_MAX;
+        last = (!continues).then(|| key.to_vec());
+        Ok(continues)
     })?;
     Ok((idle, last))
 }
@@ -57,23 +57,23 @@ pub(super) fn each_change(
     view: &impl View,
     shard: ShardId,
     (from, to): (Generation, Generation),
-    behind: Option<&[u8]>,
+    cursor: Option<&[u8]>,
     mut visit: impl FnMut(&[u8]) -> Result<bool, ReadError>,
 ) -> Result<(), ReadError> {
     each_slot(view, shard, |slot| {
-        let (mut from, to) = history::by_time(slot, from, to);
-        if let Some(behind) = behind.filter(|behind| from.as_slice() <= *behind) {
-            from = [behind, &[0]].concat();
+        let (mut from, to) = history::index_range(slot, from, to);
+        if let Some(cursor) = cursor.filter(|cursor| from.as_slice() <= *cursor) {
+            from = [cursor, &[0]].concat();
         }
         if from >= to {
             return Ok(true);
         }
-        let mut goes_on = Ok(true);
+        let mut continues = Ok(true);
         view.scan(&from, &to, &mut |key, _| {
-            goes_on = visit(key);
-            if let Ok(true) = goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            continues = visit(key);
+            if let Ok(true) = continues { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        goes_on
+        continues
     })
 }
 
@@ -92,7 +92,7 @@ pub(super) fn parents(past: &impl View, id: InodeId, head: &Head) -> Result<Vec<
 }
 
 /// Decides which history records the snapshots need.
-struct Needs<'v, V: View> {
+struct SnapshotNeeds<'v, V: View> {
     view: &'v V,
     slots: Slots,
     snapshots: Snapshots,
@@ -100,14 +100,14 @@ struct Needs<'v, V: View> {
     within: HashMap<(Generation, InodeId), bool>,
 }
 
-impl<V: View> Needs<'_, V> {
+impl<V: View> SnapshotNeeds<'_, V> {
     /// Whether a snapshot needs the history record with this index key.
     fn has(&mut self, key: &[u8]) -> Result<bool, ReadError> {
-        let (record, last) = history::parse_by_time(key)?;
+        let (record, last) = history::parse_index(key)?;
         let value = self.view.get(&history::key(&record, last))?;
-        let value = value.ok_or_else(|| Corrupt("history is known by its time and not there".into()))?;
-        let (_, said) = history::decode(&value)?;
-        let birth = history::birth(&record, said);
+        let value = value.ok_or_else(|| Corrupt("history is in the index but has no record".into()))?;
+        let (_, old_value) = history::decode(&value)?;
+        let birth = history::birth(&record, old_value);
         // Generations after the end of the list may have snapshots that this shard does not know.
         if last > self.snapshots.upto || !self.snapshots.cover(birth, last.next()) {
             return Ok(last > self.snapshots.upto);

@@ -14,7 +14,7 @@ pub fn getattr(view: &impl View, inode: InodeId) -> Result<Attr, ReadError> {
 
 /// Refuses a directory that is delegated to another session.
 pub fn refuse_held(view: &impl View, inode: InodeId, session: SessionId) -> Result<(), ReadError> {
-    let (head, tail) = whole(view, inode)?;
+    let (head, tail) = head_and_tail(view, inode)?;
     if head.flags & DELEGATED == 0 {
         return Ok(());
     }
@@ -69,7 +69,7 @@ pub(super) fn head(view: &impl View, inode: InodeId) -> Result<Head, ReadError> 
 }
 
 /// The head and the tail. The tail reuses the allocation of the value.
-pub(super) fn whole(view: &impl View, inode: InodeId) -> Result<(Head, Vec<u8>), ReadError> {
+pub(super) fn head_and_tail(view: &impl View, inode: InodeId) -> Result<(Head, Vec<u8>), ReadError> {
     let mut value = view.get(&inode::key(inode))?.ok_or(Errno::ENOENT)?;
     let (head, tail) = Head::decode(&value)?;
     let fixed = value.len() - tail.len();

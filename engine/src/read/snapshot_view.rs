@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use pando_types::Generation;
 
 use crate::keys::history;
-use crate::kv::{KvError, Record, View, Visit};
+use crate::kv::{KvError, Record, ScanVisitor, View};
 
 /// Records that are merged at a time.
 const PAGE_RECORDS: usize = 256;
@@ -40,7 +40,7 @@ impl<'v, V: View> Past<'v, V> {
         let (from, to) = history::since(key, self.generation);
         let mut found = None;
         self.view.scan(&from, &to, &mut |_, value| {
-            found = Some(said(value));
+            found = Some(old_value(value));
             ControlFlow::Break(())
         })?;
         Ok(found.filter(|value| self.is_old(key, value)))
@@ -64,7 +64,7 @@ impl<'v, V: View> Past<'v, V> {
             if last < self.generation || record == known {
                 return ControlFlow::Continue(());
             }
-            let value = said(value);
+            let value = old_value(value);
             if self.is_old(&record, &value) {
                 records.insert(record.clone(), value);
                 found += 1;
@@ -85,8 +85,8 @@ impl<'v, V: View> Past<'v, V> {
 
 /// The old value in a history record. A damaged record is returned whole, so that its reader
 /// reports the damage.
-fn said(value: &[u8]) -> Vec<u8> {
-    history::decode(value).map_or_else(|_| value.to_vec(), |(_, said)| said.to_vec())
+fn old_value(value: &[u8]) -> Vec<u8> {
+    history::decode(value).map_or_else(|_| value.to_vec(), |(_, old_value)| old_value.to_vec())
 }
 
 fn first_after(key: &[u8]) -> Vec<u8> {
@@ -96,7 +96,7 @@ fn first_after(key: &[u8]) -> Vec<u8> {
 impl<V: View> View for Past<'_, V> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
         match self.view.get(key)? {
-            live if !history::is_kept(key) => Ok(live),
+            live if !history::is_versioned(key) => Ok(live),
             Some(value) if self.is_old(key, &value) => Ok(Some(value)),
             _ => self.earlier(key),
         }
@@ -105,7 +105,7 @@ impl<V: View> View for Past<'_, V> {
     fn multi_get(&self, keys: &[Vec<u8>]) -> Result<Vec<Option<Vec<u8>>>, KvError> {
         let live = self.view.multi_get(keys)?;
         let then = |(key, live): (&Vec<u8>, Option<Vec<u8>>)| match live {
-            live if !history::is_kept(key) => Ok(live),
+            live if !history::is_versioned(key) => Ok(live),
             Some(value) if self.is_old(key, &value) => Ok(Some(value)),
             _ => self.earlier(key),
         };
@@ -113,8 +113,8 @@ impl<V: View> View for Past<'_, V> {
     }
 
     /// The range must be within one inode and kind.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
-        if !history::is_kept(from) {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
+        if !history::is_versioned(from) {
             return self.view.scan(from, to, visit);
         }
         let mut from = from.to_vec();
@@ -132,7 +132,7 @@ impl<V: View> View for Past<'_, V> {
 
     /// The range must be within one inode and kind.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Record>, KvError> {
-        if !history::is_kept(from) {
+        if !history::is_versioned(from) {
             return self.view.last(from, to);
         }
         let mut to = to.to_vec();

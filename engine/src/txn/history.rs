@@ -12,12 +12,12 @@ use pando_types::{Generation, InodeId, SlotId, Snapshots};
 
 use super::Txn;
 use crate::error::EngineError;
-use crate::keys::usage::{self, Usage};
+use crate::keys::usage::{self, SlotUsage};
 use crate::keys::{history, inode, snapshots};
 use crate::kv::View;
 
 /// A changed record whose old value is read later, together with the others.
-pub(super) struct Changed {
+pub(super) struct PendingVersion {
     key: Vec<u8>,
     /// The generation of the change.
     changed: Generation,
@@ -39,7 +39,7 @@ impl<V: View> Txn<'_, V> {
     /// Advances to at least this generation. Returns false if a prepared cross-shard change
     /// prevents that: its steps must run in the reported generation, or a snapshot would show half
     /// of it.
-    pub fn raise(&mut self, generation: Generation) -> bool {
+    pub fn advance_generation(&mut self, generation: Generation) -> bool {
         let generation = generation.min(Generation::LAST);
         let may_rise = generation <= self.state.generation || self.locks.intents().next().is_none();
         if may_rise {
@@ -50,32 +50,36 @@ impl<V: View> Txn<'_, V> {
 
     /// Saves an old value if a snapshot may need it, and returns whether it did. `lost_bytes` are
     /// the bytes that live files lose by the change.
-    pub fn keep(&mut self, key: &[u8], value: &[u8], lost_bytes: u64) -> Result<bool, EngineError> {
+    pub fn save_version(&mut self, key: &[u8], value: &[u8], lost_bytes: u64) -> Result<bool, EngineError> {
         let (changed, snapshots) = (self.generation(), self.snapshots.clone());
-        let is_kept = self.keep_then(key, value, lost_bytes, changed, &snapshots);
+        let is_kept = self.save_version_at(key, value, lost_bytes, changed, &snapshots);
         if is_kept && lost_bytes > 0 {
             let slot = key.first_chunk().map_or(SlotId(0), |slot| SlotId(u32::from_be_bytes(*slot)));
-            self.kept_of(slot)?.bytes += lost_bytes;
+            self.snapshot_usage_mut(slot)?.bytes += lost_bytes;
         }
         Ok(is_kept)
     }
 
     /// A slot's snapshot-only usage, to be changed.
-    pub fn kept_of(&mut self, slot: SlotId) -> Result<&mut Usage, EngineError> {
+    pub fn snapshot_usage_mut(&mut self, slot: SlotId) -> Result<&mut SlotUsage, EngineError> {
         use std::collections::btree_map::Entry;
-        match self.kept.entry(slot) {
+        match self.snapshot_usages.entry(slot) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
-                let stored = self.view.get(&usage::kept_key(slot))?.map(|value| Usage::decode(&value)).transpose()?;
+                let stored = self
+                    .view
+                    .get(&usage::snapshot_usage_key(slot))?
+                    .map(|value| SlotUsage::decode(&value))
+                    .transpose()?;
                 Ok(entry.insert(stored.unwrap_or_default()))
             }
         }
     }
 
     /// Counts an inode that is being removed as snapshot-only if it has history.
-    pub(super) fn keep_removed(&mut self, id: InodeId) -> Result<(), EngineError> {
+    pub(super) fn count_removed_inode(&mut self, id: InodeId) -> Result<(), EngineError> {
         if self.generation() > Generation::FIRST && self.has_history(id)? {
-            self.kept_of(id.slot())?.inodes += 1;
+            self.snapshot_usage_mut(id.slot())?.inodes += 1;
         }
         Ok(())
     }
@@ -86,24 +90,35 @@ impl<V: View> Txn<'_, V> {
         Ok(!self.scan(&from, &to, 1, |_, _| Ok(()))?.is_empty())
     }
 
-    fn keep_then(&mut self, key: &[u8], value: &[u8], lost: u64, changed: Generation, snapshots: &Snapshots) -> bool {
+    fn save_version_at(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        lost: u64,
+        changed: Generation,
+        snapshots: &Snapshots,
+    ) -> bool {
         let is_covered = snapshots.cover(history::birth(key, value), changed);
         if is_covered {
             let last = Generation(changed.0 - 1);
             self.staged.insert(history::key(key, last), Some(history::encode(value, lost)));
-            self.staged.insert(history::key_by_time(key, last), Some(history::encode_by_time()));
+            self.staged.insert(history::index_key(key, last), Some(history::index_value()));
         }
         is_covered
     }
 
     /// Whether changes may need history at all.
-    pub fn keeps(&self) -> bool {
-        !self.snapshots.need_nothing(self.state.generation)
+    pub fn needs_history(&self) -> bool {
+        !self.snapshots.need_no_history(self.state.generation)
     }
 
     /// Call before a record changes. Inodes and extents are saved by the code that changes them.
-    pub(super) fn keep_changed(&mut self, key: &[u8]) {
-        if !self.keeps() || !history::is_kept(key) || inode::is_key(key) || crate::keys::extent::is_key(key) {
+    pub(super) fn save_before_change(&mut self, key: &[u8]) {
+        if !self.needs_history()
+            || !history::is_versioned(key)
+            || inode::is_key(key)
+            || crate::keys::extent::is_key(key)
+        {
             return;
         }
         match self.staged.get(key) {
@@ -111,32 +126,32 @@ impl<V: View> Txn<'_, V> {
             Some(Some(value)) => {
                 let value = value.clone();
                 let (changed, snapshots) = (self.generation(), self.snapshots.clone());
-                self.keep_then(key, &value, 0, changed, &snapshots);
+                self.save_version_at(key, &value, 0, changed, &snapshots);
             }
             None => {
                 let (changed, snapshots) = (self.generation(), self.snapshots.clone());
-                self.changed.push(Changed { key: key.to_vec(), changed, snapshots });
+                self.changed.push(PendingVersion { key: key.to_vec(), changed, snapshots });
             }
         }
     }
 
     /// Call before an inode changes.
-    pub(super) fn keep_inode(&mut self, id: InodeId) -> Result<(), EngineError> {
+    pub(super) fn save_inode(&mut self, id: InodeId) -> Result<(), EngineError> {
         let now = self.generation();
         let before = self.load(id)?.inode.as_ref().filter(|inode| inode.head.birth < now).map(|inode| inode.encode());
         if let Some(value) = before {
-            self.keep(&inode::key(id), &value, 0)?;
+            self.save_version(&inode::key(id), &value, 0)?;
         }
         Ok(())
     }
 
     /// Reads and saves the old values of the records in `changed`.
-    pub fn keep_rest(&mut self) -> Result<(), EngineError> {
+    pub fn save_pending_versions(&mut self) -> Result<(), EngineError> {
         let changed = std::mem::take(&mut self.changed);
         let keys: Vec<Vec<u8>> = changed.iter().map(|record| record.key.clone()).collect();
         for (record, value) in changed.iter().zip(self.view.multi_get(&keys)?) {
             if let Some(value) = value {
-                self.keep_then(&record.key, &value, 0, record.changed, &record.snapshots);
+                self.save_version_at(&record.key, &value, 0, record.changed, &record.snapshots);
             }
         }
         Ok(())

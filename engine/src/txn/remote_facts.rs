@@ -13,7 +13,7 @@ use crate::keys::inode::{self, Head};
 
 /// Empty unless the current command is inside a `Decide`.
 #[derive(Default)]
-pub(crate) struct Abroad {
+pub(crate) struct RemoteFacts {
     names: BTreeMap<(InodeId, FileName), Option<(InodeId, FileKind)>>,
     inodes: BTreeMap<InodeId, Option<Head>>,
     maps: BTreeMap<InodeId, Fragments>,
@@ -22,21 +22,21 @@ pub(crate) struct Abroad {
     steps: Vec<Step>,
 }
 
-impl Abroad {
+impl RemoteFacts {
     /// Indexes the facts that the participants have reported.
-    pub fn new(told: &[(ShardId, Vec<Fact>)]) -> Result<Abroad, Corrupt> {
-        let mut abroad = Abroad::default();
-        for (shard, facts) in told {
+    pub fn new(reported: &[(ShardId, Vec<Fact>)]) -> Result<RemoteFacts, Corrupt> {
+        let mut remote = RemoteFacts::default();
+        for (shard, facts) in reported {
             for fact in facts {
-                if let Some(slot) = abroad.learn(fact)? {
-                    abroad.shards.insert(slot, *shard);
+                if let Some(slot) = remote.insert(fact)? {
+                    remote.shards.insert(slot, *shard);
                 }
             }
         }
-        Ok(abroad)
+        Ok(remote)
     }
 
-    fn learn(&mut self, fact: &Fact) -> Result<Option<SlotId>, Corrupt> {
+    fn insert(&mut self, fact: &Fact) -> Result<Option<SlotId>, Corrupt> {
         let slot = match fact {
             Fact::Name { parent, name, entry } => {
                 self.names.insert((*parent, name.clone()), *entry);
@@ -90,12 +90,12 @@ impl Abroad {
     }
 
     /// The steps of each participant, in the order in which they were added.
-    pub fn into_steps(self, told: &[(ShardId, Vec<Fact>)]) -> Result<Vec<(ShardId, Vec<Step>)>, Corrupt> {
-        let mut all: BTreeMap<ShardId, Vec<Step>> = told.iter().map(|(shard, _)| (*shard, Vec::new())).collect();
+    pub fn into_steps(self, reported: &[(ShardId, Vec<Fact>)]) -> Result<Vec<(ShardId, Vec<Step>)>, Corrupt> {
+        let mut all: BTreeMap<ShardId, Vec<Step>> = reported.iter().map(|(shard, _)| (*shard, Vec::new())).collect();
         for step in self.steps {
             let shard = self.shards.get(&step.slot());
             let steps = shard.and_then(|shard| all.get_mut(shard));
-            let unasked = || Corrupt(format!("a change leaves something to slot {}, which was not asked", step.slot()));
+            let unasked = || Corrupt(format!("a change has a step for unprepared slot {}", step.slot()));
             steps.ok_or_else(unasked)?.push(step);
         }
         Ok(all.into_iter().collect())

@@ -30,31 +30,31 @@ struct Dirty<T> {
 }
 
 /// The result of looking up an op id.
-pub(crate) enum Admission {
+pub(crate) enum Dedup {
     /// The operation has not been applied.
     New,
     /// The operation was applied with this reply.
-    Known(Reply),
+    Applied(Reply),
     /// The session has ended, or the sequence is outside its window.
     Stale,
 }
 
 impl<V: View> Txn<'_, V> {
     /// Opens a session; `None` when the shard has given out all ids.
-    pub fn open_session(&mut self, place: u64) -> Option<SessionId> {
+    pub fn open_session(&mut self, mount_id: u64) -> Option<SessionId> {
         if self.state.sessions + 1 >= SESSIONS_MAX {
             return None;
         }
         self.state.sessions += 1;
         let id = SessionId((u64::from(self.shard.0) << 32) | self.state.sessions);
-        let value = Some(Session { acked: 0, opened: self.now, place });
+        let value = Some(Session { acked: 0, opened: self.now, mount_id });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
         Some(id)
     }
 
     /// Registers a session that another shard has opened.
     pub fn join_session(&mut self, id: SessionId) {
-        let value = Some(Session { acked: 0, opened: self.now, place: 0 });
+        let value = Some(Session { acked: 0, opened: self.now, mount_id: 0 });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
     }
 
@@ -64,16 +64,16 @@ impl<V: View> Txn<'_, V> {
     }
 
     /// The open session with this mount id.
-    pub fn session_of(&self, place: u64) -> Result<Option<SessionId>, EngineError> {
+    pub fn session_of_mount(&self, mount_id: u64) -> Result<Option<SessionId>, EngineError> {
         let (cached, prefix) = (&self.sessions.sessions, session::prefix(self.shard));
-        let found = cached.iter().find(|(_, known)| known.value.is_some_and(|session| session.place == place));
+        let found = cached.iter().find(|(_, known)| known.value.is_some_and(|session| session.mount_id == mount_id));
         if let Some((id, _)) = found {
             return Ok(Some(*id));
         }
         let parse =
-            |key: &[u8], value: &[u8]| Ok((session::parse(&key[PREFIX_BYTES..])?, Session::decode(value)?.place));
+            |key: &[u8], value: &[u8]| Ok((session::parse(&key[PREFIX_BYTES..])?, Session::decode(value)?.mount_id));
         let stored = self.scan(&prefix, &after(&prefix), usize::MAX, parse)?;
-        Ok(stored.into_iter().find(|(id, of)| *of == place && !cached.contains_key(id)).map(|(id, _)| id))
+        Ok(stored.into_iter().find(|(id, mount)| *mount == mount_id && !cached.contains_key(id)).map(|(id, _)| id))
     }
 
     /// Whether more than one session is open.
@@ -103,11 +103,11 @@ impl<V: View> Txn<'_, V> {
     }
 
     /// Drops the replies that the client has acknowledged, and looks up the operation.
-    pub fn admit(&mut self, op: OpId, acked: u64) -> Result<Admission, EngineError> {
-        let Some(session) = self.session(op.session)?.value else { return Ok(Admission::Stale) };
+    pub fn deduplicate(&mut self, op: OpId, acked: u64) -> Result<Dedup, EngineError> {
+        let Some(session) = self.session(op.session)?.value else { return Ok(Dedup::Stale) };
         let acked = acked.max(session.acked);
         if op.sequence < acked || op.sequence - acked >= SESSION_WINDOW_OPS {
-            return Ok(Admission::Stale);
+            return Ok(Dedup::Stale);
         }
         if acked > session.acked {
             self.forget_results(op.session, session.acked, acked);
@@ -115,12 +115,12 @@ impl<V: View> Txn<'_, V> {
             self.sessions.sessions.insert(op.session, Dirty { value, dirty: true });
         }
         let results = self.results(op.session, op_result::record_of(op.sequence))?;
-        match results.value.0.get(&op_result::place_of(op.sequence)) {
-            None => Ok(Admission::New),
+        match results.value.0.get(&op_result::index_of(op.sequence)) {
+            None => Ok(Dedup::New),
             Some(reply) => {
                 let damaged =
                     |error| Corrupt(format!("reply of session {} operation {}: {error}", op.session, op.sequence));
-                Ok(Admission::Known(codec::decode(reply).map_err(damaged)?))
+                Ok(Dedup::Applied(codec::decode(reply).map_err(damaged)?))
             }
         }
     }
@@ -131,8 +131,8 @@ impl<V: View> Txn<'_, V> {
         let record = op_result::record_of(op.sequence);
         let first = record * op_result::OPS_PER_RECORD;
         let results = self.results(op.session, record)?;
-        results.value.0.retain(|place, _| first + u64::from(*place) >= session.acked);
-        results.value.0.insert(op_result::place_of(op.sequence), codec::encode(reply));
+        results.value.0.retain(|index, _| first + u64::from(*index) >= session.acked);
+        results.value.0.insert(op_result::index_of(op.sequence), codec::encode(reply));
         results.dirty = true;
         Ok(())
     }
@@ -152,7 +152,7 @@ impl<V: View> Txn<'_, V> {
             let value = stored.map(|value| Session::decode(&value)).transpose()?;
             self.sessions.sessions.insert(id, Dirty { value, dirty: false });
         }
-        Ok(self.sessions.sessions.get_mut(&id).expect("it was just put there"))
+        Ok(self.sessions.sessions.get_mut(&id).expect("it was just inserted"))
     }
 
     fn results(&mut self, id: SessionId, record: u64) -> Result<&mut Dirty<OpResults>, EngineError> {
@@ -161,7 +161,7 @@ impl<V: View> Txn<'_, V> {
             let value = stored.map_or(Ok(OpResults::default()), |value| OpResults::decode(&value))?;
             self.sessions.results.insert((id, record), Dirty { value, dirty: false });
         }
-        Ok(self.sessions.results.get_mut(&(id, record)).expect("it was just put there"))
+        Ok(self.sessions.results.get_mut(&(id, record)).expect("it was just inserted"))
     }
 
     /// Stages the changed sessions and replies, and empties their cache.

@@ -56,7 +56,7 @@ fn time_and_generation_never_go_back() {
     let kv = MemKv::new();
     let view = kv.view();
     let mut txn = Txn::new(&view, ShardId(0), None, Slots::all(), Arc::default());
-    assert!(txn.begin_entry(Timestamp(5), Generation(3)), "the first entry is told");
+    assert!(txn.begin_entry(Timestamp(5), Generation(3)), "this is the first entry");
     assert!(!txn.begin_entry(Timestamp(-5), Generation(1)));
     assert_eq!((txn.now(), txn.generation()), (Timestamp(5), Generation(3)));
 }
@@ -73,7 +73,7 @@ fn a_batch_without_entries_writes_the_mark_alone() {
 }
 
 #[test]
-fn a_slot_gives_each_sequence_once_until_it_has_no_more() {
+fn slot_allocates_each_id_once_until_it_is_exhausted() {
     let kv = MemKv::new();
     let mut batch = Batch::default();
     batch.put(counter::key(SlotId(3)), counter::encode((1 << 44) - 1));

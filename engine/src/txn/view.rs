@@ -6,7 +6,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use super::Txn;
 use crate::keys::inode::{self, Inode};
 use crate::keys::owner;
-use crate::kv::{KvError, Record, View, Visit};
+use crate::kv::{KvError, Record, ScanVisitor, View};
 
 /// Changed inodes are visible to point reads, but not to scans.
 impl<V: View> View for Txn<'_, V> {
@@ -22,7 +22,7 @@ impl<V: View> View for Txn<'_, V> {
         keys.iter().map(|key| View::get(self, key)).collect()
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         if from >= to {
             return Ok(());
         }

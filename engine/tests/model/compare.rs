@@ -18,13 +18,13 @@ pub fn compare(view: &impl View, model: &mut Model, effects: &[Effect], what: &s
 /// Checks that an effect has announced each dead segment and free orphan of a shard.
 pub fn compare_effects(view: &impl View, shard: ShardId, model: &Model, effects: &[Effect], what: &str) {
     for segment in read::dead_segments(view, shard, usize::MAX).unwrap() {
-        assert!(effects.contains(&Effect::SegmentDead(segment)), "{what}: segment {segment} died in silence");
+        assert!(effects.contains(&Effect::SegmentDead(segment)), "{what}: segment {segment} died without an effect");
     }
     for orphan in read::free_orphans(view, shard, usize::MAX).unwrap() {
         let with_holder =
             model.nodes[&orphan].holder.is_some_and(|holder| effects.contains(&Effect::SessionClosed(holder)));
-        let told = with_holder || effects.contains(&Effect::OrphanFree(orphan));
-        assert!(told, "{what}: orphan {orphan} became free in silence");
+        let reported = with_holder || effects.contains(&Effect::OrphanFree(orphan));
+        assert!(reported, "{what}: orphan {orphan} became free without an effect");
     }
 }
 

@@ -13,7 +13,7 @@ use pando_types::{
 };
 
 use crate::reference::Model;
-use crate::shards::Several;
+use crate::shards::Shards;
 
 /// The number of fragments of a fragmented directory.
 const SLOTS: u32 = 4;
@@ -24,7 +24,7 @@ pub struct Moves {
     /// The routed command of each operation, so that a retry goes to the same shard.
     sent: BTreeMap<OpId, Command>,
     /// The replies that the client has completed with merged attributes.
-    told: BTreeMap<OpId, Reply>,
+    reported: BTreeMap<OpId, Reply>,
     /// Copies that were sent and may arrive again.
     copies: Vec<(usize, Command)>,
     /// The directory whose frozen batch has been copied to its fragments.
@@ -64,7 +64,7 @@ fn found(view: &impl View, found: Located) -> Attr {
     match found {
         Located::Inode(InodeRef::Here(attr)) => attr,
         Located::Inode(InodeRef::Elsewhere(inode)) => getattr(view, inode).unwrap(),
-        Located::Fragmented(map) => panic!("asked in the wrong place: {map:?}"),
+        Located::Fragmented(map) => panic!("the lookup was not routed to its fragment: {map:?}"),
     }
 }
 
@@ -96,14 +96,14 @@ pub fn list(view: &impl View, directory: InodeId) -> Vec<DirectoryEntry> {
     found.into_values().collect()
 }
 
-impl Several {
+impl Shards {
     /// Sends a change to the fragments of its names. Sometimes the first try is not routed.
     pub fn change_names(&mut self, time: Timestamp, envelope: &Envelope) -> Reply {
         let op = envelope.op;
         let known = self.moves.sent.get(&op).filter(|_| op.session != SessionId::LEADER).cloned();
         let mut command = known.unwrap_or_else(|| match self.random.one_in(4) {
             true => envelope.command.clone(),
-            false => self.direct(&envelope.command),
+            false => self.route(&envelope.command),
         });
         loop {
             let at = command.facts().home.first().map_or(0, |inode| self.owner(inode.slot()));
@@ -116,11 +116,11 @@ impl Several {
                     // Finish the move, or a copied frozen name would be counted twice.
                     self.move_all(time);
                     let reply = getattr(&self.kv.view(), *inode).map_or(Reply::Done, Reply::Inode);
-                    return self.moves.told.entry(op).or_insert(reply).clone();
+                    return self.moves.reported.entry(op).or_insert(reply).clone();
                 }
                 (reply, _) => return reply,
             }
-            command = self.direct(&envelope.command);
+            command = self.route(&envelope.command);
         }
     }
 
@@ -128,7 +128,7 @@ impl Several {
         map(&self.kv.view(), directory)
     }
 
-    fn direct(&self, command: &Command) -> Command {
+    fn route(&self, command: &Command) -> Command {
         let view = self.kv.view();
         let mut command = command.clone();
         command.route_to_fragments(|directory, name| home(&view, directory, name));

@@ -16,7 +16,7 @@ use pando_types::{
 
 use crate::random::Random;
 use crate::reference::Model;
-use crate::{Given, SHARD};
+use crate::{Answered, SHARD};
 
 pub struct Generator {
     random: Random,
@@ -32,11 +32,11 @@ impl Generator {
         Generator { random: Random::new(seed), time: 1_000_000, sequences: BTreeMap::new(), segments: 0 }
     }
 
-    pub fn entries(&mut self, model: &Model, view: &impl View, given: &Given) -> Vec<LogEntry> {
+    pub fn entries(&mut self, model: &Model, view: &impl View, given: &Answered) -> Vec<LogEntry> {
         (0..=self.random.below(3)).map(|_| self.entry(model, view, given)).collect()
     }
 
-    fn entry(&mut self, model: &Model, view: &impl View, given: &Given) -> LogEntry {
+    fn entry(&mut self, model: &Model, view: &impl View, given: &Answered) -> LogEntry {
         // Time sometimes stands still and sometimes goes back.
         self.time += self.random.below(100) as i64 - 20;
         let mut commands: Vec<Envelope> = Vec::new();
@@ -54,7 +54,7 @@ impl Generator {
     }
 
     /// An earlier command whose reply is not acknowledged yet.
-    fn retry(&mut self, given: &Given) -> Option<Envelope> {
+    fn retry(&mut self, given: &Answered) -> Option<Envelope> {
         let sequences = &self.sequences;
         let open: Vec<_> =
             given.iter().filter(|(op, _)| op.sequence >= sequences[&op.session].1).map(|(_, known)| &known.0).collect();

@@ -52,7 +52,7 @@ pub struct Model {
     pub last_session: u64,
     pub map_epoch: u64,
     /// Directories that cannot be removed because they have snapshots.
-    pub kept: BTreeSet<InodeId>,
+    pub with_snapshots: BTreeSet<InodeId>,
 }
 
 type Result<T> = std::result::Result<T, Errno>;
@@ -222,7 +222,7 @@ impl Model {
             Command::ReleaseOrphans { inodes } => {
                 for id in inodes {
                     if self.nodes.get(id).is_some_and(|node| node.holder == Some(session)) {
-                        self.bury(*id, SessionId::LEADER);
+                        self.orphan_or_remove(*id, SessionId::LEADER);
                     }
                 }
                 Ok(Reply::Done)
@@ -264,12 +264,12 @@ impl Model {
             | Command::CreateNear(_)
             | Command::CloneFiles(_)
             | Command::ClonePast { .. }
-            | Command::Split { .. } => unreachable!("the file system is the same in however many shards and fragments"),
-            Command::CreateDelegated(_)
+            | Command::Split { .. }
+            | Command::CreateDelegated(_)
             | Command::ReserveInodes { .. }
             | Command::Deliver(_)
             | Command::Revoke { .. } => {
-                unreachable!("what is done below a delegated directory is the same as elsewhere")
+                unreachable!("the generator does not send this command to the model")
             }
             Command::ForgetSegments { segments } => {
                 let dead = self.dead();
@@ -361,11 +361,11 @@ impl Model {
             return false;
         }
         let holder = if unheld == Some(id) { SessionId::LEADER } else { session };
-        self.bury(id, holder);
+        self.orphan_or_remove(id, holder);
         holder != SessionId::LEADER
     }
 
-    fn bury(&mut self, id: InodeId, holder: SessionId) {
+    fn orphan_or_remove(&mut self, id: InodeId, holder: SessionId) {
         let node = self.node(id);
         node.holder = Some(holder);
         let stored = node.data.iter().any(|cell| matches!(cell, Cell::Stored(..)));
@@ -379,7 +379,7 @@ impl Model {
         if !self.is_dir(id) {
             return Err(Errno::ENOTDIR);
         }
-        if !self.nodes[&id].entries.is_empty() || self.kept.contains(&id) {
+        if !self.nodes[&id].entries.is_empty() || self.with_snapshots.contains(&id) {
             return Err(Errno::ENOTEMPTY);
         }
         self.set_entry(parent, name, None);
@@ -418,7 +418,7 @@ impl Model {
             match (self.is_dir(inode), self.is_dir(target)) {
                 (true, false) => return Err(Errno::ENOTDIR),
                 (false, true) => return Err(Errno::EISDIR),
-                (true, true) if !self.nodes[&target].entries.is_empty() || self.kept.contains(&target) => {
+                (true, true) if !self.nodes[&target].entries.is_empty() || self.with_snapshots.contains(&target) => {
                     return Err(Errno::ENOTEMPTY);
                 }
                 _ => {}

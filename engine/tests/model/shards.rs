@@ -15,9 +15,9 @@ use crate::fragments::Moves;
 use crate::generate::Generator;
 use crate::random::Random;
 use crate::reference::Model;
-use crate::{BATCHES, Given, check_reply, compare, seeds};
+use crate::{Answered, BATCHES, check_reply, compare, seeds};
 
-pub struct Several {
+pub struct Shards {
     pub kv: Arc<MemKv>,
     pub engines: Vec<Engine<MemKv>>,
     pub random: Random,
@@ -26,16 +26,16 @@ pub struct Several {
     effects: Vec<Vec<Effect>>,
     /// Counts of cross-shard changes, aborted attempts, and reopenings during a change.
     crossed: u64,
-    given_up: u64,
+    aborted: u64,
     reopened: u64,
 }
 
-impl Several {
-    fn new(seed: u64) -> Several {
+impl Shards {
+    fn new(seed: u64) -> Shards {
         let kv = Arc::new(MemKv::new());
         let engines = vec![Engine::open(kv.clone(), ShardId(0)).unwrap()];
         let random = Random::new(seed ^ 0x5e7e);
-        Several {
+        Shards {
             kv,
             engines,
             random,
@@ -43,7 +43,7 @@ impl Several {
             attempts: 0,
             effects: vec![Vec::new()],
             crossed: 0,
-            given_up: 0,
+            aborted: 0,
             reopened: 0,
         }
     }
@@ -145,7 +145,9 @@ impl Several {
                         for want in wants {
                             let other = self.owner(want.slot());
                             match self.lead(other, time, Command::Prepare { intent, wants: vec![want] }) {
-                                Reply::Facts(told) => facts.entry(ShardId(other as u32)).or_default().extend(told),
+                                Reply::Facts(reported) => {
+                                    facts.entry(ShardId(other as u32)).or_default().extend(reported)
+                                }
                                 not_now @ (Reply::Busy | Reply::Fragmented(..)) => {
                                     self.end(time, intent, facts.keys().map(|shard| (*shard, Vec::new())).collect());
                                     return not_now;
@@ -161,14 +163,14 @@ impl Several {
                 self.reopen();
             }
             if !facts.is_empty() && self.random.one_in(5) {
-                self.given_up += 1;
+                self.aborted += 1;
                 self.end(time, intent, facts.keys().map(|shard| (*shard, Vec::new())).collect());
                 continue;
             }
             let decide = self.envelope(envelope, intent, &facts);
             let given = self.apply(at, time, decide);
             let kind = std::mem::discriminant::<Reply>;
-            assert_eq!(kind(&given), kind(&reply), "{given:?} was foreseen as {reply:?}");
+            assert_eq!(kind(&given), kind(&reply), "{given:?} was rehearsed as {reply:?}");
             let record = self.kv.view().get(&keys::intent::decided_key(ShardId(at as u32), intent)).unwrap();
             let left = match record {
                 Some(record) => keys::intent::decode_decided(&record).unwrap().steps,
@@ -221,43 +223,41 @@ impl Several {
 }
 
 #[test]
-fn shards_that_split_do_together_what_one_does() {
-    let (mut crossed, mut given_up, mut reopened, mut moved) = (0, 0, 0, 0);
+fn splitting_shards_match_the_reference_model() {
+    let (mut crossed, mut aborted, mut reopened, mut moved) = (0, 0, 0, 0);
     for seed in seeds(120) {
-        let mut several = Several::new(seed);
+        let mut cluster = Shards::new(seed);
         let mut generator = Generator::new(seed);
-        let (mut model, mut given) = (Model::default(), Given::new());
+        let (mut model, mut given) = (Model::default(), Answered::new());
         let mut time = Timestamp(0);
         for batch in 0..BATCHES {
-            for entry in generator.entries(&model, &several.kv.view(), &given) {
+            for entry in generator.entries(&model, &cluster.kv.view(), &given) {
                 // Each shard keeps its own time from going back; the model has one for all.
                 time = time.max(entry.time);
                 model.begin_entry(time);
                 match batch {
-                    10 if several.engines.len() == 1 => several.split(time, 0, (1, 1)),
-                    20 if several.engines.len() == 2 => several.split(time, 0, (2, SlotId::COUNT - 1)),
+                    10 if cluster.engines.len() == 1 => cluster.split(time, 0, (1, 1)),
+                    20 if cluster.engines.len() == 2 => cluster.split(time, 0, (2, SlotId::COUNT - 1)),
                     _ => {}
                 }
                 for envelope in &entry.commands {
-                    several.move_some(time, &model);
-                    let reply = several.run(time, envelope);
+                    cluster.move_some(time, &model);
+                    let reply = cluster.run(time, envelope);
                     check_reply(&mut model, &mut given, envelope, &reply, seed);
                 }
             }
             if batch % 8 == 7 {
-                several.check(time, &mut model, &format!("seed {seed}, batch {batch}"));
+                cluster.check(time, &mut model, &format!("seed {seed}, batch {batch}"));
             }
         }
-        assert_eq!(several.engines.len(), 3);
-        crossed += several.crossed;
-        given_up += several.given_up;
-        reopened += several.reopened;
-        moved += several.moves.moved;
+        assert_eq!(cluster.engines.len(), 3);
+        crossed += cluster.crossed;
+        aborted += cluster.aborted;
+        reopened += cluster.reopened;
+        moved += cluster.moves.moved;
     }
-    println!(
-        "{crossed} changes of several shards, {given_up} attempts given up, {reopened} times opened anew, {moved} names moved"
-    );
+    println!("{crossed} cross-shard changes, {aborted} aborted attempts, {reopened} reopenings, {moved} names moved");
     if std::env::var("PANDO_SEED").is_err() {
-        assert!(crossed > 5000 && given_up > 1000 && reopened > 1000 && moved > 1000);
+        assert!(crossed > 5000 && aborted > 1000 && reopened > 1000 && moved > 1000);
     }
 }

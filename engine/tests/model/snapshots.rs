@@ -19,14 +19,14 @@ use crate::fragments::{getattr, list};
 use crate::generate::Generator;
 use crate::random::Random;
 use crate::reference::{Model, Node};
-use crate::{BATCHES, Given, SHARD, assert_clean, check_reply, dump, last_mark, replay, seeds};
+use crate::{Answered, BATCHES, SHARD, assert_clean, check_reply, dump, last_mark, replay, seeds};
 
 const SEEDS: u64 = 100;
 /// History records in one `DropHistory`.
 const DROPPED_AT_ONCE: usize = 20;
 
 /// The expected content of a snapshot.
-struct Taken {
+struct ExpectedSnapshot {
     directory: InodeId,
     attrs: BTreeMap<InodeId, Attr>,
     model: Model,
@@ -36,7 +36,7 @@ struct Run {
     engine: Engine<MemKv>,
     log: Vec<LogEntry>,
     snapshots: Snapshots,
-    taken: BTreeMap<Generation, Taken>,
+    taken: BTreeMap<Generation, ExpectedSnapshot>,
 }
 
 impl Run {
@@ -53,7 +53,7 @@ impl Run {
         applied.replies.remove(0).remove(0)
     }
 
-    fn tell(&mut self, mark: &[u8]) {
+    fn send_list(&mut self, mark: &[u8]) {
         self.snapshots.version += 1;
         self.lead(Command::SetSnapshots(Box::new(self.snapshots.clone())), mark);
     }
@@ -66,23 +66,23 @@ impl Run {
             next.extend(model.nodes[&id].entries.values().copied());
         }
         let generation = self.engine.generation();
-        self.taken.insert(generation, Taken { directory, attrs, model: model.clone() });
+        self.taken.insert(generation, ExpectedSnapshot { directory, attrs, model: model.clone() });
         self.snapshots.live.push(Snapshot { generation, directory });
-        model.kept.insert(directory);
+        model.with_snapshots.insert(directory);
         self.snapshots.upto = generation;
-        self.tell(mark);
+        self.send_list(mark);
         assert_eq!(self.engine.generation(), generation.next());
     }
 
     fn delete(&mut self, model: &mut Model, at: usize, mark: &[u8]) {
         self.taken.remove(&self.snapshots.live.remove(at).generation);
-        model.kept = self.snapshots.live.iter().map(|snapshot| snapshot.directory).collect();
-        self.tell(mark);
+        model.with_snapshots = self.snapshots.live.iter().map(|snapshot| snapshot.directory).collect();
+        self.send_list(mark);
     }
 
     /// Clones the files of a snapshot's directory into a live directory. Returns their number.
     fn clone_files(&mut self, model: &mut Model, random: &mut Random, mark: &[u8]) -> usize {
-        let taken: Vec<(&Generation, &Taken)> = self.taken.iter().collect();
+        let taken: Vec<(&Generation, &ExpectedSnapshot)> = self.taken.iter().collect();
         let (generation, then) = *random.pick(&taken);
         let is_dir = |model: &Model, id: &InodeId| model.nodes[id].kind == FileKind::Directory;
         let directories: Vec<&InodeId> = then.attrs.keys().filter(|id| is_dir(&then.model, id)).collect();
@@ -104,7 +104,7 @@ impl Run {
             return 0;
         }
         let clone = CloneFiles { parent, generation: *generation, files: files.clone() };
-        let Reply::Cloned(first) = self.send(Command::CloneFiles(clone), mark) else { panic!("nothing is in the way") };
+        let Reply::Cloned(first) = self.send(Command::CloneFiles(clone), mark) else { panic!("the clone was refused") };
         for (at, (name, original)) in files.iter().enumerate() {
             model.clone_file(&nodes[original], InodeId(first.0 + at as u64), parent, name);
         }
@@ -114,7 +114,7 @@ impl Run {
     /// Clones a range of a snapshot's file into a live file. Returns whether to count it as a
     /// clone.
     fn clone_range(&mut self, model: &mut Model, random: &mut Random, mark: &[u8]) -> bool {
-        let taken: Vec<(&Generation, &Taken)> = self.taken.iter().collect();
+        let taken: Vec<(&Generation, &ExpectedSnapshot)> = self.taken.iter().collect();
         let (generation, then) = *random.pick(&taken);
         let (before, now): (Vec<&InodeId>, Vec<&InodeId>) = (then.attrs.keys().collect(), model.nodes.keys().collect());
         let (from, to) = (**random.pick(&before), **random.pick(&now));
@@ -131,14 +131,14 @@ impl Run {
 
     /// Checks that `read::changed` reports the directory of each inode that differs from the
     /// snapshot.
-    fn find_changes(&self, generation: Generation, then: &Taken, what: &str) {
+    fn find_changes(&self, generation: Generation, then: &ExpectedSnapshot, what: &str) {
         let (view, until) = (self.engine.kv().view(), Generation(u64::MAX));
-        let (mut changed, mut behind) = (BTreeSet::new(), None::<Vec<u8>>);
+        let (mut changed, mut cursor) = (BTreeSet::new(), None::<Vec<u8>>);
         loop {
-            let page = read::changed(&view, SHARD, (generation, until), behind.as_deref(), 7).unwrap();
+            let page = read::changed(&view, SHARD, (generation, until), cursor.as_deref(), 7).unwrap();
             changed.extend(page.0);
-            behind = page.1;
-            if behind.is_none() {
+            cursor = page.1;
+            if cursor.is_none() {
                 break;
             }
         }
@@ -147,11 +147,11 @@ impl Run {
             else {
                 continue;
             };
-            let places = node.links.iter().map(|(parent, _)| *parent);
+            let parents = node.links.iter().map(|(parent, _)| *parent);
             let is_dir = node.kind == FileKind::Directory;
-            let mut expected = if is_dir { vec![*id] } else { places.collect() };
+            let mut expected = if is_dir { vec![*id] } else { parents.collect() };
             expected.retain(|directory| then.attrs.contains_key(directory) && !changed.contains(directory));
-            assert!(expected.is_empty(), "{what}: {id} has changed, and nothing is told of {expected:?}");
+            assert!(expected.is_empty(), "{what}: {id} has changed, but these are not reported: {expected:?}");
         }
     }
 
@@ -188,16 +188,16 @@ impl Run {
 }
 
 fn history(view: &impl View) -> usize {
-    let kinds = [KeyKind::History, KeyKind::HistoryByTime, KeyKind::Kept];
+    let kinds = [KeyKind::History, KeyKind::HistoryIndex, KeyKind::SnapshotUsage];
     dump(view).iter().filter(|(key, _)| kinds.contains(&split(key).unwrap().1)).count()
 }
 
 #[test]
-fn snapshots_show_what_there_was_and_leave_nothing_behind() {
+fn snapshots_show_the_old_state_and_leave_no_history_after_deletion() {
     let (mut kept, mut cloned, mut ranges) = (0, 0, 0);
     for seed in seeds(SEEDS) {
         let (mut generator, mut random) = (Generator::new(seed), Random::new(seed ^ 0x5a5a));
-        let (mut model, mut given) = (Model::default(), Given::new());
+        let (mut model, mut given) = (Model::default(), Answered::new());
         let engine = Engine::open(Arc::new(MemKv::new()), SHARD).unwrap();
         let mut run = Run { engine, log: Vec::new(), snapshots: Snapshots::default(), taken: BTreeMap::new() };
         for batch in 0..BATCHES {
@@ -252,6 +252,6 @@ fn snapshots_show_what_there_was_and_leave_nothing_behind() {
     }
     assert!(
         kept > 1000 && cloned > 200 && ranges > 200,
-        "{kept} pieces of history, {cloned} and {ranges} clones are few"
+        "{kept} history records, {cloned} file clones and {ranges} range clones are too few"
     );
 }

@@ -78,9 +78,9 @@ pub(super) fn step(step: &Step) -> usize {
         Step::InsertDirectory { record, xattrs, .. } => {
             record.len() + xattrs.iter().map(|(name, value)| bytes(name) + bytes(value)).sum::<usize>()
         }
-        Step::Repeat { default_acl, .. } => default_acl.as_ref().map_or(0, bytes),
-        Step::Point { .. }
-        | Step::Unpoint { .. }
+        Step::UpdateFragment { default_acl, .. } => default_acl.as_ref().map_or(0, bytes),
+        Step::PutDentry { .. }
+        | Step::RemoveDentry { .. }
         | Step::Touch { .. }
         | Step::AddLink { .. }
         | Step::MoveLink { .. }
