@@ -21,7 +21,7 @@ use fuser::{
 };
 use pando_metrics::{CLIENT, Operation};
 use pando_types::FsError;
-use pando_types::locks::{Flavour, LAST_BYTE};
+use pando_types::file_lock::{Flavour, LAST_BYTE};
 use pando_vfs::{
     CreateArgs, KernelReply, KernelRequest, LockArgs, ReadArgs, RequestEffect, SetAttrArgs, Vfs, WriteArgs,
 };

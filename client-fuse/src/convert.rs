@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, Request, TimeOrNow};
 use pando_types::command::SetTime;
-use pando_types::locks::Lock;
+use pando_types::file_lock::Lock;
 use pando_types::{Attr, Errno, FileKind, FsError, Timestamp};
 use pando_vfs::{Caching, EntryReply, KernelRequestHeader, ThreadId};
 

@@ -7,7 +7,7 @@ use fuser::{
     ReplyWrite, ReplyXattr,
 };
 use pando_client::Space;
-use pando_types::locks::Lock;
+use pando_types::file_lock::Lock;
 use pando_types::{Attr, FsError};
 use pando_vfs::{EntryReply, OpenReply, XattrReply};
 

@@ -19,8 +19,8 @@ use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use pando_metaclient::{BootInstant, Meta};
 use pando_metrics::Wait;
+use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
 use pando_types::limits::{LOCKS_PER_FILE_MAX, SESSION_TTL_MS};
-use pando_types::locks::{Lock, LockChange, LockReply, Owner, Table, Waits};
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -56,7 +56,7 @@ pub struct Locks {
     files: DashMap<InodeId, Arc<LockedFile>>,
     shards: Mutex<HashMap<ShardId, ShardPoll>>,
     /// Which owners wait for which, to detect deadlocks.
-    pub(crate) waits: Mutex<Waits>,
+    pub(crate) waits: Mutex<WaitGraph>,
     remote_waits: Semaphore,
 }
 
@@ -94,7 +94,7 @@ struct LockedFile {
 #[derive(Default)]
 struct FileLockState {
     /// The locks of this client's programs. The session in them is always [`SessionId::LEADER`].
-    table: Table,
+    table: LockTable,
     /// The session that holds the locks.
     session: Option<SessionId>,
     /// Whether this client is the file's home and grants its locks locally.
@@ -115,7 +115,7 @@ impl FileLockState {
         self.set_session(session);
         if let Some(locks) = locks {
             let own = locks.into_iter().map(|lock| lock.of(SessionId::LEADER)).collect();
-            self.table = Table::of(own).unwrap_or_default();
+            self.table = LockTable::of(own).unwrap_or_default();
         }
         (self.home, self.used) = (true, Some(BootInstant::now()));
     }
@@ -443,11 +443,11 @@ impl Locks {
 }
 
 /// Registers a wait for deadlock detection until it is dropped.
-struct WaitGuard<'a>(&'a Mutex<Waits>, u64);
+struct WaitGuard<'a>(&'a Mutex<WaitGraph>, u64);
 
 impl<'a> WaitGuard<'a> {
     /// Fails with EDEADLK if the wait would close a cycle.
-    fn begin(waits: &'a Mutex<Waits>, waiter: Owner, blockers: BTreeSet<Owner>) -> Result<WaitGuard<'a>, FsError> {
+    fn begin(waits: &'a Mutex<WaitGraph>, waiter: Owner, blockers: BTreeSet<Owner>) -> Result<WaitGuard<'a>, FsError> {
         let number = waits.lock().begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
         Ok(WaitGuard(waits, number))
     }

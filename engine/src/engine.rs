@@ -10,7 +10,7 @@ use pando_types::{Envelope, Generation, LogEntry, Reply, ShardId, Snapshots, Tim
 
 use crate::effect::Effect;
 use crate::error::EngineError;
-use crate::intent_locks::Locks;
+use crate::intent_locks::IntentLocks;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::snapshots;
@@ -24,7 +24,7 @@ pub struct Engine<K: Kv> {
     shard: ShardId,
     state: Option<ShardState>,
     slots: Slots,
-    locks: Arc<Locks>,
+    locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
     applied: Option<Vec<u8>>,
     halted: bool,
@@ -49,7 +49,7 @@ impl<K: Kv> Engine<K> {
             None => None,
         };
         let slots = view.get(&slots::key(shard))?.map(|value| Slots::decode(&value)).transpose()?.unwrap_or_default();
-        let locks = Arc::new(Locks::open(&view, shard)?);
+        let locks = Arc::new(IntentLocks::open(&view, shard)?);
         let snapshots = view.get(&snapshots::key(shard))?.map(|value| snapshots::decode(&value)).transpose()?;
         drop(view);
         let snapshots = Arc::new(snapshots.unwrap_or_default());
@@ -76,7 +76,7 @@ impl<K: Kv> Engine<K> {
     }
 
     /// The locks that cross-shard changes hold in this shard.
-    pub fn locks(&self) -> &Arc<Locks> {
+    pub fn locks(&self) -> &Arc<IntentLocks> {
         &self.locks
     }
 
@@ -146,7 +146,7 @@ impl<K: Kv> Engine<K> {
 pub fn rehearse(
     view: &impl View,
     shard: ShardId,
-    (slots, locks): (&Slots, &Arc<Locks>),
+    (slots, locks): (&Slots, &Arc<IntentLocks>),
     envelope: &Envelope,
 ) -> Result<Reply, EngineError> {
     let state = view.get(&shard::state_key(shard))?.map(|value| ShardState::decode(&value)).transpose()?;

@@ -17,7 +17,7 @@ use crate::kv::{KvError, Record, View};
 
 /// The index for one shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Locks {
+pub struct IntentLocks {
     names: BTreeMap<InodeId, BTreeMap<FileName, IntentId>>,
     inodes: BTreeMap<InodeId, IntentId>,
     positions: BTreeMap<InodeId, BTreeSet<IntentId>>,
@@ -26,10 +26,10 @@ pub struct Locks {
     frozen_names: BTreeMap<InodeId, Cut>,
 }
 
-impl Locks {
+impl IntentLocks {
     /// Builds the index from the records.
-    pub(crate) fn open(view: &impl View, shard: ShardId) -> Result<Locks, EngineError> {
-        let mut locks = Locks::default();
+    pub(crate) fn open(view: &impl View, shard: ShardId) -> Result<IntentLocks, EngineError> {
+        let mut locks = IntentLocks::default();
         for (key, value) in records(view, &intent::prefix(shard))? {
             let id = intent::parse(&key)?;
             locks.begin(id);
@@ -70,7 +70,7 @@ impl Locks {
     }
 
     /// The end of a directory's frozen batch, if its names are moving to fragments.
-    pub fn held(&self, directory: InodeId) -> Option<&Cut> {
+    pub fn frozen_upto(&self, directory: InodeId) -> Option<&Cut> {
         self.frozen_names.get(&directory)
     }
 
@@ -90,7 +90,7 @@ impl Locks {
     }
 
     /// The attempts that this shard has decided and not yet forgotten, each with its operation. An
-    /// aborted attempt has `Decided::GIVEN_UP`.
+    /// aborted attempt has `Decided::ABORTED`.
     pub fn decided(&self) -> impl Iterator<Item = (IntentId, OpId)> {
         self.decided.iter().map(|(id, op)| (*id, *op))
     }

@@ -21,5 +21,5 @@ pub use effect::Effect;
 pub use engine::{Applied, Engine, rehearse};
 pub use error::{Corrupt, EngineError, ReadError};
 pub use fsck::fsck;
-pub use intent_locks::Locks;
+pub use intent_locks::IntentLocks;
 pub use kv::{Batch, Kv, KvError, View};

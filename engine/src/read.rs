@@ -14,14 +14,18 @@ mod snapshot_view;
 mod xattr;
 
 pub use admin::{
-    dead_segments, decided, free_orphans, generation, half, kept, named_snapshots, removed_shards, schedules,
-    segments_in_use, sessions, shard_map, shards, slots, snapshot_owners, snapshots, staged, totals, usage,
+    dead_segments, decided, free_orphans, generation, named_snapshots, removed_shards, schedules, segments_in_use,
+    sessions, shard_map, shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals, upper_half_slots,
+    usage,
 };
-pub use changes::changed;
+pub use changes::changed_directories;
 pub use content::{content, readlink};
 pub use directory::{directory_named, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
-pub use history::idle_history;
-pub use inode::{covered_by, getattr, getattr_and_map, is_held_by, is_leasable, is_whole, map, refuse_held};
-pub use snapshot_view::Past;
+pub use history::unneeded_history;
+pub use inode::{
+    covering_directory, fragment_map, getattr, getattr_and_map, is_delegated_to, is_leasable,
+    is_unfragmented_directory, refuse_delegated,
+};
+pub use snapshot_view::SnapshotView;
 pub use xattr::{getxattr, listxattr};

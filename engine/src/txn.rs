@@ -13,7 +13,7 @@ use pando_types::{Generation, InodeId, SessionId, ShardId, SlotId, Snapshots, Ti
 
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
-use crate::intent_locks::Locks;
+use crate::intent_locks::IntentLocks;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
@@ -43,7 +43,7 @@ pub(crate) struct Txn<'v, V: View> {
     /// The usage that only snapshots hold.
     snapshot_usages: BTreeMap<SlotId, SlotUsage>,
     slots: Slots,
-    locks: Arc<Locks>,
+    locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
     changed: Vec<history::PendingVersion>,
     /// The entry has a newer generation, which a prepared change keeps this shard from entering.
@@ -72,14 +72,20 @@ pub(crate) struct FinishedBatch {
     pub batch: Batch,
     pub state: Option<ShardState>,
     pub slots: Slots,
-    pub locks: Arc<Locks>,
+    pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
     pub effects: Vec<Effect>,
 }
 
 impl<'v, V: View> Txn<'v, V> {
     /// Begins a batch; `state` is `None` before the shard's first entry.
-    pub fn new(view: &'v V, shard: ShardId, state: Option<ShardState>, slots: Slots, locks: Arc<Locks>) -> Txn<'v, V> {
+    pub fn new(
+        view: &'v V,
+        shard: ShardId,
+        state: Option<ShardState>,
+        slots: Slots,
+        locks: Arc<IntentLocks>,
+    ) -> Txn<'v, V> {
         Txn {
             view,
             shard,
@@ -134,11 +140,11 @@ impl<'v, V: View> Txn<'v, V> {
     }
 
     /// The locks of cross-shard changes.
-    pub fn locks(&self) -> &Locks {
+    pub fn locks(&self) -> &IntentLocks {
         &self.locks
     }
 
-    pub fn locks_mut(&mut self) -> &mut Locks {
+    pub fn locks_mut(&mut self) -> &mut IntentLocks {
         Arc::make_mut(&mut self.locks)
     }
 

@@ -9,7 +9,7 @@ use pando_types::command::{
     AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode, XattrMode,
 };
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
-use pando_types::locks::{Flavour, Lock, LockChange, Owner};
+use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
 use pando_types::{
     Command, Envelope, Extent, FileName, FileRange, Generation, InodeId, LogEntry, OpId, SegmentId, SessionId, ShardId,
     Schedule, SlotId, Snapshot, Snapshots, Timestamp, XattrName, codec,

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use pando_types::locks::LockReply;
+use pando_types::file_lock::LockReply;
 use pando_types::{Attr, Errno, FsError, InodeId, Reply};
 
 /// The result of `Meta::unlink`.

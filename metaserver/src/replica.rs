@@ -12,7 +12,7 @@ use pando_engine::keys::removed;
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::Batch;
 use pando_engine::kv::any::AnyKv;
-use pando_engine::{Effect, Engine, EngineError, Kv, Locks};
+use pando_engine::{Effect, Engine, EngineError, IntentLocks, Kv};
 use pando_raft::{Group, Host, MachineError, Peers, ProposeError, RaftError};
 use pando_types::intent::IntentId;
 use pando_types::limits::EFFECTS_QUEUED_MAX;
@@ -179,6 +179,6 @@ pub(crate) fn note_removed(kv: &Arc<AnyKv>, id: ShardId) -> Result<(), MachineEr
 #[derive(Debug, Default)]
 pub(crate) struct ShardSummary {
     pub slots: Slots,
-    pub locks: Arc<Locks>,
+    pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
 }

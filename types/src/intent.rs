@@ -167,5 +167,5 @@ pub struct Decided {
 
 impl Decided {
     /// The `op` in the record of an aborted attempt.
-    pub const GIVEN_UP: OpId = OpId { session: SessionId::LEADER, sequence: 0 };
+    pub const ABORTED: OpId = OpId { session: SessionId::LEADER, sequence: 0 };
 }

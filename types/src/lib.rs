@@ -13,13 +13,13 @@ pub mod comparison;
 pub mod epoch;
 pub mod error;
 pub mod extent;
+pub mod file_lock;
 pub mod fragments;
 pub mod hash;
 pub mod ids;
 pub mod input;
 pub mod intent;
 pub mod limits;
-pub mod locks;
 pub mod name;
 pub mod pando_attributes;
 pub mod report;
@@ -37,3 +37,7 @@ pub use fragments::Fragments;
 pub use ids::{InodeId, NodeId, OpId, RaftId, SegmentId, SessionId, ShardId, SlotId};
 pub use name::{FileName, XattrName};
 pub use snapshot::{NamedSnapshot, Schedule, Snapshot, Snapshots};
+
+/// The path under which version 0.1.0 exports [`file_lock`].
+#[doc(hidden)]
+pub use file_lock as locks;

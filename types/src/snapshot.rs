@@ -89,7 +89,7 @@ impl Snapshots {
     }
 
     /// Whether the generation is known to have no snapshot, so that its history may be dropped.
-    pub fn have_lost(&self, generation: Generation) -> bool {
+    pub fn lack_generation(&self, generation: Generation) -> bool {
         generation <= self.upto && self.live.binary_search_by_key(&generation, |snapshot| snapshot.generation).is_err()
     }
 
@@ -124,7 +124,7 @@ mod tests {
         assert!(cover(1, 3) && cover(2, 3) && cover(5, 6) && cover(3, 8));
         assert!(!cover(3, 5) && !cover(3, 3) && !cover(6, 8) && !cover(1, 2));
         assert!(cover(6, 9), "the list does not say whether there is one of generation 8");
-        let lost = |generation| snapshots.have_lost(Generation(generation));
+        let lost = |generation| snapshots.lack_generation(Generation(generation));
         assert!(lost(1) && lost(7) && !lost(2) && !lost(5) && !lost(8));
         assert!(!Snapshots::default().cover(Generation(1), Generation(1)));
         assert!(

@@ -12,8 +12,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use pando_types::InodeId;
+use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockTable, Owner};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
-use pando_types::locks::{Flavour, LAST_BYTE, Lock, Owner, Table};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
@@ -31,7 +31,7 @@ struct Accounts {
 #[derive(Default)]
 struct SharedAccount {
     /// The owner ids in this table are handles.
-    ranges: Arc<tokio::sync::Mutex<Table>>,
+    ranges: Arc<tokio::sync::Mutex<LockTable>>,
     handles: BTreeSet<u64>,
 }
 
@@ -39,7 +39,7 @@ struct SharedAccount {
 pub(crate) struct LockAccount<'a> {
     ledger: &'a LockLedger,
     key: (InodeId, u64),
-    ranges: OwnedMutexGuard<Table>,
+    ranges: OwnedMutexGuard<LockTable>,
 }
 
 impl LockLedger {

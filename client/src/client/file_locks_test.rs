@@ -6,7 +6,7 @@ use pando_metaclient::RetryPolicy;
 use pando_rpc::{Access, Handler, Server};
 use pando_segments::{Store, StoreConfig};
 use pando_types::caller::Caller;
-use pando_types::locks::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
+use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
 use pando_types::request::{
     ApplyChange, FileRequest, Request, RequestMessage, Response, ResponseMessage, StatusRequest,
 };

@@ -1,6 +1,6 @@
 //! Tests of file locks in a shard.
 
-use pando_types::locks::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
+use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
 use pando_types::{Command, Errno, InodeId, Reply, SessionId};
 
 use super::harness_test::{ROOT, SHARD, World};

@@ -12,7 +12,7 @@ use crate::kv::{Batch, Kv, View};
 use crate::read;
 
 fn map(world: &World, directory: InodeId) -> Fragments {
-    read::map(&world.view(), directory).unwrap().unwrap()
+    read::fragment_map(&world.view(), directory).unwrap().unwrap()
 }
 
 fn part(world: &World, directory: InodeId, text: &str) -> InodeId {
@@ -53,7 +53,7 @@ fn copies(world: &World, directory: InodeId, held: &Cut) -> Command {
 }
 
 fn held(world: &World, directory: InodeId) -> Option<Cut> {
-    world.engine.locks().held(directory).cloned()
+    world.engine.locks().frozen_upto(directory).cloned()
 }
 
 /// Moves the frozen names and freezes the next two.

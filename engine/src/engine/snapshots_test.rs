@@ -7,7 +7,7 @@ use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId, Snapshot,
 
 use super::harness_test::{ROOT, SHARD, World, name};
 use crate::kv::View;
-use crate::read::{self, Past};
+use crate::read::{self, SnapshotView};
 
 /// Replaces the list by one new snapshot of each directory. Returns the last generation.
 fn taken(world: &mut World, directories: &[InodeId]) -> Generation {
@@ -43,7 +43,7 @@ fn recreated_name_keeps_its_old_inode_in_a_snapshot() {
     world.unlink(ROOT, "name", Some(new));
     let newest = world.file(ROOT, "name");
     let view = world.view();
-    let past = Past::new(&view, generation);
+    let past = SnapshotView::new(&view, generation);
     assert_eq!((lookup(&past, &world, "name"), lookup(&view, &world, "name")), (Some(old), Some(newest)));
     assert_eq!(read::content(&past, old, 0).unwrap().extents.len(), 1, "its bytes are still there");
     assert!(read::dead_segments(&view, SHARD, 9).unwrap().is_empty());
@@ -62,7 +62,7 @@ fn unlinked_and_moved_names_stay_in_a_snapshot() {
     world.rename((inside, "moved"), (outside, "moved"), RenameMode::Replace);
     world.file(moved, "later");
     let view = world.view();
-    let past = Past::new(&view, generation);
+    let past = SnapshotView::new(&view, generation);
     let page = read::readdir(&past, world.engine.slots(), inside, None, true, 9).unwrap();
     let names: Vec<_> = page.entries.iter().map(|entry| (entry.inode, entry.attr.as_ref().unwrap().size)).collect();
     assert_eq!(names, [(file, 0), (moved, 0)]);
@@ -116,14 +116,14 @@ fn history_outside_snapshot_directories_is_unneeded() {
     write_all(&mut world);
     world.unlink(outside, "gone", Some(gone));
     let all = (Generation(0), Generation(u64::MAX));
-    let (idle, _) = read::idle_history(&world.view(), SHARD, all, None, 99).unwrap();
+    let (idle, _) = read::unneeded_history(&world.view(), SHARD, all, None, 99).unwrap();
     let of = |record: &Vec<u8>| crate::keys::owner(&crate::keys::history::parse_index(record).unwrap().0).unwrap().0;
     let files: std::collections::BTreeSet<InodeId> = idle.iter().map(of).collect();
     assert_eq!(files, [outside, gone].into(), "a directory, and a file that is nowhere else");
     assert_eq!(world.lead(Command::DropHistory { records: idle }), Reply::Done);
     world.fsck();
     let view = world.view();
-    let past = Past::new(&view, generation);
+    let past = SnapshotView::new(&view, generation);
     let first = |file| read::content(&past, file, 0).unwrap().extents[0].segment;
     assert_eq!([first(kept).sequence, first(both).sequence], [1, 2]);
 }

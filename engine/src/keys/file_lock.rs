@@ -4,7 +4,7 @@
 //! byte, last byte u64, pid u32, bits u8 (1: exclusive, 2: flock). A file without a record has no
 //! locks. Ending a session changes no record: readers ignore the locks of ended sessions.
 
-use pando_types::locks::{Flavour, Lock, Owner, Table};
+use pando_types::file_lock::{Flavour, Lock, LockTable, Owner};
 use pando_types::{InodeId, SessionId};
 
 use super::layout::{Fields, VERSION};
@@ -19,7 +19,7 @@ pub enum FileLocks {
     /// This session's client manages the locks in memory. No other client has any.
     Home(SessionId),
     /// The shard manages the locks, for any number of clients.
-    Shared(Table),
+    Shared(LockTable),
 }
 
 pub fn key(inode: InodeId) -> Vec<u8> {
@@ -81,7 +81,7 @@ impl FileLocks {
             let flavour = if bits & FLOCK == 0 { Flavour::Range } else { Flavour::Flock };
             locks.push(Lock { owner, flavour, start, end, exclusive: bits & EXCLUSIVE != 0, pid });
         }
-        let table = Table::of(locks).filter(|table| !table.is_empty());
+        let table = LockTable::of(locks).filter(|table| !table.is_empty());
         table
             .map(FileLocks::Shared)
             .ok_or_else(|| Corrupt("file lock record has locks that cannot be held together".into()))
@@ -91,7 +91,7 @@ impl FileLocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pando_types::locks::LAST_BYTE;
+    use pando_types::file_lock::LAST_BYTE;
     use proptest::prelude::*;
 
     fn range(id: u64, start: u64, end: u64, exclusive: bool) -> Lock {
@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(key(InodeId(2)), [0, 0, 0, 0, 0x29, 0, 0, 0, 0, 0, 0, 0, 2]);
         assert_eq!(FileLocks::Home(SessionId(3)).encode(), [1, 3, 0, 0, 0, 0, 0, 0, 0]);
         let flock = Lock { flavour: Flavour::Flock, ..range(4, 0, LAST_BYTE, true) };
-        let shared = FileLocks::Shared(Table::of(vec![range(5, 6, 7, false), flock]).unwrap());
+        let shared = FileLocks::Shared(LockTable::of(vec![range(5, 6, 7, false), flock]).unwrap());
         let word = |low: u8| [low, 0, 0, 0, 0, 0, 0, 0];
         let range = [&word(3)[..], &word(5), &word(6), &word(7), &[9, 0, 0, 0, 0]].concat();
         let flock = [&word(3)[..], &word(4), &word(0), &LAST_BYTE.to_le_bytes(), &[9, 0, 0, 0, 3]].concat();
@@ -114,7 +114,7 @@ mod tests {
     proptest! {
         #[test]
         fn round_trip(locks in proptest::collection::vec((0..9u64, 0..99u64, 0..9u64, any::<bool>()), 1..20)) {
-            let mut table = Table::default();
+            let mut table = LockTable::default();
             for (id, start, more, exclusive) in locks {
                 let lock = range(id, start, start + more, exclusive);
                 if table.blockers(&lock).next().is_none() {

@@ -14,7 +14,7 @@ use crate::error::EngineError;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::{after, xattr as xattrs};
 use crate::kv::View;
-use crate::read::Past;
+use crate::read::SnapshotView;
 use crate::txn::Txn;
 
 /// Clones a range. If `snapshot` is set, the source is read from the snapshot of that generation.
@@ -77,16 +77,16 @@ fn inode_of(view: &impl View, id: InodeId) -> Result<Inode, OpError> {
 fn snapshot_view<'t, 'v, V: View>(
     txn: &'t mut Txn<'v, V>,
     snapshot: Generation,
-) -> Result<Past<'t, Txn<'v, V>>, OpError> {
+) -> Result<SnapshotView<'t, Txn<'v, V>>, OpError> {
     if snapshot >= txn.generation() {
         return Err(OpError::Busy);
     }
-    if txn.snapshots().have_lost(snapshot) {
+    if txn.snapshots().lack_generation(snapshot) {
         return Err(Errno::ESTALE.into());
     }
     // The source may have changed earlier in this batch.
     txn.save_pending_versions()?;
-    Ok(Past::new(txn, snapshot))
+    Ok(SnapshotView::new(txn, snapshot))
 }
 
 /// The records of a source file.

@@ -2,11 +2,11 @@
 //!
 //! Most files are locked by one client only. That client becomes the file's home and manages its
 //! locks until another client asks for one.
-//! Not here: recalls and waiting (metaserver), and conflict rules (`pando_types::locks`).
+//! Not here: recalls and waiting (metaserver), and conflict rules (`pando_types::file_lock`).
 //! Invariant: an ended session holds no locks.
 
+use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
-use pando_types::locks::{Lock, LockChange, LockReply, Table};
 use pando_types::{Errno, FileKind, InodeId, Reply, SessionId};
 
 use super::OpError;
@@ -42,7 +42,7 @@ pub(super) fn change<V: View>(
             Ok(Reply::Done)
         }
         LockChange::HandBack(locks) => {
-            let table = Table::of(locks.iter().map(|lock| lock.of(session)).collect()).ok_or(Errno::EINVAL)?;
+            let table = LockTable::of(locks.iter().map(|lock| lock.of(session)).collect()).ok_or(Errno::EINVAL)?;
             if known != Some(FileLocks::Home(session)) {
                 return Err(Errno::ESTALE.into());
             }
@@ -57,7 +57,7 @@ fn take<V: View>(txn: &mut Txn<'_, V>, id: InodeId, known: Option<FileLocks>, lo
         Some(FileLocks::Home(holder)) if holder != session => return Ok(Reply::Lock(LockReply::Held(holder))),
         Some(FileLocks::Home(_)) => return Ok(Reply::Lock(LockReply::Home { session, locks: None })),
         Some(FileLocks::Shared(table)) => table,
-        None => Table::default(),
+        None => LockTable::default(),
     };
     if table.belongs_to(session) {
         txn.put(file_lock::key(id), FileLocks::Home(session).encode());
@@ -71,7 +71,7 @@ fn take<V: View>(txn: &mut Txn<'_, V>, id: InodeId, known: Option<FileLocks>, lo
     Ok(Reply::Lock(LockReply::Taken(session)))
 }
 
-fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, table: Table) -> Result<Reply, OpError> {
+fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, table: LockTable) -> Result<Reply, OpError> {
     if table.locks().len() > LOCKS_PER_FILE_MAX {
         return Err(Errno::ENOLCK.into());
     }

@@ -72,7 +72,7 @@ fn refuse_delegated_ancestor<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &
             break;
         }
         let head = names::existing_head(txn, above)?;
-        names::refuse_held(txn, above, &head)?;
+        names::refuse_delegated(txn, above, &head)?;
         above = head.parent;
     }
     Ok(())
@@ -97,7 +97,7 @@ fn freeze<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, held: Option<Cut>) 
 
 /// Ends the move of a directory that is being removed.
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, directory: InodeId) {
-    if txn.locks().held(directory).is_some() {
+    if txn.locks().frozen_upto(directory).is_some() {
         freeze(txn, directory, None);
     }
 }
@@ -136,7 +136,7 @@ pub(super) fn take<V: View>(
 
 /// Removes the copied names and freezes the next `count`. Busy while the directory is locked.
 pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: InodeId, upto: &Cut, count: usize) -> Result<Reply, OpError> {
-    if txn.locks().held(id) != Some(upto) {
+    if txn.locks().frozen_upto(id) != Some(upto) {
         return Ok(Reply::Done);
     }
     names::head(txn, id)?;
@@ -186,7 +186,7 @@ pub(super) fn check_not_moved<V: View>(txn: &mut Txn<'_, V>, position: DentryPos
     if map.moved.covers(position.name) {
         return Err(OpError::Fragmented(position.parent, map));
     }
-    let held = txn.locks().held(position.parent).is_some_and(|held| held.covers(position.name));
+    let held = txn.locks().frozen_upto(position.parent).is_some_and(|held| held.covers(position.name));
     if held { Err(OpError::Busy) } else { Ok(()) }
 }
 

@@ -191,10 +191,10 @@ fn insert_directory<V: View>(
 pub(super) fn abort<V: View>(txn: &mut Txn<'_, V>, id: IntentId) -> Result<Reply, OpError> {
     let key = intent::decided_key(txn.shard(), id);
     if let Some(value) = txn.get(&key)? {
-        let aborted = intent::decode_decided(&value)?.op == Decided::GIVEN_UP;
+        let aborted = intent::decode_decided(&value)?.op == Decided::ABORTED;
         return if aborted { Ok(Reply::Done) } else { Err(Errno::EEXIST.into()) };
     }
-    let decided = Decided { op: Decided::GIVEN_UP, steps: Vec::new() };
+    let decided = Decided { op: Decided::ABORTED, steps: Vec::new() };
     txn.put(key, intent::encode_decided(&decided));
     txn.locks_mut().decide(id, decided.op);
     Ok(Reply::Done)

@@ -48,12 +48,12 @@ pub(super) fn directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<He
     if !head.is_dir() {
         return Err(Errno::ENOTDIR.into());
     }
-    refuse_held(txn, id, &head)?;
+    refuse_delegated(txn, id, &head)?;
     Ok(head)
 }
 
 /// Refuses a directory that is delegated to another client, which may have undelivered names in it.
-pub(super) fn refuse_held<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<(), OpError> {
+pub(super) fn refuse_delegated<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<(), OpError> {
     match delegation::holder(txn, id, head)? {
         Some(holder) if holder != txn.client => Err(OpError::Held { directory: id, holder }),
         _ => Ok(()),

@@ -55,7 +55,7 @@ pub(super) fn removable_directories<V: View>(
     if head.size > 0 {
         return Err(Errno::ENOTEMPTY.into());
     }
-    names::refuse_held(txn, id, head)?;
+    names::refuse_delegated(txn, id, head)?;
     let parts = fragment::parts(txn, id, head)?;
     // Snapshots are reachable only through their directory.
     if parts.iter().any(|(_, head)| head.size > 0) || txn.snapshots().include_directory(id) {

@@ -103,7 +103,7 @@ pub(super) fn each_slot(
 }
 
 /// The inodes and bytes of a shard that only snapshots hold.
-pub fn kept(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
+pub fn snapshot_usage(view: &impl View, shard: ShardId) -> Result<Totals, ReadError> {
     let mut sum = Totals::default();
     each_slot(view, shard, |slot| {
         let stored = view.get(&usage::snapshot_usage_key(slot))?.map(|value| SlotUsage::decode(&value)).transpose()?;
@@ -121,7 +121,7 @@ pub fn usage(view: &impl View, slot: SlotId) -> Result<SlotUsage, ReadError> {
 
 /// The highest slots of a shard that hold about half of its inodes. Each slot up to `spread` counts
 /// one extra, because new directories go there. Empty if only one slot counts.
-pub fn half(view: &impl View, shard: ShardId, spread: SlotId) -> Result<Slots, ReadError> {
+pub fn upper_half_slots(view: &impl View, shard: ShardId, spread: SlotId) -> Result<Slots, ReadError> {
     let all = slots(view, shard)?;
     let mut weights: BTreeMap<SlotId, u64> =
         (0..=spread.0).map(SlotId).filter(|slot| all.has(*slot)).map(|slot| (slot, 1)).collect();

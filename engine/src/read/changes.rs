@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use pando_types::{Generation, InodeId, ShardId};
 
-use super::Past;
+use super::SnapshotView;
 use super::history::{each_change, parents};
 use crate::error::ReadError;
 use crate::keys::inode::{self, Head};
@@ -16,14 +16,14 @@ use crate::kv::View;
 /// `from` must have a snapshot.
 /// Reads up to `limit` history records after `cursor`. Also returns the next cursor if there may be
 /// more.
-pub fn changed(
+pub fn changed_directories(
     view: &impl View,
     shard: ShardId,
     (from, to): (Generation, Generation),
     cursor: Option<&[u8]>,
     limit: usize,
 ) -> Result<(Vec<InodeId>, Option<Vec<u8>>), ReadError> {
-    let past = Past::new(view, from);
+    let past = SnapshotView::new(view, from);
     let (mut directories, mut seen, mut last) = (BTreeSet::new(), 0, None);
     each_change(view, shard, (from, to), cursor, |key| {
         let (record, _) = history::parse_index(key)?;

@@ -7,7 +7,7 @@ use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::{DirectoryEntry, DirectoryPage, InodeRef, Located};
 use pando_types::{Errno, FileKind, FileName, InodeId};
 
-use super::inode::{head, map};
+use super::inode::{fragment_map, head};
 use crate::error::{Corrupt, ReadError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{self, DELEGATED, Head};
@@ -18,7 +18,7 @@ use crate::kv::View;
 /// Looks up a name. ENOENT if it is absent, also if `parent` is not a directory.
 pub fn lookup(view: &impl View, slots: &Slots, parent: InodeId, name: &FileName) -> Result<Located, ReadError> {
     let Some(value) = view.get(&dentry::key(parent, name))? else {
-        let map = map(view, parent)?.filter(|map| map.moved.covers(name));
+        let map = fragment_map(view, parent)?.filter(|map| map.moved.covers(name));
         return map.map(Located::Fragmented).ok_or_else(|| Errno::ENOENT.into());
     };
     let child = Dentry::decode(&value)?.inode;

@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::{Generation, InodeId, ShardId, Snapshot, Snapshots};
 
-use super::Past;
+use super::SnapshotView;
 use super::admin::{each_slot, slots, snapshots};
 use crate::error::{Corrupt, ReadError};
 use crate::keys::inode::{self, Head};
@@ -29,7 +29,7 @@ const RECORDS_PER_CALL_MAX: usize = 100_000;
 /// Up to `limit` unneeded versions that ended in the generations `[from, to)`, after `cursor`, as
 /// keys for [`pando_types::Command::DropHistory`]. Also returns the next cursor if there may be
 /// more.
-pub fn idle_history(
+pub fn unneeded_history(
     view: &impl View,
     shard: ShardId,
     (from, to): (Generation, Generation),
@@ -130,7 +130,7 @@ impl<V: View> SnapshotNeeds<'_, V> {
 
     /// Whether one of a file's names was in a snapshot's directory, or below it.
     fn was_in(&mut self, snapshot: Snapshot, inode: InodeId) -> Result<bool, ReadError> {
-        let past = Past::new(self.view, snapshot.generation);
+        let past = SnapshotView::new(self.view, snapshot.generation);
         let Some(value) = past.get(&inode::key(inode))? else { return Ok(false) };
         let (head, _) = Head::decode(&value)?;
         if head.is_dir() {
@@ -147,7 +147,7 @@ impl<V: View> SnapshotNeeds<'_, V> {
     /// Whether a directory was the snapshot's directory or below it. True if this shard cannot
     /// tell.
     fn was_within(&mut self, snapshot: Snapshot, directory: InodeId) -> Result<bool, ReadError> {
-        let (past, mut at, mut path) = (Past::new(self.view, snapshot.generation), directory, Vec::new());
+        let (past, mut at, mut path) = (SnapshotView::new(self.view, snapshot.generation), directory, Vec::new());
         let found = loop {
             if at == snapshot.directory {
                 break true;

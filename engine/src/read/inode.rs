@@ -13,7 +13,7 @@ pub fn getattr(view: &impl View, inode: InodeId) -> Result<Attr, ReadError> {
 }
 
 /// Refuses a directory that is delegated to another session.
-pub fn refuse_held(view: &impl View, inode: InodeId, session: SessionId) -> Result<(), ReadError> {
+pub fn refuse_delegated(view: &impl View, inode: InodeId, session: SessionId) -> Result<(), ReadError> {
     let (head, tail) = head_and_tail(view, inode)?;
     if head.flags & DELEGATED == 0 {
         return Ok(());
@@ -25,13 +25,13 @@ pub fn refuse_held(view: &impl View, inode: InodeId, session: SessionId) -> Resu
 }
 
 /// Whether a directory is delegated to this session.
-pub fn is_held_by(view: &impl View, inode: InodeId, session: SessionId) -> bool {
-    matches!(refuse_held(view, inode, SessionId::LEADER), Err(ReadError::Held { holder, .. }) if holder == session)
+pub fn is_delegated_to(view: &impl View, inode: InodeId, session: SessionId) -> bool {
+    matches!(refuse_delegated(view, inode, SessionId::LEADER), Err(ReadError::Held { holder, .. }) if holder == session)
 }
 
 /// The directory whose lease covers an inode's attributes: the inode itself, or a file's parent.
 /// `None` for a missing inode or an orphan.
-pub fn covered_by(view: &impl View, inode: InodeId) -> Result<Option<InodeId>, ReadError> {
+pub fn covering_directory(view: &impl View, inode: InodeId) -> Result<Option<InodeId>, ReadError> {
     let Some(value) = view.get(&inode::key(inode))? else { return Ok(None) };
     let (head, _) = Head::decode(&value)?;
     Ok(if head.is_dir() { Some(inode) } else { Some(head.parent).filter(|parent| *parent != InodeId(0)) })
@@ -51,12 +51,12 @@ pub fn getattr_and_map(view: &impl View, inode: InodeId) -> Result<(Attr, Option
 }
 
 /// The fragment map, if the directory is fragmented. ENOENT.
-pub fn map(view: &impl View, directory: InodeId) -> Result<Option<Fragments>, ReadError> {
+pub fn fragment_map(view: &impl View, directory: InodeId) -> Result<Option<Fragments>, ReadError> {
     getattr_and_map(view, directory).map(|(_, map)| map)
 }
 
 /// Whether the inode is a directory that is neither fragmented nor a fragment.
-pub fn is_whole(view: &impl View, inode: InodeId) -> Result<bool, ReadError> {
+pub fn is_unfragmented_directory(view: &impl View, inode: InodeId) -> Result<bool, ReadError> {
     let value = view.get(&inode::key(inode))?;
     let head = value.map(|value| Head::decode(&value).map(|(head, _)| head)).transpose()?;
     Ok(head.is_some_and(|head| head.is_dir() && !head.is_fragmented() && head.directory(inode) == inode))

@@ -19,15 +19,15 @@ const PAGE_RECORDS: usize = 256;
 type Page = (BTreeMap<Vec<u8>, Vec<u8>>, Option<Vec<u8>>);
 
 /// Combines the live records of a view with their history.
-pub struct Past<'v, V: View> {
+pub struct SnapshotView<'v, V: View> {
     view: &'v V,
     generation: Generation,
 }
 
-impl<'v, V: View> Past<'v, V> {
+impl<'v, V: View> SnapshotView<'v, V> {
     /// The caller must check that the generation has ended in this shard; otherwise results change.
-    pub fn new(view: &'v V, generation: Generation) -> Past<'v, V> {
-        Past { view, generation }
+    pub fn new(view: &'v V, generation: Generation) -> SnapshotView<'v, V> {
+        SnapshotView { view, generation }
     }
 
     /// Whether a version was written in the snapshot's generation or earlier.
@@ -93,7 +93,7 @@ fn first_after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-impl<V: View> View for Past<'_, V> {
+impl<V: View> View for SnapshotView<'_, V> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
         match self.view.get(key)? {
             live if !history::is_versioned(key) => Ok(live),

@@ -33,7 +33,7 @@ pub struct Moves {
 }
 
 fn map(view: &impl View, id: InodeId) -> Option<Fragments> {
-    read::map(view, id).ok().flatten()
+    read::fragment_map(view, id).ok().flatten()
 }
 
 /// The fragments of a directory.

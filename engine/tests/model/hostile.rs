@@ -10,7 +10,7 @@ use pando_types::command::{
     SetTime, XattrMode,
 };
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
-use pando_types::locks::{Flavour, Lock, LockChange, Owner};
+use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
 use pando_types::shard_map::ShardMap;
 use pando_types::{
     Command, Envelope, Extent, FileName, FileRange, Generation, InodeId, LogEntry, MapEpoch, NodeId, OpId, SegmentId,

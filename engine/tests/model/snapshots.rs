@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use pando_engine::keys::{KeyKind, split};
 use pando_engine::kv::mem::MemKv;
-use pando_engine::read::{self, Past};
+use pando_engine::read::{self, SnapshotView};
 use pando_engine::{Engine, Kv, View};
 use pando_types::command::{CloneFiles, CloneRange};
 use pando_types::{
@@ -129,13 +129,13 @@ impl Run {
         model.nodes.get(&to).is_some_and(|node| node.changed) && from.slot() == to.slot()
     }
 
-    /// Checks that `read::changed` reports the directory of each inode that differs from the
-    /// snapshot.
+    /// Checks that `read::changed_directories` reports the directory of each inode that differs
+    /// from the snapshot.
     fn find_changes(&self, generation: Generation, then: &ExpectedSnapshot, what: &str) {
         let (view, until) = (self.engine.kv().view(), Generation(u64::MAX));
         let (mut changed, mut cursor) = (BTreeSet::new(), None::<Vec<u8>>);
         loop {
-            let page = read::changed(&view, SHARD, (generation, until), cursor.as_deref(), 7).unwrap();
+            let page = read::changed_directories(&view, SHARD, (generation, until), cursor.as_deref(), 7).unwrap();
             changed.extend(page.0);
             cursor = page.1;
             if cursor.is_none() {
@@ -158,7 +158,8 @@ impl Run {
     fn trim(&mut self, mark: &[u8]) {
         loop {
             let all = (Generation(0), Generation(u64::MAX));
-            let (records, _) = read::idle_history(&self.engine.kv().view(), SHARD, all, None, DROPPED_AT_ONCE).unwrap();
+            let (records, _) =
+                read::unneeded_history(&self.engine.kv().view(), SHARD, all, None, DROPPED_AT_ONCE).unwrap();
             if records.is_empty() {
                 return;
             }
@@ -169,7 +170,7 @@ impl Run {
     fn compare(&self, what: &str) {
         let view = self.engine.kv().view();
         for (generation, taken) in &self.taken {
-            let (past, what) = (Past::new(&view, *generation), format!("{what}, snapshot {}", generation.0));
+            let (past, what) = (SnapshotView::new(&view, *generation), format!("{what}, snapshot {}", generation.0));
             for (id, attr) in &taken.attrs {
                 let found = getattr(&past, *id).unwrap_or_else(|error| panic!("{what}: inode {id}: {error}"));
                 assert_eq!(found, *attr, "{what}: inode {id}");

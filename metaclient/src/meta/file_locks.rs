@@ -1,6 +1,6 @@
 //! Calls about file locks (flock, fcntl). Not here: the locks that a client grants locally.
 
-use pando_types::locks::{Lock, LockChange, LockReply};
+use pando_types::file_lock::{Lock, LockChange, LockReply};
 use pando_types::request::{FindBlocker, KeepAlive, PollLockRecalls};
 use pando_types::{Command, FsError, InodeId, Reply, SessionId, ShardId};
 

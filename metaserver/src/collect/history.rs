@@ -42,8 +42,8 @@ pub(super) async fn collect(
         let mut cursor: Option<Vec<u8>> = None;
         loop {
             let (begun, from) = (Instant::now(), cursor.take());
-            let scan =
-                replica.read_long(move |view| read::idle_history(view, id, range, from.as_deref(), RECORDS_PER_BATCH));
+            let scan = replica
+                .read_long(move |view| read::unneeded_history(view, id, range, from.as_deref(), RECORDS_PER_BATCH));
             let (records, next_cursor) = scan.await?;
             took += begun.elapsed();
             let duration_min = Duration::from_secs(1).mul_f64(records.len() as f64 / f64::from(rate));

@@ -63,7 +63,8 @@ async fn run_round(node: &LocalNode, leader: Arc<Leader>) {
     let moving: Vec<InodeId> = leader.replica.summary().locks.moving().map(|(directory, _)| directory).collect();
     for directory in moving {
         let turn = Instant::now() + TIME_SLICE;
-        while let Some(held) = leader.replica.summary().locks.held(directory).cloned().filter(|_| Instant::now() < turn)
+        while let Some(held) =
+            leader.replica.summary().locks.frozen_upto(directory).cloned().filter(|_| Instant::now() < turn)
         {
             if let Err(error) = with_timeout(move_names(node, &leader.replica, directory, held)).await {
                 debug!(%directory, %error, "cannot move names to a fragment yet");
@@ -84,7 +85,7 @@ async fn create_fragments(node: &LocalNode, leader: &Leader, directory: InodeId)
     let map = node.cluster.map()?;
     let slots = slots::slots_of_fragments(&map, directory);
     // A fragment can be reported as large too, and is not fragmented again.
-    if map.shards.len() < 2 || !leader.replica.read(|view| read::is_whole(view, directory)).await? {
+    if map.shards.len() < 2 || !leader.replica.read(|view| read::is_unfragmented_directory(view, directory)).await? {
         return Ok(());
     }
     // This op id is not deduplicated. It only distinguishes concurrent changes.
@@ -99,7 +100,8 @@ async fn create_fragments(node: &LocalNode, leader: &Leader, directory: InodeId)
 
 /// Copies the held names to their fragments, releases them, and holds the next batch.
 async fn move_names(node: &LocalNode, replica: &Replica, directory: InodeId, held: Cut) -> Result<(), FsError> {
-    let names = replica.read(|view| Ok((read::map(view, directory)?, read::names_upto(view, directory, &held)?)));
+    let names =
+        replica.read(|view| Ok((read::fragment_map(view, directory)?, read::names_upto(view, directory, &held)?)));
     let (Some(map), names) = names.await? else { return Err(FsError::bug("names move without a map")) };
     let sends = by_shard(node, &map, &held, names)?;
     let sends = sends.into_iter().map(|(shard, parts)| send_names(node, shard, &held, parts));
@@ -109,7 +111,7 @@ async fn move_names(node: &LocalNode, replica: &Replica, directory: InodeId, hel
         Reply::Done => {}
         other => return Err(FsError::unavailable(format!("its shard answers {other:?}"))),
     }
-    if replica.summary().locks.held(directory) == Some(&held) {
+    if replica.summary().locks.frozen_upto(directory) == Some(&held) {
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())

@@ -107,7 +107,7 @@ async fn finish_decided(
     op: OpId,
     age: Duration,
 ) -> Result<(), FsError> {
-    let aborted = op == Decided::GIVEN_UP;
+    let aborted = op == Decided::ABORTED;
     if age < if aborted { ABORTED_AGE } else { DECIDED_AGE } {
         return Ok(());
     }

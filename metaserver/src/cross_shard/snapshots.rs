@@ -79,7 +79,7 @@ async fn try_create(node: &LocalNode, replica: &Replica, envelope: Envelope, exi
         }
     };
     let snapshots = read_list(replica).await?;
-    if snapshots.have_lost(generation) {
+    if snapshots.lack_generation(generation) {
         return Err(FsError::unavailable("it was deleted meanwhile"));
     }
     broadcast(node, &snapshots).await?;

@@ -6,7 +6,7 @@
 use pando_engine::keys::slots::Slots;
 use pando_engine::keys::{op_result, session};
 use pando_engine::kv::any::AnyView;
-use pando_engine::{Corrupt, Locks, ReadError, View, read};
+use pando_engine::{Corrupt, IntentLocks, ReadError, View, read};
 use pando_types::command::Create;
 use pando_types::request::Located;
 use pando_types::{Envelope, FsError, OpId, Reply, ShardId};
@@ -28,7 +28,7 @@ impl Leader {
     /// Call it for a first try only. A retry needs its refusal recorded in the log, or the first
     /// try could still take effect afterwards.
     pub async fn is_name_taken(&self, op: OpId, create: &Create) -> Result<bool, FsError> {
-        let is_locked = |locks: &Locks| locks.is_name_locked(create.parent, &create.name);
+        let is_locked = |locks: &IntentLocks| locks.is_name_locked(create.parent, &create.name);
         let exists = |view: &AnyView<'_>, slots: &Slots| match read::lookup(view, slots, create.parent, &create.name) {
             Ok(Located::Inode(_)) => is_new(view, self.replica.shard, op),
             Ok(Located::Fragmented(_)) | Err(ReadError::Refused(_)) => Ok(false),
@@ -58,5 +58,5 @@ fn is_new(view: &impl View, shard: ShardId, op: OpId) -> Result<bool, ReadError>
     let record = op_result::record_of(op.sequence);
     let Some(value) = view.get(&op_result::key(shard, op.session, record))? else { return Ok(true) };
     let results = op_result::OpResults::decode(&value).map_err(|e: Corrupt| ReadError::from(e))?;
-    Ok(!results.0.contains_key(&op_result::place_of(op.sequence)))
+    Ok(!results.0.contains_key(&op_result::index_of(op.sequence)))
 }

@@ -56,7 +56,7 @@ impl Leader {
         loop {
             let (is_held, has_session) = {
                 let view = replica.kv.view();
-                let held = read::refuse_held(&view, directory, SessionId::LEADER);
+                let held = read::refuse_delegated(&view, directory, SessionId::LEADER);
                 let is_held = matches!(held, Err(ReadError::Held { holder: found, .. }) if found == holder);
                 (is_held, is_open(&view, replica.shard, holder).map_err(|e| FsError::unavailable(e.to_string()))?)
             };

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use pando_engine::keys::file_lock::FileLocks;
 use pando_engine::read;
+use pando_types::file_lock::{LAST_BYTE, Lock, LockChange, LockReply, Owner, WaitGraph};
 use pando_types::limits::SESSION_TTL_MS;
-use pando_types::locks::{LAST_BYTE, Lock, LockChange, LockReply, Owner, Waits};
 use pando_types::{Command, Envelope, Errno, FsError, InodeId, Reply, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -30,7 +30,7 @@ const ANSWER_AFTER: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
 #[derive(Default)]
 pub(crate) struct LockWaits {
     clients: Mutex<HashMap<SessionId, Asked>>,
-    waits: Mutex<Waits>,
+    waits: Mutex<WaitGraph>,
     /// Notified when a file's locks change.
     watched: Mutex<HashMap<InodeId, Weak<Notify>>>,
 }

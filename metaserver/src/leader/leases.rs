@@ -256,7 +256,7 @@ impl Leader {
     /// The directories whose leases cover the attributes of `files`.
     fn covering_directories(&self, files: &[InodeId]) -> Vec<InodeId> {
         let view = self.replica.kv.view();
-        files.iter().filter_map(|file| read::covered_by(&view, *file).ok().flatten()).collect()
+        files.iter().filter_map(|file| read::covering_directory(&view, *file).ok().flatten()).collect()
     }
 
     async fn revoke_directories(&self, guard: &mut ChangeGuard<'_>, mut directories: Vec<InodeId>) {

@@ -5,7 +5,7 @@
 
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
-use pando_engine::{Locks, ReadError, View, read};
+use pando_engine::{IntentLocks, ReadError, View, read};
 use pando_types::caller::Caller;
 use pando_types::fragments::{Cut, Fragments};
 use pando_types::request::{InodeQuery, InodeRef, Located, Partial, Query, Response};
@@ -16,7 +16,7 @@ use super::Leader;
 impl Leader {
     /// Answers a query about an inode of this shard.
     pub async fn read_live(&self, caller: &Caller, inode: InodeId, query: &Query) -> Result<Response, FsError> {
-        let is_locked = |locks: &Locks| match query {
+        let is_locked = |locks: &IntentLocks| match query {
             Query::Lookup(lookup) => locks.is_name_locked(inode, &lookup.name),
             Query::GetAttr(_) | Query::ReadParent(_) => locks.is_inode_locked(inode),
             Query::ReadDir(_) => locks.has_names_in(inode),
@@ -24,7 +24,7 @@ impl Leader {
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
         };
         let read = |view: &AnyView<'_>, slots: &Slots| {
-            run_query(view, slots, inode, query, |directory| read::refuse_held(view, directory, caller.session))
+            run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller.session))
         };
         self.read_slot(inode.slot(), is_locked, read).await
     }
@@ -33,7 +33,7 @@ impl Leader {
     pub(super) async fn read_slot<T>(
         &self,
         slot: SlotId,
-        is_locked: impl Fn(&Locks) -> bool,
+        is_locked: impl Fn(&IntentLocks) -> bool,
         read: impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
     ) -> Result<T, FsError> {
         loop {
@@ -72,7 +72,7 @@ pub(super) fn run_query(
         Query::ReadDir(query) => {
             check_directory(inode)?;
             let page = read::readdir(view, slots, inode, query.after.as_ref(), query.plus, query.limit)?;
-            query.respond(partial(page, read::map(view, inode)?))
+            query.respond(partial(page, read::fragment_map(view, inode)?))
         }
         Query::ReadContent(query) => query.respond(read::content(view, inode, query.offset)?),
         Query::ReadLink(query) => query.respond(read::readlink(view, inode)?),

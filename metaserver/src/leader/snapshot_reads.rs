@@ -5,7 +5,7 @@
 
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
-use pando_engine::read::{self, Past};
+use pando_engine::read::{self, SnapshotView};
 use pando_types::limits::CHANGES_PER_PAGE_MAX;
 use pando_types::request::{ChangesPage, ListChanges, Query, Response};
 use pando_types::{Errno, FsError, Generation, InodeId};
@@ -25,7 +25,8 @@ impl Leader {
         let read = |view: &AnyView<'_>, slots: &Slots| {
             let has_ended = read::generation(view, self.replica.shard)? > generation;
             // This can be slow in a directory that has grown since the snapshot.
-            let run = || run_blocking(|| run_query(&Past::new(view, generation), slots, inode, query, |_| Ok(())));
+            let run =
+                || run_blocking(|| run_query(&SnapshotView::new(view, generation), slots, inode, query, |_| Ok(())));
             has_ended.then(run).transpose()
         };
         let answer = self.read_slot(inode.slot(), |_| false, read).await;
@@ -37,8 +38,9 @@ impl Leader {
     /// generation has no snapshot.
     pub async fn list_changes(&self, request: ListChanges) -> Result<ChangesPage, FsError> {
         let ListChanges { shard, from, to, cursor } = request;
-        let read =
-            move |view: &AnyView<'_>| read::changed(view, shard, (from, to), cursor.as_deref(), CHANGES_PER_PAGE_MAX);
+        let read = move |view: &AnyView<'_>| {
+            read::changed_directories(view, shard, (from, to), cursor.as_deref(), CHANGES_PER_PAGE_MAX)
+        };
         let (directories, cursor) = self.replica.read_long(read).await?;
         self.check_snapshot_exists(from)?;
         Ok(ChangesPage { directories, cursor })
@@ -46,7 +48,7 @@ impl Leader {
 
     /// Call after a read: if the snapshot was deleted by then, the read may have missed history.
     fn check_snapshot_exists(&self, generation: Generation) -> Result<(), FsError> {
-        match self.replica.summary().snapshots.have_lost(generation) {
+        match self.replica.summary().snapshots.lack_generation(generation) {
             true => Err(FsError::user(Errno::ESTALE)),
             false => Ok(()),
         }

@@ -66,7 +66,7 @@ impl RunningReplica {
     fn overlaps(&self, slots: &Slots) -> bool {
         let summary = self.leader.replica.summary();
         let own = if summary.slots.is_empty() { &self.expected } else { &summary.slots };
-        !own.both(slots).is_empty()
+        !own.intersection(slots).is_empty()
     }
 }
 

@@ -156,7 +156,7 @@ async fn apply_splits(node: &LocalNode, replica: &Replica) -> Result<(), FsError
     }
     let mark = Host::first_mark(members).map_err(|e| FsError::bug(e.to_string()))?;
     for other in map.shards.iter().filter(|other| other.id != replica.shard) {
-        let slots = surplus.both(&Slots::of(map.slots_of(other.id))).runs().to_vec();
+        let slots = surplus.intersection(&Slots::of(map.slots_of(other.id))).runs().to_vec();
         if slots.is_empty() {
             continue;
         }

@@ -62,7 +62,7 @@ pub(crate) async fn split(node: &LocalNode, shard: ShardId) -> Result<ShardMap, 
 
 pub(crate) async fn choose_half(node: &LocalNode, shard: ShardId) -> Result<Vec<(SlotId, SlotId)>, FsError> {
     let replica = node.leading_replica(shard)?;
-    let half = replica.read(|view| pando_engine::read::half(view, shard, SPREAD_LAST)).await?;
+    let half = replica.read(|view| pando_engine::read::upper_half_slots(view, shard, SPREAD_LAST)).await?;
     Ok(half.runs().to_vec())
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
-use pando_engine::{Kv, Locks, ReadError};
+use pando_engine::{IntentLocks, Kv, ReadError};
 use pando_metrics::Wait;
 use pando_raft::ProposeError;
 use pando_types::{Errno, ErrorKind, FsError, SlotId};
@@ -30,7 +30,7 @@ impl Replica {
     pub(crate) async fn read_slot<T>(
         &self,
         slot: SlotId,
-        is_locked: &impl Fn(&Locks) -> bool,
+        is_locked: &impl Fn(&IntentLocks) -> bool,
         read: &impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
     ) -> Result<Result<T, ReadError>, FsError> {
         loop {

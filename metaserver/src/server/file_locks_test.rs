@@ -1,6 +1,6 @@
 //! Tests of file locks between several clients of one server.
 
-use pando_types::locks::{Flavour, Lock, LockChange, LockReply, Owner};
+use pando_types::file_lock::{Flavour, Lock, LockChange, LockReply, Owner};
 use pando_types::request::{FindBlocker, PollLockRecalls, Response};
 
 use super::*;

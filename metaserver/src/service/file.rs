@@ -2,8 +2,8 @@
 
 use pando_engine::read;
 use pando_types::caller::Caller;
+use pando_types::file_lock::Lock;
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
-use pando_types::locks::Lock;
 use pando_types::request::{ApplyChange, FileRequest, FindBlocker, InodeRead, Response};
 use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, ShardId};
 

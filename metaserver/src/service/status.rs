@@ -22,7 +22,7 @@ pub(super) async fn dispatch(node: &LocalNode, request: StatusRequest) -> Result
             answer(request, |_| read_shard(node, ShardId(0), |view| read::staged(view))).await
         }
         StatusRequest::ReadSnapshotTotals(request) => {
-            answer(request, |r| read_shard(node, r.shard, move |view| read::kept(view, r.shard))).await
+            answer(request, |r| read_shard(node, r.shard, move |view| read::snapshot_usage(view, r.shard))).await
         }
     }
 }

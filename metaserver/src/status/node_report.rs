@@ -72,7 +72,7 @@ async fn read_led(
     let figures = replica.read(|view| {
         Ok(ShardFigures {
             totals: read::totals(view, replica.shard)?,
-            snapshots_only: read::kept(view, replica.shard)?,
+            snapshots_only: read::snapshot_usage(view, replica.shard)?,
         })
     });
     Ok((figures.await?, root, problems))

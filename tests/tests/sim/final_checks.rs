@@ -62,7 +62,7 @@ fn half_done(world: &World, shard: ShardId, node: pando_types::NodeId) -> usize 
     for (prefix, decided) in [(keys::intent::prefix(shard), false), (keys::intent::decided_prefix(shard), true)] {
         let visit = &mut |_: &[u8], value: &[u8]| {
             // An abort record is kept for a while, so that late shards get an answer.
-            let given_up = decided && keys::intent::decode_decided(value).unwrap().op == Decided::GIVEN_UP;
+            let given_up = decided && keys::intent::decode_decided(value).unwrap().op == Decided::ABORTED;
             found += usize::from(!given_up);
             ControlFlow::Continue(())
         };

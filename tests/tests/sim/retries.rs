@@ -69,7 +69,7 @@ async fn once(scene: &mut Scene, command: Command) -> Reply {
         let kv = world.kv(leader);
         let record = kv.view().get(&op_result::key(shard, op.session, op_result::record_of(op.sequence))).unwrap();
         let results = record.map(|record| op_result::OpResults::decode(&record).unwrap());
-        let found = results.is_some_and(|results| results.0.contains_key(&op_result::place_of(op.sequence)));
+        let found = results.is_some_and(|results| results.0.contains_key(&op_result::index_of(op.sequence)));
         assert!(found, "the first try of {op:?} is on record with the next leader, node {leader}");
     };
     let reply = scene.clients[0].change_over_a_crash(command, carried_out).await;

@@ -1,6 +1,6 @@
 //! The notifications that the kernel gets when the size of a cached file changes.
 
-use pando_types::locks::{Flavour, LAST_BYTE};
+use pando_types::file_lock::{Flavour, LAST_BYTE};
 use pando_types::{Errno, InodeId};
 use pando_vfs::{LockArgs, ReadArgs, SetAttrArgs};
 

@@ -10,13 +10,13 @@ use super::size::{self, COMMAND_BYTES, NUMBER_BYTES};
 use super::{CloneFiles, Command, Commit, Create, Decide, FileCommit, Rename, XattrMode, validate};
 use crate::attr::{AttrChange, FileKind};
 use crate::error::Errno;
+use crate::file_lock::LockChange;
 use crate::ids::{InodeId, SessionId};
 use crate::intent::Want;
 use crate::limits::{
     FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
     STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
 };
-use crate::locks::LockChange;
 use crate::name::FileName;
 
 /// The row of one command; see [`Command::facts`].

@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 use crate::attr::Attr;
 use crate::epoch::Generation;
 use crate::error::Errno;
+use crate::file_lock::LockReply;
 use crate::fragments::Fragments;
 use crate::ids::{InodeId, SessionId};
 use crate::intent::{Fact, Want};
-use crate::locks::LockReply;
 
 /// The result of a command. A final reply is stored with the session, for retries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Envelope, Reply};
 use crate::epoch::Generation;
+use crate::file_lock::Lock;
 use crate::ids::{InodeId, SessionId, ShardId};
-use crate::locks::Lock;
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::Totals;
 

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use pando_client::{HandleId, Locking};
-use pando_types::locks::{Flavour, Lock, Owner};
+use pando_types::file_lock::{Flavour, Lock, Owner};
 use pando_types::{Errno, FsError, InodeId, SessionId};
 
 use super::{KernelRequest, Vfs};

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dashmap::DashMap;
 use pando_client::{Keeper, Space};
-use pando_types::locks::Lock;
+use pando_types::file_lock::Lock;
 use pando_types::{Attr, Errno, FsError, InodeId};
 
 use super::{EntryReply, KernelRequest, KernelRequestHeader, Vfs, WriteArgs};

@@ -67,7 +67,7 @@ pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> T
             directories([parent].into_iter().chain(source).chain(named(parent, name)).collect())
         }
         Touches::Committed(commits) => files(commits.iter().map(|file| file.inode).collect()),
-        Touches::Delivered(delivery) if read::is_held_by(view, delivery.directory, by) => Touched::default(),
+        Touches::Delivered(delivery) if read::is_delegated_to(view, delivery.directory, by) => Touched::default(),
         Touches::Delivered(delivery) => delivered(&delivery.changes),
         Touches::Wanted(wants) => {
             let mut touched = Touched::default();

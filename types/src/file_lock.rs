@@ -103,9 +103,9 @@ pub enum LockReply {
 
 /// The locks on one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Table(Vec<Lock>);
+pub struct LockTable(Vec<Lock>);
 
-impl Table {
+impl LockTable {
     /// All locks, in no particular order.
     pub fn locks(&self) -> &[Lock] {
         &self.0
@@ -184,8 +184,8 @@ impl Table {
     }
 
     /// Builds a table. `None` if a lock is invalid, conflicts, or overlaps one of the same owner.
-    pub fn of(locks: Vec<Lock>) -> Option<Table> {
-        let mut table = Table::default();
+    pub fn of(locks: Vec<Lock>) -> Option<LockTable> {
+        let mut table = LockTable::default();
         for lock in &locks {
             let overlaps = |held: &Lock| held.owner == lock.owner && held.overlaps(lock);
             if !lock.is_valid() || table.blockers(lock).next().is_some() || table.0.iter().any(overlaps) {
@@ -200,13 +200,13 @@ impl Table {
 /// The wait-for graph of lock owners; a cycle is a deadlock. An owner with several threads may wait
 /// several times.
 #[derive(Debug, Default)]
-pub struct Waits {
+pub struct WaitGraph {
     /// Number, waiter and blockers of each wait.
     edges: Vec<(u64, Owner, BTreeSet<Owner>)>,
     last_number: u64,
 }
 
-impl Waits {
+impl WaitGraph {
     /// Records a wait and returns its number for `end`. `None` if the wait would be a deadlock.
     pub fn begin(&mut self, waiter: Owner, blockers: BTreeSet<Owner>) -> Option<u64> {
         let mut seen = blockers.clone();
@@ -248,7 +248,7 @@ mod tests {
     proptest! {
         #[test]
         fn lock_table_matches_a_per_byte_model(steps in steps()) {
-            let mut table = Table::default();
+            let mut table = LockTable::default();
             // Each owner's lock on each byte: 0 none, 1 shared, 2 exclusive.
             let mut bytes = [[0u8; 12]; 3];
             for (id, a, b, action) in steps {
@@ -272,27 +272,27 @@ mod tests {
                     let has = &bytes[held.owner.id as usize][held.start as usize..=held.end as usize];
                     prop_assert!(has.iter().all(|has| *has == 1 + u8::from(held.exclusive)));
                 }
-                prop_assert_eq!(Table::of(table.locks().to_vec()), Some(table.clone()));
+                prop_assert_eq!(LockTable::of(table.locks().to_vec()), Some(table.clone()));
             }
         }
     }
 
     #[test]
     fn flavours_do_not_exclude_each_other() {
-        let mut table = Table::default();
+        let mut table = LockTable::default();
         table.take(range(1, 0, LAST_BYTE, true));
         let flock = Lock { flavour: Flavour::Flock, ..range(2, 0, LAST_BYTE, true) };
         assert_eq!(table.blockers(&flock).next(), None);
         table.take(flock);
         assert!(table.converts(&Lock { exclusive: false, ..flock }) && !table.converts(&flock));
         assert!(!Lock { end: 9, ..flock }.is_valid());
-        assert_eq!(Table::of(vec![flock, flock]), None);
+        assert_eq!(LockTable::of(vec![flock, flock]), None);
     }
 
     #[test]
     fn deadlock_is_refused_until_the_cycle_is_broken() {
         let owner = |id| Owner { session: SessionId(id % 2), id };
-        let mut waits = Waits::default();
+        let mut waits = WaitGraph::default();
         let first = waits.begin(owner(1), [owner(2), owner(5)].into()).unwrap();
         waits.begin(owner(2), [owner(3)].into()).unwrap();
         assert_eq!(waits.begin(owner(3), [owner(4), owner(1)].into()), None);
