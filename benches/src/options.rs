@@ -27,7 +27,7 @@ pub const HELP: &str = "usage: ./dev bench [options]
   --against DIR compare with the `pando` and `pando-benches` in DIR, in --reps alternating pairs
   --only LIST   some of: engine,cluster,shared,data,snapshots,memory,names,tar,fsync,stream (default: all)
   --on LIST     some of: pando,local,juicefs (default: all that are there)
-  --json FILE   where the results go (default: benches/results/TIME.json)
+  --json FILE   where the results go (default: ~/.cache/pando/bench/TIME.json)
 JuiceFS over Redis is measured too where `juicefs` (PATH, JUICEFS, or a virtual environment in the cache folder) and
 `redis-server` are installed. Cold figures need root, to drop the page cache.";
 

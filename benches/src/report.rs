@@ -1,7 +1,7 @@
 //! Samples, medians, the table and the JSON.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
@@ -114,9 +114,8 @@ pub fn save(results: &Results, floors: &[Value], machine: &Value, options: &Opti
         "rows": rows,
         "floors": floors,
     });
-    let default =
-        || Path::new(env!("CARGO_MANIFEST_DIR")).join("results").join(format!("{}.json", time.replace(':', "")));
-    let path = options.json.clone().unwrap_or_else(default);
+    let cache = pando_tests::tools::cache_folder().unwrap_or_else(|| options.dir.clone());
+    let path = options.json.clone().unwrap_or_else(|| cache.join(format!("bench/{}.json", time.replace(':', ""))));
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder)?;
     }
