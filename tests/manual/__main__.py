@@ -1,0 +1,41 @@
+"""`./dev manual`: checks the pages against PANDO_BIN, and prints the findings."""
+
+import argparse
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from soak.waiting import SoakError
+
+from . import checks, examples, repository
+from .program import Program
+
+# Examples mostly wait for servers, so more pages than cores can run at once.
+PAGES_IN_PARALLEL = 4
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="./dev manual", description="Checks the manual.")
+    parser.add_argument("pages", nargs="*", metavar="PAGE", help="run only these pages' examples")
+    parser.add_argument("--no-examples", action="store_true", help="run no examples")
+    args = parser.parse_args()
+    pages, sources = repository.read()
+    if unknown := set(args.pages) - set(pages):
+        parser.error(f"there is no page {min(unknown)}; name one like docs/mount.md")
+    program = Program(os.path.abspath(os.environ["PANDO_BIN"]))
+    findings = list(checks.of_manual(pages, program, sources))
+    for page in pages.values():
+        findings += checks.of_page(page, pages, program, sources)
+    chosen = [] if args.no_examples else args.pages or pages
+    with ThreadPoolExecutor(PAGES_IN_PARALLEL) as pool:
+        for failures in pool.map(lambda path: examples.run(pages[path], program.path), chosen):
+            findings += failures
+    print(*findings, f"manual: {len(pages)} pages, {len(findings)} findings", sep="\n")
+    return int(bool(findings))
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except SoakError as error:
+        sys.exit(f"manual: {error}")

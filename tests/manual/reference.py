@@ -1,0 +1,119 @@
+"""Checks that the reference has the program's whole interface, and that no page invents any."""
+
+import re
+import tomllib
+from collections.abc import Iterator
+from itertools import takewhile
+
+from .page import Page, code_spans
+from .program import Program
+from .repository import Sources
+
+# The flags in these pages include those of `./dev`.
+DEVELOPER_PAGES = ("docs/performance.md", "docs/soak.md")
+COMMAND = re.compile(r"(?:^|[ (])pando ([^|;&)]*)")
+
+
+def verb_of(arguments: str, program: Program) -> str:
+    """The verb that the arguments of a `pando` command begin with. It may not exist."""
+    words = list(takewhile(re.compile(r"[a-z][a-z-]*").fullmatch, arguments.split()))
+    if words[:1] == ["help"]:
+        words = [] if words[1:] == ["config"] else words[1:]
+    return " ".join(words[: 1 if words and words[0] in program.verbs else 2])
+
+
+def flags_in(code: str) -> set[str]:
+    return set(re.findall(r"(?<![^\s`\[])--?[A-Za-z][\w-]*", code))
+
+
+def check_commands(page: Page, program: Program, sources: Sources) -> Iterator[str]:
+    all_flags = {flag for flags in program.flags.values() for flag in flags}
+    for code in page.code():
+        # A span such as `status --check` is a command without the program's name.
+        is_short_form = " --" in code and code.split()[0] in program.flags
+        for arguments in [code] if is_short_form else COMMAND.findall(code):
+            verb = verb_of(arguments, program)
+            if verb not in program.flags:
+                yield f"there is no verb `pando {verb}`"
+                continue
+            for flag in flags_in(arguments) - set(program.flags[verb]):
+                yield f"`pando {verb}` has no flag {flag}"
+        for flag in flags_in(code) - all_flags if code.startswith("--") else ():
+            in_tools = any(f'"{flag}"' in text for text in sources.texts.values())
+            if not (page.path in DEVELOPER_PAGES and in_tools):
+                yield f"no verb has the flag {flag}"
+
+
+def check_settings(page: Page, program: Program, sources: Sources) -> Iterator[str]:
+    files = [tomllib.loads(block) for block in page.blocks("toml")]
+    keys = {key for file in files if "dependencies" not in file for key in file}
+    keys.update(re.findall(r"`(\w+) = ", page.prose))
+    for key in keys - program.keys:
+        yield f"server.toml has no key {key}"
+    for line in "".join(page.blocks("fstab")).splitlines():
+        if refusal := program.refusal(line.split()[3]):
+            yield refusal
+    for name in set(re.findall(r"(?<![\w/])pando\.(?!log|bash)\w+", " ".join(page.code()))):
+        if f'"{name}"' not in sources.product:
+            yield f"there is no attribute {name}"
+
+
+def compare(page: Page, listed: set[str], real: set[str]) -> Iterator[str]:
+    yield from (f"{page.path}: add {name}" for name in sorted(real - listed))
+    yield from (f"{page.path}: the program has no {name}" for name in sorted(listed - real))
+
+
+def expand_verbs(cell: str, program: Program) -> Iterator[str]:
+    """`node` stands for all verbs below it, and `node list/add` for two of them."""
+    for span in code_spans(cell):
+        group, _, last = span.rpartition(" ")
+        for name in (f"{group} {word}".strip() for word in last.split("/")):
+            yield from [verb for verb in program.verbs if verb.startswith(f"{name} ")] or [name]
+
+
+def check_flags(page: Page, program: Program) -> Iterator[str]:
+    """A row's verbs are in its first cell or its heading. A row without a flag adds verbs."""
+    meanings: dict[str, str] = {}
+    last: dict[str, str] = {}
+    for row in page.rows():
+        last = row if row["flag"] else last
+        for verb in expand_verbs(row.get("verbs", row["#"]), program):
+            for name in flags_in(last["flag"]):
+                meanings[f"{verb} {name} {last['variable'].strip('`')}"] = last["meaning"]
+    defaults = {
+        f"{verb} {name} {flag.variable}": flag.default
+        for verb in program.verbs
+        for name, flag in program.flags[verb].items()
+        if name not in program.flags[""]
+    }
+    yield from compare(page, set(meanings), set(defaults))
+    yield from compare(page, set(), set(program.flags[""]) - flags_in(page.prose))
+    for flag, meaning in meanings.items():
+        if (default := defaults.get(flag)) and f"({default})" not in meaning:
+            yield f"{page.path}: the default of {flag} is {default}"
+
+
+def check_complete(pages: dict[str, Page], program: Program, sources: Sources) -> Iterator[str]:
+    verbs, flags, environment, mount = (
+        pages[f"docs/reference/{name}.md"]
+        for name in ("verbs", "flags", "environment", "mount-options")
+    )
+    listed = {verb_of(span.removeprefix("pando "), program) for span in verbs.column("verb")}
+    yield from compare(verbs, listed, program.verbs)
+    yield from check_flags(flags, program)
+
+    variables = set(re.findall(r'"((?:PANDO|AWS)_\w+)"', sources.product))
+    text = flags.prose + environment.prose + pages["docs/object-store.md"].prose
+    yield from compare(environment, set(), variables - set(re.findall(r"\w+", text)))
+
+    # `pando help config` does not print the keys of 0.1.0.
+    old_keys = re.findall(r'"(cache_bytes|(?:labels|tls)\.\w+)"', sources.product)
+    configuration = pages["docs/configuration.md"]
+    yield from compare(configuration, configuration.column("key"), program.keys | set(old_keys))
+
+    options = {span.partition("=")[0] for span in mount.column("option")}
+    yield from compare(mount, set(), program.mount_options - options)
+    if refusal := program.refusal(",".join(options)):
+        yield f"{mount.path}: {refusal}"
+    attributes = set(re.findall(r'"(pando\.(?!log")[a-z_]+)"', sources.product))
+    yield from compare(mount, mount.column("attribute"), attributes)
