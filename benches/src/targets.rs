@@ -76,10 +76,10 @@ struct Running(Pando);
 
 impl Running {
     fn start(work: &Path) -> Result<Running> {
-        let patience = Some(Duration::from_secs(3600));
+        let hang_timeout = Some(Duration::from_secs(3600));
         Ok(Running(Pando::up_with(pando::Options {
             base: Some(work.to_path_buf()),
-            patience,
+            hang_timeout,
             ..pando::Options::default()
         })))
     }

@@ -11,7 +11,7 @@ from pathlib import Path
 PANDO = os.environ["PANDO_BIN"]
 # The network namespace is the run's own, so the port is free.
 SERVER = "127.0.0.1:7420"
-PATIENCE_SECONDS = 30
+TIMEOUT_SECONDS = 30
 MEMORY_LIMIT_BYTES = 512 << 20
 # The host's memory controller may belong to version 1, so plain files stand in for the group's.
 GROUP_FILES = {
@@ -32,9 +32,9 @@ exec "$@"
 
 
 def wait_until(goal: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while not holds():
-        assert time.monotonic() < deadline, f"waited {PATIENCE_SECONDS} s for {goal}"
+        assert time.monotonic() < deadline, f"waited {TIMEOUT_SECONDS} s for {goal}"
         time.sleep(0.02)
 
 
@@ -68,4 +68,4 @@ class Sidecar:
         return self.wait()
 
     def wait(self) -> int:
-        return self._unshare.wait(PATIENCE_SECONDS)
+        return self._unshare.wait(TIMEOUT_SECONDS)

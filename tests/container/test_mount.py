@@ -16,7 +16,7 @@ from pathlib import Path
 from soak.process import Process
 from soak.sandbox import tool
 
-from .sidecar import MEMORY_LIMIT_BYTES, PANDO, PATIENCE_SECONDS, SERVER, Sidecar, wait_until
+from .sidecar import MEMORY_LIMIT_BYTES, PANDO, TIMEOUT_SECONDS, SERVER, Sidecar, wait_until
 
 CONTENT = os.urandom(3 << 20)
 
@@ -80,7 +80,7 @@ class MountInContainer(unittest.TestCase):
         self.assert_unmounted()
 
     def test_umount_from_outside_ends_the_container(self) -> None:
-        tool(PANDO, "umount", f"--timeout={PATIENCE_SECONDS}", self.point)
+        tool(PANDO, "umount", f"--timeout={TIMEOUT_SECONDS}", self.point)
         self.assertEqual(self.sidecar.wait(), 0)
         self.assert_unmounted()
 
@@ -100,9 +100,9 @@ class MountInContainer(unittest.TestCase):
             fcntl.flock(holder, fcntl.LOCK_EX)
             killed, patient = self.wait_for_lock(), self.wait_for_lock()
             killed.kill()
-            self.assertEqual(killed.wait(PATIENCE_SECONDS), -signal.SIGKILL)
+            self.assertEqual(killed.wait(TIMEOUT_SECONDS), -signal.SIGKILL)
             self.assertIsNone(patient.poll())
-        self.assertEqual(patient.wait(PATIENCE_SECONDS), 0)
+        self.assertEqual(patient.wait(TIMEOUT_SECONDS), 0)
 
     def test_buffers_follow_the_control_group(self) -> None:
         wait_until("memory.max", lambda: self.metric("group_limit_bytes") == MEMORY_LIMIT_BYTES)

@@ -23,7 +23,7 @@ def default_patterns(version: str) -> list[str]:
 
 
 def select_tests(e2e: Path, patterns: list[str]) -> list[str]:
-    """Applies the patterns in order; one with a leading `!` takes tests out again."""
+    """Applies the patterns in order; one with a leading `!` excludes tests."""
     listed = debian.tool(e2e, "--list", "--format=terse").splitlines()
     names = [line.removesuffix(": test") for line in listed]
     chosen: set[str] = set()

@@ -18,7 +18,7 @@ PASSED = "guest: passed"
 
 
 class Guest:
-    """Its root disk lasts from one boot to the next. `files` appear in /payload."""
+    """A virtual machine whose root disk survives reboots. `files` appear in /payload."""
 
     def __init__(self, scratch: Path, version: str, root: Path, files: dict[str, Path]) -> None:
         self._scratch = scratch

@@ -1,6 +1,6 @@
 #!/busybox sh
 # shellcheck shell=dash
-# A guest's first process: mounts the disks and has job.sh run, by systemd if that is installed.
+# A guest's first process: mounts the disks and runs job.sh, through systemd if it is installed.
 set -e
 /busybox mkdir -p /bin /dev /disk
 /busybox --install -s /bin

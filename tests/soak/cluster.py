@@ -59,7 +59,7 @@ class Cluster:
         self._program = str(folder / "pando")
         self._addresses = ",".join(node.address for node in self.nodes)
 
-    def found(self) -> None:
+    def start_founder(self) -> None:
         """Starts the first node. It keeps this configuration until it is replaced."""
         founder, objects = self.nodes[0], self.folder / "objects"
         objects.mkdir()
@@ -107,7 +107,7 @@ class Cluster:
         expect(done.stdout, done.stderr.strip())
         return json.loads(done.stdout)
 
-    def insist(self, verb: str) -> Any:
+    def ask_until_answered(self, verb: str) -> Any:
         """Repeats a verb until it is answered."""
         return retry(f"`pando {verb}`", lambda: self.ask(verb))
 
@@ -123,10 +123,10 @@ class Cluster:
                 members=shard["members"],
                 applied={replica["node"]: replica["applied"] for replica in shard["replicas"]},
             )
-            for shard in self.insist("shard list")
+            for shard in self.ask_until_answered("shard list")
         ]
 
-    def settle(self) -> list[Shard]:
+    def wait_healthy(self) -> list[Shard]:
         """Waits until no problem is left and replicas are spread evenly and have caught up."""
         goals: dict[int, int] = {}
 

@@ -26,8 +26,8 @@ LEADER_SHARE = 0.7
 
 
 @dataclass(frozen=True)
-class Scene:
-    """What a fault acts on."""
+class FaultContext:
+    """The cluster and the settings for one fault."""
 
     cluster: Cluster
     random: Random
@@ -35,7 +35,7 @@ class Scene:
     turn: int
     hold_seconds: float
     directories: list[Path]
-    say: Callable[[str], None]
+    log: Callable[[str], None]
 
     def victim(self, action: str) -> Node:
         """Chooses a node with a replica, mostly a leader, and logs what is done to it."""
@@ -45,7 +45,7 @@ class Scene:
             chosen = shard.leader or chosen
         node = next(node for node in self.cluster.nodes if node.id == chosen)
         role = "leader" if chosen == shard.leader else "follower"
-        self.say(f"{action}: {node}, {role} of shard {shard.id}")
+        self.log(f"{action}: {node}, {role} of shard {shard.id}")
         return node
 
     def variant(self, variants: Sequence[T]) -> T:
@@ -66,44 +66,44 @@ class Scene:
             node.wait_ready()
 
 
-def kill(scene: Scene) -> None:
-    node = scene.victim("kill")
+def kill(context: FaultContext) -> None:
+    node = context.victim("kill")
     node.kill()
-    scene.hold()
+    context.hold()
     node.start()
 
 
-def kill_all(scene: Scene) -> None:
-    scene.say("kill all nodes")
-    for node in scene.cluster.nodes:
+def kill_all(context: FaultContext) -> None:
+    context.log("kill all nodes")
+    for node in context.cluster.nodes:
         node.kill()
-    for node in scene.cluster.nodes:
+    for node in context.cluster.nodes:
         node.start()
 
 
-def pause(scene: Scene) -> None:
-    node = scene.victim("pause")
+def pause(context: FaultContext) -> None:
+    node = context.victim("pause")
     node.pause()
-    scene.hold()
+    context.hold()
     node.resume()
 
 
-def cut(scene: Scene) -> None:
-    packets = scene.variant(["all", "incoming", "outgoing"])
-    from_mounts = scene.random.choice([True, False])
-    node = scene.victim(f"cut {packets} packets with nodes{' and mounts' if from_mounts else ''}")
-    peers = [other.host.ip for other in scene.cluster.nodes if other is not node]
+def cut(context: FaultContext) -> None:
+    packets = context.variant(["all", "incoming", "outgoing"])
+    from_mounts = context.random.choice([True, False])
+    node = context.victim(f"cut {packets} packets with nodes{' and mounts' if from_mounts else ''}")
+    peers = [other.host.ip for other in context.cluster.nodes if other is not node]
     if from_mounts:
         peers.append(CLIENT_IP)
     node.host.cut(peers, incoming=packets != "outgoing", outgoing=packets != "incoming")
-    scene.hold()
+    context.hold()
     node.host.reconnect()
 
 
-def drain(scene: Scene) -> None:
+def drain(context: FaultContext) -> None:
     """Rolling maintenance. The second drain sends replicas back to the first node."""
     for _ in range(2):
-        maintain(scene.cluster, scene.victim("drain, restart, undrain"))
+        maintain(context.cluster, context.victim("drain, restart, undrain"))
 
 
 def maintain(cluster: Cluster, node: Node) -> None:
@@ -114,16 +114,16 @@ def maintain(cluster: Cluster, node: Node) -> None:
         held = {each["id"]: each["replicas"] for each in status["nodes"]}
         expect(held[node.id] == 0, f"replicas of each node: {held}")
 
-    cluster.insist(f"node drain {node.id}")
+    cluster.ask_until_answered(f"node drain {node.id}")
     retry(f"the drain of {node}", drained)
     node.stop()
     node.start()
     node.wait_ready()
-    cluster.insist(f"node undrain {node.id}")
+    cluster.ask_until_answered(f"node undrain {node.id}")
 
 
-def replace(scene: Scene) -> None:
-    cluster, node = scene.cluster, scene.victim("replace")
+def replace(context: FaultContext) -> None:
+    cluster, node = context.cluster, context.victim("replace")
 
     def remove() -> None:
         if node.address in cluster.node_ids():
@@ -135,87 +135,87 @@ def replace(scene: Scene) -> None:
     cluster.join(node)
 
 
-def fill(scene: Scene) -> None:
-    node = scene.victim("fill the disk")
+def fill(context: FaultContext) -> None:
+    node = context.victim("fill the disk")
     node.pause()
     # Space reserved beyond the end of the log would hide the full disk for minutes.
     for file in node.raft_log_files():
         os.truncate(file, file.stat().st_size)
     node.host.fill_disk()
     node.resume()
-    scene.hold()
+    context.hold()
     node.host.free_disk()
 
 
-def move_clock(scene: Scene) -> None:
+def move_clock(context: FaultContext) -> None:
     def times_are_right() -> None:
-        for directory in scene.directories:
+        for directory in context.directories:
             probe = directory / "clock-probe"
             probe.mkdir()
             error = probe.stat().st_mtime - time.time()
             probe.rmdir()
             expect(abs(error) < CLOCK_TOLERANCE_SECONDS, f"{probe} is off by {error:.0f} s")
 
-    offset = scene.variant(CLOCK_OFFSETS_SECONDS)
-    node = scene.victim(f"move the clock by {offset:+} s")
+    offset = context.variant(CLOCK_OFFSETS_SECONDS)
+    node = context.victim(f"move the clock by {offset:+} s")
     node.host.set_clock(offset)
-    scene.hold()
+    context.hold()
     node.host.set_clock(0)
     retry("right times on new files", times_are_right)
 
 
-def split(scene: Scene) -> None:
-    before = scene.cluster.shards()
+def split(context: FaultContext) -> None:
+    before = context.cluster.shards()
 
     def attempt() -> None:
-        if len(scene.cluster.shards()) == len(before):
-            shard = scene.random.choice(before)
-            scene.say(f"split shard {shard.id}")
-            scene.cluster.ask(f"shard split {shard.id}")
+        if len(context.cluster.shards()) == len(before):
+            shard = context.random.choice(before)
+            context.log(f"split shard {shard.id}")
+            context.cluster.ask(f"shard split {shard.id}")
 
     retry("a split", attempt)
-    scene.sometimes_interrupt()
+    context.sometimes_interrupt()
 
 
-def move(scene: Scene) -> None:
+def move(context: FaultContext) -> None:
     def attempt() -> None:
-        shard = scene.random.choice(scene.cluster.shards())
-        source = scene.random.choice(shard.members)
-        free = [node.id for node in scene.cluster.nodes if node.id not in shard.members]
+        shard = context.random.choice(context.cluster.shards())
+        source = context.random.choice(shard.members)
+        free = [node.id for node in context.cluster.nodes if node.id not in shard.members]
         expect(free, shard)
-        scene.say(f"move shard {shard.id} from node {source} to node {free[0]}")
-        scene.cluster.ask(f"shard move {shard.id} {source} {free[0]}")
+        context.log(f"move shard {shard.id} from node {source} to node {free[0]}")
+        context.cluster.ask(f"shard move {shard.id} {source} {free[0]}")
 
     retry("a move", attempt)
-    scene.sometimes_interrupt()
+    context.sometimes_interrupt()
 
 
-def lose_log(scene: Scene) -> None:
-    folders = scene.variant([["log", "state"], ["log"]])
-    node = scene.victim(f"lose {' and '.join(folders)}")
+def lose_log(context: FaultContext) -> None:
+    folders = context.variant([["log", "state"], ["log"]])
+    node = context.victim(f"lose {' and '.join(folders)}")
     node.kill()
     for folder in folders:
         shutil.rmtree(node.data / folder)
     node.start()
 
 
-def flip_bit(scene: Scene) -> None:
-    node = scene.victim("flip a bit in the log")
-    scene.hold()
+def flip_bit(context: FaultContext) -> None:
+    node = context.victim("flip a bit in the log")
+    context.hold()
     node.kill()
     files = [file for file in node.raft_log_files() if file.stat().st_size]
     if not files:
         raise SoakError(f"{node} has no log file to damage")
     content = bytearray(files[-1].read_bytes())
-    offset = scene.random.randrange(len(content))
-    content[offset] ^= 1 << scene.random.randrange(8)
+    offset = context.random.randrange(len(content))
+    content[offset] ^= 1 << context.random.randrange(8)
     files[-1].write_bytes(content)
-    scene.say(f"  byte {offset} of {len(content)} in {files[-1].name}")
+    context.log(f"  byte {offset} of {len(content)} in {files[-1].name}")
     node.start()
 
 
 # The first round has this order: a drain while there is one shard, the rest with two.
-FAULTS: dict[str, Callable[[Scene], None]] = {
+FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "drain": drain,
     "split": split,
     "kill": kill,

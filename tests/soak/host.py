@@ -1,6 +1,6 @@
 """The machine of one node: a network namespace, a disk and a wall clock, which can all fail.
 
-Hosts hang on one bridge in the sandbox. Mounts and administrative commands use its address.
+All hosts are attached to one bridge in the sandbox. Mounts and administrative commands use its address.
 """
 
 import errno
@@ -20,11 +20,11 @@ FILLER_BYTES = 8 << 20
 
 
 def make_bridge() -> None:
-    orders = f"""link set lo up
+    commands = f"""link set lo up
         link add name switch address 02:00:00:00:00:fe type bridge
         addr add {CLIENT_IP}/24 dev switch
         link set switch up"""
-    tool("ip", "-batch", "-", stdin=orders)
+    tool("ip", "-batch", "-", stdin=commands)
 
 
 def faketime_library() -> Path:
@@ -52,8 +52,8 @@ class Host:
         link = f"link add {self.name} up master switch type veth peer name eth0 netns"
         tool("ip", *link.split(), namespace)
         enter = ["nsenter", f"--net={namespace}"]
-        orders = f"link set lo up\naddr add {self.ip}/24 dev eth0\nlink set eth0 up"
-        tool(*enter, "ip", "-batch", "-", stdin=orders)
+        commands = f"link set lo up\naddr add {self.ip}/24 dev eth0\nlink set eth0 up"
+        tool(*enter, "ip", "-batch", "-", stdin=commands)
         return enter
 
     def command(self, *words: object) -> list[str]:

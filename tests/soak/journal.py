@@ -28,7 +28,7 @@ class Change:
 
 
 class History:
-    """What the file system must hold after the changes added so far."""
+    """The expected content of the file system after the changes added so far."""
 
     def __init__(self) -> None:
         self.names: dict[str, str] = {}

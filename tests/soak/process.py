@@ -1,11 +1,11 @@
-"""A server or mount process with its log. An exit that nobody asked for fails the run."""
+"""A server or mount process with its log. An unexpected exit fails the run."""
 
 import os
 import signal
 import subprocess
 from pathlib import Path
 
-from .waiting import PATIENCE_SECONDS, SoakError, expect, retry
+from .waiting import TIMEOUT_SECONDS, SoakError, expect, retry
 
 
 class Process:
@@ -23,7 +23,7 @@ class Process:
             )
 
     def _output(self) -> str:
-        """What it has logged since its last start."""
+        """The output of the process since its last start."""
         with self.log.open("rb") as log:
             log.seek(self._log_offset)
             return log.read().decode(errors="replace")
@@ -57,11 +57,11 @@ class Process:
             child.wait()
 
     def stop(self) -> None:
-        """Asks it to end, which must succeed."""
+        """Stops the process with SIGTERM and requires a clean exit."""
         assert self._child
         self._child.terminate()
         try:
-            if self._child.wait(PATIENCE_SECONDS) != 0:
+            if self._child.wait(TIMEOUT_SECONDS) != 0:
                 self.check_alive()
         except subprocess.TimeoutExpired:
             raise SoakError(f"{self.log.stem} does not end on SIGTERM") from None

@@ -10,7 +10,7 @@ from random import Random
 
 from . import checks, sandbox
 from .cluster import REPLICAS, Cluster
-from .faults import FAULTS, Scene
+from .faults import FAULTS, FaultContext
 from .journal import History
 from .load import Load
 from .tree import DIRECTORIES
@@ -58,19 +58,19 @@ class Run:
             self._compare_under_each_leader()
             self._check_health()
         except (SoakError, OSError) as error:
-            self._say(f"FAILED: {error}")
+            self._log(f"FAILED: {error}")
             self._finish()
             for node in self._cluster.nodes:
                 shutil.copytree(node.host.disk, node.host.folder / "disk-at-failure")
             return False
         self._finish()
-        self._say("passed: no difference, no failed call")
+        self._log("passed: no difference, no failed call")
         return True
 
     def _elapsed(self) -> float:
         return time.monotonic() - self._begun
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         line = f"{time.strftime('%T', time.gmtime())} {self._elapsed():5.0f} s  {text}"
         print(line, flush=True)
         with (self._folder / "soak.txt").open("a") as log:
@@ -78,13 +78,13 @@ class Run:
 
     def _apply_load_and_faults(self) -> None:
         cluster = self._cluster
-        cluster.found()
+        cluster.start_founder()
         mounts = [cluster.mount(point) for point in self._points]
         load = Load(self._journals, make_workers(self._points, self._seed))
         lengthen_log(self._points[0])
         for node in cluster.nodes[1:]:
             cluster.join(node)
-        cluster.settle()
+        cluster.wait_healthy()
         for kind in self._kinds:
             self._inject(kind, HOLD_SECONDS_MIN, load)
         random = Random(self._seed)
@@ -107,8 +107,10 @@ class Run:
         self._faults[kind] += 1
         random = Random(f"{self._seed} {kind} {turn}")
         directories = [self._points[0] / name for name in DIRECTORIES]
-        FAULTS[kind](Scene(self._cluster, random, turn, hold_seconds, directories, self._say))
-        self._cluster.settle()
+        FAULTS[kind](
+            FaultContext(self._cluster, random, turn, hold_seconds, directories, self._log)
+        )
+        self._cluster.wait_healthy()
         load.wait_for_progress()
         self._history.catch_up(self._journals)
         checks.check_locks(self._history)
@@ -117,10 +119,10 @@ class Run:
         """No thread has panicked, fsck is clean, and all replicas have equal digests."""
 
         def fsck() -> None:
-            members = {shard.id: sorted(shard.members) for shard in self._cluster.settle()}
+            members = {shard.id: sorted(shard.members) for shard in self._cluster.wait_healthy()}
             report = self._cluster.ask("fsck")
             checks.check_fsck(report, members)
-            self._say(
+            self._log(
                 f"fsck after {self._history.kinds.total()} changes: {report['inodes']} inodes "
                 f"clean, digests of {len(members)} shards agree"
             )
@@ -133,10 +135,10 @@ class Run:
 
     def _compare_under_each_leader(self) -> None:
         self._history.catch_up(self._journals)
-        shards = self._cluster.settle()
+        shards = self._cluster.wait_healthy()
         for turn in range(REPLICAS):
             leaders = {shard.id: shard.members[(shard.id + turn) % REPLICAS] for shard in shards}
-            self._say(f"compare everything; leader of each shard: {leaders}")
+            self._log(f"compare everything; leader of each shard: {leaders}")
             self._cluster.make_leaders(leaders)
             point = self._folder / f"check{turn}"
             mount = self._cluster.mount(point, "--no-cache", "-o", "ro")
@@ -162,9 +164,9 @@ class Run:
             process.kill()
         history = self._history
         history.catch_up(self._journals)
-        self._say(f"faults: {tally(self._faults)}")
-        self._say(f"acknowledged changes: {tally(history.kinds)}")
-        self._say(
+        self._log(f"faults: {tally(self._faults)}")
+        self._log(f"acknowledged changes: {tally(history.kinds)}")
+        self._log(
             f"{history.written_bytes / 2**20:.0f} MiB written, {len(history.names)} names at the "
             f"end, longest step {history.longest_seconds:.1f} s, "
             f"{sandbox.cpu_seconds() / self._elapsed():.2f} cores used"

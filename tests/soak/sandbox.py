@@ -1,6 +1,6 @@
 """Process, mount and network namespaces around a run.
 
-However a run ends, the kernel ends its processes and frees its mounts and links. No packet can
+At the end of any run, the kernel ends its processes and frees its mounts and links. No packet can
 leave the sandbox, and runs do not see each other.
 """
 

@@ -7,7 +7,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 # Longer than two attempts of a server to add a replica, which have a minute each.
-PATIENCE_SECONDS = 150
+TIMEOUT_SECONDS = 150
 
 
 class SoakError(Exception):
@@ -25,13 +25,13 @@ def expect(condition: object, otherwise: object) -> None:
 
 def retry(goal: str, attempt: Callable[[], T]) -> T:
     """Repeats an attempt while it raises NotYetError."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     pause = 0.1
     while True:
         try:
             return attempt()
         except NotYetError as error:
             if time.monotonic() > deadline:
-                raise SoakError(f"waited {PATIENCE_SECONDS} s for {goal}: {error}") from None
+                raise SoakError(f"waited {TIMEOUT_SECONDS} s for {goal}: {error}") from None
         time.sleep(pause)
         pause = min(pause * 1.3, 1)

@@ -1,6 +1,6 @@
 """The programs of the load. Each step returns the change that the file system has acknowledged.
 
-A change is described from what was written, never from what is read back.
+A change is described from the written data, never from data that is read back.
 """
 
 import fcntl
@@ -48,7 +48,7 @@ def write_file(path: Path, content: bytes) -> str:
 
 
 class Editor:
-    """Changes names and bytes of its own in shared directories, each time through any mount.
+    """Changes its own files in shared directories, each time through a random mount.
 
     It compares a name before it changes it, so a later change cannot hide a lost one.
     """

@@ -16,13 +16,13 @@ use crate::pando::{DEADLINE, binary, run, scratch, start_ready, text, wait_for};
 use crate::port::Port;
 use crate::sys;
 
-/// The number in an environment variable, or `otherwise` if it is not set.
-pub fn number(variable: &str, otherwise: usize) -> usize {
-    std::env::var(variable).ok().and_then(|n| n.parse().ok()).unwrap_or(otherwise)
+/// The number in an environment variable, or `default` if it is not set.
+pub fn number(variable: &str, default: usize) -> usize {
+    std::env::var(variable).ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }
 
 /// A server process of the cluster, running or not.
-struct Member {
+struct NodeProcess {
     address: String,
     /// `None` if the node has its own network namespace.
     _port: Option<Port>,
@@ -35,7 +35,7 @@ pub struct Cluster {
     /// One host for each node, and one for mounts and verbs. `None`: all use the loopback
     /// interface.
     net: Option<Net>,
-    members: Vec<Member>,
+    members: Vec<NodeProcess>,
     mounts: Vec<(PathBuf, Child)>,
     tls: bool,
     /// Extra environment variables for the processes that are started later.
@@ -48,30 +48,30 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster and waits until it is healthy.
     pub fn start(nodes: usize) -> Cluster {
-        Cluster::begin(nodes, None, false, "")
+        Cluster::start_nodes(nodes, None, false, "")
     }
 
     /// Starts a cluster with TLS. Mounts use the certificates in the folder `client`, and verbs use
     /// those in `admin`.
     pub fn start_with_tls(nodes: usize) -> Cluster {
-        Cluster::begin(nodes, None, true, "")
+        Cluster::start_nodes(nodes, None, true, "")
     }
 
     /// Starts a cluster with extra `lines` in the configuration of each node.
     pub fn start_with(nodes: usize, lines: &str) -> Cluster {
-        Cluster::begin(nodes, None, false, lines)
+        Cluster::start_nodes(nodes, None, false, lines)
     }
 
     /// Starts a cluster on a private network whose links can be cut (see [`Cluster::net`]). Fails
     /// if this machine cannot create such a network.
     pub fn start_on_net(nodes: usize) -> Result<Cluster, String> {
-        Ok(Cluster::begin(nodes, Some(Net::new(nodes + 1)?), false, ""))
+        Ok(Cluster::start_nodes(nodes, Some(Net::new(nodes + 1)?), false, ""))
     }
 
-    fn begin(nodes: usize, net: Option<Net>, tls: bool, lines: &str) -> Cluster {
+    fn start_nodes(nodes: usize, net: Option<Net>, tls: bool, lines: &str) -> Cluster {
         let scratch = scratch();
-        let root = scratch.path().canonicalize().expect("own folder");
-        fs::create_dir(root.join("objects")).expect("own folder");
+        let root = scratch.path().canonicalize().expect("the scratch folder is usable");
+        fs::create_dir(root.join("objects")).expect("the scratch folder is usable");
         let mut cluster =
             Cluster { net, members: Vec::new(), mounts: Vec::new(), tls, envs: Vec::new(), root, _scratch: scratch };
         if tls {
@@ -90,8 +90,8 @@ impl Cluster {
     pub fn add(&mut self, lines: &str) -> usize {
         let at = self.members.len();
         let port = self.net.is_none().then(Port::free);
-        let here = || port.as_ref().map(Port::address).unwrap_or_default();
-        let address = self.net.as_ref().map_or_else(here, |net| format!("{}:7420", net.address(at)));
+        let loopback = || port.as_ref().map(Port::address).unwrap_or_default();
+        let address = self.net.as_ref().map_or_else(loopback, |net| format!("{}:7420", net.address(at)));
         let (data, remote) = (self.data(at), self.net.is_some());
         let mut config = format!("data = {data:?}\nlisten = {address:?}\nallow_remote = {remote}\nreplicas = 3\n");
         config += &match at {
@@ -108,8 +108,8 @@ impl Cluster {
             let TlsFiles { ca, cert, key } = self.certificates(&name);
             config += &format!("\n[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n");
         }
-        fs::write(self.config(at), config).expect("own folder");
-        self.members.push(Member { address, _port: port, child: None, starts: 0 });
+        fs::write(self.config(at), config).expect("the scratch folder is usable");
+        self.members.push(NodeProcess { address, _port: port, child: None, starts: 0 });
         self.start_node(at);
         at
     }
@@ -133,7 +133,7 @@ impl Cluster {
     }
 
     /// Runs `work` on the host of mounts and verbs. Threads that it starts stay on that host.
-    pub fn outside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+    pub fn on_client_host<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         match &self.net {
             Some(net) => net.on(net.hosts() - 1, work),
             None => work(),
@@ -153,7 +153,7 @@ impl Cluster {
         let mut command = Command::new(binary());
         command.current_dir(&self.root).envs(self.envs.clone());
         if let Some(net) = &self.net {
-            net.place(node.unwrap_or(net.hosts() - 1), &mut command);
+            net.run_on(node.unwrap_or(net.hosts() - 1), &mut command);
         }
         command
     }
@@ -215,15 +215,15 @@ impl Cluster {
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) {
         if let Some(mut child) = self.members[node].child.take() {
-            child.kill().expect("own child");
-            child.wait().expect("own child");
+            child.kill().expect("the child process exists");
+            child.wait().expect("the child process exists");
         }
     }
 
     /// Stops a node with SIGTERM and asserts a clean exit.
     pub fn stop(&mut self, node: usize) {
         if let Some(mut child) = self.members[node].child.take() {
-            sys::signal(child.id(), libc::SIGTERM).expect("own child");
+            sys::signal(child.id(), libc::SIGTERM).expect("the child process exists");
             let ended = crate::pando::wait_exit(&mut child, "the stop of a node", DEADLINE);
             assert!(ended.success(), "node {node}: {ended}");
         }
@@ -241,7 +241,7 @@ impl Cluster {
 
     fn signal(&self, node: usize, signal: i32) {
         let child = self.members[node].child.as_ref().expect("a running node");
-        sys::signal(child.id(), signal).expect("own child");
+        sys::signal(child.id(), signal).expect("the child process exists");
     }
 
     /// Starts a mount that knows the addresses of all nodes, and returns its mount point.
@@ -284,7 +284,7 @@ impl Cluster {
     /// The node that leads shard 0.
     pub fn leader(&self) -> usize {
         let status = wait_for("a leader", DEADLINE, || self.status());
-        usize::try_from(status["leader"].as_u64().expect("a node id")).expect("small") - 1
+        usize::try_from(status["leader"].as_u64().expect("a node id")).expect("a node id fits in usize") - 1
     }
 
     /// Waits until the health is `ok`. After the deadline, fails the test with the last status.
@@ -315,7 +315,9 @@ impl Cluster {
 
     /// The leader of each shard; `None` while a shard has no leader.
     pub fn leaders(&self) -> Option<Vec<usize>> {
-        let leader = |shard: &Value| shard["leader"].as_u64().map(|id| usize::try_from(id).expect("small") - 1);
+        let leader = |shard: &Value| {
+            shard["leader"].as_u64().map(|id| usize::try_from(id).expect("a node id fits in usize") - 1)
+        };
         self.shard_list().iter().map(leader).collect()
     }
 
@@ -337,26 +339,26 @@ impl Cluster {
     }
 
     /// The number of replicas that a running node reports.
-    pub fn held(&self, node: usize) -> Option<usize> {
+    pub fn replica_count(&self, node: usize) -> Option<usize> {
         self.ask(&self.members[node].address).map(|replicas| replicas.len())
     }
 
     /// The log of a node since its last start.
     pub fn log(&self, node: usize) -> String {
         let file = self.root.join(format!("node-{node}-{}.err", self.members[node].starts));
-        fs::read_to_string(file).expect("own folder")
+        fs::read_to_string(file).expect("the scratch folder is usable")
     }
 
     /// The replicas that each running node reports, for failure messages.
-    fn views(&self) -> String {
+    fn describe_replicas(&self) -> String {
         let running = self.members.iter().enumerate().filter(|(_, member)| member.child.is_some());
         running.map(|(at, member)| format!("node {}: {:?}\n", at + 1, self.ask(&member.address))).collect()
     }
 
     /// Asks a node for its replicas, from the host of mounts and verbs.
     fn ask(&self, address: &str) -> Option<Vec<Replica>> {
-        let tls = self.tls.then(|| Tls::read(&self.certificates("admin")).expect("own files"));
-        self.outside(|| ask(address, tls))
+        let tls = self.tls.then(|| Tls::read(&self.certificates("admin")).expect("the certificates are valid"));
+        self.on_client_host(|| ask(address, tls))
     }
 
     fn logs(&self) -> Vec<PathBuf> {
@@ -370,27 +372,27 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.views());
+            eprintln!("{}", self.describe_replicas());
             for log in self.logs() {
-                let said = fs::read_to_string(&log).unwrap_or_default();
-                let tail: Vec<&str> = said.lines().rev().take(8).collect();
-                eprintln!("--- last words in {}", log.file_name().unwrap_or_default().to_string_lossy());
+                let content = fs::read_to_string(&log).unwrap_or_default();
+                let tail: Vec<&str> = content.lines().rev().take(8).collect();
+                eprintln!("--- end of {}", log.file_name().unwrap_or_default().to_string_lossy());
                 tail.iter().rev().for_each(|line| eprintln!("{line}"));
             }
         }
         // Mounts stop first, so that their last requests still reach a server.
         for (dir, child) in &mut self.mounts {
-            end(child);
+            terminate(child);
             while sys::is_mounted(dir) && sys::detach(dir).is_ok() {}
         }
         for child in self.members.iter_mut().filter_map(|m| m.child.as_mut()) {
             let _ = sys::signal(child.id(), libc::SIGCONT);
-            end(child);
+            terminate(child);
         }
     }
 }
 
-fn end(child: &mut Child) {
+fn terminate(child: &mut Child) {
     let _ = sys::signal(child.id(), libc::SIGTERM);
     let start = Instant::now();
     while child.try_wait().is_ok_and(|ended| ended.is_none()) && start.elapsed() < Duration::from_secs(10) {

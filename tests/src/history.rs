@@ -20,7 +20,7 @@ const STATES_MAX: usize = 3_000_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     /// Looks up a name.
-    Look(usize),
+    Lookup(usize),
     /// Creates a file; refused if the name exists.
     Create(usize, File),
     /// Removes a name; refused if it does not exist.
@@ -69,8 +69,8 @@ type Names = [File; NAMES_MAX];
 fn apply(names: &mut Names, call: Call) -> Answer {
     let is_there = |name: usize| names[name] != 0;
     let possible = match call {
-        Call::Look(name) if is_there(name) => return Answer::Is(names[name]),
-        Call::Look(_) => false,
+        Call::Lookup(name) if is_there(name) => return Answer::Is(names[name]),
+        Call::Lookup(_) => false,
         Call::Create(name, _) => !is_there(name),
         Call::Unlink(name) | Call::Rename(name, _) => is_there(name),
         Call::Exchange(one, other) => is_there(one) && is_there(other),
@@ -80,7 +80,7 @@ fn apply(names: &mut Names, call: Call) -> Answer {
         return Answer::Refused;
     }
     match call {
-        Call::Look(_) => {}
+        Call::Lookup(_) => {}
         Call::Create(name, file) | Call::Link(file, name) => names[name] = file,
         Call::Unlink(name) => names[name] = 0,
         Call::Rename(from, to) if names[from] == names[to] => {}
@@ -92,23 +92,23 @@ fn apply(names: &mut Names, call: Call) -> Answer {
 
 /// A state of the search: the events that are already ordered, and the names after them.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Reached {
+struct SearchState {
     done: Vec<u64>,
     names: Names,
 }
 
-impl Reached {
+impl SearchState {
     fn has(&self, event: usize) -> bool {
         self.done[event / 64] >> (event % 64) & 1 == 1
     }
 
     /// The state after one more event; `None` if the model gives a different answer.
-    fn after(&self, at: usize, event: &Event) -> Option<Reached> {
+    fn after(&self, at: usize, event: &Event) -> Option<SearchState> {
         let mut next = self.clone();
         let answer = apply(&mut next.names, event.call);
         next.done[at / 64] |= 1 << (at % 64);
         match event.ended {
-            Some((_, told)) => (told == answer).then_some(next),
+            Some((_, recorded)) => (recorded == answer).then_some(next),
             // An unanswered call without an effect need not be ordered here: it can come last.
             None => (next.names != self.names).then_some(next),
         }
@@ -120,7 +120,7 @@ impl Reached {
 pub fn check(history: &[Event]) -> Result<(), String> {
     let mut events = history.to_vec();
     events.sort_by_key(|event| event.begun);
-    let first = Reached { done: vec![0; events.len().div_ceil(64)], names: Names::default() };
+    let first = SearchState { done: vec![0; events.len().div_ceil(64)], names: Names::default() };
     let (mut seen, mut todo) = (HashSet::from([first.clone()]), vec![first.clone()]);
     let (mut longest, mut furthest) = (0, first);
     while let Some(reached) = todo.pop() {
@@ -146,7 +146,7 @@ pub fn check(history: &[Event]) -> Result<(), String> {
     Err(explain(&events, &furthest, longest))
 }
 
-fn explain(events: &[Event], furthest: &Reached, length: usize) -> String {
+fn explain(events: &[Event], furthest: &SearchState, length: usize) -> String {
     let open: Vec<_> = events.iter().enumerate().filter(|(at, _)| !furthest.has(*at)).map(|(_, event)| event).collect();
     let first_end = open.iter().map(|event| event.end()).min().unwrap_or(u64::MAX);
     let next: String = open

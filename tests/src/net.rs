@@ -26,8 +26,8 @@ impl Net {
         if !sys::is_root() {
             return Err("network namespaces need root".into());
         }
-        if let Some(lacking) = ["ip", "nft"].into_iter().find(|tool| tools::on_path(tool).is_none()) {
-            return Err(format!("{lacking} is not installed (packages iproute2 and nftables)"));
+        if let Some(missing) = ["ip", "nft"].into_iter().find(|tool| tools::on_path(tool).is_none()) {
+            return Err(format!("{missing} is not installed (packages iproute2 and nftables)"));
         }
         let namespace = || sys::new_net().map_err(|error| format!("no network namespace can be made: {error}"));
         let net = Net { switch: namespace()?, hosts: (0..hosts).map(|_| namespace()).collect::<Result<_, _>>()? };
@@ -37,13 +37,13 @@ impl Net {
             links += &format!("link add name host{host} type veth peer name eth0 netns {namespace}\n");
             links += &format!("link set host{host} master switch up\n");
         }
-        told(&net.switch, &["ip", "-batch", "-"], &links)?;
+        run_with_input(&net.switch, &["ip", "-batch", "-"], &links)?;
         for (host, namespace) in net.hosts.iter().enumerate() {
             let own = format!("link set lo up\naddr add {}/24 dev eth0\nlink set eth0 up\n", net.address(host));
-            told(namespace, &["ip", "-batch", "-"], &own)?;
+            run_with_input(namespace, &["ip", "-batch", "-"], &own)?;
         }
         let chain = "add table bridge cuts\nadd chain bridge cuts cuts { type filter hook forward priority 0; }\n";
-        told(&net.switch, &["nft", "-f", "-"], chain)?;
+        run_with_input(&net.switch, &["nft", "-f", "-"], chain)?;
         Ok(net)
     }
 
@@ -58,15 +58,15 @@ impl Net {
     }
 
     /// Makes `command` run on the given host.
-    pub fn place(&self, host: usize, command: &mut Command) {
-        place(&self.hosts[host], command);
+    pub fn run_on(&self, host: usize, command: &mut Command) {
+        run_on(&self.hosts[host], command);
     }
 
     /// Runs `work` on the given host. Threads that it starts stay on that host.
     pub fn on<T: Send>(&self, host: usize, work: impl FnOnce() -> T + Send) -> T {
         thread::scope(|scope| {
             let worker = scope.spawn(|| {
-                sys::enter_net(self.hosts[host].as_raw_fd()).expect("own namespace");
+                sys::enter_net(self.hosts[host].as_raw_fd()).expect("the namespace exists");
                 work()
             });
             worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -77,29 +77,30 @@ impl Net {
     pub fn cut(&self, from: usize, to: usize) {
         let rule =
             format!("add rule bridge cuts cuts ip saddr {} ip daddr {} drop\n", self.address(from), self.address(to));
-        told(&self.switch, &["nft", "-f", "-"], &rule).expect("the chain is there");
+        run_with_input(&self.switch, &["nft", "-f", "-"], &rule).expect("the chain is there");
     }
 
     /// Restores every link.
     pub fn heal(&self) {
-        told(&self.switch, &["nft", "-f", "-"], "flush chain bridge cuts cuts\n").expect("the chain is there");
+        run_with_input(&self.switch, &["nft", "-f", "-"], "flush chain bridge cuts cuts\n")
+            .expect("the chain is there");
     }
 }
 
-fn place(namespace: &File, command: &mut Command) {
+fn run_on(namespace: &File, command: &mut Command) {
     let namespace = namespace.as_raw_fd();
     // SAFETY: setns touches no memory, and the descriptor is open until the command has started.
     unsafe { command.pre_exec(move || sys::enter_net(namespace)) };
 }
 
 /// Runs a program in a namespace, with `input` on its stdin.
-fn told(namespace: &File, program: &[&str], orders: &str) -> Result<(), String> {
-    let failed = |why: String| format!("{}: {why}, told to:\n{orders}", program[0]);
+fn run_with_input(namespace: &File, program: &[&str], input: &str) -> Result<(), String> {
+    let failed = |why: String| format!("{}: {why}, with the input:\n{input}", program[0]);
     let mut command = Command::new(program[0]);
     command.args(&program[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    place(namespace, &mut command);
+    run_on(namespace, &mut command);
     let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
-    let written = child.stdin.take().expect("piped").write_all(orders.as_bytes());
+    let written = child.stdin.take().expect("piped").write_all(input.as_bytes());
     let output = child.wait_with_output().and_then(|output| written.map(|()| output));
     match output.map_err(|error: io::Error| failed(error.to_string()))? {
         output if output.status.success() => Ok(()),

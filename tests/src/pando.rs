@@ -4,7 +4,7 @@
 //! folder in DIR, which shows whether an ordinary file system passes them.
 //!
 //! Invariant: no mount and no process outlives the test. Drop kills the process by its id and
-//! detaches the mount. A process that runs longer than [`PATIENCE`] is killed, because a system
+//! detaches the mount. A process that runs longer than [`HANG_TIMEOUT`] is killed, because a system
 //! call on a hung mount has no timeout. If the test process is killed, the kernel kills the child
 //! (see `spawn`), and the next run detaches the dead mount.
 
@@ -23,7 +23,7 @@ use crate::{spawn, sys};
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
 /// How long a process may run before it counts as hung and is killed.
-pub const PATIENCE: Duration = Duration::from_secs(240);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The ordinary folder that replaces the mount, if `PANDO_E2E_DIR` is set.
 pub fn plain_dir() -> Option<PathBuf> {
@@ -55,7 +55,7 @@ pub fn scratch() -> tempfile::TempDir {
     SWEPT.call_once(|| sweep(&base));
     let prefix = format!("{PREFIX}{}-", std::process::id());
     let folder = tempfile::Builder::new().prefix(&prefix).tempdir_in(base).expect("a temporary folder");
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).expect("own folder");
+    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).expect("the scratch folder is usable");
     folder
 }
 
@@ -91,7 +91,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut done: impl FnMut() -> Option
 pub fn wait_exit(child: &mut Child, what: &str, limit: Duration) -> ExitStatus {
     let start = Instant::now();
     loop {
-        if let Some(status) = child.try_wait().expect("own child") {
+        if let Some(status) = child.try_wait().expect("the child process exists") {
             return status;
         }
         if start.elapsed() > limit {
@@ -107,19 +107,21 @@ pub fn wait_exit(child: &mut Child, what: &str, limit: Duration) -> ExitStatus {
 /// error contains its output.
 pub fn start_ready(mut command: Command, out: &Path, err: &Path) -> Result<Child, String> {
     command.stdin(Stdio::null());
-    command.stdout(File::create(out).expect("own folder")).stderr(File::create(err).expect("own folder"));
+    command
+        .stdout(File::create(out).expect("the scratch folder is usable"))
+        .stderr(File::create(err).expect("the scratch folder is usable"));
     let mut child = spawn::spawn(command, libc::SIGKILL).expect("the binary starts");
     let start = Instant::now();
-    let said = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+    let read_log = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
     loop {
-        if said(out).lines().any(|line| line.contains("ready")) {
+        if read_log(out).lines().any(|line| line.contains("ready")) {
             return Ok(child);
         }
-        let ended = child.try_wait().expect("own child");
+        let ended = child.try_wait().expect("the child process exists");
         if ended.is_some() || start.elapsed() > DEADLINE {
             let _ = child.kill();
             let _ = child.wait();
-            return Err(format!("{ended:?} after {:?}\n{}{}", start.elapsed(), said(out), said(err)));
+            return Err(format!("{ended:?} after {:?}\n{}{}", start.elapsed(), read_log(out), read_log(err)));
         }
         sleep(Duration::from_millis(2));
     }
@@ -134,8 +136,8 @@ pub struct Options {
     pub envs: Vec<(String, String)>,
     /// The data folder; by default it is in the scratch folder.
     pub data: Option<PathBuf>,
-    /// Overrides [`PATIENCE`].
-    pub patience: Option<Duration>,
+    /// Overrides [`HANG_TIMEOUT`].
+    pub hang_timeout: Option<Duration>,
     /// The parent of the scratch folder; by default the system's temporary folder.
     pub base: Option<PathBuf>,
 }
@@ -146,22 +148,22 @@ pub struct Options {
 struct Watchdog(Option<(mpsc::Sender<()>, thread::JoinHandle<()>)>);
 
 impl Watchdog {
-    fn start(pid: u32, patience: Duration) -> Watchdog {
-        let (calm, alarm) = mpsc::channel::<()>();
+    fn start(pid: u32, hang_timeout: Duration) -> Watchdog {
+        let (cancel, cancelled) = mpsc::channel::<()>();
         let watch = thread::spawn(move || {
-            if alarm.recv_timeout(patience) == Err(mpsc::RecvTimeoutError::Timeout) {
-                eprintln!("process {pid} has not been stopped for {patience:?}: hung, killed");
+            if cancelled.recv_timeout(hang_timeout) == Err(mpsc::RecvTimeoutError::Timeout) {
+                eprintln!("process {pid} has not been stopped for {hang_timeout:?}: hung, killed");
                 let _ = sys::signal(pid, libc::SIGKILL);
             }
         });
-        Watchdog(Some((calm, watch)))
+        Watchdog(Some((cancel, watch)))
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        if let Some((calm, watch)) = self.0.take() {
-            drop(calm);
+        if let Some((cancel, watch)) = self.0.take() {
+            drop(cancel);
             let _ = watch.join();
         }
     }
@@ -220,9 +222,9 @@ impl Pando {
             Some(base) => tempfile::Builder::new().prefix("pando-").tempdir_in(base).expect("a temporary folder"),
             None => scratch(),
         };
-        let root = scratch.path().canonicalize().expect("own folder");
+        let root = scratch.path().canonicalize().expect("the scratch folder is usable");
         let mount = root.join("mnt");
-        fs::create_dir(&mount).expect("own folder");
+        fs::create_dir(&mount).expect("the scratch folder is usable");
         let data = options.data.clone().unwrap_or_else(|| root.join("data"));
         let plain = plain_dir().is_some() && options.base.is_none();
         Pando { child: None, watchdog: None, options, data, mount, starts: 0, plain, scratch }
@@ -233,7 +235,8 @@ impl Pando {
         static SHARED: Mutex<Weak<Pando>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         shared.upgrade().unwrap_or_else(|| {
-            let fresh = Arc::new(Pando::up_with(Options { patience: Some(4 * PATIENCE), ..Options::default() }));
+            let fresh =
+                Arc::new(Pando::up_with(Options { hang_timeout: Some(4 * HANG_TIMEOUT), ..Options::default() }));
             *shared = Arc::downgrade(&fresh);
             fresh
         })
@@ -300,7 +303,7 @@ impl Pando {
         assert!(self.child.is_none(), "already running");
         self.starts += 1;
         let child = start_ready(self.command(), &self.log_path("out"), &self.log_path("err"))?;
-        self.watchdog = Some(Watchdog::start(child.id(), self.options.patience.unwrap_or(PATIENCE)));
+        self.watchdog = Some(Watchdog::start(child.id(), self.options.hang_timeout.unwrap_or(HANG_TIMEOUT)));
         self.child = Some(child);
         Ok(())
     }
@@ -312,12 +315,12 @@ impl Pando {
         }
         self.starts += 1;
         let mut command = self.command();
-        let log = |stream| File::create(self.log_path(stream)).expect("own folder");
+        let log = |stream| File::create(self.log_path(stream)).expect("the scratch folder is usable");
         command.stdout(log("out")).stderr(log("err"));
         let mut child = spawn::spawn(command, libc::SIGKILL).expect("the binary starts");
         sleep(delay);
-        child.kill().expect("own child");
-        child.wait().expect("own child");
+        child.kill().expect("the child process exists");
+        child.wait().expect("the child process exists");
     }
 
     fn log_path(&self, stream: &str) -> PathBuf {
@@ -334,8 +337,8 @@ impl Pando {
     pub fn kill(&mut self) {
         self.watchdog = None;
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("own child");
-            child.wait().expect("own child");
+            child.kill().expect("the child process exists");
+            child.wait().expect("the child process exists");
         }
     }
 
@@ -351,7 +354,7 @@ impl Pando {
     pub fn terminate(&mut self) -> Option<ExitStatus> {
         self.watchdog = None;
         let mut child = self.child.take()?;
-        sys::signal(child.id(), libc::SIGTERM).expect("own child");
+        sys::signal(child.id(), libc::SIGTERM).expect("the child process exists");
         Some(wait_exit(&mut child, "stop after SIGTERM", DEADLINE))
     }
 
@@ -401,7 +404,7 @@ impl Drop for Pando {
         if failing && !self.plain {
             let log = self.log();
             let tail: Vec<&str> = log.lines().rev().take(40).collect();
-            eprintln!("--- last words of {}", self.mount.display());
+            eprintln!("--- end of the log of {}", self.mount.display());
             tail.iter().rev().for_each(|line| eprintln!("{line}"));
         }
         self.watchdog = None;
@@ -432,7 +435,11 @@ pub fn run(mut command: Command, limit: Duration) -> Output {
     let out = drain(child.stdout.take().map(|s| Box::new(s) as _));
     let err = drain(child.stderr.take().map(|s| Box::new(s) as _));
     let status = wait_exit(&mut child, &what, limit);
-    Output { status, stdout: out.join().expect("reads only"), stderr: err.join().expect("reads only") }
+    Output {
+        status,
+        stdout: out.join().expect("the reader does not panic"),
+        stderr: err.join().expect("the reader does not panic"),
+    }
 }
 
 /// A program's status and output in one string, for messages.

@@ -107,12 +107,12 @@ pub fn setxattr(path: &Path, name: &str, value: &[u8], flags: libc::c_int) -> io
 
 /// lgetxattr(2) into a buffer of `capacity` bytes; 0 asks only for the size. Returns size and
 /// value.
-pub fn getxattr_into(path: &Path, name: &str, room: usize) -> io::Result<(usize, Vec<u8>)> {
+pub fn getxattr_into(path: &Path, name: &str, capacity: usize) -> io::Result<(usize, Vec<u8>)> {
     let (path, name) = (c(path), c(name));
-    let mut buffer = vec![0u8; room];
+    let mut buffer = vec![0u8; capacity];
     // SAFETY: the buffer has `capacity` bytes.
-    let got = count(unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), buffer.as_mut_ptr().cast(), room) })?;
-    buffer.truncate(got.min(room));
+    let got = count(unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), buffer.as_mut_ptr().cast(), capacity) })?;
+    buffer.truncate(got.min(capacity));
     Ok((got, buffer))
 }
 
@@ -154,7 +154,7 @@ pub fn statvfs(path: &Path) -> io::Result<libc::statvfs> {
 }
 
 /// Drops the clean pages of a file from the page cache.
-pub fn forget_pages(file: &File) {
+pub fn drop_cached_pages(file: &File) {
     // SAFETY: the descriptor is open.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
@@ -216,7 +216,7 @@ pub fn new_net() -> io::Result<File> {
         check(unsafe { libc::unshare(libc::CLONE_NEWNET) })?;
         File::open("/proc/thread-self/ns/net")
     };
-    thread::spawn(make).join().expect("it only asks the kernel")
+    thread::spawn(make).join().expect("the thread does not panic")
 }
 
 /// Moves the calling thread into a network namespace. Its later children inherit the namespace.

@@ -14,12 +14,12 @@ fn unknown(begun: u64, call: Call) -> Event {
 }
 
 #[track_caller]
-fn right(history: &[Event]) {
+fn assert_linearizable(history: &[Event]) {
     check(history).unwrap();
 }
 
 #[track_caller]
-fn wrong(history: &[Event]) {
+fn assert_not_linearizable(history: &[Event]) {
     let error = check(history).unwrap_err();
     assert!(error.starts_with("no order"), "{error}");
 }
@@ -27,44 +27,52 @@ fn wrong(history: &[Event]) {
 #[test]
 fn stale_read_is_not_linearizable() {
     let create = event(1, 2, Call::Create(0, 7), Answer::Done);
-    right(&[create, event(3, 4, Call::Look(0), Answer::Is(7))]);
-    wrong(&[create, event(3, 4, Call::Look(0), Answer::Refused)]);
+    assert_linearizable(&[create, event(3, 4, Call::Lookup(0), Answer::Is(7))]);
+    assert_not_linearizable(&[create, event(3, 4, Call::Lookup(0), Answer::Refused)]);
     let at_once = event(1, 5, Call::Create(0, 7), Answer::Done);
-    right(&[at_once, event(2, 3, Call::Look(0), Answer::Refused), event(4, 6, Call::Look(0), Answer::Is(7))]);
+    assert_linearizable(&[
+        at_once,
+        event(2, 3, Call::Lookup(0), Answer::Refused),
+        event(4, 6, Call::Lookup(0), Answer::Is(7)),
+    ]);
     // After one lookup has seen the file, every later lookup must see it.
-    wrong(&[at_once, event(2, 3, Call::Look(0), Answer::Is(7)), event(4, 6, Call::Look(0), Answer::Refused)]);
+    assert_not_linearizable(&[
+        at_once,
+        event(2, 3, Call::Lookup(0), Answer::Is(7)),
+        event(4, 6, Call::Lookup(0), Answer::Refused),
+    ]);
 }
 
 #[test]
 fn change_applied_twice_is_not_linearizable() {
     let twice = |ended: Option<(u64, Answer)>| {
         let create = Event { begun: 1, ended, call: Call::Create(0, 7) };
-        [create, event(3, 4, Call::Unlink(0), Answer::Done), event(5, 6, Call::Look(0), Answer::Is(7))]
+        [create, event(3, 4, Call::Unlink(0), Answer::Done), event(5, 6, Call::Lookup(0), Answer::Is(7))]
     };
-    wrong(&twice(Some((2, Answer::Done))));
-    wrong(&twice(None));
+    assert_not_linearizable(&twice(Some((2, Answer::Done))));
+    assert_not_linearizable(&twice(None));
 }
 
 #[test]
 fn acknowledged_change_must_apply_and_unanswered_change_may() {
-    let (gone, there) = (event(3, 4, Call::Look(0), Answer::Refused), event(5, 6, Call::Look(0), Answer::Is(7)));
-    wrong(&[event(1, 2, Call::Create(0, 7), Answer::Done), gone]);
+    let (gone, there) = (event(3, 4, Call::Lookup(0), Answer::Refused), event(5, 6, Call::Lookup(0), Answer::Is(7)));
+    assert_not_linearizable(&[event(1, 2, Call::Create(0, 7), Answer::Done), gone]);
     let create = unknown(1, Call::Create(0, 7));
-    right(&[create, gone]);
-    right(&[create, gone, there]);
-    wrong(&[create, there, event(7, 8, Call::Look(0), Answer::Refused)]);
-    wrong(&[there, unknown(7, Call::Create(0, 7))]);
+    assert_linearizable(&[create, gone]);
+    assert_linearizable(&[create, gone, there]);
+    assert_not_linearizable(&[create, there, event(7, 8, Call::Lookup(0), Answer::Refused)]);
+    assert_not_linearizable(&[there, unknown(7, Call::Create(0, 7))]);
 }
 
 #[test]
 fn rename_must_be_atomic() {
     let (create, rename) =
         (event(1, 2, Call::Create(0, 7), Answer::Done), event(3, 10, Call::Rename(0, 1), Answer::Done));
-    let (old, new) = (Call::Look(0), Call::Look(1));
-    right(&[create, rename, event(4, 5, old, Answer::Is(7)), event(6, 7, new, Answer::Refused)]);
-    right(&[create, rename, event(4, 5, old, Answer::Refused), event(6, 7, new, Answer::Is(7))]);
-    wrong(&[create, rename, event(4, 5, old, Answer::Refused), event(6, 7, new, Answer::Refused)]);
-    wrong(&[create, rename, event(4, 5, new, Answer::Is(7)), event(6, 7, old, Answer::Is(7))]);
+    let (old, new) = (Call::Lookup(0), Call::Lookup(1));
+    assert_linearizable(&[create, rename, event(4, 5, old, Answer::Is(7)), event(6, 7, new, Answer::Refused)]);
+    assert_linearizable(&[create, rename, event(4, 5, old, Answer::Refused), event(6, 7, new, Answer::Is(7))]);
+    assert_not_linearizable(&[create, rename, event(4, 5, old, Answer::Refused), event(6, 7, new, Answer::Refused)]);
+    assert_not_linearizable(&[create, rename, event(4, 5, new, Answer::Is(7)), event(6, 7, old, Answer::Is(7))]);
 }
 
 #[test]
@@ -74,15 +82,15 @@ fn rename_between_links_of_one_file_keeps_both_names() {
         event(3, 4, Call::Link(7, 1), Answer::Done),
         event(5, 6, Call::Rename(0, 1), Answer::Done),
     ];
-    right(&[&begin[..], &[event(7, 8, Call::Look(0), Answer::Is(7))]].concat());
-    wrong(&[&begin[..], &[event(7, 8, Call::Look(0), Answer::Refused)]].concat());
-    wrong(&[&begin[..], &[event(7, 8, Call::Link(8, 2), Answer::Done)]].concat());
+    assert_linearizable(&[&begin[..], &[event(7, 8, Call::Lookup(0), Answer::Is(7))]].concat());
+    assert_not_linearizable(&[&begin[..], &[event(7, 8, Call::Lookup(0), Answer::Refused)]].concat());
+    assert_not_linearizable(&[&begin[..], &[event(7, 8, Call::Link(8, 2), Answer::Done)]].concat());
 }
 
 fn any_call() -> impl Strategy<Value = Call> {
     let (name, file) = (0..2usize, 1..3u32);
     prop_oneof![
-        3 => name.clone().prop_map(Call::Look),
+        3 => name.clone().prop_map(Call::Lookup),
         2 => (name.clone(), file.clone()).prop_map(|(name, file)| Call::Create(name, file)),
         1 => name.clone().prop_map(Call::Unlink),
         1 => name.clone().prop_map(|name| Call::Rename(name, 1 - name)),
@@ -96,8 +104,8 @@ fn any_event() -> impl Strategy<Value = Event> {
     (any_call(), 0..10u64, 1..6u64, prop::option::weighted(0.8, answer)).prop_map(|(call, begun, length, answer)| {
         // Start times are even and end times are odd, so a start never equals an end.
         let fitting = |answer| match (call, answer) {
-            (Call::Look(_), Answer::Done) => Answer::Refused,
-            (Call::Look(_), answer) => answer,
+            (Call::Lookup(_), Answer::Done) => Answer::Refused,
+            (Call::Lookup(_), answer) => answer,
             (_, Answer::Is(_)) => Answer::Done,
             (_, answer) => answer,
         };
@@ -116,7 +124,7 @@ fn has_order(left: &[Event], names: Names) -> bool {
         let event = rest.remove(at);
         let answer = apply(&mut names, event.call);
         rest.iter().all(|other| other.end() > event.begun)
-            && event.ended.is_none_or(|(_, told)| told == answer)
+            && event.ended.is_none_or(|(_, recorded)| recorded == answer)
             && has_order(&rest, names)
     })
 }
@@ -129,14 +137,14 @@ proptest! {
 }
 
 /// Generates a linearizable history of concurrent calls, in which some answers are lost.
-fn made(seed: u64, events: u64) -> Vec<Event> {
+fn linearizable_history(seed: u64, events: u64) -> Vec<Event> {
     let (mut random, mut names) = (Random::new(seed), Names::default());
     let mut history = Vec::new();
     for n in 0..events {
         let (one, other) = (random.below(4) as usize, random.below(3) as usize);
         let other = if other == one { 3 } else { other };
         let call = match random.below(8) {
-            0..=2 => Call::Look(one),
+            0..=2 => Call::Lookup(one),
             3 | 4 => Call::Create(one, n as u32 + 1),
             5 => Call::Unlink(one),
             6 => Call::Rename(one, other),
@@ -154,12 +162,12 @@ fn made(seed: u64, events: u64) -> Vec<Event> {
 #[test]
 fn long_histories_are_decided() {
     for seed in 0..20 {
-        let mut history = made(seed, 600);
-        right(&history);
+        let mut history = linearizable_history(seed, 600);
+        assert_linearizable(&history);
         // Make one lookup in the middle return a file that was removed long before.
         let late = history.iter().skip(400).position(|event| matches!(event.ended, Some((_, Answer::Is(_)))));
-        let late = &mut history[400 + late.expect("somebody looks")];
+        let late = &mut history[400 + late.expect("a lookup finds a file")];
         late.ended = late.ended.map(|(end, _)| (end, Answer::Is(1)));
-        wrong(&history);
+        assert_not_linearizable(&history);
     }
 }

@@ -112,8 +112,8 @@ fn other_local_users_see_the_status_and_nothing_else() {
         let address = port.address();
         owner.serve(&format!("--listen {address}")).unwrap();
         for verb in ["fsck @", "gc @", "shard split 0 @", "node drain 1 @", "mount @ mnt --all-squash=0:0"] {
-            let said = text(&bob.run(&verb.replace('@', &address)));
-            assert!(said.contains("only root and the server's own user"), "{verb}: {said}");
+            let message = text(&bob.run(&verb.replace('@', &address)));
+            assert!(message.contains("only root and the server's own user"), "{verb}: {message}");
         }
         for verb in ["status", "node list", "shard list"] {
             assert_allowed(bob.run(&format!("{verb} {address}")));
@@ -140,8 +140,8 @@ fn node_sends_its_token_only_to_a_server_of_its_own_user() {
     }
     let (port, mut alice) = (Port::free(), User::new(ALICE));
     alice.serve(&format!("--listen {}", port.address())).unwrap();
-    let said = User::new(0).join(&alice, &port.address()).unwrap_err();
-    assert!(said.contains("run by another user"), "{said}");
+    let message = User::new(0).join(&alice, &port.address()).unwrap_err();
+    assert!(message.contains("run by another user"), "{message}");
     User::new(ALICE).join(&alice, &port.address()).unwrap();
 }
 
@@ -169,15 +169,15 @@ fn client_certificate_cannot_give_up_staged_bytes_of_another_session() {
     if plain_dir().is_some() {
         return;
     }
-    let (cluster, place) = (Cluster::start_with_tls(1), "lost:/disk#1");
+    let (cluster, staging_disk) = (Cluster::start_with_tls(1), "lost:/disk#1");
     Runtime::new().unwrap().block_on(async {
         let pool = Pool::new().with_tls(Some(Tls::read(&cluster.certificates("client")).unwrap()));
         let meta = Meta::connect_by(pool, cluster.address(0), RetryPolicy::default()).await.unwrap();
         let session = meta.segment_id(InodeId::ROOT).await.unwrap().session;
-        meta.stage(session, Some(place.into())).await.unwrap();
+        meta.stage(session, Some(staging_disk.into())).await.unwrap();
         meta.close().await;
     });
-    let said = text(&cluster.verb_with(Some("client"), &["gc", "--give-up", place]));
-    assert!(said.contains("needs a certificate for admin.pando"), "{said}");
-    assert_eq!(cluster.status().unwrap()["staged"][0], place);
+    let message = text(&cluster.verb_with(Some("client"), &["gc", "--give-up", staging_disk]));
+    assert!(message.contains("needs a certificate for admin.pando"), "{message}");
+    assert_eq!(cluster.status().unwrap()["staged"][0], staging_disk);
 }

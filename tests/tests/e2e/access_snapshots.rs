@@ -7,7 +7,7 @@ use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
 use pando_types::limits::SNAPSHOTS_PER_USER_MAX;
 
 use crate::access_roles::{ALICE, BOB, Program};
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 /// Runs a script as a user. Returns its stdout, or all output as the error. `$PANDO` is the
 /// program.
@@ -22,7 +22,7 @@ fn shell(directory: &Path, uid: u32, script: &str) -> Result<String, String> {
 
 #[track_caller]
 fn assert_refused(result: Result<String, String>, reason: &str) {
-    assert!(result.as_ref().is_err_and(|said| said.contains(reason)), "not {reason:?}: {result:?}");
+    assert!(result.as_ref().is_err_and(|message| message.contains(reason)), "not {reason:?}: {result:?}");
 }
 
 #[test]
@@ -30,13 +30,13 @@ fn verbs_on_squashed_and_read_only_mounts_are_refused_and_change_nothing() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
+    let mut setup = SingleServer::start(1);
     for flag in ["--root-squash=65534:65534", "--all-squash=65534:65534", "-oro"] {
-        wired.add_mount(&[flag]);
+        setup.add_mount(&[flag]);
     }
-    let root = |mount, script: &str| shell(wired.mount(mount), 0, script);
+    let root = |mount, script: &str| shell(setup.mount(mount), 0, script);
     root(0, "mkdir -m 1777 t; mkdir t/d; touch t/d/f; mkdir t/.snap/s; $PANDO trash keep t 1day; rm -r t/d").unwrap();
-    shell(wired.mount(0), ALICE, "echo mine >t/a").unwrap();
+    shell(setup.mount(0), ALICE, "echo mine >t/a").unwrap();
     let state = || root(0, "ls -A t t/.snap; $PANDO snapshot schedule t").unwrap();
     let before = state();
     for (mount, reason) in [(1, "squashes root"), (2, "squashes root"), (3, "read-only mount")] {
@@ -66,8 +66,8 @@ fn refused_restore_leaves_no_snapshot_and_no_directory() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let root = |script: &str| shell(wired.mount(0), 0, script);
+    let setup = SingleServer::start(1);
+    let root = |script: &str| shell(setup.mount(0), 0, script);
     root("mkdir d; touch d/f; mkdir .snap/s; $PANDO trash keep . 1day; rm -r d; mkdir new new/.snap/x").unwrap();
     let before = root("ls -A . .snap");
     assert_refused(root("$PANDO snapshot restore . s"), "has a snapshot");
@@ -85,12 +85,12 @@ fn closed_directory_is_reported_as_missing_permission() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    shell(wired.mount(0), 0, "mkdir -m 700 closed; mkdir closed/.snap/s").unwrap();
-    wired.add_mount(&["--root-squash=65534:65534"]);
-    assert_refused(shell(wired.mount(1), 0, "$PANDO snapshot restore closed s"), "no permission");
-    assert_refused(shell(wired.mount(1), 0, "$PANDO trash keep closed 1day"), "squashes root");
-    assert_refused(shell(wired.mount(0), BOB, "$PANDO snapshot list closed"), "no permission");
+    let mut setup = SingleServer::start(1);
+    shell(setup.mount(0), 0, "mkdir -m 700 closed; mkdir closed/.snap/s").unwrap();
+    setup.add_mount(&["--root-squash=65534:65534"]);
+    assert_refused(shell(setup.mount(1), 0, "$PANDO snapshot restore closed s"), "no permission");
+    assert_refused(shell(setup.mount(1), 0, "$PANDO trash keep closed 1day"), "squashes root");
+    assert_refused(shell(setup.mount(0), BOB, "$PANDO snapshot list closed"), "no permission");
 }
 
 #[test]
@@ -98,9 +98,9 @@ fn snapshot_keeps_the_protection_of_a_closed_parent() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    wired.add_mount(&[&format!("--all-squash={BOB}:{BOB}")]);
-    let user = |uid, script: &str| shell(wired.mount(0), uid, script);
+    let mut setup = SingleServer::start(1);
+    setup.add_mount(&[&format!("--all-squash={BOB}:{BOB}")]);
+    let user = |uid, script: &str| shell(setup.mount(0), uid, script);
     let prepare = format!(
         "for d in home/p home/moved group/p acl/p open/p; do mkdir -p $d; echo key >$d/key; done
          chown -R {ALICE}:3000 home group acl open; chmod 700 home acl; chmod 710 group; setfacl -m u:{BOB}:x acl
@@ -115,7 +115,7 @@ fn snapshot_keeps_the_protection_of_a_closed_parent() {
         }
         assert_refused(user(BOB, &read), "Permission denied");
         assert_refused(user(BOB, &format!("ls -l {directory}/.snap 2>/dev/null || true; {read}")), "Permission denied");
-        assert_refused(shell(wired.mount(1), 0, &read), "Permission denied");
+        assert_refused(shell(setup.mount(1), 0, &read), "Permission denied");
     }
     user(BOB, "cat open/p/.snap/q/key acl/p/.snap/q/key; $PANDO snapshot list home/p").unwrap();
     let member = format!("setpriv --reuid {BOB} --regid {BOB} --groups 3000");
@@ -129,14 +129,14 @@ fn acl_of_a_directory_decides_who_makes_and_deletes_its_snapshots() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let user = |uid, script: &str| shell(wired.mount(0), uid, script);
+    let setup = SingleServer::start(1);
+    let user = |uid, script: &str| shell(setup.mount(0), uid, script);
     user(0, &format!("mkdir -m 750 d; chgrp {BOB} d; setfacl -m u:{ALICE}:rwx d; mkdir d/.snap/s")).unwrap();
     assert_refused(user(BOB, "rmdir d/.snap/s"), "Permission denied");
     user(ALICE, "mkdir d/.snap/a; rmdir d/.snap/a").unwrap();
     user(0, &format!("setfacl -m u:{ALICE}:rx,u:{BOB}:rwx d")).unwrap();
-    let said = wait_for("the new ACL", DEADLINE, || user(ALICE, "mkdir d/.snap/a; rmdir d/.snap/a").err());
-    assert_refused(Err(said), "Permission denied");
+    let message = wait_for("the new ACL", DEADLINE, || user(ALICE, "mkdir d/.snap/a; rmdir d/.snap/a").err());
+    assert_refused(Err(message), "Permission denied");
 }
 
 #[test]
@@ -144,8 +144,8 @@ fn one_user_cannot_take_all_snapshots() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let user = |uid, script: &str| shell(wired.mount(0), uid, script);
+    let setup = SingleServer::start(1);
+    let user = |uid, script: &str| shell(setup.mount(0), uid, script);
     user(0, "mkdir -m 777 a b").unwrap();
     user(BOB, &format!("cd a/.snap; mkdir $(seq {SNAPSHOTS_PER_USER_MAX})")).unwrap();
     assert_refused(user(BOB, "$PANDO snapshot create b more"), "a user may have 256 snapshots");

@@ -10,7 +10,7 @@ use pando_tests::cluster::Cluster;
 use pando_tests::pando::{DEADLINE, plain_dir, wait_for};
 use pando_tests::sys;
 
-use crate::same;
+use crate::assert_same_bytes;
 
 /// A record: the header `writer number length:`, then `length` bytes.
 fn record(writer: usize, number: usize, length: usize) -> Vec<u8> {
@@ -66,7 +66,7 @@ fn race(mounts: &[&Path; 2], name: &str, count: usize, length: impl Fn(usize) ->
         }
     });
     let data = fs::read(mounts[0].join(name)).unwrap();
-    same(&fs::read(mounts[1].join(name)).unwrap(), &data);
+    assert_same_bytes(&fs::read(mounts[1].join(name)).unwrap(), &data);
     let found = records(&data);
     for writer in 0..4 {
         let own: Vec<_> = found.iter().filter(|(by, _)| *by == writer).map(|(_, number)| *number).collect();
@@ -113,7 +113,7 @@ fn append_after_remote_truncate_goes_to_the_new_end() {
         expected[50] = b'X';
         expected.extend(b"one");
         for path in &paths {
-            same(&fs::read(path).unwrap(), &expected);
+            assert_same_bytes(&fs::read(path).unwrap(), &expected);
             assert_eq!(fs::metadata(path).unwrap().len(), 63);
         }
     }

@@ -6,7 +6,7 @@ use pando_tests::cluster::Cluster;
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text, wait_for};
 use serde_json::Value;
 
-use crate::faults::one_sentence;
+use crate::faults::assert_one_line_error;
 
 #[test]
 fn certificate_expiry_is_announced_until_renewal() {
@@ -55,10 +55,10 @@ fn cert_refuses_oversized_and_invalid_files() {
     let ca = folder.path().join("ca/ca.pem");
     let pem = fs::read_to_string(&ca).unwrap();
     fs::write(&ca, pem.clone() + &"\n".repeat(pando_types::limits::SETTINGS_FILE_BYTES_MAX)).unwrap();
-    assert!(one_sentence(&cert(&["node", "ca", "out"]), 1).contains("cannot read ca/ca.pem"));
+    assert!(assert_one_line_error(&cert(&["node", "ca", "out"]), 1).contains("cannot read ca/ca.pem"));
     fs::write(&ca, "text").unwrap();
-    assert!(one_sentence(&cert(&["show", "ca"]), 1).contains("holds no certificate"));
-    assert!(one_sentence(&cert(&["show", "out"]), 1).contains("neither cert.pem nor ca.pem"));
+    assert!(assert_one_line_error(&cert(&["show", "ca"]), 1).contains("holds no certificate"));
+    assert!(assert_one_line_error(&cert(&["show", "out"]), 1).contains("neither cert.pem nor ca.pem"));
     fs::write(&ca, pem).unwrap();
     assert!(text(&cert(&["show", "ca"])).contains("valid until"));
 }

@@ -10,7 +10,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
 
 use crate::faults;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 fn pando(arguments: &[&str]) -> Output {
     let mut command = Command::new(binary());
@@ -27,13 +27,13 @@ fn checkpoint_is_published_atomically_verified_and_pruned() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
+    let setup = SingleServer::start(2);
     for step in ["one", "two"] {
-        let path = |rank: u64| wired.mount(rank as usize % 2).join(step);
+        let path = |rank: u64| setup.mount(rank as usize % 2).join(step);
         for rank in 0..4u64 {
             assert!(!path(0).exists() && !path(1).exists());
-            let said = checkpoint("begin", &path(rank), &[]);
-            let staging = String::from_utf8(said.stdout).unwrap();
+            let message = checkpoint("begin", &path(rank), &[]);
+            let staging = String::from_utf8(message.stdout).unwrap();
             fs::write(Path::new(staging.trim()).join(format!("{rank}.pt")), seeded(rank, 3 << 20)).unwrap();
             let done = checkpoint("done", &path(rank), &["--rank", &rank.to_string(), "--ranks", "4"]);
             assert!(done.status.success(), "{}", text(&done));
@@ -42,14 +42,14 @@ fn checkpoint_is_published_atomically_verified_and_pruned() {
             assert!(fs::read(path(rank + 1).join(format!("{rank}.pt"))).unwrap() == seeded(rank, 3 << 20));
         }
     }
-    let (here, two) = (wired.mount(0), wired.mount(1).join("two"));
+    let (here, two) = (setup.mount(0), setup.mount(1).join("two"));
     let listed = text(&checkpoint("list", here, &[]));
     assert!(listed.contains("one") && listed.find("two").unwrap() < listed.find("one").unwrap(), "{listed}");
     assert!(checkpoint("verify", &two, &[]).status.success());
     let old = checkpoint("prune", here, &["--keep", "1"]);
     assert!(old.status.success() && !here.join("one").exists() && two.exists(), "{}", text(&old));
-    assert!(checkpoint("verify", &two, &[]).status.success(), "what is read now is in caches");
-    for (segment, _) in faults::segments_below(&wired.objects()) {
+    assert!(checkpoint("verify", &two, &[]).status.success(), "verify fails after prune");
+    for (segment, _) in faults::segments_below(&setup.objects()) {
         match OpenOptions::new().write(true).open(segment) {
             // The segment belonged to the pruned checkpoint and was just collected.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -59,8 +59,8 @@ fn checkpoint_is_published_atomically_verified_and_pruned() {
     let latest = here.join("latest");
     symlink("two", &latest).unwrap();
     for path in [&two, &latest] {
-        let said = checkpoint("verify", path, &[]);
-        assert!(said.status.code() == Some(1) && text(&said).contains("0.pt"), "{}", text(&said));
+        let message = checkpoint("verify", path, &[]);
+        assert!(message.status.code() == Some(1) && text(&message).contains("0.pt"), "{}", text(&message));
     }
 }
 
@@ -70,16 +70,16 @@ fn files_of_a_done_rank_survive_a_crash_of_its_mount() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(2);
-    let path = |mount: usize| wired.mount(mount).join("step");
+    let mut setup = SingleServer::start(2);
+    let path = |mount: usize| setup.mount(mount).join("step");
     let staging = String::from_utf8(checkpoint("begin", &path(0), &[]).stdout).unwrap();
-    let staging = Path::new(staging.trim()).strip_prefix(wired.mount(0)).unwrap();
-    let below = wired.mount(1).join(staging).join("a/b");
+    let staging = Path::new(staging.trim()).strip_prefix(setup.mount(0)).unwrap();
+    let below = setup.mount(1).join(staging).join("a/b");
     fs::create_dir_all(&below).unwrap();
     (0..50).for_each(|n| fs::write(below.join(format!("{n}")), seeded(n, 3000)).unwrap());
     assert!(checkpoint("done", &path(1), &["--rank", "1", "--ranks", "2"]).status.success());
-    wired.kill_mount(1);
-    let path = wired.mount(0).join("step");
+    setup.kill_mount(1);
+    let path = setup.mount(0).join("step");
     assert!(checkpoint("done", &path, &["--rank", "0", "--ranks", "2"]).status.success());
     for n in 0..50 {
         let read = fs::read(path.join(format!("a/b/{n}"))).unwrap_or_else(|e| panic!("file {n}: {e}"));
@@ -92,8 +92,8 @@ fn restarted_job_begins_a_new_checkpoint_attempt() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let path = wired.mount(0).join("step");
+    let setup = SingleServer::start(1);
+    let path = setup.mount(0).join("step");
     let rank = |rank: u32, text: &str, seconds: &str| {
         let script = format!(
             "sleep {seconds}; s=$($PANDO checkpoint begin $STEP); echo {text} >$s/{rank}; $PANDO checkpoint done $STEP; exit $?"
@@ -114,8 +114,8 @@ fn restarted_job_begins_a_new_checkpoint_attempt() {
     for file in ["0", "1"] {
         assert_eq!(fs::read_to_string(path.join(file)).unwrap(), "new\n");
     }
-    assert!(checkpoint("prune", wired.mount(0), &["--keep", "1"]).status.success());
-    assert_eq!(fs::read_dir(wired.mount(0)).unwrap().count(), 1, "nothing is left of the first");
+    assert!(checkpoint("prune", setup.mount(0), &["--keep", "1"]).status.success());
+    assert_eq!(fs::read_dir(setup.mount(0)).unwrap().count(), 1, "the first attempt is removed");
     let elsewhere = scratch();
     let refused = checkpoint("begin", &elsewhere.path().join("step"), &[]);
     assert!(text(&refused).contains("not in a mount"), "{}", text(&refused));
@@ -128,15 +128,15 @@ fn worker_restarted_in_its_pod_begins_a_new_checkpoint_attempt() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let path = wired.mount(0).join("step");
+    let setup = SingleServer::start(1);
+    let path = setup.mount(0).join("step");
     let script = r#"worker() { TORCHELASTIC_RUN_ID=job sh -c "$1; exit \$?"; sleep 0.1; }
         worker 's=$($PANDO checkpoint begin $STEP); echo >$s/old'
         worker 's=$($PANDO checkpoint begin $STEP); echo >$s/new; $PANDO checkpoint done $STEP'"#;
     let mut pod = Command::new("sh");
     pod.args(["-c", script]).env("PANDO", binary()).env("STEP", &path).env("RANK", "0").env("WORLD_SIZE", "1");
-    let said = text(&run(pod, DEADLINE));
-    assert!(path.join("new").exists() && !path.join("old").exists(), "{said}");
+    let message = text(&run(pod, DEADLINE));
+    assert!(path.join("new").exists() && !path.join("old").exists(), "{message}");
 }
 
 #[test]
@@ -145,19 +145,19 @@ fn warm_fills_the_local_cache() {
         return;
     }
     let (folder, lists) = (scratch(), scratch());
-    let mut wired = Wired::start(1);
-    wired.add_mount(&["--local-cache", folder.path().to_str().unwrap()]);
-    (0..6).for_each(|n| fs::write(wired.mount(0).join(format!("{n}.bin")), seeded(n, 200_000)).unwrap());
+    let mut setup = SingleServer::start(1);
+    setup.add_mount(&["--local-cache", folder.path().to_str().unwrap()]);
+    (0..6).for_each(|n| fs::write(setup.mount(0).join(format!("{n}.bin")), seeded(n, 200_000)).unwrap());
     let list = lists.path().join("list");
     fs::write(&list, "5.bin\n0.bin\nabsent\n").unwrap();
-    let there = wired.mount(1).to_str().unwrap();
-    let said = pando(&["warm", there, "--list", list.to_str().unwrap()]);
+    let there = setup.mount(1).to_str().unwrap();
+    let message = pando(&["warm", there, "--list", list.to_str().unwrap()]);
     assert!(
-        said.status.code() == Some(1) && text(&said).contains("absent") && text(&said).contains("2 files"),
+        message.status.code() == Some(1) && text(&message).contains("absent") && text(&message).contains("2 files"),
         "{}",
-        text(&said)
+        text(&message)
     );
-    let said = pando(&["warm", there]);
-    assert!(said.status.success() && text(&said).contains("6 files"), "{}", text(&said));
+    let message = pando(&["warm", there]);
+    assert!(message.status.success() && text(&message).contains("6 files"), "{}", text(&message));
     crate::local_cache::wait_for_copies(folder.path(), 6);
 }

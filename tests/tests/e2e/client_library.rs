@@ -21,7 +21,7 @@ use pando_tests::cluster::Cluster;
 use pando_types::SlotId;
 use pando_types::command::{Create, NewNode, RenameMode};
 
-use crate::same;
+use crate::assert_same_bytes;
 
 fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).unwrap()
@@ -75,11 +75,11 @@ fn library_program_writes_renames_lists_and_reads_a_snapshot() {
         assert_eq!(client.lookup(project, &name("draft")).await.unwrap_err().errno.0, libc::ENOENT);
 
         assert_eq!(list(&client, snapshots).await, [name("first")]);
-        same(&read(&client, project, "model").await, &new);
-        same(&read(&client, snapshot, "model").await, &old);
+        assert_same_bytes(&read(&client, project, "model").await, &new);
+        assert_same_bytes(&read(&client, snapshot, "model").await, &old);
         client.close().await.unwrap();
     });
     let mount = cluster.mount();
-    same(&fs::read(mount.join("project/model")).unwrap(), &new);
-    same(&fs::read(mount.join("project/.snap/first/model")).unwrap(), &old);
+    assert_same_bytes(&fs::read(mount.join("project/model")).unwrap(), &new);
+    assert_same_bytes(&fs::read(mount.join("project/.snap/first/model")).unwrap(), &old);
 }

@@ -56,7 +56,7 @@ fn leader_with_a_wrong_clock_stamps_cluster_time_and_is_reported() {
     let mut cluster = Cluster::start(3);
     cluster.kill(1);
     let (clock, ()) = FakeClock::start(&mut cluster, FUTURE, |cluster| cluster.start_node(1));
-    crate::replica_comparison::lead(&cluster, 1);
+    crate::replica_comparison::make_leader(&cluster, 1);
     let mount = cluster.mount();
     assert!(mkdir_is_dated_now(&mount, "started-ahead"));
     wait_problem(&cluster, "the clock of node 2 is 25000 days ahead");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::thread::sleep;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
 use pando_tests::{sys, tree};
 
-use crate::refused;
+use crate::assert_errno;
 use crate::shards::split;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 fn pando(args: &[&str]) -> Output {
     let mut command = Command::new(binary());
@@ -24,7 +24,7 @@ fn pando(args: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn done(args: &[&str]) -> String {
+fn verb_ok(args: &[&str]) -> String {
     let output = pando(args);
     assert!(output.status.success(), "{args:?}: {}", text(&output));
     String::from_utf8(output.stdout).unwrap()
@@ -32,13 +32,13 @@ fn done(args: &[&str]) -> String {
 
 /// Runs a verb that must fail, and returns its stderr.
 #[track_caller]
-fn fails(args: &[&str]) -> String {
+fn verb_error(args: &[&str]) -> String {
     let output = pando(args);
     assert_eq!(output.status.code(), Some(1), "{args:?}: {}", text(&output));
     String::from_utf8(output.stderr).unwrap()
 }
 
-fn seen(root: &Path) -> std::collections::BTreeMap<std::path::PathBuf, tree::Node> {
+fn read_tree(root: &Path) -> std::collections::BTreeMap<PathBuf, tree::Node> {
     tree::read(root, tree::Detail::All)
 }
 
@@ -47,7 +47,7 @@ fn names(directory: &Path) -> BTreeSet<String> {
 }
 
 /// All paths below a directory.
-fn paths(directory: &Path) -> Vec<std::path::PathBuf> {
+fn paths(directory: &Path) -> Vec<PathBuf> {
     let mut all: Vec<_> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     all.sort();
     let below = all.iter().filter(|path| fs::symlink_metadata(path).unwrap().is_dir()).flat_map(|path| paths(path));
@@ -57,7 +57,7 @@ fn paths(directory: &Path) -> Vec<std::path::PathBuf> {
 }
 
 /// Creates `tree` with files of all sizes, links, attributes, and files moved in from `other`.
-fn plant(root: &Path) {
+fn make_tree(root: &Path) {
     fs::create_dir_all(root.join("tree/sub/deep")).unwrap();
     fs::create_dir_all(root.join("other")).unwrap();
     let tree = root.join("tree");
@@ -75,22 +75,28 @@ fn plant(root: &Path) {
     std::os::unix::fs::chown(tree.join("sub/8"), Some(5), Some(6)).unwrap();
 }
 
+/// Starts a cluster with four shards and calls `make_tree`. Also returns the mount point.
+fn tree_on_four_shards(nodes: usize) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::start(nodes);
+    let root = cluster.mount();
+    [0, 0, 1].into_iter().for_each(|shard| split(&cluster, shard));
+    make_tree(&root);
+    (cluster, root)
+}
+
 #[test]
 fn clone_equals_its_source_and_is_independent_of_it() {
     if plain_dir().is_some() {
         return;
     }
-    let mut cluster = Cluster::start(1);
-    let root = cluster.mount();
-    [0, 0, 1].into_iter().for_each(|shard| split(&cluster, shard));
-    plant(&root);
+    let (cluster, root) = tree_on_four_shards(1);
     let (tree, copy) = (root.join("tree"), root.join("copy"));
     let (source, target) = (tree.to_str().unwrap(), copy.to_str().unwrap());
     let stored = || tree::read(&cluster.data(0).join("../objects"), tree::Detail::Content).len();
-    let before = seen(&tree);
+    let before = read_tree(&tree);
     let objects = stored();
-    done(&["clone", source, target]);
-    tree::assert_same(&seen(&copy), &before);
+    verb_ok(&["clone", source, target]);
+    tree::assert_same(&read_tree(&copy), &before);
     assert!(stored() <= objects + 1, "no byte is stored again");
     assert_eq!(
         fs::metadata(copy.join("large")).unwrap().ino(),
@@ -101,15 +107,15 @@ fn clone_equals_its_source_and_is_independent_of_it() {
 
     fs::write(copy.join("sub/1"), "changed").unwrap();
     File::options().write(true).open(copy.join("large")).unwrap().set_len(77).unwrap();
-    tree::assert_same(&seen(&tree), &before);
+    tree::assert_same(&read_tree(&tree), &before);
     fs::create_dir(tree.join(".snap/s")).unwrap();
     fs::remove_dir_all(&copy).unwrap();
     fs::remove_dir_all(tree.join("sub")).unwrap();
-    done(&["clone", tree.join(".snap/s").to_str().unwrap(), target]);
-    tree::assert_same(&seen(&copy), &before);
+    verb_ok(&["clone", tree.join(".snap/s").to_str().unwrap(), target]);
+    tree::assert_same(&read_tree(&copy), &before);
     let one = root.join("one");
-    done(&["clone", tree.join(".snap/s/sub/deep/moved-1").to_str().unwrap(), one.to_str().unwrap()]);
-    crate::same(&fs::read(&one).unwrap(), &seeded(1, 2 << 20));
+    verb_ok(&["clone", tree.join(".snap/s/sub/deep/moved-1").to_str().unwrap(), one.to_str().unwrap()]);
+    crate::assert_same_bytes(&fs::read(&one).unwrap(), &seeded(1, 2 << 20));
 
     // These names only resemble the leftovers of a killed clone, so they must stay.
     fs::create_dir(root.join(".clone-mine")).unwrap();
@@ -117,9 +123,9 @@ fn clone_equals_its_source_and_is_independent_of_it() {
     symlink(root.join("other"), root.join(".clone-link")).unwrap();
     let inner = tree.join("inner");
     fs::write(tree.join(".snap-shot"), "x").unwrap();
-    let now = seen(&tree);
-    done(&["clone", source, inner.to_str().unwrap()]);
-    tree::assert_same(&seen(&inner), &now);
+    let now = read_tree(&tree);
+    verb_ok(&["clone", source, inner.to_str().unwrap()]);
+    tree::assert_same(&read_tree(&inner), &now);
     fs::remove_dir_all(&inner).unwrap();
     assert!(root.join(".clone-mine/file").exists() && root.join("other/outside").exists());
     ["other/outside", ".clone-mine/file", ".clone-link"]
@@ -127,12 +133,12 @@ fn clone_equals_its_source_and_is_independent_of_it() {
         .for_each(|name| fs::remove_file(root.join(name)).unwrap());
     fs::remove_dir(root.join(".clone-mine")).unwrap();
 
-    assert!(fails(&["clone", source, target]).contains("exists already"));
-    assert!(fails(&["clone", "/proc", root.join("new").to_str().unwrap()]).contains("not in a mount"));
+    assert!(verb_error(&["clone", source, target]).contains("exists already"));
+    assert!(verb_error(&["clone", "/proc", root.join("new").to_str().unwrap()]).contains("not in a mount"));
     fs::remove_dir(tree.join(".snap/s")).unwrap();
     fs::remove_dir_all(&tree).unwrap();
     cluster.verb(&["gc"]);
-    tree::assert_same(&seen(&copy), &before);
+    tree::assert_same(&read_tree(&copy), &before);
     cluster.fsck();
 }
 
@@ -141,28 +147,28 @@ fn next_clone_removes_the_leftovers_of_a_killed_clone() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let root = wired.mount(0);
-    plant(root);
+    let setup = SingleServer::start(1);
+    let root = setup.mount(0);
+    make_tree(root);
     let (tree, copy) = (root.join("tree"), root.join("copy"));
     let (source, target) = (tree.to_str().unwrap(), copy.to_str().unwrap());
-    let mut cut_off = 0;
+    let mut interrupted = 0;
     for delay in 0..12 {
         let mut child = Command::new(binary()).args(["clone", source, target]).spawn().unwrap();
         sleep(Duration::from_millis(delay * 8));
         let _ = child.kill();
         if !child.wait().unwrap().success() {
-            cut_off += usize::from(names(root).iter().any(|name| name.starts_with(".clone-")));
+            interrupted += usize::from(names(root).iter().any(|name| name.starts_with(".clone-")));
         }
         if copy.exists() {
             // The copy appears only when it is complete, which may be just before the kill.
-            tree::assert_same(&seen(&copy), &seen(&tree));
+            tree::assert_same(&read_tree(&copy), &read_tree(&tree));
             fs::remove_dir_all(&copy).unwrap();
         }
     }
-    assert!(cut_off > 0);
-    done(&["clone", source, target]);
-    tree::assert_same(&seen(&copy), &seen(&tree));
+    assert!(interrupted > 0);
+    verb_ok(&["clone", source, target]);
+    tree::assert_same(&read_tree(&copy), &read_tree(&tree));
     assert_eq!(names(root), ["copy", "other", "tree"].map(String::from).into());
     assert!(names(&tree.join(".snap")).is_empty());
 }
@@ -172,20 +178,17 @@ fn snapshot_diff_lists_added_removed_changed_and_renamed_paths() {
     if plain_dir().is_some() {
         return;
     }
-    let mut cluster = Cluster::start(1);
-    let root = cluster.mount();
-    [0, 0, 1].into_iter().for_each(|shard| split(&cluster, shard));
-    plant(&root);
+    let (_cluster, root) = tree_on_four_shards(1);
     let tree = root.join("tree");
     let directory = tree.to_str().unwrap();
     let diff = |snapshots: &[&str]| -> BTreeSet<String> {
         let args = [&["snapshot", "diff", directory][..], snapshots].concat();
-        done(&args).lines().map(String::from).collect()
+        verb_ok(&args).lines().map(String::from).collect()
     };
     let lines = |lines: &[&str]| -> BTreeSet<String> { lines.iter().map(|line| (*line).to_owned()).collect() };
     fs::create_dir(tree.join(".snap/one")).unwrap();
     assert!(diff(&["one"]).is_empty());
-    assert_eq!(done(&["--json", "snapshot", "diff", directory, "one"]), "[]\n");
+    assert_eq!(verb_ok(&["--json", "snapshot", "diff", directory, "one"]), "[]\n");
     fs::write(tree.join("sub/1"), "changed").unwrap();
     fs::remove_file(tree.join("sub/2")).unwrap();
     fs::rename(tree.join("sub/3"), tree.join("sub/deep/three")).unwrap();
@@ -213,8 +216,8 @@ fn snapshot_diff_lists_added_removed_changed_and_renamed_paths() {
     assert_eq!(diff(&["one", "two"]), expected);
     let gone = diff(&["two"]);
     assert!(gone.contains("- new/") && gone.contains("- new/below/deep/moved-1"), "{gone:?}");
-    assert!(fails(&["snapshot", "diff", directory, "two", "one"]).contains("is older than"));
-    assert!(fails(&["snapshot", "diff", directory, "none"]).contains("has no snapshot none"));
+    assert!(verb_error(&["snapshot", "diff", directory, "two", "one"]).contains("is older than"));
+    assert!(verb_error(&["snapshot", "diff", directory, "none"]).contains("has no snapshot none"));
 
     fs::create_dir_all(tree.join("p/q")).unwrap();
     fs::create_dir(tree.join("old")).unwrap();
@@ -245,12 +248,12 @@ fn snapshot_restore_undoes_random_changes() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    plant(wired.mount(0));
-    let tree = wired.mount(0).join("tree");
+    let setup = SingleServer::start(1);
+    make_tree(setup.mount(0));
+    let tree = setup.mount(0).join("tree");
     let mut random = Random::new(5);
     for round in 0..4 {
-        let before = seen(&tree);
+        let before = read_tree(&tree);
         let name = format!("round-{round}");
         fs::create_dir(tree.join(".snap").join(&name)).unwrap();
         for step in 0..60 {
@@ -270,28 +273,28 @@ fn snapshot_restore_undoes_random_changes() {
         if round % 2 == 1 {
             let _ = fs::remove_dir_all(tree.join("sub"));
         }
-        let after = seen(&tree);
+        let after = read_tree(&tree);
         assert_ne!(before.len(), after.len());
-        let told = done(&["--json", "snapshot", "restore", tree.to_str().unwrap(), &name]);
-        tree::assert_same(&seen(&tree), &before);
-        let told: serde_json::Value = serde_json::from_str(&told).unwrap();
-        tree::assert_same(&seen(&tree.join(".snap").join(told["before"].as_str().unwrap())), &after);
+        let answer = verb_ok(&["--json", "snapshot", "restore", tree.to_str().unwrap(), &name]);
+        tree::assert_same(&read_tree(&tree), &before);
+        let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
+        tree::assert_same(&read_tree(&tree.join(".snap").join(answer["before"].as_str().unwrap())), &after);
     }
     let directory = tree.to_str().unwrap();
     fs::create_dir(tree.join(".snap/plain")).unwrap();
-    let before = seen(&tree);
+    let before = read_tree(&tree);
     sys::setxattr(&tree, "user.x", b"changed", 0).unwrap();
     fs::create_dir_all(tree.join("newer/inner/.snap/own")).unwrap();
     fs::write(tree.join("newer/file"), "x").unwrap();
-    assert!(fails(&["snapshot", "restore", directory, "plain"]).contains("has a snapshot, own"));
+    assert!(verb_error(&["snapshot", "restore", directory, "plain"]).contains("has a snapshot, own"));
     assert!(tree.join("newer/file").exists(), "nothing was done");
     fs::remove_dir(tree.join("newer/inner/.snap/own")).unwrap();
-    done(&["snapshot", "restore", directory, "plain"]);
-    tree::assert_same(&seen(&tree), &before);
+    verb_ok(&["snapshot", "restore", directory, "plain"]);
+    tree::assert_same(&read_tree(&tree), &before);
     assert!(sys::getxattr(&tree, "user.x").is_err());
-    let copy = wired.mount(0).join("copy");
-    done(&["snapshot", "restore", tree.to_str().unwrap(), "round-0", "--to", copy.to_str().unwrap()]);
-    tree::assert_same(&seen(&copy), &seen(&tree.join(".snap/round-0")));
+    let copy = setup.mount(0).join("copy");
+    verb_ok(&["snapshot", "restore", tree.to_str().unwrap(), "round-0", "--to", copy.to_str().unwrap()]);
+    tree::assert_same(&read_tree(&copy), &read_tree(&tree.join(".snap/round-0")));
 }
 
 #[test]
@@ -299,30 +302,30 @@ fn snapshot_restore_keeps_hard_links() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let tree = wired.mount(0).join("tree");
+    let setup = SingleServer::start(1);
+    let tree = setup.mount(0).join("tree");
     fs::create_dir_all(tree.join("sub")).unwrap();
     let inode = |name: &str| fs::metadata(tree.join(name)).unwrap().ino();
     for file in ["gone", "half", "changed", "left"] {
         fs::write(tree.join(file), seeded(1, 9000)).unwrap();
         fs::hard_link(tree.join(file), tree.join(format!("sub/{file}"))).unwrap();
     }
-    fs::hard_link(tree.join("left"), wired.mount(0).join("outside")).unwrap();
+    fs::hard_link(tree.join("left"), setup.mount(0).join("outside")).unwrap();
     fs::create_dir(tree.join(".snap/s")).unwrap();
-    let before = seen(&tree);
+    let before = read_tree(&tree);
     let half = inode("half");
     ["gone", "sub/gone", "half", "left", "sub/left"].iter().for_each(|name| fs::remove_file(tree.join(name)).unwrap());
     fs::write(tree.join("changed"), "other").unwrap();
 
-    let told = done(&["--json", "snapshot", "restore", tree.to_str().unwrap(), "s"]);
-    assert!(told.contains("\"files\":7"), "{told}");
-    tree::assert_same(&seen(&tree), &before);
+    let answer = verb_ok(&["--json", "snapshot", "restore", tree.to_str().unwrap(), "s"]);
+    assert!(answer.contains("\"files\":7"), "{answer}");
+    tree::assert_same(&read_tree(&tree), &before);
     for file in ["gone", "half", "changed", "left"] {
         assert_eq!(inode(file), inode(&format!("sub/{file}")), "{file}");
         assert_eq!(fs::metadata(tree.join(file)).unwrap().nlink(), if file == "left" { 3 } else { 2 }, "{file}");
     }
-    assert_eq!(inode("half"), half, "it was there all the time");
-    assert_eq!(fs::metadata(wired.mount(0).join("outside")).unwrap().ino(), inode("left"));
+    assert_eq!(inode("half"), half, "the file keeps its inode");
+    assert_eq!(fs::metadata(setup.mount(0).join("outside")).unwrap().ino(), inode("left"));
 }
 
 #[test]
@@ -334,7 +337,7 @@ fn snapshot_schedule_survives_leader_changes() {
     let tree = cluster.mount().join("tree");
     fs::create_dir(&tree).unwrap();
     let directory = tree.to_str().unwrap().to_owned();
-    let shown = done(&["snapshot", "schedule", &directory, "--every", "1s", "--keep", "3", "--name", "often"]);
+    let shown = verb_ok(&["snapshot", "schedule", &directory, "--every", "1s", "--keep", "3", "--name", "often"]);
     assert!(shown.contains("often") && shown.contains("1s"), "{shown}");
     let newest = |than: &str| {
         wait_for("a newer snapshot", DEADLINE, || names(&tree.join(".snap")).pop_last().filter(|name| **name > *than))
@@ -346,9 +349,9 @@ fn snapshot_schedule_survives_leader_changes() {
         last = newest(&newest(&last));
         cluster.start_node(leader);
     }
-    wait_for("old ones to go", DEADLINE, || (names(&tree.join(".snap")).len() <= 3).then_some(()));
-    refused(fs::remove_dir(&tree), libc::ENOTEMPTY);
-    done(&["snapshot", "schedule", &directory, "--end", "--name", "often"]);
+    wait_for("the deletion of old snapshots", DEADLINE, || (names(&tree.join(".snap")).len() <= 3).then_some(()));
+    assert_errno(fs::remove_dir(&tree), libc::ENOTEMPTY);
+    verb_ok(&["snapshot", "schedule", &directory, "--end", "--name", "often"]);
     // One more snapshot may be in progress.
     sleep(Duration::from_secs(1));
     let left = names(&tree.join(".snap"));
@@ -364,33 +367,33 @@ fn trash_restores_deleted_files_and_directories() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    plant(wired.mount(0));
-    let tree = wired.mount(0).join("tree");
+    let setup = SingleServer::start(1);
+    make_tree(setup.mount(0));
+    let tree = setup.mount(0).join("tree");
     let (directory, file, sub) = (tree.to_str().unwrap(), tree.join("large"), tree.join("sub"));
-    assert!(fails(&["trash", "list", directory]).contains("has no trash"));
-    done(&["trash", "keep", directory, "1h", "--every", "1h"]);
+    assert!(verb_error(&["trash", "list", directory]).contains("has no trash"));
+    verb_ok(&["trash", "keep", directory, "1h", "--every", "1h"]);
     fs::create_dir(tree.join(".snap/trash-by-hand")).unwrap();
-    let before = seen(&sub);
+    let before = read_tree(&sub);
     fs::remove_file(&file).unwrap();
     fs::rename(tree.join("symlink"), tree.join("renamed")).unwrap();
     fs::remove_dir_all(&sub).unwrap();
-    let listed = done(&["trash", "list", directory]);
+    let listed = verb_ok(&["trash", "list", directory]);
     let listed: Vec<&str> = listed.lines().skip(1).map(|line| line.split_whitespace().last().unwrap()).collect();
     assert_eq!(listed, [file.to_str().unwrap(), &format!("{}/", sub.display())]);
-    done(&["trash", "restore", file.to_str().unwrap()]);
-    crate::same(&fs::read(&file).unwrap(), &seeded(1, 9 << 20));
-    done(&["trash", "restore", sub.join("deep/moved-2").to_str().unwrap()]);
+    verb_ok(&["trash", "restore", file.to_str().unwrap()]);
+    crate::assert_same_bytes(&fs::read(&file).unwrap(), &seeded(1, 9 << 20));
+    verb_ok(&["trash", "restore", sub.join("deep/moved-2").to_str().unwrap()]);
     assert_eq!(names(&sub.join("deep")), ["moved-2".to_owned()].into());
-    assert_eq!(fs::metadata(&sub).unwrap().permissions().mode() & 0o7777, 0o2750, "what is above it is as it was");
+    assert_eq!(fs::metadata(&sub).unwrap().permissions().mode() & 0o7777, 0o2750, "the parent's mode is restored");
     let elsewhere = tree.join("elsewhere");
     fs::remove_dir_all(&sub).unwrap();
-    done(&["trash", "restore", sub.to_str().unwrap(), "--to", elsewhere.to_str().unwrap()]);
-    tree::assert_same(&seen(&elsewhere), &before);
+    verb_ok(&["trash", "restore", sub.to_str().unwrap(), "--to", elsewhere.to_str().unwrap()]);
+    tree::assert_same(&read_tree(&elsewhere), &before);
     sleep(Duration::from_secs(1));
-    done(&["trash", "empty", directory]);
-    assert!(fails(&["trash", "restore", sub.to_str().unwrap()]).contains("in no trash"));
-    done(&["trash", "end", directory]);
+    verb_ok(&["trash", "empty", directory]);
+    assert!(verb_error(&["trash", "restore", sub.to_str().unwrap()]).contains("in no trash"));
+    verb_ok(&["trash", "end", directory]);
     assert_eq!(names(&tree.join(".snap")), ["trash-by-hand".to_owned()].into());
 }
 
@@ -399,24 +402,21 @@ fn clone_and_restore_are_complete_while_leaders_are_killed() {
     if plain_dir().is_some() {
         return;
     }
-    let mut cluster = Cluster::start(3);
-    let root = cluster.mount();
-    [0, 0, 1].into_iter().for_each(|shard| split(&cluster, shard));
-    plant(&root);
+    let (mut cluster, root) = tree_on_four_shards(3);
     let (tree, copy) = (root.join("tree"), root.join("copy"));
     let (source, target) = (tree.to_str().unwrap(), copy.to_str().unwrap());
-    let before = seen(&tree);
+    let before = read_tree(&tree);
     let work = || {
         for round in 0..number("PANDO_CLONES", 3) {
             let name = format!("round-{round}");
-            done(&["snapshot", "create", source, &name]);
-            done(&["clone", source, target]);
-            tree::assert_same(&seen(&copy), &before);
+            verb_ok(&["snapshot", "create", source, &name]);
+            verb_ok(&["clone", source, target]);
+            tree::assert_same(&read_tree(&copy), &before);
             fs::remove_dir_all(tree.join("sub")).unwrap();
             fs::write(tree.join("large"), "changed").unwrap();
             fs::remove_dir_all(&copy).unwrap();
-            done(&["snapshot", "restore", source, &name]);
-            tree::assert_same(&seen(&tree), &before);
+            verb_ok(&["snapshot", "restore", source, &name]);
+            tree::assert_same(&read_tree(&tree), &before);
             names(&tree.join(".snap")).iter().for_each(|name| fs::remove_dir(tree.join(".snap").join(name)).unwrap());
         }
     };

@@ -14,57 +14,30 @@ use pando_tests::bytes::Random;
 use pando_tests::pando::{plain_dir, wait_for};
 use pando_tests::sys;
 
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 /// The number of directories in the wide tree. Most of them stay unchanged, so they are cached.
-const WIDE: u64 = 200;
+const WIDE_DIRECTORIES: u64 = 200;
 const FILES_OPEN: usize = 8;
 
-/// A call on one or two paths.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Call {
-    Stat,
-    List,
-    Read,
-    Write,
-    Append,
-    Create,
-    Truncate,
-    MakeDirectory,
-    RemoveDirectory,
-    Unlink,
-    Rename,
-    Link,
-    Symlink,
-    Mode,
-    Time,
-    SetXattr,
-    Xattr,
+/// Declares `Call` and the list of all its variants.
+macro_rules! calls {
+    ($($call:ident)*) => {
+        /// A call on one or two paths.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        enum Call { $($call),* }
+        const CALLS: &[Call] = &[$(Call::$call),*];
+    };
 }
 
+calls! {
+    Stat List Read Write Append Create Truncate MakeDirectory RemoveDirectory Unlink Rename Link Symlink Mode Time
+    SetXattr Xattr
+}
 use Call::*;
-const CALLS: [Call; 17] = [
-    Stat,
-    List,
-    Read,
-    Write,
-    Append,
-    Create,
-    Truncate,
-    MakeDirectory,
-    RemoveDirectory,
-    Unlink,
-    Rename,
-    Link,
-    Symlink,
-    Mode,
-    Time,
-    SetXattr,
-    Xattr,
-];
 
 /// The result of a call as text, or its errno.
-type Told = Result<String, i32>;
+type CallResult = Result<String, i32>;
 
 struct Step {
     call: Call,
@@ -78,7 +51,7 @@ impl Step {
         let mut path = || {
             let name = random.below(6);
             match (wide, random.below(4)) {
-                (true, _) => format!("w{}/n{name}", random.below(WIDE)),
+                (true, _) => format!("w{}/n{name}", random.below(WIDE_DIRECTORIES)),
                 (false, 0) => format!("n{name}"),
                 (false, 1) => format!("n0/n{name}"),
                 (false, 2) => format!("n1/n{name}"),
@@ -87,24 +60,24 @@ impl Step {
         };
         let (path, other) = (path(), path());
         // Most calls are stats, as in real programs, so that the caches are used.
-        let looks = random.below(if wide { 50 } else { 3 }) > 0;
-        let call = if looks { Stat } else { CALLS[random.below(CALLS.len() as u64) as usize] };
+        let is_stat = random.below(if wide { 50 } else { 3 }) > 0;
+        let call = if is_stat { Stat } else { CALLS[random.below(CALLS.len() as u64) as usize] };
         Step { call, path, other, number: random.below(1000) }
     }
 
-    fn take(&self, root: &Path) -> Told {
-        self.done(root).map_err(|error| match error.raw_os_error().expect("a system call's") {
+    fn run(&self, root: &Path) -> CallResult {
+        self.execute(root).map_err(|error| match error.raw_os_error().expect("the error has an errno") {
             libc::ENOTEMPTY => libc::EEXIST,
             errno => errno,
         })
     }
 
-    fn done(&self, root: &Path) -> io::Result<String> {
+    fn execute(&self, root: &Path) -> io::Result<String> {
         let (path, other) = (root.join(&self.path), root.join(&self.other));
         let data = vec![b'a' + (self.number % 26) as u8; [0, 1, 500, 5000, 20_000][self.number as usize % 5]];
         let done = |()| String::new();
         match self.call {
-            Stat => fs::symlink_metadata(&path).map(|found| seen(&found)),
+            Stat => fs::symlink_metadata(&path).map(|found| stat_summary(&found)),
             List => names(path.parent().expect("it is below the root")),
             Read => {
                 let mut content = Vec::new();
@@ -119,7 +92,7 @@ impl Step {
             MakeDirectory => fs::create_dir(&path).map(done),
             RemoveDirectory => fs::remove_dir(&path).map(done),
             Unlink => fs::remove_file(&path).map(done),
-            Rename => renamed(&path, &other).map(done),
+            Rename => rename_with_retry(&path, &other).map(done),
             Link => fs::hard_link(&path, &other).map(done),
             Symlink => symlink(format!("n{}", self.number % 6), &path).map(done),
             Mode => fs::set_permissions(&path, fs::Permissions::from_mode(0o600 + self.number as u32 % 64)).map(done),
@@ -135,7 +108,7 @@ impl Step {
 
 /// Renames, with one retry. If another mount has moved a directory in which this mount has an open
 /// file, the rename gives ESTALE until the path is looked up again (docs/semantics.md).
-fn renamed(path: &Path, other: &Path) -> io::Result<()> {
+fn rename_with_retry(path: &Path, other: &Path) -> io::Result<()> {
     match fs::rename(path, other) {
         Err(error) if error.raw_os_error() == Some(libc::ESTALE) => {
             let _ = (fs::symlink_metadata(path), fs::symlink_metadata(other));
@@ -146,7 +119,7 @@ fn renamed(path: &Path, other: &Path) -> io::Result<()> {
 }
 
 /// The result of stat, without the fields that differ between file systems.
-fn seen(found: &fs::Metadata) -> String {
+fn stat_summary(found: &fs::Metadata) -> String {
     let (mode, links) = (found.mode(), if found.is_dir() { 0 } else { found.nlink() });
     let size = if found.is_dir() { 0 } else { found.size() };
     // Only explicitly set times are compared; the others depend on when the call ran.
@@ -162,12 +135,12 @@ fn names(directory: &Path) -> io::Result<String> {
 }
 
 /// A file that is open on a mount and in the ordinary folder.
-type Pair = (String, File, File);
+type OpenPair = (String, File, File);
 
 struct Run {
     roots: Vec<PathBuf>,
     plain: PathBuf,
-    open: Vec<Pair>,
+    open: Vec<OpenPair>,
     counts: BTreeMap<String, u64>,
     last: Vec<String>,
 }
@@ -175,11 +148,11 @@ struct Run {
 impl Run {
     fn step(&mut self, random: &mut Random, wide: bool) {
         let (at, step) = (random.below(self.roots.len() as u64) as usize, Step::random(random, wide));
-        let (found, expected) = (step.take(&self.roots[at]), step.take(&self.plain));
+        let (found, expected) = (step.run(&self.roots[at]), step.run(&self.plain));
         self.last.push(format!("mount {at}: {:?} {} {}: {found:?}", step.call, step.path, step.other));
         if found != expected {
             let last = self.last.split_off(self.last.len().saturating_sub(12)).join("\n");
-            panic!("{last}\nthe last one should have told {expected:?}");
+            panic!("{last}\nthe last call should have returned {expected:?}");
         }
         *self.counts.entry(format!("{:?}", step.call)).or_default() += 1;
         self.use_open(random, &step.path, at);
@@ -187,18 +160,21 @@ impl Run {
 
     /// Sometimes opens a file, stats an open file, or closes one.
     fn use_open(&mut self, random: &mut Random, path: &str, at: usize) {
-        let place = random.below(40) as usize;
-        if place < self.open.len() {
-            let (path, file, plain) = &self.open[place];
-            let told = file.metadata().unwrap_or_else(|error| {
+        let index = random.below(40) as usize;
+        if index < self.open.len() {
+            let (path, file, plain) = &self.open[index];
+            let metadata = file.metadata().unwrap_or_else(|error| {
                 let last = self.last[self.last.len().saturating_sub(12)..].join("\n");
                 panic!("the open file {path}: {error} after\n{last}")
             });
             // A removed directory keeps its last known attributes (docs/semantics.md).
-            let is_gone = told.is_dir() && told.nlink() == 0;
+            let is_gone = metadata.is_dir() && metadata.nlink() == 0;
             let expected = plain.metadata().unwrap();
-            let (found, expected) =
-                if is_gone { (expected.is_dir().to_string(), "true".into()) } else { (seen(&told), seen(&expected)) };
+            let (found, expected) = if is_gone {
+                (expected.is_dir().to_string(), "true".into())
+            } else {
+                (stat_summary(&metadata), stat_summary(&expected))
+            };
             assert_eq!(
                 found,
                 expected,
@@ -206,9 +182,9 @@ impl Run {
                 self.last[self.last.len().saturating_sub(12)..].join("\n")
             );
             if random.below(4) == 0 {
-                self.open.swap_remove(place);
+                self.open.swap_remove(index);
             }
-        } else if place == 39 && self.open.len() < FILES_OPEN {
+        } else if index == 39 && self.open.len() < FILES_OPEN {
             let open = |root: &Path| OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(root.join(path));
             if let (Ok(file), Ok(plain)) = (open(&self.roots[at]), open(&self.plain)) {
                 self.open.push((format!("{path} of mount {at}"), file, plain));
@@ -217,7 +193,7 @@ impl Run {
     }
 }
 
-fn agree(arguments: &[&str], wide: bool) {
+fn assert_mounts_agree(arguments: &[&str], wide: bool) {
     if plain_dir().is_some() {
         return;
     }
@@ -225,12 +201,12 @@ fn agree(arguments: &[&str], wide: bool) {
     let seconds = Duration::from_secs(number("PANDO_SECONDS").unwrap_or(5));
     let seed = number("PANDO_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     println!("PANDO_SEED={seed}");
-    let wired = Wired::start_with(2, arguments);
+    let setup = SingleServer::start_with(2, arguments);
     let plain = tempfile::tempdir().unwrap();
-    let roots = vec![wired.mount(0).join("t"), wired.mount(1).join("t")];
+    let roots = vec![setup.mount(0).join("t"), setup.mount(1).join("t")];
     fs::create_dir(&roots[0]).unwrap();
     for root in [&roots[0], plain.path()] {
-        (0..if wide { WIDE } else { 0 }).for_each(|n| fs::create_dir(root.join(format!("w{n}"))).unwrap());
+        (0..if wide { WIDE_DIRECTORIES } else { 0 }).for_each(|n| fs::create_dir(root.join(format!("w{n}"))).unwrap());
     }
     let plain_root = plain.path().to_owned();
     let mut run = Run { roots, plain: plain_root, open: Vec::new(), counts: BTreeMap::new(), last: Vec::new() };
@@ -246,17 +222,17 @@ fn agree(arguments: &[&str], wide: bool) {
 
 #[test]
 fn two_mounts_that_change_the_same_few_directories_agree() {
-    agree(&[], false);
+    assert_mounts_agree(&[], false);
 }
 
 #[test]
 fn two_mounts_that_mostly_read_many_directories_agree() {
-    agree(&[], true);
+    assert_mounts_agree(&[], true);
 }
 
 #[test]
 fn mounts_without_caches_agree() {
-    agree(&["--no-cache"], false);
+    assert_mounts_agree(&["--no-cache"], false);
 }
 
 /// During a rename, Linux cannot update its cache for a directory that has moved before.
@@ -265,8 +241,8 @@ fn directory_renamed_by_another_mount_can_be_renamed_again() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (here, there) = (wired.mount(0), wired.mount(1));
+    let setup = SingleServer::start(2);
+    let (here, there) = (setup.mount(0), setup.mount(1));
     ["a", "b", "c", "a/moved", "a/moved/in"].iter().for_each(|name| fs::create_dir(here.join(name)).unwrap());
     for to in ["c", "a", "b"] {
         ["a", "b", "c"].iter().for_each(|name| drop(names(&there.join(name).join("moved"))));
@@ -283,7 +259,7 @@ fn directory_renamed_by_another_mount_can_be_renamed_again() {
 }
 
 /// The mean time of `count` lookups in a directory, half of them of absent names.
-fn looks(directory: &Path, count: u32) -> Duration {
+fn time_lookups(directory: &Path, count: u32) -> Duration {
     let begun = Instant::now();
     for n in 0..count {
         assert_eq!(fs::symlink_metadata(directory.join(format!("f{}", n % 20))).is_ok(), n % 20 < 10);
@@ -296,21 +272,21 @@ fn lookups_in_an_unchanged_directory_need_no_server() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(2);
-    let directory = wired.mount(0).join("d");
+    let mut setup = SingleServer::start(2);
+    let directory = setup.mount(0).join("d");
     fs::create_dir(&directory).unwrap();
     (0..10).for_each(|n| fs::write(directory.join(format!("f{n}")), "x").unwrap());
-    let other = wired.mount(1).join("d");
+    let other = setup.mount(1).join("d");
     // For a second after a change, other mounts get no lease on the directory.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(3) {
-        looks(&other, 20);
+        time_lookups(&other, 20);
         std::thread::sleep(Duration::from_millis(50));
     }
     // Without a server, only the cache can answer, which it may until the lease expires.
-    wired.kill_server();
-    println!("{:?} for each look", looks(&other, 20_000));
-    wired.start_server();
+    setup.kill_server();
+    println!("{:?} for each lookup", time_lookups(&other, 20_000));
+    setup.start_server();
     fs::write(directory.join("f15"), "x").unwrap();
     fs::remove_file(directory.join("f0")).unwrap();
     assert!(other.join("f15").exists() && !other.join("f0").exists(), "after a restart");
@@ -321,16 +297,16 @@ fn paused_mount_delays_a_writer_only_until_its_lease_expires() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (here, there) = (wired.mount(0).join("f"), wired.mount(1).join("f"));
+    let setup = SingleServer::start(2);
+    let (here, there) = (setup.mount(0).join("f"), setup.mount(1).join("f"));
     fs::write(&here, "one").unwrap();
     (0..3).for_each(|_| assert_eq!(fs::metadata(&there).unwrap().len(), 3));
-    wired.signal_mount(1, libc::SIGSTOP);
+    setup.signal_mount(1, libc::SIGSTOP);
     let begun = Instant::now();
     fs::write(&here, "three").unwrap();
-    let held_up = begun.elapsed();
-    wired.signal_mount(1, libc::SIGCONT);
-    assert!(held_up < Duration::from_secs(7), "{held_up:?}");
+    let delay = begun.elapsed();
+    setup.signal_mount(1, libc::SIGCONT);
+    assert!(delay < Duration::from_secs(7), "{delay:?}");
     // The mount drops its cache when it notices that its leases have expired.
     let sees = || (fs::metadata(&there).unwrap().len() == 5).then_some(());
     wait_for("the mount that was stopped to see the change", Duration::from_secs(5), sees);
@@ -341,26 +317,26 @@ fn moved_directory_is_found_while_another_program_waits_in_its_old_parent() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start_with(3, &["--sync-names"]);
-    let [here, mover, frozen] = [0, 1, 2].map(|mount| wired.mount(mount));
+    let setup = SingleServer::start_with(3, &["--sync-names"]);
+    let [here, mover, frozen] = [0, 1, 2].map(|mount| setup.mount(mount));
     ["old/moved", "new", "third/d"].iter().for_each(|path| fs::create_dir_all(mover.join(path)).unwrap());
     fs::write(mover.join("old/moved/file"), "bytes").unwrap();
     fs::read(here.join("old/moved/file")).unwrap();
     fs::rename(mover.join("old/moved"), mover.join("new/moved")).unwrap();
     wait_for("a mount caches a name", Duration::from_secs(60), || {
-        let lookups = || wired.number(2, "operation_seconds_count{operation=\"lookup\"}");
+        let lookups = || setup.metric(2, "operation_seconds_count{operation=\"lookup\"}");
         fs::metadata(frozen.join("third/d")).unwrap();
         let before = lookups();
         fs::metadata(frozen.join("third/d")).unwrap();
         (lookups() == before).then_some(())
     });
-    wired.signal_mount(2, libc::SIGSTOP);
+    setup.signal_mount(2, libc::SIGSTOP);
     let found = std::thread::scope(|scope| {
         // This rename keeps `old` locked until the lease of the paused mount expires.
         scope.spawn(|| fs::rename(here.join("third/d"), here.join("old/d")).unwrap());
         std::thread::sleep(Duration::from_millis(300));
         fs::metadata(here.join("new/moved"))
     });
-    wired.signal_mount(2, libc::SIGCONT);
+    setup.signal_mount(2, libc::SIGCONT);
     assert!(found.unwrap().is_dir());
 }

@@ -62,9 +62,9 @@ fn acknowledged_changes_survive_repeated_kills() {
     }
     let acknowledged: u64 = writers.iter().map(|writer| writer.acknowledged).sum();
     eprintln!("{KILLS} kills, {acknowledged} acknowledged operations");
-    assert!(acknowledged > u64::from(KILLS) * 4, "the load did next to nothing: {acknowledged} operations");
+    assert!(acknowledged > u64::from(KILLS) * 4, "the load made too little progress: {acknowledged} operations");
     if !pando.is_plain() {
-        collects_what_the_crashes_left(&pando, &mut writers);
+        assert_gc_removes_crash_garbage(&pando, &mut writers);
     }
 }
 
@@ -85,16 +85,16 @@ fn kill_in_new_directories(options: Options, safe_when_closed: bool) {
         pando.start();
         let folder = pando.path(format!("new-{round}"));
         fs::create_dir(&folder).unwrap();
-        let made = Made { safe_when_closed, ..Made::default() };
+        let files = NumberedFiles { safe_when_closed, ..NumberedFiles::default() };
         let delay = Duration::from_millis(5 + random.below(150));
         std::thread::scope(|scope| {
-            scope.spawn(|| made.make_until_refused(&folder));
+            scope.spawn(|| files.make_until_refused(&folder));
             std::thread::sleep(delay);
-            made.stop.store(pando.is_plain(), Ordering::Relaxed);
+            files.stop.store(pando.is_plain(), Ordering::Relaxed);
             pando.kill();
         });
         pando.start();
-        made.verify(&folder, &format!("round {round}, killed after {delay:?}"));
+        files.verify(&folder, &format!("round {round}, killed after {delay:?}"));
         pando.fsck();
         pando.stop();
     }
@@ -102,7 +102,7 @@ fn kill_in_new_directories(options: Options, safe_when_closed: bool) {
 
 /// Numbered files that are created in order, and how many of them must be durable.
 #[derive(Default)]
-struct Made {
+struct NumberedFiles {
     stop: AtomicBool,
     safe_when_closed: bool,
     /// The last file that was closed.
@@ -110,10 +110,10 @@ struct Made {
     /// All files up to this one must exist, and this one must have its content.
     synced: AtomicU64,
     /// All files up to this one must exist with their content.
-    whole: AtomicU64,
+    durable: AtomicU64,
 }
 
-impl Made {
+impl NumberedFiles {
     fn make_until_refused(&self, folder: &Path) {
         for number in 1.. {
             if self.stop.load(Ordering::Relaxed) || self.make(folder, number).is_err() {
@@ -135,23 +135,23 @@ impl Made {
             File::open(folder)?.sync_all()?;
         }
         if number.is_multiple_of(40) || self.safe_when_closed {
-            self.whole.store(number, Ordering::Release);
+            self.durable.store(number, Ordering::Release);
         }
         Ok(())
     }
 
     fn verify(&self, folder: &Path, when: &str) {
-        let [last, synced, whole] =
-            [&self.last, &self.synced, &self.whole].map(|number| number.load(Ordering::Acquire));
+        let [last, synced, durable] =
+            [&self.last, &self.synced, &self.durable].map(|number| number.load(Ordering::Acquire));
         let count = fs::read_dir(folder).unwrap().count() as u64;
         assert!(
-            count >= synced.max(whole) && count <= last + 1,
-            "{when}: {count} of {last}, {synced} and {whole} synced"
+            count >= synced.max(durable) && count <= last + 1,
+            "{when}: {count} of {last}, {synced} and {durable} synced"
         );
         for number in 1..=count {
             let bytes =
                 fs::read(folder.join(format!("{number:06}"))).unwrap_or_else(|e| panic!("{when}: {number}: {e}"));
-            let promised = number <= whole || number == synced;
+            let promised = number <= durable || number == synced;
             assert!(
                 bytes == content(number) || bytes.is_empty() && !promised,
                 "{when}: {number} has {} bytes",
@@ -168,13 +168,13 @@ fn content(number: u64) -> Vec<u8> {
 
 /// Checks that, after the killed sessions have ended, one collection finds all garbage and harms no
 /// file, and that the store is empty after all files are deleted.
-fn collects_what_the_crashes_left(pando: &Pando, writers: &mut [Writer]) {
+fn assert_gc_removes_crash_garbage(pando: &Pando, writers: &mut [Writer]) {
     let start = Instant::now();
     let mut collected = 0;
     wait_for("the end of the killed sessions", Duration::from_secs(90), || {
         let gc = pando.json("gc");
         collected += deleted(&gc);
-        let sessions = pando.json("status")["sessions"].as_u64().expect("status tells the sessions");
+        let sessions = pando.json("status")["sessions"].as_u64().expect("status has the number of sessions");
         if sessions > 1 {
             std::thread::sleep(Duration::from_secs(1));
         }

@@ -12,11 +12,11 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, text, wait_for};
 use pando_tests::sys;
 
-use crate::same;
-use crate::single_server::Wired;
+use crate::assert_same_bytes;
+use crate::single_server::SingleServer;
 
 /// The longest wait for a mount that does not answer, including the time of the test's own calls.
-const TAKEN_BACK: Duration = Duration::from_secs(8);
+const REVOKE_TIME_MAX: Duration = Duration::from_secs(8);
 
 fn fill(folder: &Path, files: u64) {
     fs::create_dir_all(folder.join("deep/er")).unwrap();
@@ -30,13 +30,16 @@ fn fill(folder: &Path, files: u64) {
 fn check(folder: &Path, files: u64) {
     assert_eq!(fs::read_dir(folder.join("deep")).unwrap().count() as u64, files + 1);
     for number in 0..files {
-        same(&fs::read(folder.join(format!("deep/{number}"))).unwrap(), &seeded(number, number as usize * 700));
+        assert_same_bytes(
+            &fs::read(folder.join(format!("deep/{number}"))).unwrap(),
+            &seeded(number, number as usize * 700),
+        );
     }
     assert_eq!(fs::metadata(folder.join("link")).unwrap().permissions().mode() & 0o777, 0o604);
 }
 
 /// The stat fields that must not change when the shard receives the delegated changes.
-fn shown(path: &Path) -> [i128; 9] {
+fn stat_fields(path: &Path) -> [i128; 9] {
     let meta = fs::symlink_metadata(path).unwrap();
     let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()].map(i128::from);
     let [modified, modified_nsec, changed, changed_nsec] = times;
@@ -50,17 +53,17 @@ fn fsync_makes_the_name_of_an_empty_file_durable() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
+    let mut setup = SingleServer::start(1);
     for round in 1..=3 {
-        let folder = wired.mount(round - 1).join(format!("new-{round}"));
+        let folder = setup.mount(round - 1).join(format!("new-{round}"));
         fs::create_dir(&folder).unwrap();
         fs::write(folder.join("first"), "").unwrap();
         let file = fs::File::create(folder.join("_SUCCESS")).unwrap();
         file.set_permissions(fs::Permissions::from_mode(0o604)).unwrap();
         file.sync_all().unwrap();
-        wired.kill_mount(round - 1);
-        wired.add_mount(&[]);
-        let found = fs::metadata(wired.mount(round).join(format!("new-{round}/_SUCCESS")));
+        setup.kill_mount(round - 1);
+        setup.add_mount(&[]);
+        let found = fs::metadata(setup.mount(round).join(format!("new-{round}/_SUCCESS")));
         assert_eq!(found.unwrap().permissions().mode() & 0o777, 0o604, "round {round}");
     }
 }
@@ -70,19 +73,19 @@ fn directory_fsync_after_async_close_fails_until_the_store_is_back() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    wired.add_mount(&["--async-close"]);
-    let folder = wired.mount(1).join("new");
+    let mut setup = SingleServer::start(1);
+    setup.add_mount(&["--async-close"]);
+    let folder = setup.mount(1).join("new");
     fs::create_dir(&folder).unwrap();
-    let (objects, away) = (wired.objects(), wired.objects().with_extension("away"));
+    let (objects, away) = (setup.objects(), setup.objects().with_extension("away"));
     fs::rename(&objects, &away).unwrap();
     fs::write(folder.join("file"), seeded(1, 100_000)).unwrap();
     let sync = || fs::File::open(&folder).unwrap().sync_all();
-    assert!(sync().is_err(), "it is not stored");
-    assert!(fs::rename(&folder, wired.mount(1).join("published")).is_err(), "nor may anybody be told that it is");
+    assert!(sync().is_err(), "fsync must fail while the file is not stored");
+    assert!(fs::rename(&folder, setup.mount(1).join("published")).is_err(), "rename must not publish an unstored file");
     fs::rename(&away, &objects).unwrap();
     sync().unwrap();
-    same(&fs::read(wired.mount(0).join("new/file")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(setup.mount(0).join("new/file")).unwrap(), &seeded(1, 100_000));
 }
 
 #[test]
@@ -90,8 +93,8 @@ fn attributes_are_unchanged_by_the_recall_of_a_delegation() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (a, b) = (wired.mount(0).join("new"), wired.mount(1).join("new"));
+    let setup = SingleServer::start(2);
+    let (a, b) = (setup.mount(0).join("new"), setup.mount(1).join("new"));
     fs::create_dir(&a).unwrap();
     fs::set_permissions(&a, fs::Permissions::from_mode(0o2770)).unwrap();
     std::os::unix::fs::chown(&a, Some(7), Some(8)).unwrap();
@@ -101,10 +104,10 @@ fn attributes_are_unchanged_by_the_recall_of_a_delegation() {
     fs::File::open(a.join("deep/3")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     std::os::unix::fs::chown(a.join("deep/4"), Some(5), None).unwrap();
     let names = ["", "deep", "deep/er", "deep/er/six", "link", "deep/0", "deep/1", "deep/3", "deep/4", "deep/11"];
-    let before = names.map(|name| shown(&a.join(name)));
+    let before = names.map(|name| stat_fields(&a.join(name)));
     for (name, before) in names.iter().zip(before) {
-        assert_eq!(shown(&b.join(name)), before, "{name}");
-        assert_eq!(shown(&a.join(name)), before, "{name}, after the other mount has looked");
+        assert_eq!(stat_fields(&b.join(name)), before, "{name}");
+        assert_eq!(stat_fields(&a.join(name)), before, "{name}, after the other mount has looked");
     }
 }
 
@@ -113,8 +116,8 @@ fn other_mount_sees_all_of_a_delegated_directory_at_once() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (a, b) = (wired.mount(0), wired.mount(1));
+    let setup = SingleServer::start(2);
+    let (a, b) = (setup.mount(0), setup.mount(1));
     for round in 0..10 {
         let name = format!("new-{round}");
         fill(&a.join(&name), 30);
@@ -123,13 +126,13 @@ fn other_mount_sees_all_of_a_delegated_directory_at_once() {
         assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
         // The delegation has ended, and both mounts may change the directory.
         fs::write(b.join(&name).join("theirs"), b"theirs").unwrap();
-        same(&fs::read(a.join(&name).join("theirs")).unwrap(), b"theirs");
+        assert_same_bytes(&fs::read(a.join(&name).join("theirs")).unwrap(), b"theirs");
         fs::write(a.join(&name).join("ours"), b"ours").unwrap();
-        same(&fs::read(b.join(&name).join("ours")).unwrap(), b"ours");
+        assert_same_bytes(&fs::read(b.join(&name).join("ours")).unwrap(), b"ours");
     }
     fs::create_dir(a.join("full")).unwrap();
     fs::write(a.join("full/file"), b"x").unwrap();
-    crate::refused(fs::remove_dir(b.join("full")), libc::ENOTEMPTY);
+    crate::assert_errno(fs::remove_dir(b.join("full")), libc::ENOTEMPTY);
 }
 
 /// Other mounts also do not wait long for the dead mount.
@@ -138,13 +141,13 @@ fn synced_delegated_directory_survives_a_crash_of_its_mount() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(2);
-    fill(&wired.mount(0).join("new"), 30);
-    fs::File::open(wired.mount(0).join("new/deep")).unwrap().sync_all().unwrap();
-    wired.kill_mount(0);
+    let mut setup = SingleServer::start(2);
+    fill(&setup.mount(0).join("new"), 30);
+    fs::File::open(setup.mount(0).join("new/deep")).unwrap().sync_all().unwrap();
+    setup.kill_mount(0);
     let start = Instant::now();
-    check(&wired.mount(1).join("new"), 30);
-    assert!(start.elapsed() < TAKEN_BACK, "{:?}", start.elapsed());
+    check(&setup.mount(1).join("new"), 30);
+    assert!(start.elapsed() < REVOKE_TIME_MAX, "{:?}", start.elapsed());
 }
 
 /// When the mount resumes, it sees the changes that others have made.
@@ -153,20 +156,20 @@ fn delegation_of_a_paused_mount_is_revoked() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (a, b) = (wired.mount(0).join("new"), wired.mount(1).join("new"));
+    let setup = SingleServer::start(2);
+    let (a, b) = (setup.mount(0).join("new"), setup.mount(1).join("new"));
     fill(&a, 30);
     fs::File::open(a.join("deep")).unwrap().sync_all().unwrap();
-    wired.signal_mount(0, libc::SIGSTOP);
+    setup.signal_mount(0, libc::SIGSTOP);
     let start = Instant::now();
     check(&b, 30);
     fs::write(b.join("deep/theirs"), b"theirs").unwrap();
     let waited = start.elapsed();
-    wired.signal_mount(0, libc::SIGCONT);
-    assert!(waited < TAKEN_BACK, "{waited:?}");
-    same(&fs::read(a.join("deep/theirs")).unwrap(), b"theirs");
+    setup.signal_mount(0, libc::SIGCONT);
+    assert!(waited < REVOKE_TIME_MAX, "{waited:?}");
+    assert_same_bytes(&fs::read(a.join("deep/theirs")).unwrap(), b"theirs");
     fs::write(a.join("deep/ours"), b"ours").unwrap();
-    same(&fs::read(b.join("deep/ours")).unwrap(), b"ours");
+    assert_same_bytes(&fs::read(b.join("deep/ours")).unwrap(), b"ours");
 }
 
 #[test]
@@ -174,46 +177,46 @@ fn delegated_changes_reach_a_restarted_server() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(2);
-    let folder = wired.mount(0).join("new");
+    let mut setup = SingleServer::start(2);
+    let folder = setup.mount(0).join("new");
     fs::create_dir(&folder).unwrap();
     fs::write(folder.join("first"), b"x").unwrap();
-    wired.kill_server();
+    setup.kill_server();
     std::thread::scope(|scope| {
         let made =
             scope.spawn(|| (0..200u64).for_each(|n| fs::write(folder.join(n.to_string()), seeded(n, 900)).unwrap()));
         std::thread::sleep(Duration::from_millis(300));
-        wired.start_server();
+        setup.start_server();
         made.join().unwrap();
     });
-    assert!(sys::is_mounted(wired.mount(0)));
-    let other = wired.mount(1).join("new");
+    assert!(sys::is_mounted(setup.mount(0)));
+    let other = setup.mount(1).join("new");
     assert_eq!(fs::read_dir(&other).unwrap().count(), 201);
-    (0..200u64).for_each(|n| same(&fs::read(other.join(n.to_string())).unwrap(), &seeded(n, 900)));
+    (0..200u64).for_each(|n| assert_same_bytes(&fs::read(other.join(n.to_string())).unwrap(), &seeded(n, 900)));
 }
 
 /// The commit happens after the close, and concurrent readers must not notice that.
 #[test]
 fn file_after_async_close_is_always_complete_on_its_own_mount() {
-    let place = Pando::up_with(Options { args: vec!["--async-close".into()], ..Options::default() });
+    let pando = Pando::up_with(Options { args: vec!["--async-close".into()], ..Options::default() });
     let (made, done) = (AtomicU64::new(0), AtomicBool::new(false));
-    let name = |number: u64| place.path(format!("{}/{number}", number % 7));
-    (0..7).for_each(|folder| fs::create_dir(place.path(folder.to_string())).unwrap());
-    let whole = |meta: fs::Metadata| assert_eq!(meta.len(), 700);
+    let name = |number: u64| pando.path(format!("{}/{number}", number % 7));
+    (0..7).for_each(|folder| fs::create_dir(pando.path(folder.to_string())).unwrap());
+    let assert_complete = |meta: fs::Metadata| assert_eq!(meta.len(), 700);
     std::thread::scope(|scope| {
-        for looker in 0..3u64 {
-            let (made, done, name, place) = (&made, &done, &name, &place);
+        for reader in 0..3u64 {
+            let (made, done, name, pando) = (&made, &done, &name, &pando);
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
                     let last = made.load(Ordering::Acquire);
                     if last == 0 {
                         continue;
                     }
-                    match looker {
-                        0 => whole(fs::metadata(name(last - 1)).unwrap()),
+                    match reader {
+                        0 => assert_complete(fs::metadata(name(last - 1)).unwrap()),
                         1 => assert_eq!(fs::read(name(last - 1)).unwrap().len(), 700),
                         _ => {
-                            let folder = place.path((last % 7).to_string());
+                            let folder = pando.path((last % 7).to_string());
                             let entries: Vec<_> = fs::read_dir(folder).unwrap().map(Result::unwrap).collect();
                             let closed = |path: &Path| {
                                 path.file_name().unwrap().to_str().unwrap().parse::<u64>().unwrap() < last
@@ -221,7 +224,7 @@ fn file_after_async_close_is_always_complete_on_its_own_mount() {
                             entries
                                 .iter()
                                 .filter(|entry| closed(&entry.path()))
-                                .for_each(|entry| whole(entry.metadata().unwrap()));
+                                .for_each(|entry| assert_complete(entry.metadata().unwrap()));
                         }
                     }
                 }
@@ -245,7 +248,7 @@ fn create_write_and_fsync_cost_one_log_entry() {
     let pando = Pando::up();
     let folder = pando.path("new");
     fs::create_dir(&folder).unwrap();
-    let applied = || pando.json("status")["applied"].as_u64().expect("status tells what is applied");
+    let applied = || pando.json("status")["applied"].as_u64().expect("status has the applied index");
     let before = applied();
     for number in 0..FILES {
         let mut file = fs::File::create_new(folder.join(number.to_string())).unwrap();
@@ -262,15 +265,15 @@ fn umount_is_refused_while_closed_files_cannot_be_stored() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start_with(2, &["--async-close"]);
-    let (file, objects) = (wired.mount(0).join("new/file"), wired.objects());
+    let setup = SingleServer::start_with(2, &["--async-close"]);
+    let (file, objects) = (setup.mount(0).join("new/file"), setup.objects());
     let away = objects.with_extension("away");
     fs::create_dir(file.parent().unwrap()).unwrap();
     fs::rename(&objects, &away).unwrap();
     fs::write(&file, seeded(1, 100_000)).unwrap();
     let umount = || {
         let mut command = Command::new(binary());
-        command.arg("umount").arg(wired.mount(0));
+        command.arg("umount").arg(setup.mount(0));
         run(command, DEADLINE)
     };
     let refused = umount();
@@ -278,7 +281,7 @@ fn umount_is_refused_while_closed_files_cannot_be_stored() {
     fs::rename(&away, &objects).unwrap();
     let done = umount();
     assert!(done.status.success(), "{}", text(&done));
-    same(&fs::read(wired.mount(1).join("new/file")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(setup.mount(1).join("new/file")).unwrap(), &seeded(1, 100_000));
 }
 
 /// The delegation ends with the session.
@@ -287,22 +290,22 @@ fn mount_whose_session_expired_sees_changes_in_its_delegated_directory() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (here, there) = (wired.mount(0).join("d"), wired.mount(1).join("d"));
+    let setup = SingleServer::start(2);
+    let (here, there) = (setup.mount(0).join("d"), setup.mount(1).join("d"));
     fs::create_dir(&here).unwrap();
     fs::write(here.join("mine"), "1").unwrap();
-    wired.signal_mount(0, libc::SIGSTOP);
+    setup.signal_mount(0, libc::SIGSTOP);
     std::thread::sleep(Duration::from_secs(34));
     fs::write(there.join("theirs"), "2").unwrap();
-    wired.signal_mount(0, libc::SIGCONT);
-    wait_for("the file of the other", DEADLINE, || here.join("theirs").exists().then_some(()));
+    setup.signal_mount(0, libc::SIGCONT);
+    wait_for("the other mount's file", DEADLINE, || here.join("theirs").exists().then_some(()));
     let begun = Instant::now();
     for round in 0.. {
         let names: Vec<_> = fs::read_dir(&here).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert!(names.iter().any(|name| name == "theirs"), "after {:?}: {names:?}", begun.elapsed());
         if begun.elapsed() > Duration::from_secs(12) {
             fs::write(here.join("later"), round.to_string()).unwrap();
-            same(&fs::read(there.join("later")).unwrap(), round.to_string().as_bytes());
+            assert_same_bytes(&fs::read(there.join("later")).unwrap(), round.to_string().as_bytes());
             return;
         }
         std::thread::sleep(Duration::from_millis(200));

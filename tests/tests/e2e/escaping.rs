@@ -113,8 +113,8 @@ fn warm_list_takes_windows_lines_and_refuses_endless_ones() {
     fs::write(pando.path("list"), "\u{feff}a\r\n\r\nb\r\nc\r\n").unwrap();
     assert_eq!(value(pando.mount(), "warm . --list list")["files"], 3);
     fs::write(pando.path("list"), format!("a\n{}", "x".repeat(1 << 20))).unwrap();
-    let said = text(&verb(pando.mount(), "warm . --list list"));
-    assert!(said.len() < 2000 && said.contains("line 2 is longer"), "{said:.300}");
+    let message = text(&verb(pando.mount(), "warm . --list list"));
+    assert!(message.len() < 2000 && message.contains("line 2 is longer"), "{message:.300}");
 }
 
 #[test]
@@ -128,7 +128,9 @@ fn warm_reports_failures_and_progress_before_its_list_ends() {
     let mut list = warm.stdin.take().unwrap();
     list.write_all(b"absent\x1b\n").unwrap();
     wait_for("a failure and a progress line", DEADLINE, || {
-        fs::read_to_string(&log).ok().filter(|said| said.contains(r"absent\x1b: ") && said.contains("1 failed"))
+        fs::read_to_string(&log)
+            .ok()
+            .filter(|message| message.contains(r"absent\x1b: ") && message.contains("1 failed"))
     });
     drop(list);
     assert_eq!(wait_exit(&mut warm, "warm", DEADLINE).code(), Some(1));

@@ -11,7 +11,7 @@ use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{Pando, plain_dir, run, scratch, text};
 use pando_tests::{sys, tools};
 
-use crate::Place;
+use crate::TestDir;
 
 const LIMIT: Duration = Duration::from_secs(240);
 
@@ -50,9 +50,9 @@ fn pjdfstest_fails_in_the_listed_cases_only() {
     let mut command = Command::new(program);
     command.arg("-c").arg(config_path).arg("-p").arg(pando.mount()).env("NO_COLOR", "1").env("RUST_BACKTRACE", "0");
     let output = run(command, LIMIT);
-    let said = text(&output);
+    let message = text(&output);
     let (mut failed, mut passed, mut skipped) = (BTreeSet::new(), 0, 0);
-    for line in said.lines() {
+    for line in message.lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             [name, "FAILED"] => drop(failed.insert(name.to_owned())),
             [_, "ok"] => passed += 1,
@@ -61,17 +61,18 @@ fn pjdfstest_fails_in_the_listed_cases_only() {
         }
     }
     eprintln!("pjdfstest: {passed} passed, {} failed, {skipped} skipped", failed.len());
-    assert!(passed + failed.len() + skipped > 390, "the suite did not run:\n{said}");
+    assert!(passed + failed.len() + skipped > 390, "the suite did not run:\n{message}");
     assert!(
         skipped <= 23,
         "{skipped} cases were skipped; ext4 skips the cases that need another kernel or a remount only"
     );
-    let details =
-        |name: &String| said.lines().skip_while(|l| !l.starts_with(name)).nth(1).unwrap_or_default().trim().to_owned();
+    let details = |name: &String| {
+        message.lines().skip_while(|l| !l.starts_with(name)).nth(1).unwrap_or_default().trim().to_owned()
+    };
     let new: Vec<String> = failed.difference(&expected()).map(|name| format!("{name}: {}", details(name))).collect();
     assert!(new.is_empty(), "{} failures that are not listed:\n{}", new.len(), new.join("\n"));
-    let mended: Vec<String> = expected().difference(&failed).cloned().collect();
-    assert!(mended.is_empty(), "these pass now: take them out of pjdfstest.expected and docs/semantics.md: {mended:?}");
+    let passing: Vec<String> = expected().difference(&failed).cloned().collect();
+    assert!(passing.is_empty(), "these pass; remove them from pjdfstest.expected and docs/semantics.md: {passing:?}");
     pando.fsck();
 }
 
@@ -118,8 +119,8 @@ fn fsx(directory: &Path, runs: usize, operations: usize) {
 /// `PANDO_FSX_RUNS` sets the number of runs, and `PANDO_FSX_SEED` the first seed.
 #[test]
 fn fsx_finds_no_difference() {
-    let place = Place::new("fsx");
-    fsx(&place.path(""), number("PANDO_FSX_RUNS", 30), 2_000);
+    let test_dir = TestDir::new("fsx");
+    fsx(&test_dir.path(""), number("PANDO_FSX_RUNS", 30), 2_000);
 }
 
 #[test]

@@ -15,52 +15,52 @@ use pando_tests::bytes::seeded;
 use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
 
-use crate::same;
+use crate::assert_same_bytes;
 
 /// The effects of a program's acknowledged calls, and their timing.
 #[derive(Default)]
-struct Told {
-    there: BTreeSet<String>,
-    gone: BTreeSet<String>,
+struct Acknowledged {
+    existing: BTreeSet<String>,
+    removed: BTreeSet<String>,
     longest: Duration,
     calls: u64,
 }
 
 /// A thread that creates, renames, links and removes its own files. Any error fails the test.
-struct Program {
+struct NameLoad {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Told>,
+    thread: JoinHandle<Acknowledged>,
     dir: PathBuf,
 }
 
-impl Program {
-    fn start(dir: PathBuf) -> Program {
+impl NameLoad {
+    fn start(dir: PathBuf) -> NameLoad {
         fs::create_dir(&dir).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let (until, at) = (stop.clone(), dir.clone());
-        Program { stop, thread: thread::spawn(move || work(&at, &until)), dir }
+        NameLoad { stop, thread: thread::spawn(move || work(&at, &until)), dir }
     }
 
     /// Stops the thread and checks that the directory reflects every acknowledged call.
-    fn finish(self) -> Told {
+    fn finish(self) -> Acknowledged {
         self.stop.store(true, Ordering::Relaxed);
-        let told = self.thread.join().unwrap();
+        let acknowledged = self.thread.join().unwrap();
         let listed: BTreeSet<String> =
             fs::read_dir(&self.dir).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
-        assert_eq!(listed, told.there, "what is listed, and what the program was told is there");
-        for name in &told.gone {
+        assert_eq!(listed, acknowledged.existing, "the listing differs from the acknowledged names");
+        for name in &acknowledged.removed {
             assert!(!self.dir.join(name).exists(), "{name} was removed");
         }
-        for name in told.there.iter().step_by(7) {
+        for name in acknowledged.existing.iter().step_by(7) {
             let content = fs::read(self.dir.join(name)).unwrap();
-            same(&content, name.split('-').next().unwrap().as_bytes());
+            assert_same_bytes(&content, name.split('-').next().unwrap().as_bytes());
         }
-        told
+        acknowledged
     }
 }
 
-fn work(dir: &Path, stop: &AtomicBool) -> Told {
-    let mut told = Told::default();
+fn work(dir: &Path, stop: &AtomicBool) -> Acknowledged {
+    let mut acknowledged = Acknowledged::default();
     let mut n = 0;
     while !stop.load(Ordering::Relaxed) {
         let name = format!("f{n}");
@@ -79,20 +79,20 @@ fn work(dir: &Path, stop: &AtomicBool) -> Told {
             }
         };
         step().unwrap_or_else(|error| panic!("{name} after {:?}: {error}", start.elapsed()));
-        told.longest = told.longest.max(start.elapsed());
-        told.calls += 1;
+        acknowledged.longest = acknowledged.longest.max(start.elapsed());
+        acknowledged.calls += 1;
         match n % 4 {
-            0 => drop(told.there.insert(name)),
+            0 => drop(acknowledged.existing.insert(name)),
             1 => {
-                told.there.insert(format!("{name}-moved"));
-                told.gone.insert(name);
+                acknowledged.existing.insert(format!("{name}-moved"));
+                acknowledged.removed.insert(name);
             }
-            2 => told.there.extend([format!("{name}-linked"), name]),
-            _ => drop(told.gone.insert(name)),
+            2 => acknowledged.existing.extend([format!("{name}-linked"), name]),
+            _ => drop(acknowledged.removed.insert(name)),
         }
         n += 1;
     }
-    told
+    acknowledged
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
     let nodes = number("PANDO_NODES", 3);
     let mut cluster = Cluster::start(nodes);
     let mount = cluster.mount();
-    let programs: Vec<_> = (0..2).map(|n| Program::start(mount.join(format!("program-{n}")))).collect();
+    let programs: Vec<_> = (0..2).map(|n| NameLoad::start(mount.join(format!("program-{n}")))).collect();
     let mut worst = Duration::ZERO;
     for round in 0..number("PANDO_FAULTS", 4) {
         sleep(Duration::from_millis(500));
@@ -131,8 +131,9 @@ fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
         }
         cluster.wait_healthy();
     }
-    let told: Vec<Told> = programs.into_iter().map(Program::finish).collect();
-    let (calls, longest) = (told.iter().map(|t| t.calls).sum::<u64>(), told.iter().map(|t| t.longest).max());
+    let acknowledged: Vec<Acknowledged> = programs.into_iter().map(NameLoad::finish).collect();
+    let (calls, longest) =
+        (acknowledged.iter().map(|t| t.calls).sum::<u64>(), acknowledged.iter().map(|t| t.longest).max());
     println!("{calls} steps; the longest took {longest:?}; first change after a leader's death: {worst:?} at most");
     cluster.fsck();
 }
@@ -165,15 +166,18 @@ fn join_needs_the_token_and_a_matching_configuration() {
     let wrong = cluster.data(0).join("../wrong");
     fs::write(&wrong, "0123456789abcdef\n").unwrap();
     let token = cluster.token().display().to_string();
-    let said = refusal(&mut cluster, &|good| good.replace(&token, &wrong.display().to_string()));
-    assert!(said.contains("the token is not that of this cluster") && !said.contains("0123456789abcdef"), "{said}");
-    let said = refusal(&mut cluster, &|good| good + "object_store = \"file:///elsewhere\"\n");
-    assert!(said.contains("leave object_store out"), "{said}");
+    let message = refusal(&mut cluster, &|good| good.replace(&token, &wrong.display().to_string()));
+    assert!(
+        message.contains("the token is not that of this cluster") && !message.contains("0123456789abcdef"),
+        "{message}"
+    );
+    let message = refusal(&mut cluster, &|good| good + "object_store = \"file:///elsewhere\"\n");
+    assert!(message.contains("leave object_store out"), "{message}");
     let taken = cluster.address(0).to_owned();
-    let said = refusal(&mut cluster, &|good| good + &format!("advertise = {taken:?}\n"));
-    assert!(said.contains("already a member"), "{said}");
-    let said = refusal(&mut cluster, &|good| good.replace("token_file", "#"));
-    assert!(said.contains("token_file is missing"), "{said}");
+    let message = refusal(&mut cluster, &|good| good + &format!("advertise = {taken:?}\n"));
+    assert!(message.contains("already a member"), "{message}");
+    let message = refusal(&mut cluster, &|good| good.replace("token_file", "#"));
+    assert!(message.contains("token_file is missing"), "{message}");
 
     cluster.add("[labels]\nzone = \"a\"\n");
     assert_eq!(cluster.replicas(), [1], "two replicas would survive no more than one");
@@ -208,7 +212,7 @@ fn drained_node_can_be_removed_and_lost_node_replaced() {
         let status = cluster.status()?;
         status["problems"].to_string().contains("node 1 is drained").then_some(())
     });
-    wait_for("a founder without a replica", DEADLINE, || (cluster.held(founder) == Some(0)).then_some(()));
+    wait_for("a founder without a replica", DEADLINE, || (cluster.replica_count(founder) == Some(0)).then_some(()));
     cluster.kill(founder);
     cluster.start_node(founder);
     assert!(mount.join("file-0").exists() && cluster.leader() != founder);
@@ -228,7 +232,7 @@ fn drained_node_can_be_removed_and_lost_node_replaced() {
     let last = cluster.leader();
     cluster.kill(last);
     for n in 0..20 {
-        same(&fs::read(mount.join(format!("file-{n}"))).unwrap(), &seeded(n, 3000));
+        assert_same_bytes(&fs::read(mount.join(format!("file-{n}"))).unwrap(), &seeded(n, 3000));
     }
     cluster.start_node(last);
     cluster.wait_healthy();
@@ -248,6 +252,6 @@ fn mounts_ignore_a_first_node_that_lost_its_disk() {
     fs::rename(cluster.data(0), cluster.data(0).with_extension("away")).unwrap();
     cluster.start_node(0);
     fs::write(root.join("other"), "after").unwrap();
-    same(&fs::read(root.join("file")).unwrap(), b"before");
-    same(&fs::read(cluster.mount().join("other")).unwrap(), b"after");
+    assert_same_bytes(&fs::read(root.join("file")).unwrap(), b"before");
+    assert_same_bytes(&fs::read(cluster.mount().join("other")).unwrap(), b"after");
 }

@@ -13,30 +13,30 @@ use pando_tests::s3_mock::{self, Mock};
 use pando_tests::sys;
 use pando_tests::tree::{self, Detail};
 
-use crate::{refused, same};
+use crate::{assert_errno, assert_same_bytes};
 
 /// Asserts the exit code and that stderr has exactly one readable line. Returns that line.
 #[track_caller]
-pub fn one_sentence(output: &Output, code: i32) -> String {
+pub fn assert_one_line_error(output: &Output, code: i32) -> String {
     assert_eq!(output.status.code(), Some(code), "{}", text(output));
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    let lines: Vec<&str> = said.lines().filter(|line| !line.trim().is_empty()).collect();
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    let lines: Vec<&str> = message.lines().filter(|line| !line.trim().is_empty()).collect();
     assert_eq!(lines.len(), 1, "one sentence expected: {}", text(output));
-    assert!(!said.contains("panicked") && !said.contains("Error {"), "{said}");
+    assert!(!message.contains("panicked") && !message.contains("Error {"), "{message}");
     lines[0].to_owned()
 }
 
 /// Runs `pando up`, asserts that it fails, and returns its message.
 fn up_refused(pando: &Pando) -> String {
-    let said = one_sentence(&run(pando.command(), DEADLINE), 1);
-    assert!(!sys::is_mounted(pando.mount()), "mounted all the same");
-    said
+    let message = assert_one_line_error(&run(pando.command(), DEADLINE), 1);
+    assert!(!sys::is_mounted(pando.mount()), "mounted despite the error");
+    message
 }
 
 #[track_caller]
-fn mentions(said: &str, words: &[&str]) {
-    let lower = said.to_lowercase();
-    assert!(words.iter().any(|word| lower.contains(&word.to_lowercase())), "none of {words:?} in: {said}");
+fn assert_mentions(message: &str, words: &[&str]) {
+    let lower = message.to_lowercase();
+    assert!(words.iter().any(|word| lower.contains(&word.to_lowercase())), "none of {words:?} in: {message}");
 }
 
 /// The segments in the local store.
@@ -89,27 +89,27 @@ fn damaged_segment_fails_only_reads_of_its_file() {
     file.write_all_at(&[!byte[0]], 1_000_000).unwrap();
     drop(file);
     pando.start();
-    refused(fs::read(pando.path("folder/damaged")), libc::EIO);
+    assert_errno(fs::read(pando.path("folder/damaged")), libc::EIO);
     for (name, length) in files {
         if name != "folder/damaged" {
-            same(&fs::read(pando.path(name)).unwrap(), &seeded(length as u64, length));
+            assert_same_bytes(&fs::read(pando.path(name)).unwrap(), &seeded(length as u64, length));
         }
     }
     // The intact part is readable. The damaged part gives an error, never wrong bytes.
     let open = File::open(pando.path("folder/damaged")).unwrap();
     let mut got = vec![0; 65_536];
     open.read_exact_at(&mut got, 0).unwrap();
-    same(&got, &seeded(2 << 20, 65_536));
-    refused(open.read_exact_at(&mut got, 983_040), libc::EIO);
+    assert_same_bytes(&got, &seeded(2 << 20, 65_536));
+    assert_errno(open.read_exact_at(&mut got, 983_040), libc::EIO);
     let name = segment.file_name().unwrap().to_str().unwrap();
     let log = pando.log();
     let line = log.lines().find(|line| line.contains(name)).unwrap_or_else(|| panic!("no {name} in the log:\n{log}"));
-    assert!(line.contains("/folder/damaged"), "the log line does not tell the file's path: {line}");
+    assert!(line.contains("/folder/damaged"), "the log line lacks the file's path: {line}");
     // A missing segment is treated like a damaged one.
     fs::remove_file(&segment).unwrap();
     pando.restart();
-    refused(fs::read(pando.path("folder/damaged")), libc::EIO);
-    same(&fs::read(pando.path("after")).unwrap(), &seeded(400_000, 400_000));
+    assert_errno(fs::read(pando.path("folder/damaged")), libc::EIO);
+    assert_same_bytes(&fs::read(pando.path("after")).unwrap(), &seeded(400_000, 400_000));
     // The file can be replaced and removed.
     fs::write(pando.path("folder/damaged"), b"made anew").unwrap();
     assert_eq!(fs::read(pando.path("folder/damaged")).unwrap(), b"made anew");
@@ -125,9 +125,9 @@ fn data_directory_in_use_is_refused() {
     let pando = Pando::up();
     fs::write(pando.path("file"), b"x").unwrap();
     let second = Pando::prepare(Options { data: Some(pando.data().to_owned()), ..Options::default() });
-    let said = up_refused(&second);
-    mentions(&said, &["in use", "already", "another", "running"]);
-    assert_eq!(fs::read(pando.path("file")).unwrap(), b"x", "the first goes on");
+    let message = up_refused(&second);
+    assert_mentions(&message, &["in use", "already", "another", "running"]);
+    assert_eq!(fs::read(pando.path("file")).unwrap(), b"x", "the first process still serves");
 }
 
 #[test]
@@ -137,19 +137,19 @@ fn mount_point_must_be_an_empty_directory() {
     }
     let pando = Pando::prepare(Options::default());
     fs::write(pando.path("precious"), b"x").unwrap();
-    mentions(&up_refused(&pando), &["empty"]);
+    assert_mentions(&up_refused(&pando), &["empty"]);
     assert_eq!(fs::read(pando.path("precious")).unwrap(), b"x");
     fs::remove_file(pando.path("precious")).unwrap();
     fs::remove_dir(pando.mount()).unwrap();
     fs::write(pando.mount(), b"a file").unwrap();
-    mentions(&up_refused(&pando), &["directory"]);
+    assert_mentions(&up_refused(&pando), &["directory"]);
     assert_eq!(fs::read(pando.mount()).unwrap(), b"a file");
     // A mount point that another Pando uses.
     let running = Pando::up();
     fs::write(running.path("file"), b"x").unwrap();
     let mut command = Command::new(binary());
     command.arg("up").arg("--data").arg(pando.data()).arg(running.mount());
-    one_sentence(&run(command, DEADLINE), 1);
+    assert_one_line_error(&run(command, DEADLINE), 1);
     assert_eq!(fs::read(running.path("file")).unwrap(), b"x");
 }
 
@@ -177,10 +177,10 @@ fn unknown_settings_are_refused() {
     fs::write(&config, "no_such_key = 1\n").unwrap();
     let mut command = Command::new(binary());
     command.arg("server").arg("--config").arg(&config);
-    mentions(&one_sentence(&run(command, DEADLINE), 1), &["no_such_key"]);
+    assert_mentions(&assert_one_line_error(&run(command, DEADLINE), 1), &["no_such_key"]);
     let mut command = Command::new(binary());
     command.arg("server").arg("--config").arg(scratch.path().join("absent.toml"));
-    mentions(&one_sentence(&run(command, DEADLINE), 1), &["absent.toml"]);
+    assert_mentions(&assert_one_line_error(&run(command, DEADLINE), 1), &["absent.toml"]);
 }
 
 #[test]
@@ -191,12 +191,12 @@ fn data_of_another_version_is_refused_and_unchanged() {
     let mut pando = Pando::up();
     fs::write(pando.path("file"), b"x").unwrap();
     pando.stop();
-    let format = find(pando.data(), "FORMAT").expect("a FORMAT file says what the folder is");
+    let format = find(pando.data(), "FORMAT").expect("the data folder has a FORMAT file");
     let original = fs::read_to_string(&format).unwrap();
     let digit = original.find(|c: char| c.is_ascii_digit()).expect("a version in FORMAT");
     fs::write(&format, format!("{}9{}", &original[..digit], &original[digit..])).unwrap();
     let before = tree::read(pando.data(), Detail::Content);
-    mentions(&up_refused(&pando), &["version"]);
+    assert_mentions(&up_refused(&pando), &["version"]);
     tree::assert_same(&tree::read(pando.data(), Detail::Content), &before);
     fs::write(&format, original).unwrap();
     pando.start();
@@ -235,13 +235,13 @@ fn missing_object_store_is_refused() {
     pando.stop();
     let (objects, aside) = (pando.data().join("objects"), pando.folder().join("aside"));
     fs::rename(&objects, &aside).unwrap();
-    mentions(&up_refused(&pando), &["object store", "objects"]);
+    assert_mentions(&up_refused(&pando), &["object store", "objects"]);
     // The store must not be created again, which would hide the loss.
     assert!(!objects.exists() || fs::read_dir(&objects).unwrap().next().is_none());
     let _ = fs::remove_dir_all(&objects);
     fs::rename(&aside, &objects).unwrap();
     pando.start();
-    same(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
 }
 
 #[test]
@@ -255,9 +255,9 @@ fn unreachable_s3_store_is_reported() {
     let envs = s3_mock::variables(&envs);
     let pando = Pando::prepare(Options { args, envs, ..Options::default() });
     let start = Instant::now();
-    let said = up_refused(&pando);
-    mentions(&said, &[&hangs_up.url()]);
-    assert!(!said.contains("SECRETSECRET"), "{said}");
+    let message = up_refused(&pando);
+    assert_mentions(&message, &[&hangs_up.url()]);
+    assert!(!message.contains("SECRETSECRET"), "{message}");
     assert!(start.elapsed() < Duration::from_secs(30), "took {:?}", start.elapsed());
 }
 
@@ -269,7 +269,7 @@ fn s3_endpoint_without_a_bucket_is_refused() {
     let hangs_up = Mock::start(|_| String::new());
     let args = ["--s3-endpoint", &hangs_up.url()].map(Into::into).to_vec();
     let pando = Pando::prepare(Options { args, envs: s3_mock::variables(&[]), ..Options::default() });
-    mentions(&up_refused(&pando), &["--object-store s3://BUCKET"]);
+    assert_mentions(&up_refused(&pando), &["--object-store s3://BUCKET"]);
 }
 
 /// A tmpfs that is unmounted on drop.
@@ -339,7 +339,7 @@ fn full_disk_fails_writes_and_loses_no_acknowledged_file() {
     intact(&pando);
     pando.fsck();
     fs::write(pando.path("again"), seeded(7, 5 << 20)).unwrap();
-    same(&fs::read(pando.path("again")).unwrap(), &seeded(7, 5 << 20));
+    assert_same_bytes(&fs::read(pando.path("again")).unwrap(), &seeded(7, 5 << 20));
     pando.stop();
     drop(pando);
 }
@@ -354,7 +354,7 @@ fn full_disk_at_the_first_start_is_reported() {
     let mut ballast = File::create(disk.0.join("ballast")).unwrap();
     while ballast.write_all(&[1; 4096]).is_ok() {}
     let pando = Pando::prepare(Options { data: Some(disk.0.join("data")), ..Options::default() });
-    mentions(&up_refused(&pando), &["space", "full", "disk"]);
+    assert_mentions(&up_refused(&pando), &["space", "full", "disk"]);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
 use pando_types::command::{Create, NewNode};
 use pando_types::{FileName, InodeId};
 
-use crate::refused;
+use crate::assert_errno;
 use crate::shards::split;
 
 /// The number of library clients. Each has `CALLERS` concurrent tasks.
@@ -36,7 +36,7 @@ fn slot(ino: u64) -> u64 {
 }
 
 /// Creates files concurrently until one is created in a fragment. Returns all names.
-fn crowd(address: &str) -> BTreeSet<String> {
+fn create_until_fragmented(address: &str) -> BTreeSet<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let mut callers = Vec::new();
@@ -55,7 +55,7 @@ fn crowd(address: &str) -> BTreeSet<String> {
                         let attr = meta.create(create).await.unwrap();
                         assert_eq!(meta.lookup(shared, &self::name(&text)).await.unwrap().inode, attr.inode, "{text}");
                         made.insert(text);
-                        assert!(made.len() < NAMES_MAX / CLIENTS / CALLERS, "it is still of one shard");
+                        assert!(made.len() < NAMES_MAX / CLIENTS / CALLERS, "the directory is still not fragmented");
                         if attr.inode.slot() != shared.slot() {
                             spread.store(true, Ordering::Relaxed);
                         }
@@ -121,18 +121,18 @@ fn directory_is_fragmented_under_load_without_visible_change() {
             thread::spawn(move || work(&dir, &format!("program{at}"), &stop))
         })
         .collect();
-    let crowd = thread::spawn({
+    let creators = thread::spawn({
         let address = cluster.address(0).to_owned();
-        move || crowd(&address)
+        move || create_until_fragmented(&address)
     });
     thread::sleep(Duration::from_millis(200));
     let output = cluster.verb(&["shard", "fragment", "/shared"]);
     assert!(output.status.success(), "{}", text(&output));
-    let mut expected = crowd.join().unwrap();
+    let mut expected = creators.join().unwrap();
     stop.store(true, Ordering::Relaxed);
     programs.into_iter().for_each(|program| expected.extend(program.join().unwrap()));
     for dir in &dirs {
-        assert!(listed(dir) == expected, "what is listed is what was made");
+        assert!(listed(dir) == expected, "the listing differs from the created names");
         // The size may include the changes of other mounts only a second later.
         let size = || (dir.metadata().unwrap().size() == expected.len() as u64).then_some(());
         wait_for("the directory's size", DEADLINE, size);
@@ -151,12 +151,12 @@ fn directory_is_fragmented_under_load_without_visible_change() {
         assert_eq!(inner.join("..").metadata().unwrap().ino(), here.metadata().unwrap().ino());
         slots.insert(slot(made.ino()));
     }
-    assert!(slots.len() > 8, "they lie in {slots:?}");
+    assert!(slots.len() > 8, "too few slots: {slots:?}");
     assert_eq!(there.metadata().unwrap().nlink(), 42);
-    refused(fs::rename(here, here.join("inner0/x")), libc::EINVAL);
+    assert_errno(fs::rename(here, here.join("inner0/x")), libc::EINVAL);
     cluster.fsck();
 
-    refused(fs::remove_dir(here), libc::ENOTEMPTY);
+    assert_errno(fs::remove_dir(here), libc::ENOTEMPTY);
     let moved = here.with_file_name("moved");
     fs::rename(here, &moved).unwrap();
     (0..40).for_each(|n| fs::remove_dir(moved.join(format!("inner{n}"))).unwrap());

@@ -10,8 +10,8 @@ use pando_tests::cluster::Cluster;
 use pando_tests::pando::{DEADLINE, Options, Pando, plain_dir, run, scratch, text, wait_for};
 use pando_tests::sys;
 
-use crate::faults::{SmallDisk, is_full_or_failed, one_sentence};
-use crate::{refused, same};
+use crate::faults::{SmallDisk, assert_one_line_error, is_full_or_failed};
+use crate::{assert_errno, assert_same_bytes};
 
 fn on_small_disk(test: impl FnOnce(&mut Pando, &SmallDisk)) {
     if plain_dir().is_some() || !sys::is_root() {
@@ -62,15 +62,15 @@ fn full_disk_allows_starting_reading_and_deleting() {
             pando.stop();
             fill(disk);
             pando.start();
-            same(&fs::read(pando.path("kept")).unwrap(), &seeded(1, 100_000));
+            assert_same_bytes(&fs::read(pando.path("kept")).unwrap(), &seeded(1, 100_000));
             let written = File::create(pando.path("new")).and_then(|mut file| {
                 file.write_all(&seeded(2, 1 << 20))?;
                 sys::close(file)
             });
-            refused(written, libc::ENOSPC);
+            assert_errno(written, libc::ENOSPC);
         }
         fs::remove_file(pando.path("large")).unwrap();
-        wait_for("room for a new file", DEADLINE, || {
+        wait_for("space for a new file", DEADLINE, || {
             let mut file = File::create(pando.path("new")).ok()?;
             file.write_all(&seeded(2, 1 << 20)).and_then(|()| sys::close(file)).ok()
         });
@@ -98,8 +98,8 @@ fn full_disk_without_a_reserve_says_how_much_to_free() {
         pando.stop();
         fs::remove_file(pando.data().join("meta/RESERVE")).unwrap();
         fill(disk);
-        let said = one_sentence(&run(pando.command(), DEADLINE), 1);
-        assert!(said.contains("free 12 MiB there"), "{said}");
+        let message = assert_one_line_error(&run(pando.command(), DEADLINE), 1);
+        assert!(message.contains("free 12 MiB there"), "{message}");
         sys::tmpfs(&disk.0, (96 + 12) << 20, true).unwrap();
         pando.start();
         assert_eq!(fs::read(pando.path("kept")).unwrap(), b"content");
@@ -130,7 +130,7 @@ struct Ballast(PathBuf);
 
 impl Ballast {
     /// Fills the disk except for `left` bytes.
-    fn but(left: u64, disk: &SmallDisk) -> Ballast {
+    fn leaving(left: u64, disk: &SmallDisk) -> Ballast {
         let (path, found) = (disk.0.join("ballast"), sys::statvfs(&disk.0).unwrap());
         let taken = (found.f_bavail * found.f_frsize).checked_sub(left).unwrap();
         sys::fallocate(&File::create(&path).unwrap(), 0, 0, taken as i64).unwrap();
@@ -172,8 +172,8 @@ fn full_object_store_accepts_files_after_space_is_freed() {
         drop(full);
         write(&format!("after-{round}"), 3).unwrap();
     }
-    same(&fs::read(pando.path("before")).unwrap(), &seeded(1, 1 << 20));
-    same(&fs::read(pando.path("after-1")).unwrap(), &seeded(3, 1 << 20));
+    assert_same_bytes(&fs::read(pando.path("before")).unwrap(), &seeded(1, 1 << 20));
+    assert_same_bytes(&fs::read(pando.path("after-1")).unwrap(), &seeded(3, 1 << 20));
     pando.fsck();
 }
 
@@ -191,7 +191,7 @@ fn nearly_full_disk_allows_reading_and_deleting() {
     write("small", 100).unwrap();
     fs::create_dir(pando.path("new")).unwrap();
     File::create(pando.path("new/first")).unwrap();
-    let full = Ballast::but(45 << 20, &disk);
+    let full = Ballast::leaving(45 << 20, &disk);
     std::thread::sleep(Duration::from_millis(300));
     // These delegated creates reach the server later. Those that succeeded must not be lost.
     let made: Vec<_> =
@@ -202,7 +202,7 @@ fn nearly_full_disk_allows_reading_and_deleting() {
     }
     let status = text(&pando.verb(&["status"]));
     assert!(status.contains("nearly full"), "{status}");
-    same(&fs::read(pando.path("before")).unwrap(), &seeded(1, 3 << 20));
+    assert_same_bytes(&fs::read(pando.path("before")).unwrap(), &seeded(1, 3 << 20));
     fs::rename(pando.path("small"), pando.path("renamed")).unwrap();
     fs::remove_file(pando.path("renamed")).unwrap();
     drop(full);
@@ -262,7 +262,7 @@ fn node_with_a_full_disk_rejoins_after_space_is_freed() {
         }
         Some(cluster.status()?["problems"].to_string()).filter(|problems| problems.contains("2 of its 3 replicas"))
     });
-    println!("{made} files until it was told: {problems}");
+    println!("{made} files until status reported: {problems}");
     assert_ne!(cluster.leader(), small);
     drop(full);
     cluster.wait_healthy();

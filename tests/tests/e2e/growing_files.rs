@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use pando_tests::pando::{plain_dir, scratch};
 use pando_tests::sys::{self, Mapping};
 
-use crate::same;
-use crate::single_server::Wired;
+use crate::assert_same_bytes;
+use crate::single_server::SingleServer;
 
 const LOAD_TIME: Duration = Duration::from_secs(3);
 
@@ -20,12 +20,12 @@ fn on_each_reading_mount(case: impl Fn(&File, &std::path::Path)) {
         return;
     }
     let cache = scratch();
-    let mut wired = Wired::start(2);
-    wired.add_mount(&["--local-cache", cache.path().to_str().unwrap()]);
+    let mut setup = SingleServer::start(2);
+    setup.add_mount(&["--local-cache", cache.path().to_str().unwrap()]);
     for mount in [1, 2] {
         let name = format!("log-{mount}");
-        let writer = File::options().create(true).append(true).open(wired.mount(0).join(&name)).unwrap();
-        case(&writer, &wired.mount(mount).join(&name));
+        let writer = File::options().create(true).append(true).open(setup.mount(0).join(&name)).unwrap();
+        case(&writer, &setup.mount(mount).join(&name));
     }
 }
 
@@ -61,7 +61,7 @@ fn follower_of_a_growing_file_reads_no_zeros() {
                     while Instant::now() < end {
                         let at = synced.load(Ordering::Relaxed) - 200;
                         let length = file.read_at(&mut buffer, at).unwrap();
-                        same(&buffer[..length], &[1; 4096][..length]);
+                        assert_same_bytes(&buffer[..length], &[1; 4096][..length]);
                     }
                 });
             }
@@ -82,8 +82,8 @@ fn read_seek_and_mapping_follow_growth_truncation_and_regrowth() {
             content.resize(size, byte);
             append(writer, &content[kept..]);
             assert_eq!(sys::seek(&reader, 0, libc::SEEK_END).unwrap(), size as i64);
-            same(&mapping.bytes()[..size], &content);
-            same(&fs::read(path).unwrap(), &content);
+            assert_same_bytes(&mapping.bytes()[..size], &content);
+            assert_same_bytes(&fs::read(path).unwrap(), &content);
         }
     });
 }

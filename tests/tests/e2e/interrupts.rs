@@ -11,7 +11,7 @@ use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
 use pando_tests::{spawn, sys};
 
 use crate::faults::segments_below;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 /// Well below the 30 s for which a mount waits for its servers.
 const SOON: Duration = Duration::from_secs(15);
@@ -51,10 +51,10 @@ fn end_with(signal: i32, child: &mut Child) -> ExitStatus {
 }
 
 /// Adds a mount that cannot see its callers. `unshare` ignores SIGTERM: end it with `kill_mount`.
-fn add_mount_in_pid_namespace(wired: &mut Wired) {
+fn add_mount_in_pid_namespace(setup: &mut SingleServer) {
     let mut command = Command::new("unshare");
     command.args(["--pid", "--kill-child"]).arg(binary());
-    wired.add_mount_by(command, &[]);
+    setup.add_mount_with_command(command, &[]);
 }
 
 #[test]
@@ -62,19 +62,19 @@ fn flock_from_outside_the_pid_namespace_excludes_others_and_its_wait_can_be_kill
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    add_mount_in_pid_namespace(&mut wired);
-    let holder = File::create(wired.mount(1).join("lock")).unwrap();
+    let mut setup = SingleServer::start(1);
+    add_mount_in_pid_namespace(&mut setup);
+    let holder = File::create(setup.mount(1).join("lock")).unwrap();
     holder.lock().unwrap();
     for signal in [libc::SIGKILL, libc::SIGINT] {
-        let mut waiter = waiting("exec flock $0/lock true", wired.mount(1));
+        let mut waiter = waiting("exec flock $0/lock true", setup.mount(1));
         assert_eq!(end_with(signal, &mut waiter).signal(), Some(signal));
     }
-    let visible = File::open(wired.mount(0).join("lock")).unwrap();
+    let visible = File::open(setup.mount(0).join("lock")).unwrap();
     assert!(visible.try_lock().is_err());
     holder.unlock().unwrap();
     visible.try_lock().unwrap();
-    wired.kill_mount(1);
+    setup.kill_mount(1);
 }
 
 #[test]
@@ -82,23 +82,23 @@ fn without_servers_signals_end_programs_and_df_answers() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    add_mount_in_pid_namespace(&mut wired);
-    (0..2).for_each(|mount| _ = sys::statvfs(wired.mount(mount)).unwrap());
-    wired.kill_server();
-    let mut invisible = waiting("exec ls $0/a", wired.mount(1));
+    let mut setup = SingleServer::start(1);
+    add_mount_in_pid_namespace(&mut setup);
+    (0..2).for_each(|mount| _ = sys::statvfs(setup.mount(mount)).unwrap());
+    setup.kill_server();
+    let mut invisible = waiting("exec ls $0/a", setup.mount(1));
     sys::signal(invisible.id(), libc::SIGTERM).unwrap();
-    let mut undisturbed = waiting("trap : USR1; true > $0/b", wired.mount(0));
+    let mut undisturbed = waiting("trap : USR1; true > $0/b", setup.mount(0));
     sys::signal(undisturbed.id(), libc::SIGUSR1).unwrap();
     assert_eq!(end_with(libc::SIGTERM, &mut invisible).signal(), Some(libc::SIGTERM));
     // The leases have expired by now.
     let mut df = Command::new("df");
-    df.arg(wired.mount(1)).uid(1000);
+    df.arg(setup.mount(1)).uid(1000);
     let output = run(df, SOON);
     assert!(output.status.success(), "{}", text(&output));
-    wired.start_server();
+    setup.start_server();
     assert!(undisturbed.wait().unwrap().success());
-    wired.kill_mount(1);
+    setup.kill_mount(1);
 }
 
 #[test]
@@ -106,14 +106,14 @@ fn ctrl_c_ends_lookups_and_listings_with_and_without_a_handler() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    wired.kill_server();
+    let mut setup = SingleServer::start(1);
+    setup.kill_server();
     for script in ["exec ls $0", "exec ls $0/a", "exec touch $0/b"] {
-        assert_eq!(end_with(libc::SIGINT, &mut waiting(script, wired.mount(0))).signal(), Some(libc::SIGINT));
+        assert_eq!(end_with(libc::SIGINT, &mut waiting(script, setup.mount(0))).signal(), Some(libc::SIGINT));
     }
-    let mut handling = waiting("trap 'exit 7' INT; test -e $0/c; true", wired.mount(0));
+    let mut handling = waiting("trap 'exit 7' INT; test -e $0/c; true", setup.mount(0));
     assert_eq!(end_with(libc::SIGINT, &mut handling).code(), Some(7));
-    wired.start_server();
+    setup.start_server();
 }
 
 #[test]
@@ -121,8 +121,8 @@ fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start_with(2, &["--sync-names"]);
-    let (here, there) = (wired.mount(0).to_owned(), wired.mount(1).to_owned());
+    let setup = SingleServer::start_with(2, &["--sync-names"]);
+    let (here, there) = (setup.mount(0).to_owned(), setup.mount(1).to_owned());
     // Each script stops itself before the call that is to wait.
     let stop = "kill -STOP $$";
     let scripts = [
@@ -138,21 +138,21 @@ fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
         wait_for(&script, DEADLINE, || status(&child).contains("State:\tT").then_some(()));
         child
     });
-    sys::signal(wired.server_pid(), libc::SIGSTOP).unwrap();
+    sys::signal(setup.server_pid(), libc::SIGSTOP).unwrap();
     children.iter().for_each(|child| sys::signal(child.id(), libc::SIGCONT).unwrap());
     children.iter().for_each(wait_until_stuck);
     children.iter().for_each(|child| sys::signal(child.id(), libc::SIGTERM).unwrap());
     for child in &mut children {
         assert_eq!(end_with(libc::SIGTERM, child).signal(), Some(libc::SIGTERM));
     }
-    sys::signal(wired.server_pid(), libc::SIGCONT).unwrap();
+    sys::signal(setup.server_pid(), libc::SIGCONT).unwrap();
     wait_for("the closed file", SOON, || (fs::read(there.join("written")).unwrap() == b"data\n").then_some(()));
     // This create waits for the interrupted create in the same directory.
     fs::write(here.join("dir/later"), b"").unwrap();
     wait_for("the same names", SOON, || {
         (here.join("dir/new").exists() == there.join("dir/new").exists()).then_some(())
     });
-    wait_for("no open file", SOON, || (wired.number(0, "open_files") == 0).then_some(()));
+    wait_for("no open file", SOON, || (setup.metric(0, "open_files") == 0).then_some(()));
     wait_for("a free lock", SOON, || File::open(there.join("locked")).unwrap().try_lock().ok());
 }
 
@@ -161,14 +161,14 @@ fn sigterm_ends_a_read_that_waits_for_the_store() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(2);
-    fs::write(wired.mount(0).join("file"), seeded(1, 1 << 20)).unwrap();
+    let mut setup = SingleServer::start(2);
+    fs::write(setup.mount(0).join("file"), seeded(1, 1 << 20)).unwrap();
     // Opening a pipe blocks like a store that does not answer.
-    for (segment, _) in segments_below(&wired.objects()) {
+    for (segment, _) in segments_below(&setup.objects()) {
         fs::remove_file(&segment).unwrap();
         sys::mknod(&segment, libc::S_IFIFO | 0o600, 0).unwrap();
     }
-    let mut reader = waiting("exec dd if=$0/file of=/dev/null iflag=direct bs=64k", wired.mount(1));
+    let mut reader = waiting("exec dd if=$0/file of=/dev/null iflag=direct bs=64k", setup.mount(1));
     assert_eq!(end_with(libc::SIGTERM, &mut reader).signal(), Some(libc::SIGTERM));
-    wired.kill_mount(1);
+    setup.kill_mount(1);
 }

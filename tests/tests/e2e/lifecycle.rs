@@ -15,8 +15,8 @@ use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, text,
 use pando_tests::sys::{self, time};
 use pando_tests::tree::{self, Detail};
 
-use crate::single_server::Wired;
-use crate::{refused, same};
+use crate::single_server::SingleServer;
+use crate::{assert_errno, assert_same_bytes};
 
 /// Creates files of every type and size class, with links and attributes.
 fn make_everything(dir: &Path) {
@@ -52,8 +52,8 @@ fn tree_is_unchanged_after_a_restart() {
     assert!(before.len() > 300);
     // The address must stay the same, because other mounts use it.
     let address = |pando: &Pando| {
-        let said = text(&pando.verb(&["status"]));
-        said.lines().find(|line| line.starts_with("address")).map(str::to_owned)
+        let message = text(&pando.verb(&["status"]));
+        message.lines().find(|line| line.starts_with("address")).map(str::to_owned)
     };
     let mut addresses = vec![address(&pando)];
     for _ in 0..2 {
@@ -112,9 +112,12 @@ fn sigterm_while_writing_loses_no_closed_file() {
         assert!(closed.len() > 10, "only {} files were written", closed.len());
         pando.start();
         for (path, (content, length)) in &closed {
-            same(&fs::read(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())), &seeded(*content, *length));
+            assert_same_bytes(
+                &fs::read(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())),
+                &seeded(*content, *length),
+            );
         }
-        same(&fs::read(pando.path("open")).unwrap()[..200_000], &seeded(1, 200_000));
+        assert_same_bytes(&fs::read(pando.path("open")).unwrap()[..200_000], &seeded(1, 200_000));
         pando.fsck();
     }
 }
@@ -138,9 +141,9 @@ fn umount_ends_the_process_and_loses_nothing() {
     assert!(!sys::is_mounted(pando.mount()));
     assert!(pando.wait_end().unwrap().success(), "{}", pando.log());
     let again = umount(pando.mount());
-    crate::faults::one_sentence(&again, 1);
+    crate::faults::assert_one_line_error(&again, 1);
     pando.start();
-    same(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
 }
 
 #[test]
@@ -152,7 +155,7 @@ fn dead_mount_point_is_freed() {
     let mut pando = Pando::up();
     fs::write(pando.path("file"), b"kept").unwrap();
     pando.kill();
-    refused(fs::read_dir(pando.mount()), libc::ENOTCONN);
+    assert_errno(fs::read_dir(pando.mount()), libc::ENOTCONN);
     let output = umount(pando.mount());
     assert!(output.status.success(), "{}", text(&output));
     assert!(!sys::is_mounted(pando.mount()));
@@ -245,13 +248,13 @@ fn umount_does_not_wait_long_for_a_dead_server() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    fs::write(wired.mount(0).join("file"), "x").unwrap();
-    wired.kill_server();
+    let mut setup = SingleServer::start(1);
+    fs::write(setup.mount(0).join("file"), "x").unwrap();
+    setup.kill_server();
     // Let the kernel's cached attributes of the root expire.
     sleep(Duration::from_secs(4));
     let begun = Instant::now();
-    let done = umount(wired.mount(0));
+    let done = umount(setup.mount(0));
     assert!(begun.elapsed() < Duration::from_secs(30), "{:?}: {}", begun.elapsed(), text(&done));
-    assert!(fs::read_dir(wired.mount(0)).unwrap().next().is_none(), "{}", text(&done));
+    assert!(fs::read_dir(setup.mount(0)).unwrap().next().is_none(), "{}", text(&done));
 }

@@ -29,20 +29,20 @@ const NAMES: u64 = 6;
 /// The number of concurrent clients, not counting the reader that asks only one node.
 const CALLERS: u64 = 5;
 /// An isolated leader must stop answering within this time: its lease of a second, plus a margin.
-const NOTICED: Duration = Duration::from_secs(3);
+const STEP_DOWN_MAX: Duration = Duration::from_secs(3);
 
 /// The directories and the logical clock of one history.
 #[derive(Clone)]
-struct Scene {
+struct Round {
     addresses: String,
     dirs: [InodeId; 2],
     clock: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
-impl Scene {
+impl Round {
     /// Creates two directories in different shards.
-    async fn new(addresses: String, round: usize) -> Scene {
+    async fn new(addresses: String, round: usize) -> Round {
         let meta = Meta::connect(&addresses, RetryPolicy::default()).await.unwrap();
         let mut dirs = Vec::new();
         for n in 0.. {
@@ -55,7 +55,7 @@ impl Scene {
         }
         meta.close().await;
         let (first, last) = (dirs[0], dirs[dirs.len() - 1]);
-        Scene { addresses, dirs: [first, last], clock: Arc::default(), stop: Arc::default() }
+        Round { addresses, dirs: [first, last], clock: Arc::default(), stop: Arc::default() }
     }
 
     fn at(&self, number: usize) -> (InodeId, FileName) {
@@ -81,43 +81,43 @@ fn new(parent: InodeId, name: FileName, node: NewNode, uid: File) -> Create {
 }
 
 /// A client, and the inodes of the files that it has seen.
-struct Caller {
-    scene: Scene,
+struct HistoryClient {
+    shared: Round,
     meta: Meta,
-    met: HashMap<File, InodeId>,
+    known_files: HashMap<File, InodeId>,
 }
 
-impl Caller {
+impl HistoryClient {
     /// Makes a call. Returns `None` if its result is unknown.
     async fn ask(&mut self, call: Call) -> Option<Answer> {
         let mode = if matches!(call, Call::Exchange(..)) { RenameMode::Exchange } else { RenameMode::Replace };
         let result = match call {
-            Call::Look(number) => {
-                let (parent, name) = self.scene.at(number);
+            Call::Lookup(number) => {
+                let (parent, name) = self.shared.at(number);
                 self.meta.lookup(parent, &name).await.map(|attr| {
-                    self.met.insert(attr.uid, attr.inode);
+                    self.known_files.insert(attr.uid, attr.inode);
                     Answer::Is(attr.uid)
                 })
             }
             Call::Create(number, file) => {
-                let (parent, name) = self.scene.at(number);
+                let (parent, name) = self.shared.at(number);
                 self.meta.create(new(parent, name, NewNode::File, file)).await.map(|attr| {
-                    self.met.insert(file, attr.inode);
+                    self.known_files.insert(file, attr.inode);
                     Answer::Done
                 })
             }
             Call::Unlink(number) => {
-                let (parent, name) = self.scene.at(number);
+                let (parent, name) = self.shared.at(number);
                 self.meta.unlink(parent, &name, None).await.map(|_| Answer::Done)
             }
             Call::Rename(from, to) | Call::Exchange(from, to) => {
-                let ((parent, name), (new_parent, new_name)) = (self.scene.at(from), self.scene.at(to));
+                let ((parent, name), (new_parent, new_name)) = (self.shared.at(from), self.shared.at(to));
                 let rename = Rename { parent, name, new_parent, new_name, mode, unheld: None };
                 self.meta.rename(rename).await.map(|_| Answer::Done)
             }
             Call::Link(file, number) => {
-                let (parent, name) = self.scene.at(number);
-                self.meta.link(self.met[&file], parent, &name).await.map(|_| Answer::Done)
+                let (parent, name) = self.shared.at(number);
+                self.meta.link(self.known_files[&file], parent, &name).await.map(|_| Answer::Done)
             }
         };
         match result {
@@ -128,36 +128,36 @@ impl Caller {
         }
     }
 
-    fn draw(&self, random: &mut Random, file: File) -> Call {
+    fn random_call(&self, random: &mut Random, file: File) -> Call {
         let one = random.below(NAMES);
         let (one, other) = (one as usize, ((one + 1 + random.below(NAMES - 1)) % NAMES) as usize);
         match random.below(14) {
-            0..=4 => Call::Look(one),
+            0..=4 => Call::Lookup(one),
             5..=7 => Call::Create(one, file),
             8 => Call::Unlink(one),
             9 | 10 => Call::Rename(one, other),
             11 => Call::Exchange(one, other),
             // Link the newest known file.
-            _ => self.met.keys().max().map_or(Call::Look(one), |file| Call::Link(*file, one)),
+            _ => self.known_files.keys().max().map_or(Call::Lookup(one), |file| Call::Link(*file, one)),
         }
     }
 
     /// Makes a call and records its event.
-    async fn note(&mut self, call: Call, events: &mut Vec<Event>) {
-        let begun = self.scene.now();
+    async fn record(&mut self, call: Call, events: &mut Vec<Event>) {
+        let begun = self.shared.now();
         let answer = self.ask(call).await;
-        events.push(Event { begun, ended: answer.map(|answer| (self.scene.now(), answer)), call });
+        events.push(Event { begun, ended: answer.map(|answer| (self.shared.now(), answer)), call });
     }
 
     /// Makes random calls until the round ends. Returns the events and the slowest call.
     async fn work(mut self, number: u64, seed: u64) -> (Vec<Event>, (Duration, String)) {
         let (mut random, mut events, mut longest) = (Random::new(seed + number), Vec::new(), Default::default());
         for n in 0.. {
-            if self.scene.is_over() {
+            if self.shared.is_over() {
                 break;
             }
-            let (call, start) = (self.draw(&mut random, (number + CALLERS * n) as File + 1), Instant::now());
-            self.note(call, &mut events).await;
+            let (call, start) = (self.random_call(&mut random, (number + CALLERS * n) as File + 1), Instant::now());
+            self.record(call, &mut events).await;
             longest = std::cmp::max(longest, (start.elapsed(), format!("{call:?}")));
             tokio::time::sleep(Duration::from_micros(random.below(6000))).await;
         }
@@ -166,10 +166,10 @@ impl Caller {
     }
 
     /// Looks up every name once.
-    async fn look_at_all(mut self) -> Vec<Event> {
+    async fn look_up_all(mut self) -> Vec<Event> {
         let mut events = Vec::new();
         for number in 0..NAMES as usize {
-            self.note(Call::Look(number), &mut events).await;
+            self.record(Call::Lookup(number), &mut events).await;
         }
         events
     }
@@ -182,14 +182,14 @@ fn policy(number: u64) -> RetryPolicy {
 }
 
 /// Reads from one node, whether it leads or not. Returns the events and the times of its answers.
-async fn insist(scene: Scene, address: String) -> (Vec<Event>, Vec<Instant>) {
+async fn read_from_one_node(shared: Round, address: String) -> (Vec<Event>, Vec<Instant>) {
     let (pool, mut epoch, mut events, mut answered) = (Pool::new(), MapEpoch(0), Vec::new(), Vec::new());
     for number in (0..NAMES as usize).cycle() {
-        if scene.is_over() {
+        if shared.is_over() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(3)).await;
-        let (parent, name) = scene.at(number);
+        let (parent, name) = shared.at(number);
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
         let message = RequestMessage {
             cluster,
@@ -199,7 +199,7 @@ async fn insist(scene: Scene, address: String) -> (Vec<Event>, Vec<Instant>) {
             user: None,
             request: Lookup { name }.of(parent).into(),
         };
-        let begun = scene.now();
+        let begun = shared.now();
         let answer = pool.call(&address, &message, Duration::from_millis(500)).await.map(|answer| answer.result);
         let answer = match answer {
             Ok(Ok(Response::Located(Located::Inode(InodeRef::Here(attr))))) => Some(Answer::Is(attr.uid)),
@@ -215,8 +215,8 @@ async fn insist(scene: Scene, address: String) -> (Vec<Event>, Vec<Instant>) {
         answered.push(Instant::now());
         events.extend(answer.map(|answer| Event {
             begun,
-            ended: Some((scene.now(), answer)),
-            call: Call::Look(number),
+            ended: Some((shared.now(), answer)),
+            call: Call::Lookup(number),
         }));
     }
     (events, answered)
@@ -230,11 +230,11 @@ enum Fault {
     /// The leader can neither send to other nodes nor receive from them.
     CutOff,
     /// The leader can send to other nodes, but receives nothing.
-    Deaf,
+    IncomingCut,
     /// The leader receives from other nodes, but cannot send.
-    Mute,
+    OutgoingCut,
     /// Only the link between the leader and one follower is cut.
-    OneLinkLess,
+    OneLinkCut,
     /// A node that leads no shard is cut off.
     FollowerCutOff,
     /// Only the link between the leaders of the two shards is cut.
@@ -245,16 +245,16 @@ enum Fault {
 const FAULTS: [Fault; 8] = [
     Fault::CutOff,
     Fault::Killed,
-    Fault::Mute,
+    Fault::OutgoingCut,
     Fault::Paused,
     Fault::LeadersApart,
-    Fault::Deaf,
-    Fault::OneLinkLess,
+    Fault::IncomingCut,
+    Fault::OneLinkCut,
     Fault::FollowerCutOff,
 ];
 const FAULTS_SHORT: usize = 4;
 /// The seconds for which links stay cut: long enough to elect another leader.
-const CUT: usize = 3;
+const CUT_SECONDS: usize = 3;
 
 impl Fault {
     fn needs_net(self) -> bool {
@@ -263,12 +263,12 @@ impl Fault {
 
     /// Whether the leader loses contact with its majority.
     fn isolates(self) -> bool {
-        matches!(self, Fault::CutOff | Fault::Deaf | Fault::Mute)
+        matches!(self, Fault::CutOff | Fault::IncomingCut | Fault::OutgoingCut)
     }
 
     /// Injects the fault, waits, and repairs it. `leader` and `other` lead the two shards, and may
     /// be the same node.
-    fn strike(self, cluster: &mut Cluster, leader: usize, other: usize) {
+    fn inject(self, cluster: &mut Cluster, leader: usize, other: usize) {
         let all: Vec<usize> = (0..cluster.len()).collect();
         let follower = *all.iter().find(|node| ![leader, other].contains(node)).unwrap();
         match self {
@@ -279,73 +279,76 @@ impl Fault {
             }
             Fault::Paused => {
                 cluster.pause(leader);
-                sleep(Duration::from_secs(number("PANDO_CUT", CUT) as u64));
+                sleep(Duration::from_secs(number("PANDO_CUT", CUT_SECONDS) as u64));
                 cluster.resume(leader);
             }
-            Fault::CutOff => cut(cluster, leader, &all, Way::Both),
-            Fault::Deaf => cut(cluster, leader, &all, Way::From),
-            Fault::Mute => cut(cluster, leader, &all, Way::To),
-            Fault::OneLinkLess => cut(cluster, leader, &[follower], Way::Both),
-            Fault::FollowerCutOff => cut(cluster, follower, &all, Way::Both),
-            Fault::LeadersApart => cut(cluster, leader, &[other], Way::Both),
+            Fault::CutOff => cut(cluster, leader, &all, Direction::Both),
+            Fault::IncomingCut => cut(cluster, leader, &all, Direction::From),
+            Fault::OutgoingCut => cut(cluster, leader, &all, Direction::To),
+            Fault::OneLinkCut => cut(cluster, leader, &[follower], Direction::Both),
+            Fault::FollowerCutOff => cut(cluster, follower, &all, Direction::Both),
+            Fault::LeadersApart => cut(cluster, leader, &[other], Direction::Both),
         }
     }
 }
 
 /// The direction in which a node's links are cut: to the other nodes, from them, or both.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum Direction {
     To,
     From,
     Both,
 }
 
 /// Cuts links for some seconds.
-fn cut(cluster: &Cluster, node: usize, others: &[usize], way: Way) {
+fn cut(cluster: &Cluster, node: usize, others: &[usize], direction: Direction) {
     let net = cluster.net().unwrap();
     for other in others.iter().copied().filter(|other| *other != node) {
-        if way != Way::From {
+        if direction != Direction::From {
             net.cut(node, other);
         }
-        if way != Way::To {
+        if direction != Direction::To {
             net.cut(other, node);
         }
     }
-    sleep(Duration::from_secs(number("PANDO_CUT", CUT) as u64));
+    sleep(Duration::from_secs(number("PANDO_CUT", CUT_SECONDS) as u64));
     net.heal();
 }
 
 /// Runs a future in a new thread on the host from which all nodes are reachable.
-fn outside<T: Send + 'static>(cluster: &Cluster, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+fn on_client_host<T: Send + 'static>(
+    cluster: &Cluster,
+    work: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
     let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work);
-    cluster.outside(|| thread::spawn(run))
+    cluster.on_client_host(|| thread::spawn(run))
 }
 
-fn caller(cluster: &Cluster, scene: &Scene, number: u64, seed: u64) -> JoinHandle<(Vec<Event>, (Duration, String))> {
-    let scene = scene.clone();
-    outside(cluster, async move {
-        let meta = Meta::connect(&scene.addresses, policy(number)).await.unwrap();
-        Caller { scene, meta, met: HashMap::new() }.work(number, seed).await
+fn caller(cluster: &Cluster, shared: &Round, number: u64, seed: u64) -> JoinHandle<(Vec<Event>, (Duration, String))> {
+    let shared = shared.clone();
+    on_client_host(cluster, async move {
+        let meta = Meta::connect(&shared.addresses, policy(number)).await.unwrap();
+        HistoryClient { shared, meta, known_files: HashMap::new() }.work(number, seed).await
     })
 }
 
 /// Injects one fault while clients make calls, then checks the history.
 fn round(cluster: &mut Cluster, round: usize, fault: Fault, seed: u64) {
-    let scene = outside(cluster, Scene::new(cluster.addresses(), round)).join().unwrap();
+    let shared = on_client_host(cluster, Round::new(cluster.addresses(), round)).join().unwrap();
     let leaders = wait_for("leaders", DEADLINE, || cluster.leaders());
     let (leader, other) = (leaders[round % 2], leaders[1 - round % 2]);
-    let insisting = outside(cluster, insist(scene.clone(), cluster.address(leader).to_owned()));
-    let callers: Vec<_> = (0..CALLERS).map(|number| caller(cluster, &scene, number, seed)).collect();
+    let fixed_reader = on_client_host(cluster, read_from_one_node(shared.clone(), cluster.address(leader).to_owned()));
+    let callers: Vec<_> = (0..CALLERS).map(|number| caller(cluster, &shared, number, seed)).collect();
     sleep(Duration::from_millis(300));
     let begun = Instant::now();
-    fault.strike(cluster, leader, other);
+    fault.inject(cluster, leader, other);
     let ended = Instant::now();
     cluster.wait_healthy();
     let healthy = ended.elapsed();
     sleep(Duration::from_millis(200));
-    scene.stop.store(true, Ordering::Relaxed);
+    shared.stop.store(true, Ordering::Relaxed);
 
-    let (mut events, answered) = insisting.join().unwrap();
+    let (mut events, answered) = fixed_reader.join().unwrap();
     let mut longest = Default::default();
     for (number, caller) in callers.into_iter().enumerate() {
         let (seen, longest_call) = caller.join().unwrap();
@@ -354,11 +357,11 @@ fn round(cluster: &mut Cluster, round: usize, fault: Fault, seed: u64) {
         longest = std::cmp::max(longest, longest_call);
         events.extend(seen);
     }
-    let looking = scene.clone();
+    let looking = shared.clone();
     events.extend(
-        outside(cluster, async move {
+        on_client_host(cluster, async move {
             let meta = Meta::connect(&looking.addresses, RetryPolicy::default()).await.unwrap();
-            Caller { scene: looking, meta, met: HashMap::new() }.look_at_all().await
+            HistoryClient { shared: looking, meta, known_files: HashMap::new() }.look_up_all().await
         })
         .join()
         .unwrap(),
@@ -372,7 +375,10 @@ fn round(cluster: &mut Cluster, round: usize, fault: Fault, seed: u64) {
         events.len()
     );
     check(&events).unwrap_or_else(|why| panic!("round {round}, {fault:?}, seed {seed}: {why}"));
-    assert!(!fault.isolates() || last.is_some_and(|last| last < NOTICED), "a leader alone went on answering: {last:?}");
+    assert!(
+        !fault.isolates() || last.is_some_and(|last| last < STEP_DOWN_MAX),
+        "an isolated leader kept answering: {last:?}"
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{plain_dir, scratch, wait_for};
 use pando_tests::sys;
 
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 pub const SIZE: usize = 20 << 20;
 
@@ -35,25 +35,25 @@ pub fn skipped_without_passthrough() -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let is_older = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok()).lt([6, 9]);
     if is_older {
-        println!("skipped: it takes Linux 6.9");
+        println!("skipped: needs Linux 6.9");
     }
     is_older
 }
 
 /// Opens a file with passthrough, which is proved by a read while the mount's process is paused.
-pub fn open_by_copy(wired: &Wired, path: &Path) -> File {
+pub fn open_with_passthrough(setup: &SingleServer, path: &Path) -> File {
     wait_for("the kernel reads the copy", Duration::from_secs(20), || {
         let mut file = File::open(path).unwrap();
         let mut byte = [0];
         file.read_exact(&mut byte).unwrap();
-        wired.signal_mount(0, libc::SIGSTOP);
+        setup.signal_mount(0, libc::SIGSTOP);
         let (send, receive) = std::sync::mpsc::channel();
         let reader = file.try_clone().unwrap();
         std::thread::spawn(move || send.send(reader.read_exact_at(&mut [0; 4096], SIZE as u64 / 2).is_ok()));
         let answered = receive.recv_timeout(Duration::from_millis(500)) == Ok(true);
-        wired.signal_mount(0, libc::SIGCONT);
+        setup.signal_mount(0, libc::SIGCONT);
         // Drop cached pages, which would let the next attempt succeed without passthrough.
-        sys::forget_pages(&file);
+        sys::drop_cached_pages(&file);
         answered.then_some(file)
     })
 }
@@ -64,15 +64,15 @@ fn corrupt_local_copy_is_never_returned_as_data() {
         return;
     }
     let folder = scratch();
-    let mut wired = Wired::start(0);
+    let mut setup = SingleServer::start(0);
     let options = ["--local-cache", folder.path().to_str().unwrap(), "-oro", "--no-passthrough"];
     let content = seeded(1, SIZE);
-    wired.add_mount(&options[..2]);
-    let path = wired.mount(0).join("file");
+    setup.add_mount(&options[..2]);
+    let path = setup.mount(0).join("file");
     fs::write(&path, &content).unwrap();
     let read = || {
         assert!(fs::read(&path).unwrap() == content);
-        sys::forget_pages(&File::open(&path).unwrap());
+        sys::drop_cached_pages(&File::open(&path).unwrap());
     };
     let damage_and_read = || {
         read();
@@ -83,7 +83,7 @@ fn corrupt_local_copy_is_never_returned_as_data() {
         wait_for_copies(folder.path(), 0);
     };
     damage_and_read();
-    wired.restart_mount(0, &options);
+    setup.restart_mount(0, &options);
     damage_and_read();
 }
 
@@ -94,16 +94,16 @@ fn local_copy_is_read_by_passthrough_and_is_never_stale_at_open() {
     }
     assert!(sys::is_root(), "only root may have the kernel read copies");
     let folder = scratch();
-    let mut wired = Wired::start(0);
+    let mut setup = SingleServer::start(0);
     let cache = ["--local-cache", folder.path().to_str().unwrap(), "-oro"];
-    wired.add_mount(&cache);
-    wired.add_mount(&[]);
-    let (here, there) = (wired.mount(0).join("file"), wired.mount(1).join("file"));
+    setup.add_mount(&cache);
+    setup.add_mount(&[]);
+    let (here, there) = (setup.mount(0).join("file"), setup.mount(1).join("file"));
     let first = seeded(1, SIZE);
     fs::write(&there, &first).unwrap();
     assert!(fs::read(&here).unwrap() == first);
     wait_for_copies(folder.path(), 1);
-    let reader = open_by_copy(&wired, &here);
+    let reader = open_with_passthrough(&setup, &here);
     let shows = |mut reader: File, content: &[u8]| {
         let mut read = Vec::new();
         reader.rewind().unwrap();
@@ -116,20 +116,20 @@ fn local_copy_is_read_by_passthrough_and_is_never_stale_at_open() {
     assert!(fs::read(&here).unwrap() == second);
     shows(reader, &first);
     assert!(fs::read(&here).unwrap() == second);
-    shows(open_by_copy(&wired, &here), &second);
+    shows(open_with_passthrough(&setup, &here), &second);
     // A restarted mount reuses the copy. A writable mount reads it without passthrough.
-    wired.restart_mount(0, &cache);
-    shows(open_by_copy(&wired, &here), &second);
-    wired.restart_mount(0, &cache[..2]);
+    setup.restart_mount(0, &cache);
+    shows(open_with_passthrough(&setup, &here), &second);
+    setup.restart_mount(0, &cache[..2]);
     assert!(fs::read(&here).unwrap() == second);
     // A small copy is verified quickly, so even the first read after a restart uses it.
-    let small = wired.mount(0).join("small");
-    fs::write(wired.mount(1).join("small"), seeded(4, 3 << 20)).unwrap();
+    let small = setup.mount(0).join("small");
+    fs::write(setup.mount(1).join("small"), seeded(4, 3 << 20)).unwrap();
     assert!(fs::read(&small).unwrap() == seeded(4, 3 << 20));
     wait_for_copies(folder.path(), 2);
-    wired.restart_mount(0, &cache[..2]);
+    setup.restart_mount(0, &cache[..2]);
     assert!(fs::read(&small).unwrap() == seeded(4, 3 << 20));
-    assert_eq!(wired.number(0, "fetched_bytes_total"), 0);
+    assert_eq!(setup.metric(0, "fetched_bytes_total"), 0);
     let third = seeded(3, SIZE);
     fs::write(&here, &third).unwrap();
     assert!(fs::read(&here).unwrap() == third);

@@ -28,8 +28,8 @@ fn command(folder: &Path, line: &str) -> Command {
 #[track_caller]
 fn assert_refused(command: Command, reason: &str) {
     let output = run(command, DEADLINE);
-    let said = text(&output);
-    assert!(output.status.code() == Some(1) && said.len() < 2000 && said.contains(reason), "{said:.2000}");
+    let message = text(&output);
+    assert!(output.status.code() == Some(1) && message.len() < 2000 && message.contains(reason), "{message:.2000}");
 }
 
 #[test]
@@ -93,8 +93,8 @@ fn token_file_is_bounded_may_come_from_windows_and_should_be_private() {
     let mut server = start_ready(command(folder, &join), &folder.join("out"), &folder.join("err")).unwrap();
     server.kill().unwrap();
     server.wait().unwrap();
-    let said = fs::read_to_string(folder.join("err")).unwrap();
-    assert!(said.contains("chmod 600 token") && !said.contains(&token), "{said}");
+    let message = fs::read_to_string(folder.join("err")).unwrap();
+    assert!(message.contains("chmod 600 token") && !message.contains(&token), "{message}");
     assert!(!pando.log().contains("chmod"), "{}", pando.log());
 }
 

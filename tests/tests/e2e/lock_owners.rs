@@ -5,7 +5,7 @@ use std::fs;
 use pando_tests::pando::plain_dir;
 
 use crate::programs::python;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 const PRELUDE: &str = "
 import fcntl, os, signal, struct, sys, threading, time
@@ -27,9 +27,9 @@ fn on_one_and_two_mounts(script: &str) {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
+    let setup = SingleServer::start(2);
     for other in [0, 1] {
-        let [here, there] = [0, other].map(|mount| wired.mount(mount).join(format!("file-{other}")));
+        let [here, there] = [0, other].map(|mount| setup.mount(mount).join(format!("file-{other}")));
         fs::write(&here, b"").unwrap();
         python(&format!("{PRELUDE}{script}"), &[&here, &there]);
     }

@@ -68,21 +68,21 @@ use std::sync::Arc;
 use pando_tests::pando::Pando;
 
 /// A test's own directory on the shared mount.
-pub struct Place {
+pub struct TestDir {
     pando: Arc<Pando>,
-    pub dir: PathBuf,
+    pub root: PathBuf,
 }
 
-impl Place {
-    pub fn new(name: &str) -> Place {
+impl TestDir {
+    pub fn new(name: &str) -> TestDir {
         let pando = Pando::shared();
-        let dir = pando.path(name);
-        std::fs::create_dir(&dir).unwrap();
-        Place { pando, dir }
+        let root = pando.path(name);
+        std::fs::create_dir(&root).unwrap();
+        TestDir { pando, root }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.join(name)
+        self.root.join(name)
     }
 
     /// Whether the directory is on an ordinary file system instead of Pando.
@@ -93,7 +93,7 @@ impl Place {
 
 /// Asserts that a call was refused with this errno.
 #[track_caller]
-pub fn refused<T>(result: io::Result<T>, errno: i32) {
+pub fn assert_errno<T>(result: io::Result<T>, errno: i32) {
     match result {
         Ok(_) => panic!("succeeded instead of {}", io::Error::from_raw_os_error(errno)),
         Err(error) => assert_eq!(error.raw_os_error(), Some(errno), "{error}"),
@@ -102,7 +102,7 @@ pub fn refused<T>(result: io::Result<T>, errno: i32) {
 
 /// Asserts equality of file content with a message that fits a terminal.
 #[track_caller]
-pub fn same(got: &[u8], want: &[u8]) {
+pub fn assert_same_bytes(got: &[u8], want: &[u8]) {
     if let Some(difference) = pando_tests::bytes::difference(got, want) {
         panic!("{difference}");
     }

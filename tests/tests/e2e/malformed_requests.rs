@@ -23,7 +23,7 @@ fn hello(cluster: &Cluster) -> [u8; 8] {
     stream.write_all(b"PANDO\0\xff\xff").unwrap();
     stream.read_exact(&mut hello).unwrap();
     assert_eq!(&hello[..6], b"PANDO\0");
-    assert_eq!(stream.read(&mut [0; 1]).unwrap(), 0, "and closes");
+    assert_eq!(stream.read(&mut [0; 1]).unwrap(), 0, "the server closes the connection");
     hello
 }
 
@@ -50,7 +50,7 @@ fn nested(levels: usize) -> Vec<u8> {
 }
 
 /// Sends bytes, then reads until the server closes the connection or a short timeout passes.
-fn say(address: &str, parts: &[&[u8]]) {
+fn send(address: &str, parts: &[&[u8]]) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
     // The server may close at any moment.
@@ -83,18 +83,18 @@ fn random_bytes_to_the_port_of_a_server_do_no_harm() {
                     let noise = seeded(thread * 1000 + round, 1 + (round as usize * 977) % 40_000);
                     // Three cases: no hello, a random frame length, and a frame with a random
                     // message.
-                    say(address, &[&noise]);
-                    say(address, &[&hello, &noise]);
+                    send(address, &[&noise]);
+                    send(address, &[&hello, &noise]);
                     let length = (noise.len() as u32 + 9).to_le_bytes();
-                    say(address, &[&hello, &length, &round.to_le_bytes(), &[1], &noise]);
+                    send(address, &[&hello, &length, &round.to_le_bytes(), &[1], &noise]);
                     // Announce a frame of the maximum size, and send only its start.
-                    say(address, &[&hello, &(8u32 << 20).to_le_bytes(), &noise]);
+                    send(address, &[&hello, &(8u32 << 20).to_le_bytes(), &noise]);
                 }
             });
         }
     });
     let deep = nested(500_000);
-    say(&address, &[&hello, &(deep.len() as u32 + 8).to_le_bytes(), &[0; 8], &deep]);
+    send(&address, &[&hello, &(deep.len() as u32 + 8).to_le_bytes(), &[0; 8], &deep]);
     assert_eq!(cluster.pid(0), Some(pid));
     fs::write(mount.join("after"), "y").unwrap();
     assert_eq!(fs::read(mount.join("before")).unwrap(), b"x");

@@ -11,27 +11,27 @@ use std::time::{Duration, Instant};
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::number;
 use pando_tests::pando::{binary, plain_dir, scratch, wait_for};
-use pando_tests::slow_proxy::Way;
+use pando_tests::slow_proxy::SlowProxy;
 use pando_tests::{spawn, sys};
 
-use crate::s3::{SECRET, Server};
-use crate::same;
-use crate::single_server::Wired;
+use crate::assert_same_bytes;
+use crate::s3::{S3Server, SECRET};
+use crate::single_server::SingleServer;
 
 const MIB: u64 = 1 << 20;
 const LIMIT_BYTES: u64 = 256 * MIB;
 const FILES: u64 = 64;
 
 /// A memory cgroup that is removed on drop.
-struct Group(PathBuf);
+struct Cgroup(PathBuf);
 
-impl Group {
+impl Cgroup {
     /// Returns `None` if this process cannot create a cgroup.
-    fn new(limit_bytes: u64) -> Option<Group> {
+    fn new(limit_bytes: u64) -> Option<Cgroup> {
         let name = format!("pando-test-{}", std::process::id());
         let tops = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
         tops.into_iter().find_map(|(top, limit)| {
-            let group = Group(Path::new(top).join(format!("{name}-{limit_bytes}")));
+            let group = Cgroup(Path::new(top).join(format!("{name}-{limit_bytes}")));
             fs::create_dir(&group.0).ok()?;
             fs::write(group.0.join(limit), limit_bytes.to_string()).ok()?;
             Some(group)
@@ -47,13 +47,13 @@ impl Group {
     }
 
     fn killed(&self) -> bool {
-        let told = ["memory.oom_control", "memory.events"]
+        let text = ["memory.oom_control", "memory.events"]
             .map(|name| fs::read_to_string(self.0.join(name)).unwrap_or_default());
-        told.concat().lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0"))
+        text.concat().lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0"))
     }
 }
 
-impl Drop for Group {
+impl Drop for Cgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.0);
     }
@@ -66,20 +66,20 @@ fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
         return;
     }
     assert!(sys::is_root(), "needs root for a control group");
-    let Some(group) = Group::new(LIMIT_BYTES) else {
+    let Some(group) = Cgroup::new(LIMIT_BYTES) else {
         println!("skipped: no memory controller here");
         return;
     };
-    let server = Server::start();
-    let way = Way::open(server.port(), Duration::from_millis(50), 10_000_000);
-    let store = format!("object_store = \"s3://bucket\"\ns3_endpoint = \"http://127.0.0.1:{}\"", way.port());
-    let mut wired = Wired::server_over(Some(store), Server::envs(SECRET));
+    let server = S3Server::start();
+    let proxy = SlowProxy::open(server.port(), Duration::from_millis(50), 10_000_000);
+    let store = format!("object_store = \"s3://bucket\"\ns3_endpoint = \"http://127.0.0.1:{}\"", proxy.port());
+    let mut setup = SingleServer::start_with_store(Some(store), S3Server::envs(SECRET));
     let record = scratch();
     let record = record.path().join("memory");
-    wired.add_mount_by(group.command(binary()), &["--memory-log", record.to_str().unwrap()]);
-    let file = |set: u64, n: u64| wired.mount(0).join(format!("{set}-{n}"));
+    setup.add_mount_with_command(group.command(binary()), &["--memory-log", record.to_str().unwrap()]);
+    let file = |set: u64, n: u64| setup.mount(0).join(format!("{set}-{n}"));
     let content = |set: u64, n: u64| seeded(set * FILES + n, MIB as usize + 100 * n as usize);
-    let log = wired.mount(0).with_file_name("mount-0.err");
+    let log = setup.mount(0).with_file_name("mount-0.err");
     let write = |set: u64| {
         let log = &log;
         move |n: u64| {
@@ -88,7 +88,7 @@ fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
             written.unwrap_or_else(|e| panic!("{set}-{n}: {e}\n{}", fs::read_to_string(log).unwrap_or_default()));
         }
     };
-    let read = |set: u64| move |n: u64| same(&fs::read(file(set, n)).unwrap(), &content(set, n));
+    let read = |set: u64| move |n: u64| assert_same_bytes(&fs::read(file(set, n)).unwrap(), &content(set, n));
     std::thread::scope(|scope| (0..FILES).for_each(|n| drop(scope.spawn(move || write(0)(n)))));
     std::thread::scope(|scope| {
         for n in 0..FILES {
@@ -98,11 +98,11 @@ fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
     });
     (0..4).for_each(read(1));
     assert!(!group.killed(), "a process was killed");
-    let peak_bytes = memory(&wired, "VmHWM:");
+    let peak_bytes = memory(&setup, "VmHWM:");
     println!("{} MiB at most", peak_bytes / MIB);
     assert!(peak_bytes < LIMIT_BYTES);
     // Each byte should be uploaded once, and downloaded once if it is read.
-    let (passed, needed) = (way.passed_bytes(), 3 * FILES * MIB);
+    let (passed, needed) = (proxy.forwarded_bytes(), 3 * FILES * MIB);
     assert!(passed < needed * 3 / 2, "{} MiB went to the store and back for {}", passed / MIB, needed / MIB);
     let samples = samples(&record);
     assert!(samples.len() > 10 && samples.iter().all(|sample| sample[3] <= sample[2] && sample[2] <= LIMIT_BYTES / 4));
@@ -110,25 +110,25 @@ fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
 
 /// A memory figure of the first mount from proc(5), in bytes: `VmRSS:` is current, `VmHWM:` is
 /// peak.
-fn memory(wired: &Wired, line: &str) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", wired.mount_pid(0))).unwrap();
-    let told = status.lines().find_map(|told| told.strip_prefix(line)?.trim().strip_suffix(" kB")?.parse().ok());
-    told.map(|kib: u64| kib << 10).expect("Linux tells it")
+fn memory(setup: &SingleServer, line: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", setup.mount_pid(0))).unwrap();
+    let text = status.lines().find_map(|text| text.strip_prefix(line)?.trim().strip_suffix(" kB")?.parse().ok());
+    text.map(|kib: u64| kib << 10).expect("the status file has this line")
 }
 
 /// A program that allocates and frees memory about once a second. It is killed on drop.
-struct Neighbour(Child);
+struct MemoryHog(Child);
 
-impl Neighbour {
-    fn start(group: &Group, mib: u64) -> Neighbour {
+impl MemoryHog {
+    fn start(group: &Cgroup, mib: u64) -> MemoryHog {
         let mut command = group.command("sh");
-        let waves = format!("while :; do dd if=/dev/zero of=/dev/null bs={mib}M count=40 2>/dev/null; sleep 1; done");
-        command.args(["-c", &waves]);
-        Neighbour(spawn::spawn(command, libc::SIGKILL).unwrap())
+        let hog = format!("while :; do dd if=/dev/zero of=/dev/null bs={mib}M count=40 2>/dev/null; sleep 1; done");
+        command.args(["-c", &hog]);
+        MemoryHog(spawn::spawn(command, libc::SIGKILL).unwrap())
     }
 }
 
-impl Drop for Neighbour {
+impl Drop for MemoryHog {
     fn drop(&mut self) {
         // The process group contains `sh` and its `dd`.
         let _ = (sys::signal_group(self.0.id(), libc::SIGKILL), self.0.wait());
@@ -166,40 +166,40 @@ fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
         return;
     }
     let group_mib = number("PANDO_GROUP_MIB", 512) as u64;
-    let Some(group) = Group::new(group_mib * MIB) else {
+    let Some(group) = Cgroup::new(group_mib * MIB) else {
         println!("skipped: no memory controller here");
         return;
     };
     let mib = number("PANDO_CHECKPOINT_MIB", 512) as u64;
     let folder = scratch();
     let record = std::env::var_os("PANDO_MEMORY_RECORD").map_or(folder.path().join("memory"), PathBuf::from);
-    let mut wired = Wired::start(0);
-    wired.add_mount_by(group.command(binary()), &["--memory-log", record.to_str().unwrap()]);
-    let alone = save_and_load(&wired.mount(0).join("alone"), mib);
+    let mut setup = SingleServer::start(0);
+    setup.add_mount_with_command(group.command(binary()), &["--memory-log", record.to_str().unwrap()]);
+    let alone = save_and_load(&setup.mount(0).join("alone"), mib);
     // Leave the mount at least 160 MiB.
-    let waves = Neighbour::start(&group, (group_mib * 300 / 512).min(group_mib - 160));
-    let squeezed = save_and_load(&wired.mount(0).join("squeezed"), mib);
-    drop(waves);
+    let hog = MemoryHog::start(&group, (group_mib * 300 / 512).min(group_mib - 160));
+    let squeezed = save_and_load(&setup.mount(0).join("squeezed"), mib);
+    drop(hog);
     wait_for("smaller buffers", Duration::from_secs(30), || {
         // Fill the cgroup to 90 %, including the mount's current memory.
-        let _rest = Neighbour::start(&group, group_mib * 9 / 10 - memory(&wired, "VmRSS:") / MIB);
+        let _rest = MemoryHog::start(&group, group_mib * 9 / 10 - memory(&setup, "VmRSS:") / MIB);
         std::thread::sleep(Duration::from_millis(1200));
         samples(&record).last().is_some_and(|sample| sample[1] > 0 && sample[2] < LIMIT_BYTES / 2).then_some(())
     });
-    println!("{alone:?} alone, {squeezed:?} beside the neighbour, {} MiB at most", memory(&wired, "VmHWM:") / MIB);
+    println!("{alone:?} alone, {squeezed:?} beside the neighbour, {} MiB at most", memory(&setup, "VmHWM:") / MIB);
     assert!(!group.killed(), "a process was killed");
-    assert!(memory(&wired, "VmHWM:") < LIMIT_BYTES);
+    assert!(memory(&setup, "VmHWM:") < LIMIT_BYTES);
 }
 
 #[test]
 fn read_ahead_starts_lower_in_a_cgroup_with_a_limit() {
-    let Some(group) = Group::new(2048 * MIB).filter(|_| plain_dir().is_none()) else {
-        println!("skipped: it takes a mount and a control group");
+    let Some(group) = Cgroup::new(2048 * MIB).filter(|_| plain_dir().is_none()) else {
+        println!("skipped: needs a mount and a control group");
         return;
     };
-    let mut wired = Wired::start(0);
-    wired.add_mount_by(group.command(binary()), &[]);
-    let device = fs::metadata(wired.mount(0)).unwrap().dev();
+    let mut setup = SingleServer::start(0);
+    setup.add_mount_with_command(group.command(binary()), &[]);
+    let device = fs::metadata(setup.mount(0)).unwrap().dev();
     let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
     let kb: u32 = fs::read_to_string(setting).unwrap().trim().parse().unwrap();
     assert!(kb <= 4096, "{kb} KiB");
@@ -207,30 +207,32 @@ fn read_ahead_starts_lower_in_a_cgroup_with_a_limit() {
 
 #[test]
 fn idle_inodes_are_evicted() {
-    idle_inodes_are_given_back(Command::new(binary()));
+    assert_idle_inodes_are_evicted(Command::new(binary()));
 }
 
 #[test]
 fn without_prune_idle_inodes_are_evicted_by_name() {
-    idle_inodes_are_given_back(crate::old_kernels::pando_without("prune"));
+    assert_idle_inodes_are_evicted(crate::old_kernels::pando_without("prune"));
 }
 
-fn idle_inodes_are_given_back(pando: Command) {
+/// Each inode that the kernel caches also uses memory of the mount. With 64 MiB for buffers, the
+/// limit is 65,536 inodes.
+fn assert_idle_inodes_are_evicted(pando: Command) {
     if plain_dir().is_some() {
         return;
     }
     const FILES: usize = 70_000;
-    let mut wired = Wired::start(0);
-    wired.add_mount_by(pando, &["--memory-max", "64MiB"]);
-    let folder = wired.mount(0).join("folder");
+    let mut setup = SingleServer::start(0);
+    setup.add_mount_with_command(pando, &["--memory-max", "64MiB"]);
+    let folder = setup.mount(0).join("folder");
     fs::create_dir(&folder).unwrap();
     let path = |n: usize| folder.join(n.to_string());
     let kept_open = File::create(path(0)).unwrap();
     (1..FILES).for_each(|n| drop(File::create(path(n)).unwrap()));
-    let remembered = || wired.number(0, "inodes");
-    let few = |limit: u64| move || (remembered() <= limit).then_some(());
+    let cached_inodes = || setup.metric(0, "inodes");
+    let few = |limit: u64| move || (cached_inodes() <= limit).then_some(());
     wait_for("fewer inodes", Duration::from_secs(30), few(65_536));
-    assert!(remembered() > 30_000, "no more are given back than there must be");
+    assert!(cached_inodes() > 30_000, "too many inodes were evicted");
     assert!((0..FILES).step_by(100).all(|n| path(n).exists()));
     kept_open.set_len(1).unwrap();
     assert_eq!(fs::metadata(path(0)).unwrap().len(), 1);

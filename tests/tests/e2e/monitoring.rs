@@ -120,7 +120,7 @@ fn without_a_majority_server_and_mount_are_healthy_but_not_ready() {
         assert_eq!((get(port, "/healthz").0, get(port, "/metrics").0), (200, 200));
     }
     let leaderless = || value(&get(&ports[0], "/metrics").1, "server_leaderless_replicas");
-    wait_for("the log tells of the outage", DEADLINE, || cluster.log(0).contains("reaches no leader").then_some(()));
+    wait_for("a log line about the outage", DEADLINE, || cluster.log(0).contains("reaches no leader").then_some(()));
     assert_eq!(leaderless(), 1.0);
     [1, 2].into_iter().for_each(|node| cluster.resume(node));
     wait_for("the gauge falls", DEADLINE, || (leaderless() == 0.0).then_some(()));

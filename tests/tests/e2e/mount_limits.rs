@@ -12,7 +12,7 @@ use pando_tests::sys;
 
 use crate::local_cache::wait_for_copies;
 use crate::old_kernels::copies_use_the_page_cache;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 /// Runs a script in `folder`, in mount and PID namespaces that end with it. Returns its output.
 fn isolated(folder: &Path, script: &str) -> String {
@@ -49,10 +49,10 @@ fn descriptor_limit_is_raised_and_a_shortage_deletes_no_copies() {
         return;
     }
     const FILES: usize = 70;
-    let (cache, mut wired) = (scratch(), Wired::start(1));
+    let (cache, mut setup) = (scratch(), SingleServer::start(1));
     let options = ["--no-cache", "--local-cache", cache.path().to_str().unwrap()];
-    wired.add_mount_by(pando_after("ulimit -n 128; ulimit -Sn 100"), &options);
-    let path = |mount, file: usize| wired.mount(mount).join(file.to_string());
+    setup.add_mount_with_command(pando_after("ulimit -n 128; ulimit -Sn 100"), &options);
+    let path = |mount, file: usize| setup.mount(mount).join(file.to_string());
     for file in 0..FILES {
         fs::write(path(0, file), seeded(1, 64 << 10)).unwrap();
         fs::read(path(1, file)).unwrap();
@@ -61,7 +61,7 @@ fn descriptor_limit_is_raised_and_a_shortage_deletes_no_copies() {
     let open: Vec<File> = (0..FILES).map(|file| File::open(path(1, file)).unwrap()).collect();
     open.iter().for_each(|file| file.read_exact_at(&mut [0], 0).unwrap());
     wait_for_copies(cache.path(), FILES);
-    assert!(wired.mount_log(1).contains("only 128 file descriptors"), "{}", wired.mount_log(1));
+    assert!(setup.mount_log(1).contains("only 128 file descriptors"), "{}", setup.mount_log(1));
 }
 
 #[test]
@@ -78,9 +78,9 @@ fn daemon_warns_once_on_the_terminal_and_in_its_log() {
         $PANDO umount mnt";
     let terminal = isolated(folder.path(), script);
     let read = |name| fs::read_to_string(folder.path().join(name)).unwrap();
-    for said in [terminal, read("data/pando.log")] {
+    for message in [terminal, read("data/pando.log")] {
         for warning in ["read-ahead stays at 128 KiB", "waits 60 s", "only 1024 file", "O_RDWR", "deep paths"] {
-            assert_eq!(said.matches(warning).count(), 1, "{warning}: {said}");
+            assert_eq!(message.matches(warning).count(), 1, "{warning}: {message}");
         }
     }
     assert_eq!(serde_json::from_str::<serde_json::Value>(&read("top.json")).unwrap()["read_ahead_bytes"], 128 << 10);
@@ -131,15 +131,15 @@ fn copies_that_the_kernel_refuses_are_read_through_the_page_cache() {
     command.args(["-ec", script]).arg(folder.path());
     let (output, _mounted) = (run(command, DEADLINE), Detach(folder.path()));
     assert!(output.status.success(), "{}", text(&output));
-    let (mut wired, cache) = (Wired::start(1), folder.path().join("cache"));
-    wired.add_mount(&["-oro", "--local-cache", cache.to_str().unwrap()]);
-    copies_use_the_page_cache(&wired, &cache);
+    let (mut setup, cache) = (SingleServer::start(1), folder.path().join("cache"));
+    setup.add_mount(&["-oro", "--local-cache", cache.to_str().unwrap()]);
+    copies_use_the_page_cache(&setup, &cache);
 }
 
 #[test]
 fn truncation_by_root_without_cap_fsetid_clears_setuid() {
-    let place = crate::Place::new("fsetid");
-    let path = place.path("program");
+    let test_dir = crate::TestDir::new("fsetid");
+    let path = test_dir.path("program");
     for script in ["truncate -s 1 $0", "true > $0"] {
         for (capabilities, mode) in [("-sys_boot", 0o4755), ("-fsetid", 0o755)] {
             fs::write(&path, b"content").unwrap();
@@ -157,11 +157,11 @@ fn file_handle_of_a_directory_opens_on_a_fresh_mount_of_a_subdirectory() {
     if plain_dir().is_some() {
         return;
     }
-    let (wired, folder) = (Wired::start(1), scratch());
-    fs::create_dir_all(wired.mount(0).join("top/a/b")).unwrap();
+    let (setup, folder) = (SingleServer::start(1), scratch());
+    fs::create_dir_all(setup.mount(0).join("top/a/b")).unwrap();
     // struct file_handle: capacity in bytes, type, content.
     let (mut handle, mut mount_id) = ([128u32; 34], 0);
-    let path = sys::c(wired.mount(0).join("top/a/b"));
+    let path = sys::c(setup.mount(0).join("top/a/b"));
     // SAFETY: the buffers live through the call, and the handle has the capacity that it states.
     let named = unsafe {
         libc::syscall(
@@ -175,7 +175,7 @@ fn file_handle_of_a_directory_opens_on_a_fresh_mount_of_a_subdirectory() {
     };
     assert_eq!(named, 0);
     let (mut command, point) = (Command::new(binary()), folder.path().canonicalize().unwrap().join("mnt"));
-    command.arg("mount").arg(format!("{}/top", wired.address())).arg(&point);
+    command.arg("mount").arg(format!("{}/top", setup.address())).arg(&point);
     let mut mount = start_ready(command, &folder.path().join("out"), &folder.path().join("err")).unwrap();
     let root = File::open(&point).unwrap();
     // SAFETY: the handle lives through the call; nothing else owns the new descriptor.
@@ -190,5 +190,5 @@ fn file_handle_of_a_directory_opens_on_a_fresh_mount_of_a_subdirectory() {
     sys::signal(mount.id(), libc::SIGTERM).unwrap();
     wait_exit(&mut mount, "the mount", DEADLINE);
     assert_eq!(found, Some(point.join("a/b")));
-    assert_eq!(root_inode, fs::metadata(wired.mount(0).join("top")).unwrap().ino());
+    assert_eq!(root_inode, fs::metadata(setup.mount(0).join("top")).unwrap().ino());
 }

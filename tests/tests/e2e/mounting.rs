@@ -10,7 +10,7 @@ use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
 use pando_tests::port::Port;
 use pando_tests::sys;
 
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 const PRELUDE: &str = r#"
 set -eu
@@ -243,9 +243,9 @@ fn server_and_mount_tell_systemd_when_they_are_ready() {
             socket.recv(&mut message).expect("a notification");
             assert!(message.starts_with(b"READY=1\n"));
         };
-        let mut wired = Wired::server_over(None, vec![("NOTIFY_SOCKET".into(), format!("{prefix}{path}"))]);
+        let mut setup = SingleServer::start_with_store(None, vec![("NOTIFY_SOCKET".into(), format!("{prefix}{path}"))]);
         expect_ready();
-        wired.add_mount(&[]);
+        setup.add_mount(&[]);
         expect_ready();
     }
 }

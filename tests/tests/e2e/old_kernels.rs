@@ -11,9 +11,9 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text, wait_for};
 use pando_tests::sys::{self, Mapping};
 
+use crate::assert_same_bytes;
 use crate::local_cache::wait_for_copies;
-use crate::same;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 pub fn pando_without(features: &str) -> Command {
     let mut command = Command::new(binary());
@@ -22,10 +22,10 @@ pub fn pando_without(features: &str) -> Command {
 }
 
 /// Mount 0 is an ordinary one; mount 1 lacks the features.
-fn beside_one_without(features: &str, arguments: &[&str]) -> Wired {
-    let mut wired = Wired::start(1);
-    wired.add_mount_by(pando_without(features), arguments);
-    wired
+fn start_with_mount_lacking(features: &str, arguments: &[&str]) -> SingleServer {
+    let mut setup = SingleServer::start(1);
+    setup.add_mount_with_command(pando_without(features), arguments);
+    setup
 }
 
 fn open_read_write(path: &Path) -> File {
@@ -33,10 +33,10 @@ fn open_read_write(path: &Path) -> File {
 }
 
 /// Asserts that `step` does not ask the server each time, by how often the server's threads wake.
-fn asks_the_server_rarely(wired: &Wired, step: impl Fn(u64)) {
+fn asks_the_server_rarely(setup: &SingleServer, step: impl Fn(u64)) {
     const STEPS: u64 = 2000;
     let wakeups = || {
-        let threads = fs::read_dir(format!("/proc/{}/task", wired.server_pid())).unwrap().flatten();
+        let threads = fs::read_dir(format!("/proc/{}/task", setup.server_pid())).unwrap().flatten();
         let status: String =
             threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok()).collect();
         status
@@ -53,18 +53,18 @@ fn asks_the_server_rarely(wired: &Wired, step: impl Fn(u64)) {
 }
 
 /// Mount 0 writes; mount 1 is read-only and has its local cache in `cache`.
-pub fn copies_use_the_page_cache(wired: &Wired, cache: &Path) {
-    let (path, content) = (wired.mount(1).join("file"), seeded(1, 1 << 20));
-    fs::write(wired.mount(0).join("file"), &content).unwrap();
-    same(&fs::read(&path).unwrap(), &content);
+pub fn copies_use_the_page_cache(setup: &SingleServer, cache: &Path) {
+    let (path, content) = (setup.mount(1).join("file"), seeded(1, 1 << 20));
+    fs::write(setup.mount(0).join("file"), &content).unwrap();
+    assert_same_bytes(&fs::read(&path).unwrap(), &content);
     wait_for_copies(cache, 1);
-    wait_for("the close", DEADLINE, || (wired.number(1, "open_files") == 0).then_some(()));
+    wait_for("the close", DEADLINE, || (setup.metric(1, "open_files") == 0).then_some(()));
     let file = File::open(&path).unwrap();
-    same(Mapping::new(&file, content.len(), libc::PROT_READ, libc::MAP_SHARED).unwrap().bytes(), &content);
-    let before = wired.number(1, "read_bytes_total");
-    same(&fs::read(&path).unwrap(), &content);
-    assert_eq!(wired.number(1, "read_bytes_total"), before);
-    assert_eq!(wired.mount_log(1).matches("FUSE passthrough").count(), 1, "{}", wired.mount_log(1));
+    assert_same_bytes(Mapping::new(&file, content.len(), libc::PROT_READ, libc::MAP_SHARED).unwrap().bytes(), &content);
+    let before = setup.metric(1, "read_bytes_total");
+    assert_same_bytes(&fs::read(&path).unwrap(), &content);
+    assert_eq!(setup.metric(1, "read_bytes_total"), before);
+    assert_eq!(setup.mount_log(1).matches("FUSE passthrough").count(), 1, "{}", setup.mount_log(1));
 }
 
 #[test]
@@ -73,9 +73,11 @@ fn without_passthrough_copies_are_cached_and_can_be_mapped() {
         return;
     }
     let cache = scratch();
-    let wired =
-        beside_one_without("passthrough,direct-io-mmap", &["-oro", "--local-cache", cache.path().to_str().unwrap()]);
-    copies_use_the_page_cache(&wired, cache.path());
+    let setup = start_with_mount_lacking(
+        "passthrough,direct-io-mmap",
+        &["-oro", "--local-cache", cache.path().to_str().unwrap()],
+    );
+    copies_use_the_page_cache(&setup, cache.path());
 }
 
 #[test]
@@ -83,8 +85,8 @@ fn without_direct_io_mmap_mappings_and_writes_see_each_other() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = beside_one_without("direct-io-mmap", &[]);
-    let (path, mut content) = (wired.mount(1).join("file"), seeded(1, 10_000));
+    let setup = start_with_mount_lacking("direct-io-mmap", &[]);
+    let (path, mut content) = (setup.mount(1).join("file"), seeded(1, 10_000));
     let (both, write_only) = (open_read_write(&path), File::options().write(true).open(&path).unwrap());
     both.write_all_at(&content, 0).unwrap();
     let mut mapping = Mapping::new(&both, content.len(), libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED).unwrap();
@@ -92,10 +94,10 @@ fn without_direct_io_mmap_mappings_and_writes_see_each_other() {
         mapping.bytes_mut()[at..at + 3].copy_from_slice(b"map");
         file.write_all_at(b"write", at as u64 + 3).unwrap();
         content[at..at + 8].copy_from_slice(b"mapwrite");
-        same(mapping.bytes(), &content);
+        assert_same_bytes(mapping.bytes(), &content);
     }
     mapping.sync().unwrap();
-    same(&fs::read(wired.mount(0).join("file")).unwrap(), &content);
+    assert_same_bytes(&fs::read(setup.mount(0).join("file")).unwrap(), &content);
 }
 
 #[test]
@@ -103,8 +105,8 @@ fn without_direct_io_mmap_followers_of_a_cached_writer_read_no_zeros() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = beside_one_without("direct-io-mmap", &[]);
-    let path = wired.mount(1).join("log");
+    let setup = start_with_mount_lacking("direct-io-mmap", &[]);
+    let path = setup.mount(1).join("log");
     let (writer, end) = (open_read_write(&path), Instant::now() + Duration::from_secs(2));
     std::thread::scope(|scope| {
         for _ in 0..3 {
@@ -112,7 +114,7 @@ fn without_direct_io_mmap_followers_of_a_cached_writer_read_no_zeros() {
                 let (file, mut buffer, mut at) = (File::open(&path).unwrap(), [0; 8192], 0);
                 while Instant::now() < end {
                     let length = file.read_at(&mut buffer, at).unwrap();
-                    same(&buffer[..length], &[1; 8192][..length]);
+                    assert_same_bytes(&buffer[..length], &[1; 8192][..length]);
                     at = (at + length as u64).saturating_sub(10);
                 }
             });
@@ -130,9 +132,9 @@ fn without_direct_io_mmap_a_lock_makes_remote_writes_visible() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = beside_one_without("direct-io-mmap", &[]);
-    fs::write(wired.mount(0).join("counter"), [0]).unwrap();
-    let files = [0, 1].map(|mount| open_read_write(&wired.mount(mount).join("counter")));
+    let setup = start_with_mount_lacking("direct-io-mmap", &[]);
+    fs::write(setup.mount(0).join("counter"), [0]).unwrap();
+    let files = [0, 1].map(|mount| open_read_write(&setup.mount(mount).join("counter")));
     let mapping = Mapping::new(&files[1], 1, libc::PROT_READ, libc::MAP_SHARED).unwrap();
     for count in 1..5 {
         files[0].lock().unwrap();
@@ -149,8 +151,8 @@ fn without_expire_only_directories_in_use_and_nested_mounts_survive_a_recall() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = beside_one_without("expire-only", &[]);
-    let (there, here) = (wired.mount(0), wired.mount(1));
+    let setup = start_with_mount_lacking("expire-only", &[]);
+    let (there, here) = (setup.mount(0), setup.mount(1));
     let (job, nested) = (here.join("job"), here.join("job/tmp"));
     // The name is cached as absent first.
     assert!(!job.exists() && !job.exists());
@@ -172,19 +174,19 @@ fn without_expire_only_directories_are_cached_and_changes_seen_at_once() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = beside_one_without("expire-only", &["--sync-names"]);
+    let setup = start_with_mount_lacking("expire-only", &["--sync-names"]);
     for (mount, top) in [(0, "remote"), (1, "local")] {
-        let (changed, seen) = (wired.mount(mount).join(top), wired.mount(1).join(top));
+        let (changed, seen) = (setup.mount(mount).join(top), setup.mount(1).join(top));
         let mode = |name: &str| fs::metadata(seen.join(name)).ok().map(|found| found.mode() & 0o777);
         fs::create_dir_all(changed.join("a")).unwrap();
-        asks_the_server_rarely(&wired, |_| assert!(mode("a").is_some()));
+        asks_the_server_rarely(&setup, |_| assert!(mode("a").is_some()));
         fs::set_permissions(changed.join("a"), fs::Permissions::from_mode(0o701)).unwrap();
         assert_eq!((mode("a"), mode("b")), (Some(0o701), None));
         fs::rename(changed.join("a"), changed.join("b")).unwrap();
         assert_eq!((mode("a"), mode("b")), (None, Some(0o701)));
         fs::remove_dir(changed.join("b")).unwrap();
         assert_eq!(mode("b"), None);
-        fs::write(wired.mount(0).join(top).join("b"), b"").unwrap();
+        fs::write(setup.mount(0).join(top).join("b"), b"").unwrap();
         assert!(seen.join("b").is_file());
     }
 }
@@ -194,21 +196,21 @@ fn reading_a_file_with_two_names_does_not_ask_the_server_for_each_read() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    fs::write(wired.mount(0).join("one"), seeded(1, 1 << 16)).unwrap();
-    fs::hard_link(wired.mount(0).join("one"), wired.mount(0).join("two")).unwrap();
-    let file = File::open(wired.mount(1).join("one")).unwrap();
-    asks_the_server_rarely(&wired, |step| file.read_exact_at(&mut [0; 16], step * 16).unwrap());
-    fs::write(wired.mount(0).join("two"), b"new").unwrap();
+    let setup = SingleServer::start(2);
+    fs::write(setup.mount(0).join("one"), seeded(1, 1 << 16)).unwrap();
+    fs::hard_link(setup.mount(0).join("one"), setup.mount(0).join("two")).unwrap();
+    let file = File::open(setup.mount(1).join("one")).unwrap();
+    asks_the_server_rarely(&setup, |step| file.read_exact_at(&mut [0; 16], step * 16).unwrap());
+    fs::write(setup.mount(0).join("two"), b"new").unwrap();
     assert_eq!(file.metadata().unwrap().len(), 3);
-    same(&fs::read(wired.mount(1).join("one")).unwrap(), b"new");
+    assert_same_bytes(&fs::read(setup.mount(1).join("one")).unwrap(), b"new");
 }
 
 #[test]
 fn unknown_feature_is_refused_with_the_known_ones() {
-    let (wired, folder) = (Wired::start(0), scratch());
+    let (setup, folder) = (SingleServer::start(0), scratch());
     let mut command = pando_without("prune,mmap");
-    command.args(["mount", wired.address()]).arg(folder.path());
+    command.args(["mount", setup.address()]).arg(folder.path());
     let output = run(command, DEADLINE);
     assert!(!output.status.success() && text(&output).contains("`mmap`; choose from"), "{}", text(&output));
 }

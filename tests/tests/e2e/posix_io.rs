@@ -8,7 +8,7 @@ use std::sync::Arc;
 use pando_tests::bytes::{Random, seeded};
 use pando_tests::sys::{self, Mapping};
 
-use crate::{Place, refused, same};
+use crate::{TestDir, assert_errno, assert_same_bytes};
 
 fn rw() -> OpenOptions {
     let mut options = OpenOptions::new();
@@ -18,33 +18,33 @@ fn rw() -> OpenOptions {
 
 #[test]
 fn open_flags_give_the_posix_errors() {
-    let place = Place::new("open_flags");
-    let file = place.path("file");
-    refused(File::open(&file), libc::ENOENT);
+    let test_dir = TestDir::new("open_flags");
+    let file = test_dir.path("file");
+    assert_errno(File::open(&file), libc::ENOENT);
     fs::write(&file, b"content").unwrap();
-    refused(rw().create_new(true).open(&file), libc::EEXIST);
-    symlink("nowhere", place.path("dangling")).unwrap();
-    refused(rw().create_new(true).open(place.path("dangling")), libc::EEXIST);
-    refused(rw().custom_flags(libc::O_NOFOLLOW).open(place.path("dangling")), libc::ELOOP);
-    refused(rw().custom_flags(libc::O_DIRECTORY).open(&file), libc::ENOTDIR);
-    refused(OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(&file), libc::ENOTDIR);
-    refused(rw().open(&place.dir), libc::EISDIR);
-    refused(File::open(place.path("file/")), libc::ENOTDIR);
-    refused(File::open(place.path("file/below")), libc::ENOTDIR);
-    refused(File::create(place.path("absent/below")), libc::ENOENT);
-    refused(File::open(&file).unwrap().write_at(b"x", 0), libc::EBADF);
-    refused(OpenOptions::new().write(true).open(&file).unwrap().read_at(&mut [0; 1], 0), libc::EBADF);
+    assert_errno(rw().create_new(true).open(&file), libc::EEXIST);
+    symlink("nowhere", test_dir.path("dangling")).unwrap();
+    assert_errno(rw().create_new(true).open(test_dir.path("dangling")), libc::EEXIST);
+    assert_errno(rw().custom_flags(libc::O_NOFOLLOW).open(test_dir.path("dangling")), libc::ELOOP);
+    assert_errno(rw().custom_flags(libc::O_DIRECTORY).open(&file), libc::ENOTDIR);
+    assert_errno(OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(&file), libc::ENOTDIR);
+    assert_errno(rw().open(&test_dir.root), libc::EISDIR);
+    assert_errno(File::open(test_dir.path("file/")), libc::ENOTDIR);
+    assert_errno(File::open(test_dir.path("file/below")), libc::ENOTDIR);
+    assert_errno(File::create(test_dir.path("absent/below")), libc::ENOENT);
+    assert_errno(File::open(&file).unwrap().write_at(b"x", 0), libc::EBADF);
+    assert_errno(OpenOptions::new().write(true).open(&file).unwrap().read_at(&mut [0; 1], 0), libc::EBADF);
     assert_eq!(fs::read(&file).unwrap(), b"content");
     // Creating through a dangling symbolic link makes its target.
-    fs::write(place.path("dangling"), b"made").unwrap();
-    assert_eq!(fs::read(place.path("nowhere")).unwrap(), b"made");
+    fs::write(test_dir.path("dangling"), b"made").unwrap();
+    assert_eq!(fs::read(test_dir.path("nowhere")).unwrap(), b"made");
 }
 
 #[test]
 fn o_trunc_empties_and_the_size_is_seen_at_once() {
-    let place = Place::new("o_trunc");
+    let test_dir = TestDir::new("o_trunc");
     for (name, length) in [("inline", 3000), ("packed", 70_000), ("large", 9 << 20)] {
-        let path = place.path(name);
+        let path = test_dir.path(name);
         fs::write(&path, seeded(1, length)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), length as u64);
         let file = OpenOptions::new().write(true).truncate(true).open(&path).unwrap();
@@ -58,8 +58,8 @@ fn o_trunc_empties_and_the_size_is_seen_at_once() {
 
 #[test]
 fn appends_from_many_handles_are_all_kept() {
-    let place = Place::new("append");
-    let path = place.path("log");
+    let test_dir = TestDir::new("append");
+    let path = test_dir.path("log");
     std::thread::scope(|scope| {
         for writer in 0..4u8 {
             let path = &path;
@@ -85,8 +85,8 @@ fn appends_from_many_handles_are_all_kept() {
 
 #[test]
 fn o_direct_is_accepted() {
-    let place = Place::new("o_direct");
-    let path = place.path("file");
+    let test_dir = TestDir::new("o_direct");
+    let path = test_dir.path("file");
     // Align the buffer, so that the test also passes on ext4.
     let mut block = vec![0u8; 3 * 4096];
     let start = block.as_ptr().align_offset(4096);
@@ -97,16 +97,16 @@ fn o_direct_is_accepted() {
     file.write_all_at(aligned, 8192).unwrap();
     aligned.fill(0);
     file.read_exact_at(aligned, 4096).unwrap();
-    same(aligned, &[&seeded(3, 8192)[4096..], &seeded(3, 8192)[..4096]].concat());
+    assert_same_bytes(aligned, &[&seeded(3, 8192)[4096..], &seeded(3, 8192)[..4096]].concat());
     drop(file);
-    same(&fs::read(&path).unwrap(), &seeded(3, 8192).repeat(2));
+    assert_same_bytes(&fs::read(&path).unwrap(), &seeded(3, 8192).repeat(2));
 }
 
 #[test]
 fn random_writes_and_truncations_match_a_model() {
-    let place = Place::new("random_writes");
+    let test_dir = TestDir::new("random_writes");
     for (name, span, most) in [("inline", 4_000, 700), ("packed", 200_000, 9_000), ("large", 12 << 20, 1 << 20)] {
-        let path = place.path(name);
+        let path = test_dir.path(name);
         let mut random = Random::new(span as u64);
         let mut model: Vec<u8> = Vec::new();
         let mut file = rw().create(true).truncate(true).open(&path).unwrap();
@@ -124,7 +124,7 @@ fn random_writes_and_truncations_match_a_model() {
                     let mut got = vec![0; length];
                     let count = file.read_at(&mut got, offset as u64).unwrap();
                     let end = model.len().min(offset + length);
-                    same(&got[..count], &model[offset.min(end)..end]);
+                    assert_same_bytes(&got[..count], &model[offset.min(end)..end]);
                 }
                 8 => {
                     file.set_len(offset as u64).unwrap();
@@ -138,14 +138,14 @@ fn random_writes_and_truncations_match_a_model() {
             assert_eq!(file.metadata().unwrap().len(), model.len() as u64, "{name}, step {step}");
         }
         drop(file);
-        same(&fs::read(&path).unwrap(), &model);
+        assert_same_bytes(&fs::read(&path).unwrap(), &model);
     }
 }
 
 #[test]
 fn writes_are_visible_on_the_same_mount_before_close() {
-    let place = Place::new("before_close");
-    let path = place.path("file");
+    let test_dir = TestDir::new("before_close");
+    let path = test_dir.path("file");
     let mut writer = File::create(&path).unwrap();
     for (round, length) in [100usize, 5000, 300_000, 5 << 20].into_iter().enumerate() {
         let before = fs::metadata(&path).unwrap().len();
@@ -156,93 +156,93 @@ fn writes_are_visible_on_the_same_mount_before_close() {
         reader.seek(SeekFrom::Start(before)).unwrap();
         let mut got = Vec::new();
         reader.read_to_end(&mut got).unwrap();
-        same(&got, &bytes);
+        assert_same_bytes(&got, &bytes);
     }
     // A listing with attributes gives the same size.
-    let entry = fs::read_dir(&place.dir).unwrap().next().unwrap().unwrap();
+    let entry = fs::read_dir(&test_dir.root).unwrap().next().unwrap().unwrap();
     assert_eq!(entry.metadata().unwrap().len(), 100 + 5000 + 300_000 + (5 << 20));
 }
 
 #[test]
 fn fsync_of_files_and_directories_succeeds() {
-    let place = Place::new("fsync");
-    let file = File::create(place.path("file")).unwrap();
+    let test_dir = TestDir::new("fsync");
+    let file = File::create(test_dir.path("file")).unwrap();
     file.write_all_at(&seeded(1, 100_000), 0).unwrap();
     file.sync_data().unwrap();
     file.write_all_at(b"more", 100_000).unwrap();
     file.sync_all().unwrap();
-    File::open(&place.dir).unwrap().sync_all().unwrap();
-    File::open(&place.dir).unwrap().sync_data().unwrap();
+    File::open(&test_dir.root).unwrap().sync_all().unwrap();
+    File::open(&test_dir.root).unwrap().sync_data().unwrap();
     sys::syncfs(&file).unwrap();
-    let synced = rw().create(true).truncate(true).custom_flags(libc::O_SYNC).open(place.path("sync")).unwrap();
+    let synced = rw().create(true).truncate(true).custom_flags(libc::O_SYNC).open(test_dir.path("sync")).unwrap();
     synced.write_all_at(b"at once", 0).unwrap();
-    assert_eq!(fs::read(place.path("sync")).unwrap(), b"at once");
+    assert_eq!(fs::read(test_dir.path("sync")).unwrap(), b"at once");
 }
 
 #[test]
 fn block_size_is_one_mebibyte() {
-    let place = Place::new("blksize");
-    fs::write(place.path("file"), seeded(1, 1 << 20)).unwrap();
-    let meta = fs::metadata(place.path("file")).unwrap();
-    if !place.is_plain() {
+    let test_dir = TestDir::new("blksize");
+    fs::write(test_dir.path("file"), seeded(1, 1 << 20)).unwrap();
+    let meta = fs::metadata(test_dir.path("file")).unwrap();
+    if !test_dir.is_plain() {
         assert_eq!(meta.blksize(), 1 << 20);
     }
     assert!(meta.blocks() * 512 >= 1 << 20, "du would show too little");
     let python = "import sys\nf = open(sys.argv[1], 'wb')\nfor i in range(5000): f.write(b'%04d' % i * 250)\n";
-    crate::programs::python(python, &[&place.path("pickled")]);
+    crate::programs::python(python, &[&test_dir.path("pickled")]);
     let want: Vec<u8> = (0..5000).flat_map(|i| format!("{i:04}").repeat(250).into_bytes()).collect();
-    same(&fs::read(place.path("pickled")).unwrap(), &want);
+    assert_same_bytes(&fs::read(test_dir.path("pickled")).unwrap(), &want);
 }
 
 #[test]
 fn terminal_ioctl_on_a_file_gives_enotty() {
-    let place = Place::new("ioctl");
-    let file = File::create(place.path("file")).unwrap();
+    let test_dir = TestDir::new("ioctl");
+    let file = File::create(test_dir.path("file")).unwrap();
     // SAFETY: termios is plain data of the size TCGETS writes.
     let mut terminal: libc::termios = unsafe { std::mem::zeroed() };
     // SAFETY: descriptor and buffer are ours.
     let result = unsafe { libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(&file), libc::TCGETS, &raw mut terminal) };
     assert_eq!(result, -1);
-    refused::<()>(Err(std::io::Error::last_os_error()), libc::ENOTTY);
+    assert_errno::<()>(Err(std::io::Error::last_os_error()), libc::ENOTTY);
 }
 
 #[test]
 fn mapping_reads_the_file() {
-    let place = Place::new("mmap_read");
+    let test_dir = TestDir::new("mmap_read");
     for (name, length) in [("inline", 2_000usize), ("large", 6 << 20)] {
-        let path = place.path(name);
+        let path = test_dir.path(name);
         fs::write(&path, seeded(5, length)).unwrap();
         let file = File::open(&path).unwrap();
         for flags in [libc::MAP_PRIVATE, libc::MAP_SHARED] {
             let map = Mapping::new(&file, length, libc::PROT_READ, flags).unwrap();
-            same(map.bytes(), &seeded(5, length));
+            assert_same_bytes(map.bytes(), &seeded(5, length));
         }
     }
 }
 
 #[test]
 fn private_mapping_changes_nothing() {
-    let place = Place::new("mmap_private");
-    let path = place.path("file");
+    let test_dir = TestDir::new("mmap_private");
+    let path = test_dir.path("file");
     fs::write(&path, seeded(6, 100_000)).unwrap();
     let file = File::open(&path).unwrap();
     let mut map = Mapping::new(&file, 100_000, libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE).unwrap();
     map.bytes_mut().fill(9);
     drop(map);
-    same(&fs::read(&path).unwrap(), &seeded(6, 100_000));
+    assert_same_bytes(&fs::read(&path).unwrap(), &seeded(6, 100_000));
 }
 
 #[test]
 fn shared_mapping_writes_the_file() {
-    let place = Place::new("mmap_shared");
-    let path = place.path("file");
+    let test_dir = TestDir::new("mmap_shared");
+    let path = test_dir.path("file");
     let length = 3 << 20;
     let file = rw().create(true).truncate(true).open(&path).unwrap();
     file.set_len(length as u64).unwrap();
     let mut map = Mapping::new(&file, length, libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED).unwrap();
     map.bytes_mut().copy_from_slice(&seeded(7, length));
     map.sync().unwrap();
-    same(&fs::read(&path).unwrap(), &seeded(7, length));
+    assert_same_bytes(&fs::read(&path).unwrap(), &seeded(7, length));
     // A write(2) is visible in the mapping, and a store to the mapping is visible to read(2).
     file.write_all_at(b"by write", 4096).unwrap();
     assert_eq!(&map.bytes()[4096..4104], b"by write");
@@ -260,8 +260,8 @@ fn shared_mapping_writes_the_file() {
 
 #[test]
 fn many_writers_fill_one_file_at_their_own_offsets() {
-    let place = Place::new("many_writers");
-    let path = place.path("checkpoint");
+    let test_dir = TestDir::new("many_writers");
+    let path = test_dir.path("checkpoint");
     let (writers, each, chunk) = (8usize, 6usize << 20, 256usize << 10);
     let file = Arc::new(rw().create(true).truncate(true).open(&path).unwrap());
     file.set_len((writers * each) as u64).unwrap();
@@ -279,42 +279,42 @@ fn many_writers_fill_one_file_at_their_own_offsets() {
     file.sync_all().unwrap();
     let got = fs::read(&path).unwrap();
     for writer in 0..writers {
-        same(&got[writer * each..(writer + 1) * each], &seeded(writer as u64, each));
+        assert_same_bytes(&got[writer * each..(writer + 1) * each], &seeded(writer as u64, each));
     }
 }
 
 #[test]
 fn rename_of_an_open_dirty_file_keeps_its_bytes() {
-    let place = Place::new("rename_dirty");
+    let test_dir = TestDir::new("rename_dirty");
     for length in [1_000usize, 200_000, 6 << 20] {
-        let (temporary, name) = (place.path(".tmp"), place.path("published"));
+        let (temporary, name) = (test_dir.path(".tmp"), test_dir.path("published"));
         let mut file = rw().create_new(true).open(&temporary).unwrap();
         file.set_len(length as u64).unwrap();
         file.write_all(&seeded(8, length)).unwrap();
         fs::rename(&temporary, &name).unwrap();
-        same(&fs::read(&name).unwrap(), &seeded(8, length));
+        assert_same_bytes(&fs::read(&name).unwrap(), &seeded(8, length));
         file.write_all(b"afterwards").unwrap();
         drop(file);
-        same(&fs::read(&name).unwrap(), &[&seeded(8, length)[..], b"afterwards"].concat());
-        refused(File::open(&temporary), libc::ENOENT);
+        assert_same_bytes(&fs::read(&name).unwrap(), &[&seeded(8, length)[..], b"afterwards"].concat());
+        assert_errno(File::open(&temporary), libc::ENOENT);
     }
 }
 
 #[test]
 fn unlinked_open_file_lives_until_it_is_closed() {
-    let place = Place::new("unlinked_open");
+    let test_dir = TestDir::new("unlinked_open");
     for length in [500usize, 100_000, 5 << 20] {
-        let path = place.path("file");
+        let path = test_dir.path("file");
         fs::write(&path, seeded(9, length)).unwrap();
         let file = rw().open(&path).unwrap();
         fs::remove_file(&path).unwrap();
-        refused(File::open(&path), libc::ENOENT);
+        assert_errno(File::open(&path), libc::ENOENT);
         assert_eq!(file.metadata().unwrap().nlink(), 0);
         file.write_all_at(b"still here", length as u64).unwrap();
         file.sync_all().unwrap();
         let mut got = vec![0; length + 10];
         file.read_exact_at(&mut got, 0).unwrap();
-        same(&got, &[&seeded(9, length)[..], b"still here"].concat());
+        assert_same_bytes(&got, &[&seeded(9, length)[..], b"still here"].concat());
         file.set_len(3).unwrap();
         assert_eq!(file.metadata().unwrap().len(), 3);
         // The name may be used again meanwhile, by another file.
@@ -328,22 +328,22 @@ fn unlinked_open_file_lives_until_it_is_closed() {
 
 #[test]
 fn rename_over_an_open_file_keeps_it_readable() {
-    let place = Place::new("replaced_open");
-    let (old, new) = (place.path("old"), place.path("new"));
+    let test_dir = TestDir::new("replaced_open");
+    let (old, new) = (test_dir.path("old"), test_dir.path("new"));
     fs::write(&old, seeded(1, 50_000)).unwrap();
     let file = File::open(&old).unwrap();
     fs::write(&new, seeded(2, 50_000)).unwrap();
     fs::rename(&new, &old).unwrap();
     let mut got = vec![0; 50_000];
     file.read_exact_at(&mut got, 0).unwrap();
-    same(&got, &seeded(1, 50_000));
-    same(&fs::read(&old).unwrap(), &seeded(2, 50_000));
+    assert_same_bytes(&got, &seeded(1, 50_000));
+    assert_same_bytes(&fs::read(&old).unwrap(), &seeded(2, 50_000));
 }
 
 #[test]
 fn handles_opened_before_an_overwrite_see_the_new_bytes() {
-    let place = Place::new("reader_before_writer");
-    let path = place.path("file");
+    let test_dir = TestDir::new("reader_before_writer");
+    let path = test_dir.path("file");
     fs::write(&path, seeded(1, 300_000)).unwrap();
     let reader = File::open(&path).unwrap();
     let mut got = vec![0; 300_000];
@@ -351,15 +351,15 @@ fn handles_opened_before_an_overwrite_see_the_new_bytes() {
     fs::write(&path, seeded(2, 250_000)).unwrap();
     assert_eq!(reader.metadata().unwrap().len(), 250_000);
     reader.read_exact_at(&mut got[..250_000], 0).unwrap();
-    same(&got[..250_000], &seeded(2, 250_000));
+    assert_same_bytes(&got[..250_000], &seeded(2, 250_000));
     assert_eq!(reader.read_at(&mut got, 250_000).unwrap(), 0);
 }
 
 /// The kernel's own check comes only after the file system has handled an open with O_TRUNC.
 #[test]
 fn running_program_cannot_be_truncated() {
-    let place = Place::new("running");
-    let program = place.path("sleep");
+    let test_dir = TestDir::new("running");
+    let program = test_dir.path("sleep");
     fs::copy("/bin/sleep", &program).unwrap();
     let whole = fs::read(&program).unwrap();
     let mut child = std::process::Command::new(&program).arg("60").spawn().unwrap();
@@ -369,7 +369,7 @@ fn running_program_cannot_be_truncated() {
         let opened = unsafe { libc::open(path.as_ptr(), flags) };
         assert_eq!((opened, std::io::Error::last_os_error().raw_os_error()), (-1, Some(libc::ETXTBSY)), "{flags:#x}");
     }
-    same(&fs::read(&program).unwrap(), &whole);
+    assert_same_bytes(&fs::read(&program).unwrap(), &whole);
     assert!(child.try_wait().unwrap().is_none(), "it still runs");
     child.kill().unwrap();
     child.wait().unwrap();

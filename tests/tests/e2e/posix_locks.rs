@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use pando_tests::pando::{plain_dir, run, text};
 use pando_tests::{spawn, sys};
 
-use crate::Place;
+use crate::TestDir;
 use crate::programs::python;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 /// A Python process that has the file open. It evaluates each input line and prints the result.
-struct Other {
+struct LockProcess {
     child: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
@@ -40,14 +40,14 @@ for line in sys.stdin:
         print(errno.errorcode[e.errno], flush=True)
 ";
 
-impl Other {
-    fn open(path: &Path) -> Other {
+impl LockProcess {
+    fn open(path: &Path) -> LockProcess {
         let mut command = Command::new("python3");
         command.arg("-u").arg("-c").arg(SCRIPT).arg(path).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = spawn::spawn(command, libc::SIGKILL).expect("python3 is installed");
         let input = child.stdin.take().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        Other { child, input, output }
+        LockProcess { child, input, output }
     }
 
     fn send(&mut self, line: &str) {
@@ -61,13 +61,13 @@ impl Other {
     }
 
     #[track_caller]
-    fn does(&mut self, line: &str, answer: &str) {
+    fn assert_result(&mut self, line: &str, answer: &str) {
         self.send(line);
         assert_eq!(self.answer(), answer, "{line}");
     }
 }
 
-impl Drop for Other {
+impl Drop for LockProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -75,104 +75,104 @@ impl Drop for Other {
 }
 
 /// Runs a case with two processes on one mount, then with each on a mount of its own.
-fn everywhere(name: &str, case: impl Fn(&mut Other, &mut Other)) {
-    let place = Place::new(name);
-    let path = place.path("file");
+fn on_one_and_two_mounts(name: &str, case: impl Fn(&mut LockProcess, &mut LockProcess)) {
+    let test_dir = TestDir::new(name);
+    let path = test_dir.path("file");
     std::fs::write(&path, [0; 100]).unwrap();
-    case(&mut Other::open(&path), &mut Other::open(&path));
+    case(&mut LockProcess::open(&path), &mut LockProcess::open(&path));
     if let Some((_wired, [a, b])) = two_mounts() {
-        case(&mut Other::open(&a), &mut Other::open(&b));
+        case(&mut LockProcess::open(&a), &mut LockProcess::open(&b));
     }
 }
 
 /// Starts two mounts, and returns the path of one file on each.
-fn two_mounts() -> Option<(Wired, [PathBuf; 2])> {
+fn two_mounts() -> Option<(SingleServer, [PathBuf; 2])> {
     if plain_dir().is_some() {
         return None;
     }
-    let wired = Wired::start(2);
-    let paths = [0, 1].map(|mount| wired.mount(mount).join("file"));
+    let setup = SingleServer::start(2);
+    let paths = [0, 1].map(|mount| setup.mount(mount).join("file"));
     std::fs::write(&paths[0], [0; 100]).unwrap();
-    Some((wired, paths))
+    Some((setup, paths))
 }
 
 #[test]
 fn flock_excludes_and_shares() {
-    everywhere("flock", |a, b| {
-        a.does("flock(EX)", "None");
-        b.does("flock(EX|NB)", "EAGAIN");
-        b.does("flock(SH|NB)", "EAGAIN");
-        a.does("flock(SH)", "None");
-        b.does("flock(SH|NB)", "None");
-        b.does("flock(EX|NB)", "EAGAIN");
-        a.does("flock(UN)", "None");
-        b.does("flock(EX|NB)", "None");
-        a.does("flock(SH|NB)", "EAGAIN");
-        b.does("f.close()", "None");
+    on_one_and_two_mounts("flock", |a, b| {
+        a.assert_result("flock(EX)", "None");
+        b.assert_result("flock(EX|NB)", "EAGAIN");
+        b.assert_result("flock(SH|NB)", "EAGAIN");
+        a.assert_result("flock(SH)", "None");
+        b.assert_result("flock(SH|NB)", "None");
+        b.assert_result("flock(EX|NB)", "EAGAIN");
+        a.assert_result("flock(UN)", "None");
+        b.assert_result("flock(EX|NB)", "None");
+        a.assert_result("flock(SH|NB)", "EAGAIN");
+        b.assert_result("f.close()", "None");
         // Use a blocking call: the last close reaches another mount with a delay.
-        a.does("flock(EX)", "None");
+        a.assert_result("flock(EX)", "None");
     });
 }
 
 #[test]
 fn fcntl_locks_are_by_range() {
-    everywhere("fcntl", |a, b| {
-        a.does("lockf(EX, 10, 20)", "None");
-        b.does("lockf(EX|NB, 0, 10)", "None");
-        b.does("lockf(EX|NB, 30, 0)", "None");
-        b.does("lockf(EX|NB, 29, 1)", "EAGAIN");
-        b.does("holder(0, 100)", "(10, 20)");
-        a.does("lockf(UN, 15, 5)", "None");
-        b.does("lockf(SH|NB, 15, 5)", "None");
-        b.does("lockf(SH|NB, 14, 1)", "EAGAIN");
-        a.does("lockf(SH|NB, 15, 5)", "None");
-        a.does("lockf(EX|NB, 15, 5)", "EAGAIN");
-        a.does("holder(0, 5)", "(0, 10)");
-        a.does("ofd(40, 5)", "EAGAIN");
-        b.does("lockf(UN, 0, 0)", "None");
-        a.does("holder(0, 100)", "None");
-        a.does("ofd(40, 5)", "None");
-        b.does("holder(40, 5)", "(40, 5)");
-        a.does("open_and_close()", "None");
-        b.does("lockf(EX|NB, 10, 20)", "None");
-        b.does("lockf(EX|NB, 40, 5)", "EAGAIN");
-        a.does("f.close()", "None");
-        b.does("lockf(EX, 40, 5)", "None");
+    on_one_and_two_mounts("fcntl", |a, b| {
+        a.assert_result("lockf(EX, 10, 20)", "None");
+        b.assert_result("lockf(EX|NB, 0, 10)", "None");
+        b.assert_result("lockf(EX|NB, 30, 0)", "None");
+        b.assert_result("lockf(EX|NB, 29, 1)", "EAGAIN");
+        b.assert_result("holder(0, 100)", "(10, 20)");
+        a.assert_result("lockf(UN, 15, 5)", "None");
+        b.assert_result("lockf(SH|NB, 15, 5)", "None");
+        b.assert_result("lockf(SH|NB, 14, 1)", "EAGAIN");
+        a.assert_result("lockf(SH|NB, 15, 5)", "None");
+        a.assert_result("lockf(EX|NB, 15, 5)", "EAGAIN");
+        a.assert_result("holder(0, 5)", "(0, 10)");
+        a.assert_result("ofd(40, 5)", "EAGAIN");
+        b.assert_result("lockf(UN, 0, 0)", "None");
+        a.assert_result("holder(0, 100)", "None");
+        a.assert_result("ofd(40, 5)", "None");
+        b.assert_result("holder(40, 5)", "(40, 5)");
+        a.assert_result("open_and_close()", "None");
+        b.assert_result("lockf(EX|NB, 10, 20)", "None");
+        b.assert_result("lockf(EX|NB, 40, 5)", "EAGAIN");
+        a.assert_result("f.close()", "None");
+        b.assert_result("lockf(EX, 40, 5)", "None");
     });
 }
 
 /// Both locks cover the whole file, so they look alike in FUSE requests.
 #[test]
 fn program_that_takes_flock_and_fcntl_does_not_block_itself() {
-    everywhere("both", |a, b| {
-        a.does("flock(EX|NB)", "None");
-        a.does("lockf(EX|NB, 0, 0)", "None");
-        a.does("flock(UN)", "None");
-        b.does("lockf(SH|NB, 0, 0)", "EAGAIN");
-        b.does("flock(EX|NB)", "None");
-        a.does("lockf(UN, 0, 0)", "None");
-        a.does("flock(SH|NB)", "EAGAIN");
-        b.does("lockf(EX|NB, 0, 0)", "None");
+    on_one_and_two_mounts("both", |a, b| {
+        a.assert_result("flock(EX|NB)", "None");
+        a.assert_result("lockf(EX|NB, 0, 0)", "None");
+        a.assert_result("flock(UN)", "None");
+        b.assert_result("lockf(SH|NB, 0, 0)", "EAGAIN");
+        b.assert_result("flock(EX|NB)", "None");
+        a.assert_result("lockf(UN, 0, 0)", "None");
+        a.assert_result("flock(SH|NB)", "EAGAIN");
+        b.assert_result("lockf(EX|NB, 0, 0)", "None");
     });
 }
 
 #[test]
 fn waiting_lock_is_granted_when_the_holder_ends() {
     for lock in ["flock(EX)", "lockf(EX, 0, 0)"] {
-        everywhere(&format!("waiting_{}", &lock[..5]), |a, b| {
-            a.does(lock, "None");
+        on_one_and_two_mounts(&format!("waiting_{}", &lock[..5]), |a, b| {
+            a.assert_result(lock, "None");
             b.send(lock);
-            let (told, answer) = mpsc::channel();
+            let (sender, answer) = mpsc::channel();
             let waiter = b.child.id();
             std::thread::scope(|scope| {
                 scope.spawn(|| {
-                    let _ = told.send(b.answer());
+                    let _ = sender.send(b.answer());
                 });
                 let early = answer.recv_timeout(Duration::from_millis(200));
                 a.child.kill().unwrap();
                 a.child.wait().unwrap();
                 let granted = answer.recv_timeout(Duration::from_secs(10));
-                sys::signal(waiter, libc::SIGKILL).unwrap(); // so that the scope ends, whatever came
+                sys::signal(waiter, libc::SIGKILL).unwrap(); // Ends the reader thread in any case.
                 assert!(early.is_err(), "{lock} was granted twice");
                 assert_eq!(granted.as_deref(), Ok("None"), "{lock}");
             });
@@ -182,20 +182,20 @@ fn waiting_lock_is_granted_when_the_holder_ends() {
 
 #[test]
 fn deadlock_gives_edeadlk_to_one_waiter() {
-    everywhere("deadlock", |a, b| {
-        a.does("lockf(EX, 0, 1)", "None");
-        b.does("lockf(EX, 1, 1)", "None");
-        let (told, answers) = mpsc::channel();
+    on_one_and_two_mounts("deadlock", |a, b| {
+        a.assert_result("lockf(EX, 0, 1)", "None");
+        b.assert_result("lockf(EX, 1, 1)", "None");
+        let (sender, answers) = mpsc::channel();
         std::thread::scope(|scope| {
             for (name, other, wanted) in [("a", a, "lockf(EX, 1, 1)"), ("b", b, "lockf(EX, 0, 1)")] {
-                let told = told.clone();
+                let sender = sender.clone();
                 scope.spawn(move || {
                     other.send(wanted);
                     let answer = other.answer();
                     if answer == "EDEADLOCK" {
-                        other.does("lockf(UN, 0, 0)", "None");
+                        other.assert_result("lockf(UN, 0, 0)", "None");
                     }
-                    told.send((name, answer)).unwrap();
+                    sender.send((name, answer)).unwrap();
                 });
                 std::thread::sleep(Duration::from_millis(100));
             }
@@ -210,8 +210,8 @@ fn deadlock_gives_edeadlk_to_one_waiter() {
 #[test]
 fn signal_interrupts_a_lock_wait() {
     let waits = |holder: &Path, waiter: &Path| {
-        let mut a = Other::open(holder);
-        a.does("flock(EX)", "None");
+        let mut a = LockProcess::open(holder);
+        a.assert_result("flock(EX)", "None");
         let mut command = Command::new("flock");
         command.args(["-w", "1"]).arg(waiter).arg("true");
         let begun = Instant::now();
@@ -220,8 +220,8 @@ fn signal_interrupts_a_lock_wait() {
         let took = begun.elapsed();
         assert!((Duration::from_millis(900)..Duration::from_secs(10)).contains(&took), "{took:?}");
     };
-    let place = Place::new("signal");
-    let path = place.path("file");
+    let test_dir = TestDir::new("signal");
+    let path = test_dir.path("file");
     std::fs::write(&path, [0; 100]).unwrap();
     waits(&path, &path);
     if let Some((_wired, [a, b])) = two_mounts() {
@@ -231,16 +231,16 @@ fn signal_interrupts_a_lock_wait() {
 
 #[test]
 fn locks_of_a_killed_mount_end_with_its_session() {
-    let Some((mut wired, [a, b])) = two_mounts() else { return };
-    let (mut a, mut b) = (Other::open(&a), Other::open(&b));
-    a.does("flock(EX)", "None");
-    b.does("flock(EX|NB)", "EAGAIN");
-    a.does("flock(UN)", "None");
-    a.does("lockf(EX, 0, 1)", "None");
-    wired.kill_mount(0);
-    b.does("lockf(EX|NB, 0, 1)", "EAGAIN");
+    let Some((mut setup, [a, b])) = two_mounts() else { return };
+    let (mut a, mut b) = (LockProcess::open(&a), LockProcess::open(&b));
+    a.assert_result("flock(EX)", "None");
+    b.assert_result("flock(EX|NB)", "EAGAIN");
+    a.assert_result("flock(UN)", "None");
+    a.assert_result("lockf(EX, 0, 1)", "None");
+    setup.kill_mount(0);
+    b.assert_result("lockf(EX|NB, 0, 1)", "EAGAIN");
     let begun = Instant::now();
-    b.does("lockf(EX, 0, 1)", "None");
+    b.assert_result("lockf(EX, 0, 1)", "None");
     assert!(begun.elapsed() < Duration::from_secs(45), "{:?}", begun.elapsed());
 }
 
@@ -276,8 +276,8 @@ for i in range(40):
 
 #[test]
 fn sqlite_from_two_mounts_loses_no_update() {
-    let Some((wired, _)) = two_mounts() else { return };
-    let paths = [0, 1].map(|mount| wired.mount(mount).join("data.db"));
+    let Some((setup, _)) = two_mounts() else { return };
+    let paths = [0, 1].map(|mount| setup.mount(mount).join("data.db"));
     let begin = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1])
 db.execute('create table c (n)'); db.execute('create table t (v)'); db.execute('insert into c values (0)'); db.commit()";
     python(begin, &[&paths[0]]);

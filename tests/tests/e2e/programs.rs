@@ -10,13 +10,13 @@ use pando_tests::bytes::{digest, seeded};
 use pando_tests::pando::{run, scratch, text};
 use pando_tests::tree::{self, Detail};
 
-use crate::{Place, same};
+use crate::{TestDir, assert_same_bytes};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Runs a program that must succeed.
 #[track_caller]
-pub fn must(mut command: Command) -> Output {
+pub fn run_ok(mut command: Command) -> Output {
     // The user's git configuration must not affect the test.
     command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_CONFIG_COUNT", "1");
     command.env("GIT_CONFIG_KEY_0", "safe.directory").env("GIT_CONFIG_VALUE_0", "*");
@@ -38,7 +38,7 @@ pub fn command(program: &str, args: &[&dyn AsRef<OsStr>]) -> Command {
 pub fn python(script: &str, args: &[&Path]) -> String {
     let mut command = Command::new("python3");
     command.arg("-c").arg(script).args(args);
-    String::from_utf8_lossy(&must(command).stdout).into_owned()
+    String::from_utf8_lossy(&run_ok(command).stdout).into_owned()
 }
 
 /// Whether a program is installed.
@@ -51,41 +51,41 @@ fn repository(scratch: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let bare = scratch.join("bare.git");
     if source.join(".git").exists() {
-        must(command("git", &[&"clone", &"-q", &"--bare", &source, &bare]));
+        run_ok(command("git", &[&"clone", &"-q", &"--bare", &source, &bare]));
         return bare;
     }
     let copy = scratch.join("copy");
-    must(command("cp", &[&"-r", &source, &copy]));
+    run_ok(command("cp", &[&"-r", &source, &copy]));
     let identity: [&dyn AsRef<OsStr>; 4] = [&"-c", &"user.name=test", &"-c", &"user.email=test@invalid"];
-    must(command("git", &[&"init", &"-q", &copy]));
-    must(command("git", &[&"-C", &copy, &"add", &"."]));
-    must(command("git", &[&identity[..], &[&"-C", &copy, &"commit", &"-qm", &"x"]].concat()));
-    must(command("git", &[&"clone", &"-q", &"--bare", &copy, &bare]));
+    run_ok(command("git", &[&"init", &"-q", &copy]));
+    run_ok(command("git", &[&"-C", &copy, &"add", &"."]));
+    run_ok(command("git", &[&identity[..], &[&"-C", &copy, &"commit", &"-qm", &"x"]].concat()));
+    run_ok(command("git", &[&"clone", &"-q", &"--bare", &copy, &bare]));
     bare
 }
 
 #[test]
 fn git_clone_fsck_and_gc_work() {
-    let place = Place::new("git");
+    let test_dir = TestDir::new("git");
     let scratch = scratch();
     let bare = repository(scratch.path());
-    let (here, local) = (place.path("clone"), scratch.path().join("clone"));
+    let (here, local) = (test_dir.path("clone"), scratch.path().join("clone"));
     for target in [&here, &local] {
-        must(command("git", &[&"clone", &"-q", &"--no-hardlinks", &bare, target]));
+        run_ok(command("git", &[&"clone", &"-q", &"--no-hardlinks", &bare, target]));
     }
-    let status = |dir: &Path| must(command("git", &[&"-C", &dir, &"status", &"--porcelain"])).stdout;
+    let status = |dir: &Path| run_ok(command("git", &[&"-C", &dir, &"status", &"--porcelain"])).stdout;
     assert_eq!(String::from_utf8_lossy(&status(&here)), "");
-    must(command("git", &[&"-C", &here, &"fsck", &"--full", &"--strict"]));
+    run_ok(command("git", &[&"-C", &here, &"fsck", &"--full", &"--strict"]));
     // Add commits as loose objects, pack them, and check out the original commit.
     for round in 0..5u64 {
         fs::write(here.join(format!("new-{round}")), seeded(round, 20_000)).unwrap();
-        must(command("git", &[&"-C", &here, &"add", &"."]));
+        run_ok(command("git", &[&"-C", &here, &"add", &"."]));
         let (name, mail) = ("user.name=test", "user.email=test@invalid");
-        must(command("git", &[&"-C", &here, &"-c", &name, &"-c", &mail, &"commit", &"-qm", &"round"]));
+        run_ok(command("git", &[&"-C", &here, &"-c", &name, &"-c", &mail, &"commit", &"-qm", &"round"]));
     }
-    must(command("git", &[&"-C", &here, &"gc", &"-q", &"--prune=now"]));
-    must(command("git", &[&"-C", &here, &"fsck", &"--full"]));
-    must(command("git", &[&"-C", &here, &"checkout", &"-q", &"HEAD~5"]));
+    run_ok(command("git", &[&"-C", &here, &"gc", &"-q", &"--prune=now"]));
+    run_ok(command("git", &[&"-C", &here, &"fsck", &"--full"]));
+    run_ok(command("git", &[&"-C", &here, &"checkout", &"-q", &"HEAD~5"]));
     assert_eq!(String::from_utf8_lossy(&status(&here)), "");
     let work = |dir: &Path| {
         let mut all = tree::read(dir, Detail::Content);
@@ -129,13 +129,13 @@ pub fn sqlite_agrees(dir: &Path, local: &Path, transactions: u32) {
 
 #[test]
 fn sqlite_keeps_its_transactions() {
-    let place = Place::new("sqlite");
-    sqlite_agrees(&place.dir, scratch().path(), 2000);
+    let test_dir = TestDir::new("sqlite");
+    sqlite_agrees(&test_dir.root, scratch().path(), 2000);
 }
 
 #[test]
 fn sqlite_from_four_processes_loses_no_update() {
-    let place = Place::new("sqlite_shared");
+    let test_dir = TestDir::new("sqlite_shared");
     let script = "
 import sqlite3, subprocess, sys
 path, mode = sys.argv[1:3]
@@ -151,23 +151,23 @@ else:
         db.execute('begin immediate'); db.execute('update c set n = n + 1'); db.execute('commit')
 ";
     for mode in ["wal", "delete"] {
-        let count = python(script, &[&place.path(&format!("{mode}.db")), Path::new(mode)]);
+        let count = python(script, &[&test_dir.path(&format!("{mode}.db")), Path::new(mode)]);
         assert_eq!(count.trim(), "160", "journal_mode={mode}");
     }
 }
 
 #[test]
 fn tar_extracts_and_archives_small_files() {
-    let place = Place::new("tar");
-    tar_agrees(&place.dir, scratch().path(), 2000);
+    let test_dir = TestDir::new("tar");
+    tar_agrees(&test_dir.root, scratch().path(), 2000);
 }
 
 /// Unpacks an archive of small files into `dir`, packs it again there, and compares both trees.
 pub fn tar_agrees(dir: &Path, scratch: &Path, files: usize) {
     let (source, archive) = (scratch.join("tree"), scratch.join("in.tar"));
     tree::make_small_files(&source, files);
-    must(command("tar", &[&"-cf", &archive, &"-C", &scratch, &"tree"]));
-    must(command("tar", &[&"-xf", &archive, &"-C", &dir]));
+    run_ok(command("tar", &[&"-cf", &archive, &"-C", &scratch, &"tree"]));
+    run_ok(command("tar", &[&"-xf", &archive, &"-C", &dir]));
     let (here, want) = (tree::read(&dir.join("tree"), Detail::All), tree::read(&source, Detail::All));
     // By default tar keeps only whole seconds.
     let whole_seconds = |mut nodes: std::collections::BTreeMap<PathBuf, tree::Node>| {
@@ -176,28 +176,28 @@ pub fn tar_agrees(dir: &Path, scratch: &Path, files: usize) {
     };
     tree::assert_same(&whole_seconds(here), &whole_seconds(want));
     let out = dir.join("out.tar");
-    must(command("tar", &[&"-cf", &out, &"-C", &dir, &"tree"]));
+    run_ok(command("tar", &[&"-cf", &out, &"-C", &dir, &"tree"]));
     let back = scratch.join("back");
     fs::create_dir(&back).unwrap();
-    must(command("tar", &[&"-xf", &out, &"-C", &back]));
+    run_ok(command("tar", &[&"-xf", &out, &"-C", &back]));
     tree::assert_same(&tree::read(&back.join("tree"), Detail::Content), &tree::read(&source, Detail::Content));
 }
 
 #[test]
 fn second_rsync_transfers_nothing() {
     if !installed("rsync") {
-        eprintln!("rsync is not installed, this test says nothing");
+        eprintln!("skipped: rsync is not installed");
         return;
     }
-    let place = Place::new("rsync");
+    let test_dir = TestDir::new("rsync");
     let scratch = scratch();
     let source = scratch.path().join("tree");
     tree::make_small_files(&source, 500);
     std::os::unix::fs::symlink("d00/f00001", source.join("link")).unwrap();
     fs::hard_link(source.join("d00/f00002"), source.join("hard")).unwrap();
     // rsync leaves a directory as it is if its time is right to the second.
-    must(command("find", &[&source, &"-exec", &"touch", &"-h", &"-d", &"2020-01-02 03:04:05.678", &"{}", &"+"]));
-    let sync = || must(command("rsync", &[&"-aHi", &source.join(""), &place.path("copy")]));
+    run_ok(command("find", &[&source, &"-exec", &"touch", &"-h", &"-d", &"2020-01-02 03:04:05.678", &"{}", &"+"]));
+    let sync = || run_ok(command("rsync", &[&"-aHi", &source.join(""), &test_dir.path("copy")]));
     assert!(sync().stdout.len() > 500);
     assert_eq!(String::from_utf8_lossy(&sync().stdout), "", "the second run moved something");
     // Not every rsync sets the times of symbolic links.
@@ -207,41 +207,41 @@ fn second_rsync_transfers_nothing() {
         links.for_each(|node| node.mtime = None);
         all
     };
-    tree::assert_same(&without_link_times(&place.path("copy")), &without_link_times(&source));
+    tree::assert_same(&without_link_times(&test_dir.path("copy")), &without_link_times(&source));
     fs::write(source.join("d01/f00150"), b"changed").unwrap();
     assert_eq!(String::from_utf8_lossy(&sync().stdout).lines().count(), 1);
-    assert_eq!(fs::read(place.path("copy/d01/f00150")).unwrap(), b"changed");
+    assert_eq!(fs::read(test_dir.path("copy/d01/f00150")).unwrap(), b"changed");
 }
 
 #[test]
 fn python_environment_works_on_the_mount() {
-    let place = Place::new("venv");
-    let venv = place.path("venv");
+    let test_dir = TestDir::new("venv");
+    let venv = test_dir.path("venv");
     let with_pip = run(command("python3", &[&"-c", &"import ensurepip"]), LIMIT).status.success();
     let mut create = command("python3", &[&"-m", &"venv", &venv]);
     if !with_pip {
         create.arg("--without-pip");
     }
     create.env_remove("PYTHONDONTWRITEBYTECODE");
-    must(create);
+    run_ok(create);
     let module = venv.join("answer.py");
     fs::write(&module, "value = 42\n").unwrap();
     let interpreter = venv.join("bin/python");
     let mut run = Command::new(&interpreter);
     run.arg("-c").arg("import sys, answer; print(sys.prefix, answer.value)").env("PYTHONPATH", &venv);
-    let printed = String::from_utf8_lossy(&must(run).stdout).into_owned();
+    let printed = String::from_utf8_lossy(&run_ok(run).stdout).into_owned();
     assert_eq!(printed.trim(), format!("{} 42", venv.display()));
     if with_pip {
         let mut pip = Command::new(&interpreter);
         pip.args(["-m", "pip", "--version"]);
-        assert!(String::from_utf8_lossy(&must(pip).stdout).contains(venv.to_str().unwrap()));
+        assert!(String::from_utf8_lossy(&run_ok(pip).stdout).contains(venv.to_str().unwrap()));
     }
 }
 
 #[test]
 fn cargo_builds_with_its_target_on_the_mount() {
-    let place = Place::new("cargo");
-    let krate = place.path("crate");
+    let test_dir = TestDir::new("cargo");
+    let krate = test_dir.path("crate");
     fs::create_dir_all(krate.join("src")).unwrap();
     fs::write(
         krate.join("Cargo.toml"),
@@ -257,7 +257,7 @@ fn cargo_builds_with_its_target_on_the_mount() {
     let build_and_run = || {
         let mut build = command(&cargo, &[&"run", &"--offline", &"-q"]);
         build.current_dir(&krate).env("CARGO_TARGET_DIR", krate.join("target")).env("CARGO_INCREMENTAL", "1");
-        String::from_utf8_lossy(&must(build).stdout).into_owned()
+        String::from_utf8_lossy(&run_ok(build).stdout).into_owned()
     };
     program("first");
     assert_eq!(build_and_run(), "first\n");
@@ -265,13 +265,13 @@ fn cargo_builds_with_its_target_on_the_mount() {
     assert_eq!(build_and_run(), "second, and incremental\n");
     let mut fresh = command(&cargo, &[&"build", &"--offline", &"-v"]);
     fresh.current_dir(&krate).env("CARGO_TARGET_DIR", krate.join("target")).env("CARGO_INCREMENTAL", "1");
-    assert!(String::from_utf8_lossy(&must(fresh).stderr).contains("Fresh small"), "mtimes made cargo build again");
+    assert!(String::from_utf8_lossy(&run_ok(fresh).stderr).contains("Fresh small"), "mtimes made cargo build again");
 }
 
 #[test]
 fn large_file_is_written_copied_and_read_back() {
-    let place = Place::new("large");
-    large_agrees(&place.dir, 256 << 20);
+    let test_dir = TestDir::new("large");
+    large_agrees(&test_dir.root, 256 << 20);
 }
 
 /// Writes a file in 1 MiB writes, copies it, reads both.
@@ -285,14 +285,14 @@ pub fn large_agrees(dir: &Path, length: usize) {
     }
     file.sync_all().unwrap();
     drop(file);
-    must(command("cp", &[&path, &copy]));
+    run_ok(command("cp", &[&path, &copy]));
     for path in [&path, &copy] {
         let mut file = fs::File::open(path).unwrap();
         let mut got = vec![0; 1 << 20];
         for index in 0..length >> 20 {
             file.read_exact(&mut got).unwrap();
             assert_eq!(digest(&got[..64]), digest(&block(index)[..64]), "{}, MiB {index}", path.display());
-            same(&got, &block(index));
+            assert_same_bytes(&got, &block(index));
         }
         assert_eq!(file.read(&mut got).unwrap(), 0);
     }

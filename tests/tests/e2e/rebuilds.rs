@@ -19,7 +19,7 @@ fn count(cluster: &mut Cluster, dir: &str) -> usize {
     fs::read_dir(cluster.mount().join(dir)).unwrap().count()
 }
 
-fn must(cluster: &Cluster, args: &[&str]) -> String {
+fn run_ok(cluster: &Cluster, args: &[&str]) -> String {
     let output = cluster.verb(args);
     assert!(output.status.success(), "{args:?}: {}", text(&output));
     text(&output)
@@ -92,7 +92,7 @@ fn flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
     flip_middle(&newest(&cluster.data(follower).join("state"), "sst"));
     cluster.start_node(follower);
     // If a compaction reads the damaged block first, the node is rebuilt automatically.
-    wait_for("the damage is told", DEADLINE, || {
+    wait_for("a report of the damage", DEADLINE, || {
         let checked = cluster.verb(&["fsck"]);
         let is_named = !checked.status.success() && text(&checked).contains("cannot read its replica");
         (is_named || cluster.log(follower).contains("has lost its replicas")).then_some(())
@@ -117,7 +117,7 @@ fn single_node_with_a_damaged_log_starts_only_with_accept_loss() {
     let consent = cluster.data(0).join("ACCEPT_LOSS");
     fs::write(&consent, "").unwrap();
     cluster.start_node(0);
-    assert!(!consent.exists(), "it holds for one start");
+    assert!(!consent.exists(), "ACCEPT_LOSS is valid for one start");
     assert!((1..FILES).contains(&count(&mut cluster, "d")));
     cluster.fsck();
 }
@@ -144,13 +144,13 @@ fn drained_founder_starts_with_its_founding_configuration_and_gets_its_replica_b
         cluster.add("");
     }
     cluster.wait_healthy();
-    must(&cluster, &["node", "drain", "1"]);
-    wait_for("the founder is drained", DEADLINE, || (cluster.held(0) == Some(0)).then_some(()));
+    run_ok(&cluster, &["node", "drain", "1"]);
+    wait_for("the founder is drained", DEADLINE, || (cluster.replica_count(0) == Some(0)).then_some(()));
     cluster.stop(0);
     cluster.start_node(0);
-    must(&cluster, &["node", "undrain", "1"]);
-    must(&cluster, &["node", "drain", "2"]);
-    wait_for("node 2 is drained", DEADLINE, || (cluster.held(1) == Some(0)).then_some(()));
+    run_ok(&cluster, &["node", "undrain", "1"]);
+    run_ok(&cluster, &["node", "drain", "2"]);
+    wait_for("node 2 is drained", DEADLINE, || (cluster.replica_count(1) == Some(0)).then_some(()));
     make_leader(&cluster, 0);
     assert_eq!(count(&mut cluster, "d"), FILES);
     cluster.fsck();
@@ -159,6 +159,6 @@ fn drained_founder_starts_with_its_founding_configuration_and_gets_its_replica_b
 #[test]
 fn transfer_to_the_leader_changes_nothing() {
     let mut cluster = Cluster::start(1);
-    assert!(must(&cluster, &["shard", "transfer", "0", "1"]).contains("node 1 leads shard 0 already"));
+    assert!(run_ok(&cluster, &["shard", "transfer", "0", "1"]).contains("node 1 leads shard 0 already"));
     write_files(&cluster.mount().join("d"));
 }

@@ -9,9 +9,9 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{binary, plain_dir, run, scratch, text, wait_for};
 use pando_tests::sys;
 
-use crate::local_cache::{SIZE, open_by_copy, skipped_without_passthrough, wait_for_copies};
-use crate::single_server::Wired;
-use crate::{refused, same};
+use crate::local_cache::{SIZE, open_with_passthrough, skipped_without_passthrough, wait_for_copies};
+use crate::single_server::SingleServer;
+use crate::{assert_errno, assert_same_bytes};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -28,12 +28,12 @@ fn remount(dir: &Path, options: &str) -> Output {
 }
 
 #[track_caller]
-fn silent(output: Output) {
+fn assert_silent(output: Output) {
     assert!(output.status.success() && output.stdout.is_empty(), "{}", text(&output));
 }
 
 #[track_caller]
-fn says(output: Output, words: &str) {
+fn assert_fails(output: Output, words: &str) {
     assert!(!output.status.success() && text(&output).contains(words), "{}", text(&output));
 }
 
@@ -42,16 +42,16 @@ fn mount_helper_is_silent_and_remounts_with_its_fstab_options() {
     if !sys::is_root() || plain_dir().is_some() {
         return;
     }
-    let (wired, folder) = (Wired::start(0), scratch());
+    let (setup, folder) = (SingleServer::start(0), scratch());
     let dir = folder.path().join("mount");
     let options = format!("_netdev,memory_max=64M,log={}", folder.path().join("log").display());
-    let outputs = ["rw", "remount,ro"].map(|first| helper(wired.address(), &dir, &format!("{first},{options}")));
+    let outputs = ["rw", "remount,ro"].map(|first| helper(setup.address(), &dir, &format!("{first},{options}")));
     let written = fs::write(dir.join("file"), b"x");
     let mut umount = Command::new(binary());
     umount.arg("umount").arg(&dir);
     assert!(run(umount, DEADLINE).status.success());
-    outputs.into_iter().for_each(silent);
-    refused(written, libc::EROFS);
+    outputs.into_iter().for_each(assert_silent);
+    assert_errno(written, libc::EROFS);
 }
 
 #[test]
@@ -59,19 +59,19 @@ fn remount_switches_between_read_only_and_writable() {
     if !sys::is_root() || plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let (dir, path) = (wired.mount(0), wired.mount(0).join("file"));
+    let setup = SingleServer::start(1);
+    let (dir, path) = (setup.mount(0), setup.mount(0).join("file"));
     let open = File::create(&path).unwrap();
-    says(remount(dir, "ro"), "open for writing");
+    assert_fails(remount(dir, "ro"), "open for writing");
     drop(open);
     // A process that another test is starting may still have a copy of the descriptor.
     wait_for("a remount", DEADLINE, || remount(dir, "ro,noexec").status.success().then_some(()));
-    refused(fs::write(&path, b"x"), libc::EROFS);
+    assert_errno(fs::write(&path, b"x"), libc::EROFS);
     assert_ne!(sys::statvfs(dir).unwrap().f_flag & libc::ST_NOEXEC, 0);
-    says(remount(dir, "rw,root_squash"), "cannot change `root_squash`");
-    says(remount(dir, "rw,quota"), "`quota` is not known");
-    says(remount(&wired.objects(), "ro"), "not mounted");
-    silent(remount(dir, "rw"));
+    assert_fails(remount(dir, "rw,root_squash"), "cannot change `root_squash`");
+    assert_fails(remount(dir, "rw,quota"), "`quota` is not known");
+    assert_fails(remount(&setup.objects(), "ro"), "not mounted");
+    assert_silent(remount(dir, "rw"));
     fs::write(&path, b"x").unwrap();
 }
 
@@ -81,16 +81,16 @@ fn write_after_remount_goes_to_the_file_and_not_to_its_local_copy() {
         return;
     }
     let cache = scratch();
-    let mut wired = Wired::start_with(1, &["-oro", "--local-cache", cache.path().to_str().unwrap()]);
-    wired.add_mount(&[]);
-    let [cached, plain] = [0, 1].map(|mount| wired.mount(mount).join("file"));
+    let mut setup = SingleServer::start_with(1, &["-oro", "--local-cache", cache.path().to_str().unwrap()]);
+    setup.add_mount(&[]);
+    let [cached, plain] = [0, 1].map(|mount| setup.mount(mount).join("file"));
     fs::write(&plain, seeded(1, SIZE)).unwrap();
     fs::read(&cached).unwrap();
     wait_for_copies(cache.path(), 1);
-    let reader = open_by_copy(&wired, &cached);
-    silent(remount(wired.mount(0), "rw"));
-    refused(fs::write(&cached, b"new"), libc::ETXTBSY);
+    let reader = open_with_passthrough(&setup, &cached);
+    assert_silent(remount(setup.mount(0), "rw"));
+    assert_errno(fs::write(&cached, b"new"), libc::ETXTBSY);
     drop(reader);
     wait_for("a write", DEADLINE, || fs::write(&cached, b"new").ok());
-    same(&fs::read(&plain).unwrap(), b"new");
+    assert_same_bytes(&fs::read(&plain).unwrap(), b"new");
 }

@@ -13,7 +13,7 @@ use pando_types::InodeId;
 use serde_json::Value;
 
 /// Makes a node the leader of shard 0.
-pub fn lead(cluster: &Cluster, node: usize) {
+pub fn make_leader(cluster: &Cluster, node: usize) {
     wait_for("the transfer of shard 0", DEADLINE, || {
         let leads = cluster.leader() == node;
         if !leads {
@@ -58,7 +58,7 @@ fn replica_that_differs_is_named_by_fsck_and_by_status_until_it_is_replaced() {
     let digest = |node: usize| report["replicas"][0]["digests"][node]["digest"].as_str().unwrap();
     assert!(digest(0) == digest(1) && digest(0) != digest(2) && report["replicas"][0]["agree"] == false, "{report}");
     assert!(report["problems"].to_string().contains(BLAME), "{report}");
-    lead(&cluster, usize::from(cluster.leader() == 0));
+    make_leader(&cluster, usize::from(cluster.leader() == 0));
     assert!(problems(&cluster).contains(BLAME), "another leader knows it too");
 
     cluster.stop(2);

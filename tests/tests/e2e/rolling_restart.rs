@@ -10,7 +10,7 @@ use pando_tests::cluster::Cluster;
 use pando_tests::pando::{plain_dir, scratch};
 use pando_tests::tree::{self, Detail};
 
-use crate::programs::{command, must, python};
+use crate::programs::{command, python, run_ok};
 
 /// Saves a checkpoint as torch.save does (an uncompressed zip archive, a record for each tensor),
 /// by a temporary name, keeps the last two, and loads the latest.
@@ -40,17 +40,17 @@ for kept in range(max(step - 1, 0), step + 1):
 /// Creates a bare repository with one commit of these files.
 fn repository(files: &Path, bare: &Path) {
     let identity: [&dyn AsRef<std::ffi::OsStr>; 4] = [&"-c", &"user.name=test", &"-c", &"user.email=test@invalid"];
-    must(command("git", &[&"init", &"-q", &files]));
-    must(command("git", &[&"-C", &files, &"add", &"."]));
-    must(command("git", &[&identity[..], &[&"-C", &files, &"commit", &"-qm", &"x"]].concat()));
-    must(command("git", &[&"clone", &"-q", &"--bare", &files, &bare]));
+    run_ok(command("git", &[&"init", &"-q", &files]));
+    run_ok(command("git", &[&"-C", &files, &"add", &"."]));
+    run_ok(command("git", &[&identity[..], &[&"-C", &files, &"commit", &"-qm", &"x"]].concat()));
+    run_ok(command("git", &[&"clone", &"-q", &"--bare", &files, &bare]));
     fs::remove_dir_all(files.join(".git")).unwrap();
 }
 
 /// Sets the stop flag on drop, so that the programs also end if a restart fails.
-struct Until<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Until<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -68,7 +68,7 @@ fn rolling_restart_and_power_loss_do_not_disturb_git_tar_and_checkpoints() {
         (scratch.path().join("files"), scratch.path().join("bare.git"), scratch.path().join("files.tar"));
     tree::make_small_files(&files, 400);
     repository(&files, &bare);
-    must(command("tar", &[&"-C", &files, &"-cf", &archive, &"."]));
+    run_ok(command("tar", &[&"-C", &files, &"-cf", &archive, &"."]));
     let want = tree::read(&files, Detail::Content);
     let same_as_files = |dir: &Path| {
         let mut got = tree::read(dir, Detail::Content);
@@ -78,7 +78,7 @@ fn rolling_restart_and_power_loss_do_not_disturb_git_tar_and_checkpoints() {
 
     let stop = AtomicBool::new(false);
     // Repeat each program until the last node is back, so that it runs during every restart.
-    let again = |kind: &str, work: &dyn Fn(&Path, usize)| {
+    let repeat = |kind: &str, work: &dyn Fn(&Path, usize)| {
         let dir = mount.join(kind);
         fs::create_dir(&dir).unwrap();
         let times = (0..).take_while(|n| *n == 0 || !stop.load(Ordering::Relaxed)).inspect(|n| work(&dir, *n)).count();
@@ -87,30 +87,30 @@ fn rolling_restart_and_power_loss_do_not_disturb_git_tar_and_checkpoints() {
     };
     let clone = |dir: &Path, n: usize| {
         let to = dir.join(n.to_string());
-        must(command("git", &[&"clone", &"-q", &"--no-hardlinks", &bare, &to]));
-        assert!(must(command("git", &[&"-C", &to, &"status", &"--porcelain"])).stdout.is_empty());
+        run_ok(command("git", &[&"clone", &"-q", &"--no-hardlinks", &bare, &to]));
+        assert!(run_ok(command("git", &[&"-C", &to, &"status", &"--porcelain"])).stdout.is_empty());
         same_as_files(&to);
     };
     let unpack = |dir: &Path, n: usize| {
         let to = dir.join(n.to_string());
         fs::create_dir(&to).unwrap();
-        must(command("tar", &[&"-C", &to, &"-xf", &archive]));
+        run_ok(command("tar", &[&"-C", &to, &"-xf", &archive]));
         same_as_files(&to);
     };
     let save = |dir: &Path, n: usize| drop(python(CHECKPOINT, &[dir, Path::new(&n.to_string())]));
     let [clones, trees, _] = thread::scope(|scope| {
         let programs = [
-            scope.spawn(|| again("clones", &clone)),
-            scope.spawn(|| again("trees", &unpack)),
-            scope.spawn(|| again("checkpoints", &save)),
+            scope.spawn(|| repeat("clones", &clone)),
+            scope.spawn(|| repeat("trees", &unpack)),
+            scope.spawn(|| repeat("checkpoints", &save)),
         ];
-        let until = Until(&stop);
+        let stop_on_drop = StopOnDrop(&stop);
         for node in 0..3 {
             cluster.stop(node);
             cluster.start_node(node);
             cluster.wait_healthy();
         }
-        drop(until);
+        drop(stop_on_drop);
         programs.map(|program| program.join().unwrap())
     });
 

@@ -14,23 +14,23 @@ use pando_tests::port::Port;
 use pando_tests::tree::{self, Detail};
 use pando_tests::{s3_mock, spawn, sys, tools};
 
-use crate::{faults, programs, refused, same};
+use crate::{assert_errno, assert_same_bytes, faults, programs};
 
 const KEY: &str = "AKPANDOTESTKEY";
 pub const SECRET: &str = "very-secret-pando-test";
 
 /// An S3 server that stores its objects in a folder.
-pub struct Server {
+pub struct S3Server {
     child: Option<Child>,
     port: Port,
     folder: tempfile::TempDir,
 }
 
-impl Server {
-    pub fn start() -> Server {
+impl S3Server {
+    pub fn start() -> S3Server {
         let folder = scratch();
         fs::create_dir(folder.path().join("bucket")).unwrap();
-        let mut server = Server { child: None, port: Port::free(), folder };
+        let mut server = S3Server { child: None, port: Port::free(), folder };
         server.resume();
         server
     }
@@ -75,7 +75,7 @@ impl Server {
     fn options(&self, secret: &str) -> Options {
         let endpoint = self.endpoint();
         let args = ["--object-store", "s3://bucket", "--s3-endpoint", &endpoint].map(Into::into).to_vec();
-        Options { args, envs: Server::envs(secret), ..Options::default() }
+        Options { args, envs: S3Server::envs(secret), ..Options::default() }
     }
 
     fn objects(&self) -> usize {
@@ -83,7 +83,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for S3Server {
     fn drop(&mut self) {
         self.stop();
         let _ = fs::remove_file(self.folder.path().with_extension("log"));
@@ -95,7 +95,7 @@ fn tar_sqlite_and_large_files_work_over_s3() {
     if plain_dir().is_some() {
         return;
     }
-    let server = Server::start();
+    let server = S3Server::start();
     let mut pando = Pando::up_with(server.options(SECRET));
     let (dir, local) = (pando.path("work"), scratch());
     fs::create_dir(&dir).unwrap();
@@ -109,9 +109,9 @@ fn tar_sqlite_and_large_files_work_over_s3() {
     pando.restart();
     tree::assert_same(&tree::read(&dir, Detail::All), &before);
     pando.fsck();
-    let said = pando.log();
+    let message = pando.log();
     let arguments = fs::read(format!("/proc/{}/cmdline", pando.pid().unwrap())).unwrap();
-    assert!(!said.contains(SECRET) && !String::from_utf8_lossy(&arguments).contains(SECRET), "a secret was shown");
+    assert!(!message.contains(SECRET) && !String::from_utf8_lossy(&arguments).contains(SECRET), "a secret was shown");
     fs::remove_dir_all(&dir).unwrap();
     wait_for("an empty bucket", DEADLINE, || {
         pando.json("gc");
@@ -124,17 +124,17 @@ fn wrong_s3_credentials_and_bucket_are_reported() {
     if plain_dir().is_some() {
         return;
     }
-    let server = Server::start();
+    let server = S3Server::start();
     let pando = Pando::prepare(server.options("wrong-secret-pando"));
-    let said = faults::one_sentence(&run(pando.command(), DEADLINE), 1);
-    assert!(said.to_lowercase().contains("credential") || said.contains("AWS_"), "{said}");
-    assert!(!said.contains("wrong-secret-pando"), "{said}");
+    let message = faults::assert_one_line_error(&run(pando.command(), DEADLINE), 1);
+    assert!(message.to_lowercase().contains("credential") || message.contains("AWS_"), "{message}");
+    assert!(!message.contains("wrong-secret-pando"), "{message}");
     assert!(!sys::is_mounted(pando.mount()));
     let mut absent = server.options(SECRET);
     absent.args[1] = "s3://absent".into();
     let pando = Pando::prepare(absent);
-    let said = faults::one_sentence(&run(pando.command(), DEADLINE), 1);
-    assert!(said.contains("absent"), "{said}");
+    let message = faults::assert_one_line_error(&run(pando.command(), DEADLINE), 1);
+    assert!(message.contains("absent"), "{message}");
 }
 
 /// Creates or replaces a file, and also reports an error of close.
@@ -149,7 +149,7 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
     if plain_dir().is_some() {
         return;
     }
-    let mut server = Server::start();
+    let mut server = S3Server::start();
     let mut pando = Pando::up_with(server.options(SECRET));
     let paths: Vec<PathBuf> = ["packed", "large"].iter().map(|name| pando.path(name)).collect();
     put(&paths[0], &seeded(1, 100_000)).unwrap();
@@ -157,12 +157,12 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
     server.stop();
     std::thread::scope(|scope| {
         // The three failing writes run concurrently, because each waits for all retries.
-        scope.spawn(|| refused(put(&paths[0], &seeded(2, 100_000)), libc::EIO));
-        scope.spawn(|| refused(put(&paths[1], &seeded(2, 9 << 20)), libc::EIO));
+        scope.spawn(|| assert_errno(put(&paths[0], &seeded(2, 100_000)), libc::EIO));
+        scope.spawn(|| assert_errno(put(&paths[1], &seeded(2, 9 << 20)), libc::EIO));
         scope.spawn(|| {
             let file = File::create(pando.path("fsync")).unwrap();
             let written = file.write_all_at(&seeded(2, 50_000), 0);
-            refused(written.and_then(|()| file.sync_all()), libc::EIO);
+            assert_errno(written.and_then(|()| file.sync_all()), libc::EIO);
         });
         // Inline files and renames do not need the store.
         let start = std::time::Instant::now();
@@ -172,11 +172,11 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
     });
     server.resume();
     pando.restart();
-    same(&fs::read(&paths[0]).unwrap(), &seeded(1, 100_000));
-    same(&fs::read(&paths[1]).unwrap(), &seeded(1, 9 << 20));
+    assert_same_bytes(&fs::read(&paths[0]).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(&paths[1]).unwrap(), &seeded(1, 9 << 20));
     assert_eq!(fs::read(pando.path("renamed")).unwrap(), b"in the inode");
     put(&paths[0], &seeded(3, 100_000)).unwrap();
-    same(&fs::read(&paths[0]).unwrap(), &seeded(3, 100_000));
+    assert_same_bytes(&fs::read(&paths[0]).unwrap(), &seeded(3, 100_000));
     pando.fsck();
 }
 
@@ -185,7 +185,7 @@ fn write_survives_a_short_store_outage() {
     if plain_dir().is_some() {
         return;
     }
-    let mut server = Server::start();
+    let mut server = S3Server::start();
     let pando = Pando::up_with(server.options(SECRET));
     server.stop();
     std::thread::scope(|scope| {
@@ -194,5 +194,5 @@ fn write_survives_a_short_store_outage() {
         server.resume();
         writer.join().unwrap().unwrap();
     });
-    same(&fs::read(pando.path("file")).unwrap(), &seeded(1, 5 << 20));
+    assert_same_bytes(&fs::read(pando.path("file")).unwrap(), &seeded(1, 5 << 20));
 }

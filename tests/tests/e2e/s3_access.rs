@@ -7,13 +7,13 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, scratch, start_ready, wait_exit};
 use pando_tests::sys;
 
-use crate::faults::one_sentence;
-use crate::s3::{SECRET, Server};
-use crate::same;
+use crate::assert_same_bytes;
+use crate::faults::assert_one_line_error;
+use crate::s3::{S3Server, SECRET};
 
 /// A `pando up` that has its endpoint from the environment.
-fn options(server: &Server) -> Options {
-    let mut envs = Server::envs(SECRET);
+fn options(server: &S3Server) -> Options {
+    let mut envs = S3Server::envs(SECRET);
     envs.push(("AWS_ENDPOINT_URL".into(), server.endpoint()));
     Options { args: vec!["--object-store".into(), "s3://bucket".into()], envs, ..Options::default() }
 }
@@ -24,7 +24,7 @@ fn read_elsewhere(pando: &Pando, variables: &[(&str, &str)]) -> Result<Vec<u8>, 
     let [point, out, err] = ["mnt", "out", "err"].map(|name| folder.path().join(name));
     let mut command = Command::new(binary());
     command.arg("mount").arg(status["address"].as_str().unwrap()).arg(&point);
-    command.envs(Server::envs(SECRET)).envs(variables.iter().copied());
+    command.envs(S3Server::envs(SECRET)).envs(variables.iter().copied());
     let mut child = start_ready(command, &out, &err)?;
     let read = fs::read(point.join("file"));
     sys::signal(child.id(), libc::SIGTERM).unwrap();
@@ -37,7 +37,7 @@ fn mount_learns_the_endpoint_and_refuses_another_bucket_or_bad_credentials() {
     if plain_dir().is_some() {
         return;
     }
-    let (server, other) = (Server::start(), Server::start());
+    let (server, other) = (S3Server::start(), S3Server::start());
     let mut pando = Pando::up_with(options(&server));
     fs::write(pando.path("file"), seeded(1, 100_000)).unwrap();
     let (right, wrong) = (server.endpoint(), other.endpoint());
@@ -47,11 +47,11 @@ fn mount_learns_the_endpoint_and_refuses_another_bucket_or_bad_credentials() {
         (&[right, ("AWS_SECRET_ACCESS_KEY", "wrong")], "does not accept the credentials"),
         (&[right, ("AWS_ACCESS_KEY_ID", ""), ("AWS_SECRET_ACCESS_KEY", "")], "no usable S3 credentials"),
     ] {
-        let said = read_elsewhere(&pando, variables).unwrap_err();
-        assert!(said.contains(expected), "{said}");
+        let message = read_elsewhere(&pando, variables).unwrap_err();
+        assert!(message.contains(expected), "{message}");
     }
     // The endpoint is set on the server alone. Any other host would end at the mock proxy.
-    same(&read_elsewhere(&pando, &[("AWS_ENDPOINT_URL", "")]).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&read_elsewhere(&pando, &[("AWS_ENDPOINT_URL", "")]).unwrap(), &seeded(1, 100_000));
     pando.stop();
     *pando.options_mut() = options(&other);
     assert!(pando.try_start().unwrap_err().contains("is not this cluster's"));
@@ -62,7 +62,7 @@ fn bucket_without_an_identity_object_gets_one() {
     if plain_dir().is_some() {
         return;
     }
-    let server = Server::start();
+    let server = S3Server::start();
     let mut pando = Pando::up_with(options(&server));
     let identity = server.bucket().join(pando.json("status")["cluster"].as_str().unwrap()).join("IDENTITY");
     // A cluster of version 0.1.0 has neither file.
@@ -73,7 +73,7 @@ fn bucket_without_an_identity_object_gets_one() {
     // If the identity is deleted by mistake, the segments still prove that the bucket is right.
     fs::remove_file(&identity).unwrap();
     pando.restart();
-    same(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
     assert!(identity.exists());
 }
 
@@ -82,13 +82,13 @@ fn without_ca_certificates_http_works_and_https_says_what_to_install() {
     if plain_dir().is_some() {
         return;
     }
-    let (server, empty) = (Server::start(), scratch());
+    let (server, empty) = (S3Server::start(), scratch());
     let mut options = options(&server);
     options.envs.push(("SSL_CERT_FILE".into(), "/dev/null".into()));
     options.envs.push(("SSL_CERT_DIR".into(), empty.path().display().to_string()));
     Pando::up_with(options.clone()).stop();
     options.envs.push(("AWS_ENDPOINT_URL".into(), server.endpoint().replace("http", "https")));
     let pando = Pando::prepare(options);
-    let said = one_sentence(&run(pando.command(), DEADLINE), 1);
-    assert!(said.contains("install the package ca-certificates"), "{said}");
+    let message = assert_one_line_error(&run(pando.command(), DEADLINE), 1);
+    assert!(message.contains("install the package ca-certificates"), "{message}");
 }

@@ -7,8 +7,8 @@ use std::path::Path;
 use pando_tests::pando::plain_dir;
 use pando_tests::sys::{self, as_user};
 
-use crate::Place;
-use crate::single_server::Wired;
+use crate::TestDir;
+use crate::single_server::SingleServer;
 
 const USER: u32 = 1201;
 const GROUP: u32 = 1202;
@@ -37,7 +37,7 @@ fn change_by_a_user_outside_the_group_clears_setgid() {
     if !sys::is_root() {
         return;
     }
-    let place = Place::new("setgid_changes");
+    let test_dir = TestDir::new("setgid_changes");
     let changes: [fn(&Path); 8] = [
         |path| writer(path).write_all_at(b"x", 0).unwrap(),
         |path| writer(path).set_len(1).unwrap(),
@@ -52,17 +52,17 @@ fn change_by_a_user_outside_the_group_clears_setgid() {
         [(USER, USER, USER, 0o666), (USER, GROUP, USER, 0o2666), (USER, USER, GROUP, 0o2666), (0, 0, 0, 0o2666)];
     for (number, change) in changes.into_iter().enumerate() {
         for (uid, gid, supplementary, expected) in callers {
-            let path = place.path(&format!("change-{number}-by-{uid}-{gid}-{supplementary}"));
+            let path = test_dir.path(&format!("change-{number}-by-{uid}-{gid}-{supplementary}"));
             fs::write(&path, b"text").unwrap();
             prepare(&path, 0o2666);
             as_user(uid, gid, &[supplementary], || change(&path));
             assert_eq!(mode(&path), expected, "{}", path.display());
         }
     }
-    prepare(&place.dir, 0o2777);
+    prepare(&test_dir.root, 0o2777);
     for (kind, expected) in [("default", 0o2777), ("access", 0o666)] {
-        as_user(USER, USER, &[], || set_acl(&place.dir, kind));
-        assert_eq!(mode(&place.dir), expected, "{kind} ACL of a directory");
+        as_user(USER, USER, &[], || set_acl(&test_dir.root, kind));
+        assert_eq!(mode(&test_dir.root), expected, "{kind} ACL of a directory");
     }
 }
 
@@ -71,9 +71,9 @@ fn write_by_squashed_root_clears_setuid_and_setgid() {
     if !sys::is_root() || plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    wired.add_mount(&["--root-squash"]);
-    let [path, squashed] = [0, 1].map(|mount| wired.mount(mount).join("file"));
+    let mut setup = SingleServer::start(1);
+    setup.add_mount(&["--root-squash"]);
+    let [path, squashed] = [0, 1].map(|mount| setup.mount(mount).join("file"));
     fs::write(&path, b"text").unwrap();
     prepare(&path, 0o6666);
     writer(&squashed).write_all_at(b"x", 0).unwrap();

@@ -20,45 +20,45 @@ use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
 use pando_tests::sys;
 use pando_types::{Errno, FileName, InodeId};
 
-use crate::same;
+use crate::assert_same_bytes;
 
 /// The number of directories of one workload. They are in the root, so they spread over the shards.
 const DIRS: usize = 6;
 
 /// A thread that moves files and directories between directories. Any error fails the test.
-struct Traveler {
+struct RenameLoad {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<(BTreeSet<PathBuf>, Duration)>,
     dirs: Vec<PathBuf>,
 }
 
-impl Traveler {
-    fn start(mount: &Path, name: &str) -> Traveler {
+impl RenameLoad {
+    fn start(mount: &Path, name: &str) -> RenameLoad {
         let dirs: Vec<PathBuf> = (0..DIRS).map(|n| mount.join(format!("{name}-{n}"))).collect();
         dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
         let stop = Arc::new(AtomicBool::new(false));
         let (until, of) = (stop.clone(), dirs.clone());
-        Traveler { stop, thread: thread::spawn(move || travel(&of, &until)), dirs }
+        RenameLoad { stop, thread: thread::spawn(move || rename_until_stopped(&of, &until)), dirs }
     }
 
     /// Stops the thread and checks that the directories reflect every acknowledged call. Returns
     /// the number of remaining names and the time of the slowest step.
     fn finish(self) -> (usize, Duration) {
         self.stop.store(true, Ordering::Relaxed);
-        let (there, longest) = self.thread.join().unwrap();
+        let (existing, longest) = self.thread.join().unwrap();
         let listed: BTreeSet<PathBuf> =
             self.dirs.iter().flat_map(|dir| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path())).collect();
-        assert_eq!(listed, there, "what is listed, and what the program was told is there");
-        for path in there.iter().filter(|path| path.is_file()).step_by(5) {
+        assert_eq!(listed, existing, "the listing differs from the acknowledged names");
+        for path in existing.iter().filter(|path| path.is_file()).step_by(5) {
             let number = path.file_name().unwrap().to_str().unwrap().trim_start_matches(|c: char| !c.is_ascii_digit());
             assert_eq!(fs::read_to_string(path).unwrap(), number, "{}", path.display());
         }
-        (there.len(), longest)
+        (existing.len(), longest)
     }
 }
 
-fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) {
-    let mut there = BTreeSet::new();
+fn rename_until_stopped(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) {
+    let mut existing = BTreeSet::new();
     let mut longest = Duration::ZERO;
     let mut n = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -102,11 +102,11 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
                 }
             }
         };
-        there.extend(step().unwrap_or_else(|error| panic!("step {n} after {:?}: {error}", begun.elapsed())));
+        existing.extend(step().unwrap_or_else(|error| panic!("step {n} after {:?}: {error}", begun.elapsed())));
         longest = longest.max(begun.elapsed());
         n += 1;
     }
-    (there, longest)
+    (existing, longest)
 }
 
 /// Splits a shard and waits until the new one works.
@@ -126,7 +126,7 @@ fn cross_shard_changes_are_atomic_during_splits_and_leader_failures() {
     let nodes = number("PANDO_NODES", 3);
     let mut cluster = Cluster::start(nodes);
     let mount = cluster.mount();
-    let travelers: Vec<_> = (0..2).map(|n| Traveler::start(&mount, &format!("traveler{n}"))).collect();
+    let workloads: Vec<_> = (0..2).map(|n| RenameLoad::start(&mount, &format!("traveler{n}"))).collect();
     for shard in [0, 0, 1] {
         split(&cluster, shard);
     }
@@ -152,10 +152,10 @@ fn cross_shard_changes_are_atomic_during_splits_and_leader_failures() {
         let leaders: BTreeSet<usize> = cluster.leaders()?.into_iter().collect();
         (leaders.len() == nodes.min(4)).then_some(())
     });
-    let loads = wait_for("what is asked of each shard", DEADLINE, || cluster.loads());
-    assert!(loads.iter().sum::<u64>() > 0, "programs are at work: {loads:?}");
-    let told: Vec<_> = travelers.into_iter().map(Traveler::finish).collect();
-    println!("names left and longest step: {told:?}");
+    let loads = wait_for("the load of each shard", DEADLINE, || cluster.loads());
+    assert!(loads.iter().sum::<u64>() > 0, "no load is reported: {loads:?}");
+    let summaries: Vec<_> = workloads.into_iter().map(RenameLoad::finish).collect();
+    println!("names left and longest step: {summaries:?}");
     cluster.fsck();
 
     // All decided changes also survive a crash of every node.
@@ -192,39 +192,39 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
         (cluster.shards().iter().filter(|members| members.contains(&4)).count() == 1).then_some(())
     });
     cluster.wait_healthy();
-    let refused = |args: &[&str], why: &str| {
+    let assert_verb_fails = |args: &[&str], why: &str| {
         let output = cluster.verb(args);
         assert!(!output.status.success() && text(&output).contains(why), "{}", text(&output));
     };
-    refused(&["shard", "split", "9"], "there is no shard 9");
-    refused(&["shard", "move", "9", "1", "2"], "there is no shard 9");
+    assert_verb_fails(&["shard", "split", "9"], "there is no shard 9");
+    assert_verb_fails(&["shard", "move", "9", "1", "2"], "there is no shard 9");
     let members = cluster.shards().swap_remove(1);
     let [a, b] = [members[0].to_string(), members[1].to_string()];
-    refused(&["shard", "move", "1", &a, &b], "move one of them to another node");
-    refused(&["shard", "move", "1", "1", "7"], "node 7 is not there");
+    assert_verb_fails(&["shard", "move", "1", &a, &b], "move one of them to another node");
+    assert_verb_fails(&["shard", "move", "1", "1", "7"], "node 7 is not there");
 
-    let whole = (0..2).find(|shard| !cluster.shards()[*shard].contains(&4)).unwrap();
+    let unmoved = (0..2).find(|shard| !cluster.shards()[*shard].contains(&4)).unwrap();
     // Move from a node that has replicas of both shards, so that the cluster stays balanced.
     let shards = cluster.shards();
-    let from = *shards[whole].iter().find(|node| shards[1 - whole].contains(node)).unwrap();
-    let output = cluster.verb(&["shard", "move", &whole.to_string(), &from.to_string(), "4"]);
+    let from = *shards[unmoved].iter().find(|node| shards[1 - unmoved].contains(node)).unwrap();
+    let output = cluster.verb(&["shard", "move", &unmoved.to_string(), &from.to_string(), "4"]);
     assert!(output.status.success(), "{}", text(&output));
     wait_for("a moved replica", DEADLINE, || {
-        let members = &cluster.shards()[whole];
+        let members = &cluster.shards()[unmoved];
         (members.contains(&4) && !members.contains(&from)).then_some(())
     });
     cluster.wait_healthy();
-    assert!(cluster.shards()[whole].contains(&4), "what was asked for is not taken back");
+    assert!(cluster.shards()[unmoved].contains(&4), "the planner undid the requested move");
 
     // A node without a replica of shard 0 learns the map after a restart, and can lead its shard.
-    let outside = (1..=4).find(|node| !cluster.shards()[0].contains(node)).unwrap();
-    let place = usize::try_from(outside).unwrap() - 1;
-    cluster.kill(place);
-    cluster.start_node(place);
+    let outsider = (1..=4).find(|node| !cluster.shards()[0].contains(node)).unwrap();
+    let index = usize::try_from(outsider).unwrap() - 1;
+    cluster.kill(index);
+    cluster.start_node(index);
     cluster.wait_healthy();
     wait_for("the outsider leads", DEADLINE, || {
-        let output = cluster.verb(&["shard", "transfer", "1", &outside.to_string()]);
-        (output.status.success() && cluster.leaders()?[1] == place).then_some(())
+        let output = cluster.verb(&["shard", "transfer", "1", &outsider.to_string()]);
+        (output.status.success() && cluster.leaders()?[1] == index).then_some(())
     });
     for n in 0..20 {
         assert_eq!(fs::read_to_string(mount.join(format!("dir{n}/file"))).unwrap(), n.to_string());
@@ -259,7 +259,7 @@ fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
         assert!(ok <= 1, "both were moved: {results:?}");
         won += ok;
     }
-    assert!(won > 0, "one of two is moved as a rule");
+    assert!(won > 0, "no rename succeeded");
     cluster.fsck();
 }
 
@@ -293,7 +293,7 @@ fn cross_shard_rename_is_atomic_for_readers() {
     });
     let watchers = [false, true].into_iter().map(|newest_first| {
         let (address, stop) = (cluster.address(0).to_owned(), stop.clone());
-        thread::spawn(move || watch(&address, FILES, newest_first, &stop))
+        thread::spawn(move || watch_renames(&address, FILES, newest_first, &stop))
     });
     let watchers: Vec<_> = watchers.collect();
     mover.join().unwrap();
@@ -305,7 +305,7 @@ fn cross_shard_rename_is_atomic_for_readers() {
 
 /// Looks up the old and the new name of each file, without a kernel cache, while the files are
 /// renamed. Returns the number of renames that it checked.
-fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> u64 {
+fn watch_renames(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> u64 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let meta = Meta::connect(address, RetryPolicy::default()).await.unwrap();
@@ -314,7 +314,7 @@ fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> 
         for n in 0..8 {
             dirs.push(meta.lookup(InodeId::ROOT, &name(format!("dir{n}"))).await.unwrap().inode);
         }
-        let there = async |dir: InodeId, text: String| match meta.lookup(dir, &name(text)).await {
+        let exists = async |dir: InodeId, text: String| match meta.lookup(dir, &name(text)).await {
             Ok(_) => true,
             Err(error) if error.errno == Errno::ENOENT => false,
             Err(error) => panic!("{error}"),
@@ -326,13 +326,13 @@ fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> 
                     ((dirs[at], format!("file{n}")), (dirs[(at + 1) % dirs.len()], format!("from{at}-{n}")));
                 let (first, second) = if newest_first { (new, old) } else { (old, new) };
                 // Wait until the first lookup shows the rename.
-                while there(first.0, first.1.clone()).await != newest_first {
+                while exists(first.0, first.1.clone()).await != newest_first {
                     if stop.load(Ordering::Relaxed) {
                         return seen;
                     }
                 }
                 assert_ne!(
-                    there(second.0, second.1).await,
+                    exists(second.0, second.1).await,
                     newest_first,
                     "file{n} of dir{at} was in both, or in neither"
                 );
@@ -361,7 +361,7 @@ fn cluster_with_spare_nodes_splits_once_automatically() {
     for n in 0..40 {
         fs::rename(mount.join(format!("dir{n}")), mount.join(format!("moved{n}"))).unwrap();
     }
-    assert_eq!(cluster.shards().len(), 2, "no more than there are nodes for");
+    assert_eq!(cluster.shards().len(), 2, "six nodes need only two shards");
     cluster.fsck();
 }
 
@@ -386,7 +386,7 @@ fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
         fs::create_dir_all(here.join("active")).unwrap();
         fs::write(here.join("active/seed"), "x").unwrap();
         wait_for("the seed in the other mount", DEADLINE, || there.join("active/seed").exists().then_some(()));
-        assert!(here.join("active/seed").exists(), "and in the caches of this one");
+        assert!(here.join("active/seed").exists(), "the seed is visible on the first mount");
         // The target is in the root, so it may belong to another shard.
         let away = other.join(format!("backup{round}"));
         match round % 3 {
@@ -412,11 +412,11 @@ fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
                 let each = wait_for("the file that was made", Duration::from_secs(3), || {
                     Some(found()).filter(|found| found.iter().all(|paths| paths.len() == 1))
                 });
-                each.iter().for_each(|paths| same(&fs::read(&paths[0]).unwrap(), b"payload"));
+                each.iter().for_each(|paths| assert_same_bytes(&fs::read(&paths[0]).unwrap(), b"payload"));
             }
             Err(error) => {
                 assert!(matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle), "{error}");
-                assert_eq!(found(), [Vec::<PathBuf>::new(), Vec::new()], "refused, and there all the same");
+                assert_eq!(found(), [Vec::<PathBuf>::new(), Vec::new()], "the create was refused, but the file exists");
             }
         }
     }
@@ -441,7 +441,7 @@ fn replica_built_from_an_image_reuses_no_inode_id() {
         for dir in &dirs {
             for n in 0..20 {
                 let file = File::create_new(dir.join(format!("{text}{n}"))).unwrap();
-                assert!(inodes.insert(file.metadata().unwrap().ino()), "an inode was given out twice");
+                assert!(inodes.insert(file.metadata().unwrap().ino()), "an inode was allocated twice");
             }
         }
     };

@@ -13,10 +13,10 @@ use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, start_ready,
 use pando_tests::port::Port;
 use pando_tests::sys;
 
-use crate::{refused, same};
+use crate::{assert_errno, assert_same_bytes};
 
 /// One `pando server` and its mounts. All are stopped on drop.
-pub struct Wired {
+pub struct SingleServer {
     server: Option<Child>,
     mounts: Vec<(PathBuf, Child)>,
     address: String,
@@ -25,21 +25,21 @@ pub struct Wired {
     scratch: tempfile::TempDir,
 }
 
-impl Wired {
-    pub fn start(mounts: usize) -> Wired {
-        Wired::start_with(mounts, &[])
+impl SingleServer {
+    pub fn start(mounts: usize) -> SingleServer {
+        SingleServer::start_with(mounts, &[])
     }
 
     /// Starts a server, and mounts with extra arguments.
-    pub fn start_with(mounts: usize, arguments: &[&str]) -> Wired {
-        let mut wired = Wired::server_over(None, Vec::new());
-        (0..mounts).for_each(|_| wired.add_mount(arguments));
-        wired
+    pub fn start_with(mounts: usize, arguments: &[&str]) -> SingleServer {
+        let mut setup = SingleServer::start_with_store(None, Vec::new());
+        (0..mounts).for_each(|_| setup.add_mount(arguments));
+        setup
     }
 
     /// Starts a server without mounts. `store` replaces the configuration lines of the local object
     /// store. All processes get the variables `envs`.
-    pub fn server_over(store: Option<String>, envs: Vec<(String, String)>) -> Wired {
+    pub fn start_with_store(store: Option<String>, envs: Vec<(String, String)>) -> SingleServer {
         let scratch = scratch();
         let port = Port::free();
         let address = port.address();
@@ -48,18 +48,18 @@ impl Wired {
         let store = store.unwrap_or_else(|| format!("object_store = \"file://{}\"", root.join("objects").display()));
         let config = format!("data = {:?}\nlisten = {address:?}\n{store}\n", root.join("meta"));
         fs::write(root.join("server.toml"), config).unwrap();
-        let mut wired = Wired { server: None, mounts: Vec::new(), address, _port: port, envs, scratch };
-        wired.start_server();
-        wired
+        let mut setup = SingleServer { server: None, mounts: Vec::new(), address, _port: port, envs, scratch };
+        setup.start_server();
+        setup
     }
 
     /// Adds a mount with extra arguments.
     pub fn add_mount(&mut self, arguments: &[&str]) {
-        self.add_mount_by(Command::new(binary()), arguments);
+        self.add_mount_with_command(Command::new(binary()), arguments);
     }
 
     /// Adds a mount through `command`, which must pass its further arguments to `pando`.
-    pub fn add_mount_by(&mut self, mut command: Command, arguments: &[&str]) {
+    pub fn add_mount_with_command(&mut self, mut command: Command, arguments: &[&str]) {
         let index = self.mounts.len();
         let dir = self.scratch.path().canonicalize().unwrap().join(format!("mnt-{index}"));
         command.arg("mount").arg(&self.address).arg(&dir).args(arguments);
@@ -99,7 +99,7 @@ impl Wired {
     }
 
     /// A metric of a mount, from `pando top`.
-    pub fn number(&self, mount: usize, name: &str) -> u64 {
+    pub fn metric(&self, mount: usize, name: &str) -> u64 {
         let mut top = Command::new(binary());
         top.args(["--json", "top"]).arg(self.mount(mount));
         let numbers = serde_json::from_slice::<serde_json::Value>(&run(top, DEADLINE).stdout).unwrap();
@@ -107,7 +107,7 @@ impl Wired {
     }
 
     /// The number of bytes in the object store.
-    pub fn stored(&self) -> u64 {
+    pub fn stored_bytes(&self) -> u64 {
         fn below(folder: &Path) -> u64 {
             let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
             entries.map(|e| if e.path().is_dir() { below(&e.path()) } else { e.metadata().unwrap().len() }).sum()
@@ -150,7 +150,7 @@ impl Wired {
     }
 }
 
-impl Drop for Wired {
+impl Drop for SingleServer {
     fn drop(&mut self) {
         let ends = self.mounts.iter_mut().map(|(_, child)| child).chain(&mut self.server);
         for child in ends {
@@ -173,17 +173,17 @@ fn mount_refuses_another_cluster_at_its_server_address() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    fs::write(wired.mount(0).join("here"), b"x").unwrap();
-    wired.kill_server();
-    fs::rename(wired.scratch.path().join("meta"), wired.scratch.path().join("kept")).unwrap();
-    wired.start_server();
-    refused(fs::write(wired.mount(0).join("there"), b"x"), libc::EIO);
-    wired.kill_server();
-    fs::remove_dir_all(wired.scratch.path().join("meta")).unwrap();
-    fs::rename(wired.scratch.path().join("kept"), wired.scratch.path().join("meta")).unwrap();
-    wired.start_server();
-    fs::write(wired.mount(0).join("there"), b"x").unwrap();
+    let mut setup = SingleServer::start(1);
+    fs::write(setup.mount(0).join("here"), b"x").unwrap();
+    setup.kill_server();
+    fs::rename(setup.scratch.path().join("meta"), setup.scratch.path().join("kept")).unwrap();
+    setup.start_server();
+    assert_errno(fs::write(setup.mount(0).join("there"), b"x"), libc::EIO);
+    setup.kill_server();
+    fs::remove_dir_all(setup.scratch.path().join("meta")).unwrap();
+    fs::rename(setup.scratch.path().join("kept"), setup.scratch.path().join("meta")).unwrap();
+    setup.start_server();
+    fs::write(setup.mount(0).join("there"), b"x").unwrap();
 }
 
 #[test]
@@ -191,29 +191,29 @@ fn open_sees_a_file_closed_on_another_mount() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (a, b) = (wired.mount(0), wired.mount(1));
+    let setup = SingleServer::start(2);
+    let (a, b) = (setup.mount(0), setup.mount(1));
     for (round, length) in [100usize, 50_000, 6 << 20, 10].into_iter().enumerate() {
         let seed = round as u64;
         // Overwrite one file and read it immediately on the other mount.
         fs::write(a.join("file"), seeded(seed, length)).unwrap();
-        same(&fs::read(b.join("file")).unwrap(), &seeded(seed, length));
+        assert_same_bytes(&fs::read(b.join("file")).unwrap(), &seeded(seed, length));
         fs::write(b.join("back"), seeded(seed + 100, length)).unwrap();
-        same(&fs::read(a.join("back")).unwrap(), &seeded(seed + 100, length));
+        assert_same_bytes(&fs::read(a.join("back")).unwrap(), &seeded(seed + 100, length));
     }
     // An overwrite is invisible to other mounts until the close.
     let mut file = OpenOptions::new().write(true).truncate(true).open(a.join("file")).unwrap();
     file.write_all(b"the new tracker").unwrap();
-    same(&fs::read(b.join("file")).unwrap(), &seeded(3, 10));
+    assert_same_bytes(&fs::read(b.join("file")).unwrap(), &seeded(3, 10));
     sys::close(file).unwrap();
-    same(&fs::read(b.join("file")).unwrap(), b"the new tracker");
+    assert_same_bytes(&fs::read(b.join("file")).unwrap(), b"the new tracker");
     // Changes of names are visible immediately.
     fs::create_dir(a.join("dir")).unwrap();
     fs::rename(a.join("file"), a.join("dir/renamed")).unwrap();
     assert!(b.join("dir/renamed").exists() && !b.join("file").exists());
     fs::remove_file(b.join("dir/renamed")).unwrap();
     assert!(!a.join("dir/renamed").exists());
-    refused(File::open(a.join("dir/renamed")), libc::ENOENT);
+    assert_errno(File::open(a.join("dir/renamed")), libc::ENOENT);
 }
 
 #[test]
@@ -221,28 +221,28 @@ fn copy_shares_the_stored_bytes() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
+    let setup = SingleServer::start(2);
     // All files below one top-level directory are in the same slot.
-    let [here, there] = [0, 1].map(|mount| wired.mount(mount).join("job"));
+    let [here, there] = [0, 1].map(|mount| setup.mount(mount).join("job"));
     let (length, content) = (20usize << 20, seeded(1, 20 << 20));
     fs::create_dir(&here).unwrap();
     fs::create_dir(here.join("a")).unwrap();
     fs::write(here.join("a/file"), &content).unwrap();
-    let before = wired.stored();
+    let before = setup.stored_bytes();
     let mut copy = Command::new("cp");
     copy.arg("-r").arg(here.join("a")).arg(here.join("b"));
     assert!(run(copy, DEADLINE).status.success());
-    assert!(wired.stored() - before < 1 << 20, "{} bytes more for a copy", wired.stored() - before);
-    same(&fs::read(here.join("b/file")).unwrap(), &content);
+    assert!(setup.stored_bytes() - before < 1 << 20, "{} bytes more for a copy", setup.stored_bytes() - before);
+    assert_same_bytes(&fs::read(here.join("b/file")).unwrap(), &content);
     // A write to one file, or its removal, does not affect the other.
     let mut changed = content.clone();
     changed[5 << 20..6 << 20].fill(7);
     let file = OpenOptions::new().write(true).open(there.join("b/file")).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&file, &changed[5 << 20..6 << 20], 5 << 20).unwrap();
     sys::close(file).unwrap();
-    same(&fs::read(there.join("a/file")).unwrap(), &content);
+    assert_same_bytes(&fs::read(there.join("a/file")).unwrap(), &content);
     fs::remove_file(there.join("a/file")).unwrap();
-    same(&fs::read(here.join("b/file")).unwrap(), &changed);
+    assert_same_bytes(&fs::read(here.join("b/file")).unwrap(), &changed);
     assert_eq!(fs::metadata(there.join("b/file")).unwrap().len(), length as u64);
 }
 
@@ -252,13 +252,13 @@ fn disjoint_ranges_from_two_mounts_are_all_kept() {
         return;
     }
     use std::os::unix::fs::FileExt;
-    let wired = Wired::start(2);
+    let setup = SingleServer::start(2);
     let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join("file")).unwrap();
     let (each, writers) = (3usize << 20, 4usize);
-    File::create(wired.mount(0).join("file")).unwrap().set_len((each * writers) as u64).unwrap();
+    File::create(setup.mount(0).join("file")).unwrap().set_len((each * writers) as u64).unwrap();
     std::thread::scope(|scope| {
         for writer in 0..writers {
-            let file = open(wired.mount(writer % 2));
+            let file = open(setup.mount(writer % 2));
             scope.spawn(move || {
                 for (index, part) in seeded(writer as u64, each).chunks(1 << 20).enumerate() {
                     file.write_all_at(part, (writer * each + (index << 20)) as u64).unwrap();
@@ -268,9 +268,9 @@ fn disjoint_ranges_from_two_mounts_are_all_kept() {
         }
     });
     for mount in 0..2 {
-        let got = fs::read(wired.mount(mount).join("file")).unwrap();
+        let got = fs::read(setup.mount(mount).join("file")).unwrap();
         for writer in 0..writers {
-            same(&got[writer * each..(writer + 1) * each], &seeded(writer as u64, each));
+            assert_same_bytes(&got[writer * each..(writer + 1) * each], &seeded(writer as u64, each));
         }
     }
 }
@@ -280,11 +280,11 @@ fn operations_wait_for_a_restarting_server() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    let dir = wired.mount(0).to_owned();
+    let mut setup = SingleServer::start(1);
+    let dir = setup.mount(0).to_owned();
     fs::write(dir.join("before"), seeded(1, 100_000)).unwrap();
     for round in 0..3u64 {
-        wired.kill_server();
+        setup.kill_server();
         std::thread::scope(|scope| {
             let work = scope.spawn(|| {
                 // mkdir is not idempotent: a retry that took effect twice would say EEXIST.
@@ -293,14 +293,14 @@ fn operations_wait_for_a_restarting_server() {
                 fs::rename(dir.join(format!("file-{round}")), dir.join(format!("renamed-{round}")))
             });
             std::thread::sleep(Duration::from_millis(500));
-            wired.start_server();
+            setup.start_server();
             work.join().unwrap().unwrap();
         });
-        same(&fs::read(dir.join(format!("renamed-{round}"))).unwrap(), &seeded(round, 70_000));
+        assert_same_bytes(&fs::read(dir.join(format!("renamed-{round}"))).unwrap(), &seeded(round, 70_000));
     }
-    same(&fs::read(dir.join("before")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(dir.join("before")).unwrap(), &seeded(1, 100_000));
     let mut fsck = Command::new(binary());
-    fsck.arg("fsck").arg(&wired.address);
+    fsck.arg("fsck").arg(&setup.address);
     let output = run(fsck, DEADLINE);
     assert!(output.status.success(), "{}", text(&output));
 }
@@ -312,11 +312,11 @@ fn changes_of_a_small_file_by_two_mounts_are_all_kept() {
         return;
     }
     use std::os::unix::fs::FileExt;
-    let wired = Wired::start(2);
-    fs::write(wired.mount(0).join("file"), [0; 100]).unwrap();
+    let setup = SingleServer::start(2);
+    fs::write(setup.mount(0).join("file"), [0; 100]).unwrap();
     std::thread::scope(|scope| {
         for writer in 0..2u8 {
-            let path = wired.mount(writer as usize).join("file");
+            let path = setup.mount(writer as usize).join("file");
             scope.spawn(move || {
                 for at in 0..50 {
                     let file = OpenOptions::new().write(true).open(&path).unwrap();
@@ -326,7 +326,7 @@ fn changes_of_a_small_file_by_two_mounts_are_all_kept() {
             });
         }
     });
-    same(&fs::read(wired.mount(0).join("file")).unwrap(), &[1, 2].repeat(50));
+    assert_same_bytes(&fs::read(setup.mount(0).join("file")).unwrap(), &[1, 2].repeat(50));
 }
 
 #[test]
@@ -337,15 +337,16 @@ fn mount_without_a_server_is_refused() {
     let scratch = scratch();
     let dir = scratch.path().join("mnt");
     let mut command = Command::new(binary());
-    command.arg("mount").arg("127.0.0.1:9").arg(&dir);
-    let said = crate::faults::one_sentence(&run(command, DEADLINE), 1);
-    assert!(said.contains("127.0.0.1:9"), "{said}");
+    let closed = Port::free();
+    command.arg("mount").arg(closed.address()).arg(&dir);
+    let message = crate::faults::assert_one_line_error(&run(command, DEADLINE), 1);
+    assert!(message.contains(&closed.address()), "{message}");
     assert!(!sys::is_mounted(&dir));
     // A mount whose server never returns still exits on SIGTERM.
-    let mut wired = Wired::start(1);
-    fs::write(wired.mount(0).join("file"), b"x").unwrap();
-    wired.kill_server();
-    let (dir, child) = &mut wired.mounts[0];
+    let mut setup = SingleServer::start(1);
+    fs::write(setup.mount(0).join("file"), b"x").unwrap();
+    setup.kill_server();
+    let (dir, child) = &mut setup.mounts[0];
     sys::signal(child.id(), libc::SIGTERM).unwrap();
     wait_exit(child, "the end of a mount without its server", DEADLINE);
     assert!(!sys::is_mounted(dir), "still mounted");
@@ -357,20 +358,20 @@ fn mount_helper_applies_its_options() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    fs::write(wired.mount(0).join("file"), b"text").unwrap();
-    let (dir, log) = (wired.scratch.path().join("fstab"), wired.scratch.path().join("log"));
+    let setup = SingleServer::start(1);
+    fs::write(setup.mount(0).join("file"), b"text").unwrap();
+    let (dir, log) = (setup.scratch.path().join("fstab"), setup.scratch.path().join("log"));
     fs::create_dir(&dir).unwrap();
     let mount = |options: &str| {
         let options = format!("{options},log={}", log.display());
         let mut command = Command::new(binary());
-        command.arg(&wired.address).arg(&dir).args(["-o", &options]);
+        command.arg(&setup.address).arg(&dir).args(["-o", &options]);
         run(command, Duration::from_secs(30))
     };
     let mounted = mount("ro,noexec,_netdev,nofail,memory_max=64M");
     assert!(mounted.status.success(), "{}", text(&mounted));
     assert_eq!(fs::read(dir.join("file")).unwrap(), b"text");
-    refused(fs::write(dir.join("new"), b"x"), libc::EROFS);
+    assert_errno(fs::write(dir.join("new"), b"x"), libc::EROFS);
     let mut umount = Command::new(binary());
     umount.arg("umount").arg(&dir);
     assert!(run(umount, Duration::from_secs(30)).status.success());
@@ -385,15 +386,15 @@ fn subdirectory_can_be_mounted_as_the_root() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let whole = wired.mount(0);
+    let setup = SingleServer::start(1);
+    let whole = setup.mount(0);
     fs::create_dir_all(whole.join("team/data/deep")).unwrap();
     fs::write(whole.join("file"), b"x").unwrap();
-    let dir = wired.scratch.path().join("alone");
+    let dir = setup.scratch.path().join("alone");
     let mount = |directory: &str| {
         let mut command = Command::new(binary());
-        command.args(["mount", "--daemon", "--log"]).arg(wired.scratch.path().join("log"));
-        command.arg(format!("{}{directory}", wired.address)).arg(&dir);
+        command.args(["mount", "--daemon", "--log"]).arg(setup.scratch.path().join("log"));
+        command.arg(format!("{}{directory}", setup.address)).arg(&dir);
         run(command, Duration::from_secs(30))
     };
     for (directory, reason) in

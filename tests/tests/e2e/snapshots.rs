@@ -15,13 +15,13 @@ use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
 use pando_tests::{sys, tree};
 
-use crate::programs::must;
-use crate::refused;
+use crate::assert_errno;
+use crate::programs::run_ok;
 use crate::shards::split;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 /// Names, attributes and content below a directory.
-fn seen(root: &Path) -> BTreeMap<std::path::PathBuf, tree::Node> {
+fn read_tree(root: &Path) -> BTreeMap<std::path::PathBuf, tree::Node> {
     tree::read(root, tree::Detail::All)
 }
 
@@ -30,8 +30,8 @@ fn snapshot_is_immutable_and_its_deletion_frees_space() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (own, other) = (wired.mount(0), wired.mount(1));
+    let setup = SingleServer::start(2);
+    let (own, other) = (setup.mount(0), setup.mount(1));
     let dir = own.join("dir");
     fs::create_dir_all(dir.join("sub/deep")).unwrap();
     fs::write(dir.join("large"), seeded(1, 9 << 20)).unwrap();
@@ -42,7 +42,7 @@ fn snapshot_is_immutable_and_its_deletion_frees_space() {
     sys::setxattr(&dir.join("sub"), "user.x", b"before", 0).unwrap();
     fs::set_permissions(dir.join("sub"), PermissionsExt::from_mode(0o750)).unwrap();
     fs::write(own.join("elsewhere"), seeded(5, 9 << 20)).unwrap();
-    let before = seen(&dir);
+    let before = read_tree(&dir);
     fs::create_dir(dir.join(".snap/one")).unwrap();
     fs::create_dir_all(own.join("just/made")).unwrap();
     fs::create_dir(own.join("just/made/.snap/at-once")).unwrap();
@@ -64,49 +64,53 @@ fn snapshot_is_immutable_and_its_deletion_frees_space() {
     sys::setxattr(&dir.join("sub"), "user.x", b"after", 0).unwrap();
     fs::set_permissions(dir.join("sub"), PermissionsExt::from_mode(0o700)).unwrap();
     fs::create_dir(other.join("dir/.snap/two")).unwrap();
-    let after = seen(&dir);
+    let after = read_tree(&dir);
     for mount in [own, other] {
-        tree::assert_same(&seen(&mount.join("dir/.snap/one")), &before);
-        tree::assert_same(&seen(&mount.join("dir/.snap/two")), &after);
+        tree::assert_same(&read_tree(&mount.join("dir/.snap/one")), &before);
+        tree::assert_same(&read_tree(&mount.join("dir/.snap/two")), &after);
         assert_eq!(sys::getxattr(&mount.join("dir/.snap/one/sub"), "user.x").unwrap(), b"before");
-        assert_eq!(listed(&mount.join("dir/sub/.snap/one")), ["deep".into()].into(), "also from below");
+        assert_eq!(
+            listed(&mount.join("dir/sub/.snap/one")),
+            ["deep".into()].into(),
+            "the snapshot is visible in subdirectories"
+        );
     }
 
     let one = dir.join(".snap/one");
-    refused(fs::write(one.join("small"), "x"), libc::EROFS);
-    refused(fs::write(one.join("new"), "x"), libc::EROFS);
-    refused(fs::remove_file(one.join("small")), libc::EROFS);
-    refused(fs::rename(dir.join("small"), one.join("moved")), libc::EROFS);
-    refused(fs::set_permissions(one.join("small"), PermissionsExt::from_mode(0o600)), libc::EROFS);
-    refused(fs::create_dir(&one), libc::EEXIST);
-    refused(fs::create_dir(one.join(".snap/more")), libc::ENOENT);
-    refused(fs::remove_dir(dir.join(".snap/none")), libc::ENOENT);
-    refused(fs::remove_dir(dir.join(".snap")), libc::EBUSY);
-    refused(fs::rename(dir.join("sub"), own.join(".snap")), libc::EBUSY);
+    assert_errno(fs::write(one.join("small"), "x"), libc::EROFS);
+    assert_errno(fs::write(one.join("new"), "x"), libc::EROFS);
+    assert_errno(fs::remove_file(one.join("small")), libc::EROFS);
+    assert_errno(fs::rename(dir.join("small"), one.join("moved")), libc::EROFS);
+    assert_errno(fs::set_permissions(one.join("small"), PermissionsExt::from_mode(0o600)), libc::EROFS);
+    assert_errno(fs::create_dir(&one), libc::EEXIST);
+    assert_errno(fs::create_dir(one.join(".snap/more")), libc::ENOENT);
+    assert_errno(fs::remove_dir(dir.join(".snap/none")), libc::ENOENT);
+    assert_errno(fs::remove_dir(dir.join(".snap")), libc::EBUSY);
+    assert_errno(fs::rename(dir.join("sub"), own.join(".snap")), libc::EBUSY);
     fs::remove_dir_all(dir.join("sub")).unwrap();
     ["large", "small", "link"].iter().for_each(|name| fs::remove_file(dir.join(name)).unwrap());
-    refused(fs::remove_dir(&dir), libc::ENOTEMPTY);
-    tree::assert_same(&seen(&other.join("dir/.snap/one")), &before);
+    assert_errno(fs::remove_dir(&dir), libc::ENOTEMPTY);
+    tree::assert_same(&read_tree(&other.join("dir/.snap/one")), &before);
 
-    let less_is_stored = |what: &str, before: u64| {
+    let wait_for_smaller_store = |what: &str, before: u64| {
         wait_for(what, DEADLINE, || {
             let mut gc = Command::new(binary());
-            gc.args(["gc", wired.address()]);
+            gc.args(["gc", setup.address()]);
             let output = run(gc, DEADLINE);
             assert!(output.status.success(), "{}", text(&output));
-            (wired.stored() < before).then_some(())
+            (setup.stored_bytes() < before).then_some(())
         })
     };
-    let stored = wired.stored();
+    let stored = setup.stored_bytes();
     fs::remove_file(own.join("elsewhere")).unwrap();
-    less_is_stored("the bytes of a file outside to go", stored);
-    tree::assert_same(&seen(&other.join("dir/.snap/one")), &before);
-    let stored = wired.stored();
+    wait_for_smaller_store("the collection of a file outside the snapshots", stored);
+    tree::assert_same(&read_tree(&other.join("dir/.snap/one")), &before);
+    let stored = setup.stored_bytes();
     ["one", "two"].iter().for_each(|name| fs::remove_dir(dir.join(".snap").join(name)).unwrap());
     fs::remove_dir(&dir).unwrap();
-    less_is_stored("the bytes that only snapshots had to go", stored);
+    wait_for_smaller_store("the collection of the snapshots' bytes", stored);
     let mut fsck = Command::new(binary());
-    fsck.args(["fsck", wired.address()]);
+    fsck.args(["fsck", setup.address()]);
     let output = run(fsck, DEADLINE);
     assert!(output.status.success(), "{}", text(&output));
 }
@@ -128,7 +132,7 @@ fn snapshot_across_shards_is_atomic_and_causally_consistent() {
     (0..TOKENS).for_each(|n| drop(File::create(dir(&mount, n).join(format!("token-{n}"))).unwrap()));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let wander = |token: usize| {
+        let move_token = |token: usize| {
             let name = format!("token-{token}");
             let mut at = token;
             while !stop.load(Ordering::Relaxed) {
@@ -140,7 +144,7 @@ fn snapshot_across_shards_is_atomic_and_causally_consistent() {
             }
             at
         };
-        let workers: Vec<_> = (0..TOKENS).map(|token| scope.spawn(move || wander(token))).collect();
+        let workers: Vec<_> = (0..TOKENS).map(|token| scope.spawn(move || move_token(token))).collect();
         let rounds = number("PANDO_SNAPSHOTS", 12);
         let mut slowest = Duration::ZERO;
         for round in 0..rounds {
@@ -169,10 +173,10 @@ fn snapshot_across_shards_is_atomic_and_causally_consistent() {
             let names: Vec<String> = (0..DIRS).flat_map(names).map(|name| name.into_string().unwrap()).collect();
             let tokens = names.iter().filter(|name| name.starts_with("token-"));
             assert_eq!(tokens.clone().collect::<BTreeSet<_>>().len(), TOKENS, "snapshot {round}: {names:?}");
-            assert_eq!(tokens.count(), TOKENS, "snapshot {round} has one twice");
+            assert_eq!(tokens.count(), TOKENS, "snapshot {round} has a token twice");
             let firsts: BTreeSet<&str> = names.iter().filter_map(|name| name.strip_prefix("first-")).collect();
             for second in names.iter().filter_map(|name| name.strip_prefix("second-")) {
-                assert!(firsts.contains(second), "snapshot {round} has what came after {second}, and not that");
+                assert!(firsts.contains(second), "snapshot {round} has second-{second} without first-{second}");
             }
         }
     });
@@ -184,16 +188,16 @@ fn open_snapshot_file_is_unaffected_by_an_overwrite() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let (file, content) = (wired.mount(0).join("file"), seeded(3, 6 << 20));
+    let setup = SingleServer::start(1);
+    let (file, content) = (setup.mount(0).join("file"), seeded(3, 6 << 20));
     fs::write(&file, &content).unwrap();
-    fs::create_dir(wired.mount(0).join(".snap/now")).unwrap();
-    let mut past = File::open(wired.mount(0).join(".snap/now/file")).unwrap();
+    fs::create_dir(setup.mount(0).join(".snap/now")).unwrap();
+    let mut past = File::open(setup.mount(0).join(".snap/now/file")).unwrap();
     let mut read = vec![0; 1 << 20];
     past.read_exact(&mut read).unwrap();
     fs::write(&file, seeded(4, 6 << 20)).unwrap();
     past.read_to_end(&mut read).unwrap();
-    crate::same(&read, &content);
+    crate::assert_same_bytes(&read, &content);
 }
 
 /// The database is open in WAL mode, and git has just changed the repository.
@@ -202,8 +206,8 @@ fn sqlite_database_and_git_repository_are_consistent_in_a_snapshot() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let dir = wired.mount(0).join("work");
+    let setup = SingleServer::start(1);
+    let dir = setup.mount(0).join("work");
     fs::create_dir(&dir).unwrap();
     let python = |program: &str| {
         let mut command = Command::new("python3");
@@ -212,7 +216,7 @@ fn sqlite_database_and_git_repository_are_consistent_in_a_snapshot() {
         assert!(output.status.success(), "{}", text(&output));
         text(&output)
     };
-    let told = python(
+    let printed = python(
         "import os, sqlite3, subprocess
 database = sqlite3.connect('base.db')
 database.execute('pragma journal_mode=wal')
@@ -236,7 +240,7 @@ print(past.execute('select count(*), sum(n) from t').fetchone())
 git('-C', '.snap/now/repo', '-c', 'safe.directory=*', 'fsck', '--full')
 print(git('-C', '.snap/now/repo', '-c', 'safe.directory=*', 'log', '--oneline').stdout.count(b'\\n'))",
     );
-    assert!(told.contains("(500, 124750)\n5"), "{told}");
+    assert!(printed.contains("(500, 124750)\n5"), "{printed}");
 }
 
 /// git and cargo do not know about the snapshots. Each snapshot must contain all earlier commits.
@@ -246,8 +250,8 @@ fn git_repository_is_consistent_in_snapshots_taken_under_load() {
         return;
     }
     const COMMITS: usize = 25;
-    let wired = Wired::start(1);
-    let repo = wired.mount(0).join("repo");
+    let setup = SingleServer::start(1);
+    let repo = setup.mount(0).join("repo");
     fs::create_dir_all(repo.join("src")).unwrap();
     fs::write(repo.join("Cargo.toml"), "[package]\nname = \"small\"\nversion = \"0.1.0\"\nedition = \"2021\"\n")
         .unwrap();
@@ -260,7 +264,7 @@ fn git_repository_is_consistent_in_snapshots_taken_under_load() {
     let git = |args: &[&str]| {
         let mut git = Command::new("git");
         git.args(["-c", "user.name=n", "-c", "user.email=e", "-c", "gc.autoDetach=false", "-C"]).arg(&repo).args(args);
-        must(git)
+        run_ok(git)
     };
     git(&["init", "-q"]);
     source(0);
@@ -282,7 +286,7 @@ fn git_repository_is_consistent_in_snapshots_taken_under_load() {
             while commits.load(Ordering::SeqCst) < COMMITS {
                 let mut build = Command::new(&cargo);
                 build.args(["build", "--offline", "-q"]).current_dir(&repo).env_remove("CARGO_TARGET_DIR");
-                must(build);
+                run_ok(build);
             }
         });
         let mut taken = Vec::new();
@@ -299,7 +303,7 @@ fn git_repository_is_consistent_in_snapshots_taken_under_load() {
         building.join().unwrap();
         taken
     });
-    assert!(taken.len() > 5, "{} snapshots are few", taken.len());
+    assert!(taken.len() > 5, "only {} snapshots were taken", taken.len());
     for (number, at_least) in taken.iter().enumerate().filter(|(_, commits)| **commits > 0) {
         let then = format!(".snap/{number}");
         git(&["-C", &then, "fsck", "--full"]);

@@ -6,11 +6,11 @@ use std::process::Command;
 
 use pando_tests::pando::plain_dir;
 
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 /// Runs a shell script in a directory as a user. Returns the last part of each line of its stdout
 /// and stderr, joined by `|`.
-fn says(directory: &Path, user: u32, script: &str) -> String {
+fn shell_output(directory: &Path, user: u32, script: &str) -> String {
     let mut shell = Command::new("sh");
     shell.current_dir("/").env("D", directory).env("LC_ALL", "C").uid(user).gid(user);
     let output = shell.args(["-c", &format!("exec 2>&1; cd $D && {{ {script}; }}")]).output().unwrap();
@@ -27,24 +27,31 @@ const REFUSED: &str = "Permission denied";
 const NOT_OWNER: &str = "Operation not permitted";
 
 /// Asserts that `user` has exactly the rights of user 1000.
-fn acts_as_1000(mount: &Path, user: u32) {
-    let says = |script: &str| says(mount, user, script);
-    assert_eq!(says("cat open listed"), "text|text");
-    assert_eq!(says("cat private; cat closed/file; ls closed; echo x >>listed"), [REFUSED; 4].join("|"));
-    assert_eq!(says("touch new; mkdir new; ln -s a new; ln open new; rm open; mv open new"), [REFUSED; 6].join("|"));
-    assert_eq!(says("rm -f sticky/roots; mv sticky/roots sticky/new"), [NOT_OWNER; 2].join("|"));
-    assert_eq!(says("echo x >sticky/own && stat -c %u:%g sticky/own && rm sticky/own"), "1000:1000");
+fn assert_rights_of_user_1000(mount: &Path, user: u32) {
+    let shell_output = |script: &str| shell_output(mount, user, script);
+    assert_eq!(shell_output("cat open listed"), "text|text");
+    assert_eq!(shell_output("cat private; cat closed/file; ls closed; echo x >>listed"), [REFUSED; 4].join("|"));
     assert_eq!(
-        says("cd own && mkdir d && echo x >d/f && mv d/f g && chmod 640 g && stat -c '%u:%g %a' d g && rm -r d g"),
+        shell_output("touch new; mkdir new; ln -s a new; ln open new; rm open; mv open new"),
+        [REFUSED; 6].join("|")
+    );
+    assert_eq!(shell_output("rm -f sticky/roots; mv sticky/roots sticky/new"), [NOT_OWNER; 2].join("|"));
+    assert_eq!(shell_output("echo x >sticky/own && stat -c %u:%g sticky/own && rm sticky/own"), "1000:1000");
+    assert_eq!(
+        shell_output(
+            "cd own && mkdir d && echo x >d/f && mv d/f g && chmod 640 g && stat -c '%u:%g %a' d g && rm -r d g"
+        ),
         "1000:1000 755|1000:1000 640"
     );
     assert_eq!(
-        says("echo x >own/f; setfattr -n user.a -v 1 own/f && getfattr -n user.a --only-values own/f; rm own/f"),
+        shell_output(
+            "echo x >own/f; setfattr -n user.a -v 1 own/f && getfattr -n user.a --only-values own/f; rm own/f"
+        ),
         "1"
     );
-    assert_eq!(says("setfattr -n user.a -v 1 open; getfattr -n user.a private"), [REFUSED; 2].join("|"));
+    assert_eq!(shell_output("setfattr -n user.a -v 1 open; getfattr -n user.a private"), [REFUSED; 2].join("|"));
     assert_eq!(
-        says("cp /bin/true own/t && own/t && echo ran; chmod 0 own/t; own/t; rm -f own/t"),
+        shell_output("cp /bin/true own/t && own/t && echo ran; chmod 0 own/t; own/t; rm -f own/t"),
         format!("ran|{REFUSED}")
     );
 }
@@ -54,18 +61,18 @@ fn root_squash_gives_root_the_rights_of_the_squash_user() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    assert_eq!(says(wired.mount(0), 0, PREPARE), "");
-    wired.add_mount(&["--root-squash=1000:1000"]);
-    acts_as_1000(wired.mount(1), 0);
-    let root = |script: &str| says(wired.mount(1), 0, script);
+    let mut setup = SingleServer::start(1);
+    assert_eq!(shell_output(setup.mount(0), 0, PREPARE), "");
+    setup.add_mount(&["--root-squash=1000:1000"]);
+    assert_rights_of_user_1000(setup.mount(1), 0);
+    let root = |script: &str| shell_output(setup.mount(1), 0, script);
     assert_eq!(
         root("touch own/f; chown 0 own/f; chmod 777 open; touch -c -d 2001-01-01 open"),
         [NOT_OWNER; 3].join("|")
     );
     // Other users are not squashed.
     assert_eq!(
-        says(wired.mount(1), 2000, "touch own/x; touch sticky/x && stat -c %u sticky/x"),
+        shell_output(setup.mount(1), 2000, "touch own/x; touch sticky/x && stat -c %u sticky/x"),
         format!("{REFUSED}|2000")
     );
 }
@@ -75,10 +82,10 @@ fn all_squash_gives_every_user_the_rights_of_the_squash_user() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    assert_eq!(says(wired.mount(0), 0, PREPARE), "");
-    wired.add_mount(&["--all-squash=1000:1000"]);
-    acts_as_1000(wired.mount(1), 0);
-    acts_as_1000(wired.mount(1), 2000);
-    acts_as_1000(wired.mount(1), 1000);
+    let mut setup = SingleServer::start(1);
+    assert_eq!(shell_output(setup.mount(0), 0, PREPARE), "");
+    setup.add_mount(&["--all-squash=1000:1000"]);
+    assert_rights_of_user_1000(setup.mount(1), 0);
+    assert_rights_of_user_1000(setup.mount(1), 2000);
+    assert_rights_of_user_1000(setup.mount(1), 1000);
 }

@@ -9,7 +9,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
 
 use crate::faults::SmallDisk;
-use crate::single_server::Wired;
+use crate::single_server::SingleServer;
 
 fn pando(verb: &str, argument: &str) -> Output {
     let mut command = Command::new(binary());
@@ -27,27 +27,27 @@ fn staged_bytes_survive_a_mount_crash_and_reach_the_store() {
         return;
     }
     let folder = scratch();
-    let mut wired = Wired::start(1);
-    fs::create_dir(wired.mount(0).join("steps")).unwrap();
+    let mut setup = SingleServer::start(1);
+    fs::create_dir(setup.mount(0).join("steps")).unwrap();
     let staging = ["--staging", folder.path().to_str().unwrap(), "--staged", "/steps"];
-    wired.add_mount(&staging);
-    let (objects, away) = (wired.objects(), wired.objects().with_extension("away"));
+    setup.add_mount(&staging);
+    let (objects, away) = (setup.objects(), setup.objects().with_extension("away"));
     fs::rename(&objects, &away).unwrap();
     let files = [("large", 20 << 20), ("small", 100_000), ("tiny", 10)];
     for (name, length) in files {
-        fs::write(wired.mount(1).join("steps").join(name), seeded(length as u64, length)).unwrap();
+        fs::write(setup.mount(1).join("steps").join(name), seeded(length as u64, length)).unwrap();
     }
-    wired.kill_mount(1);
-    let status = text(&pando("status", wired.address()));
+    setup.kill_mount(1);
+    let status = text(&pando("status", setup.address()));
     assert!(status.contains(folder.path().to_str().unwrap()), "{status}");
     fs::rename(&away, &objects).unwrap();
-    wired.add_mount(&staging);
-    let flushed = flush(&wired.mount(2).join("steps"));
+    setup.add_mount(&staging);
+    let flushed = flush(&setup.mount(2).join("steps"));
     assert!(flushed.status.success() && text(&flushed).contains("3 files"), "{}", text(&flushed));
-    assert!(wired.number(2, "stored_bytes_total") >= 20 << 20, "the store has them from this mount");
+    assert!(setup.metric(2, "stored_bytes_total") >= 20 << 20, "the store has them from this mount");
     drop(folder);
     for (name, length) in files {
-        assert!(fs::read(wired.mount(0).join("steps").join(name)).unwrap() == seeded(length as u64, length), "{name}");
+        assert!(fs::read(setup.mount(0).join("steps").join(name)).unwrap() == seeded(length as u64, length), "{name}");
     }
     let elsewhere = flush(&objects);
     assert!(elsewhere.status.code() == Some(1) && text(&elsewhere).contains("not in a mount"), "{}", text(&elsewhere));
@@ -59,32 +59,35 @@ fn give_up_needs_a_dead_mount_and_flush_reports_the_lost_bytes() {
         return;
     }
     let folder = scratch();
-    let mut wired = Wired::start(1);
+    let mut setup = SingleServer::start(1);
     // `status` shows this name escaped on one line, and `gc` takes it as shown.
     let staging = folder.path().join("s\x1b[31m\nhealth on fire");
-    wired.add_mount(&["--staging", staging.to_str().unwrap(), "--staged", "/"]);
-    let path = wired.mount(0).join("file");
+    setup.add_mount(&["--staging", staging.to_str().unwrap(), "--staged", "/"]);
+    let path = setup.mount(0).join("file");
     fs::write(&path, seeded(1, 1 << 20)).unwrap();
-    let (objects, away) = (wired.objects(), wired.objects().with_extension("away"));
+    let (objects, away) = (setup.objects(), setup.objects().with_extension("away"));
     fs::rename(&objects, &away).unwrap();
-    fs::write(wired.mount(1).join("lost"), seeded(1, 1 << 20)).unwrap();
-    let status = text(&pando("status", wired.address()));
-    let place = status.lines().find_map(|line| line.strip_prefix("bytes of files are only on ")).expect("a place");
-    let address = wired.address().to_owned();
+    fs::write(setup.mount(1).join("lost"), seeded(1, 1 << 20)).unwrap();
+    let status = text(&pando("status", setup.address()));
+    let staging_disk = status
+        .lines()
+        .find_map(|line| line.strip_prefix("bytes of files are only on "))
+        .expect("status names the disk");
+    let address = setup.address().to_owned();
     let give_up = || {
         let mut command = Command::new(binary());
-        command.args(["gc", &address, "--give-up", place]);
+        command.args(["gc", &address, "--give-up", staging_disk]);
         run(command, DEADLINE)
     };
     let refused = give_up();
     assert!(refused.status.code() == Some(1) && text(&refused).contains("is alive"), "{}", text(&refused));
-    wired.kill_mount(1);
+    setup.kill_mount(1);
     fs::rename(&away, &objects).unwrap();
     assert!(give_up().status.success());
-    assert!(fs::read(wired.mount(0).join("lost")).is_err());
-    let flushed = flush(wired.mount(0));
-    let told = text(&flushed);
-    assert!(flushed.status.code() == Some(1) && told.contains("lost: 1048576 bytes of it are lost"), "{told}");
+    assert!(fs::read(setup.mount(0).join("lost")).is_err());
+    let flushed = flush(setup.mount(0));
+    let printed = text(&flushed);
+    assert!(flushed.status.code() == Some(1) && printed.contains("lost: 1048576 bytes of it are lost"), "{printed}");
     assert!(flush(&path).status.success());
 }
 
@@ -94,13 +97,13 @@ fn umount_reports_bytes_that_are_only_staged() {
         return;
     }
     let folder = scratch();
-    let mut wired = Wired::start(0);
-    wired.add_mount(&["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
-    fs::rename(wired.objects(), wired.objects().with_extension("away")).unwrap();
-    fs::write(wired.mount(0).join("file"), seeded(1, 1 << 20)).unwrap();
-    let said = pando("umount", wired.mount(0).to_str().unwrap());
-    let told = text(&said);
-    assert!(said.status.code() == Some(1) && told.contains(folder.path().to_str().unwrap()), "{told}");
+    let mut setup = SingleServer::start(0);
+    setup.add_mount(&["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
+    fs::rename(setup.objects(), setup.objects().with_extension("away")).unwrap();
+    fs::write(setup.mount(0).join("file"), seeded(1, 1 << 20)).unwrap();
+    let message = pando("umount", setup.mount(0).to_str().unwrap());
+    let printed = text(&message);
+    assert!(message.status.code() == Some(1) && printed.contains(folder.path().to_str().unwrap()), "{printed}");
 }
 
 #[test]
@@ -112,9 +115,9 @@ fn full_staging_and_cache_disk_causes_no_error() {
     let disk = SmallDisk::new(folder.path().join("disk"), 10 << 20);
     let folder = |name: &str| disk.0.join(name).display().to_string();
     let (staging, cache) = (folder("staging"), folder("cache"));
-    let wired = Wired::start_with(1, &["--staging", &staging, "--staged", "/", "--local-cache", &cache]);
+    let setup = SingleServer::start_with(1, &["--staging", &staging, "--staged", "/", "--local-cache", &cache]);
     let data = seeded(7, 50 << 20);
-    let path = wired.mount(0).join("file");
+    let path = setup.mount(0).join("file");
     fs::write(&path, &data).unwrap();
     for _ in 0..2 {
         assert!(fs::read(&path).unwrap() == data);

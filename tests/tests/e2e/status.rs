@@ -28,12 +28,12 @@ fn expect(cluster: &Cluster, line: &str, code: i32, words: &str, time_max: Durat
     loop {
         let begun = Instant::now();
         let output = pando(cluster, line);
-        let (took, said) = (begun.elapsed(), text(&output));
-        if output.status.code() == Some(code) && said.contains(words) && took < time_max {
-            println!("pando {line}: {took:?}, {said}");
+        let (took, message) = (begun.elapsed(), text(&output));
+        if output.status.code() == Some(code) && message.contains(words) && took < time_max {
+            println!("pando {line}: {took:?}, {message}");
             return output;
         }
-        assert!(first.elapsed() < 25 * SECOND, "pando {line}: {took:?}, {said}");
+        assert!(first.elapsed() < 25 * SECOND, "pando {line}: {took:?}, {message}");
         std::thread::sleep(SECOND / 10);
     }
 }
@@ -96,8 +96,8 @@ fn status_of_a_cut_off_node_blames_the_network() {
     for other in [1, 2] {
         net.cut(0, other);
     }
-    let said = text(&expect(&cluster, "status --check @1", 3, "node 1 is alive, but node", SECOND));
-    assert!(!said.contains("node remove 1"), "{said}");
+    let message = text(&expect(&cluster, "status --check @1", 3, "node 1 is alive, but node", SECOND));
+    assert!(!message.contains("node remove 1"), "{message}");
     // The operator is on the side of node 1.
     for other in [1, 2] {
         net.cut(3, other);

@@ -8,7 +8,7 @@ use pando_rpc::TlsFiles;
 use pando_tests::cluster::Cluster;
 use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
 
-use crate::faults::one_sentence;
+use crate::faults::assert_one_line_error;
 
 #[test]
 fn certificate_roles_are_enforced_and_renewal_needs_no_remount() {
@@ -32,14 +32,14 @@ fn certificate_roles_are_enforced_and_renewal_needs_no_remount() {
         (Some("client"), "node remove 3", "this needs a certificate for admin.pando"),
     ] {
         let verb: Vec<&str> = verb.split(' ').collect();
-        let said = one_sentence(&cluster.verb_with(certificates, &verb), 1);
-        assert!(said.contains(expected), "{certificates:?}: {said}");
+        let message = assert_one_line_error(&cluster.verb_with(certificates, &verb), 1);
+        assert!(message.contains(expected), "{certificates:?}: {message}");
     }
-    assert!(cluster.verb_with(Some("client"), &["status"]).status.success(), "who mounts may look");
+    assert!(cluster.verb_with(Some("client"), &["status"]).status.success(), "a client may read the status");
     let mut server = cluster.command(Some("client"));
     server.arg("server").arg("--config").arg(cluster.config(0)).arg("--data").arg("new");
-    let said = one_sentence(&run(server, DEADLINE), 1);
-    assert!(said.contains("does not make this a node"), "{said}");
+    let message = assert_one_line_error(&run(server, DEADLINE), 1);
+    assert!(message.contains("does not make this a node"), "{message}");
 
     // Give the mount an expired certificate. It cannot reconnect until the certificate is renewed.
     cluster.cert(&["client", "ca", "renewed"]);
@@ -56,7 +56,7 @@ fn certificate_roles_are_enforced_and_renewal_needs_no_remount() {
     let file = mount.join("file");
     let writing = thread::spawn(move || fs::write(file, b"after"));
     cluster.leader();
-    assert!(!writing.is_finished(), "nobody lets it in");
+    assert!(!writing.is_finished(), "the expired certificate was accepted");
     replace(renewed);
     writing.join().unwrap().unwrap();
     assert_eq!(fs::read(mount.join("file")).unwrap(), b"after");

@@ -92,8 +92,8 @@ fn messages_use_the_singular_for_one_file() {
         ("clone a b", "1 file, 1 directory"),
         ("snapshot restore a old", "1 file restored, 1 name removed"),
     ] {
-        let said = shown(top, line);
-        assert!(said.contains(words), "{line}: {said}");
+        let message = shown(top, line);
+        assert!(message.contains(words), "{line}: {message}");
     }
 }
 
@@ -120,7 +120,7 @@ fn progress_on_a_terminal_has_total_and_time_left() {
     terminal.env("SHELL", "/bin/sh").current_dir(pando.folder()).stdin(Stdio::piped()).stdout(Stdio::null());
     let mut terminal = pando_tests::spawn::spawn(terminal, libc::SIGKILL).unwrap();
     wait_for("a total", DEADLINE / 2, || {
-        fs::read_to_string(&log).ok().filter(|said| said.contains("of 512.0 GiB") && said.contains(" left"))
+        fs::read_to_string(&log).ok().filter(|message| message.contains("of 512.0 GiB") && message.contains(" left"))
     });
     terminal.kill().unwrap();
     terminal.wait().unwrap();

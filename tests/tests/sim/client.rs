@@ -23,12 +23,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::net::Wire;
+use crate::net::SimTransport;
 use crate::random::Random;
-use crate::world::{PATIENCE, World, address};
+use crate::world::{TIMEOUT, World, address};
 
 /// The number of recent operations whose replies the servers must keep.
-const REMEMBERED: usize = 12;
+const REPLIES_KEPT: usize = 12;
 const TRY_TIMEOUT: Duration = Duration::from_secs(3);
 const LISTEN_PAUSE: Duration = Duration::from_millis(50);
 
@@ -37,7 +37,7 @@ pub struct Client {
     pub world: Arc<World>,
     pub random: Random,
     name: String,
-    wire: Wire,
+    transport: SimTransport,
     _alive: watch::Sender<bool>,
     map: ShardMap,
     /// The fragment maps of the directories that the client knows to be fragmented.
@@ -58,12 +58,12 @@ pub fn name(text: &str) -> FileName {
 
 impl Client {
     pub async fn new(world: &Arc<World>, number: u64) -> Client {
-        let (alive, lives) = watch::channel(true);
+        let (alive, is_alive) = watch::channel(true);
         let name = format!("client-{number}");
         let mut client = Client {
             world: world.clone(),
             random: Random::new(world.seed, &name),
-            wire: world.net.wire(&name, lives),
+            transport: world.net.transport(&name, is_alive),
             name,
             _alive: alive,
             map: world.map().await,
@@ -79,7 +79,7 @@ impl Client {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
-        client._listening.spawn(listen(world.clone(), client.wire.clone(), client.session));
+        client._listening.spawn(listen(world.clone(), client.transport.clone(), client.session));
         client
     }
 
@@ -92,13 +92,13 @@ impl Client {
 
     /// Sends a change without routing it to fragments, and returns the reply. Sometimes also checks
     /// that a retry of an earlier change gets its original reply.
-    pub async fn change_there(&mut self, command: Command) -> Reply {
+    pub async fn send_change(&mut self, command: Command) -> Reply {
         self.sequence += 1;
         let oldest = self.answered.front().map_or(self.sequence, |(envelope, _)| envelope.op.sequence);
         let op = OpId { session: self.session, sequence: self.sequence };
         let envelope = Envelope { op, acked: oldest, command };
-        let reply = self.carry_out(envelope.clone(), ApplyChange::first_try(envelope.clone())).await;
-        self.world.note(&self.name, &(&envelope.command, &reply));
+        let reply = self.send_until_answered(envelope.clone(), ApplyChange::first_try(envelope.clone())).await;
+        self.world.record(&self.name, &(&envelope.command, &reply));
         // Servers do not record these refusals. That is safe, because a client does not resend a
         // change that was answered.
         let on_record = !matches!((&envelope.command, &reply), (Command::Create(_), Reply::Refused(Errno::EEXIST)))
@@ -108,7 +108,7 @@ impl Client {
         if on_record && reply.is_final() {
             self.answered.push_back((envelope, reply.clone()));
         }
-        if self.answered.len() > REMEMBERED {
+        if self.answered.len() > REPLIES_KEPT {
             self.answered.pop_front();
         }
         if self.random.one_in(6) && !self.answered.is_empty() {
@@ -119,7 +119,11 @@ impl Client {
 
     /// Sends a change, loses the answer, crashes the leader, and returns the reply to the retry.
     /// Calls `check_applied` before the retry.
-    pub async fn change_over_a_crash(&mut self, command: Command, carried_out: impl AsyncFn(OpId, ShardId)) -> Reply {
+    pub async fn change_with_leader_crash(
+        &mut self,
+        command: Command,
+        check_applied: impl AsyncFn(OpId, ShardId),
+    ) -> Reply {
         self.sequence += 1;
         self.answered.clear();
         let op = OpId { session: self.session, sequence: self.sequence };
@@ -134,13 +138,13 @@ impl Client {
         let leader = self.world.leader(shard).await;
         self.world.net.cut(&address(leader), &self.name);
         let answer = self.ask_node(leader, ApplyChange::first_try(envelope.clone())).await;
-        assert!(answer.is_err(), "it was lost: {answer:?}");
+        assert!(answer.is_err(), "the answer should be lost: {answer:?}");
         self.world.crash(leader);
         self.world.net.heal();
-        carried_out(op, shard).await;
-        let reply = self.carry_out(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
-        self.world.note(&self.name, &(&envelope.command, &reply));
-        let again = self.carry_out(envelope.clone(), ApplyChange::retry(envelope)).await;
+        check_applied(op, shard).await;
+        let reply = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
+        self.world.record(&self.name, &(&envelope.command, &reply));
+        let again = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope)).await;
         assert_eq!(again, reply);
         self.world.start(leader, None).await;
         reply
@@ -164,15 +168,15 @@ impl Client {
     async fn retry_one(&mut self) {
         let at = self.random.below(self.answered.len() as u64) as usize;
         let (envelope, first) = self.answered[at].clone();
-        let again = self.carry_out(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
-        assert_eq!(again, first, "{}: {:?} was answered otherwise when it was sent again", self.name, envelope);
+        let again = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
+        assert_eq!(again, first, "{}: {:?} got a different reply to its retry", self.name, envelope);
     }
 
     /// Resends every operation whose reply the servers must still have.
     pub async fn retry_all(&mut self) {
         for (envelope, first) in self.answered.clone() {
-            let again = self.carry_out(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
-            assert_eq!(again, first, "{}: {:?} was answered otherwise when it was sent again", self.name, envelope);
+            let again = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
+            assert_eq!(again, first, "{}: {:?} got a different reply to its retry", self.name, envelope);
         }
     }
 
@@ -184,7 +188,7 @@ impl Client {
         }
     }
 
-    async fn carry_out(&mut self, envelope: Envelope, request: ApplyChange) -> Reply {
+    async fn send_until_answered(&mut self, envelope: Envelope, request: ApplyChange) -> Reply {
         let mut request = request.into();
         let home = envelope.command.facts().home.first().unwrap_or(InodeId::ROOT);
         loop {
@@ -234,7 +238,7 @@ impl Client {
         let begun = Instant::now();
         let mut hint = self.map.shard(shard).and_then(|shard| shard.leader);
         loop {
-            assert!(begun.elapsed() < PATIENCE, "{}: nobody answers {request:?}", self.name);
+            assert!(begun.elapsed() < TIMEOUT, "{}: nobody answers {request:?}", self.name);
             let replicas = self.map.shard(shard).map(|shard| shard.replicas.clone()).unwrap_or_default();
             let node = hint.take().unwrap_or_else(|| *self.random.pick(&replicas));
             let answer = self.ask_node(node, request.clone()).await;
@@ -273,26 +277,26 @@ impl Client {
             user: None,
             request: request.into(),
         };
-        let answer = self.wire.call(&address, &message, TRY_TIMEOUT).await?;
+        let answer = self.transport.call(&address, &message, TRY_TIMEOUT).await?;
         self.generation = self.generation.max(answer.generation);
         answer.result
     }
 }
 
 /// Polls for recalls. A new leader delays changes for some seconds unless all clients have polled.
-async fn listen(world: Arc<World>, wire: Wire, session: SessionId) {
+async fn listen(world: Arc<World>, transport: SimTransport, session: SessionId) {
     let ask = async |node: NodeId, epoch, request| {
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
         let message = RequestMessage { cluster, epoch, generation, session, user: None, request };
-        wire.call(&address(node), &message, TRY_TIMEOUT).await?.result
+        transport.call(&address(node), &message, TRY_TIMEOUT).await?.result
     };
-    let mut said: BTreeMap<ShardId, Listener> = BTreeMap::new();
+    let mut listeners: BTreeMap<ShardId, Listener> = BTreeMap::new();
     loop {
         for node in world.nodes() {
             let Ok(Response::ShardMap(map)) = ask(node, MapEpoch(0), ReadShardMap.into()).await else { continue };
             let asked = map.shards.iter().flat_map(|shard| shard.replicas.iter().map(|node| (shard.id, *node)));
             let asked = asked.map(|(shard, node)| {
-                let listener = said.get(&shard).copied().unwrap_or_default();
+                let listener = listeners.get(&shard).copied().unwrap_or_default();
                 let recalls = PollRecalls { shard, session, listener, open: Vec::new() };
                 let answer = ask(node, map.epoch, recalls.into());
                 async move { (shard, listener, answer.await) }
@@ -300,7 +304,7 @@ async fn listen(world: Arc<World>, wire: Wire, session: SessionId) {
             for (shard, before, answer) in join_all(asked).await {
                 if let Ok(Response::Recalled(Recalled { attachment, number, .. })) = answer {
                     let dropped = if attachment == before.attachment { number } else { 0 };
-                    said.insert(shard, Listener { attachment, dropped, ..before });
+                    listeners.insert(shard, Listener { attachment, dropped, ..before });
                 }
             }
         }

@@ -18,7 +18,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// The condition of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    Well,
+    Healthy,
     /// Little space is left.
     NearlyFull,
     /// Writes fail.
@@ -31,10 +31,10 @@ pub enum Health {
 pub struct SimDisk {
     me: Weak<SimDisk>,
     random: Arc<Random>,
-    state: Mutex<State>,
+    state: Mutex<DiskState>,
 }
 
-struct State {
+struct DiskState {
     live: Map,
     durable: Map,
     /// The batches that are not yet in `durable`.
@@ -43,7 +43,7 @@ struct State {
     syncing: bool,
     health: Health,
     /// The node has crashed: writes of its remaining tasks fail, and their syncs never complete.
-    gone: bool,
+    has_crashed: bool,
 }
 
 impl SimDisk {
@@ -52,14 +52,14 @@ impl SimDisk {
     }
 
     fn with(random: Arc<Random>, content: Map) -> Arc<SimDisk> {
-        let state = State {
+        let state = DiskState {
             live: content.clone(),
             durable: content,
             unsynced: VecDeque::new(),
             waiting: Vec::new(),
             syncing: false,
-            health: Health::Well,
-            gone: false,
+            health: Health::Healthy,
+            has_crashed: false,
         };
         Arc::new_cyclic(|me| SimDisk { me: me.clone(), random, state: Mutex::new(state) })
     }
@@ -67,10 +67,10 @@ impl SimDisk {
     /// Simulates a crash, and returns the disk that the restarted node finds.
     pub fn after_crash(&self) -> Arc<SimDisk> {
         let mut state = self.lock();
-        state.gone = true;
+        state.has_crashed = true;
         let mut content = std::mem::take(&mut state.durable);
         let kept = self.random.below(state.unsynced.len() as u64 + 1) as usize;
-        state.unsynced.iter().take(kept).for_each(|batch| carry_out(&mut content, batch));
+        state.unsynced.iter().take(kept).for_each(|batch| apply(&mut content, batch));
         SimDisk::with(self.random.clone(), content)
     }
 
@@ -87,11 +87,11 @@ impl SimDisk {
         self.lock().live.keys().any(|key| key.get(4) == Some(&3))
     }
 
-    pub fn is_well(&self) -> bool {
-        matches!(self.lock().health, Health::Well | Health::NearlyFull)
+    pub fn is_writable(&self) -> bool {
+        matches!(self.lock().health, Health::Healthy | Health::NearlyFull)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().unwrap()
     }
 
@@ -110,9 +110,9 @@ impl SimDisk {
             let result = {
                 let state = &mut *self.lock();
                 match state.health {
-                    _ if state.gone => return,
-                    Health::Well | Health::NearlyFull => {
-                        state.unsynced.drain(..batches).for_each(|batch| carry_out(&mut state.durable, &batch));
+                    _ if state.has_crashed => return,
+                    Health::Healthy | Health::NearlyFull => {
+                        state.unsynced.drain(..batches).for_each(|batch| apply(&mut state.durable, &batch));
                         None
                     }
                     Health::Full => Some(io::ErrorKind::StorageFull),
@@ -128,7 +128,7 @@ impl SimDisk {
     }
 }
 
-fn carry_out(map: &mut Map, batch: &DiskBatch) {
+fn apply(map: &mut Map, batch: &DiskBatch) {
     for change in &batch.0 {
         match change {
             DiskChange::Put(key, value) => drop(map.insert(key.clone(), value.clone())),
@@ -143,10 +143,10 @@ fn carry_out(map: &mut Map, batch: &DiskBatch) {
 impl Disk for SimDisk {
     fn write(&self, batch: DiskBatch) -> io::Result<()> {
         let mut state = self.lock();
-        if state.gone || state.health == Health::Full {
+        if state.has_crashed || state.health == Health::Full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        carry_out(&mut state.live, &batch);
+        apply(&mut state.live, &batch);
         state.unsynced.push_back(batch);
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::world::{World, address};
 const SHARDS_MAX: usize = 4;
 
 /// Injects random faults for the given time. Call [`repair_all`] afterwards.
-pub async fn trouble(world: &Arc<World>, time: Duration) {
+pub async fn inject(world: &Arc<World>, time: Duration) {
     let (random, until) = (&world.random, Instant::now() + time);
     world.net.set(Rates { lost: random.below(30), repeated: random.below(30), late: random.below(60) });
     while Instant::now() < until {
@@ -49,10 +49,10 @@ pub async fn trouble(world: &Arc<World>, time: Duration) {
                 // Only the leader of shard 0 accepts this request.
                 for asked in &nodes {
                     let changed = world.ask(&address(*asked), ChangeNode { node, change }).await;
-                    world.note(&"change", &(node, change, changed.is_ok()));
+                    world.record(&"change", &(node, change, changed.is_ok()));
                 }
             }
-            _ => world.flush_by_itself(node),
+            _ => world.flush_state(node),
         }
         tokio::time::sleep(Duration::from_millis(random.below(1500))).await;
         repair(world).await;
@@ -78,7 +78,7 @@ fn cut(world: &World, node: NodeId) {
             world.net.cut(&address(other), &address(node));
         }
     }
-    world.note(&"cut", &(node, both));
+    world.record(&"cut", &(node, both));
 }
 
 async fn split(world: &World, node: NodeId) {
@@ -88,7 +88,7 @@ async fn split(world: &World, node: NodeId) {
     if map.shards.len() < SHARDS_MAX {
         let shard = world.random.pick(&map.shards).id;
         let split = world.ask(&address(node), SplitShard { shard }).await.map(|_| shard);
-        world.note(&"split", &split.map_err(|error| error.detail));
+        world.record(&"split", &split.map_err(|error| error.detail));
     }
 }
 
@@ -103,7 +103,7 @@ async fn fragment(world: &World) {
     let directory = *world.random.pick(&directories);
     for node in world.nodes() {
         let asked = world.ask(&address(node), FragmentDirectory { directory }).await;
-        world.note(&"fragment", &(directory, node, asked.is_ok()));
+        world.record(&"fragment", &(directory, node, asked.is_ok()));
     }
 }
 
@@ -113,8 +113,8 @@ async fn repair(world: &Arc<World>) {
         if world.random.one_in(4) {
             continue;
         }
-        if !world.is_disk_well(node) {
-            world.set_disk(node, Health::Well);
+        if !world.is_disk_writable(node) {
+            world.set_disk(node, Health::Healthy);
             if world.is_up(node) {
                 world.crash(node);
             }
@@ -129,12 +129,12 @@ async fn repair(world: &Arc<World>) {
 }
 
 /// Repairs all faults.
-pub async fn mend(world: &Arc<World>) {
+pub async fn repair_all(world: &Arc<World>) {
     world.net.set(Rates::default());
     world.net.heal();
     for node in world.nodes() {
-        if !world.is_disk_well(node) {
-            world.set_disk(node, Health::Well);
+        if !world.is_disk_writable(node) {
+            world.set_disk(node, Health::Healthy);
             world.crash(node);
         }
     }
@@ -147,5 +147,5 @@ pub async fn mend(world: &Arc<World>) {
     for node in world.nodes() {
         world.ask_leader(ShardId(0), ChangeNode { node, change: NodeChange::Undrain }).await;
     }
-    world.note(&"mended", &());
+    world.record(&"repaired", &());
 }

@@ -16,12 +16,12 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::ledger::Ledger;
-use crate::private_names::OwnNames;
+use crate::private_names::PrivateNames;
 use crate::shared_names;
-use crate::world::{PATIENCE, World};
+use crate::world::{TIMEOUT, World};
 
 /// Runs all checks, and adds the final state to the digest of the run.
-pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Option<OwnNames>)>) {
+pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Option<PrivateNames>)>) {
     let mut clients = clients;
     for (client, own) in &mut clients {
         client.retry_all().await;
@@ -32,30 +32,31 @@ pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Op
     let (first, _) = &mut clients[0];
     shared_names::walk(first, ledger).await;
     let replicas = world.nodes().len().min(3);
-    nothing_half_done(world, replicas).await;
+    wait_for_unfinished_work(world, replicas).await;
     // Counted only now: a listing does not show fragments before the first names move to them.
     let in_tree = shared_names::walk(first, ledger).await;
-    let inodes = sound(world, replicas).await;
-    assert_eq!(in_tree, inodes, "inodes that a walk from the root finds, and that there are");
+    let inodes = check_shards(world, replicas).await;
+    assert_eq!(in_tree, inodes, "the numbers of reachable and of stored inodes differ");
 }
 
 /// Waits until no cross-shard change is in progress.
-async fn nothing_half_done(world: &Arc<World>, replicas: usize) {
+async fn wait_for_unfinished_work(world: &Arc<World>, replicas: usize) {
     let begun = Instant::now();
     loop {
-        let map = world.settled(replicas).await;
-        let busy = map.shards.iter().map(|shard| half_done(world, shard.id, shard.replicas[0])).sum::<usize>();
+        let map = world.wait_until_stable(replicas).await;
+        let busy =
+            map.shards.iter().map(|shard| count_unfinished_work(world, shard.id, shard.replicas[0])).sum::<usize>();
         if busy == 0 {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "{busy} changes of several shards do not come to an end");
+        assert!(begun.elapsed() < TIMEOUT, "{busy} changes stay unfinished");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
 /// Counts unfinished work: prepared attempts, decided but unfinished changes, directories whose
 /// names are moving to fragments, and orphans that wait to be reclaimed.
-fn half_done(world: &World, shard: ShardId, node: pando_types::NodeId) -> usize {
+fn count_unfinished_work(world: &World, shard: ShardId, node: pando_types::NodeId) -> usize {
     let kv = world.kv(node);
     let view = kv.view();
     let mut found = read::free_orphans(&view, shard, usize::MAX).unwrap().len();
@@ -78,8 +79,8 @@ fn half_done(world: &World, shard: ShardId, node: pando_types::NodeId) -> usize 
 }
 
 /// Checks each shard and the links between shards. Returns the number of named inodes.
-async fn sound(world: &Arc<World>, replicas: usize) -> u64 {
-    let map = world.settled(replicas).await;
+async fn check_shards(world: &Arc<World>, replicas: usize) -> u64 {
+    let map = world.wait_until_stable(replicas).await;
     let (mut names, mut links, mut inodes) = (Links::default(), Links::default(), 0);
     let mut owned = BTreeSet::new();
     for shard in &map.shards {
@@ -92,10 +93,10 @@ async fn sound(world: &Arc<World>, replicas: usize) -> u64 {
         }
         let (_, report, first) = &contents[0];
         for (node, _, other) in &contents[1..] {
-            same(shard.id, *node, first, other);
+            assert_same_content(shard.id, *node, first, other);
         }
-        world.note(&"content", &(shard.id, first.iter().fold(0, |sum, (k, v)| fnv(sum, k, v))));
-        assert_eq!(report.orphans, 0, "nobody holds what has no name");
+        world.record(&"content", &(shard.id, first.iter().fold(0, |sum, (k, v)| fnv(sum, k, v))));
+        assert_eq!(report.orphans, 0, "orphans remain");
         (names, links) = (names.and(report.names_of_others), links.and(report.links_from_others));
         inodes += report.inodes;
         let slots = read::slots(&world.kv(shard.replicas[0]).view(), shard.id).unwrap();
@@ -127,7 +128,7 @@ fn content(view: &impl View, shard: ShardId) -> Content {
     records
 }
 
-fn same(shard: ShardId, node: pando_types::NodeId, first: &Content, other: &Content) {
+fn assert_same_content(shard: ShardId, node: pando_types::NodeId, first: &Content, other: &Content) {
     if first == other {
         return;
     }

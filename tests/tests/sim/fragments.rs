@@ -13,7 +13,7 @@ impl Client {
     pub async fn change(&mut self, command: Command) -> Reply {
         loop {
             let sent = self.direct(&command);
-            let reply = self.change_there(sent).await;
+            let reply = self.send_change(sent).await;
             match (reply, &command) {
                 (Reply::Fragmented(directory, map), _) => self.learn(directory, map),
                 (Reply::Done, Command::SetAttr { inode, .. }) => {

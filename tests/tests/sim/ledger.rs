@@ -7,15 +7,15 @@ use std::sync::{Mutex, MutexGuard};
 use pando_types::InodeId;
 
 /// A private name of a client: the index of its directory, and the name.
-pub type Own = (usize, &'static str);
+pub type PrivateName = (usize, &'static str);
 
 /// The shared record of one run.
 #[derive(Default)]
-pub struct Ledger(Mutex<Told>);
+pub struct Ledger(Mutex<Answers>);
 
 /// The content of the ledger.
 #[derive(Default)]
-pub struct Told {
+pub struct Answers {
     /// Every inode that a create returned.
     pub inodes: BTreeSet<InodeId>,
     /// The files that must exist at the end.
@@ -31,18 +31,18 @@ pub struct Told {
 pub struct History {
     pub directories: Vec<InodeId>,
     /// The names after each operation. The last operation may still be in progress.
-    pub states: Vec<BTreeMap<Own, InodeId>>,
+    pub states: Vec<BTreeMap<PrivateName, InodeId>>,
     /// The number of answered operations.
     pub answered: usize,
 }
 
 impl Ledger {
-    pub fn told(&self) -> MutexGuard<'_, Told> {
+    pub fn answers(&self) -> MutexGuard<'_, Answers> {
         self.0.lock().unwrap()
     }
 
     /// Records a new inode, and asserts that its id was not used before.
-    pub fn given_out(&self, inode: InodeId) {
-        assert!(self.told().inodes.insert(inode), "inode {inode} was given out twice");
+    pub fn record_new_inode(&self, inode: InodeId) {
+        assert!(self.answers().inodes.insert(inode), "inode {inode} was allocated twice");
     }
 }

@@ -7,9 +7,9 @@ use pando_types::request::{ChangeNode, NodeChange};
 use pando_types::{NodeId, ShardId};
 
 use crate::faults;
-use crate::private_names::OwnNames;
-use crate::scenarios::Scene;
-use crate::world::{World, in_time};
+use crate::private_names::PrivateNames;
+use crate::scenarios::Scenario;
+use crate::world::{World, with_timeout};
 
 /// Grows a cluster from one node to four, drains two nodes and wipes one, during other faults.
 pub async fn rounds(world: &Arc<World>) {
@@ -19,18 +19,18 @@ pub async fn rounds(world: &Arc<World>) {
         world.join().await;
     }
     for node in [NodeId(1), NodeId(random.between(2, 4))] {
-        in_place(world).await;
+        wait_for_three_voters(world).await;
         world.ask_leader(ShardId(0), ChangeNode { node, change: NodeChange::Drain }).await;
-        faults::trouble(world, Duration::from_secs(3)).await;
-        faults::mend(world).await;
+        faults::inject(world, Duration::from_secs(3)).await;
+        faults::repair_all(world).await;
     }
-    in_place(world).await;
+    wait_for_three_voters(world).await;
     world.wipe(*random.pick(&world.nodes()));
-    faults::trouble(world, Duration::from_secs(4)).await;
+    faults::inject(world, Duration::from_secs(4)).await;
 }
 
 /// Waits until every shard has the three voters that the map says, so that it can lose one.
-async fn in_place(world: &World) {
+async fn wait_for_three_voters(world: &World) {
     let wait = async {
         loop {
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -44,19 +44,19 @@ async fn in_place(world: &World) {
             }
         }
     };
-    in_time("replicas are where the map says", wait).await;
+    with_timeout("replicas are where the map says", wait).await;
 }
 
 /// Two of three nodes acknowledge changes. Then one of them loses its disk, and the other crashes.
-pub async fn a_voter_that_lost_its_log(world: Arc<World>) {
-    let mut scene = Scene::new(&world, world.random.between(1, 2) as usize, 1).await;
+pub async fn voter_without_log(world: Arc<World>) {
+    let mut scenario = Scenario::new(&world, world.random.between(1, 2) as usize, 1).await;
     let leader = world.leader(ShardId(0)).await;
     let others: Vec<NodeId> = world.nodes().into_iter().filter(|node| *node != leader).collect();
     let (emptied, behind) = (others[0], others[1]);
     world.crash(behind);
-    let mut own = OwnNames::new(&mut scene.clients[0], 0, &scene.ledger).await;
+    let mut own = PrivateNames::new(&mut scenario.clients[0], 0, &scenario.ledger).await;
     for _ in 0..10 {
-        own.step(&mut scene.clients[0]).await;
+        own.step(&mut scenario.clients[0]).await;
     }
     world.wipe(emptied);
     world.start(emptied, None).await;
@@ -68,6 +68,6 @@ pub async fn a_voter_that_lost_its_log(world: Arc<World>) {
         assert!(held.iter().all(|replica| replica.leader != Some(node)), "node {node} leads without the changes");
     }
     world.start(leader, None).await;
-    own.verify(&mut scene.clients[0]).await;
-    scene.end().await;
+    own.verify(&mut scenario.clients[0]).await;
+    scenario.end().await;
 }

@@ -36,11 +36,11 @@ pub struct Net {
     random: Random,
     began: Instant,
     traced: bool,
-    state: Mutex<State>,
+    state: Mutex<NetState>,
 }
 
 #[derive(Default)]
-struct State {
+struct NetState {
     up: BTreeMap<String, Endpoint>,
     /// The pairs (from, to) of addresses whose messages are dropped.
     cut: BTreeSet<(String, String)>,
@@ -58,7 +58,7 @@ struct Endpoint {
 
 /// The transport of one sender.
 #[derive(Clone)]
-pub struct Wire {
+pub struct SimTransport {
     net: Arc<Net>,
     from: String,
     alive: watch::Receiver<bool>,
@@ -78,8 +78,8 @@ impl Net {
         self.lock().up.remove(address);
     }
 
-    pub fn wire(self: &Arc<Net>, from: &str, alive: watch::Receiver<bool>) -> Wire {
-        Wire { net: self.clone(), from: from.to_owned(), alive }
+    pub fn transport(self: &Arc<Net>, from: &str, alive: watch::Receiver<bool>) -> SimTransport {
+        SimTransport { net: self.clone(), from: from.to_owned(), alive }
     }
 
     pub fn set(&self, rates: Rates) {
@@ -107,7 +107,7 @@ impl Net {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, NetState> {
         self.state.lock().unwrap()
     }
 
@@ -116,7 +116,7 @@ impl Net {
     }
 
     /// Waits for the latency of a message. Returns false if the message is lost.
-    async fn travel(&self, from: &str, to: &str) -> bool {
+    async fn transmit(&self, from: &str, to: &str) -> bool {
         let rates = self.lock().rates;
         let micros = self.random.between(100, 1500);
         let late = self.random.below(1000) < rates.late;
@@ -129,7 +129,7 @@ impl Net {
     /// Delivers a request and its answer. Returns `None` if either is lost.
     async fn exchange(self: Arc<Net>, from: String, to: String, body: Vec<u8>) -> Option<Answer> {
         let repeated = self.random.below(1000) < self.lock().rates.repeated;
-        if !self.travel(&from, &to).await {
+        if !self.transmit(&from, &to).await {
             return None;
         }
         let Some(endpoint) = self.lock().up.get(&to).cloned() else {
@@ -149,7 +149,7 @@ impl Net {
             return Some(Err(RpcError::Disconnected { address: to }));
         };
         self.trace(&to, &from, &format!("answers {:?}", codec::decode::<ResponseMessage>(&answer).ok()), &request);
-        let arrives = self.travel(&to, &from).await;
+        let arrives = self.transmit(&to, &from).await;
         arrives.then(|| codec::decode(&answer).map_err(|source| RpcError::Damaged { address: to, source }))
     }
 }
@@ -174,7 +174,7 @@ impl Endpoint {
     }
 }
 
-impl Transport for Wire {
+impl Transport for SimTransport {
     fn call<'a>(
         &'a self,
         address: &'a str,

@@ -9,21 +9,21 @@ use pando_types::request::{InodeQuery, ReadContent};
 use pando_types::{Command, Errno, FileKind, InodeId, Reply};
 
 use crate::client::{Client, name};
-use crate::ledger::{Ledger, Own};
+use crate::ledger::{Ledger, PrivateName};
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// The private names of one client, and their model.
-pub struct OwnNames {
+pub struct PrivateNames {
     number: u64,
     directories: Vec<InodeId>,
-    names: BTreeMap<Own, InodeId>,
-    nodes: BTreeMap<InodeId, Thing>,
+    names: BTreeMap<PrivateName, InodeId>,
+    inodes: BTreeMap<InodeId, ModelInode>,
     ledger: Arc<Ledger>,
 }
 
 #[derive(Clone)]
-struct Thing {
+struct ModelInode {
     kind: FileKind,
     links: u32,
     mode: u32,
@@ -45,55 +45,57 @@ pub fn inode_of(reply: &Reply) -> InodeId {
     }
 }
 
-impl OwnNames {
+impl PrivateNames {
     /// Makes the client's directories.
-    pub async fn new(client: &mut Client, number: u64, ledger: &Arc<Ledger>) -> OwnNames {
+    pub async fn new(client: &mut Client, number: u64, ledger: &Arc<Ledger>) -> PrivateNames {
         let mut directories = Vec::new();
         for n in 0..3 {
             let made = client.change(directory(InodeId::ROOT, &format!("own-{number}-{n}"))).await;
-            ledger.given_out(inode_of(&made));
+            ledger.record_new_inode(inode_of(&made));
             directories.push(inode_of(&made));
         }
-        let mut told = ledger.told();
-        let history = told.own.entry(number).or_default();
+        let mut answers = ledger.answers();
+        let history = answers.own.entry(number).or_default();
         history.directories.clone_from(&directories);
         history.states.push(BTreeMap::new());
-        drop(told);
-        let (names, nodes, ledger) = (BTreeMap::new(), BTreeMap::new(), ledger.clone());
-        OwnNames { number, directories, names, nodes, ledger }
+        drop(answers);
+        let (names, inodes, ledger) = (BTreeMap::new(), BTreeMap::new(), ledger.clone());
+        PrivateNames { number, directories, names, inodes, ledger }
     }
 
-    fn any(&self, client: &Client) -> Own {
+    fn any(&self, client: &Client) -> PrivateName {
         (client.random.below(3) as usize, *client.random.pick(&NAMES))
     }
 
     /// Picks a random name, mostly an existing one.
-    fn some(&self, client: &Client) -> Own {
-        let known: Vec<Own> = self.names.keys().copied().collect();
+    fn mostly_existing_name(&self, client: &Client) -> PrivateName {
+        let known: Vec<PrivateName> = self.names.keys().copied().collect();
         if known.is_empty() || client.random.one_in(5) { self.any(client) } else { *client.random.pick(&known) }
     }
 
     /// Runs one random operation and compares its reply with the model.
     pub async fn step(&mut self, client: &mut Client) {
-        let (command, after) = self.draw(client);
-        let expected = self.foresee(&command, after);
+        let (command, after) = self.random_command(client);
+        let expected = self.predict(&command, after);
         let names = match &expected {
             Ok(next) => next.names.clone(),
             Err(_) => self.names.clone(),
         };
-        self.ledger.told().own.get_mut(&self.number).unwrap().states.push(names);
+        self.ledger.answers().own.get_mut(&self.number).unwrap().states.push(names);
         let reply = client.change(command.clone()).await;
         self.compare(&command, expected, &reply);
-        let mut told = self.ledger.told();
-        let history = told.own.get_mut(&self.number).unwrap();
+        let mut answers = self.ledger.answers();
+        let history = answers.own.get_mut(&self.number).unwrap();
         *history.states.last_mut().unwrap() = self.names.clone();
         history.answered = history.states.len() - 1;
     }
 
     /// Generates a random command, with its source and target names.
-    fn draw(&self, client: &Client) -> (Command, (Own, Own)) {
-        let (from, to) =
-            (self.some(client), if client.random.one_in(3) { self.some(client) } else { self.any(client) });
+    fn random_command(&self, client: &Client) -> (Command, (PrivateName, PrivateName)) {
+        let (from, to) = (
+            self.mostly_existing_name(client),
+            if client.random.one_in(3) { self.mostly_existing_name(client) } else { self.any(client) },
+        );
         let (parent, named) = (self.directories[from.0], name(from.1));
         let (new_parent, new_name) = (self.directories[to.0], name(to.1));
         let unheld = self.names.get(&from).copied();
@@ -118,7 +120,7 @@ impl OwnNames {
                 }
                 None => directory(new_parent, to.1),
             },
-            _ => match unheld.filter(|inode| self.nodes[inode].kind == FileKind::File) {
+            _ => match unheld.filter(|inode| self.inodes[inode].kind == FileKind::File) {
                 Some(inode) => {
                     let bytes = (0..client.random.between(1, 40)).map(|_| client.random.below(256) as u8).collect();
                     commit(inode, bytes)
@@ -130,16 +132,16 @@ impl OwnNames {
     }
 
     /// Predicts the state after the command, or its errno. A new inode has id 0 until the reply.
-    fn foresee(&self, command: &Command, (from, to): (Own, Own)) -> Result<State, Errno> {
-        let mut next = State { names: self.names.clone(), nodes: self.nodes.clone() };
-        let kind = |inode: &InodeId| self.nodes[inode].kind;
+    fn predict(&self, command: &Command, (from, to): (PrivateName, PrivateName)) -> Result<Model, Errno> {
+        let mut next = Model { names: self.names.clone(), inodes: self.inodes.clone() };
+        let kind = |inode: &InodeId| self.inodes[inode].kind;
         let is_dir = |inode: &InodeId| kind(inode) == FileKind::Directory;
         match command {
             Command::Create(create) => {
                 refuse(next.names.contains_key(&to), Errno::EEXIST)?;
                 let kind = create.node.kind();
                 let links = if kind == FileKind::Directory { 2 } else { 1 };
-                next.nodes.insert(InodeId(0), Thing { kind, links, mode: 0o755, content: Vec::new() });
+                next.inodes.insert(InodeId(0), ModelInode { kind, links, mode: 0o755, content: Vec::new() });
                 next.names.insert(to, InodeId(0));
             }
             Command::Unlink { .. } => {
@@ -150,27 +152,27 @@ impl OwnNames {
             Command::Rmdir { .. } => {
                 let inode = next.names.remove(&from).ok_or(Errno::ENOENT)?;
                 refuse(!is_dir(&inode), Errno::ENOTDIR)?;
-                next.nodes.remove(&inode);
+                next.inodes.remove(&inode);
             }
             Command::Link { inode, .. } => {
                 refuse(next.names.contains_key(&to), Errno::EEXIST)?;
                 refuse(is_dir(inode), Errno::EPERM)?;
-                next.nodes.get_mut(inode).unwrap().links += 1;
+                next.inodes.get_mut(inode).unwrap().links += 1;
                 next.names.insert(to, *inode);
             }
             Command::Rename(rename) => next.rename(rename.mode, from, to)?,
-            Command::SetAttr { inode, change, .. } => next.nodes.get_mut(inode).unwrap().mode = change.mode.unwrap(),
+            Command::SetAttr { inode, change, .. } => next.inodes.get_mut(inode).unwrap().mode = change.mode.unwrap(),
             Command::Commit(commit) => {
                 let file = &commit.files[0];
-                let CommitContent::Inline(bytes) = &file.content else { panic!("inline is all that is drawn") };
-                next.nodes.get_mut(&file.inode).unwrap().content.clone_from(bytes);
+                let CommitContent::Inline(bytes) = &file.content else { panic!("only inline commits are generated") };
+                next.inodes.get_mut(&file.inode).unwrap().content.clone_from(bytes);
             }
-            other => panic!("{other:?} is not drawn"),
+            other => panic!("{other:?} is never generated"),
         }
         Ok(next)
     }
 
-    fn compare(&mut self, command: &Command, expected: Result<State, Errno>, reply: &Reply) {
+    fn compare(&mut self, command: &Command, expected: Result<Model, Errno>, reply: &Reply) {
         let what = || format!("client {}: {command:?} with {:?} was answered with {reply:?}", self.number, self.names);
         let mut next = match expected {
             Ok(next) => next,
@@ -178,13 +180,13 @@ impl OwnNames {
         };
         match (command, reply) {
             (Command::Create(_), Reply::Inode(attr)) => {
-                self.ledger.given_out(attr.inode);
-                let thing = next.nodes.remove(&InodeId(0)).unwrap();
-                next.nodes.insert(attr.inode, thing);
+                self.ledger.record_new_inode(attr.inode);
+                let model = next.inodes.remove(&InodeId(0)).unwrap();
+                next.inodes.insert(attr.inode, model);
                 next.names.values_mut().filter(|inode| inode.0 == 0).for_each(|inode| *inode = attr.inode);
             }
             (Command::Link { inode, .. } | Command::SetAttr { inode, .. }, Reply::Inode(attr)) => {
-                assert_eq!((attr.inode, attr.nlink), (*inode, next.nodes[inode].links), "{}", what());
+                assert_eq!((attr.inode, attr.nlink), (*inode, next.inodes[inode].links), "{}", what());
             }
             (Command::Unlink { .. }, Reply::Unlinked { held: false, .. }) | (Command::Rmdir { .. }, Reply::Done) => {}
             (Command::Rename(rename), Reply::Renamed { inode, replaced, held: false }) => {
@@ -200,7 +202,7 @@ impl OwnNames {
             (Command::Commit(_), Reply::Committed(results)) if results.len() == 1 && results[0].is_ok() => {}
             _ => panic!("{}", what()),
         }
-        (self.names, self.nodes) = (next.names, next.nodes);
+        (self.names, self.inodes) = (next.names, next.inodes);
     }
 
     /// Asserts that the directories match the model exactly.
@@ -212,39 +214,39 @@ impl OwnNames {
             let expected: Vec<_> = own.map(|((_, text), inode)| (name(text), *inode)).collect();
             assert_eq!(found, expected, "directory {at} of client {}", self.number);
         }
-        for (inode, thing) in &self.nodes {
+        for (inode, model) in &self.inodes {
             let attr = client.getattr(*inode).await;
             let attr = attr.unwrap_or_else(|_| panic!("inode {inode} of client {} is gone", self.number));
             let found = (attr.kind, attr.nlink, attr.mode);
-            assert_eq!(found, (thing.kind, thing.links, thing.mode), "inode {inode} of client {}", self.number);
-            if thing.kind == FileKind::File {
+            assert_eq!(found, (model.kind, model.links, model.mode), "inode {inode} of client {}", self.number);
+            if model.kind == FileKind::File {
                 let request = ReadContent { offset: 0 }.of(*inode);
                 let Ok(content) = client.read(*inode, request).await else { panic!("no content") };
-                assert_eq!(content.inline, thing.content, "content of {inode}");
+                assert_eq!(content.inline, model.content, "content of {inode}");
             }
         }
     }
 }
 
 /// The model of a client's names and inodes.
-struct State {
-    names: BTreeMap<Own, InodeId>,
-    nodes: BTreeMap<InodeId, Thing>,
+struct Model {
+    names: BTreeMap<PrivateName, InodeId>,
+    inodes: BTreeMap<InodeId, ModelInode>,
 }
 
-impl State {
+impl Model {
     fn drop_link(&mut self, inode: InodeId) {
-        let thing = self.nodes.get_mut(&inode).unwrap();
-        thing.links -= 1;
-        if thing.links == 0 {
-            self.nodes.remove(&inode);
+        let model = self.inodes.get_mut(&inode).unwrap();
+        model.links -= 1;
+        if model.links == 0 {
+            self.inodes.remove(&inode);
         }
     }
 
-    fn rename(&mut self, mode: RenameMode, from: Own, to: Own) -> Result<(), Errno> {
+    fn rename(&mut self, mode: RenameMode, from: PrivateName, to: PrivateName) -> Result<(), Errno> {
         let source = *self.names.get(&from).ok_or(Errno::ENOENT)?;
         let target = self.names.get(&to).copied();
-        let is_dir = |inode: InodeId| self.nodes[&inode].kind == FileKind::Directory;
+        let is_dir = |inode: InodeId| self.inodes[&inode].kind == FileKind::Directory;
         match (mode, target) {
             (RenameMode::NoReplace, Some(_)) => return Err(Errno::EEXIST),
             (RenameMode::Exchange, None) => return Err(Errno::ENOENT),
@@ -258,7 +260,7 @@ impl State {
             (_, Some(target)) => match (is_dir(source), is_dir(target)) {
                 (true, false) => return Err(Errno::ENOTDIR),
                 (false, true) => return Err(Errno::EISDIR),
-                (true, true) => drop(self.nodes.remove(&target)),
+                (true, true) => drop(self.inodes.remove(&target)),
                 (false, false) => self.drop_link(target),
             },
             (_, None) => {}
@@ -283,20 +285,20 @@ pub fn commit(inode: InodeId, bytes: Vec<u8>) -> Command {
 
 /// Looks up a private name of a random client. The result must have been true at some time during
 /// the lookup.
-pub async fn watch_others(client: &mut Client, ledger: &Ledger) {
-    let clients: Vec<u64> = ledger.told().own.keys().copied().collect();
+pub async fn check_random_lookup(client: &mut Client, ledger: &Ledger) {
+    let clients: Vec<u64> = ledger.answers().own.keys().copied().collect();
     let (number, at, text) =
         (*client.random.pick(&clients), client.random.below(3) as usize, *client.random.pick(&NAMES));
     let (directory, first) = {
-        let told = ledger.told();
-        (told.own[&number].directories[at], told.own[&number].answered)
+        let answers = ledger.answers();
+        (answers.own[&number].directories[at], answers.own[&number].answered)
     };
     let found = client.lookup(directory, text).await;
-    let told = ledger.told();
-    let states = &told.own[&number].states[first..];
-    let meant = |state: &BTreeMap<Own, InodeId>| state.get(&(at, text)).copied();
+    let answers = ledger.answers();
+    let states = &answers.own[&number].states[first..];
+    let inode_in = |state: &BTreeMap<PrivateName, InodeId>| state.get(&(at, text)).copied();
     let under_way = |inode: Option<InodeId>| inode == Some(InodeId(0));
-    let fits = states.iter().any(|state| meant(state) == found || (found.is_some() && under_way(meant(state))));
-    let could = || states.iter().map(meant).collect::<Vec<_>>();
-    assert!(fits, "{text} in directory {at} of client {number} means {found:?}, it could be any of {:?}", could());
+    let fits = states.iter().any(|state| inode_in(state) == found || (found.is_some() && under_way(inode_in(state))));
+    let could = || states.iter().map(inode_in).collect::<Vec<_>>();
+    assert!(fits, "{text} in directory {at} of client {number} is {found:?}; expected one of {:?}", could());
 }

@@ -93,5 +93,5 @@ fn getrandom_is_determined_by_the_seed() {
     };
     assert_eq!(draw(1), draw(1));
     assert_ne!(draw(1).0, draw(2).0);
-    assert_ne!(draw(1).1, draw(2).1, "the keys of hash maps are of the seed too");
+    assert_ne!(draw(1).1, draw(2).1, "the keys of hash maps depend on the seed");
 }

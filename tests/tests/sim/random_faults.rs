@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::client::Client;
 use crate::ledger::Ledger;
-use crate::private_names::{self, OwnNames};
-use crate::world::{World, in_time};
+use crate::private_names::{self, PrivateNames};
+use crate::world::{World, with_timeout};
 use crate::{faults, final_checks, maintenance, shared_names};
 
 const CLIENTS: u64 = 3;
@@ -16,14 +16,14 @@ const STEPS: u64 = 60;
 pub async fn storm(world: Arc<World>) {
     // With more than three nodes, replicas also move.
     let nodes = if world.random.one_in(3) { world.random.between(4, 5) } else { 3 };
-    world.found(nodes, world.random.between(1, 3) as usize).await;
+    world.start_cluster(nodes, world.random.between(1, 3) as usize).await;
     let time = Duration::from_secs(world.random.between(8, 16));
-    work_during(&world, Duration::ZERO, faults::trouble(&world, time)).await;
+    work_during(&world, Duration::ZERO, faults::inject(&world, time)).await;
 }
 
 /// A run in which nodes join a single founder, and replicas leave, return and lose their disks.
 pub async fn maintenance(world: Arc<World>) {
-    world.found(1, 1).await;
+    world.start_cluster(1, 1).await;
     work_during(&world, Duration::from_millis(800), maintenance::rounds(&world)).await;
 }
 
@@ -34,26 +34,31 @@ async fn work_during(world: &Arc<World>, pause: Duration, trouble: impl Future<O
     for number in 0..CLIENTS {
         let mut client = Client::new(world, number).await;
         if number == 0 {
-            shared_names::found(&mut client, &ledger).await;
+            shared_names::create_directories(&mut client, &ledger).await;
         }
-        let own = OwnNames::new(&mut client, number, &ledger).await;
+        let own = PrivateNames::new(&mut client, number, &ledger).await;
         clients.push((client, own));
     }
     let watching = tokio::spawn(watch(Client::new(world, CLIENTS).await, ledger.clone()));
     let working: Vec<_> =
         clients.into_iter().map(|(c, own)| tokio::spawn(work(c, own, ledger.clone(), pause))).collect();
     trouble.await;
-    faults::mend(world).await;
+    faults::repair_all(world).await;
     let mut done = Vec::new();
     for client in working {
-        let (client, own) = in_time("a client's work", client).await.unwrap();
+        let (client, own) = with_timeout("a client's work", client).await.unwrap();
         done.push((client, Some(own)));
     }
     watching.abort();
     final_checks::check(world, &ledger, done).await;
 }
 
-async fn work(mut client: Client, mut own: OwnNames, ledger: Arc<Ledger>, pause: Duration) -> (Client, OwnNames) {
+async fn work(
+    mut client: Client,
+    mut own: PrivateNames,
+    ledger: Arc<Ledger>,
+    pause: Duration,
+) -> (Client, PrivateNames) {
     for _ in 0..STEPS {
         tokio::time::sleep(pause).await;
         match client.random.one_in(2) {
@@ -66,7 +71,7 @@ async fn work(mut client: Client, mut own: OwnNames, ledger: Arc<Ledger>, pause:
 
 async fn watch(mut client: Client, ledger: Arc<Ledger>) {
     loop {
-        private_names::watch_others(&mut client, &ledger).await;
+        private_names::check_random_lookup(&mut client, &ledger).await;
         tokio::time::sleep(Duration::from_millis(client.random.below(100))).await;
     }
 }

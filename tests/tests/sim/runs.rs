@@ -42,7 +42,7 @@ impl Run {
     }
 
     /// Executes the run in this process.
-    pub fn here(&self) -> Digest {
+    pub fn run_in_process(&self) -> Digest {
         // A panic in any task ends the run.
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
@@ -51,11 +51,11 @@ impl Run {
         }));
         let (seed, scenario) = (self.seed, self.scenario.clone());
         // A new thread has no cached random keys yet.
-        std::thread::spawn(move || live(seed, &scenario)).join().unwrap()
+        std::thread::spawn(move || simulate(seed, &scenario)).join().unwrap()
     }
 
     /// Executes the run in a child process.
-    pub fn as_process(&self) -> Digest {
+    pub fn run_in_child(&self) -> Digest {
         let Output { status, stdout, stderr } = Command::new(std::env::current_exe().unwrap())
             .args([TEST, "--exact", "--nocapture"])
             .envs([(SCENARIO, self.scenario.clone()), (SEED, self.seed.to_string())])
@@ -74,7 +74,7 @@ impl Run {
 }
 
 /// Runs the scenario with the seeds 1 to `seeds` (or `PANDO_SEEDS`), or only with `PANDO_SEED`.
-pub fn many(scenario: &str, seeds: u64) {
+pub fn run_seeds(scenario: &str, seeds: u64) {
     let seeds = std::env::var(SEEDS).map_or(seeds, |seeds| seeds.parse().expect("PANDO_SEEDS is a number"));
     let one = std::env::var(SEED).ok().map(|seed| seed.parse().expect("PANDO_SEED is a number"));
     let seeds: Vec<u64> = one.map_or_else(|| (1..=seeds).collect(), |seed| vec![seed]);
@@ -82,7 +82,7 @@ pub fn many(scenario: &str, seeds: u64) {
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     let worker = || {
         while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-            Run { scenario: scenario.to_owned(), seed: *seed }.as_process();
+            Run { scenario: scenario.to_owned(), seed: *seed }.run_in_child();
         }
     };
     std::thread::scope(|scope| {
@@ -92,14 +92,14 @@ pub fn many(scenario: &str, seeds: u64) {
     });
 }
 
-fn live(seed: u64, scenario: &str) -> Digest {
+fn simulate(seed: u64, scenario: &str) -> Digest {
     seed_system(seed);
     let dir = tempfile::tempdir().unwrap();
     let store = store(&dir.path().join("objects"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let world = World::new(seed, dir.path(), store);
-        play(scenario, world.clone()).await;
+        run_scenario(scenario, world.clone()).await;
         let (lines, time) = world.length();
         let what = format!(
             "digest {:016x} of {lines} events in {:.3} s of {scenario} {seed}",
@@ -110,11 +110,11 @@ fn live(seed: u64, scenario: &str) -> Digest {
     })
 }
 
-async fn play(scenario: &str, world: Arc<World>) {
+async fn run_scenario(scenario: &str, world: Arc<World>) {
     match scenario {
         "storm" => random_faults::storm(world).await,
         "maintenance" => random_faults::maintenance(world).await,
-        "a_voter_that_lost_its_log" => maintenance::a_voter_that_lost_its_log(world).await,
+        "voter_without_log" => maintenance::voter_without_log(world).await,
         "renames_into_each_other" => scenarios::renames_into_each_other(world).await,
         "rmdir_against_create" => scenarios::rmdir_against_create(world).await,
         "split_against_rename" => scenarios::split_against_rename(world).await,
@@ -122,15 +122,15 @@ async fn play(scenario: &str, world: Arc<World>) {
         "create_in_a_directory_that_moves" => scenarios::create_in_a_directory_that_moves(world).await,
         "inode_counter_after_an_image" => scenarios::inode_counter_after_an_image(world).await,
         "split_while_a_node_is_away" => scenarios::split_while_a_node_is_away(world).await,
-        "a_single_node_that_is_replaced" => scenarios::a_single_node_that_is_replaced(world).await,
+        "single_node_replaced" => scenarios::single_node_replaced(world).await,
         "replicas_that_come_back" => scenarios::replicas_that_come_back_after_a_split(world).await,
         "create_against_rename" => scenarios::create_against_rename(world).await,
         "reads_at_a_leader_that_is_cut_off" => scenarios::reads_at_a_leader_that_is_cut_off(world).await,
-        "a_disk_that_cannot_read_for_a_moment" => scenarios::a_disk_that_cannot_read_for_a_moment(world).await,
-        "disks_that_get_short_of_room" => scenarios::disks_that_get_short_of_room(world).await,
+        "transient_read_errors" => scenarios::transient_read_errors(world).await,
+        "nearly_full_disks" => scenarios::nearly_full_disks(world).await,
         "full_disks_that_are_freed" => scenarios::full_disks_that_are_freed(world).await,
-        "a_cut_through_a_chain" => snapshots::a_cut_through_a_chain(world).await,
-        "a_shard_that_cannot_be_reached" => snapshots::a_shard_that_cannot_be_reached(world).await,
+        "snapshots_during_a_chain" => snapshots::snapshots_during_a_chain(world).await,
+        "snapshot_with_unreachable_shard" => snapshots::snapshot_with_unreachable_shard(world).await,
         "retried_after_failover" => retries::retried_after_failover(world).await,
         other => panic!("there is no scenario {other}"),
     }

@@ -17,25 +17,25 @@ const REFUSALS: [Errno; 7] =
     [Errno::ENOENT, Errno::EEXIST, Errno::ENOTDIR, Errno::ENOTEMPTY, Errno::EINVAL, Errno::EPERM, Errno::EISDIR];
 
 /// Creates the initial shared directories.
-pub async fn found(client: &mut Client, ledger: &Ledger) {
+pub async fn create_directories(client: &mut Client, ledger: &Ledger) {
     for n in 0..4 {
         let made = inode_of(&client.change(directory(InodeId::ROOT, &format!("shared-{n}"))).await);
-        ledger.given_out(made);
-        ledger.told().shared.push(made);
+        ledger.record_new_inode(made);
+        ledger.answers().shared.push(made);
     }
 }
 
 /// Runs one random operation.
 pub async fn step(client: &mut Client, ledger: &Ledger) {
-    let command = draw(client, ledger);
+    let command = random_command(client, ledger);
     let reply = client.change(command.clone()).await;
     match (&command, &reply) {
         (_, Reply::Refused(errno)) => assert!(REFUSALS.contains(errno), "{command:?} was refused with {errno:?}"),
         (Command::Create(create), Reply::Inode(attr)) => {
-            ledger.given_out(attr.inode);
+            ledger.record_new_inode(attr.inode);
             match create.node {
-                NewNode::Directory { .. } => ledger.told().shared.push(attr.inode),
-                _ => drop(ledger.told().kept.insert(attr.inode)),
+                NewNode::Directory { .. } => ledger.answers().shared.push(attr.inode),
+                _ => drop(ledger.answers().kept.insert(attr.inode)),
             }
         }
         (Command::Link { .. }, Reply::Inode(_))
@@ -45,12 +45,12 @@ pub async fn step(client: &mut Client, ledger: &Ledger) {
     }
 }
 
-fn draw(client: &Client, ledger: &Ledger) -> Command {
-    let told = ledger.told();
+fn random_command(client: &Client, ledger: &Ledger) -> Command {
+    let answers = ledger.answers();
     // Prefer the first directories, so that operations conflict.
     let any = || match client.random.one_in(3) {
-        true => *client.random.pick(&told.shared),
-        false => told.shared[client.random.below(told.shared.len().min(6) as u64) as usize],
+        true => *client.random.pick(&answers.shared),
+        false => answers.shared[client.random.below(answers.shared.len().min(6) as u64) as usize],
     };
     let (parent, new_parent) = (any(), any());
     let (text, new_text) = (*client.random.pick(&NAMES), *client.random.pick(&NAMES));
@@ -58,8 +58,8 @@ fn draw(client: &Client, ledger: &Ledger) -> Command {
         0..=2 => create(parent, text, NewNode::File),
         3 | 4 => directory(parent, text),
         5 | 6 => Command::Rmdir { parent, name: name(text) },
-        7 if !told.kept.is_empty() => {
-            let kept: Vec<InodeId> = told.kept.iter().copied().collect();
+        7 if !answers.kept.is_empty() => {
+            let kept: Vec<InodeId> = answers.kept.iter().copied().collect();
             Command::Link { inode: *client.random.pick(&kept), parent, name: name(text) }
         }
         8 => {
@@ -100,10 +100,10 @@ pub async fn walk(client: &mut Client, ledger: &Ledger) -> u64 {
             }
         }
     }
-    let lost: Vec<InodeId> = ledger.told().kept.iter().filter(|inode| !names.contains_key(inode)).copied().collect();
-    assert!(lost.is_empty(), "these were made and cannot be found: {lost:?}");
-    let untold: Vec<_> = names.keys().filter(|inode| !ledger.told().inodes.contains(inode)).collect();
-    assert!(untold.is_empty(), "nobody was told that these were made: {untold:?}");
+    let lost: Vec<InodeId> = ledger.answers().kept.iter().filter(|inode| !names.contains_key(inode)).copied().collect();
+    assert!(lost.is_empty(), "created inodes are unreachable: {lost:?}");
+    let unexpected: Vec<_> = names.keys().filter(|inode| !ledger.answers().inodes.contains(inode)).collect();
+    assert!(unexpected.is_empty(), "no create returned these inodes: {unexpected:?}");
     for (inode, found) in &names {
         let attr = client.getattr(*inode).await;
         let attr = attr.unwrap_or_else(|_| panic!("inode {inode} has a name and is gone"));

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::client::{Client, name};
 use crate::net::Rates;
 use crate::private_names::create;
-use crate::scenarios::Scene;
-use crate::world::{World, in_time};
+use crate::scenarios::Scenario;
+use crate::world::{World, with_timeout};
 use crate::{faults, final_checks};
 
 /// The length of the chain of names. Each name is in a different shard than the previous one.
@@ -24,7 +24,7 @@ const LINKS: usize = 60;
 const MAKERS: usize = 3;
 
 /// A snapshot, with the length of the chain at its request and at its reply.
-struct Taken {
+struct TakenSnapshot {
     text: String,
     generation: Generation,
     at_least: usize,
@@ -61,18 +61,18 @@ async fn links(client: &mut Client, directory: InodeId, generation: Generation) 
 }
 
 /// Takes snapshots while a chain of names grows across shards, with network faults and crashes.
-pub async fn a_cut_through_a_chain(world: Arc<World>) {
+pub async fn snapshots_during_a_chain(world: Arc<World>) {
     let shards = world.random.between(2, 3) as usize;
-    let mut scene = Scene::new(&world, shards, MAKERS as u64 + 1).await;
+    let mut scenario = Scenario::new(&world, shards, MAKERS as u64 + 1).await;
     let mut directories = Vec::new();
     for shard in 0..shards {
-        directories.push(scene.directory_of(ShardId(shard as u32), &format!("d{shard}")).await.0);
+        directories.push(scenario.directory_of(ShardId(shard as u32), &format!("d{shard}")).await.0);
     }
     let random = &world.random;
     world.net.set(Rates { lost: random.below(20), repeated: random.below(30), late: random.below(200) });
     let (begun, made) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let mut taker = scene.clients.pop().unwrap();
-    let mut makers = std::mem::take(&mut scene.clients);
+    let mut taker = scenario.clients.pop().unwrap();
+    let mut makers = std::mem::take(&mut scenario.clients);
 
     let taking = {
         let (begun, made) = (begun.clone(), made.clone());
@@ -85,10 +85,10 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
                 }
                 let text = format!("s-{number}");
                 if let Some(generation) = take(&mut taker, &text).await {
-                    taken.push(Taken { text, generation, at_least, at_most: begun.load(Ordering::SeqCst) });
+                    taken.push(TakenSnapshot { text, generation, at_least, at_most: begun.load(Ordering::SeqCst) });
                 }
                 if taken.len() > 6 {
-                    let gone: Taken = taken.remove(taker.random.below(6) as usize);
+                    let gone: TakenSnapshot = taken.remove(taker.random.below(6) as usize);
                     let delete = Command::DeleteSnapshot { directory: InodeId::ROOT, name: name(&gone.text) };
                     assert_eq!(taker.change(delete).await, Reply::Done);
                 }
@@ -97,31 +97,31 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
             (taker, taken)
         })
     };
-    let (ledger, places) = (scene.ledger.clone(), directories.clone());
+    let (ledger, parents) = (scenario.ledger.clone(), directories.clone());
     let making = tokio::spawn(async move {
         for link in 0..LINKS {
             let maker = &mut makers[link % MAKERS];
-            let place = |link: usize| places[link % places.len()];
-            while link > 0 && maker.lookup(place(link - 1), &format!("link-{}", link - 1)).await.is_none() {
+            let parent_of = |link: usize| parents[link % parents.len()];
+            while link > 0 && maker.lookup(parent_of(link - 1), &format!("link-{}", link - 1)).await.is_none() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             begun.store(link + 1, Ordering::SeqCst);
-            let reply = maker.change(create(place(link), &format!("link-{link}"), NewNode::File)).await;
+            let reply = maker.change(create(parent_of(link), &format!("link-{link}"), NewNode::File)).await;
             let Reply::Inode(attr) = reply else { panic!("{reply:?}") };
-            ledger.given_out(attr.inode);
-            ledger.told().kept.insert(attr.inode);
+            ledger.record_new_inode(attr.inode);
+            ledger.answers().kept.insert(attr.inode);
             made.store(link + 1, Ordering::SeqCst);
         }
         makers
     });
     faults::crashes(&world, 2).await;
-    let makers = in_time("the chain", making).await.unwrap();
-    let (mut taker, taken) = in_time("snapshots", taking).await.unwrap();
-    faults::mend(&world).await;
+    let makers = with_timeout("the chain", making).await.unwrap();
+    let (mut taker, taken) = with_timeout("snapshots", taking).await.unwrap();
+    faults::repair_all(&world).await;
 
     let known: BTreeSet<String> = taken.iter().map(|snapshot| snapshot.text.clone()).collect();
-    assert_eq!(snapshots(&mut taker).await, known, "there is a snapshot exactly if it was answered for");
-    for Taken { text, generation, at_least, at_most } in &taken {
+    assert_eq!(snapshots(&mut taker).await, known, "exactly the acknowledged snapshots exist");
+    for TakenSnapshot { text, generation, at_least, at_most } in &taken {
         let mut found = BTreeSet::new();
         for directory in &directories {
             found.extend(links(&mut taker, *directory, *generation).await);
@@ -131,12 +131,12 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
         assert!((*at_least..=*at_most).contains(&count), "{text}: {at_least} <= {count} <= {at_most}");
     }
     let clients = makers.into_iter().chain([taker]).map(|client| (client, None)).collect();
-    final_checks::check(&world, &scene.ledger, clients).await;
+    final_checks::check(&world, &scenario.ledger, clients).await;
 }
 
 /// While all replicas of a shard are down, a snapshot fails quickly and leaves nothing behind.
-pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
-    world.found(6, 2).await;
+pub async fn snapshot_with_unreachable_shard(world: Arc<World>) {
+    world.start_cluster(6, 2).await;
     let replicas = |map: &pando_types::shard_map::ShardMap, shard| map.shard(ShardId(shard)).unwrap().replicas.clone();
     loop {
         let map = world.map().await;
@@ -144,7 +144,7 @@ pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
         let Some(from) = second.iter().find(|node| first.contains(node)).copied() else { break };
         let to = *world.nodes().iter().find(|node| !first.contains(node) && !second.contains(node)).unwrap();
         world.ask_leader(ShardId(0), MoveReplica { shard: ShardId(1), from, to }).await;
-        world.settled(3).await;
+        world.wait_until_stable(3).await;
     }
     let mut client = Client::new(&world, 0).await;
     assert!(take(&mut client, "before").await.is_some());
@@ -156,11 +156,11 @@ pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
     let mut other = Client::new(&world, 1).await;
     assert_eq!(take(&mut other, "before").await, None);
     let kept = BTreeSet::from(["before".to_owned()]);
-    assert_eq!(snapshots(&mut client).await, kept, "who cannot make it again takes it from nobody");
+    assert_eq!(snapshots(&mut client).await, kept, "a failed create must keep the existing snapshot");
     for node in away {
         world.start(node, None).await;
     }
-    world.settled(3).await;
+    world.wait_until_stable(3).await;
     assert!(take(&mut client, "one").await.is_some());
     final_checks::check(&world, &Arc::default(), vec![(client, None), (other, None)]).await;
 }

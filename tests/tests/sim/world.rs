@@ -24,11 +24,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::disk::{Health, SimDisk};
-use crate::net::{Net, Wire};
+use crate::net::{Net, SimTransport};
 use crate::random::Random;
 
 /// Far longer than any operation takes in a healthy cluster.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 const OPERATOR: &str = "operator";
 
 /// The nodes, network and event digest of one run.
@@ -41,9 +41,9 @@ pub struct World {
     store: Store,
     began: Instant,
     machines: Mutex<BTreeMap<NodeId, Machine>>,
-    history: Mutex<History>,
-    operator: Wire,
-    _operates: watch::Sender<bool>,
+    events: Mutex<EventDigest>,
+    operator: SimTransport,
+    _operator_alive: watch::Sender<bool>,
 }
 
 /// The storage of a node, which survives a crash, and the node itself while it runs.
@@ -63,7 +63,7 @@ struct Up {
 
 /// The hash and the number of all events so far.
 #[derive(Default)]
-struct History {
+struct EventDigest {
     digest: u64,
     lines: u64,
 }
@@ -88,7 +88,7 @@ impl World {
         let options = Options { flush_entries: random.between(20, 120), ..Options::default() };
         Arc::new(World {
             seed,
-            operator: net.wire(OPERATOR, operates),
+            operator: net.transport(OPERATOR, operates),
             net,
             random,
             options,
@@ -96,8 +96,8 @@ impl World {
             store,
             began: Instant::now(),
             machines: Mutex::default(),
-            history: Mutex::default(),
-            _operates: alive,
+            events: Mutex::default(),
+            _operator_alive: alive,
         })
     }
 
@@ -106,24 +106,24 @@ impl World {
     }
 
     /// Adds an event to the digest, and prints it if `PANDO_SIM_TRACE` is set.
-    pub fn note(&self, who: &dyn std::fmt::Display, what: &dyn Debug) {
+    pub fn record(&self, who: &dyn std::fmt::Display, what: &dyn Debug) {
         let line = format!("{:.6} {who} {what:?}", self.began.elapsed().as_secs_f64());
-        let mut history = self.history.lock().unwrap();
+        let mut events = self.events.lock().unwrap();
         if std::env::var_os("PANDO_SIM_TRACE").is_some() {
             println!("{line}");
         }
-        history.digest = fnv1a(format!("{:x} {line}", history.digest).as_bytes());
-        history.lines += 1;
+        events.digest = fnv1a(format!("{:x} {line}", events.digest).as_bytes());
+        events.lines += 1;
     }
 
     /// The hash of all events so far.
     pub fn digest(&self) -> u64 {
-        self.history.lock().unwrap().digest
+        self.events.lock().unwrap().digest
     }
 
     /// The number of events and the elapsed virtual time.
     pub fn length(&self) -> (u64, Duration) {
-        (self.history.lock().unwrap().lines, self.began.elapsed())
+        (self.events.lock().unwrap().lines, self.began.elapsed())
     }
 
     /// Every node, up or not.
@@ -136,17 +136,17 @@ impl World {
     }
 
     /// Starts a cluster with the given numbers of nodes and shards, and up to three replicas.
-    pub async fn found(self: &Arc<World>, nodes: u64, shards: usize) {
+    pub async fn start_cluster(self: &Arc<World>, nodes: u64, shards: usize) {
         self.add(NodeId(1));
         self.start(NodeId(1), None).await;
         for _ in 1..nodes {
             self.join().await;
         }
         let replicas = nodes.min(3) as usize;
-        self.settled(replicas).await;
+        self.wait_until_stable(replicas).await;
         for n in 1..shards {
             self.split(ShardId(n as u32 - 1)).await;
-            self.settled(replicas).await;
+            self.wait_until_stable(replicas).await;
         }
     }
 
@@ -169,7 +169,7 @@ impl World {
     /// Splits a shard in two.
     pub async fn split(&self, shard: ShardId) {
         self.ask_leader(ShardId(0), SplitShard { shard }).await;
-        self.note(&"split", &shard);
+        self.record(&"split", &shard);
     }
 
     fn add(&self, node: NodeId) {
@@ -181,10 +181,10 @@ impl World {
 
     /// Starts a stopped node. Returns false if it has no replica and cannot get the shard map.
     pub async fn start(self: &Arc<World>, node: NodeId, joined: Option<ShardMap>) -> bool {
-        let (alive, lives) = watch::channel(true);
+        let (alive, is_alive) = watch::channel(true);
         let service = Arc::new(Service::default());
-        self.net.listen(&address(node), service.clone(), lives.clone());
-        let parts = self.parts(node, lives);
+        self.net.listen(&address(node), service.clone(), is_alive.clone());
+        let parts = self.parts(node, is_alive);
         let seeds = self.nodes().into_iter().filter(|other| *other != node).map(address).collect();
         let (founding, labels) = (node == NodeId(1) && self.machines()[&node].starts == 1, Labels::default());
         let membership =
@@ -192,7 +192,7 @@ impl World {
         let mut running = match RunningNode::start(parts, membership.clone()).await {
             Ok(running) => running,
             Err(ServerError::Join(reason)) => {
-                self.note(&"not up", &(node, reason));
+                self.record(&"not up", &(node, reason));
                 self.net.close(&address(node));
                 return false;
             }
@@ -200,11 +200,11 @@ impl World {
         };
         running.serve(&service, membership);
         self.machines().get_mut(&node).unwrap().up = Some(Up { node: running, alive });
-        self.note(&"up", &node);
+        self.record(&"up", &node);
         true
     }
 
-    fn parts(&self, node: NodeId, lives: watch::Receiver<bool>) -> NodeParts {
+    fn parts(&self, node: NodeId, is_alive: watch::Receiver<bool>) -> NodeParts {
         let mut machines = self.machines();
         let machine = machines.get_mut(&node).unwrap();
         machine.starts += 1;
@@ -220,7 +220,7 @@ impl World {
             kv: machine.kv.clone(),
             host: Host::open_on(machine.disk.clone(), &images, self.options.clone()).unwrap(),
             store: self.store.clone(),
-            transport: Arc::new(self.net.wire(&address(node), lives)),
+            transport: Arc::new(self.net.transport(&address(node), is_alive)),
             clock: Clock::new(move || Timestamp(1_800_000_000_000_000_000 + skew + began.elapsed().as_nanos() as i64)),
             session_ttl: Duration::from_secs(3600),
             trim_rate: 10_000,
@@ -234,7 +234,7 @@ impl World {
 
     /// Crashes a node. Some or all of its unsynced writes are lost.
     pub fn crash(&self, node: NodeId) {
-        self.note(&"crash", &node);
+        self.record(&"crash", &node);
         self.net.close(&address(node));
         let mut machines = self.machines();
         let machine = machines.get_mut(&node).unwrap();
@@ -251,7 +251,7 @@ impl World {
     /// Crashes a node and gives it an empty disk: it keeps its id, and loses log and state.
     pub fn wipe(&self, node: NodeId) {
         self.crash(node);
-        self.note(&"wipe", &node);
+        self.record(&"wipe", &node);
         let starts = self.machines()[&node].starts + 1;
         std::fs::create_dir_all(self.images(node, starts)).unwrap();
         self.add(node);
@@ -260,7 +260,7 @@ impl World {
 
     /// Stops a node as an operator does: nothing is lost.
     pub async fn stop(&self, node: NodeId) {
-        self.note(&"stop", &node);
+        self.record(&"stop", &node);
         let up = self.machines().get_mut(&node).unwrap().up.take();
         if let Some(Up { node: running, alive }) = up {
             // A node with a failed disk cannot stop cleanly.
@@ -275,7 +275,7 @@ impl World {
 
     /// Breaks or repairs a node's disk.
     pub fn set_disk(&self, node: NodeId, health: Health) {
-        self.note(&"disk", &(node, health));
+        self.record(&"disk", &(node, health));
         let machines = self.machines();
         machines[&node].disk.set(health);
         let full = health == Health::Full;
@@ -287,12 +287,12 @@ impl World {
         mem(&self.machines()[&node].kv).fail_reads(views);
     }
 
-    pub fn is_disk_well(&self, node: NodeId) -> bool {
-        self.machines()[&node].disk.is_well()
+    pub fn is_disk_writable(&self, node: NodeId) -> bool {
+        self.machines()[&node].disk.is_writable()
     }
 
     /// Makes the applied state durable, as a background flush of the database does.
-    pub fn flush_by_itself(&self, node: NodeId) {
+    pub fn flush_state(&self, node: NodeId) {
         use pando_engine::Kv;
         let _ = self.machines()[&node].kv.flush();
     }
@@ -322,7 +322,7 @@ impl World {
                     ),
                 }
             }
-            assert!(begun.elapsed() < PATIENCE, "nobody leads shard {shard}");
+            assert!(begun.elapsed() < TIMEOUT, "nobody leads shard {shard}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -343,7 +343,7 @@ impl World {
                     return node;
                 }
             }
-            assert!(begun.elapsed() < PATIENCE, "nobody leads shard {shard}");
+            assert!(begun.elapsed() < TIMEOUT, "nobody leads shard {shard}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -366,7 +366,7 @@ impl World {
 
     /// Waits until every shard has `replicas` working replicas with the same leader and applied
     /// index.
-    pub async fn settled(&self, replicas: usize) -> ShardMap {
+    pub async fn wait_until_stable(&self, replicas: usize) -> ShardMap {
         let mut before = Vec::new();
         let begun = Instant::now();
         loop {
@@ -387,16 +387,16 @@ impl World {
             if settled && all == before {
                 return map;
             }
-            assert!(begun.elapsed() < PATIENCE, "the cluster does not come to rest: {map:?} {all:?}");
+            assert!(begun.elapsed() < TIMEOUT, "the cluster does not become stable: {map:?} {all:?}");
             before = all;
             tokio::time::sleep(Duration::from_millis(700)).await;
         }
     }
 }
 
-/// Awaits `work`, and fails the run after [`PATIENCE`].
-pub async fn in_time<T>(what: &str, work: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, work).await {
+/// Awaits `work`, and fails the run after [`TIMEOUT`].
+pub async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(TIMEOUT, work).await {
         Ok(done) => done,
         Err(_) => panic!("{what}: not in time"),
     }

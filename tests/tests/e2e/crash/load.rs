@@ -17,19 +17,19 @@ use pando_tests::sys;
 
 /// The content and mode of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct State {
+struct FileState {
     bytes: Arc<Vec<u8>>,
     mode: u32,
 }
 
-impl State {
-    fn with(&self, bytes: Vec<u8>) -> State {
-        State { bytes: Arc::new(bytes), mode: self.mode }
+impl FileState {
+    fn with(&self, bytes: Vec<u8>) -> FileState {
+        FileState { bytes: Arc::new(bytes), mode: self.mode }
     }
 }
 
 /// The new state of some names; `None` if a name is removed.
-type Change = BTreeMap<String, Option<State>>;
+type Change = BTreeMap<String, Option<FileState>>;
 
 const NAMES: u64 = 14;
 
@@ -39,7 +39,7 @@ pub struct Writer {
     /// Whether the files are so large that they are uploaded while they are written.
     large: bool,
     content: u64,
-    known: BTreeMap<String, State>,
+    known: BTreeMap<String, FileState>,
     pending: Vec<Change>,
     pub acknowledged: u64,
 }
@@ -83,7 +83,7 @@ impl Writer {
             (4..8, known) => self.publish(name, known),
             (8..11, Some(known)) => self.append(name, &known),
             (11..14, Some(known)) => self.patch(name, &known),
-            (14, Some(known)) => self.cut(name, &known),
+            (14, Some(known)) => self.truncate(name, &known),
             (15, Some(known)) => self.change_mode(name, &known),
             (16..18, Some(known)) => self.rename(name, known),
             (18.., Some(_)) => self.unlink(name),
@@ -92,7 +92,7 @@ impl Writer {
     }
 
     /// Generates content that differs from all earlier content.
-    fn fresh(&mut self) -> Vec<u8> {
+    fn new_content(&mut self) -> Vec<u8> {
         self.content += 1;
         let length = match self.random.below(if self.large { 3 } else { 10 }) {
             0 => 1 + self.random.below(4096),
@@ -119,9 +119,9 @@ impl Writer {
     }
 
     /// Creates or truncates, writes, closes; every second time with fsync.
-    fn write_whole(&mut self, name: String, known: Option<State>) -> io::Result<()> {
-        let bytes = self.fresh();
-        let new = State { bytes: Arc::new(bytes), mode: known.as_ref().map_or(0o644, |known| known.mode) };
+    fn write_whole(&mut self, name: String, known: Option<FileState>) -> io::Result<()> {
+        let bytes = self.new_content();
+        let new = FileState { bytes: Arc::new(bytes), mode: known.as_ref().map_or(0o644, |known| known.mode) };
         let mut changes = vec![Change::from([(name.clone(), Some(new.clone()))])];
         if known.is_none() {
             // The name is created before the content is written, as on any file system.
@@ -145,10 +145,10 @@ impl Writer {
     }
 
     /// Writes a temporary file and renames it to `name` without fsync, before or after the close.
-    fn publish(&mut self, name: String, known: Option<State>) -> io::Result<()> {
+    fn publish(&mut self, name: String, known: Option<FileState>) -> io::Result<()> {
         let temporary = format!("{name}.tmp");
-        let new = State { bytes: Arc::new(self.fresh()), mode: 0o644 };
-        let half = |state: State| Change::from([(temporary.clone(), Some(state)), (name.clone(), known.clone())]);
+        let new = FileState { bytes: Arc::new(self.new_content()), mode: 0o644 };
+        let half = |state: FileState| Change::from([(temporary.clone(), Some(state)), (name.clone(), known.clone())]);
         let done = Change::from([(temporary.clone(), None), (name.clone(), Some(new.clone()))]);
         self.begin(vec![half(new.with(Vec::new())), half(new.clone()), done.clone()]);
         let (from, to) = (self.folder.join(&temporary), self.folder.join(&name));
@@ -162,8 +162,8 @@ impl Writer {
         Ok(())
     }
 
-    fn append(&mut self, name: String, known: &State) -> io::Result<()> {
-        let more = self.fresh();
+    fn append(&mut self, name: String, known: &FileState) -> io::Result<()> {
+        let more = self.new_content();
         let new = known.with([&known.bytes[..], &more].concat());
         let done = Change::from([(name.clone(), Some(new))]);
         self.begin(vec![done.clone()]);
@@ -175,11 +175,11 @@ impl Writer {
     }
 
     /// Overwrites some ranges in place; one fsync makes them all durable, or none.
-    fn patch(&mut self, name: String, known: &State) -> io::Result<()> {
+    fn patch(&mut self, name: String, known: &FileState) -> io::Result<()> {
         let mut bytes = known.bytes.to_vec();
         let mut patches = Vec::new();
         for _ in 0..1 + self.random.below(3) {
-            let mut patch = self.fresh();
+            let mut patch = self.new_content();
             patch.truncate(100_000);
             let at = self.random.below(bytes.len() as u64 + 1) as usize;
             bytes.resize(bytes.len().max(at + patch.len()), 0);
@@ -197,7 +197,7 @@ impl Writer {
         sys::close(file)
     }
 
-    fn cut(&mut self, name: String, known: &State) -> io::Result<()> {
+    fn truncate(&mut self, name: String, known: &FileState) -> io::Result<()> {
         let mut bytes = known.bytes.to_vec();
         let length = self.random.below(bytes.len() as u64 * 2 + 1);
         bytes.resize(length as usize, 0);
@@ -210,16 +210,16 @@ impl Writer {
         Ok(())
     }
 
-    fn change_mode(&mut self, name: String, known: &State) -> io::Result<()> {
+    fn change_mode(&mut self, name: String, known: &FileState) -> io::Result<()> {
         let mode = [0o600, 0o640, 0o755, 0o604][self.random.below(4) as usize];
-        let done = Change::from([(name.clone(), Some(State { mode, ..known.clone() }))]);
+        let done = Change::from([(name.clone(), Some(FileState { mode, ..known.clone() }))]);
         self.begin(vec![done.clone()]);
         fs::set_permissions(self.folder.join(&name), fs::Permissions::from_mode(mode))?;
         self.acknowledge(done);
         Ok(())
     }
 
-    fn rename(&mut self, name: String, known: State) -> io::Result<()> {
+    fn rename(&mut self, name: String, known: FileState) -> io::Result<()> {
         let other = format!("file-{:02}", self.random.below(NAMES));
         if other == name {
             return Ok(());
@@ -248,7 +248,7 @@ impl Writer {
             let bytes = fs::read(entry.path()).unwrap_or_else(|e| panic!("{when}: {name}: {e}"));
             let meta = entry.metadata().unwrap();
             assert_eq!(meta.len(), bytes.len() as u64, "{when}: {name}");
-            found.insert(name, State { bytes: Arc::new(bytes), mode: meta.permissions().mode() & 0o7777 });
+            found.insert(name, FileState { bytes: Arc::new(bytes), mode: meta.permissions().mode() & 0o7777 });
         }
         let mut closest = compare(&found, &self.known);
         for change in &self.pending {
@@ -278,7 +278,7 @@ impl Writer {
 }
 
 /// A line for each name that differs.
-fn compare(found: &BTreeMap<String, State>, allowed: &BTreeMap<String, State>) -> Vec<String> {
+fn compare(found: &BTreeMap<String, FileState>, allowed: &BTreeMap<String, FileState>) -> Vec<String> {
     let names = found.keys().chain(allowed.keys().filter(|name| !found.contains_key(*name)));
     let differ = |name: &String| match (found.get(name), allowed.get(name)) {
         (Some(found), Some(allowed)) => {
