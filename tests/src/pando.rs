@@ -11,6 +11,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Arc, Mutex, Once, Weak, mpsc};
@@ -46,13 +47,35 @@ pub fn binary() -> PathBuf {
 }
 
 const PREFIX: &str = "pando-e2e-";
+const MEMORY_FOLDER: &str = "/dev/shm";
+/// Enough for the segments of several tests that run at the same time.
+const MEMORY_FREE_BYTES_MIN: u64 = 4 << 30;
 
 /// Creates a temporary folder that other users may enter.
 pub fn scratch() -> tempfile::TempDir {
-    use std::os::unix::fs::PermissionsExt;
+    scratch_in(&disk_folder())
+}
+
+/// Like [`scratch`], but on a tmpfs if the machine has a large one.
+///
+/// It is for tests that make thousands of commits and would mostly wait for fsync. Tests of
+/// crashes, failover, local caches and memory limits stay on the disk, whose behaviour they need.
+pub fn scratch_in_memory() -> tempfile::TempDir {
+    let memory = Path::new(MEMORY_FOLDER);
+    let has_space = sys::statvfs(memory).is_ok_and(|disk| disk.f_bavail * disk.f_frsize >= MEMORY_FREE_BYTES_MIN);
+    if has_space && plain_dir().is_none() { scratch_in(memory) } else { scratch() }
+}
+
+fn disk_folder() -> PathBuf {
+    plain_dir().unwrap_or_else(std::env::temp_dir)
+}
+
+fn scratch_in(base: &Path) -> tempfile::TempDir {
     static SWEPT: Once = Once::new();
-    let base = plain_dir().unwrap_or_else(std::env::temp_dir);
-    SWEPT.call_once(|| sweep(&base));
+    SWEPT.call_once(|| {
+        sweep(&disk_folder());
+        sweep(Path::new(MEMORY_FOLDER));
+    });
     let prefix = format!("{PREFIX}{}-", std::process::id());
     let folder = tempfile::Builder::new().prefix(&prefix).tempdir_in(base).expect("a temporary folder");
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).expect("the scratch folder is usable");
@@ -140,6 +163,8 @@ pub struct Options {
     pub hang_timeout: Option<Duration>,
     /// The parent of the scratch folder; by default the system's temporary folder.
     pub base: Option<PathBuf>,
+    /// Without `base`, whether to use [`scratch_in_memory`].
+    pub in_memory: bool,
 }
 
 /// Kills a process after a timeout. Drop it before waiting for the process, because the process id
@@ -220,6 +245,7 @@ impl Pando {
     pub fn prepare(options: Options) -> Pando {
         let scratch = match &options.base {
             Some(base) => tempfile::Builder::new().prefix("pando-").tempdir_in(base).expect("a temporary folder"),
+            None if options.in_memory => scratch_in_memory(),
             None => scratch(),
         };
         let root = scratch.path().canonicalize().expect("the scratch folder is usable");

@@ -248,7 +248,7 @@ fn snapshot_restore_undoes_random_changes() {
     if plain_dir().is_some() {
         return;
     }
-    let setup = SingleServer::start(1);
+    let setup = SingleServer::start_in_memory(1);
     make_tree(setup.mount(0));
     let tree = setup.mount(0).join("tree");
     let mut random = Random::new(5);
@@ -367,7 +367,7 @@ fn trash_restores_deleted_files_and_directories() {
     if plain_dir().is_some() {
         return;
     }
-    let setup = SingleServer::start(1);
+    let setup = SingleServer::start_in_memory(1);
     make_tree(setup.mount(0));
     let tree = setup.mount(0).join("tree");
     let (directory, file, sub) = (tree.to_str().unwrap(), tree.join("large"), tree.join("sub"));

@@ -119,7 +119,7 @@ fn fsx(directory: &Path, runs: usize, operations: usize) {
 /// `PANDO_FSX_RUNS` sets the number of runs, and `PANDO_FSX_SEED` the first seed.
 #[test]
 fn fsx_finds_no_difference() {
-    let test_dir = TestDir::new("fsx");
+    let test_dir = TestDir::in_memory("fsx");
     fsx(&test_dir.path(""), number("PANDO_FSX_RUNS", 30), 2_000);
 }
 

@@ -65,9 +65,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use pando_tests::pando::Pando;
+use pando_tests::pando::{HANG_TIMEOUT, Options, Pando};
 
-/// A test's own directory on the shared mount.
+/// A test's own directory, by default on the shared mount.
 pub struct TestDir {
     pando: Arc<Pando>,
     pub root: PathBuf,
@@ -75,7 +75,16 @@ pub struct TestDir {
 
 impl TestDir {
     pub fn new(name: &str) -> TestDir {
-        let pando = Pando::shared();
+        TestDir::on(Pando::shared(), name)
+    }
+
+    /// A directory on a separate mount whose data is on a tmpfs, where fsync is fast.
+    pub fn in_memory(name: &str) -> TestDir {
+        let options = Options { in_memory: true, hang_timeout: Some(4 * HANG_TIMEOUT), ..Options::default() };
+        TestDir::on(Arc::new(Pando::up_with(options)), name)
+    }
+
+    fn on(pando: Arc<Pando>, name: &str) -> TestDir {
         let root = pando.path(name);
         std::fs::create_dir(&root).unwrap();
         TestDir { pando, root }

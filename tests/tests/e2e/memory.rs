@@ -222,7 +222,7 @@ fn assert_idle_inodes_are_evicted(pando: Command) {
         return;
     }
     const FILES: usize = 70_000;
-    let mut setup = SingleServer::start(0);
+    let mut setup = SingleServer::start_in_memory(0);
     setup.add_mount_with_command(pando, &["--memory-max", "64MiB"]);
     let folder = setup.mount(0).join("folder");
     fs::create_dir(&folder).unwrap();

@@ -245,7 +245,7 @@ fn trees_may_be_deeper_than_path_max() {
 
 #[test]
 fn large_directory_lists_every_name_once() {
-    let test_dir = TestDir::new("readdir");
+    let test_dir = TestDir::in_memory("readdir");
     let wanted: BTreeSet<OsString> = (0..5000).map(|i| OsString::from(format!("entry-{i:05}"))).collect();
     for (index, name) in wanted.iter().enumerate() {
         match index % 10 {
@@ -268,7 +268,7 @@ fn large_directory_lists_every_name_once() {
 
 #[test]
 fn listing_has_every_stable_name_during_concurrent_changes() {
-    let test_dir = TestDir::new("readdir_changing");
+    let test_dir = TestDir::in_memory("readdir_changing");
     let stable: BTreeSet<OsString> = (0..3000).map(|i| OsString::from(format!("stable-{i:05}"))).collect();
     for name in &stable {
         File::create(test_dir.root.join(name)).unwrap();

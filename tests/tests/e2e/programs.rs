@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use pando_tests::bytes::{digest, seeded};
-use pando_tests::pando::{run, scratch, text};
+use pando_tests::bytes::{difference, seeded};
+use pando_tests::pando::{run, scratch, scratch_in_memory, text};
 use pando_tests::tree::{self, Detail};
 
-use crate::{TestDir, assert_same_bytes};
+use crate::TestDir;
 
 const LIMIT: Duration = Duration::from_secs(180);
 
@@ -66,7 +66,7 @@ fn repository(scratch: &Path) -> PathBuf {
 
 #[test]
 fn git_clone_fsck_and_gc_work() {
-    let test_dir = TestDir::new("git");
+    let test_dir = TestDir::in_memory("git");
     let scratch = scratch();
     let bare = repository(scratch.path());
     let (here, local) = (test_dir.path("clone"), scratch.path().join("clone"));
@@ -129,8 +129,8 @@ pub fn sqlite_agrees(dir: &Path, local: &Path, transactions: u32) {
 
 #[test]
 fn sqlite_keeps_its_transactions() {
-    let test_dir = TestDir::new("sqlite");
-    sqlite_agrees(&test_dir.root, scratch().path(), 2000);
+    let test_dir = TestDir::in_memory("sqlite");
+    sqlite_agrees(&test_dir.root, scratch_in_memory().path(), 2000);
 }
 
 #[test]
@@ -158,8 +158,8 @@ else:
 
 #[test]
 fn tar_extracts_and_archives_small_files() {
-    let test_dir = TestDir::new("tar");
-    tar_agrees(&test_dir.root, scratch().path(), 2000);
+    let test_dir = TestDir::in_memory("tar");
+    tar_agrees(&test_dir.root, scratch_in_memory().path(), 2000);
 }
 
 /// Unpacks an archive of small files into `dir`, packs it again there, and compares both trees.
@@ -215,7 +215,7 @@ fn second_rsync_transfers_nothing() {
 
 #[test]
 fn python_environment_works_on_the_mount() {
-    let test_dir = TestDir::new("venv");
+    let test_dir = TestDir::in_memory("venv");
     let venv = test_dir.path("venv");
     let with_pip = run(command("python3", &[&"-c", &"import ensurepip"]), LIMIT).status.success();
     let mut create = command("python3", &[&"-m", &"venv", &venv]);
@@ -291,8 +291,7 @@ pub fn large_agrees(dir: &Path, length: usize) {
         let mut got = vec![0; 1 << 20];
         for index in 0..length >> 20 {
             file.read_exact(&mut got).unwrap();
-            assert_eq!(digest(&got[..64]), digest(&block(index)[..64]), "{}, MiB {index}", path.display());
-            assert_same_bytes(&got, &block(index));
+            assert_eq!(difference(&got, &block(index)), None, "{}, MiB {index}", path.display());
         }
         assert_eq!(file.read(&mut got).unwrap(), 0);
     }

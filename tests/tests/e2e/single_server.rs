@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, start_ready, text, wait_exit};
+use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, scratch_in_memory, start_ready, text, wait_exit};
 use pando_tests::port::Port;
 use pando_tests::sys;
 
@@ -40,7 +40,17 @@ impl SingleServer {
     /// Starts a server without mounts. `store` replaces the configuration lines of the local object
     /// store. All processes get the variables `envs`.
     pub fn start_with_store(store: Option<String>, envs: Vec<(String, String)>) -> SingleServer {
-        let scratch = scratch();
+        SingleServer::start_in(scratch(), store, envs)
+    }
+
+    /// Starts a server whose data is on a tmpfs, where fsync is fast.
+    pub fn start_in_memory(mounts: usize) -> SingleServer {
+        let mut setup = SingleServer::start_in(scratch_in_memory(), None, Vec::new());
+        (0..mounts).for_each(|_| setup.add_mount(&[]));
+        setup
+    }
+
+    fn start_in(scratch: tempfile::TempDir, store: Option<String>, envs: Vec<(String, String)>) -> SingleServer {
         let port = Port::free();
         let address = port.address();
         let root = scratch.path().canonicalize().unwrap();

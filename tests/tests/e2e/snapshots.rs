@@ -206,7 +206,7 @@ fn sqlite_database_and_git_repository_are_consistent_in_a_snapshot() {
     if plain_dir().is_some() {
         return;
     }
-    let setup = SingleServer::start(1);
+    let setup = SingleServer::start_in_memory(1);
     let dir = setup.mount(0).join("work");
     fs::create_dir(&dir).unwrap();
     let python = |program: &str| {
@@ -250,7 +250,7 @@ fn git_repository_is_consistent_in_snapshots_taken_under_load() {
         return;
     }
     const COMMITS: usize = 25;
-    let setup = SingleServer::start(1);
+    let setup = SingleServer::start_in_memory(1);
     let repo = setup.mount(0).join("repo");
     fs::create_dir_all(repo.join("src")).unwrap();
     fs::write(repo.join("Cargo.toml"), "[package]\nname = \"small\"\nversion = \"0.1.0\"\nedition = \"2021\"\n")
