@@ -16,7 +16,7 @@ from pathlib import Path
 from soak.process import Process
 from soak.sandbox import tool
 
-from .sidecar import MEMORY_LIMIT_BYTES, PANDO, TIMEOUT_SECONDS, SERVER, Sidecar, wait_until
+from .sidecar import MEMORY_LIMIT_BYTES, PANDO, SERVER, TIMEOUT_SECONDS, Sidecar, wait_until
 
 CONTENT = os.urandom(3 << 20)
 

@@ -1,6 +1,6 @@
 """The machine of one node: a network namespace, a disk and a wall clock, which can all fail.
 
-All hosts are attached to one bridge in the sandbox. Mounts and administrative commands use its address.
+All hosts share one bridge in the sandbox. Mounts and administrative commands use its address.
 """
 
 import errno
