@@ -113,7 +113,7 @@ impl Client {
         let namespace = Namespace::new(meta.clone(), config.sync_names);
         let files = Files::start(Arc::new(namespace.clone()), store.clone(), buffers, config.async_close);
         let locks = Locks::new(meta.clone(), namespace.clone(), files.clone());
-        let recalls = Arc::new(ClientRecalls::new(namespace.clone(), files.clone()));
+        let recalls = Arc::new(ClientRecalls::new(namespace.clone(), files.clone(), locks.clone()));
         let _registration = meta.handle_recalls(recalls.clone());
         let shared = SharedClient { store, files, recalls, _registration, locks, totals: Mutex::default() };
         Client { namespace, shared: Arc::new(shared) }

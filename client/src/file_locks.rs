@@ -43,10 +43,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// try again after [`WAIT_PAUSE`].
 const REMOTE_WAITS_MAX: usize = 256;
 const WAIT_PAUSE: Duration = Duration::from_millis(100);
-/// The least time between two sweeps for idle files, because a sweep visits every file.
-const SWEEP_PAUSE: Duration = Duration::from_millis(500);
-/// The wait after a failed poll.
-const POLL_PAUSE: Duration = Duration::from_millis(100);
+/// The time between two sweeps for idle files. A sweep visits every file.
+const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
 /// The file locks of one client.
 pub struct Locks {
@@ -54,7 +52,9 @@ pub struct Locks {
     namespace: Namespace,
     open_files: Arc<Files>,
     files: DashMap<InodeId, Arc<LockedFile>>,
-    shards: Mutex<HashMap<ShardId, ShardPoll>>,
+    /// The shards with files whose home is this client, and when the last answered request was sent
+    /// to each. Each has a task that sweeps its files.
+    shards: Mutex<HashMap<ShardId, Option<BootInstant>>>,
     /// Which owners wait for which, to detect deadlocks.
     pub(crate) waits: Mutex<WaitGraph>,
     remote_waits: Semaphore,
@@ -71,14 +71,6 @@ pub enum Locking {
     },
     /// This lock conflicts with the wanted one.
     Blocked(Lock),
-}
-
-/// The polling state of a shard that has files whose home is this client.
-struct ShardPoll {
-    /// When the last answered request was sent.
-    at: Option<BootInstant>,
-    /// Whether a task polls the shard for recalls.
-    is_polling: bool,
 }
 
 /// A file that this client's programs lock.
@@ -361,17 +353,34 @@ impl Locks {
         self.shards
             .lock()
             .get(&self.meta.shard(inode))
-            .and_then(|shard| shard.at)
+            .and_then(|at| *at)
             .is_some_and(|at| at.elapsed() < CONFIRMATION_TTL)
     }
 
-    /// Records that a shard answered a request sent at `sent`, and starts polling it for recalls.
+    /// Records that a shard answered a request sent at `sent`, and starts sweeping its files.
     fn watch_shard(self: &Arc<Self>, shard: ShardId, sent: Option<BootInstant>) {
         let mut shards = self.shards.lock();
-        let poll = shards.entry(shard).or_insert(ShardPoll { at: None, is_polling: false });
-        poll.at = poll.at.max(sent);
-        if !std::mem::replace(&mut poll.is_polling, true) {
-            tokio::spawn(poll_recalls(Arc::downgrade(self), shard));
+        let confirmed = shards.entry(shard).or_insert_with(|| {
+            tokio::spawn(sweep_periodically(Arc::downgrade(self), shard));
+            None
+        });
+        *confirmed = sent.max(*confirmed);
+    }
+
+    /// Records that a shard answered a poll, which has renewed the session there.
+    pub(crate) fn shard_answered(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
+        if self.meta.session() == Some(session)
+            && let Some(confirmed) = self.shards.lock().get_mut(&shard)
+        {
+            *confirmed = Some(sent).max(*confirmed);
+        }
+    }
+
+    /// Starts handing back the locks of files that other clients want.
+    pub(crate) fn recall(self: &Arc<Self>, files: &[InodeId]) {
+        for &inode in files {
+            let locks = self.clone();
+            tokio::spawn(async move { locks.hand_back(inode).await });
         }
     }
 
@@ -406,9 +415,8 @@ impl Locks {
         self.remove_if_unused(inode, &file);
     }
 
-    /// Hands back a shard's idle files. Returns one of its remaining files, or `None` if there is
-    /// none and polling stops.
-    async fn sweep(self: &Arc<Self>, shard: ShardId) -> Option<InodeId> {
+    /// Hands back a shard's idle files. Returns whether any of its files remain.
+    async fn sweep(self: &Arc<Self>, shard: ShardId) -> bool {
         let session = self.meta.session();
         for (_, (_, file)) in self.home_files() {
             file.with(|state| {
@@ -423,16 +431,16 @@ impl Locks {
         let idle = self.home_files().filter(|(of, file)| *of == shard && file.1.with(|state| is_idle(state)));
         let idle: Vec<InodeId> = idle.map(|(_, (inode, _))| inode).collect();
         stream::iter(idle).for_each_concurrent(HAND_BACK_MAX, |inode| self.hand_back(inode)).await;
-        let left: HashMap<ShardId, InodeId> = self.home_files().map(|(of, (inode, _))| (of, inode)).collect();
-        // A split may have moved files to a shard that is not polled yet.
-        left.keys().filter(|other| **other != shard).for_each(|other| self.watch_shard(*other, None));
+        let left: BTreeSet<ShardId> = self.home_files().map(|(of, _)| of).collect();
+        // A split may have moved files to a shard that is not watched yet.
+        left.iter().filter(|other| **other != shard).for_each(|other| self.watch_shard(*other, None));
         let mut shards = self.shards.lock();
         // Check again under the mutex, which a call takes after it becomes a file's home.
-        let one = self.home_files().find(|(of, _)| *of == shard).map(|(_, (inode, _))| inode);
-        if one.is_none() {
+        let has_files = self.home_files().any(|(of, _)| of == shard);
+        if !has_files {
             shards.remove(&shard);
         }
-        one
+        has_files
     }
 
     /// The files whose home is this client, with their shards.
@@ -459,30 +467,15 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// Polls a shard for lock recalls while this client is the home of any of its files.
-fn poll_recalls(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
+/// Sweeps a shard's files while this client is the home of any. Boxed because a sweep may start
+/// this task for another shard.
+fn sweep_periodically(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut swept: Option<(BootInstant, InodeId)> = None;
         loop {
-            let Some(own) = locks.upgrade() else { return };
-            if swept.is_none_or(|(at, one)| at.elapsed() >= SWEEP_PAUSE || own.meta.shard(one) != shard) {
-                swept = own.sweep(shard).await.map(|one| (BootInstant::now(), one));
-            }
-            let Some((_, one)) = swept else { return };
-            let sent = BootInstant::now();
-            match own.meta.lock_recalls(shard, one).await {
-                Ok(files) => {
-                    own.watch_shard(shard, Some(sent));
-                    for inode in files {
-                        let own = own.clone();
-                        tokio::spawn(async move { own.hand_back(inode).await });
-                    }
-                }
-                Err(error) => {
-                    tracing::debug!(%shard, %error, "cannot poll a shard for lock recalls");
-                    drop(own);
-                    tokio::time::sleep(POLL_PAUSE).await;
-                }
+            tokio::time::sleep(SWEEP_PAUSE).await;
+            let Some(locks) = locks.upgrade() else { return };
+            if !locks.sweep(shard).await {
+                return;
             }
         }
     })

@@ -1,4 +1,4 @@
-//! What the client does when a shard recalls a client lease or a delegation.
+//! What the client does when a shard recalls a client lease, a delegation or file locks.
 //!
 //! Not here: polling the shards (`metaclient`). Invariant: before a delegation is given back, the
 //! client tries to commit its closed files, and the front end drops the answers cached under it.
@@ -9,6 +9,7 @@ use pando_metaclient::{BootInstant, RecallHandler};
 use pando_types::{InodeId, SessionId, ShardId};
 
 use crate::file::Files;
+use crate::file_locks::Locks;
 use crate::namespace::Namespace;
 use crate::namespace::delegation::HeldDelegation;
 
@@ -21,17 +22,18 @@ pub trait Keeper: Send + Sync {
     fn drop_all(&self);
 }
 
-/// Applies recalls to the delegations, the open files and the front end's cache.
+/// Applies recalls to the delegations, the file locks, the open files and the front end's cache.
 pub(crate) struct ClientRecalls {
     namespace: Namespace,
     files: Arc<Files>,
+    locks: Arc<Locks>,
     /// Empty until a front end, which is built on the finished client, calls `Client::keep`.
     keeper: OnceLock<Arc<dyn Keeper>>,
 }
 
 impl ClientRecalls {
-    pub(crate) fn new(namespace: Namespace, files: Arc<Files>) -> ClientRecalls {
-        ClientRecalls { namespace, files, keeper: OnceLock::new() }
+    pub(crate) fn new(namespace: Namespace, files: Arc<Files>, locks: Arc<Locks>) -> ClientRecalls {
+        ClientRecalls { namespace, files, locks, keeper: OnceLock::new() }
     }
 
     /// Sets the front end's cache. Later calls have no effect.
@@ -78,6 +80,7 @@ impl RecallHandler for ClientRecalls {
 
     fn shard_answered(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
         self.namespace.delegations().confirm(session, shard, sent);
+        self.locks.shard_answered(session, shard, sent);
         self.remove_ended_delegations();
     }
 
@@ -90,6 +93,10 @@ impl RecallHandler for ClientRecalls {
                 _ => drop(tokio::spawn(self.clone().give_back_unknown(directory))),
             }
         }
+    }
+
+    fn file_locks_recalled(&self, files: &[InodeId]) {
+        self.locks.recall(files);
     }
 
     fn is_open(&self, inode: InodeId) -> bool {

@@ -21,6 +21,8 @@ pub trait RecallHandler: Send + Sync {
     fn shard_answered(&self, session: SessionId, shard: ShardId, sent: BootInstant);
     /// Starts giving back the delegations of these directories.
     fn delegations_recalled(self: Arc<Self>, directories: Vec<InodeId>);
+    /// Starts handing back the file locks of these files.
+    fn file_locks_recalled(&self, files: &[InodeId]);
     /// Whether this client has a file open, so that the shard must keep it without a name.
     fn is_open(&self, inode: InodeId) -> bool;
 }

@@ -75,7 +75,9 @@ impl RecallLoop {
                 }
                 // A split may have created a shard that knows the session and must be polled.
                 if connection.router.epoch() != epoch {
-                    keep_alive::renew_all(&connection, &self.session).await;
+                    // Spawned, so that an unreachable shard does not delay this shard's recalls.
+                    let session = self.session.clone();
+                    tokio::spawn(async move { keep_alive::renew_all(&connection, &session).await });
                 }
             }
         })
@@ -91,6 +93,10 @@ impl RecallLoop {
 
     /// Acts on the answer to a poll sent at `sent`, and prepares the next poll.
     fn apply(&mut self, connection: &ClusterConnection, sent: BootInstant, recalled: Recalled) {
+        // First, because dropping caches takes time, and a lock request waits only briefly.
+        if let Some(handler) = connection.recall_handler.current() {
+            handler.file_locks_recalled(&recalled.file_locks);
+        }
         if recalled.attachment != self.listener.attachment {
             self.drop_leases(connection);
             (self.listener.attachment, self.listener.dropped) = (recalled.attachment, 0);

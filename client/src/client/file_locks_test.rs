@@ -8,7 +8,7 @@ use pando_segments::{Store, StoreConfig};
 use pando_types::caller::Caller;
 use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
 use pando_types::request::{
-    ApplyChange, FileRequest, Request, RequestMessage, Response, ResponseMessage, StatusRequest,
+    ApplyChange, FileRequest, Recalled, Request, RequestMessage, Response, ResponseMessage, StatusRequest,
 };
 use pando_types::shard_map::ShardMap;
 use pando_types::{Command, NodeId, Reply, SessionId};
@@ -35,9 +35,10 @@ impl Handler for MockShard {
         let answer = match message.request {
             Request::Status(StatusRequest::ReadShardMap(_)) => Response::ShardMap(self.map.lock().clone().unwrap()),
             Request::File(FileRequest::OpenSession(_)) => Response::Session(SESSION),
-            Request::File(FileRequest::PollLockRecalls(_)) => {
+            Request::File(FileRequest::PollRecalls(_)) => {
                 let recalled = tokio::time::timeout(Duration::from_secs(1), self.recalled.notified()).await;
-                Response::Inodes(recalled.map(|()| vec![FILE]).unwrap_or_default())
+                let file_locks = recalled.map(|()| vec![FILE]).unwrap_or_default();
+                Response::Recalled(Recalled { file_locks, ..Recalled::default() })
             }
             Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => match envelope.command {
                 Command::Lock { change, .. } => {

@@ -1,8 +1,8 @@
 //! Calls about file locks (flock, fcntl). Not here: the locks that a client grants locally.
 
 use pando_types::file_lock::{Lock, LockChange, LockReply};
-use pando_types::request::{FindBlocker, KeepAlive, PollLockRecalls};
-use pando_types::{Command, FsError, InodeId, Reply, SessionId, ShardId};
+use pando_types::request::{FindBlocker, KeepAlive};
+use pando_types::{Command, FsError, InodeId, Reply, SessionId};
 
 use super::Meta;
 
@@ -40,13 +40,6 @@ impl Meta {
         detect: bool,
     ) -> Result<Option<Lock>, FsError> {
         self.calls.ask(inode.slot(), FindBlocker { inode, wanted, wait, detect }).await
-    }
-
-    /// Polls a shard for the files whose locks it recalls. `one` is any inode of that shard.
-    #[doc(hidden)]
-    pub async fn lock_recalls(&self, shard: ShardId, one: InodeId) -> Result<Vec<InodeId>, FsError> {
-        let session = self.live_session()?;
-        self.calls.ask(one.slot(), PollLockRecalls { shard, session }).await
     }
 
     /// Renews the session at an inode's shard. Fails as stale if the session has ended there.

@@ -1,4 +1,8 @@
 //! Keeps the session alive at all shards, and starts a recall loop for each shard that knows it.
+//!
+//! Polls renew the session too, but cannot replace keep-alives: a poll gives up within the short
+//! lease TTL, waits for the caches above, and reaches only shards that are known to have the
+//! session.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -6,12 +6,13 @@
 //!
 //! Not here: closing sessions (`sessions.rs`), the content of a poll (`recalls.rs`).
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use pando_types::SessionId;
-use pando_types::limits::DELEGATION_TTL_MS;
+use pando_types::limits::{DELEGATION_TTL_MS, RECALLS_PER_ANSWER_MAX};
+use pando_types::{InodeId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -44,6 +45,9 @@ struct Client {
     last_active: Option<Instant>,
     /// `None` if the client has not polled this replica, or not for a long time.
     queue: Option<RecallQueue>,
+    /// The files whose locks the client must hand back. They belong to the session, and so must not
+    /// create a queue, which would make the client count as polling.
+    recalled_locks: BTreeSet<InodeId>,
 }
 
 impl Clients {
@@ -83,6 +87,7 @@ impl Clients {
     pub(super) fn set_sessions(&self, open: &[SessionId]) {
         self.update_all(|session, client| {
             if open.binary_search(&session).is_err() {
+                client.recalled_locks.clear();
                 self.set_last_active(client, None);
             }
         });
@@ -111,6 +116,25 @@ impl Clients {
         let polls = |queue: &mut RecallQueue| queue.has_polled || queue.is_polled(Instant::now());
         sessions.retain(|session| self.with_queue(*session, polls).unwrap_or(include_unknown));
         sessions
+    }
+
+    /// Asks the home client of a file to hand back the file's locks.
+    pub(super) fn recall_file_locks(&self, home: SessionId, file: InodeId) {
+        let mut client = self.table.entry(home).or_default();
+        client.recalled_locks.insert(file);
+        if let Some(queue) = &client.queue {
+            queue.wake.notify_one();
+        }
+    }
+
+    pub(super) fn has_lock_recalls(&self, session: SessionId) -> bool {
+        self.table.get(&session).is_some_and(|client| !client.recalled_locks.is_empty())
+    }
+
+    /// Takes the lock recalls for one answer. If it is lost, the waiting requests add them again.
+    pub(super) fn take_lock_recalls(&self, session: SessionId) -> Vec<InodeId> {
+        let Some(mut client) = self.table.get_mut(&session) else { return Vec::new() };
+        std::iter::from_fn(|| client.recalled_locks.pop_first()).take(RECALLS_PER_ANSWER_MAX).collect()
     }
 
     /// Calls `access` with the client's recall queue, if it has one. A part of the table is locked
@@ -144,11 +168,11 @@ impl Clients {
         }
     }
 
-    /// Updates every client, and removes those that have neither a session nor a queue.
+    /// Updates every client, and removes those that have no session, queue or lock recall.
     fn update_all(&self, update: impl Fn(SessionId, &mut Client)) {
         self.table.retain(|session, client| {
             update(*session, client);
-            client.last_active.is_some() || client.queue.is_some()
+            client.last_active.is_some() || client.queue.is_some() || !client.recalled_locks.is_empty()
         });
     }
 
@@ -200,6 +224,17 @@ mod tests {
         assert_eq!(clients.session_count(), 2);
         assert!(!clients.renew(SessionId(1)));
         assert_eq!(clients.expired(old + Duration::from_secs(30), Duration::from_secs(30)), []);
+    }
+
+    #[test]
+    fn lock_recall_at_a_new_leader_is_kept_and_does_not_count_as_a_poll() {
+        let (clients, open, closed) = (Clients::default(), SessionId(1), SessionId(2));
+        clients.recall_file_locks(open, InodeId(7));
+        clients.recall_file_locks(closed, InodeId(8));
+        clients.set_sessions(&[open]);
+        assert!(!clients.is_polling(open, Instant::now()));
+        assert_eq!(clients.take_lock_recalls(open), [InodeId(7)]);
+        assert!(!clients.has_lock_recalls(open) && clients.table.len() == 1);
     }
 
     #[tokio::test(start_paused = true)]

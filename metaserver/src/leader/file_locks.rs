@@ -8,7 +8,7 @@
 //! being a file's home only by handing it back or by losing its session; until then the whole file
 //! counts as locked; every wait ends after [`ANSWER_AFTER`].
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -29,17 +29,9 @@ const ANSWER_AFTER: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
 /// The requests that wait for file locks in one shard.
 #[derive(Default)]
 pub(crate) struct LockWaits {
-    clients: Mutex<HashMap<SessionId, Asked>>,
     waits: Mutex<WaitGraph>,
     /// Notified when a file's locks change.
     watched: Mutex<HashMap<InodeId, Weak<Notify>>>,
-}
-
-/// What a client is to be told.
-#[derive(Default)]
-struct Asked {
-    files: BTreeSet<InodeId>,
-    more: Arc<Notify>,
 }
 
 /// Registers a waiter for deadlock detection until it is dropped.
@@ -52,18 +44,6 @@ impl Drop for WaitGuard<'_> {
 }
 
 impl LockWaits {
-    fn ask(&self, client: SessionId, file: InodeId) {
-        let mut clients = self.clients.lock();
-        let asked = clients.entry(client).or_default();
-        asked.files.insert(file);
-        asked.more.notify_one();
-    }
-
-    fn take(&self, client: SessionId) -> Vec<InodeId> {
-        let asked = self.clients.lock().remove(&client);
-        asked.map(|asked| asked.files.into_iter().collect()).unwrap_or_default()
-    }
-
     fn watch(&self, file: InodeId) -> Arc<Notify> {
         let mut watched = self.watched.lock();
         if let Some(notify) = watched.get(&file).and_then(Weak::upgrade) {
@@ -146,7 +126,7 @@ impl Leader {
                     return Ok(vec![assumed_lock(holder, wanted)]);
                 }
                 Some(FileLocks::Home(holder)) => {
-                    self.lock_waits.ask(holder, file);
+                    self.clients.recall_file_locks(holder, file);
                     let _ = tokio::time::timeout_at(deadline, change).await;
                 }
             }
@@ -176,15 +156,5 @@ impl Leader {
             let _waiting = detect.then(|| self.lock_waits.wait(wanted.owner, &blockers)).transpose()?;
             let _ = tokio::time::timeout_at(deadline, change).await;
         }
-    }
-
-    /// The files that others want of this client, once there are some or some time has passed.
-    pub(crate) async fn lock_recalls(&self, client: SessionId) -> Result<Vec<InodeId>, FsError> {
-        self.keep_alive(client).await?;
-        let more = self.lock_waits.clients.lock().entry(client).or_default().more.clone();
-        let _ = tokio::time::timeout(ANSWER_AFTER, more.notified()).await;
-        // The client goes on deciding about files by this answer.
-        self.replica.read(|_| Ok(())).await?;
-        Ok(self.lock_waits.take(client))
     }
 }

@@ -1,4 +1,5 @@
-//! The long poll through which a leader recalls leases and delegations, and asks about orphans.
+//! The long poll through which a leader recalls leases, delegations and file locks, and asks about
+//! open orphans.
 //!
 //! Each client polls all the time. An answer carries the recalls, and the next poll acknowledges
 //! them and renews everything else. A client that is new to this leader, or was silent for too
@@ -52,7 +53,7 @@ impl Leader {
         self.open_files.report_closed(session, &closed);
         let recalled = match poll.wake {
             Some(wake) => {
-                if !poll.has_recalls {
+                if !poll.has_recalls && !self.clients.has_lock_recalls(session) {
                     let _ = tokio::time::timeout(ANSWER_AFTER, wake.notified()).await;
                 }
                 self.clients.next_answer(session)
@@ -62,7 +63,7 @@ impl Leader {
         // The answer renews the client's rights, so it needs a confirmed leader and an open
         // session.
         match self.replica.read(|view| is_open(view, self.replica.shard, session)).await? {
-            true => Ok(recalled),
+            true => Ok(Recalled { file_locks: self.clients.take_lock_recalls(session), ..recalled }),
             false => Err(FsError::stale(format!("session {session} has ended"))),
         }
     }

@@ -1,7 +1,7 @@
 //! Tests of file locks between several clients of one server.
 
 use pando_types::file_lock::{Flavour, Lock, LockChange, LockReply, Owner};
-use pando_types::request::{FindBlocker, PollLockRecalls, Response};
+use pando_types::request::{FindBlocker, Response};
 
 use super::*;
 
@@ -22,11 +22,21 @@ impl Client {
         self.take(inode, lock).await == LockReply::Home { session: self.session, locks: Some(vec![]) }
     }
 
+    /// Attaches, then waits for one poll. Returns the files whose locks are recalled.
     async fn recalls(&self) -> Vec<InodeId> {
-        match self.ask(PollLockRecalls { shard: ShardId(0), session: self.session }).await {
-            Ok(Response::Inodes(files)) => files,
-            other => panic!("{other:?}"),
+        let (mut listener, mut files) = (Listener::default(), Vec::new());
+        for _ in 0..2 {
+            match self.ask(PollRecalls { shard: ShardId(0), session: self.session, listener, open: Vec::new() }).await {
+                Ok(Response::Recalled(recalled)) => {
+                    (listener.attachment, files) = (recalled.attachment, recalled.file_locks)
+                }
+                other => panic!("{other:?}"),
+            }
+            if !files.is_empty() {
+                break;
+            }
         }
+        files
     }
 
     async fn wait_for(&self, inode: InodeId, lock: Lock) -> Result<Option<Lock>, Errno> {

@@ -38,9 +38,7 @@ pub(super) async fn dispatch(
         FileRequest::KeepAlive(request) => answer(request, |r| session::keep_alive(node, epoch, r)).await,
         FileRequest::CloseSession(request) => answer(request, |r| session::close(node, r)).await,
         FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, epoch, r)).await,
-        FileRequest::PollLockRecalls(request) => {
-            answer(request, |r| async move { node.leader(r.shard)?.lock_recalls(r.session).await }).await
-        }
+
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
         FileRequest::ReadTotals(request) => {
             answer(request, |r| read_shard(node, r.shard, move |view| read::totals(view, r.shard))).await

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use pando_metaserver::Transport;
 use pando_types::request::{
     Answer, ApplyChange, Ask, InodeQuery, InodeRef, JoinSession, KeepAlive, Listener, Located, Lookup, OpenSession,
-    PollLockRecalls, PollRecalls, ReadShardMap, Recalled, Request, RequestMessage, Response,
+    PollRecalls, ReadShardMap, Recalled, Request, RequestMessage, Response,
 };
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{
@@ -87,7 +87,8 @@ impl Client {
     pub async fn is_kept_alive_at(&mut self, node: NodeId) -> bool {
         let (shard, session) = (ShardId(0), self.session);
         let kept = self.ask_node(node, KeepAlive { shard, session }).await.is_ok();
-        kept || self.ask_node(node, PollLockRecalls { shard, session }).await.is_ok()
+        let poll = PollRecalls { shard, session, listener: Listener::default(), open: Vec::new() };
+        kept || self.ask_node(node, poll).await.is_ok()
     }
 
     /// Sends a change without routing it to fragments, and returns the reply. Sometimes also checks

@@ -18,7 +18,6 @@ request_group! {
         KeepAlive => (),
         CloseSession => (),
         PollRecalls => Recalled,
-        PollLockRecalls => Vec<InodeId>,
         FindBlocker => Option<Lock>,
         ReadTotals => Totals,
         ListSnapshots => Vec<NamedSnapshot>,
@@ -64,8 +63,8 @@ pub struct CloseSession {
     pub session: SessionId,
 }
 
-/// Waits up to a second for recalls of the session's leases and delegations. The answer also renews
-/// those that are not recalled.
+/// Waits up to a second for recalls of the session's leases, delegations and file locks. The answer
+/// also renews those that are not recalled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PollRecalls {
     pub shard: ShardId,
@@ -73,13 +72,6 @@ pub struct PollRecalls {
     pub listener: Listener,
     /// The files of the last [`Recalled::nameless`] that the client has open.
     pub open: Vec<InodeId>,
-}
-
-/// Waits up to a second for files whose locks the session manages and another client wants.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PollLockRecalls {
-    pub shard: ShardId,
-    pub session: SessionId,
 }
 
 /// Finds a file lock that conflicts with `wanted`.
@@ -152,7 +144,7 @@ pub struct Listener {
     pub keeps: bool,
 }
 
-/// The leases and delegations that a shard's leader recalls from a client.
+/// The leases, delegations and file locks that a shard's leader recalls from a client.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Recalled {
     /// The leader's number for the client's set of leases. If it differs from the client's number,
@@ -167,4 +159,7 @@ pub struct Recalled {
     pub nameless: Vec<InodeId>,
     /// Delegated directories that others wait for.
     pub delegations: Vec<InodeId>,
+    /// Files whose locks the client manages and another client wants. At most
+    /// [`crate::limits::RECALLS_PER_ANSWER_MAX`].
+    pub file_locks: Vec<InodeId>,
 }

@@ -14,7 +14,7 @@ use crate::command::Reply;
 use crate::comparison::{Comparison, DigestProgress};
 use crate::error::FsError;
 use crate::file_lock::Lock;
-use crate::ids::{InodeId, RaftId, SegmentId, SessionId, SlotId};
+use crate::ids::{RaftId, SegmentId, SessionId, SlotId};
 use crate::intent::Step;
 use crate::name::XattrName;
 use crate::report::{ClusterReport, NodeReport};
@@ -66,7 +66,6 @@ responses! {
     Xattrs(Vec<XattrName>),
     Session(SessionId),
     Recalled(Recalled),
-    Inodes(Vec<InodeId>),
     Blocker(Option<Lock>),
     Totals(Totals),
     Snapshots(Vec<NamedSnapshot>),
