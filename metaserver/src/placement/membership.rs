@@ -106,7 +106,7 @@ pub(crate) async fn change_node(node: &LocalNode, id: NodeId, change: NodeChange
         }
     }
     change_map(node, &root, |map| {
-        let unknown = || refused(Errno::ENOENT, &format!("there is no node {id}; `pando node list` lists them"));
+        let unknown = || refused(Errno::ENOENT, &format!("there is no node {id}; see `pando node list`"));
         let node = map.nodes.iter_mut().find(|n| n.id == id).ok_or_else(unknown)?;
         match change {
             NodeChange::Drain | NodeChange::Undrain => {

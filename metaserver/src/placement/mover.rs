@@ -80,7 +80,7 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
 /// Makes a shard's slots and voters match the map.
 async fn follow(node: &LocalNode, replica: &Replica, live: &LiveNodes) {
     log_failure(apply_splits(node, replica).await, "a shard is not split yet");
-    log_failure(voters::follow_map(node, replica, live).await, "the members of a shard are left as they are for now");
+    log_failure(voters::follow_map(node, replica, live).await, "cannot change the voters of a shard yet");
 }
 
 pub(super) fn log_failure(result: Result<(), FsError>, what: &str) {

@@ -95,7 +95,7 @@ pub(crate) async fn move_replica(node: &LocalNode, shard: ShardId, from: NodeId,
 }
 
 fn unknown_shard(shard: ShardId) -> FsError {
-    refused(Errno::ENOENT, &format!("there is no shard {shard}; `pando shard list` lists them"))
+    refused(Errno::ENOENT, &format!("there is no shard {shard}; see `pando shard list`"))
 }
 
 /// Formats node ids for a message.

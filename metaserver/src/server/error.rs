@@ -83,7 +83,7 @@ pub enum ServerError {
     #[error("{0}")]
     Removed(String),
     /// The map could not be read or written.
-    #[error("this node cannot take its place in the cluster: {0}")]
+    #[error("this node cannot register in the cluster: {0}")]
     Member(String),
     /// The certificates cannot be used.
     #[error(transparent)]

@@ -25,7 +25,7 @@ pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
         let failed = found.iter().filter(|(_, replica)| !replica.working);
         problems.extend(failed.map(|(id, _)| {
             format!(
-                "the replica of shard {} on node {id} has failed; its log says why, restart it once that is mended",
+                "the replica of shard {} on node {id} has failed; its log says why, restart it after fixing the cause",
                 shard.id
             )
         }));
@@ -40,7 +40,7 @@ pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
         let up = shard.replicas.iter().filter(|id| works(id) && !lost.contains(id)).count();
         let (all, wanted) = (shard.replicas.len(), usize::from(map.replicas));
         if up < all && all > 1 {
-            let consequence = if up * 2 > all { "it works on" } else { "it takes no changes" };
+            let consequence = if up * 2 > all { "it is still available" } else { "it takes no changes" };
             problems.push(format!("shard {} has {up} of its {all} replicas, {consequence}", shard.id));
         }
         if all < wanted && map.nodes.len() > 1 {
@@ -107,7 +107,8 @@ mod tests {
         assert_eq!(problems(&map, &[node(1, true), node(2, true), node(3, true)]), Vec::<String>::new());
         let found = problems(&map, &[node(1, true), node(2, true), node(3, false)]);
         assert!(
-            found[0].contains("node 3 at c:1 does not answer") && found[1].contains("2 of its 3 replicas, it works on")
+            found[0].contains("node 3 at c:1 does not answer")
+                && found[1].contains("2 of its 3 replicas, it is still available")
         );
         let found = problems(&map, &[node(1, true), node(2, false), node(3, false)]);
         assert!(found[2].contains("it takes no changes"), "{found:?}");

@@ -48,7 +48,7 @@ fn status_without_a_majority_names_the_nodes_within_a_second() {
     fs::create_dir(mount.join("below")).unwrap();
     expect(&cluster, "status --check mnt-0", 0, " ok\n", SECOND);
     cluster.pause(2);
-    expect(&cluster, "status @2", 0, "2 of its 3 replicas, it works on", SECOND);
+    expect(&cluster, "status @2", 0, "2 of its 3 replicas, it is still available", SECOND);
     expect(&cluster, "status --check @3,@1", 3, "`pando node remove 3`", SECOND);
     cluster.pause(1);
     assert!(!text(&expect(&cluster, "status @1", 1, NO_MAJORITY, SECOND)).contains("node remove"));
@@ -66,7 +66,7 @@ fn status_without_a_majority_names_the_nodes_within_a_second() {
         expect(&cluster, line, 1, NO_MAJORITY, 5 * SECOND);
     }
     let log = cluster.log(0);
-    assert!(log.matches("the members of a shard are left").count() < 6, "{log}");
+    assert!(log.matches("cannot change the voters of a shard").count() < 6, "{log}");
 
     for has_map in [true, false] {
         cluster.kill(0);
@@ -80,7 +80,7 @@ fn status_without_a_majority_names_the_nodes_within_a_second() {
         assert_eq!(found, json!(["unavailable", null, true, false]));
     }
     cluster.start_node(1);
-    expect(&cluster, "status @1", 0, "it works on", SECOND);
+    expect(&cluster, "status @1", 0, "it is still available", SECOND);
 }
 
 #[test]

@@ -54,7 +54,7 @@ pub(super) struct Touched {
 }
 
 pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> Touched {
-    // A directory that is removed, replaced or moved loses its own leases too.
+    // A directory that is removed or replaced loses its own leases too.
     let named = |parent, name| read::directory_named(view, parent, name).ok().flatten();
     let directories = |directories: Vec<InodeId>| Touched { directories, ..Touched::default() };
     let files = |files: Vec<InodeId>| Touched { files, ..Touched::default() };
