@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use pando_client::{BUFFER_BYTES_MIN, Client, ClientConfig};
-use pando_metaserver::{Config, Server};
+use pando_metaserver::{Config, MetadataServer};
 use pando_types::command::{AttrChange, Create, NewNode, RenameMode};
 use pando_types::{Errno, FileName, FsError, InodeId};
 use pando_vfs::{
@@ -27,7 +27,7 @@ pub struct Fixture {
     /// Requests of root and of [`USER_ID`], from an unknown thread.
     pub root: KernelRequest,
     pub user: KernelRequest,
-    server: Server,
+    server: MetadataServer,
     _folder: TempDir,
 }
 
@@ -41,7 +41,7 @@ impl Fixture {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("objects")).unwrap();
         let config = Config::new(folder.path().join("meta"), format!("file://{}/objects", folder.path().display()));
-        let server = Server::start(Config { listen: "127.0.0.1:0".into(), ..config }).await.unwrap();
+        let server = MetadataServer::start(Config { listen: "127.0.0.1:0".into(), ..config }).await.unwrap();
         let config = ClientConfig { sync_names: true, memory_max: Some(BUFFER_BYTES_MIN), ..ClientConfig::default() };
         let client = Client::connect(&server.address().to_string(), config).await.unwrap();
         let mut config = VfsConfig {
