@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::limits::{POLL_INTERVAL, RELEASE_TIME_MAX};
 
 /// The flag of an open by exec (`__FMODE_EXEC` in Linux).
-const FMODE_EXEC: i32 = 0x20;
+pub(crate) const FMODE_EXEC: i32 = 0x20;
 
 /// The inode of each handle that was opened by exec.
 #[derive(Default)]

@@ -40,28 +40,29 @@ impl KernelRequest {
     }
 
     /// Changes attributes. Returns the new ones, and how long the kernel may cache them.
-    pub async fn setattr(&self, inode: InodeId, to: SetAttrArgs) -> Result<(Attr, Duration), FsError> {
+    pub async fn setattr(&self, inode: InodeId, args: SetAttrArgs) -> Result<(Attr, Duration), FsError> {
         let since = self.client.moment();
-        let to = if self.is_squashed { self.may_set(inode, to).await? } else { to };
-        if to.size.is_some() || to.uid.is_some() || to.gid.is_some() {
+        let mut change = AttrChange {
+            mode: args.mode.map(|m| m & pando_types::attr::MODE_BITS),
+            uid: args.uid,
+            gid: args.gid,
+            atime: args.atime,
+            mtime: args.mtime,
+            kill_privileges: args.size.is_some() && self.loses_privileges(),
+        };
+        if self.is_squashed {
+            self.check_setattr(inode, &mut change, args.size.is_some() && args.handle.is_none()).await?;
+        }
+        if args.size.is_some() || args.uid.is_some() || args.gid.is_some() {
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
-        let change = AttrChange {
-            mode: to.mode.map(|m| m & pando_types::attr::MODE_BITS),
-            uid: to.uid,
-            gid: to.gid,
-            atime: to.atime,
-            mtime: to.mtime,
-            kill_privileges: to.size.is_some() && self.loses_privileges(),
-        };
-        let attr = self
-            .with_truncation(inode, to.size, self.client.setattr(inode, change, to.size, to.handle.map(HandleId)))
-            .await;
+        let handle = args.handle.map(HandleId);
+        let attr = self.with_truncation(inode, args.size, self.client.setattr(inode, change, args.size, handle)).await;
         if self.fs.caches_directory_names() {
             self.fs.directory_names.invalidate(inode, self.client.next_moment());
         }
         let attr = attr.map_err(|error| self.stale_if_removed(inode, error))?;
-        if to.size.is_none() {
+        if args.size.is_none() {
             self.prepare_size(&attr, since).await;
         }
         self.fs.inodes.invalidate_xattrs(inode);

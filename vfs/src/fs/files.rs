@@ -4,8 +4,8 @@
 
 use std::iter::successors;
 
+use pando_client::permission::CHANGE_NAMES;
 use pando_client::{HandleId, OpenMode, Opened, SeekTo};
-use pando_types::acl::{EXECUTE, WRITE};
 use pando_types::command::{AttrChange, NewNode};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
@@ -67,7 +67,7 @@ impl KernelRequest {
 
     /// Creates and opens a file whose name was absent at the kernel's lookup.
     pub async fn create(&self, new: CreateArgs, flags: i32) -> Result<(EntryReply, OpenReply), FsError> {
-        self.require(Need::Access(new.parent, WRITE | EXECUTE)).await?;
+        self.require(Need::Access(new.parent, CHANGE_NAMES)).await?;
         self.fs.local_copies.iter().for_each(|local_copies| local_copies.stop());
         let since = self.client.moment();
         let mode = OpenMode { truncate: false, staged: self.is_staged(new.parent), ..open_mode(flags) };
@@ -79,13 +79,13 @@ impl KernelRequest {
                     let entry = self.entry_reply(new.parent, &create.name, opened.attr.clone(), since);
                     return Ok((entry, self.open_reply(&opened, mode)));
                 }
-                Err(e) if e.errno == Errno::EEXIST && flags & libc::O_EXCL == 0 => {}
-                Err(e) => return Err(e),
+                Err(error) if error.errno == Errno::EEXIST && flags & libc::O_EXCL == 0 => {}
+                Err(error) => return Err(error),
             }
             match self.client.lookup(new.parent, &create.name).await {
                 Ok(attr) => return self.open_existing(new.parent, &create.name, attr, flags).await,
-                Err(e) if e.errno == Errno::ENOENT => {}
-                Err(e) => return Err(e),
+                Err(error) if error.errno == Errno::ENOENT => {}
+                Err(error) => return Err(error),
             }
         }
         Err(Errno::ESTALE.into())
@@ -101,7 +101,7 @@ impl KernelRequest {
         attr: Attr,
         flags: i32,
     ) -> Result<(EntryReply, OpenReply), FsError> {
-        let may_open = self.user.uid == 0 || self.user.uid == attr.uid && attr.mode & 0o600 == 0o600;
+        let may_open = self.user.is_root() || self.user.uid == attr.uid && attr.mode & 0o600 == 0o600;
         if attr.kind != FileKind::File || !may_open {
             return Err(Errno::ESTALE.into());
         }
@@ -148,75 +148,78 @@ impl KernelRequest {
 
     /// Writes without waiting. `None` means that nothing was written and that the front end must
     /// call [`Self::write`].
-    pub fn try_write(&self, to: WriteArgs, data: &[u8]) -> Option<Result<u32, FsError>> {
-        if to.from_page && self.fs.appending.contains(&HandleId(to.handle)) {
+    pub fn try_write(&self, args: WriteArgs, data: &[u8]) -> Option<Result<u32, FsError>> {
+        if args.from_page && self.fs.appending.contains(&HandleId(args.handle)) {
             return None;
         }
-        if self.may_clear_setgid(to) && self.loses_setgid(to.inode) || self.write_exposes_padding(to, data.len()) {
+        if self.may_clear_setgid(args) && self.loses_setgid(args.inode) || self.write_exposes_padding(args, data.len())
+        {
             return None;
         }
-        if self.write_bypasses_pages(to) || !to.from_page && self.fs.abandoned.blocks(RequestEffect::Change(to.inode)) {
+        if self.write_bypasses_pages(args)
+            || !args.from_page && self.fs.abandoned.blocks(RequestEffect::Change(args.inode))
+        {
             return None;
         }
-        let result = self.client.try_write(HandleId(to.handle), to.offset, data, self.kills_privileges(to))?;
+        let result = self.client.try_write(HandleId(args.handle), args.offset, data, self.kills_privileges(args))?;
         if let Ok(written) = result {
-            self.note_extended(to.inode, to.offset + written as u64);
+            self.note_extended(args.inode, args.offset + written as u64);
         }
-        self.note_changed([to.inode]);
+        self.note_changed([args.inode]);
         Some(result.map(|n| n as u32))
     }
 
     /// Fails with EINTR if `cancelled` completes before the client has accepted the bytes.
     pub(super) async fn write_until(
         &self,
-        to: WriteArgs,
+        args: WriteArgs,
         data: &[u8],
         cancelled: impl Future<Output = ()>,
     ) -> Result<u32, FsError> {
-        let handle = HandleId(to.handle);
-        if to.from_page && self.fs.appending.contains(&handle) {
-            return self.write_page(to, data).await;
+        let handle = HandleId(args.handle);
+        if args.from_page && self.fs.appending.contains(&handle) {
+            return self.write_page(args, data).await;
         }
         let write = async {
-            if !to.from_page {
-                self.fs.abandoned.wait_turn(RequestEffect::Change(to.inode)).await;
+            if !args.from_page {
+                self.fs.abandoned.wait_turn(RequestEffect::Change(args.inode)).await;
             }
-            if self.may_clear_setgid(to) {
-                self.clear_setgid_for_change(to.inode).await?;
+            if self.may_clear_setgid(args) {
+                self.clear_setgid_for_change(args.inode).await?;
             }
-            self.drop_bypassed_pages(to, data.len()).await;
-            self.client.write(handle, to.offset, data, self.kills_privileges(to)).await
+            self.drop_bypassed_pages(args, data.len()).await;
+            self.client.write(handle, args.offset, data, self.kills_privileges(args)).await
         };
         let written = tokio::select! {
             biased;
             written = write => written?,
             () = cancelled => return Err(Errno::EINTR.into()),
         };
-        self.drop_bypassed_pages(to, written).await;
-        let end = to.offset + written as u64;
-        match (to.from_page, self.writes_through_pages(to)) {
+        self.drop_bypassed_pages(args, written).await;
+        let end = args.offset + written as u64;
+        match (args.from_page, self.writes_through_pages(args)) {
             (true, _) => {}
-            (false, true) => self.prepare_cached_extension(to, end).await,
-            (false, false) => self.prepare_extension(to.inode, end).await,
+            (false, true) => self.prepare_cached_extension(args, end).await,
+            (false, false) => self.prepare_extension(args.inode, end).await,
         }
-        self.note_changed([to.inode]);
+        self.note_changed([args.inode]);
         Ok(written as u32)
     }
 
     /// Writes a dirty page through a temporary handle. The kernel has chosen an append handle,
     /// which would put the page at the end of the file.
-    async fn write_page(&self, to: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
+    async fn write_page(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
         let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
-        let opened = self.client.open(to.inode, mode).await?;
-        let written = self.client.write(opened.handle, to.offset, data, false).await;
+        let opened = self.client.open(args.inode, mode).await?;
+        let written = self.client.write(opened.handle, args.offset, data, false).await;
         self.client.release(opened.handle).await;
-        self.note_changed([to.inode]);
+        self.note_changed([args.inode]);
         Ok(written? as u32)
     }
 
     /// The kernel sets `kill_privileges` for the real caller, which may be a squashed root.
-    pub(super) fn kills_privileges(&self, to: WriteArgs) -> bool {
-        to.kill_privileges || self.is_squashed && !to.from_page
+    pub(super) fn kills_privileges(&self, args: WriteArgs) -> bool {
+        args.kill_privileges || self.is_squashed && !args.from_page
     }
 
     pub async fn fsync(&self, handle: u64) -> Result<(), FsError> {

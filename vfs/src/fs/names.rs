@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use pando_types::acl::{EXECUTE, READ, WRITE};
+use pando_client::permission::{CHANGE_NAMES, EXECUTE, READ};
 use pando_types::command::{Create, NewNode, RenameMode};
 use pando_types::{Errno, FileName, FsError, InodeId};
 
@@ -77,7 +77,7 @@ impl KernelRequest {
 
     /// Creates an inode without opening it.
     async fn make(&self, new: CreateArgs, node: NewNode) -> Result<EntryReply, FsError> {
-        self.require(Need::Access(new.parent, WRITE | EXECUTE)).await?;
+        self.require(Need::Access(new.parent, CHANGE_NAMES)).await?;
         let (since, create) = (self.client.moment(), self.create_command(&new, node)?);
         let (parent, name) = (create.parent, create.name.clone());
         let attr = self.client.create(create).await?;
@@ -166,7 +166,7 @@ impl KernelRequest {
     }
 
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<EntryReply, FsError> {
-        self.require(Need::Access(parent, WRITE | EXECUTE)).await?;
+        self.require(Need::Access(parent, CHANGE_NAMES)).await?;
         let (since, name) = (self.client.moment(), FileName::new(name)?);
         let attr = self.client.link(inode, parent, &name).await?;
         self.prepare_size(&attr, since).await;

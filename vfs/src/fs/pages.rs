@@ -74,13 +74,13 @@ impl KernelRequest {
     }
 
     /// Whether the reply to a write makes the kernel raise its size over a padded page.
-    pub(super) fn write_exposes_padding(&self, to: WriteArgs, length: usize) -> bool {
-        let end = to.offset + length as u64;
-        !to.from_page
+    pub(super) fn write_exposes_padding(&self, args: WriteArgs, length: usize) -> bool {
+        let end = args.offset + length as u64;
+        !args.from_page
             && self
                 .fs
                 .pages
-                .with(to.inode, |file| end > file.size && (file.is_padded || file.growing.try_lock().is_err()))
+                .with(args.inode, |file| end > file.size && (file.is_padded || file.growing.try_lock().is_err()))
                 == Some(true)
     }
 

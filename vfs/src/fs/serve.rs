@@ -181,12 +181,12 @@ impl KernelRequest {
 
     /// Writes, waiting if necessary. After EINTR nothing has been written, because programs repeat
     /// such a write and it may be an append.
-    pub async fn write(&self, to: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
+    pub async fn write(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
         let mut listener = self.fs.interrupts.listener(self.id);
         self.write_until(
-            to,
+            args,
             data,
-            self.fs.wait_until_abandoned(&mut listener, self.thread, RequestEffect::Change(to.inode)),
+            self.fs.wait_until_abandoned(&mut listener, self.thread, RequestEffect::Change(args.inode)),
         )
         .await
     }

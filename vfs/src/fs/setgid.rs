@@ -5,6 +5,7 @@
 //! Invariant: the bit is cleared before the change, so a crash never leaves a changed file with the
 //! bit set.
 
+use pando_client::permission;
 use pando_types::acl::ACCESS_XATTR;
 use pando_types::attr::MODE_SETGID;
 use pando_types::command::AttrChange;
@@ -15,7 +16,8 @@ use super::KernelRequest;
 impl KernelRequest {
     /// Supplementary groups count only if the calling thread can be inspected.
     fn keeps_setgid(&self, group: u32) -> bool {
-        !self.loses_privileges() || self.user.gid == group || self.user_with_groups().is_in(group)
+        let is_in_group = || self.user.is_in(group) || self.user_with_groups().is_in(group);
+        permission::keeps_setgid(!self.loses_privileges(), is_in_group)
     }
 
     /// Whether a change of content or owner clears setgid, according to the kernel's attributes.

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
-use pando_client::SnapshotAncestor;
+use pando_client::{SnapshotAncestor, permission};
 use pando_types::limits::CACHED_SNAPSHOT_NAMES_MAX;
 use pando_types::{Attr, Errno, FileName, FsError, InodeId};
 
@@ -23,7 +23,7 @@ pub(super) struct SnapshotLookup {
     /// Detects that the inode number was reused for another snapshot.
     fuse_generation: u64,
     /// The skipped directories that not everybody could search.
-    restricted: Vec<SnapshotAncestor>,
+    closed: Vec<SnapshotAncestor>,
     expires: Instant,
 }
 
@@ -33,23 +33,19 @@ impl KernelRequest {
     pub(super) async fn lookup_in_snapshots(&self, parent: InodeId, name: &[u8]) -> Result<EntryReply, FsError> {
         let (since, name) = (self.client.moment(), FileName::new(name)?);
         let snapshot = Box::pin(self.lookup_snapshot(parent, &name)).await?;
-        if !self.may_enter(&snapshot) {
-            return Err(Errno::EACCES.into());
-        }
-        let name_ttl = match self.fs.config.caches && self.fs.config.squash.is_none() && snapshot.restricted.is_empty()
-        {
+        self.check_entry(&snapshot)?;
+        let name_ttl = match self.fs.config.caches && self.fs.config.squash.is_none() && snapshot.closed.is_empty() {
             true => snapshot.expires.saturating_duration_since(Instant::now()),
             false => Duration::ZERO,
         };
         Ok(EntryReply { name_ttl, ..self.entry_reply(parent, &name, snapshot.attr, since) })
     }
 
-    fn may_enter(&self, snapshot: &SnapshotLookup) -> bool {
-        if snapshot.restricted.is_empty() || self.user.is_root() || self.user.uid == snapshot.attr.uid {
-            return true;
-        }
-        let gids = [&*self.user_with_groups().groups, &[self.user.gid]].concat();
-        snapshot.restricted.iter().all(|ancestor| ancestor.permits_search(self.user.uid, &gids))
+    fn check_entry(&self, snapshot: &SnapshotLookup) -> Result<(), Errno> {
+        // Reading the groups is slow, and they do not matter in these cases.
+        let skips_groups = snapshot.closed.is_empty() || self.user.is_root() || self.user.uid == snapshot.attr.uid;
+        let user = if skips_groups { self.user.clone() } else { self.user_with_groups() };
+        permission::check_snapshot_entry(&user, &snapshot.attr, &snapshot.closed)
     }
 
     /// Call after this mount has created or removed a name in `parent`, which may be a `.snap`.
@@ -68,13 +64,13 @@ impl KernelRequest {
             return Ok(cached.clone());
         }
         let attr = self.client.lookup(parent, name).await?;
-        let (fuse_generation, restricted) =
-            (self.fs.fuse_generation(attr.inode), self.restricted_ancestors(parent, attr.inode).await?);
-        let snapshot = SnapshotLookup { attr, fuse_generation, restricted, expires: now + SNAPSHOTS_TTL };
+        let (fuse_generation, closed) =
+            (self.fs.fuse_generation(attr.inode), self.closed_ancestors(parent, attr.inode).await?);
+        let snapshot = SnapshotLookup { attr, fuse_generation, closed, expires: now + SNAPSHOTS_TTL };
         if self.fs.snapshot_names.len() >= CACHED_SNAPSHOT_NAMES_MAX {
             self.fs.snapshot_names.clear();
         }
-        if self.fs.config.caches && !snapshot.restricted.is_empty() {
+        if self.fs.config.caches && !snapshot.closed.is_empty() {
             self.fs.snapshot_names.insert(key, snapshot.clone());
         }
         Ok(snapshot)
@@ -82,13 +78,11 @@ impl KernelRequest {
 
     /// The skipped directories that not every user could search. As in the live tree, directories
     /// above the mount's root do not count.
-    async fn restricted_ancestors(&self, parent: InodeId, snapshot: InodeId) -> Result<Vec<SnapshotAncestor>, FsError> {
+    async fn closed_ancestors(&self, parent: InodeId, snapshot: InodeId) -> Result<Vec<SnapshotAncestor>, FsError> {
         let root = self.fs.inodes.root;
         if self.fs.inodes.parent(parent) == Some(root) {
             return Ok(Vec::new());
         }
-        let all = self.client.meta().snapshot_ancestors(snapshot).await?;
-        let within = all.split_inclusive(|ancestor| ancestor.inode == root).next().unwrap_or_default();
-        Ok(within.iter().filter(|ancestor| !ancestor.is_open_to_all()).cloned().collect())
+        Ok(permission::closed_ancestors(&self.client.meta().snapshot_ancestors(snapshot).await?, root))
     }
 }

@@ -1,40 +1,37 @@
-//! Squashing: some callers count as another user, and what that one may do is checked here, since the kernel checks its own callers.
+//! Permission checks for squashed callers, whom the mount maps to another user.
 //!
-//! The rules are those of Linux (`fs/namei.c`, `fs/attr.c`, `fs/xattr.c`), for a user with one group and no capabilities. Not here: callers
-//! who count as themselves. Invariant: a name is looked up for each caller anew, so that nobody walks where another may.
+//! The kernel knows only the real caller, so it cannot check the mapped user. This file fetches
+//! attributes and ACLs; the rules are in `pando_client::permission`.
+//! Invariant: with squashing the kernel caches no name, so every path walk is checked.
 
-use pando_types::acl::{ACCESS_XATTR, Acl, EXECUTE, READ, WRITE};
-use pando_types::attr::MODE_SETGID;
-use pando_types::command::SetTime;
-use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
+use pando_client::permission::{self, CHANGE_NAMES, EXECUTE, READ, WRITE};
+use pando_types::acl::{ACCESS_XATTR, Acl};
+use pando_types::command::AttrChange;
+use pando_types::{Attr, Errno, FileName, FsError, InodeId, XattrName};
 
-use super::{KernelRequest, SetAttrArgs};
+use super::KernelRequest;
+use crate::executing_files::FMODE_EXEC;
 
-/// `S_ISVTX`: who may write in a directory may take away own files only.
-const MODE_STICKY: u32 = 0o1000;
-/// What a file is opened with to be run (`__FMODE_EXEC`), which FUSE passes on.
-const OPEN_TO_RUN: i32 = 0x20;
-
-/// What a request needs to be allowed.
+/// A permission that a request needs.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Need<'a> {
-    /// All of these bits of an inode ([`READ`], [`WRITE`], [`EXECUTE`]).
+pub(super) enum Need<'a> {
+    /// All of these bits on an inode: [`READ`], [`WRITE`], [`EXECUTE`].
     Access(InodeId, u32),
-    /// To make, take away or replace a name.
+    /// Removing or replacing a name in a directory.
     Name(InodeId, &'a [u8]),
-    /// To give a name in one directory up for one in another.
+    /// Moving a name from the first directory to the second.
     Move(InodeId, &'a [u8], InodeId),
-    /// To read an extended attribute.
+    /// Reading an extended attribute.
     GetXattr(InodeId, &'a [u8]),
-    /// To set or remove one.
+    /// Setting or removing an extended attribute.
     SetXattr(InodeId, &'a [u8]),
 }
 
 impl<'a> Need<'a> {
-    /// What open(2) needs.
-    pub fn open(inode: InodeId, flags: i32) -> Need<'a> {
+    /// The permission for open(2) with these flags.
+    pub(super) fn open(inode: InodeId, flags: i32) -> Need<'a> {
         let access = match flags & libc::O_ACCMODE {
-            _ if flags & OPEN_TO_RUN != 0 => EXECUTE,
+            _ if flags & FMODE_EXEC != 0 => EXECUTE,
             libc::O_RDONLY => READ,
             libc::O_WRONLY => WRITE,
             _ => READ | WRITE,
@@ -42,8 +39,8 @@ impl<'a> Need<'a> {
         Need::Access(inode, access | if flags & libc::O_TRUNC != 0 { WRITE } else { 0 })
     }
 
-    /// What renameat2(2) needs.
-    pub fn rename(from: (InodeId, &'a [u8]), to: (InodeId, &'a [u8]), flags: u32) -> [Need<'a>; 2] {
+    /// The permissions for renameat2(2) with these flags.
+    pub(super) fn rename(from: (InodeId, &'a [u8]), to: (InodeId, &'a [u8]), flags: u32) -> [Need<'a>; 2] {
         let back = Need::Move(to.0, to.1, from.0);
         let replaces = flags & libc::RENAME_EXCHANGE == 0;
         [Need::Move(from.0, from.1, to.0), if replaces { Need::Name(to.0, to.1) } else { back }]
@@ -56,47 +53,33 @@ impl KernelRequest {
         self.require(Need::Access(inode, mask)).await
     }
 
+    /// Fails if a squashed caller lacks the permission. The kernel has checked other callers.
     pub(super) async fn require(&self, need: Need<'_>) -> Result<(), FsError> {
         if self.is_squashed { self.check(need).await } else { Ok(()) }
     }
 
     async fn check(&self, need: Need<'_>) -> Result<(), FsError> {
         match need {
-            Need::Access(inode, wanted) => self.check_access(inode, wanted).await.map(drop),
-            Need::Name(directory, name) => self.may_name(directory, name).await.map(drop),
-            Need::Move(from, name, to) => match self.may_name(from, name).await? {
-                // Its `..` changes.
-                Some(moved) if moved.kind == FileKind::Directory && from != to => {
-                    self.check_access(moved.inode, WRITE).await.map(drop)
-                }
-                _ => Ok(()),
+            Need::Access(inode, wanted) => self.check_access(&self.client.getattr(inode).await?, wanted).await,
+            Need::Name(directory, name) => self.check_name(directory, name).await.map(drop),
+            Need::Move(from, name, to) => match self.check_name(from, name).await? {
+                Some(moved) => self.check_access(&moved, permission::move_access(&moved, from, to)).await,
+                None => Ok(()),
             },
-            Need::GetXattr(inode, name) if name.starts_with(b"user.") => self.check_access(inode, READ).await.map(drop),
-            Need::GetXattr(_, name) if name.starts_with(b"trusted.") => Err(Errno::ENODATA.into()),
-            Need::GetXattr(..) => Ok(()),
-            Need::SetXattr(inode, name) if name.starts_with(b"user.") => {
-                self.check_access(inode, WRITE).await.map(drop)
-            }
+            Need::GetXattr(inode, name) => match permission::read_xattr_access(&self.user, name)? {
+                0 => Ok(()),
+                wanted => self.check_access(&self.client.getattr(inode).await?, wanted).await,
+            },
             Need::SetXattr(inode, name) => {
-                let is_owner = self.client.getattr(inode).await?.uid == self.user.uid;
-                allow(is_owner && name.starts_with(b"system."), Errno::EPERM)
+                let attr = self.client.getattr(inode).await?;
+                self.check_access(&attr, permission::write_xattr_access(&self.user, &attr, name)?).await
             }
         }
     }
 
-    /// EACCES unless all of the wanted bits are granted. For the owner the mode decides, for others an ACL if there is one.
-    async fn check_access(&self, inode: InodeId, wanted: u32) -> Result<Attr, FsError> {
-        let attr = self.client.getattr(inode).await?;
-        let grants = |shift: u32| attr.mode >> shift & wanted == wanted;
-        let granted = if self.user.uid == attr.uid {
-            grants(6)
-        } else {
-            match self.acl(inode).await? {
-                Some(acl) => acl.permits((self.user.uid, self.user.gid), attr.gid, wanted),
-                None => grants(if self.user.gid == attr.gid { 3 } else { 0 }),
-            }
-        };
-        allow(granted, Errno::EACCES).map(|()| attr)
+    async fn check_access(&self, attr: &Attr, wanted: u32) -> Result<(), FsError> {
+        let acl = if permission::needs_acl(&self.user, attr, wanted) { self.acl(attr.inode).await? } else { None };
+        Ok(permission::check_access(&self.user, attr, acl.as_ref(), wanted)?)
     }
 
     async fn acl(&self, inode: InodeId) -> Result<Option<Acl>, FsError> {
@@ -107,40 +90,27 @@ impl KernelRequest {
         }
     }
 
-    /// What the name means, if it means something.
-    async fn may_name(&self, directory: InodeId, name: &[u8]) -> Result<Option<Attr>, FsError> {
-        let of = self.check_access(directory, WRITE | EXECUTE).await?;
-        let found = match self.client.lookup(directory, &FileName::new(name)?).await {
+    /// Checks that the user may remove or replace a name. Returns its attributes if it exists.
+    async fn check_name(&self, directory: InodeId, name: &[u8]) -> Result<Option<Attr>, FsError> {
+        let parent = self.client.getattr(directory).await?;
+        self.check_access(&parent, CHANGE_NAMES).await?;
+        let child = match self.client.lookup(directory, &FileName::new(name)?).await {
             Err(error) if error.errno == Errno::ENOENT => return Ok(None),
-            found => found?,
+            child => child?,
         };
-        let is_own = of.mode & MODE_STICKY == 0 || [of.uid, found.uid].contains(&self.user.uid);
-        allow(is_own, Errno::EPERM).map(|()| Some(found))
+        permission::check_sticky(&self.user, &parent, &child)?;
+        Ok(Some(child))
     }
 
-    /// What a squashed caller's setattr comes to. EPERM, EACCES.
-    pub(super) async fn may_set(&self, inode: InodeId, mut to: SetAttrArgs) -> Result<SetAttrArgs, FsError> {
+    /// Checks the setattr of a squashed caller, and may remove setgid from the new mode.
+    pub(super) async fn check_setattr(
+        &self,
+        inode: InodeId,
+        change: &mut AttrChange,
+        truncates_by_path: bool,
+    ) -> Result<(), FsError> {
         let attr = self.client.getattr(inode).await?;
-        let times = [to.atime, to.mtime];
-        let gives = to.uid.is_some_and(|uid| uid != attr.uid)
-            || to.gid.is_some_and(|gid| gid != attr.gid && gid != self.user.gid);
-        let needs_owner = to.mode.is_some()
-            || to.uid.is_some()
-            || to.gid.is_some()
-            || times.iter().any(|time| matches!(time, Some(SetTime::At(_))));
-        let is_owner = self.user.uid == attr.uid;
-        allow(!gives && (is_owner || !needs_owner), Errno::EPERM)?;
-        let touches = !is_owner && times.iter().any(Option::is_some);
-        if touches || to.size.is_some() && to.handle.is_none() {
-            self.check_access(inode, WRITE).await?;
-        }
-        if to.gid.unwrap_or(attr.gid) != self.user.gid {
-            to.mode = to.mode.map(|mode| mode & !MODE_SETGID);
-        }
-        Ok(to)
+        let wanted = permission::setattr_access(&self.user, &attr, change)?;
+        self.check_access(&attr, if truncates_by_path { wanted | WRITE } else { wanted }).await
     }
-}
-
-fn allow(condition: bool, refusal: Errno) -> Result<(), FsError> {
-    if condition { Ok(()) } else { Err(refusal.into()) }
 }

@@ -7,45 +7,45 @@
 use super::{KernelRequest, WriteArgs};
 
 impl KernelRequest {
-    pub(super) fn writes_through_pages(&self, to: WriteArgs) -> bool {
-        self.fs.pages.with(to.inode, |file| file.cached_writers.contains(&to.handle)) == Some(true)
+    pub(super) fn writes_through_pages(&self, args: WriteArgs) -> bool {
+        self.fs.pages.with(args.inode, |file| file.cached_writers.contains(&args.handle)) == Some(true)
     }
 
     /// Whether a write may have to clear setgid. Linux 5.10 sets `kill_privileges` only on direct
     /// writes.
-    pub(super) fn may_clear_setgid(&self, to: WriteArgs) -> bool {
-        self.kills_privileges(to)
-            || !self.fs.features().direct_io_mmap && !to.from_page && self.writes_through_pages(to)
+    pub(super) fn may_clear_setgid(&self, args: WriteArgs) -> bool {
+        self.kills_privileges(args)
+            || !self.fs.features().direct_io_mmap && !args.from_page && self.writes_through_pages(args)
     }
 
     /// Whether a direct write changes bytes that the kernel may have cached and will not drop.
-    pub(super) fn write_bypasses_pages(&self, to: WriteArgs) -> bool {
+    pub(super) fn write_bypasses_pages(&self, args: WriteArgs) -> bool {
         !self.fs.features().direct_io_mmap
-            && !to.from_page
-            && self.fs.pages.with(to.inode, |file| file.has_pages && to.offset < file.size) == Some(true)
-            && !self.writes_through_pages(to)
+            && !args.from_page
+            && self.fs.pages.with(args.inode, |file| file.has_pages && args.offset < file.size) == Some(true)
+            && !self.writes_through_pages(args)
     }
 
     /// Needed before a write, so that no dirty page overwrites it later, and after it for readers.
-    pub(super) async fn drop_bypassed_pages(&self, to: WriteArgs, length: usize) {
-        if self.write_bypasses_pages(to) {
-            self.fs.kernel_cache.drop_range(to.inode, to.offset, length as u64).await;
+    pub(super) async fn drop_bypassed_pages(&self, args: WriteArgs, length: usize) {
+        if self.write_bypasses_pages(args) {
+            self.fs.kernel_cache.drop_range(args.inode, args.offset, length as u64).await;
         }
     }
 
     /// Must run after a cached write up to `end`, and before its reply. In the meantime the page
     /// that the kernel wrote into may have been dropped and read again with padding.
-    pub(super) async fn prepare_cached_extension(&self, to: WriteArgs, end: u64) {
-        let old_size = self.fs.pages.with(to.inode, |file| file.size).filter(|size| *size < end);
+    pub(super) async fn prepare_cached_extension(&self, args: WriteArgs, end: u64) {
+        let old_size = self.fs.pages.with(args.inode, |file| file.size).filter(|size| *size < end);
         let Some(old_size) = old_size else { return };
-        self.note_extended(to.inode, end);
+        self.note_extended(args.inode, end);
         let is_padded = self
             .fs
             .pages
-            .with(to.inode, |file| std::mem::take(&mut file.is_padded) || file.growing.try_lock().is_err());
+            .with(args.inode, |file| std::mem::take(&mut file.is_padded) || file.growing.try_lock().is_err());
         if is_padded == Some(true) {
-            self.fs.kernel_cache.drop_unlocked_pages(to.inode, old_size, &self.fs.threads).await;
-            self.await_readers(to.inode).await;
+            self.fs.kernel_cache.drop_unlocked_pages(args.inode, old_size, &self.fs.threads).await;
+            self.await_readers(args.inode).await;
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Not here: the values of `pando.*` (`pando_attributes.rs`).
 
+use pando_client::permission;
 use pando_types::command::XattrMode;
 use pando_types::pando_attributes::{PandoAttribute, VALUE_BYTES_MAX};
 use pando_types::{Errno, FsError, InodeId, XattrName};
@@ -47,11 +48,11 @@ impl KernelRequest {
         let changes = self.fs.inodes.xattr_changes(inode);
         match self.client.getxattr(inode, &name).await {
             Ok(value) => reply_for_buffer(value, size),
-            Err(e) => {
-                if e.errno == Errno::ENODATA {
+            Err(error) => {
+                if error.errno == Errno::ENODATA {
                     self.fs.inodes.note_xattr_absent(inode, &name, changes, since);
                 }
-                Err(e)
+                Err(error)
             }
         }
     }
@@ -63,7 +64,7 @@ impl KernelRequest {
             true => Vec::new(),
             false => self.client.listxattr(inode).await?,
         };
-        let shown = names.iter().filter(|n| self.user.uid == 0 || !n.as_bytes().starts_with(b"trusted."));
+        let shown = names.iter().filter(|name| permission::sees_xattr(&self.user, name.as_bytes()));
         let mut list = Vec::new();
         for name in shown {
             list.extend_from_slice(name.as_bytes());
@@ -101,9 +102,9 @@ impl KernelRequest {
         self.fs.inodes.invalidate_xattrs(inode);
         self.note_changed([inode]);
         match result {
-            Err(e) if e.errno == Errno::ENODATA && existed => Ok(()),
+            Err(error) if error.errno == Errno::ENODATA && existed => Ok(()),
             // As on ext4, removing an absent ACL succeeds.
-            Err(e) if e.errno == Errno::ENODATA && ACL_NAMES.contains(&name.as_bytes()) => Ok(()),
+            Err(error) if error.errno == Errno::ENODATA && ACL_NAMES.contains(&name.as_bytes()) => Ok(()),
             result => result,
         }
     }
