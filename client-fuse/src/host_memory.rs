@@ -112,7 +112,7 @@ impl ReadAhead {
     }
 }
 
-/// Whether the mount has a memory limit, or cannot see those of all its callers.
+/// Whether the mount has a memory limit, or cannot see the limits of all its callers.
 fn is_contained() -> bool {
     pando_client::is_limited() || is_outside_namespace("pid", HOST_PID_NAMESPACE)
 }

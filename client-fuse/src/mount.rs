@@ -185,7 +185,7 @@ impl Mounted {
     /// get ENOTCONN when this process ends. Close the client afterwards to commit their writes.
     pub async fn unmount(&self) -> Result<(), MountError> {
         let path = self.mountpoint.clone();
-        // Only copies in other mount namespaces are left; the path may have a new mount by now.
+        // If this mount remains only in other mount namespaces, the path may have a new mount.
         if mount_table::fuse_device(&path) != self.device_number {
             return Ok(());
         }

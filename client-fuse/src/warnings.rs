@@ -16,7 +16,7 @@ pub(crate) fn of_features(features: KernelFeatures, options: &MountOptions, want
         (
             wants_passthrough && !features.passthrough,
             "no FUSE passthrough here, so the local cache is read more slowly; use Linux 6.9 or later as the host's \
-             root, or say --no-passthrough",
+             root, or pass --no-passthrough",
         ),
         (
             !features.direct_io_mmap && options.caches && is_writable,

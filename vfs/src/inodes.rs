@@ -34,7 +34,7 @@ struct KernelInode {
     lookups: u64,
     summary: InodeSummary,
     size: u64,
-    /// The kernel was told a smaller size before, and may have ignored the later one.
+    /// The kernel was sent a smaller size before, and may have ignored the later one.
     has_grown: bool,
     mtime: Timestamp,
     version: u64,

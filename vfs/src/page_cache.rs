@@ -50,7 +50,7 @@ pub(crate) struct CachedFile {
     pub(crate) padded_from: u64,
     /// A padded page may have been cached since the mount last dropped pages.
     pub(crate) is_padded: bool,
-    /// The threads that asked about the file last, oldest first, with the size each was told.
+    /// The most recent threads that used the file, oldest first, with the size sent to each.
     pub(crate) readers: Vec<(ThreadId, u64)>,
     /// When the file was last seen to shrink by another mount's change.
     shrunk: Option<Instant>,

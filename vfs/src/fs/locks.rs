@@ -119,7 +119,7 @@ impl KernelRequest {
         match &taken {
             Ok(Locking::Blocked(blocker)) => return Ok(Some(*blocker)),
             Err(error) if error.errno == Errno::ENOLCK => {}
-            // After any other failure the shard may have granted it.
+            // After any other failure the shard may have granted the lock.
             _ => account.locked(args.handle, wanted),
         }
         if taken? == (Locking::Held { anew: true }) {

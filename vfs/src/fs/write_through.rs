@@ -26,7 +26,8 @@ impl KernelRequest {
             && !self.writes_through_pages(args)
     }
 
-    /// Needed before a write, so that no dirty page overwrites it later, and after it for readers.
+    /// Call this before a write, so that no dirty page overwrites the new bytes later. Call it
+    /// again afterwards, so that readers see them.
     pub(super) async fn drop_bypassed_pages(&self, args: WriteArgs, length: usize) {
         if self.write_bypasses_pages(args) {
             self.fs.kernel_cache.drop_range(args.inode, args.offset, length as u64).await;
