@@ -120,7 +120,7 @@ impl KernelRequest {
         };
         if size > 0
             && may_store()
-            && let Some(byte) = self.byte_at(inode, size - 1).await
+            && let Some(byte) = Box::pin(self.byte_at(inode, size - 1)).await
             && may_store()
         {
             self.fs.kernel_cache.store_last_byte(inode, size - 1, byte).await;
