@@ -2,8 +2,8 @@
 
 use pando_client::{BUFFER_BYTES_MIN, HandleId};
 use pando_types::Errno;
-use pando_types::command::NewNode;
-use pando_vfs::{COPY_BYTES_MAX, Caching, SetAttrArgs, WriteArgs};
+use pando_types::command::{AttrChange, NewNode};
+use pando_vfs::{COPY_BYTES_MAX, Caching, CreateArgs, SetAttrArgs, Squash, WriteArgs};
 
 use crate::fixture::{Fixture, ROOT, USER_ID, errno, in_root, write_at};
 
@@ -126,5 +126,21 @@ async fn copy_is_bounded_and_lseek_checks_its_arguments() {
     assert_eq!(errno(mount.root.lseek(from, 0, libc::SEEK_SET).await), Errno::EINVAL);
     mount.set_size(source, 2 * COPY_BYTES_MAX).await;
     assert_eq!(u64::from(mount.root.copy((from, 0), (target, to, 0), 1 << 40).await.unwrap()), COPY_BYTES_MAX);
+    mount.stop().await;
+}
+
+#[tokio::test]
+async fn squashed_root_cannot_create_a_setgid_program_of_another_group() {
+    let squash = Squash { everybody: false, uid: USER_ID, gid: USER_ID };
+    let mount = Fixture::start_with(|config| config.squash = Some(squash)).await;
+    let parent = mount.add_directory(ROOT, "shared").await;
+    let shared = AttrChange { mode: Some(0o2777), ..AttrChange::default() };
+    mount.client.setattr(parent, shared, None, None).await.unwrap();
+    let program = |name| CreateArgs { parent, mode: 0o2755, ..in_root(name) };
+    let (opened, _) = mount.root.create(program("a"), libc::O_WRONLY).await.unwrap();
+    for entry in [opened, mount.root.mknod(program("b"), 0).await.unwrap()] {
+        let attr = entry.attr.unwrap();
+        assert_eq!((attr.uid, attr.gid, attr.mode), (USER_ID, 0, 0o755));
+    }
     mount.stop().await;
 }

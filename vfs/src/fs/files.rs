@@ -4,7 +4,6 @@
 
 use std::iter::successors;
 
-use pando_client::permission::CHANGE_NAMES;
 use pando_client::{HandleId, OpenMode, Opened, SeekTo};
 use pando_types::command::{AttrChange, NewNode};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
@@ -66,8 +65,8 @@ impl KernelRequest {
     }
 
     /// Creates and opens a file whose name was absent at the kernel's lookup.
-    pub async fn create(&self, new: CreateArgs, flags: i32) -> Result<(EntryReply, OpenReply), FsError> {
-        self.require(Need::Access(new.parent, CHANGE_NAMES)).await?;
+    pub async fn create(&self, mut new: CreateArgs, flags: i32) -> Result<(EntryReply, OpenReply), FsError> {
+        self.check_create(&mut new, FileKind::File).await?;
         self.fs.local_copies.iter().for_each(|local_copies| local_copies.stop());
         let since = self.client.moment();
         let mode = OpenMode { truncate: false, staged: self.is_staged(new.parent), ..open_mode(flags) };

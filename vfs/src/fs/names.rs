@@ -76,8 +76,8 @@ impl KernelRequest {
     }
 
     /// Creates an inode without opening it.
-    async fn make(&self, new: CreateArgs, node: NewNode) -> Result<EntryReply, FsError> {
-        self.require(Need::Access(new.parent, CHANGE_NAMES)).await?;
+    async fn make(&self, mut new: CreateArgs, node: NewNode) -> Result<EntryReply, FsError> {
+        self.check_create(&mut new, node.kind()).await?;
         let (since, create) = (self.client.moment(), self.create_command(&new, node)?);
         let (parent, name) = (create.parent, create.name.clone());
         let attr = self.client.create(create).await?;

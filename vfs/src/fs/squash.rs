@@ -7,9 +7,9 @@
 use pando_client::permission::{self, CHANGE_NAMES, EXECUTE, READ, WRITE};
 use pando_types::acl::{ACCESS_XATTR, Acl};
 use pando_types::command::AttrChange;
-use pando_types::{Attr, Errno, FileName, FsError, InodeId, XattrName};
+use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
 
-use super::KernelRequest;
+use super::{CreateArgs, KernelRequest};
 use crate::executing_files::FMODE_EXEC;
 
 /// A permission that a request needs.
@@ -100,6 +100,16 @@ impl KernelRequest {
         };
         permission::check_sticky(&self.user, &parent, &child)?;
         Ok(Some(child))
+    }
+
+    /// Checks that a squashed caller may create an inode, and may remove setgid from its mode.
+    pub(super) async fn check_create(&self, new: &mut CreateArgs, kind: FileKind) -> Result<(), FsError> {
+        if self.is_squashed {
+            let parent = self.client.getattr(new.parent).await?;
+            self.check_access(&parent, CHANGE_NAMES).await?;
+            new.mode = permission::creation_mode(&self.user, &parent, kind, new.mode);
+        }
+        Ok(())
     }
 
     /// Checks the setattr of a squashed caller, and may remove setgid from the new mode.
