@@ -170,13 +170,19 @@ impl Namespace {
         let attr = match kind == FileKind::Directory && !self.shared.sync_names && self.delegations().have_room() {
             true => {
                 let begun = BootInstant::now();
-                let (attr, delegated) = self.meta.create_delegated(create).await?;
+                let created = self.meta.create_delegated(create).await;
+                self.evict_unless_refused(&created, &[parent]);
+                let (attr, delegated) = created?;
                 if delegated {
                     self.delegations().begin(attr.clone(), begun);
                 }
                 attr
             }
-            false => self.meta.create(create).await?,
+            false => {
+                let created = self.meta.create(create).await;
+                self.evict_unless_refused(&created, &[parent]);
+                created?
+            }
         };
         self.set_entry(parent, &name, Some((attr.inode, kind)));
         Ok(attr)
@@ -251,11 +257,14 @@ impl Namespace {
         let exchange = rename.mode == RenameMode::Exchange;
         // The replaced entry may be a delegated directory with undelivered names.
         self.delegations().deliver_all().await;
+        let are_distinct = self.are_distinct(&rename);
         let source = self.evict_named(from.0, &from.1);
         self.evict_named(to.0, &to.1);
         let renamed = self.meta.rename(rename).await;
+        // A rename between two links of one inode succeeds, replaces nothing, and keeps both names.
+        let has_moved = renamed.as_ref().is_ok_and(|renamed| are_distinct || renamed.replaced.is_some());
         match source {
-            Some(entry) if renamed.is_ok() && !exchange => {
+            Some(entry) if has_moved && !exchange => {
                 self.set_entry(from.0, &from.1, None);
                 self.set_entry(to.0, &to.1, Some(entry));
             }
@@ -263,6 +272,19 @@ impl Namespace {
             _ => self.evict_unless_refused(&renamed, &[from.0, to.0]),
         }
         renamed
+    }
+
+    /// Whether the delegations show that the names of a rename are not two links of one inode.
+    fn are_distinct(&self, rename: &Rename) -> bool {
+        let cached = |parent, name| self.delegations().of(parent)?.lookup(parent, name);
+        match cached(rename.parent, &rename.name) {
+            None => false,
+            Some(
+                DelegatedLookup::NameOnly(_, FileKind::Directory)
+                | DelegatedLookup::Cached(Attr { nlink: 1, .. } | Attr { kind: FileKind::Directory, .. }),
+            ) => true,
+            Some(_) => matches!(cached(rename.new_parent, &rename.new_name), Some(DelegatedLookup::Absent)),
+        }
     }
 
     /// Evicts and returns the inode of a cached name. After a rename, other clients may reach that

@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 
 use crate::limits::WALK_QUEUE_MAX;
 
+const DIRECT_ALIGNMENT_BYTES: usize = 4096;
+
 /// The size of one read: the largest request that a mount accepts.
 const READ_BYTES: usize = 1 << 20;
 /// Interval between progress events, and between checks whether the workers have finished.
@@ -127,7 +129,7 @@ pub(crate) struct WalkWorker<'a> {
 
 impl WalkWorker<'_> {
     pub fn new(bytes: &AtomicU64) -> WalkWorker<'_> {
-        WalkWorker { buffer: vec![0; READ_BYTES], bytes }
+        WalkWorker { buffer: vec![0; READ_BYTES + DIRECT_ALIGNMENT_BYTES], bytes }
     }
 
     pub fn count_bytes(&self, bytes: u64) {
@@ -150,8 +152,11 @@ impl WalkWorker<'_> {
         if !file.metadata()?.is_file() {
             return Err(io::Error::other("it is not a file"));
         }
+        // Local file systems need an aligned buffer for O_DIRECT.
+        let start = self.buffer.as_ptr().align_offset(DIRECT_ALIGNMENT_BYTES);
+        let end = start + self.buffer.len() - DIRECT_ALIGNMENT_BYTES;
         loop {
-            match file.read(&mut self.buffer)? {
+            match file.read(&mut self.buffer[start..end])? {
                 0 => return Ok(()),
                 length => self.count_bytes(length as u64),
             }

@@ -170,7 +170,7 @@ impl Trash {
         if self.snapshots.is_empty() { Err(WorkflowError::NoTrash(self.top.path)) } else { Ok(self) }
     }
 
-    /// The latest deletion of each path, sorted by the bytes of the path.
+    /// The latest deletion of each path, sorted by components: a tree follows its directory.
     async fn deletions(&self) -> Result<Vec<DeletedFile>> {
         let mut by_path = BTreeMap::new();
         for (index, snapshot) in self.snapshots.iter().enumerate() {
@@ -183,7 +183,7 @@ impl Trash {
                 if difference.change == Change::Removed {
                     let path = self.top.path.join(OsStr::from_bytes(&difference.path));
                     let file = DeletedFile { path, kind: difference.kind, deleted_after: snapshot.created };
-                    by_path.insert(difference.path, file);
+                    by_path.insert(file.path.clone(), file);
                 }
             };
             self.top

@@ -261,7 +261,8 @@ impl TreeClone<'_> {
         let Some(slot) = files.first().map(|(_, original)| original.slot()) else { return Ok(()) };
         let count = files.len() as u64;
         // Even a parent in the right slot is unusable if it has been fragmented meanwhile.
-        if slot != parent.slot() || !self.clone_batch(parent, files.clone()).await? {
+        let files = if slot == parent.slot() { self.clone_batch(parent, files).await? } else { files };
+        if !files.is_empty() {
             let temporary = self.temporary_directory(slot).await?;
             let temporary_name = |original: InodeId| FileName::new(format!("{original}").as_bytes());
             let mut copies = Copies::new();
@@ -269,7 +270,7 @@ impl TreeClone<'_> {
                 copies.push((temporary_name(*original)?, *original));
             }
             copies.sort();
-            if !self.clone_batch(temporary, copies).await? {
+            if !self.clone_batch(temporary, copies).await?.is_empty() {
                 return Err(FsError::unavailable("the clone's temporary directory was fragmented"));
             }
             let moved = stream::iter(files).map(|(new_name, original)| async move {
@@ -301,20 +302,21 @@ impl TreeClone<'_> {
         Ok(())
     }
 
-    /// Clones files into a directory of their own slot. Returns false if it is fragmented.
-    fn clone_batch(&self, parent: InodeId, mut files: Copies) -> BoxFuture<'_, Result<bool, FsError>> {
+    /// Clones files into a directory of their own slot. Returns the files that are left because
+    /// the directory has been fragmented.
+    fn clone_batch(&self, parent: InodeId, mut files: Copies) -> BoxFuture<'_, Result<Copies, FsError>> {
         Box::pin(async move {
             let clone = CloneFiles { parent, generation: self.generation, files: files.clone() };
             match self.meta.calls.change::<CloneOutcome>(parent.slot(), Command::CloneFiles(clone)).await {
-                Ok(outcome) => Ok(outcome == CloneOutcome::Cloned),
+                Ok(outcome) => Ok(if outcome == CloneOutcome::Cloned { Copies::new() } else { files }),
                 Err(error) if error.errno != Errno::E2BIG => Err(error),
                 Err(_) if files.len() > 1 => {
                     let rest = files.split_off(files.len() / 2);
-                    Ok(self.clone_batch(parent, files).await? && self.clone_batch(parent, rest).await?)
+                    Ok([self.clone_batch(parent, files).await?, self.clone_batch(parent, rest).await?].concat())
                 }
                 Err(_) => {
                     let (name, original) = files.remove(0);
-                    self.clone_by_ranges(parent, &name, original).await.map(|()| true)
+                    self.clone_by_ranges(parent, &name, original).await.map(|()| Copies::new())
                 }
             }
         })

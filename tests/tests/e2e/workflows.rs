@@ -101,3 +101,25 @@ fn checkpoint_counts_leave_out_the_marker_file() {
     assert_eq!(checkpoint::size(&path), Some(7));
     assert_eq!(checkpoint::verify(&path, &|_| ()).unwrap(), FileCounts { files: 1, bytes: 7, failed: 0 });
 }
+
+#[test]
+fn checkpoint_on_a_local_disk_can_be_verified() {
+    let folder = tempfile::tempdir_in("/var/tmp").unwrap();
+    let path = folder.path().join("step-1");
+    fs::write(checkpoint::begin(&path, None).unwrap().join("0.pt"), "weights").unwrap();
+    checkpoint::done(&path, 0, 1, None).unwrap();
+    assert_eq!(checkpoint::verify(&path, &|_| ()).unwrap(), FileCounts { files: 1, bytes: 7, failed: 0 });
+}
+
+/// By bytes, `d.txt` sorts between `d` and `d/x`.
+#[test]
+fn trash_lists_only_the_top_of_a_deleted_tree() {
+    let Some(pando) = start() else { return };
+    let [directory, inside, beside] = ["tree/d", "tree/d/x", "tree/d.txt"].map(|path| pando.path(path));
+    fs::create_dir(&directory).unwrap();
+    fs::write(&inside, "").and_then(|()| fs::write(&beside, "")).unwrap();
+    let tree = run(trash::keep(&pando.path("tree"), 2 * HOUR, HOUR, None)).unwrap();
+    fs::remove_dir_all(&directory).and_then(|()| fs::remove_file(&beside)).unwrap();
+    let listed: Vec<_> = run(trash::list(&tree, None)).unwrap().into_iter().map(|file| file.path).collect();
+    assert_eq!(listed, [directory, beside]);
+}
