@@ -4,6 +4,7 @@
 //! Not here: consensus, clocks, randomness, sockets, and performing an [`Effect`].
 //! Invariant: the same entries give the same stored bytes, however they are batched.
 
+pub mod access;
 pub mod digest;
 pub mod effect;
 pub mod engine;

@@ -1,8 +1,9 @@
 //! Decides whether a caller may add work to a shard, before that work reaches the log.
 //!
 //! Not here: whether a command is well-formed (types) or valid in the state (engine). Invariant: a
-//! retry is never refused with a final error, because its first try may still take effect.
+//! retry is refused with a final error only if its first try was, since that may still take effect.
 
+use pando_engine::access::authorize;
 use pando_types::FsError;
 use pando_types::caller::Caller;
 use pando_types::command::CommandFacts;
@@ -24,6 +25,7 @@ pub(crate) fn admit_change(
     is_retry: bool,
 ) -> Result<(), FsError> {
     let log = |error: &FsError| log_refusal(leader, caller, error);
+    authorize(caller, facts).map_err(FsError::user).inspect_err(log)?;
     if facts.needs_space && !is_retry {
         disk_space::check(node, leader.replica.shard).inspect_err(log)?;
     }

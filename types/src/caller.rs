@@ -21,6 +21,9 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// A shard's leader, for its own work.
+    pub const LEADER: Caller = Caller::of_session(SessionId::LEADER);
+
     /// A client of the default tenant that acts for no particular user.
     pub const fn of_session(session: SessionId) -> Caller {
         Caller { tenant: TenantId::DEFAULT, user: None, session }

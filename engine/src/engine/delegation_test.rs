@@ -1,6 +1,7 @@
 //! Delegated directories: other clients cannot change them, and delivered changes act like
 //! commands.
 
+use pando_types::caller::Caller;
 use pando_types::command::{AttrChange, Commit, CommitContent, Create, FileCommit, NewNode, RenameMode, SetTime};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::{Command, Errno, InodeId, Reply, SessionId, SlotId, Timestamp};
@@ -102,8 +103,11 @@ fn other_clients_are_refused_until_the_delegation_is_returned() {
     assert_eq!(other(&mut world, file()), held);
     assert_eq!(other(&mut world, Command::Rmdir { parent: ROOT, name: name("d") }), held);
     let session = world.session;
-    assert!(matches!(read::refuse_delegated(&world.view(), d, SessionId(99)), Err(ReadError::Held { .. })));
-    assert!(read::refuse_delegated(&world.view(), d, session).is_ok());
+    assert!(matches!(
+        read::refuse_delegated(&world.view(), d, &Caller::of_session(SessionId(99))),
+        Err(ReadError::Held { .. })
+    ));
+    assert!(read::refuse_delegated(&world.view(), d, &Caller::of_session(session)).is_ok());
     assert_eq!(world.file(d, "own").slot(), d.slot(), "the holder may also send commands");
     let last = vec![create(1, new(d, "late", NewNode::File), first)];
     assert_eq!(deliver(&mut world, d, last, true), Reply::Delivered(vec![Reply::Done]));

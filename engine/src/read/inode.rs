@@ -1,5 +1,6 @@
 //! Reads of one inode: attributes, delegation and fragment map.
 
+use pando_types::caller::Caller;
 use pando_types::{Attr, Errno, Fragments, InodeId, SessionId};
 
 use crate::error::ReadError;
@@ -12,21 +13,23 @@ pub fn getattr(view: &impl View, inode: InodeId) -> Result<Attr, ReadError> {
     head(view, inode).map(|head| head.attr(inode))
 }
 
-/// Refuses a directory that is delegated to another session.
-pub fn refuse_delegated(view: &impl View, inode: InodeId, session: SessionId) -> Result<(), ReadError> {
+/// Refuses a directory that is delegated to a session other than the caller's.
+pub fn refuse_delegated(view: &impl View, inode: InodeId, caller: &Caller) -> Result<(), ReadError> {
     let (head, tail) = head_and_tail(view, inode)?;
     if head.flags & DELEGATED == 0 {
         return Ok(());
     }
     match Delegation::decode(&tail)? {
-        Some(Delegation { holder, .. }) if holder != session => Err(ReadError::Held { directory: inode, holder }),
+        Some(Delegation { holder, .. }) if holder != caller.session => {
+            Err(ReadError::Held { directory: inode, holder })
+        }
         _ => Ok(()),
     }
 }
 
 /// Whether a directory is delegated to this session.
 pub fn is_delegated_to(view: &impl View, inode: InodeId, session: SessionId) -> bool {
-    matches!(refuse_delegated(view, inode, SessionId::LEADER), Err(ReadError::Held { holder, .. }) if holder == session)
+    matches!(refuse_delegated(view, inode, &Caller::LEADER), Err(ReadError::Held { holder, .. }) if holder == session)
 }
 
 /// The directory whose lease covers an inode's attributes: the inode itself, or a file's parent.

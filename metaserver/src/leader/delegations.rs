@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pando_engine::{Kv, ReadError, read};
 use pando_metrics::Wait;
+use pando_types::caller::Caller;
 use pando_types::{Command, FsError, InodeId, SessionId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -56,7 +57,7 @@ impl Leader {
         loop {
             let (is_held, has_session) = {
                 let view = replica.kv.view();
-                let held = read::refuse_delegated(&view, directory, SessionId::LEADER);
+                let held = read::refuse_delegated(&view, directory, &Caller::LEADER);
                 let is_held = matches!(held, Err(ReadError::Held { holder: found, .. }) if found == holder);
                 (is_held, is_open(&view, replica.shard, holder).map_err(|e| FsError::unavailable(e.to_string()))?)
             };

@@ -24,7 +24,7 @@ impl Leader {
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
         };
         let read = |view: &AnyView<'_>, slots: &Slots| {
-            run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller.session))
+            run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller))
         };
         self.read_slot(inode.slot(), is_locked, read).await
     }

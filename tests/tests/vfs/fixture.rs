@@ -27,7 +27,7 @@ pub struct Fixture {
     /// Requests of root and of [`USER_ID`], from an unknown thread.
     pub root: KernelRequest,
     pub user: KernelRequest,
-    server: MetadataServer,
+    pub server: MetadataServer,
     _folder: TempDir,
 }
 

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod client;
 mod files;
 mod fixture;
 mod names;

@@ -23,6 +23,8 @@ use crate::name::FileName;
 #[derive(Debug, Clone, Copy)]
 pub struct CommandFacts<'a> {
     pub sender: SentBy,
+    /// No file permission covers the command, so an ordinary user may not send it.
+    pub needs_root: bool,
     pub home: HomeInodes<'a>,
     /// An inode outside `home` that must also be live, not in a snapshot.
     pub other_inode: Option<InodeId>,
@@ -111,7 +113,7 @@ impl Command {
         match self {
             Create(new) => create(new).leasing(new.parent),
             CreateDelegated(new) => create_directory(new).leasing(new.parent),
-            CreateNear(new) => create_directory(new),
+            CreateNear(new) => create_directory(new).root_only(),
             Unlink { parent, .. } => names_in(*parent),
             Rmdir { parent, name } => rmdir(*parent, name),
             Rename(names) => rename(names),
@@ -124,15 +126,16 @@ impl Command {
             Commit(files) => commit(files),
             CloneRange(range) => attributes_of(range.to).using(range.from).growing(),
             ClonePast { range, .. } => attributes_of(range.to).growing(),
-            CloneFiles(clone) => clone_files(clone),
+            CloneFiles(clone) => clone_files(clone).root_only(),
             Lock { inode, change } => file_lock(*inode, change),
             ReserveInodes { directory, count } => reserve_inodes(*directory, *count),
             Deliver(delivery) => deliver(delivery),
             ReleaseOrphans { inodes } => release_orphans(inodes),
-            Stage { place, .. } => staging(place.as_deref().unwrap_or_default()),
+            Stage { place, .. } => staging(place.as_deref().unwrap_or_default()).root_only(),
             ReportStaged { place, .. } => staging(place),
             CreateSnapshot { .. } | CreateUserSnapshot { .. } => change(Client, Nothing).growing(),
-            DeleteSnapshot { .. } | SetSchedule(_) => change(Client, Nothing),
+            DeleteSnapshot { .. } => change(Client, Nothing),
+            SetSchedule(_) => change(Client, Nothing).root_only(),
 
             Prepare { wants, .. } => change(AnyLeader, Wanted(wants)).plus_bytes(size::wants(wants)),
             Decide(decision) => decide(decision),
@@ -192,6 +195,7 @@ fn bookkeeping<'a>(sender: SentBy) -> CommandFacts<'a> {
 fn change(sender: SentBy, touches: Touches<'_>) -> CommandFacts<'_> {
     CommandFacts {
         sender,
+        needs_root: false,
         home: HomeInodes::None,
         other_inode: None,
         touches,
@@ -337,6 +341,10 @@ impl<'a> CommandFacts<'a> {
 
     fn leasing(self, directory: InodeId) -> Self {
         Self { leased_with_reply: Some(directory), ..self }
+    }
+
+    fn root_only(self) -> Self {
+        Self { needs_root: true, ..self }
     }
 
     fn crossing(self) -> Self {
