@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use pando_types::caller::User;
 use pando_types::request::{
     Answer, ApplyChange, Ask, CloseSession, JoinSession, OpenSession, Request, RequestMessage, Response,
@@ -49,7 +49,12 @@ impl Calls {
 
     /// Applies a change at most once, and converts its reply.
     pub(crate) async fn change<T: FromReply>(&self, slot: SlotId, command: Command) -> Result<T, FsError> {
-        T::from_reply(self.apply(slot, command).await?)
+        T::from_reply(self.apply_boxed(slot, command).await?)
+    }
+
+    /// The box keeps the futures of all verbs small, and far from the compiler's nesting limit.
+    fn apply_boxed(&self, slot: SlotId, command: Command) -> BoxFuture<'_, Result<Reply, FsError>> {
+        Box::pin(self.apply(slot, command))
     }
 
     /// Sends a change with retries. Every attempt has the same op id. The change is sent again in
@@ -99,6 +104,15 @@ impl Calls {
         if let Some(session) = self.connection.sessions.live().filter(|session| session.has_joined(shard)) {
             return Ok(session);
         }
+        (Box::pin(self.open_and_join(shard, slot, deadline)) as BoxFuture<'_, _>).await
+    }
+
+    async fn open_and_join(
+        &self,
+        shard: ShardId,
+        slot: SlotId,
+        deadline: Instant,
+    ) -> Result<Arc<ClientSession>, FsError> {
         let opening = tokio::time::timeout_at(deadline.into(), self.connection.sessions.opening.lock()).await;
         let _opening =
             opening.map_err(|_| FsError::unavailable("timed out waiting for a session with the metadata server"))?;
