@@ -16,9 +16,9 @@ use pando_engine::kv::rocks::RocksKv;
 use pando_engine::{Batch, Kv};
 use pando_metaserver::{Config, MetadataServer};
 use pando_raft::{
-    Group, Host, ImageSource, Machine, MachineError, Options as RaftOptions, PeerAnswer, PeerError, Peers, ProposeError,
+    Group, Host, ImageSource, Machine, MachineError, PeerAnswer, PeerError, Peers, ProposeError, RaftOptions,
 };
-use pando_rpc::{Access, Handler, MetadataServer as RpcServer, Pool};
+use pando_rpc::{Access, Handler, Pool, RpcServer};
 use pando_types::caller::Caller;
 use pando_types::command::{Create, NewNode};
 use pando_types::request::{PeerRequest, RaftMessage, Request, RequestMessage, Response, ResponseMessage};

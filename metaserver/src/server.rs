@@ -40,7 +40,7 @@ mod token_file;
 
 /// A running server.
 pub struct MetadataServer {
-    rpc: pando_rpc::Server,
+    rpc: pando_rpc::RpcServer,
     storage: Arc<Storage>,
     stop: CancellationToken,
     supervisor: AbortOnDropHandle<Result<(), ServerError>>,
@@ -69,7 +69,7 @@ impl MetadataServer {
         let pool = if config.allow_remote { Pool::new() } else { Pool::new().with_trusted_users_only() };
         let pool = Arc::new(pool.with_tls(tls.clone()));
         let service = Arc::new(Service::default());
-        let rpc = pando_rpc::Server::bind(&config.listen, access(&config, tls), service.clone()).await?;
+        let rpc = pando_rpc::RpcServer::bind(&config.listen, access(&config, tls), service.clone()).await?;
         let address = config.advertise.clone().unwrap_or_else(|| rpc.address().to_string());
         let ((store, mount), joined) = match directory.is_fresh() && !config.join.is_empty() {
             true => {

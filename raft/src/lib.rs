@@ -32,6 +32,6 @@ pub use host::Host;
 pub use log::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
 pub use machine::{Flusher, ImageSource, Machine, MachineError};
 pub use mark::index_of_mark;
-pub use options::{RaftOptions as Options, SyncFault};
+pub use options::{RaftOptions, SyncFault};
 pub use suspension::SuspendedTime;
 pub use transport::{PeerAnswer, PeerError, Peers, Solo};

@@ -21,6 +21,6 @@ pub use fault::{Faults, Rates};
 pub use handler::Handler;
 pub use local::Local;
 pub use pool::Pool;
-pub use server::{Access, Server};
+pub use server::{Access, RpcServer};
 pub use tls::validity::{CertificateInfo, expiry_warning};
 pub use tls::{Role, Tls, TlsError, TlsFiles};

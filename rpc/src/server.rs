@@ -57,17 +57,17 @@ pub enum Access {
 }
 
 /// A listening server; dropping it ends every connection at once.
-pub struct Server {
+pub struct RpcServer {
     address: SocketAddr,
     handler: Weak<dyn AnyHandler>,
     stop: CancellationToken,
     accept: JoinHandle<()>,
 }
 
-impl Server {
+impl RpcServer {
     /// Listens on `host:port`; port 0 means any free port. With [`Access::Loopback`], an address
     /// that other machines can reach is refused.
-    pub async fn bind<H: Handler>(address: &str, access: Access, handler: Arc<H>) -> Result<Server, RpcError> {
+    pub async fn bind<H: Handler>(address: &str, access: Access, handler: Arc<H>) -> Result<RpcServer, RpcError> {
         let failed = |source| RpcError::Bind { address: address.to_string(), source };
         let addresses: Vec<SocketAddr> = lookup_host(address).await.map_err(failed)?.collect();
         if matches!(access, Access::Loopback) && addresses.iter().any(|a| !a.ip().is_loopback()) {
@@ -78,7 +78,7 @@ impl Server {
         let stop = CancellationToken::new();
         let weak: Weak<H> = Arc::downgrade(&handler);
         let accept = tokio::spawn(accept_all(listener, Arc::new(Acceptor::new(access)), handler, stop.clone()));
-        Ok(Server { address, handler: weak, stop, accept })
+        Ok(RpcServer { address, handler: weak, stop, accept })
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -102,7 +102,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for RpcServer {
     fn drop(&mut self) {
         self.stop.cancel();
         self.accept.abort();

@@ -23,13 +23,13 @@ macro_rules! request_group {
             $($request($request),)*
         }
 
-        $(impl From<$request> for super::Request {
-            fn from(request: $request) -> super::Request {
-                super::Request::$variant($group::$request(request))
+        $(impl From<$request> for $crate::request::Request {
+            fn from(request: $request) -> $crate::request::Request {
+                $crate::request::Request::$variant($group::$request(request))
             }
         }
 
-        impl super::Ask for $request {
+        impl $crate::request::Ask for $request {
             type Answer = $answer;
         })*
     };

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use pando_metaclient::RetryPolicy;
-use pando_rpc::{Access, Handler, Server};
+use pando_rpc::{Access, Handler, RpcServer};
 use pando_types::caller::Caller;
 use pando_types::delegation::{Delivery, LocalChange};
 use pando_types::request::{
@@ -173,7 +173,7 @@ impl Handler for MockServer {
 struct Setup {
     mock: Arc<MockServer>,
     client: Client,
-    _server: Server,
+    _server: RpcServer,
     _directory: TempDir,
 }
 
@@ -181,7 +181,7 @@ async fn setup() -> Setup {
     let directory = tempfile::tempdir().unwrap();
     let (store, _) = testing::store(directory.path()).await;
     let mock = Arc::new(MockServer::default());
-    let server = Server::bind("127.0.0.1:0", Access::Loopback, mock.clone()).await.unwrap();
+    let server = RpcServer::bind("127.0.0.1:0", Access::Loopback, mock.clone()).await.unwrap();
     *mock.map.lock().unwrap() = Some(ShardMap::single(NodeId(1), server.address().to_string()));
     let meta = Meta::connect(&server.address().to_string(), RetryPolicy::default()).await.unwrap();
     let client =

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use pando_metaclient::RetryPolicy;
-use pando_rpc::{Access, Handler, Server};
+use pando_rpc::{Access, Handler, RpcServer};
 use pando_segments::{Store, StoreConfig};
 use pando_types::caller::Caller;
 use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockChange, LockReply, Owner};
@@ -58,13 +58,13 @@ impl Handler for MockShard {
 struct Setup {
     shard: Arc<MockShard>,
     client: Client,
-    _server: Server,
+    _server: RpcServer,
     _store: TempDir,
 }
 
 async fn setup(replies: Vec<LockReply>) -> Setup {
     let shard = Arc::new(MockShard { replies: Mutex::new(replies.into()), ..MockShard::default() });
-    let server = Server::bind("127.0.0.1:0", Access::Loopback, shard.clone()).await.unwrap();
+    let server = RpcServer::bind("127.0.0.1:0", Access::Loopback, shard.clone()).await.unwrap();
     *shard.map.lock() = Some(ShardMap::single(NodeId(1), server.address().to_string()));
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use pando_rpc::{Access, Handler, Server};
+use pando_rpc::{Access, Handler, RpcServer};
 use pando_types::attr::FileKind;
 use pando_types::caller::Caller;
 use pando_types::command::NewNode;
@@ -132,7 +132,7 @@ fn file(inode: u64) -> Attr {
 
 struct Setup {
     mock: Arc<MockServer>,
-    server: Server,
+    server: RpcServer,
     meta: Meta,
 }
 
@@ -140,14 +140,14 @@ fn quick() -> RetryPolicy {
     RetryPolicy { deadline: Duration::from_secs(3), attempt: Duration::from_millis(200), ..RetryPolicy::default() }
 }
 
-async fn serve(script: &[Action]) -> (Arc<MockServer>, Server) {
+async fn serve(script: &[Action]) -> (Arc<MockServer>, RpcServer) {
     let mock = Arc::new(MockServer {
         script: Mutex::new(script.to_vec()),
         state: Mutex::default(),
         sessions_opened: AtomicUsize::new(0),
         map: Mutex::new(None),
     });
-    let server = Server::bind("127.0.0.1:0", Access::Loopback, mock.clone()).await.unwrap();
+    let server = RpcServer::bind("127.0.0.1:0", Access::Loopback, mock.clone()).await.unwrap();
     *mock.map.lock().unwrap() = Some(ShardMap::single(NodeId(1), server.address().to_string()));
     (mock, server)
 }

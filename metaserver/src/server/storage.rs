@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::rocks::{MEMTABLE_BYTES_MAX, RocksKv};
-use pando_raft::{Host, Options, RaftError};
+use pando_raft::{Host, RaftError, RaftOptions};
 use pando_rpc::Pool;
 use pando_segments::{Disk, Store};
 use pando_types::NodeId;
@@ -67,7 +67,8 @@ impl Storage {
     }
 
     pub(super) fn open_log(&self, accept_loss: bool) -> Result<Host, RaftError> {
-        let mut options = Options { accept_loss, confirm_reads: self.config.confirm_reads, ..Options::default() };
+        let mut options =
+            RaftOptions { accept_loss, confirm_reads: self.config.confirm_reads, ..RaftOptions::default() };
         options.write_buffer_bytes = options.write_buffer_bytes.min(self.memtable_bytes());
         run_blocking(|| Host::open(&self.log, options))
     }

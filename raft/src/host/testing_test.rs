@@ -1,7 +1,7 @@
 //! Test doubles: a machine that remembers payloads, a network in the process, a cluster of nodes.
 //!
-//! The machine keeps its state in memory and copies it to its [`MachineDisk`] when flushed: dropping a
-//! node loses what was not flushed, like the real store without WAL.
+//! The machine keeps its state in memory and copies it to its [`MachineDisk`] when flushed:
+//! dropping a node loses what was not flushed, like the real store without WAL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

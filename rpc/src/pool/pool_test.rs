@@ -13,7 +13,7 @@ use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 use super::*;
 use crate::fault::Rates;
 use crate::handler::Handler;
-use crate::server::{Access, Server};
+use crate::server::{Access, RpcServer};
 
 /// The inode number selects the behavior: 1 answers at once, 2 after 20 ms, 3 never, 4 panics, and
 /// 5 answers with more than a frame holds.
@@ -56,9 +56,9 @@ fn ask(inode: u64) -> RequestMessage {
     RequestMessage::unrouted(GetAttr.of(InodeId(inode)))
 }
 
-async fn start() -> (Server, Arc<Echo>, String) {
+async fn start() -> (RpcServer, Arc<Echo>, String) {
     let handler = Arc::new(Echo::default());
-    let server = Server::bind("127.0.0.1:0", Access::Loopback, handler.clone()).await.unwrap();
+    let server = RpcServer::bind("127.0.0.1:0", Access::Loopback, handler.clone()).await.unwrap();
     let address = server.address().to_string();
     (server, handler, address)
 }
@@ -171,7 +171,7 @@ async fn a_restarted_server_is_found_again() {
         pool.call(&address, &ask(1), SECOND).await,
         Err(RpcError::Connect { .. } | RpcError::Disconnected { .. })
     ));
-    let _server = Server::bind(&address, Access::Loopback, Arc::new(Echo::default())).await.unwrap();
+    let _server = RpcServer::bind(&address, Access::Loopback, Arc::new(Echo::default())).await.unwrap();
     assert_eq!(pool.call(&address, &ask(1), SECOND).await.unwrap().result, Ok(Response::Done));
 }
 
@@ -224,11 +224,12 @@ async fn version_mismatch_is_reported_on_both_sides() {
 #[tokio::test]
 async fn remote_address_needs_explicit_access() {
     let handler = Arc::new(Echo::default());
-    let refused = Server::bind("0.0.0.0:0", Access::Loopback, handler.clone()).await;
+    let refused = RpcServer::bind("0.0.0.0:0", Access::Loopback, handler.clone()).await;
     assert!(matches!(refused, Err(RpcError::NotLoopback { .. })));
-    assert!(Server::bind("0.0.0.0:0", Access::Anybody, handler.clone()).await.is_ok());
-    let taken = Server::bind("127.0.0.1:0", Access::Loopback, handler.clone()).await.unwrap();
-    let error = Server::bind(&taken.address().to_string(), Access::Loopback, handler).await.err().unwrap().to_string();
+    assert!(RpcServer::bind("0.0.0.0:0", Access::Anybody, handler.clone()).await.is_ok());
+    let taken = RpcServer::bind("127.0.0.1:0", Access::Loopback, handler.clone()).await.unwrap();
+    let error =
+        RpcServer::bind(&taken.address().to_string(), Access::Loopback, handler).await.err().unwrap().to_string();
     assert!(error.contains("choose another address"), "{error}");
 }
 

@@ -16,7 +16,7 @@ use super::*;
 use crate::error::RpcError;
 use crate::handler::Handler;
 use crate::pool::Pool;
-use crate::server::{Access, Server};
+use crate::server::{Access, RpcServer};
 use crate::tls::{Role, TlsFiles};
 
 const LONG: Duration = Duration::from_secs(20);
@@ -94,8 +94,8 @@ impl Ca {
     }
 }
 
-async fn serve(access: Access) -> (Server, String) {
-    let server = Server::bind("127.0.0.1:0", access, Arc::new(GrantAll)).await.unwrap();
+async fn serve(access: Access) -> (RpcServer, String) {
+    let server = RpcServer::bind("127.0.0.1:0", access, Arc::new(GrantAll)).await.unwrap();
     let address = server.address().to_string();
     (server, address)
 }

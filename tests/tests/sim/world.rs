@@ -12,7 +12,7 @@ use std::time::Duration;
 use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::mem::MemKv;
 use pando_metaserver::{Clock, DiskSpace, NodeMembership, NodeParts, RunningNode, ServerError, Service, Transport};
-use pando_raft::{Host, Options};
+use pando_raft::{Host, RaftOptions};
 use pando_segments::Store;
 use pando_types::hash::fnv1a;
 use pando_types::request::{
@@ -36,7 +36,7 @@ pub struct World {
     pub seed: u64,
     pub net: Arc<Net>,
     pub random: Random,
-    options: Options,
+    options: RaftOptions,
     dir: PathBuf,
     store: Store,
     began: Instant,
@@ -85,7 +85,7 @@ impl World {
         let random = Random::new(seed, "world");
         let (net, (alive, operates)) = (Net::new(seed), watch::channel(true));
         // Flush so often that a replica that was down needs an image.
-        let options = Options { flush_entries: random.between(20, 120), ..Options::default() };
+        let options = RaftOptions { flush_entries: random.between(20, 120), ..RaftOptions::default() };
         Arc::new(World {
             seed,
             operator: net.transport(OPERATOR, operates),

@@ -1,0 +1,114 @@
+//! Checks the dependencies in each Cargo.toml against the table of layers.
+
+use crate::layers::{FENCES, LAYERS, PURE};
+
+const IMPURE_CRATES: &[&str] = &[
+    "tokio",
+    "async-std",
+    "smol",
+    "mio",
+    "socket2",
+    "hyper",
+    "reqwest",
+    "rand",
+    "getrandom",
+    "fastrand",
+    "uuid",
+    "chrono",
+    "time",
+];
+
+/// Checks one Cargo.toml, including its dev- and build-dependencies.
+pub fn check_manifest(folder: &str, manifest: &str) -> Vec<String> {
+    let mut findings = Vec::new();
+    let table: toml::Table = manifest.parse().unwrap();
+    let layer = LAYERS.iter().find(|layer| layer.folder == folder).unwrap();
+    for (name, value) in dependencies(&table) {
+        if let Some(crate_folder) = name.strip_prefix("pando-")
+            && !layer.may_import(crate_folder)
+        {
+            findings.push(format!("{folder}/Cargo.toml: {folder} may not import {crate_folder}; see tidy/layers.rs"));
+        }
+        for (fenced, homes) in FENCES {
+            if family(&name, fenced) && !homes.contains(&folder) {
+                findings.push(format!("{folder}/Cargo.toml: {name} belongs in {} only", homes.join(" and ")));
+            }
+        }
+        if PURE.contains(&folder) && IMPURE_CRATES.iter().any(|bad| family(&name, bad)) {
+            findings.push(format!("{folder}/Cargo.toml: {name} is not allowed in {folder}, which is pure"));
+        }
+        let shared = value.get("workspace").and_then(toml::Value::as_bool) == Some(true) || value.get("path").is_some();
+        if !shared {
+            findings.push(format!(
+                "{folder}/Cargo.toml: {name} must be `workspace = true`, so that there is one version of it"
+            ));
+        }
+    }
+    if table.get("lints").and_then(|l| l.get("workspace")).and_then(toml::Value::as_bool) != Some(true) {
+        findings.push(format!("{folder}/Cargo.toml: add [lints] workspace = true"));
+    }
+    findings
+}
+
+/// Whether `name` is `head` or one of its companion crates, as `tokio-util` is for `tokio`.
+fn family(name: &str, head: &str) -> bool {
+    name == head || name.strip_prefix(head).is_some_and(|rest| rest.starts_with(['-', '_']))
+}
+
+fn dependencies(table: &toml::Table) -> Vec<(String, toml::Value)> {
+    let mut found = Vec::new();
+    for kind in ["dependencies", "dev-dependencies", "build-dependencies"] {
+        if let Some(list) = table.get(kind).and_then(toml::Value::as_table) {
+            found.extend(list.iter().map(|(name, value)| (name.clone(), value.clone())));
+        }
+    }
+    if let Some(targets) = table.get("target").and_then(toml::Value::as_table) {
+        found.extend(targets.values().filter_map(toml::Value::as_table).flat_map(dependencies));
+    }
+    found
+}
+
+/// The workspace has the crates of [`LAYERS`], no more and no fewer.
+pub fn check_members(workspace: &str) -> Vec<String> {
+    let table: toml::Table = workspace.parse().unwrap();
+    let members: Vec<&str> =
+        table["workspace"]["members"].as_array().unwrap().iter().filter_map(toml::Value::as_str).collect();
+    let unknown = members.iter().filter(|m| !LAYERS.iter().any(|layer| layer.folder == **m));
+    let lost = LAYERS.iter().map(|layer| layer.folder).filter(|name| !members.contains(name));
+    unknown
+        .map(|m| format!("Cargo.toml: {m} is not in the table; add it to tidy/layers.rs"))
+        .chain(lost.map(|m| format!("Cargo.toml: {m} is not a member")))
+        .collect()
+}
+
+#[test]
+fn bad_imports_are_found() {
+    let rest = "[lints]\nworkspace = true\n";
+    let check = |folder: &str, text: &str| check_manifest(folder, &format!("{text}\n{rest}")).join("\n");
+    assert_eq!(check("engine", "[dependencies]\npando-types.workspace = true\nrocksdb.workspace = true"), "");
+    for (folder, text, reason) in [
+        ("engine", "[dependencies]\npando-rpc.workspace = true", "may not import rpc"),
+        ("client", "[dev-dependencies]\npando-metaserver.workspace = true", "may not import metaserver"),
+        ("client", "[target.'cfg(unix)'.dependencies]\npando-raft.workspace = true", "may not import raft"),
+        ("metaserver", "[dependencies]\nopenraft.workspace = true", "belongs in raft only"),
+        ("client", "[dev-dependencies]\nrocksdb.workspace = true", "belongs in engine and raft only"),
+        ("cli", "[dependencies]\nfuser.workspace = true", "belongs in client-fuse only"),
+        ("vfs", "[dependencies]\nfuser.workspace = true", "belongs in client-fuse only"),
+        ("workflows", "[dependencies]\nclap.workspace = true", "belongs in cli only"),
+        ("rpc", "[dependencies]\nobject_store.workspace = true", "belongs in segments only"),
+        ("metaserver", "[dependencies]\nrustls.workspace = true", "belongs in rpc and segments only"),
+        ("client", "[dependencies]\ntokio-rustls.workspace = true", "belongs in rpc only"),
+        ("tests", "[dependencies]\nrcgen.workspace = true", "belongs in cli and rpc only"),
+        ("rpc", "[dependencies]\nanyhow.workspace = true", "belongs in cli"),
+        ("types", "[dependencies]\ntokio-util.workspace = true", "which is pure"),
+        ("engine", "[build-dependencies]\nrand.workspace = true", "which is pure"),
+        ("rpc", "[dependencies]\nbytes = \"1\"", "must be `workspace = true`"),
+    ] {
+        assert!(check(folder, text).contains(reason), "{folder}: {text} must be found: {reason}");
+    }
+    assert!(check_manifest("rpc", "[dependencies]").concat().contains("[lints]"));
+    assert!(
+        check_members("[workspace]\nmembers = [\"types\", \"utils\"]").concat().contains("utils is not in the table")
+    );
+    assert!(check_members("[workspace]\nmembers = [\"types\"]").concat().contains("rpc is not a member"));
+}

@@ -1,0 +1,195 @@
+//! The one table of allowed imports: between crates, and between the rooms of each crate.
+
+use std::fmt;
+
+/// One crate of the workspace.
+pub struct Layer {
+    pub folder: &'static str,
+    /// The folders of the crates that it may import, or `all`.
+    pub imports: &'static str,
+    /// Its rooms, top floor first. A room may import only rooms on lower floors.
+    pub floors: &'static [&'static str],
+}
+
+pub const LAYERS: &[Layer] = &[
+    Layer {
+        folder: "cli",
+        imports: "client client-fuse metaserver metrics workflows",
+        floors: &[
+            "command_line",
+            "verbs",
+            "cluster",
+            "mounting server_flags",
+            "signals tls",
+            "certificates log systemd",
+            "monitor output",
+            "data_directory limits mount_attribute process runtime",
+        ],
+    },
+    Layer {
+        folder: "client-fuse",
+        imports: "client metrics types vfs",
+        floors: &[
+            "mount",
+            "adapter mount_point",
+            "features host_memory mount_table passthrough reply warnings",
+            "calling_process convert error fusermount limits mount_options notifier",
+        ],
+    },
+    Layer {
+        folder: "vfs",
+        imports: "client metrics types",
+        floors: &[
+            "fs",
+            "handles pando_attributes",
+            "inodes interrupts kernel_cache page_cache",
+            "calling_thread executing_files local_copies",
+            "config directory_names limits lock_ledger open_reply",
+        ],
+    },
+    Layer {
+        folder: "workflows",
+        imports: "client types",
+        floors: &[
+            "restore trash",
+            "clone",
+            "clone_directory diff schedule",
+            "checkpoint flush snapshot warm",
+            "mount_path",
+            "error file_walk",
+            "attributes clone_watch limits",
+        ],
+    },
+    Layer {
+        folder: "client",
+        imports: "metaclient metrics rpc segments types",
+        floors: &[
+            "path",
+            "client",
+            "recalls",
+            "file_locks",
+            "namespace",
+            "file",
+            "cache",
+            "checkpoint detached folder_lock memory permission range_set",
+        ],
+    },
+    Layer {
+        folder: "metaclient",
+        imports: "metrics rpc types",
+        floors: &[
+            "meta",
+            "calls",
+            "recall_loop",
+            "connection",
+            "report retry",
+            "cluster_choice leases recall_handler snapshot_inodes",
+            "boot_clock clock fragments link_rounds previous_session reply router session snapshot_access",
+        ],
+    },
+    Layer {
+        folder: "metaserver",
+        imports: "engine metrics raft rpc segments types",
+        floors: &[
+            "server",
+            "service",
+            "cross_shard status",
+            "admission collect placement",
+            "node",
+            "leader",
+            "replica",
+            "cluster tasks",
+        ],
+    },
+    Layer {
+        folder: "rpc",
+        imports: "types",
+        floors: &["pool", "server", "frame local", "deadline error fault handler socket_owner tls"],
+    },
+    Layer {
+        folder: "raft",
+        imports: "types",
+        floors: &[
+            "host",
+            "group",
+            "transport",
+            "applier",
+            "image",
+            "mark",
+            "log",
+            "options",
+            "error suspension",
+            "limits machine raft_types tasks",
+        ],
+    },
+    Layer {
+        folder: "engine",
+        imports: "types",
+        floors: &["engine", "ops", "digest fsck txn", "intent_locks read", "keys", "error", "access effect kv"],
+    },
+    Layer { folder: "segments", imports: "metrics types", floors: &["store", "error writer", "faults format"] },
+    Layer { folder: "metrics", imports: "types", floors: &["series", "operation page", "slow_log timings wait"] },
+    Layer {
+        folder: "types",
+        imports: "",
+        floors: &[
+            "request",
+            "command",
+            "fragments intent snapshot",
+            "acl name report",
+            "error pando_attributes status",
+            "attr caller comparison extent file_lock shard_map",
+            "codec epoch hash ids input limits",
+        ],
+    },
+    Layer {
+        folder: "benches",
+        imports: "all",
+        floors: &[
+            "floors",
+            "data growth snapshots",
+            "cluster compare engine load",
+            "report targets",
+            "machine options",
+        ],
+    },
+    Layer {
+        folder: "tests",
+        imports: "all",
+        floors: &["cluster", "history net pando tree", "bytes port slow_proxy spawn sys tools"],
+    },
+];
+
+/// Third-party crates, each with the only folders that may depend on it.
+pub const FENCES: &[(&str, &[&str])] = &[
+    ("openraft", &["raft"]),
+    ("rocksdb", &["engine", "raft"]),
+    ("fuser", &["client-fuse"]),
+    ("object_store", &["segments"]),
+    ("rustls", &["rpc", "segments"]),
+    ("tokio-rustls", &["rpc"]),
+    ("prometheus-client", &["metrics"]),
+    ("rcgen", &["cli", "rpc"]),
+    ("clap", &["cli"]),
+    ("anyhow", &["cli", "tests", "benches"]),
+];
+
+/// Folders whose code is a function of its input: no clock, no randomness, no network, no runtime.
+pub const PURE: &[&str] = &["types", "engine"];
+
+impl Layer {
+    pub fn may_import(&self, folder: &str) -> bool {
+        self.imports == "all" || self.imports.split(' ').any(|import| import == folder)
+    }
+
+    /// The number of a room's floor, counted from the bottom.
+    pub fn floor_of(&self, room: &str) -> Option<usize> {
+        self.floors.iter().rev().position(|floor| floor.split(' ').any(|name| name == room))
+    }
+}
+
+impl fmt::Display for Layer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} -> {}\n    {}", self.folder, self.imports, self.floors.join(" > "))
+    }
+}
