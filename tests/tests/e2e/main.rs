@@ -38,6 +38,7 @@ mod monitoring;
 mod mount_limits;
 mod mounting;
 mod old_kernels;
+mod path_api;
 mod posix_attrs;
 mod posix_io;
 mod posix_locks;
