@@ -1,6 +1,6 @@
-//! What can go wrong with segments, each in one sentence that says what to do.
+//! The errors of segments and stores. Each message says what to do next.
 //!
-//! Invariant: no message holds a secret; of what a store answers, only its error code is kept.
+//! Invariant: no message contains a secret. Only the error code is kept from a store's response.
 
 use pando_types::{Errno, ErrorKind, FsError, SegmentId};
 
@@ -12,31 +12,29 @@ pub enum SegmentError {
     /// The store's address cannot be used.
     #[error("the object store `{url}` cannot be used: {why}; give file:///ABSOLUTE/DIRECTORY or s3://BUCKET[/PREFIX]")]
     Address {
-        /// As configured.
+        /// The configured URL.
         url: String,
-        /// What is wrong with it.
+        /// Why the URL is invalid.
         why: String,
     },
     /// The address of the S3 service cannot be used.
     #[error("the S3 endpoint `{endpoint}` cannot be used: {why}; give https://HOST[:PORT]")]
     Endpoint {
-        /// As configured, unless that holds a secret.
+        /// The configured endpoint, or `...` if it contains a secret.
         endpoint: String,
-        /// What is wrong with it.
+        /// Why the endpoint is invalid.
         why: &'static str,
     },
-    /// The store's directory is not there.
+    /// The store's directory does not exist.
     #[error("the object store's directory {path} does not exist; create it, mount its disk, or name another one")]
     NoDirectory {
-        /// The directory.
         path: String,
     },
-    /// The store's directory is another one on this machine.
+    /// The directory exists on this machine, but is not the cluster's store.
     #[error(
         "the object store's directory {path} on this machine has nothing of this cluster; mount the disk that has it there, or use S3"
     )]
     OtherDirectory {
-        /// The directory.
         path: String,
     },
     /// The store's directory or bucket cannot be written or read.
@@ -53,10 +51,10 @@ pub enum SegmentError {
          a profile into ~/.aws/credentials"
     )]
     NoCredentials {
-        /// What was found instead.
+        /// Why no source gave credentials.
         why: String,
     },
-    /// The store does not know the credentials.
+    /// The store rejects the credentials.
     #[error(
         "the object store {store} does not accept the credentials ({why}); check AWS_ACCESS_KEY_ID, \
          AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, or the profile in ~/.aws/credentials"
@@ -73,7 +71,7 @@ pub enum SegmentError {
         /// The store's address.
         store: String,
     },
-    /// The bucket is elsewhere.
+    /// The bucket is in another region.
     #[error("the bucket of {store} is in another region ({why}); set AWS_REGION to the bucket's region")]
     Region {
         /// The store's address.
@@ -86,7 +84,7 @@ pub enum SegmentError {
     Unreachable {
         /// The store's address.
         store: String,
-        /// What happened.
+        /// The network error or timeout.
         why: String,
     },
     /// The store asks for fewer requests.
@@ -113,7 +111,7 @@ pub enum SegmentError {
     Setting {
         /// The variable or key.
         name: &'static str,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         why: String,
     },
     /// HTTPS has no CA to check servers against.
@@ -122,7 +120,7 @@ pub enum SegmentError {
          of CA certificates in AWS_CA_BUNDLE or SSL_CERT_FILE"
     )]
     NoCertificates {
-        /// What the TLS library says.
+        /// The error of the TLS library.
         why: String,
     },
     /// The store is set up in a way that an operator must change.
@@ -130,63 +128,60 @@ pub enum SegmentError {
     Unsuitable {
         /// The store's address.
         store: String,
-        /// What it does.
+        /// The unsuitable behaviour.
         why: String,
-        /// What to do.
+        /// The action for the operator.
         advice: &'static str,
     },
-    /// No space.
+    /// The store has no free space.
     #[error("the object store {store} is full; free space there, raise its quota, or move it to a larger disk")]
     Full {
         /// The store's address.
         store: String,
     },
-    /// Something referred-to is not in the store.
+    /// A requested segment is not in the store.
     #[error(
         "segment {segment} is missing from the object store {store}; restore it from a backup, or delete the \
          files that need it"
     )]
     Missing {
-        /// The segment.
         segment: SegmentId,
         /// The store's address.
         store: String,
     },
-    /// The stored bytes are not what was written.
+    /// The stored bytes differ from the written bytes.
     #[error(
         "segment {segment} in the object store {store} is damaged: {why}; restore it from a backup, or delete \
          the files that need it"
     )]
     Corrupt {
-        /// The segment.
         segment: SegmentId,
         /// The store's address.
         store: String,
-        /// What is wrong with it.
+        /// The kind of damage.
         why: String,
     },
-    /// Written by a later Pando.
+    /// The segment was written by a newer version of Pando.
     #[error("segment {segment} cannot be read: {why}; upgrade Pando here")]
     Version {
-        /// The segment.
         segment: SegmentId,
-        /// What is wrong with it.
+        /// Holds the segment's format version.
         why: FormatError,
     },
-    /// Anything else that the store said.
+    /// Any other error of the store.
     #[error("the object store {store} failed ({why}); see its own log, then try again")]
     Failed {
         /// The store's address.
         store: String,
         /// The error code.
         why: String,
-        /// Whether the same request may well succeed a little later.
+        /// Whether a retry may succeed.
         transient: bool,
     },
 }
 
 impl SegmentError {
-    /// Whether the same request may well succeed a little later.
+    /// Whether a retry may succeed.
     pub fn is_transient(&self) -> bool {
         use SegmentError::{Busy, Failed, NoDirectory, Unreachable};
         matches!(self, Busy { .. } | Unreachable { .. } | NoDirectory { .. } | Failed { transient: true, .. })

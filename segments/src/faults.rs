@@ -1,14 +1,14 @@
-//! A store that misbehaves on demand, for tests of everything above it.
+//! Fault injection for tests of the store and its users.
 //!
-//! It sits below the retries and above the real store ([`crate::Store::with_faults`]), so that what it injects is
-//! handled exactly as if the store had done it. Without a rule it changes nothing.
+//! Faults are injected between the retries and the real store ([`crate::Store::with_faults`]), so
+//! they are handled exactly like real failures.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-/// What is asked of the store.
+/// The kind of a request to the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     /// An object is stored.
@@ -24,27 +24,27 @@ pub enum Operation {
 /// How the store misbehaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It answers later by this much; other faults of the same call still happen.
+    /// The response is delayed by this time. Other faults of the same call still apply.
     Slow(Duration),
-    /// It fails; a later try may succeed.
+    /// The request fails with a transient error.
     Refuse,
-    /// It asks for fewer requests.
+    /// The store asks for fewer requests.
     Throttle,
-    /// It does not accept the credentials.
+    /// The store rejects the credentials.
     Deny,
-    /// It has no space left.
+    /// The store has no free space.
     Full,
-    /// It does what it is asked, but the answer is lost; a later try may succeed.
+    /// The request takes effect, but its response is lost.
     LoseAnswer,
-    /// It says that the object does not exist.
+    /// The store reports that the object does not exist.
     Forget,
-    /// One bit of what is read is wrong.
+    /// One bit of the returned bytes is flipped.
     Corrupt,
-    /// The last byte of what is read is missing.
+    /// The last of the returned bytes is missing.
     Cut,
 }
 
-/// A shared list of the faults to come.
+/// The faults to inject. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Faults(Arc<Mutex<State>>);
 
@@ -62,17 +62,16 @@ struct Rule {
 }
 
 impl Faults {
-    /// No faults yet.
     pub fn new() -> Faults {
         Faults::default()
     }
 
-    /// From now on, the next `times` calls of `operation` meet `fault`; [`u32::MAX`] is for ever.
+    /// Injects `fault` into the next `times` calls of `operation`. [`u32::MAX`] means all calls.
     pub fn inject(&self, operation: Operation, fault: Fault, times: u32) {
         self.lock().rules.push(Rule { operation, fault, left: times });
     }
 
-    /// The store is well again.
+    /// Removes all faults.
     pub fn clear(&self) {
         self.lock().rules.clear();
     }
@@ -82,7 +81,7 @@ impl Faults {
         self.lock().calls[operation as usize]
     }
 
-    /// Counts a call, and takes what it shall meet.
+    /// Counts a call, and returns its faults.
     pub(crate) fn take(&self, operation: Operation) -> Vec<Fault> {
         let mut state = self.lock();
         state.calls[operation as usize] += 1;
@@ -102,7 +101,7 @@ impl Faults {
     }
 }
 
-/// What a reader gets when its call met `faults`.
+/// Applies the faults that damage returned bytes.
 pub(crate) fn spoil(faults: &[Fault], bytes: Bytes) -> Bytes {
     let mut bytes = bytes;
     if faults.contains(&Fault::Corrupt) && !bytes.is_empty() {
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_met_as_often_as_injected() {
+    fn fault_applies_to_the_given_number_of_calls() {
         let faults = Faults::new();
         faults.inject(Operation::Get, Fault::Refuse, 2);
         faults.inject(Operation::Get, Fault::Slow(Duration::ZERO), u32::MAX);

@@ -1,26 +1,30 @@
-//! The layout of a segment: an immutable object of many files' bytes that describes itself.
+//! The format of a segment: an immutable, self-describing object that holds bytes of many files.
 //!
-//! Not here: where objects are stored ([`crate::store`]), when they are read ([`crate::reader`]).
+//! Not here: storing and reading objects ([`crate::store`]).
 //!
-//! All integers are little-endian. A segment is
+//! All integers are little-endian. The parts of a segment are:
 //!
 //! ```text
 //! data     data_length bytes
-//! owners   owner_count x { inode u64, file_offset u64, segment_offset u32, length u32 }      24 bytes each
+//! owners   owner_count x { inode u64, file_offset u64, segment_offset u32, length u32 }
 //! checks   check_count x CRC32C u32, one for each 64 KiB of data (the last may be shorter)
 //! trailer  data_length u64, owner_count u32, check_count u32, owners_crc u32, checks_crc u32,
-//!          zero u32, crc u32 (CRC32C of the 28 bytes before it)                               32 bytes
+//!          zero u32, crc u32 (CRC32C of the 28 bytes before it)
 //! seal     session u64, sequence u64, zero u32, crc u32 (CRC32C of the 20 bytes before it),
-//!          version u32, magic "PSEG"                                                          32 bytes
+//!          version u32, magic "PSEG"
 //! ```
 //!
-//! The writer makes everything up to the trailer; the store adds the seal, since the same bytes may have to be stored
-//! again under another name. The seal is what catches an object that lies under a wrong name.
+//! The writer produces everything up to and including the trailer. The store adds the seal, because
+//! the same bytes may be stored again under another name. The seal detects an object that is stored
+//! under a wrong name.
 //!
-//! Invariants: the four lengths add up to the object's size; owners lie in the data, in order, without overlap; the
-//! checks and everything after them fit in the last [`TAIL_BYTES_MAX`] bytes, so that one read of a fixed size finds
-//! all that a reader needs. Decoding never panics and allocates no more than the bytes it was given.
-//! A version, once released, is never changed: a new layout is a new version, with golden bytes of its own.
+//! Invariants:
+//! - The lengths of the parts add up to the object's size.
+//! - Owners lie within the data, in order and without overlap.
+//! - Checks, trailer and seal fit into the last [`TAIL_BYTES_MAX`] bytes, so a reader gets them
+//!   with one request.
+//! - Decoding never panics, and allocates no more than the size of its input.
+//! - A released version never changes. A new layout gets a new version and its own golden bytes.
 
 use bytes::{Buf, BufMut};
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX};
@@ -36,7 +40,7 @@ pub const OWNER_BYTES: usize = 24;
 pub const TRAILER_BYTES: usize = 32;
 /// Bytes of the seal.
 pub const SEAL_BYTES: usize = 32;
-/// Most bytes of checks, trailer and seal together.
+/// The largest size of checks, trailer and seal together.
 pub const TAIL_BYTES_MAX: usize = SEGMENT_BYTES_MAX.div_ceil(CHECKSUM_BLOCK_BYTES) * 4 + TRAILER_BYTES + SEAL_BYTES;
 
 const _: () = assert!(SEGMENT_BYTES_MAX <= u32::MAX as usize, "offsets within a segment have 32 bits");
@@ -45,7 +49,7 @@ const _: () = assert!(TAIL_BYTES_MAX <= 4096, "the tail is read with every first
 /// A run of a file's bytes in a segment's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Owner {
-    /// The file, when the segment was written; extents decide whether it still is.
+    /// The file that the bytes were written for. Its extents decide whether it still uses them.
     pub inode: InodeId,
     /// First byte in the file.
     pub file_offset: u64,
@@ -55,7 +59,7 @@ pub struct Owner {
     pub length: u32,
 }
 
-/// What a reader needs of a segment: how long the data is, and what its blocks must add up to.
+/// The lengths and checksums that are needed to verify reads of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checks {
     /// Bytes of data.
@@ -71,13 +75,13 @@ pub struct Checks {
 /// Why an object is not a segment that can be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// Written by a later Pando.
+    /// The segment was written by a newer version of Pando.
     #[error("it has format version {found} and this program reads {VERSION}")]
     Version {
         /// The version found.
         found: u32,
     },
-    /// Cut short, overwritten, or not a segment at all.
+    /// The object is truncated, overwritten, or not a segment.
     #[error("{0}")]
     Damaged(&'static str),
 }
@@ -93,8 +97,8 @@ impl Checks {
         size_of::<Checks>() + size_of_val(&*self.crcs)
     }
 
-    /// Whether `blocks`, bytes of the data from a multiple of 64 KiB on and to a multiple or to the end, are what was
-    /// written. The answer names the first block that is not.
+    /// Verifies the data `blocks` at `offset`. They must start at a multiple of 64 KiB, and end at
+    /// one or at the end of the data. The error is the number of the first damaged block.
     pub fn verify(&self, offset: u64, blocks: &[u8]) -> Result<(), u64> {
         let first = (offset / CHECKSUM_BLOCK_BYTES as u64) as usize;
         for (i, block) in blocks.chunks(CHECKSUM_BLOCK_BYTES).enumerate() {
@@ -106,7 +110,7 @@ impl Checks {
     }
 }
 
-/// Everything of a segment between its data and its seal.
+/// Encodes the owners, the checks and the trailer.
 pub fn encode_footer(data_length: u64, owners: &[Owner], crcs: &[u32]) -> Vec<u8> {
     let mut out = Vec::with_capacity(owners.len() * OWNER_BYTES + crcs.len() * 4 + TRAILER_BYTES);
     for owner in owners {
@@ -143,8 +147,8 @@ pub fn encode_seal(id: SegmentId) -> [u8; SEAL_BYTES] {
     seal
 }
 
-/// Reads the end of an object: its last [`TAIL_BYTES_MAX`] bytes, or all of a smaller one. `object_bytes` is the
-/// object's size.
+/// Decodes the last [`TAIL_BYTES_MAX`] bytes of an object, or all of a smaller object.
+/// `object_bytes` is the object's size.
 pub fn decode_tail(id: SegmentId, tail: &[u8], object_bytes: u64) -> Result<Checks, FormatError> {
     use FormatError::Damaged;
     let (rest, seal) = tail.split_last_chunk::<SEAL_BYTES>().ok_or(Damaged("it is too short to be a segment"))?;

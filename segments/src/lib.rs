@@ -1,11 +1,15 @@
-//! Segments: the immutable objects that hold file bytes, and the store that keeps them.
+//! Segments, the immutable objects that hold file bytes, and the object store that keeps them.
 //!
-//! [`Writer`] packs bytes into a segment, [`Store`] keeps it in a local directory or in S3 and reads it back, checked.
-//! Not here: which segment a file's bytes are in (extents, kept by the metadata servers), when a segment is written
-//! (the client) and when it is deleted (the metadata servers' gc). Only this crate knows object_store.
+//! [`Writer`] packs bytes into a segment. [`Store`] keeps segments in a directory or in S3, and
+//! verifies them when it reads. Only this crate uses object_store.
 //!
-//! Invariants: an object is written once under a name of its own, and nothing depends on conditional puts; what
-//! [`Store::read`] returns is what was written, or an error; a put that returned is durable.
+//! Not here: which segment holds a file's bytes (the extents on the metadata servers), when a
+//! segment is written (the client), and when it is deleted (the servers' collector).
+//!
+//! Invariants:
+//! - Each name is only used for one content, so nothing depends on conditional puts.
+//! - [`Store::read`] returns the written bytes or an error.
+//! - A segment is durable when its put returns.
 
 pub mod error;
 pub mod faults;

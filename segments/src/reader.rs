@@ -1,11 +1,15 @@
-//! Reads segments and checks every byte.
+//! Reads segments and verifies every byte.
 //!
-//! Not here: how the store is reached ([`crate::store`]), which ranges are read ahead (the client).
+//! A read fetches the 64 KiB blocks around its range, and takes their checksums from a cache. On a
+//! miss, the segment's tail is fetched in parallel with the data, once for all concurrent readers.
 //!
-//! A read fetches the 64 KiB blocks around its range. The checks it needs come from a cache; on a miss the segment's
-//! tail is fetched at the same time as the data, once for all who wait for it.
-//! Invariants: no byte is returned whose block was not checked; the cache and the table of fetches are bounded; bytes
-//! that do not fit their checks are fetched again before they are called damaged: the way here may have done it.
+//! Not here: requests and retries (`objects.rs`), prefetching (the client).
+//!
+//! Invariants:
+//! - Only bytes of verified blocks are returned.
+//! - The cache and the table of running fetches are bounded.
+//! - A block with a wrong checksum is fetched a second time, because the network may have damaged
+//!   it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -38,7 +42,7 @@ impl Reader {
         Reader { objects, cache: Mutex::default(), fetches: Mutex::default() }
     }
 
-    /// Bytes of a segment's data.
+    /// Reads a range of a segment's data.
     pub(crate) async fn read(
         self: &Arc<Self>,
         id: SegmentId,
@@ -52,7 +56,7 @@ impl Reader {
         Ok(bytes.slice((range.start - start) as usize..(range.end - start) as usize))
     }
 
-    /// The whole blocks around a range, and where they begin.
+    /// Reads the whole blocks around a range. Returns their offset and their bytes.
     pub(crate) async fn read_around(
         self: &Arc<Self>,
         id: SegmentId,
@@ -87,7 +91,7 @@ impl Reader {
         Ok((owners, checks.data_length))
     }
 
-    /// The whole object, with everything that belongs to it.
+    /// Reads and verifies the whole object, including its footer and seal.
     pub(crate) async fn whole(&self, id: SegmentId, key: Path) -> Result<Bytes, SegmentError> {
         let read = self.objects.read(&key, GetRange::Offset(0)).await;
         let object = read.map_err(|failure| self.name(id, failure))?.bytes;
@@ -147,7 +151,7 @@ impl Reader {
                 };
                 let (checks, part) = futures::try_join!(self.checks(id, key), blocks)?;
                 self.check_end(id, &checks, range)?;
-                // At the end of the data, what was fetched goes on into the footer.
+                // The last block may be short, so the fetched range may extend into the footer.
                 let length = end.min(checks.data_length) - start;
                 if (part.bytes.len() as u64) < length {
                     return Err(self.name(id, Failure::Short));
@@ -172,7 +176,7 @@ impl Reader {
         Err(self.corrupt(id, why))
     }
 
-    /// The checks of a segment: from the cache, from a fetch that is under way, or from the store.
+    /// The checks of a segment: from the cache, from a running fetch, or from the store.
     async fn checks(self: &Arc<Self>, id: SegmentId, key: &Path) -> Result<Arc<Checks>, SegmentError> {
         let fetch = {
             let mut fetches = lock(&self.fetches);
@@ -183,7 +187,7 @@ impl Reader {
                 fetch
             } else {
                 let fetch = Arc::clone(self).fetch(id, key.clone()).boxed().shared();
-                // Those whose readers have all gone away were not removed by their end.
+                // A fetch whose readers were all cancelled does not remove its own entry.
                 if fetches.len() >= 2 * STORE_REQUESTS_MAX {
                     fetches.retain(|_, fetch| fetch.upgrade().is_some());
                 }
@@ -232,17 +236,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Checks of the segments read last.
+/// The checks of the most recently used segments.
 #[derive(Debug, Default)]
 struct Cache {
     entries: HashMap<SegmentId, (Arc<Checks>, u64)>,
-    /// Use number to segment, oldest first.
+    /// The segments by their last use, oldest first.
     order: BTreeMap<u64, SegmentId>,
     uses: u64,
     bytes: usize,
 }
 
-/// What the two tables take for each entry, about.
+/// The approximate memory for one entry in both maps.
 const ENTRY_BYTES: usize = 96;
 
 impl Cache {

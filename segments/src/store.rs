@@ -1,11 +1,16 @@
-//! Where segments are kept: a local directory or an S3 bucket.
+//! The object store for segments: a local directory or an S3 bucket.
 //!
-//! Objects are named `CLUSTER/HH/SESSION-SEQUENCE` below the store's address: HH is a hash of the rest, so that a store
-//! that splits by prefix spreads them; session and sequence are in hex.
-//! Not here: the layout of objects ([`crate::format`]), what is deleted when (the metadata servers' gc).
+//! Objects are named `CLUSTER/HH/SESSION-SEQUENCE` (in hex) below the store's address. HH is a hash
+//! of the segment id, which spreads the load in a store that partitions by prefix.
 //!
-//! Invariants: a name's hash never changes, since objects are found by it; a put that returned is durable; errors name
-//! the store and, where there is one, the segment; no error and no log line holds a secret.
+//! Not here: the layout of objects ([`crate::format`]), when segments are deleted (the servers'
+//! collector).
+//!
+//! Invariants:
+//! - The hash function never changes, because existing objects are found by it.
+//! - A segment is durable when its put returns.
+//! - An error names the store, and the segment if there is one.
+//! - No error or log line contains a secret.
 
 mod classify;
 mod credentials;
@@ -47,9 +52,10 @@ use crate::reader::Reader;
 pub struct StoreConfig {
     /// `file:///ABSOLUTE/DIRECTORY` or `s3://BUCKET[/PREFIX]`.
     pub url: String,
-    /// URL of an S3-compatible store; without it the AWS variables and files are asked, then AWS's own is used.
+    /// The URL of an S3-compatible store. The default comes from the AWS variables and files, and
+    /// otherwise is AWS itself.
     pub s3_endpoint: Option<String>,
-    /// The cluster's id: the folder that keeps it apart from other clusters in the same place.
+    /// The cluster's id. It names the folder that separates clusters in the same store.
     pub cluster: String,
 }
 
@@ -60,7 +66,7 @@ impl From<&MountInfo> for StoreConfig {
     }
 }
 
-/// A segment that was found in the store.
+/// A listed segment: its id, the size of its object, and its age.
 pub type Listed = (SegmentId, u64, Duration);
 
 /// The object store of one cluster. Clones share their connections and caches.
@@ -71,13 +77,15 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store, with credentials from the process's environment. A directory must exist, and gets the cluster's
-    /// folders; a bucket is not asked yet ([`Store::check`]).
+    /// Opens the store with credentials from the process's environment. A directory must exist, and
+    /// the cluster's folders are created in it. A bucket gets no request yet (see
+    /// [`Store::check`]).
     pub async fn open(config: &StoreConfig) -> Result<Store, SegmentError> {
         Store::open_in(config, Environment::of_process()).await
     }
 
-    /// As [`Store::open`], for a cluster that has used the store before: a directory of the same name on another machine is not taken for it.
+    /// Like [`Store::open`], for a cluster that has used the store before. Refuses a directory
+    /// without the cluster's folder, such as one with the same path on another machine.
     pub async fn find(config: &StoreConfig) -> Result<Store, SegmentError> {
         Store::find_in(config, Environment::of_process()).await
     }
@@ -100,18 +108,18 @@ impl Store {
     /// As [`Store::open`], with the given variables in place of the process's.
     pub async fn open_in(config: &StoreConfig, environment: Environment) -> Result<Store, SegmentError> {
         let config = config.clone();
-        // Files are read and folders are made.
+        // Opening reads files and creates folders.
         tokio::task::spawn_blocking(move || open_blocking(&config, &environment))
             .await
             .unwrap_or_else(|e| Err(address_error("...", &format!("its opening was cut off: {e}"))))
     }
 
-    /// The same store with faults in its way.
+    /// The same store with fault injection.
     pub fn with_faults(self, faults: Faults) -> Store {
         self.rebuilt(|objects| objects.faults = Some(faults))
     }
 
-    /// The same store with another schedule of retries.
+    /// The same store with another retry policy.
     pub fn with_retry(self, policy: RetryPolicy) -> Store {
         self.rebuilt(|objects| objects.policy = policy)
     }
@@ -126,15 +134,15 @@ impl Store {
         &self.reader.objects
     }
 
-    /// Whether the store can be reached, listed, written and read, tried with an object that is deleted again. Fails
-    /// within seconds, for a person waits.
+    /// Checks that the store can list, write, read and delete, using a temporary object. Fails
+    /// within seconds, because a person is waiting.
     pub async fn check(&self) -> Result<(), SegmentError> {
         let objects = self.objects().impatient();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let probe = self.cluster.clone().join(format!("probe-{:x}-{now:x}", std::process::id()));
         let content = Bytes::from_static(b"written by a check of pando; may be deleted");
-        // First, since some servers make a bucket that is written to. Nothing was ever stored below
-        // this prefix, so a versioned bucket has no delete markers to skip.
+        // List first, because some servers create a missing bucket on a write. The prefix is new,
+        // so a versioned bucket has no delete markers to skip.
         objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.refuse(failure))?;
         // A key that may not delete would leave a probe behind at each start.
         objects.delete(&probe).await.map_err(|failure| objects.refuse(failure))?;
@@ -143,7 +151,7 @@ impl Store {
             objects.read(&probe, GetRange::Suffix(content.len() as u64)).await
         };
         let tried = tried.await;
-        // Also after a failure: the put may have been done.
+        // Delete even after a failure, because the put may have taken effect.
         let deleted = objects.delete(&probe).await;
         let found = tried.map_err(|failure| objects.refuse(failure))?;
         deleted.map_err(|failure| objects.refuse(failure))?;
@@ -153,8 +161,8 @@ impl Store {
         }
     }
 
-    /// Stores a segment made by [`crate::Writer::finish`]; it is durable when this returns. Retries what may pass. The
-    /// same content may be put again, also under another name.
+    /// Durably stores a segment from [`crate::Writer::finish`]. Retries transient errors. The same
+    /// content may be stored again, also under another id.
     pub async fn put(&self, id: SegmentId, object: Vec<Bytes>) -> Result<(), SegmentError> {
         let mut object = object;
         object.push(Bytes::copy_from_slice(&format::encode_seal(id)));
@@ -162,14 +170,14 @@ impl Store {
         let objects = self.objects();
         objects.require_room(object.iter().map(|part| part.len() as u64).sum()).await?;
         objects.put(&self.key(id), object).await.map_err(|failure| objects.refuse(failure))?;
-        // Who wrote it is likely to read it: one trip less.
+        // The writer is likely to read the segment, and then saves a request.
         if let Some(checks) = checks {
             self.reader.remember(id, checks);
         }
         Ok(())
     }
 
-    /// Puts a segment of this store into another one, too, after checking all of it.
+    /// Verifies a whole segment and copies it to another store.
     pub async fn copy_to(&self, id: SegmentId, other: &Store) -> Result<(), SegmentError> {
         let object = self.reader.whole(id, self.key(id)).await?;
         let objects = other.objects();
@@ -177,35 +185,35 @@ impl Store {
         objects.put(&other.key(id), vec![object]).await.map_err(|failure| objects.refuse(failure))
     }
 
-    /// Reads a range of a segment's data, checked. Fetches the 64 KiB blocks around the range and no more; what is
-    /// returned is a slice of them.
+    /// Reads and verifies a range of a segment's data. Fetches only the 64 KiB blocks around the
+    /// range, and returns a slice of them.
     pub async fn read(&self, id: SegmentId, range: Range<u64>) -> Result<Bytes, SegmentError> {
         self.reader.read(id, self.key(id), range).await
     }
 
-    /// The same with all of these blocks, and where the first one begins.
+    /// Like [`Store::read`], but returns the whole blocks and the offset of the first.
     pub async fn read_around(&self, id: SegmentId, range: Range<u64>) -> Result<(u64, Bytes), SegmentError> {
         self.reader.read_around(id, self.key(id), range).await
     }
 
-    /// What is fetched at least for a byte of a segment's data, if that is known without asking: a reader of few bytes may want the rest.
+    /// The block that a read at offset `at` would fetch, if that is known without a request. A
+    /// caller that needs few bytes may want to cache the rest.
     pub fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
         self.reader.block(id, at)
     }
 
-    /// Whose bytes a segment holds, and how many there are: for checks and repairs.
+    /// The owner table and the data length of a segment, for checks and repairs.
     pub async fn owners(&self, id: SegmentId) -> Result<(Vec<Owner>, u64), SegmentError> {
         self.reader.owners(id, self.key(id)).await
     }
 
-    /// Deletes a segment; one that is not there is fine.
+    /// Deletes a segment. Succeeds if the segment does not exist.
     pub async fn delete(&self, id: SegmentId) -> Result<(), SegmentError> {
         self.reader.forget(id);
         self.objects().delete(&self.key(id)).await.map_err(|failure| self.objects().refuse(failure))
     }
 
-    /// All segments of the cluster, each with its bytes in the store and the time since it was stored, in no order.
-    /// Other objects are passed over.
+    /// Lists all segments of the cluster, in no particular order. Skips other objects.
     pub fn list(&self) -> BoxStream<'static, Result<Listed, SegmentError>> {
         let objects = self.objects().clone();
         let depth = self.cluster.parts().count();
@@ -222,8 +230,8 @@ impl Store {
             .boxed()
     }
 
-    /// Removes files that puts cut off by a crash have left in a local directory, if they are older than this, and
-    /// answers how many. [`Store::list`] does not show them. A bucket never has any.
+    /// Removes temporary files of interrupted puts that are older than `older_than`, and returns
+    /// their number. Only a directory has such files, and [`Store::list`] does not show them.
     pub async fn sweep_unfinished(&self, older_than: Duration) -> Result<u64, SegmentError> {
         let objects = self.objects();
         let Some(directory) = &objects.directory else { return Ok(0) };
@@ -233,12 +241,12 @@ impl Store {
         swept.map_err(|e| classify::classify_io(&e, &objects.name))
     }
 
-    /// Bytes of the file system under a local directory: all, and free. A bucket has no bounds. May wait for a disk.
+    /// The total and free bytes of a directory's file system, or `None` for a bucket. May block.
     pub fn space(&self) -> Option<(u64, u64)> {
         local::space(self.objects().directory.as_deref()?)
     }
 
-    /// A number that grows while transfers that already take long keep moving bytes.
+    /// A counter that grows while slow transfers make progress.
     pub fn slow_progress(&self) -> u64 {
         self.objects().slow_progress.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -248,7 +256,7 @@ impl Store {
         self.objects().policy.visibility_delay
     }
 
-    /// The directory of a local store, if it is not there: its disk may not be mounted.
+    /// The cluster's directory in a local store, if it is missing. Its disk may not be mounted.
     pub fn missing_directory(&self) -> Option<PathBuf> {
         let directory = self.objects().directory.as_ref()?.join(self.cluster.as_ref());
         (!directory.is_dir()).then_some(directory)
@@ -270,7 +278,7 @@ fn listed(meta: &ObjectMeta, depth: usize, now: SystemTime) -> Option<Listed> {
     Some((id, meta.size, now.duration_since(stored).unwrap_or_default()))
 }
 
-/// One of 256 folders, equally likely for sessions and sequences that count up (the finish of splitmix64).
+/// Chooses one of 256 folders, uniformly even for consecutive ids (the finalizer of splitmix64).
 fn name_hash(id: SegmentId) -> u8 {
     let mut mixed = id.session.0.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(id.sequence);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -1,10 +1,12 @@
 //! Packs file bytes into a segment.
 //!
-//! Not here: which bytes go together and when a segment is full enough (the client decides), and storing it.
+//! Not here: choosing the bytes of a segment (the client), and storing it (`store.rs`).
 //!
-//! Invariants: every byte is checksummed once, as it comes; slices of [`COALESCE_BELOW_BYTES`] and more are kept as
-//! they are, smaller ones are copied together, so that neither large data is copied nor a small slice keeps a large
-//! buffer alive; a run that goes on where the last one ended shares its entry in the owner table.
+//! Invariants:
+//! - Every byte is checksummed once, when it is pushed.
+//! - Slices of at least [`COALESCE_BELOW_BYTES`] are not copied. Smaller ones are, so that they do
+//!   not keep a large buffer alive.
+//! - Contiguous runs of one file share an entry in the owner table.
 
 use bytes::{Bytes, BytesMut};
 use pando_types::InodeId;
@@ -12,10 +14,10 @@ use pando_types::limits::{CHECKSUM_BLOCK_BYTES, OWNERS_PER_SEGMENT_MAX, SEGMENT_
 
 use crate::format::{Owner, encode_footer};
 
-/// Slices below this size are copied together.
+/// Slices below this size are copied into one buffer.
 pub const COALESCE_BELOW_BYTES: usize = 16 << 10;
 
-/// A segment that is being put together.
+/// Builds one segment.
 #[derive(Debug, Default)]
 pub struct Writer {
     /// Finished parts of the object, in order.
@@ -46,7 +48,7 @@ impl Writer {
         self.length == 0
     }
 
-    /// Most bytes that the next push may have: 0 when the segment is full.
+    /// The largest size that the next push may have. It is 0 when the segment is full.
     pub fn room(&self) -> usize {
         match self.owners.len() < OWNERS_PER_SEGMENT_MAX {
             true => SEGMENT_BYTES_MAX - self.length,
@@ -54,7 +56,8 @@ impl Writer {
         }
     }
 
-    /// Appends bytes of a file and says where in the segment's data they are. `data` must fit in [`Writer::room`].
+    /// Appends bytes of a file, and returns their offset in the segment's data. `data` must fit
+    /// into [`Writer::room`].
     pub fn push(&mut self, owner: InodeId, file_offset: u64, data: Bytes) -> u64 {
         if data.len() < COALESCE_BELOW_BYTES {
             return self.push_slice(owner, file_offset, &data);
@@ -65,14 +68,15 @@ impl Writer {
         at
     }
 
-    /// As [`Writer::push`], for bytes that are not the caller's to keep: they are copied.
+    /// Like [`Writer::push`], but copies borrowed bytes.
     pub fn push_slice(&mut self, owner: InodeId, file_offset: u64, data: &[u8]) -> u64 {
         let at = self.account(owner, file_offset, data);
         self.small.extend_from_slice(data);
         at
     }
 
-    /// The object's parts, all but the seal that [`crate::Store::put`] adds, and the length of the data in bytes.
+    /// Returns the parts of the object and the length of its data. [`crate::Store::put`] adds the
+    /// seal.
     pub fn finish(mut self) -> (Vec<Bytes>, u64) {
         self.flush_small();
         if !self.length.is_multiple_of(CHECKSUM_BLOCK_BYTES) {

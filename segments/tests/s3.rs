@@ -1,7 +1,7 @@
-//! The store against a real S3 server, the program `s3s-fs`: everything a cluster asks of it, and everything that is
-//! commonly wrong with a bucket, an endpoint or a key.
+//! Tests against a real S3 server, the program `s3s-fs`: all requests that a cluster makes, and
+//! common mistakes with a bucket, an endpoint or a key.
 //!
-//! `./dev test` installs the server. Without it this test fails; it is never skipped.
+//! `./dev test` installs the server. Without it these tests fail; they are never skipped.
 #![allow(clippy::unwrap_used)]
 
 #[path = "s3/credentials.rs"]
@@ -26,7 +26,7 @@ const KEY: &str = "AKIAPANDOTEST";
 const SECRET: &str = "a-secret-that-must-never-be-printed";
 const BUCKET: &str = "grove";
 
-/// A running server; killed and forgotten when dropped.
+/// A running server. Dropping it kills the process and deletes its data.
 struct Server {
     child: Child,
     port: u16,
@@ -249,7 +249,7 @@ async fn damage_in_the_bucket_is_found() {
     spoil(1, &|object| object[150_000] ^= 4);
     spoil(2, &|object| object.truncate(100_000));
     spoil(3, &|object| object.clear());
-    // With the checks at hand and without.
+    // With and without cached checks.
     for store in [store, server.store("s3://grove").await] {
         for n in 1..=3 {
             let error = store.read(id(n), 140_000..180_000).await.unwrap_err();
@@ -260,7 +260,7 @@ async fn damage_in_the_bucket_is_found() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_said_in_a_sentence_without_secrets() {
+async fn setup_errors_are_one_sentence_without_secrets() {
     let server = Server::start();
     let good = server.config("s3://grove");
     let closed = StoreConfig { s3_endpoint: Some(format!("http://127.0.0.1:{}", free_port())), ..good.clone() };
@@ -339,9 +339,9 @@ async fn a_lost_answer_does_no_harm() {
     assert_eq!(store.list().count().await, 0);
 }
 
-/// A server that is too busy, and one that takes requests and never answers.
+/// One server is always busy. The other accepts requests and never answers.
 #[tokio::test]
-async fn a_server_that_does_not_serve_is_given_up_in_time() {
+async fn busy_or_silent_server_fails_after_the_last_try() {
     let policy = RetryPolicy {
         tries: 3,
         busy_patience: Duration::ZERO,

@@ -1,4 +1,5 @@
-//! The layout of segments: what is written reads back, and every damaged byte is noticed.
+//! Tests of the writer with the format: written segments decode, and every damaged byte is
+//! detected.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -31,7 +32,8 @@ fn small() -> Vec<u8> {
     sealed(writer, ID).0
 }
 
-/// A format that was once released stays readable: these bytes are never edited. They were made by another program.
+/// A released format must stay readable, so never edit these bytes. An independent program produced
+/// them.
 #[test]
 fn golden_bytes_of_version_1() {
     let golden = "68656c6c6f20776f726c6421\
@@ -45,7 +47,7 @@ fn golden_bytes_of_version_1() {
 }
 
 #[test]
-fn crc32c_is_the_usual_one() {
+fn crc32c_matches_the_standard_check_value() {
     assert_eq!(crc32c::crc32c(b"123456789"), 0xE306_9283, "RFC 3720, B.4, and everyone else");
 }
 
@@ -89,7 +91,7 @@ fn every_flipped_bit_is_found() {
         let mut spoiled = object.clone();
         spoiled[bit / 8] ^= 1 << (bit % 8);
         let found = decode(ID, &spoiled).map(|(checks, _)| checks.verify(0, &spoiled[..12]));
-        // Four bytes of the seal are unused, and covered all the same.
+        // The checksum also covers the four unused bytes of the seal.
         assert!(!matches!(found, Ok(Ok(()))), "bit {bit}");
     }
 }
@@ -109,11 +111,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_is_pushed_reads_back(slices in slices(), sequence: u64) {
+    fn pushed_slices_read_back(slices in slices(), sequence: u64) {
         let id = SegmentId { session: SessionId(7), sequence };
         let mut writer = Writer::new();
         let mut data = Vec::new();
-        // The file position of every data byte, by hand.
+        // The expected file position of every data byte.
         let mut positions = Vec::new();
         let mut next = [0u64; 3];
         for (inode, gap, length, fill) in slices {
@@ -152,7 +154,7 @@ proptest! {
         let _ = decode_tail(ID, tail, bytes.len() as u64);
     }
 
-    /// Numbers that are impossible, under checksums that are right.
+    /// The numbers are invalid, but their checksums are correct.
     #[test]
     fn hostile_numbers_do_not_panic(
         data_length in prop_oneof![any::<u64>(), 0u64..70_000],

@@ -1,8 +1,10 @@
-//! What object_store's errors mean to Pando.
+//! Translates the errors of object_store.
 //!
-//! object_store keeps its HTTP errors private, so that the status and the S3 error code are read from their text, here
-//! and nowhere else; `tests/s3.rs` checks it against a real server.
-//! Invariant: of what a server answered, only its error code and status are kept: never a header, a key or a body.
+//! Its HTTP errors are private, so this module parses the status and the S3 error code from their
+//! text. `segments/tests/s3.rs` checks that against a real server.
+//!
+//! Invariant: only the status and the error code of a response are kept, never a header, key or
+//! body.
 
 use std::error::Error as StdError;
 use std::io;
@@ -13,7 +15,7 @@ use object_store::client::{HttpError, HttpErrorKind};
 use super::objects::Failure;
 use crate::error::SegmentError;
 
-/// What a failed call means. `store` is the store's address for the message.
+/// Translates the error of a request. `store` is the store's address, for the message.
 pub(super) fn classify(error: &StoreError, store: &str, local: bool) -> Failure {
     match (local, error) {
         (true, StoreError::NotFound { .. }) => Failure::Missing,
@@ -24,7 +26,7 @@ pub(super) fn classify(error: &StoreError, store: &str, local: bool) -> Failure 
 
 fn classify_local(error: &StoreError, store: &str) -> Failure {
     let Some(io) = causes(error).find_map(|cause| cause.downcast_ref::<io::Error>()) else {
-        // Without an io::Error below, object_store found that the range is not in the file.
+        // A generic error without an I/O cause means that the range is outside the file.
         return match error {
             StoreError::Generic { .. } => Failure::Short,
             _ => failed(store, "its task ended early", false),
@@ -33,7 +35,7 @@ fn classify_local(error: &StoreError, store: &str) -> Failure {
     Failure::Other(classify_io(io, store))
 }
 
-/// What an error of the local file system means.
+/// Translates an error of the local file system.
 pub(super) fn classify_io(error: &io::Error, store: &str) -> SegmentError {
     use io::ErrorKind::*;
     let store = store.to_owned();
@@ -103,7 +105,7 @@ fn classify_status(status: u16, code: Option<&str>, store: &str) -> Failure {
             | "IllegalLocationConstraintException",
         )
         | (300..=399, _) => SegmentError::Region { store: owned, why },
-        // A request that was delayed on its way passes when it is signed again.
+        // A request that was delayed in the network succeeds when it is signed again.
         (_, "RequestTimeTooSkewed") => return failed(store, "the clocks here and there differ too much", true),
         (507, _) | (_, "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded" | "QuotaExceeded") => {
             SegmentError::Full { store: owned }
@@ -132,7 +134,7 @@ pub(super) fn demands_checksum(error: &StoreError) -> bool {
     matches!(status_of(&text), Some((400, _))) && text.to_ascii_lowercase().contains("content-md5")
 }
 
-/// Why a credential service gave nothing, without quoting its answer.
+/// Why a credential service failed, without quoting its response.
 pub(super) fn summary(error: &StoreError) -> String {
     let text = error.to_string();
     let http = causes(error).find_map(|cause| cause.downcast_ref::<HttpError>());
@@ -198,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_are_told_apart() {
+    fn statuses_map_to_their_errors() {
         let of = |status, code| match classify_status(status, code, "s3://b") {
             Failure::Missing => "missing".to_owned(),
             Failure::Short => "short".to_owned(),

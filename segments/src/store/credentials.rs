@@ -1,8 +1,11 @@
-//! The credentials that sign requests: found, kept, and renewed.
+//! Finds, caches and renews the credentials that sign requests.
 //!
-//! They are fetched before a request and outside its deadline, so the answer of a credential
-//! service is never taken for the store's. Not here: the profile files ([`super::environment`]).
-//! Invariants: a failed refresh keeps the credentials in use; no error holds a secret.
+//! They are fetched before a request and outside its deadline, so a response of the credential
+//! service is never mistaken for one of the store.
+//!
+//! Not here: the profile files ([`super::environment`]).
+//!
+//! Invariants: a failed refresh keeps the current credentials, and no error contains a secret.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,18 +20,19 @@ use super::environment::{Environment, Profile};
 use super::transport::{Route, Transport};
 use crate::error::SegmentError;
 
-/// How often files are read again. A service is only asked shortly before its credentials end.
+/// How often profile files are read again. A service is only asked shortly before its credentials
+/// expire.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a refresh may delay the one call that makes it.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long calls wait when there are no usable credentials.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two such fetches, so that rejected credentials do not flood their service.
+/// The pause between forced fetches, so that rejected credentials do not flood their service.
 const FETCH_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) type Keys = Arc<AwsCredential>;
 
-/// See the module.
+/// The current keys of a bucket, and their source.
 pub(super) struct Credentials {
     /// The keys in use, and when their source was last asked.
     current: Mutex<Option<(Keys, Instant)>>,
@@ -37,7 +41,7 @@ pub(super) struct Credentials {
 
 struct Fetcher {
     source: Source,
-    /// The end and the result of the last fetch, for the calls that waited for it.
+    /// The end time and the result of the last fetch, for the calls that waited for it.
     last: Option<(Instant, Result<Keys, SegmentError>)>,
 }
 
@@ -86,7 +90,7 @@ impl Credentials {
         Ok(keys)
     }
 
-    /// Keys that came from their source after `since`, past every cache.
+    /// Returns keys that were fetched from their source after `since`, bypassing all caches.
     pub(super) async fn renew(&self, since: Instant) -> Result<Keys, SegmentError> {
         let mut fetcher = self.fetcher.lock().await;
         let Fetcher { source, last } = &mut *fetcher;
@@ -191,7 +195,7 @@ fn keys(id: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<O
     }
 }
 
-/// object_store panics on keys that do not fit into a header.
+/// Refuses keys that are invalid in an HTTP header, because object_store panics on them.
 fn printable(keys: Keys) -> Result<Keys, SegmentError> {
     let has_control = keys.token.iter().chain([&keys.key_id]).any(|text| text.contains(char::is_control));
     match has_control {

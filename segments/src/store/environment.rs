@@ -1,8 +1,10 @@
-//! Where S3 credentials and settings come from: `AWS_*` variables, then the profile files of the AWS tools.
+//! Reads S3 credentials and settings from `AWS_*` variables and from the profile files of the AWS
+//! tools. Single sign-on, assumed roles and credential processes are not supported.
 //!
-//! Not here: what is done with them ([`super::s3`], [`super::credentials`]). Single sign-on,
-//! assumed roles and credential processes are not read.
-//! Invariant: nothing here prints a secret; the `Debug` of [`Environment`] and [`Profile`] hides them.
+//! Not here: using the settings ([`super::s3`], [`super::credentials`]).
+//!
+//! Invariant: no secret is printed. The `Debug` output of [`Environment`] and [`Profile`] hides
+//! them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,7 +38,7 @@ pub(crate) struct Profile {
     pub region: Option<String>,
     pub endpoint: Option<String>,
     pub ca_bundle: Option<String>,
-    /// A key of the profile that says that its credentials come from elsewhere.
+    /// A key of the profile that selects an unsupported source of credentials.
     pub elsewhere: Option<String>,
 }
 
@@ -66,7 +68,7 @@ impl Environment {
         variables.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
-    /// With an endpoint that is used if neither variables nor the profile name one.
+    /// Sets the endpoint to use if neither a variable nor the profile names one.
     pub fn with_default_endpoint(self, default_endpoint: Option<String>) -> Environment {
         Environment { default_endpoint, ..self }
     }
@@ -106,7 +108,7 @@ impl Environment {
         all.filter(|(key, value)| key.starts_with("AWS_") && !value.is_empty())
     }
 
-    /// The chosen profile. A profile that was named and is nowhere to be found is an error; no files are not.
+    /// The selected profile. Missing files are only an error if a profile was selected by name.
     pub(crate) fn profile(&self) -> Result<Profile, SegmentError> {
         let named = self.value("AWS_PROFILE").or_else(|| self.value("AWS_DEFAULT_PROFILE"));
         let name = named.unwrap_or("default");
@@ -144,7 +146,7 @@ pub(super) fn bad_setting(name: &'static str, why: &str) -> SegmentError {
 }
 
 impl Profile {
-    /// Takes what is not known yet from the section `name` of a file, and says whether the section is there.
+    /// Fills unset fields from the section `name` of a file. Returns whether the section exists.
     fn fill(&mut self, text: &str, name: &str, prefix: &str) -> bool {
         let mut inside = false;
         let mut found = false;

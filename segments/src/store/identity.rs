@@ -1,7 +1,7 @@
-//! The object `CLUSTER/IDENTITY`, which tells a cluster's bucket from another of the same name.
+//! The object `CLUSTER/IDENTITY`, which distinguishes a cluster's bucket from another bucket with
+//! the same name. A directory is recognized by the cluster's folder instead ([`Store::find`]).
 //!
-//! A directory needs none: it is known by the cluster's folder ([`Store::find`]).
-//! Invariant: a client that expects the object reads and writes no segment before it has seen it.
+//! Invariant: a client that expects this object reads and writes no segment before it has seen it.
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -16,7 +16,7 @@ use crate::faults::Operation;
 
 impl Store {
     /// Opens the store for a client, and checks the credentials and the bucket. If the store is
-    /// away, the check is made up for before its first use.
+    /// unreachable, the check is deferred to its first use.
     pub async fn connect(info: &MountInfo, environment: Environment) -> Result<Store, SegmentError> {
         let environment = environment.with_default_endpoint(info.server_endpoint.clone());
         let store = Store::find_in(&StoreConfig::from(info), environment).await?;
@@ -26,7 +26,7 @@ impl Store {
         match store.has_identity().await {
             Ok(false) if info.has_identity => Err(store.other_bucket()),
             Ok(_) => Ok(store),
-            // S3 answers so for an absent object if the key may not list the bucket.
+            // S3 gives this error for a missing object if the key may not list the bucket.
             Err(SegmentError::Forbidden { .. }) if !info.has_identity => Ok(store),
             Err(error) if error.is_transient() => {
                 tracing::warn!(%error, "the object store cannot be checked yet");
@@ -37,7 +37,7 @@ impl Store {
         }
     }
 
-    /// Whether it is a bucket, not a directory.
+    /// Whether the store is a bucket rather than a directory.
     pub fn is_bucket(&self) -> bool {
         self.objects().bucket.is_some()
     }
@@ -47,8 +47,8 @@ impl Store {
         self.objects().bucket.as_ref()?.endpoint.as_deref()
     }
 
-    /// For a server: writes the identity object unless it is there. If it `was_written` before,
-    /// a bucket with nothing of the cluster is refused.
+    /// Writes the identity object if it is missing. Servers call this. If the object `was_written`
+    /// before, a bucket without any segment of the cluster is refused.
     pub async fn claim(&self, was_written: bool) -> Result<(), SegmentError> {
         if self.has_identity().await? {
             return Ok(());
@@ -77,7 +77,7 @@ impl Store {
 }
 
 impl Objects {
-    /// Makes up for a check that [`Store::connect`] could not make.
+    /// Makes the check that [`Store::connect`] has deferred, if there is one.
     pub(super) async fn require_identity(&self) -> Result<(), Failure> {
         let Some(key) = self.expected_identity.as_ref().filter(|_| self.identity_seen.get().is_none()) else {
             return Ok(());
@@ -90,7 +90,7 @@ impl Objects {
         Ok(())
     }
 
-    /// By GET: the answer to a HEAD has no error code.
+    /// Uses GET, because the response to HEAD has no error code.
     async fn exists(&self, key: &Path) -> Result<bool, Failure> {
         let ask = |_, _| async { self.store.get(key).await.map(|_| true).map_err(|e| self.meaning(&e)) };
         match self.call(Operation::Get, 0, ask).await {

@@ -53,7 +53,7 @@ fn list_bucket(objects: Objects, bucket: Arc<Bucket>, folder: Path) -> Listing {
     pages.try_flatten().boxed()
 }
 
-/// A directory is listed in no order, so only the start can be tried again.
+/// A directory is listed in no fixed order, so only the start of a listing can be retried.
 async fn list_directory(objects: Objects, folder: Path) -> Result<Listing, Failure> {
     let start = |_, _| async {
         let mut rest = objects.store.list(Some(&folder)).fuse();

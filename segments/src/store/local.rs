@@ -1,7 +1,8 @@
-//! A directory as object store: what is asked of the file system beyond object_store.
+//! A directory as object store: the file system calls that object_store does not make.
 //!
-//! Invariants: the 256 hash folders exist, durably, before the first put, so that a put makes one file durable and
-//! nothing else; they can be entered by their owner alone, since segments hold bytes of files of every mode.
+//! Invariants:
+//! - The 256 hash folders are durable before the first put, so a put only has to sync its own file.
+//! - Only their owner can enter the folders, because segments hold content of files of all users.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -20,7 +21,7 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// The magic numbers of NFS, CIFS, SMB2, 9p and FUSE, from statfs(2).
 const SHARED_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x6573_5546];
 
-/// Opens the store in `root`, and makes the cluster's folders.
+/// Opens the store in `root`, and creates the cluster's folders.
 pub(super) fn open(root: &Path, cluster: &str) -> Result<LocalFileSystem, SegmentError> {
     let store = root.display().to_string();
     match fs::metadata(root) {
@@ -63,12 +64,12 @@ fn sync_folder(folder: &Path, store: &str) -> Result<(), SegmentError> {
     })
 }
 
-/// Whether other machines may write to the directory behind this kernel's caches.
+/// Whether other machines may change the directory without this kernel's caches noticing.
 pub(super) fn is_shared(root: &Path) -> bool {
     nix::sys::statfs::statfs(root).is_ok_and(|found| SHARED_FILE_SYSTEMS.contains(&(found.filesystem_type().0 as u32)))
 }
 
-/// Makes a directory; false if it was there.
+/// Creates a directory. Returns false if it exists already.
 fn make(path: &Path) -> io::Result<bool> {
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => Ok(true),
@@ -77,15 +78,15 @@ fn make(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// A disk in bytes.
+/// The space of a disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// All of it.
     pub total: u64,
-    /// Free to an ordinary user.
+    /// The space that is available to an unprivileged user.
     pub free: u64,
-    /// What file bytes leave free, since the log and the state of a metadata server may be on the same disk, which can delete nothing once it has no
-    /// room at all: several times what RocksDB has in memory, or a quarter of a small disk.
+    /// The space that segments must leave free. A metadata server may share the disk, and cannot
+    /// even delete files once the disk is full. It is several times the size of RocksDB's
+    /// memtables, or a quarter of a small disk.
     pub reserved: u64,
 }
 
@@ -99,13 +100,13 @@ impl Disk {
     }
 }
 
-/// Bytes of the file system that `root` is on: all, and free for segments.
+/// The total bytes of the file system of `root`, and the bytes that are free for segments.
 pub(super) fn space(root: &Path) -> Option<(u64, u64)> {
     Disk::of(root).map(|disk| (disk.total, disk.free.saturating_sub(disk.reserved)))
 }
 
-/// Removes what puts that were cut off by a crash have left: object_store writes `NAME#N` and renames it, and neither
-/// lists nor deletes such files later. Answers how many there were.
+/// Removes the temporary files of interrupted puts, and returns their number. object_store writes
+/// `NAME#N` and renames it, and never lists or deletes such files.
 pub(super) fn sweep_unfinished(folder: &Path, older_than: Duration) -> io::Result<u64> {
     let now = SystemTime::now();
     let mut swept = 0;
@@ -127,7 +128,7 @@ fn is_unfinished(path: &Path) -> bool {
     suffix.is_some_and(|(_, number)| !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// How long ago a file was last written; none if it is gone.
+/// How long ago a file was last written, or `None` if it does not exist.
 fn age(path: &Path, now: SystemTime) -> io::Result<Option<Duration>> {
     let Some(meta) = found(fs::symlink_metadata(path))? else { return Ok(None) };
     Ok(Some(now.duration_since(meta.modified()?).unwrap_or_default()))

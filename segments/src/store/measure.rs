@@ -7,7 +7,7 @@ use pando_metrics::STORE;
 use super::objects::Failure;
 use crate::faults::Operation;
 
-/// Counts a try that has ended. An absent object is an answer, not an error.
+/// Counts a finished try. A missing object does not count as an error.
 pub(super) fn count_try(operation: Operation, began: Instant, failure: Option<&Failure>) {
     let kind = match operation {
         Operation::Put => "put",

@@ -1,8 +1,11 @@
-//! One funnel for every call to the store: permits, injected faults, deadline, retries and the meaning of errors.
+//! Runs every request to the store, with throttling, fault injection, a deadline and retries.
 //!
-//! Not here: what the objects are ([`crate::format`]) and how their bytes are checked ([`crate::reader`]).
-//! Invariants: the calls under way are limited; each try has a deadline; only an error that may pass
-//! is tried again; every call may be repeated, since a name is only ever given to one content.
+//! Not here: the content of objects ([`crate::format`]) and its verification (`reader.rs`).
+//!
+//! Invariants:
+//! - The number of concurrent requests is limited, and each try has a deadline.
+//! - Only transient errors are retried.
+//! - Every request can be repeated, because a name is only ever used for one content.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -27,15 +30,16 @@ use super::transport::Progress;
 use crate::error::SegmentError;
 use crate::faults::{Fault, Faults, Operation, spoil};
 
-/// What others move counts for a call's deadline up to so many bytes: a minute.
+/// Concurrent transfers extend a request's deadline by at most the time for these bytes: a minute.
 const SHARED_BYTES_MAX: u64 = 60_000_000;
-/// The same for a directory, which shows no progress: all uploads and staged copies of a client.
+/// The same limit for a directory, which reports no progress. It covers all concurrent uploads and
+/// staged copies of a client.
 const DIRECTORY_SHARED_BYTES_MAX: u64 = 16 * SEGMENT_BYTES_MAX as u64;
 
-/// How often a call's deadline is looked at again.
+/// How often the deadline of a running request is recomputed.
 const DEADLINE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a call came to nothing.
+/// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// There is no such object.
@@ -46,36 +50,36 @@ pub(crate) enum Failure {
     Other(SegmentError),
 }
 
-/// Bytes of an object and the size of all of it.
+/// A range of an object, and the size of the whole object.
 #[derive(Debug, Clone)]
 pub(crate) struct Part {
     pub bytes: Bytes,
     pub object_bytes: u64,
 }
 
-/// The store, from below the retries up.
+/// The objects of a store, accessed with retries.
 #[derive(Debug, Clone)]
 pub(crate) struct Objects {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// The store's bucket, if it is one.
+    /// Set if the store is a bucket.
     pub(super) bucket: Option<Arc<Bucket>>,
     /// An object that must be seen before any other is read or written.
     pub(super) expected_identity: Option<Path>,
     pub(super) identity_seen: Arc<OnceLock<()>>,
     /// See [`crate::Store::slow_progress`].
     pub(super) slow_progress: Arc<AtomicU64>,
-    /// The store's directory, if it is one.
+    /// Set if the store is a directory.
     pub(crate) directory: Option<PathBuf>,
     /// The store's address, for messages.
     pub(crate) name: Arc<str>,
     pub(crate) policy: RetryPolicy,
     pub(crate) faults: Option<Faults>,
     throttle: Arc<Throttle>,
-    /// Bytes that the calls under way are to move.
+    /// The total size of all running transfers.
     moving: Arc<AtomicU64>,
 }
 
-/// Counts the bytes of a call while it is under way.
+/// Counts the bytes of a transfer while it runs.
 struct Moving<'a>(&'a AtomicU64, u64);
 
 impl Drop for Moving<'_> {
@@ -122,7 +126,8 @@ impl Objects {
         let bytes = payload.content_length() as u64;
         self.require_identity().await?;
         self.call(Operation::Put, bytes, |_, progress| async {
-            // It would be made anew, on whatever lies below a disk that is not mounted.
+            // The put would recreate a missing folder, possibly under the mount point of an
+            // unmounted disk.
             self.require_folder(key).await?;
             let options = PutOptions { extensions: progress.into_extensions(), ..PutOptions::default() };
             let put = match &self.bucket {
@@ -134,10 +139,10 @@ impl Objects {
         .await
     }
 
-    /// Refuses to say anything of an object whose whole folder is away: a disk that is not mounted.
+    /// Fails if the object's folder is missing, which suggests an unmounted disk.
     async fn require_folder(&self, key: &Path) -> Result<(), Failure> {
         let Some(object) = self.directory.as_ref().map(|root| root.join(key.as_ref())) else { return Ok(()) };
-        // Unlike stat, open makes NFS revalidate the folder, and the names that it has cached as absent.
+        // Unlike stat, open makes NFS revalidate the folder and its cached missing names.
         match object.parent() {
             Some(folder) if tokio::fs::File::open(folder).await.is_err_and(|e| e.kind() == ErrorKind::NotFound) => {
                 Err(Failure::Other(SegmentError::NoDirectory { path: self.name.to_string() }))
@@ -146,7 +151,7 @@ impl Objects {
         }
     }
 
-    /// What a failed read means.
+    /// Translates the error of a read.
     async fn unread(&self, key: &Path, error: &object_store::Error) -> Failure {
         match self.meaning(error) {
             Failure::Missing => self.require_folder(key).await.err().unwrap_or(Failure::Missing),
@@ -174,7 +179,7 @@ impl Objects {
         .await
     }
 
-    /// Reads what the object has of a range.
+    /// Reads a range, or the part of it that lies within the object.
     pub(crate) async fn read(&self, key: &Path, range: GetRange) -> Result<Part, Failure> {
         let bytes = match &range {
             GetRange::Bounded(range) => range.end - range.start,
@@ -198,7 +203,7 @@ impl Objects {
         .await
     }
 
-    /// Deletes an object; one that is not there is fine.
+    /// Deletes an object. Succeeds if the object does not exist.
     pub(crate) async fn delete(&self, key: &Path) -> Result<(), Failure> {
         let done = self
             .call(Operation::Delete, 0, |_, _| async { self.store.delete(key).await.map_err(|e| self.meaning(&e)) })
@@ -209,7 +214,7 @@ impl Objects {
         }
     }
 
-    /// The error of a call for something that must exist.
+    /// Translates the failure of a request for which "missing" can only mean the store itself.
     pub(crate) fn refuse(&self, failure: Failure) -> SegmentError {
         match failure {
             Failure::Other(error) => error,
@@ -219,7 +224,7 @@ impl Objects {
         }
     }
 
-    /// Refuses what a local store has no room for.
+    /// Fails if a local store has less than `bytes` free.
     pub(crate) async fn require_room(&self, bytes: u64) -> Result<(), SegmentError> {
         let Some(directory) = self.directory.clone() else { return Ok(()) };
         let space = tokio::task::spawn_blocking(move || super::local::space(&directory)).await;
@@ -237,7 +242,7 @@ impl Objects {
         classify(error, &self.name, self.directory.is_some())
     }
 
-    /// Calls the store until it answers, or an error stays.
+    /// Runs `one_try` until it succeeds, fails permanently, or the retry policy gives up.
     pub(super) async fn call<T, F>(
         &self,
         operation: Operation,
@@ -282,7 +287,8 @@ impl Objects {
                 _ => {}
             }
             failed += 1;
-            // A first try may have had longer than the whole schedule, for the sake of others on the same way.
+            // Always retry once: concurrent transfers may have extended the first try beyond the
+            // whole schedule.
             let elapsed = if failed == 1 && self.directory.is_none() { Duration::ZERO } else { began.elapsed() };
             let pause = match &failure {
                 Failure::Other(error) if error.is_transient() => self.policy.pause(failed, elapsed),
@@ -319,7 +325,7 @@ impl Objects {
                 moved = Instant::now();
                 self.slow_progress.fetch_add(u64::from(began.elapsed() > self.policy.try_timeout), Ordering::Relaxed);
             }
-            // It never shrinks: calls that have ended have used the link, too.
+            // The deadline never shrinks, because finished transfers have used the link too.
             deadline = deadline.max(self.deadline(bytes));
             let left = deadline.saturating_sub(moved.elapsed());
             if left.is_zero() {
@@ -333,7 +339,7 @@ impl Objects {
         }
     }
 
-    /// How long a try may show no progress: calls that are under way share the link to the store.
+    /// How long a try may show no progress. All running transfers share the link to the store.
     fn deadline(&self, bytes: u64) -> Duration {
         let shared_max = if self.directory.is_some() { DIRECTORY_SHARED_BYTES_MAX } else { SHARED_BYTES_MAX };
         self.policy.try_deadline(bytes.max(self.moving.load(Ordering::Relaxed).min(shared_max)))
@@ -347,7 +353,7 @@ impl Objects {
         Failure::Other(SegmentError::Unreachable { store: self.name.to_string(), why })
     }
 
-    /// Meets the faults that come before the real store is asked.
+    /// Applies the faults that take effect before the real request.
     async fn suffer(&self, faults: &[Fault]) -> Result<(), Failure> {
         let store = self.name.to_string();
         for fault in faults {
@@ -367,7 +373,7 @@ impl Objects {
     }
 }
 
-/// Counts the time and the failure of a search for credentials as the store's.
+/// Waits for credentials. The metrics count the wait and any failure for the store.
 async fn wait_for_keys(search: impl Future<Output = Result<Keys, SegmentError>>) -> Result<Keys, Failure> {
     Wait::Store.during(search).await.map_err(|error| {
         pando_metrics::STORE.errors.inc();

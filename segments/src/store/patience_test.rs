@@ -1,4 +1,4 @@
-//! How long a busy or slow store is waited for, in virtual time; and what a failed check leaves.
+//! Tests of waiting for a busy or slow store, in virtual time, and of cleanup after a failed check.
 
 use pando_types::SessionId;
 use tokio::time::Instant;

@@ -1,9 +1,10 @@
-//! When to try again: a fixed schedule of pauses, bounded in number and in time.
+//! The retry policy of the store: a fixed schedule of pauses, limited in number and in time.
 //!
-//! A store that says that it is busy has a longer schedule, with jitter: many clients hear that
-//! at the same moment. Such answers do not count as failed tries.
-//! Invariant: after [`RetryPolicy::give_up_after`] no try begins, so that a call ends within it and one try's deadline; but a remote store is
-//! always asked twice, since a first try may have had longer than that for the sake of others (`objects.rs`).
+//! A "busy" response does not count as a failed try. It has a longer schedule with jitter, because
+//! many clients get it at the same moment.
+//!
+//! Invariant: no try begins after [`RetryPolicy::give_up_after`]. The exception is the second try
+//! on a remote store, because concurrent transfers may have extended the first (`objects.rs`).
 
 use std::time::Duration;
 
@@ -13,19 +14,19 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The schedule of a call's tries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// Tries in all; at least one is made.
+    /// The limit of tries. At least one is always made.
     pub tries: u32,
     /// Pause after the first failed try.
     pub first_pause: Duration,
     /// Each pause is this many times the one before it.
     pub factor: u32,
-    /// From this long after the first try began, no other begins.
+    /// No try begins later than this after the start of the first.
     pub give_up_after: Duration,
-    /// How long a try may show no progress, without the time for its bytes.
+    /// How long a try may show no progress, in addition to the time for its bytes.
     pub try_timeout: Duration,
-    /// What a try must move at least, in bytes per second: the time this takes is added to its deadline.
+    /// The slowest expected transfer rate. The transfer time at this rate is added to the deadline.
     pub bytes_per_second_min: u64,
-    /// How long a store that says that it is busy is asked again.
+    /// How long a busy store is retried.
     pub busy_patience: Duration,
     /// Deadline of one page of a bucket's listing.
     pub page_timeout: Duration,
@@ -34,7 +35,7 @@ pub struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// For S3: pauses of 0.2, 0.6, 1.8 and 5.4 s, given up after 10 s; a try may take 5 s and 1 s for each MB.
+    /// For S3: pauses of 0.2, 0.6, 1.8 and 5.4 s, within 10 s. A try may take 5 s plus 1 s per MB.
     pub const REMOTE: RetryPolicy = RetryPolicy {
         tries: 5,
         first_pause: Duration::from_millis(200),
@@ -47,26 +48,27 @@ impl RetryPolicy {
         visibility_delay: Duration::ZERO,
     };
 
-    /// For a local directory: the same pauses, but a try may take a minute, since a disk whose caches are full of other
-    /// programs' bytes makes an fsync wait for all of them.
+    /// For a local directory. A try may take a minute, because an fsync may have to wait for the
+    /// cached writes of other programs.
     pub const LOCAL: RetryPolicy = RetryPolicy { try_timeout: Duration::from_secs(60), ..RetryPolicy::REMOTE };
 
     /// For a directory on a network: by default NFS caches for up to 60 s that a name is absent.
     pub const SHARED: RetryPolicy = RetryPolicy { visibility_delay: Duration::from_secs(65), ..RetryPolicy::LOCAL };
 
-    /// For a question that a person waits for: two tries.
+    /// The policy for a request that a person waits for: two tries.
     pub(crate) fn impatient(self) -> RetryPolicy {
         let busy_patience = self.busy_patience.min(self.give_up_after);
         RetryPolicy { tries: self.tries.min(2), busy_patience, page_timeout: self.try_timeout, ..self }
     }
 
-    /// The pause after busy answer number `count` (from 1); none once the patience is used up.
+    /// The pause after busy response number `count` (from 1), or `None` to give up.
     pub(crate) fn busy_pause(&self, count: u32, elapsed: Duration) -> Option<Duration> {
         let longest = self.first_pause.saturating_mul(2u32.saturating_pow(count)).min(BUSY_PAUSE_MAX);
         (elapsed < self.busy_patience).then(|| longest.mul_f64(0.25 + 0.75 * fastrand::f64()))
     }
 
-    /// The pause after failed try number `failed` (from 1), when the call began `elapsed` ago; none to give up.
+    /// The pause after failed try number `failed` (from 1), or `None` to give up. `elapsed` is the
+    /// time since the call began.
     pub(crate) fn pause(&self, failed: u32, elapsed: Duration) -> Option<Duration> {
         if failed >= self.tries {
             return None;

@@ -1,8 +1,10 @@
 //! A bucket of S3 or of a compatible store: its address and the client's settings.
 //!
-//! Objects are put whole: a segment has at most 16 MiB and a bit, its client uploads several at once, and parts would
-//! cost two more round trips and leave unfinished uploads behind. Every put is signed with the SHA-256 of its bytes,
-//! which the server checks. Retries are ours ([`super::retry`]), so object_store's are off.
+//! Objects are uploaded in one request. A segment has at most about 16 MiB and a client uploads
+//! several at once, so multipart uploads would only add two round trips and leave unfinished
+//! uploads behind. Every put is signed with the SHA-256 of its bytes, which the server verifies.
+//!
+//! The retries of object_store are disabled in favour of [`super::retry`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,14 +22,14 @@ use super::environment::{Environment, Profile, bad_setting};
 use super::transport::{Route, Transport};
 use crate::error::SegmentError;
 
-/// See the module.
+/// The clients and credentials for one bucket.
 pub(super) struct Bucket {
     pub(super) client: AmazonS3,
     /// The endpoint in use; none for AWS's default.
     pub(super) endpoint: Option<String>,
     /// None if requests are not signed.
     pub(super) credentials: Option<Arc<Credentials>>,
-    /// Adds a checksum header to puts. Object Lock demands it, but not every store knows it.
+    /// Adds a checksum header to puts. Object Lock requires it, but not every store supports it.
     checksum_client: AmazonS3,
     sends_checksums: AtomicBool,
 }
@@ -39,7 +41,7 @@ impl fmt::Debug for Bucket {
 }
 
 impl Bucket {
-    /// Nothing is sent yet. `endpoint` goes before the environment's.
+    /// Sends no request. `endpoint` takes precedence over the environment.
     pub(super) fn open(name: &str, endpoint: Option<&str>, environment: &Environment) -> Result<Bucket, SegmentError> {
         let profile = environment.profile()?;
         let endpoint = endpoint.or_else(|| environment.endpoint(&profile));
@@ -119,7 +121,7 @@ struct Address {
 impl Address {
     fn of(bucket: &str, endpoint: Option<&str>, virtual_hosted: Option<bool>) -> Result<Address, SegmentError> {
         let Some(endpoint) = endpoint else {
-            // A dot in the bucket's name would not fit AWS's certificate.
+            // A host name with a dot in the bucket's name would not match AWS's certificate.
             let is_virtual_hosted = virtual_hosted != Some(false) && !bucket.contains('.');
             return Ok(Address { url: None, is_virtual_hosted, is_aws: true, route: Route::Https });
         };
@@ -134,7 +136,7 @@ impl Address {
         };
         let url = Url::parse(endpoint).ok().filter(|_| endpoint.parse::<http::Uri>().is_ok());
         let url = url.ok_or_else(|| bad("it names no host, or is no URL"))?;
-        // An IP address has no names below it.
+        // An IP address has no subdomains.
         let domain = url.domain().unwrap_or_default();
         let is_virtual_hosted = virtual_hosted == Some(true) && !domain.is_empty();
         let mut url = endpoint.trim_end_matches('/').to_owned();
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_said() {
+    fn bad_settings_are_named_without_secrets() {
         for (variables, expected) in [
             (&[("AWS_EC2_METADATA_DISABLED", "true")][..], "neither variables nor a profile"),
             (&KEYS[..1], "without its secret"),
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn plain_http_is_for_an_http_endpoint_alone() {
+    async fn plain_http_needs_an_http_endpoint() {
         use object_store::client::{HttpRequestBody, HttpService};
         let server = mock::Mock::start(|_| mock::ok(""));
         let environment = mock::variables(&[("AWS_ALLOW_HTTP", "true")]).into_iter().collect();

@@ -1,4 +1,4 @@
-//! The object store behind segments: what is put comes back, and each failure is told for what it is.
+//! Tests of the store: segments read back, and each kind of failure gives its own error.
 
 use std::time::Instant;
 
@@ -64,7 +64,7 @@ fn names_do_not_change() {
 }
 
 #[tokio::test]
-async fn every_range_reads_back_with_and_without_the_checks_at_hand() {
+async fn every_range_reads_back_with_and_without_cached_checks() {
     let dir = tempfile::tempdir().unwrap();
     let data = bytes(3 * CHECKSUM_BLOCK_BYTES + 777, 1);
     let end = data.len() as u64;
@@ -120,7 +120,7 @@ async fn damage_on_disk_is_named_and_other_segments_are_not_touched() {
         assert!(error.to_string().contains(&id(n).to_string()), "{error}");
     }
     assert_eq!(cold.read(id(6), 0..data.len() as u64).await.unwrap(), data);
-    // The blocks before and after the damaged one can be read; with the checks at hand, a cut is found as well.
+    // The other blocks stay readable. A truncation is also detected with cached checks.
     assert_eq!(cold.read(id(1), 0..BLOCK).await.unwrap(), data[..BLOCK as usize]);
     assert_eq!(cold.read(id(1), 2 * BLOCK..2 * BLOCK + 9).await.unwrap(), data[131_072..131_081]);
     assert!(matches!(store.read(id(2), 140_000..160_000).await, Err(SegmentError::Corrupt { .. })));
@@ -140,7 +140,7 @@ async fn a_missing_segment_is_named() {
 }
 
 #[tokio::test]
-async fn damage_on_the_way_heals_by_a_second_fetch() {
+async fn damage_in_transit_is_repaired_by_a_second_fetch() {
     let dir = tempfile::tempdir().unwrap();
     let data = bytes(100_000, 3);
     let (store, faults) = open(dir.path()).await;
@@ -156,7 +156,7 @@ async fn damage_on_the_way_heals_by_a_second_fetch() {
 }
 
 #[tokio::test]
-async fn what_may_pass_is_tried_again_and_what_stays_is_not() {
+async fn only_transient_errors_are_retried() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open(dir.path()).await;
     faults.inject(Operation::Put, Fault::Refuse, 2);
@@ -203,7 +203,7 @@ async fn a_call_ends_in_bounded_time() {
     assert!(faults.calls(Operation::Get) > 2, "a try that hangs is not the last");
 }
 
-/// A first try may have had longer than the whole schedule, for the sake of others on the same way.
+/// Concurrent transfers may have extended the first try beyond the whole schedule.
 #[tokio::test]
 async fn a_remote_store_is_always_asked_twice() {
     let config = StoreConfig { url: "s3://bucket".into(), s3_endpoint: None, cluster: "c1".into() };
@@ -234,7 +234,7 @@ async fn readers_of_one_segment_share_the_fetch_of_its_tail() {
 }
 
 #[tokio::test]
-async fn a_reader_that_goes_away_leaves_the_fetch_to_the_others() {
+async fn cancelled_readers_do_not_block_later_reads() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).await.0.put(id(1), segment(b"abc")).await.unwrap();
     let (cold, faults) = open(dir.path()).await;
@@ -252,7 +252,7 @@ async fn a_reader_that_goes_away_leaves_the_fetch_to_the_others() {
 }
 
 #[tokio::test]
-async fn calls_that_share_the_way_to_the_store_have_more_time() {
+async fn concurrent_transfers_extend_the_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open(dir.path()).await;
     let policy = RetryPolicy { tries: 1, try_timeout: Duration::from_millis(50), ..RetryPolicy::LOCAL };
@@ -266,7 +266,7 @@ async fn calls_that_share_the_way_to_the_store_have_more_time() {
 }
 
 #[tokio::test]
-async fn the_listing_shows_segments_alone() {
+async fn listing_skips_objects_that_are_not_segments() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open(dir.path()).await;
     let mut want = Vec::new();
@@ -288,7 +288,7 @@ async fn the_listing_shows_segments_alone() {
 }
 
 #[tokio::test]
-async fn what_a_crash_left_is_swept() {
+async fn sweep_removes_old_temporary_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(dir.path()).await;
     store.put(id(1), segment(b"abc")).await.unwrap();
@@ -301,7 +301,7 @@ async fn what_a_crash_left_is_swept() {
 }
 
 #[tokio::test]
-async fn a_store_says_what_is_wrong_with_its_address() {
+async fn invalid_store_address_is_refused_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), "").unwrap();
     let path = dir.path().display();
@@ -330,7 +330,7 @@ async fn a_store_says_what_is_wrong_with_its_address() {
 }
 
 #[tokio::test]
-async fn a_check_finds_a_store_that_works_or_says_what_is_wrong() {
+async fn check_passes_on_a_good_store_and_names_faults() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open(dir.path()).await;
     store.check().await.unwrap();
@@ -346,7 +346,7 @@ async fn a_check_finds_a_store_that_works_or_says_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn segments_are_for_their_owner_alone() {
+async fn segment_folders_are_private() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).await;
@@ -355,7 +355,7 @@ async fn segments_are_for_their_owner_alone() {
     }
 }
 
-/// What others hold: a clone reads what the original wrote, and data that was pushed whole is not copied on its way.
+/// A clone shares the cache of checks, so the read needs only one request.
 #[tokio::test]
 async fn a_read_returns_a_slice_of_what_was_fetched() {
     let dir = tempfile::tempdir().unwrap();
@@ -368,7 +368,7 @@ async fn a_read_returns_a_slice_of_what_was_fetched() {
 }
 
 #[tokio::test]
-async fn a_segment_goes_from_one_store_to_another_if_all_of_it_is_right() {
+async fn copy_to_another_store_refuses_a_damaged_segment() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let ((from, _), (to, _)) = (open(here.path()).await, open(there.path()).await);
     let data = bytes(2 * BLOCK as usize + 5, 3);
@@ -380,9 +380,9 @@ async fn a_segment_goes_from_one_store_to_another_if_all_of_it_is_right() {
     assert!(matches!(from.copy_to(id(1), &to).await, Err(SegmentError::Corrupt { .. })));
 }
 
-/// A disk that was unmounted: what went into the folder below it would be hidden when the disk comes back.
+/// If the disk is unmounted, files written under its mount point would be hidden when it returns.
 #[tokio::test]
-async fn a_store_whose_directory_is_gone_is_not_made_anew() {
+async fn put_does_not_recreate_a_missing_store_directory() {
     let directory = tempfile::tempdir().unwrap();
     let (store, _) = open(directory.path()).await;
     std::fs::rename(directory.path().join("c1"), directory.path().join("away")).unwrap();

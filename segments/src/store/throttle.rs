@@ -1,4 +1,4 @@
-//! Limits the requests under way, and lowers the limit while the store says that it is busy.
+//! Limits concurrent requests, and lowers the limit while the store reports that it is busy.
 //!
 //! Not here: the pauses between tries ([`super::retry`]).
 
@@ -15,11 +15,11 @@ const HALVING_INTERVAL: Duration = Duration::from_millis(500);
 const DOUBLING_INTERVAL: Duration = Duration::from_secs(2);
 const HALVINGS_MAX: u32 = (STORE_REQUESTS_MAX / STORE_REQUESTS_MIN).ilog2();
 
-/// See the module.
+/// An adaptive limit for concurrent requests.
 #[derive(Debug)]
 pub(super) struct Throttle {
     permits: Semaphore,
-    /// How often the limit was halved, and when last.
+    /// How often the limit was halved, and the time of the last halving.
     halved: Mutex<Option<(u32, Instant)>>,
 }
 
@@ -28,7 +28,7 @@ impl Throttle {
         Throttle { permits: Semaphore::new(STORE_REQUESTS_MAX), halved: Mutex::default() }
     }
 
-    /// Waits for a request's turn: no longer than the requests before it, which have deadlines.
+    /// Waits for a permit. The deadlines of earlier requests limit the wait.
     pub(super) async fn admit(&self) -> SemaphorePermit<'_> {
         let halvings = remaining(*self.halved.lock().unwrap_or_else(PoisonError::into_inner));
         self.permits.acquire_many(1 << halvings).await.expect("the semaphore is never closed")

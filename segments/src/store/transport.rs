@@ -29,7 +29,7 @@ const PIECE_BYTES: usize = 64 << 10;
 /// Ends a request that makes progress, but too little to be of use.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A credential service of this machine accepts at once, or does not exist.
+/// A credential service on this machine either accepts a connection at once, or does not exist.
 const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a service is reached.
@@ -43,7 +43,7 @@ pub(super) enum Route {
     Direct,
 }
 
-/// Tells whether a request has moved bytes. It travels in the request's extensions.
+/// Records whether a request has transferred bytes. It is passed in the request's extensions.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress(Arc<AtomicBool>);
 
@@ -64,7 +64,7 @@ impl Progress {
     }
 }
 
-/// See the module. Clones share their connections.
+/// An HTTP client. Clones share their connections.
 #[derive(Debug, Clone)]
 pub(super) struct Transport(Client);
 
@@ -80,7 +80,7 @@ impl Transport {
             match builder(environment, route)?.tls_certs_merge(roots.clone()).build() {
                 Ok(client) => return Ok(Transport(client)),
                 Err(error) if route == Route::Https && roots.is_empty() => return Err(failed(error)),
-                // The system has no certificates, and none of it are needed.
+                // The system has no certificates, but they are not needed.
                 Err(_) => {}
             }
         }
@@ -107,7 +107,7 @@ fn builder(environment: &Environment, route: Route) -> Result<ClientBuilder, Seg
     tuned(builder.connect_timeout(CONNECT_TIMEOUT), environment)
 }
 
-/// Applies the variables by which object_store lets connections be tuned.
+/// Applies the variables that object_store defines for tuning connections.
 fn tuned(mut builder: ClientBuilder, environment: &Environment) -> Result<ClientBuilder, SegmentError> {
     let duration = |name| environment.parsed(name, humantime::parse_duration);
     if environment.flag("AWS_HTTP2_ONLY")? == Some(true) {
@@ -175,7 +175,7 @@ fn pieces(mut part: Bytes) -> impl Iterator<Item = Result<Bytes, HttpError>> {
     std::iter::from_fn(move || (!part.is_empty()).then(|| Ok(part.split_to(part.len().min(PIECE_BYTES)))))
 }
 
-/// Every request may be repeated. The URL is left out: that of a web identity holds its token.
+/// Marks the error as retryable. Omits the URL, which contains the token of a web identity.
 fn http_error(error: reqwest::Error) -> HttpError {
     HttpError::new(HttpErrorKind::Request, error.without_url())
 }

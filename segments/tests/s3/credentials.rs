@@ -35,7 +35,7 @@ async fn skip_a_minute() {
 }
 
 #[tokio::test]
-async fn answer_of_a_credential_service_is_not_taken_for_the_stores() {
+async fn credential_service_error_is_not_reported_as_a_store_error() {
     let bucket = bucket_for("key");
     for (status, expected) in [(404, "status 404"), (403, "status 403"), (200, "not understood")] {
         let service = Mock::start(move |_| mock::answer(status, "\"hush\""));

@@ -1,7 +1,7 @@
-//! HTTP mocks on loopback, and the environment of every test about S3: unit, store and end-to-end.
+//! HTTP mocks on loopback, and the environment for all tests that involve S3.
 //!
 //! Invariant: with [`variables`], no request leaves this machine. Every address that has a default
-//! names a mock, and a mock is the proxy for every host but 127.0.0.1.
+//! is set to a mock, and a mock is the proxy for every host except 127.0.0.1.
 // Each of the programs that include this file uses a part of it.
 #![allow(dead_code)]
 
@@ -56,7 +56,8 @@ pub struct Mock {
 }
 
 impl Mock {
-    /// Answers each request by its head, which it gets in lower case. An empty answer hangs up.
+    /// `respond` gets the head of each request in lower case. An empty response closes the
+    /// connection.
     pub fn start(respond: impl Fn(&str) -> String + Send + Sync + 'static) -> Mock {
         Mock::of_connections(move |stream| exchange(stream, &respond))
     }
@@ -75,12 +76,11 @@ impl Mock {
         mock
     }
 
-    /// Where it listens.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// The same for one that speaks TLS.
+    /// The URL of a mock that uses TLS.
     pub fn https_url(&self) -> String {
         format!("https://{}", self.address)
     }

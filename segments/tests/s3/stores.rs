@@ -1,4 +1,4 @@
-//! Stores that are slow, busy, versioned, locked, or addressed and secured in their own way.
+//! Tests with stores that are slow, busy, versioned or locked, or need special addressing or TLS.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -206,7 +206,7 @@ async fn web_identity_signs_requests_and_its_refusal_shows_no_token() {
 }
 
 #[tokio::test]
-async fn bucket_that_was_away_at_the_mount_is_checked_before_its_first_use() {
+async fn bucket_unreachable_at_mount_is_checked_before_first_use() {
     let mut server = Server::start();
     let (object_store, s3_endpoint) = ("s3://grove/prefix".to_owned(), Some(server.endpoint()));
     let info = MountInfo { object_store, s3_endpoint, cluster: "c1".into(), server_endpoint: None, has_identity: true };
