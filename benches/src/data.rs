@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use futures::{StreamExt, TryStreamExt};
 use pando_client::{Client, ClientConfig, Meta, RetryPolicy};
 use pando_client_fuse::{MountOptions, Mounted, mount};
-use pando_segments::{Fault, Faults, Operation, Store, StoreConfig};
+use pando_segments::{Fault, Store, StoreConfig, StoreFaults, StoreOperation};
 use pando_tests::bytes::seeded;
 use pando_tests::pando::{run, text};
 use tokio::runtime::Runtime;
@@ -53,8 +53,8 @@ async fn streams(results: &mut Results, folder: &Path, mib: usize) -> Result<()>
     let info = running.clients[0].mount_info().await.map_err(|e| anyhow!(e))?;
     let config = StoreConfig { url: info.object_store, s3_endpoint: info.s3_endpoint, cluster: info.cluster };
     let store = Store::open(&config).await?;
-    let faults = Faults::new();
-    faults.inject(Operation::Get, Fault::Slow(LATENCY), u32::MAX);
+    let faults = StoreFaults::new();
+    faults.inject(StoreOperation::Get, Fault::Slow(LATENCY), u32::MAX);
     let slow = store.clone().with_faults(faults);
 
     let path = folder.join("mount");

@@ -20,6 +20,7 @@ use pando_types::command::{AttrChange, SetTime};
 use pando_types::{Attr, Errno, FileKind, InodeId};
 
 pub use protections::Protections;
+pub(crate) use setid::inherited_mode_and_group;
 pub use setid::{creation_mode, keeps_setgid, without_privileges};
 pub use snapshots::{check_snapshot_entry, closed_ancestors};
 

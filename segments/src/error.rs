@@ -27,16 +27,12 @@ pub enum SegmentError {
     },
     /// The store's directory does not exist.
     #[error("the object store's directory {path} does not exist; create it, mount its disk, or name another one")]
-    NoDirectory {
-        path: String,
-    },
+    NoDirectory { path: String },
     /// The directory exists on this machine, but is not the cluster's store.
     #[error(
         "the object store's directory {path} on this machine has nothing of this cluster; mount the disk that has it there, or use S3"
     )]
-    OtherDirectory {
-        path: String,
-    },
+    OtherDirectory { path: String },
     /// The store's directory or bucket cannot be written or read.
     #[error("the object store {store} refuses access ({why}); grant this user or key read and write access to it")]
     Forbidden {

@@ -3,14 +3,15 @@
 //! Faults are injected between the retries and the real store ([`crate::Store::with_faults`]), so
 //! they are handled exactly like real failures.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The kind of a request to the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub enum StoreOperation {
     /// An object is stored.
     Put,
     /// A part of an object is read.
@@ -46,28 +47,28 @@ pub enum Fault {
 
 /// The faults to inject. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Faults(Arc<Mutex<State>>);
+pub struct StoreFaults(Arc<Mutex<FaultRules>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct FaultRules {
     rules: Vec<Rule>,
     calls: [u64; 4],
 }
 
 #[derive(Debug)]
 struct Rule {
-    operation: Operation,
+    operation: StoreOperation,
     fault: Fault,
     left: u32,
 }
 
-impl Faults {
-    pub fn new() -> Faults {
-        Faults::default()
+impl StoreFaults {
+    pub fn new() -> StoreFaults {
+        StoreFaults::default()
     }
 
     /// Injects `fault` into the next `times` calls of `operation`. [`u32::MAX`] means all calls.
-    pub fn inject(&self, operation: Operation, fault: Fault, times: u32) {
+    pub fn inject(&self, operation: StoreOperation, fault: Fault, times: u32) {
         self.lock().rules.push(Rule { operation, fault, left: times });
     }
 
@@ -77,32 +78,32 @@ impl Faults {
     }
 
     /// How often `operation` was tried, retries included.
-    pub fn calls(&self, operation: Operation) -> u64 {
+    pub fn calls(&self, operation: StoreOperation) -> u64 {
         self.lock().calls[operation as usize]
     }
 
     /// Counts a call, and returns its faults.
-    pub(crate) fn take(&self, operation: Operation) -> Vec<Fault> {
+    pub(crate) fn take(&self, operation: StoreOperation) -> Vec<Fault> {
         let mut state = self.lock();
         state.calls[operation as usize] += 1;
-        let mut met = Vec::new();
+        let mut applied = Vec::new();
         for rule in state.rules.iter_mut().filter(|rule| rule.operation == operation && rule.left > 0) {
-            met.push(rule.fault);
+            applied.push(rule.fault);
             if rule.left != u32::MAX {
                 rule.left -= 1;
             }
         }
         state.rules.retain(|rule| rule.left > 0);
-        met
+        applied
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, FaultRules> {
+        self.0.lock()
     }
 }
 
 /// Applies the faults that damage returned bytes.
-pub(crate) fn spoil(faults: &[Fault], bytes: Bytes) -> Bytes {
+pub(crate) fn damage(faults: &[Fault], bytes: Bytes) -> Bytes {
     let mut bytes = bytes;
     if faults.contains(&Fault::Corrupt) && !bytes.is_empty() {
         let mut copy = BytesMut::from(&bytes[..]);
@@ -121,15 +122,15 @@ mod tests {
 
     #[test]
     fn fault_applies_to_the_given_number_of_calls() {
-        let faults = Faults::new();
-        faults.inject(Operation::Get, Fault::Refuse, 2);
-        faults.inject(Operation::Get, Fault::Slow(Duration::ZERO), u32::MAX);
-        assert_eq!(faults.take(Operation::Put), []);
-        assert_eq!(faults.take(Operation::Get), [Fault::Refuse, Fault::Slow(Duration::ZERO)]);
-        assert_eq!(faults.take(Operation::Get).len(), 2);
-        assert_eq!(faults.take(Operation::Get), [Fault::Slow(Duration::ZERO)]);
-        assert_eq!((faults.calls(Operation::Get), faults.calls(Operation::Put)), (3, 1));
+        let faults = StoreFaults::new();
+        faults.inject(StoreOperation::Get, Fault::Refuse, 2);
+        faults.inject(StoreOperation::Get, Fault::Slow(Duration::ZERO), u32::MAX);
+        assert_eq!(faults.take(StoreOperation::Put), []);
+        assert_eq!(faults.take(StoreOperation::Get), [Fault::Refuse, Fault::Slow(Duration::ZERO)]);
+        assert_eq!(faults.take(StoreOperation::Get).len(), 2);
+        assert_eq!(faults.take(StoreOperation::Get), [Fault::Slow(Duration::ZERO)]);
+        assert_eq!((faults.calls(StoreOperation::Get), faults.calls(StoreOperation::Put)), (3, 1));
         faults.clear();
-        assert_eq!(faults.take(Operation::Get), []);
+        assert_eq!(faults.take(StoreOperation::Get), []);
     }
 }

@@ -44,11 +44,11 @@ pub const SEAL_BYTES: usize = 32;
 pub const TAIL_BYTES_MAX: usize = SEGMENT_BYTES_MAX.div_ceil(CHECKSUM_BLOCK_BYTES) * 4 + TRAILER_BYTES + SEAL_BYTES;
 
 const _: () = assert!(SEGMENT_BYTES_MAX <= u32::MAX as usize, "offsets within a segment have 32 bits");
-const _: () = assert!(TAIL_BYTES_MAX <= 4096, "the tail is read with every first touch of a segment");
+const _: () = assert!(TAIL_BYTES_MAX <= 4096, "the tail is read at the first access to a segment");
 
 /// A run of a file's bytes in a segment's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Owner {
+pub struct SegmentOwner {
     /// The file that the bytes were written for. Its extents decide whether it still uses them.
     pub inode: InodeId,
     /// First byte in the file.
@@ -111,7 +111,7 @@ impl Checks {
 }
 
 /// Encodes the owners, the checks and the trailer.
-pub fn encode_footer(data_length: u64, owners: &[Owner], crcs: &[u32]) -> Vec<u8> {
+pub fn encode_footer(data_length: u64, owners: &[SegmentOwner], crcs: &[u32]) -> Vec<u8> {
     let mut out = Vec::with_capacity(owners.len() * OWNER_BYTES + crcs.len() * 4 + TRAILER_BYTES);
     for owner in owners {
         out.put_u64_le(owner.inode.0);
@@ -202,12 +202,12 @@ fn check_seal(id: SegmentId, seal: &[u8; SEAL_BYTES]) -> Result<(), FormatError>
     }
     match found == id {
         true => Ok(()),
-        false => Err(Damaged("another segment lies under its name")),
+        false => Err(Damaged("the object holds a different segment")),
     }
 }
 
 /// Reads the owner table; `bytes` is the object's [`Checks::owners_range`].
-pub fn decode_owners(checks: &Checks, bytes: &[u8]) -> Result<Vec<Owner>, FormatError> {
+pub fn decode_owners(checks: &Checks, bytes: &[u8]) -> Result<Vec<SegmentOwner>, FormatError> {
     use FormatError::Damaged;
     let (entries, rest) = bytes.as_chunks::<OWNER_BYTES>();
     if entries.len() != checks.owner_count as usize || !rest.is_empty() || crc32c::crc32c(bytes) != checks.owners_crc {
@@ -217,7 +217,7 @@ pub fn decode_owners(checks: &Checks, bytes: &[u8]) -> Result<Vec<Owner>, Format
     let mut end = 0;
     for entry in entries {
         let mut fields = &entry[..];
-        let owner = Owner {
+        let owner = SegmentOwner {
             inode: InodeId(fields.get_u64_le()),
             file_offset: fields.get_u64_le(),
             segment_offset: fields.get_u32_le(),
@@ -234,7 +234,3 @@ pub fn decode_owners(checks: &Checks, bytes: &[u8]) -> Result<Vec<Owner>, Format
     }
     Ok(owners)
 }
-
-#[cfg(test)]
-#[path = "format/format_test.rs"]
-mod tests;

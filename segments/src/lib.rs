@@ -14,15 +14,20 @@
 pub mod error;
 pub mod faults;
 pub mod format;
-#[cfg(test)]
-#[path = "../tests/s3/mock.rs"]
-mod mock;
-mod reader;
 pub mod store;
 pub mod writer;
 
 pub use error::SegmentError;
-pub use faults::{Fault, Faults, Operation};
-pub use format::Owner;
-pub use store::{Disk, Environment, Listed, RetryPolicy, Store, StoreConfig};
+pub use faults::{Fault, StoreFaults, StoreOperation};
+pub use format::SegmentOwner;
+pub use store::{Disk, Environment, Listed, Store, StoreConfig, StoreRetryPolicy};
 pub use writer::Writer;
+
+#[deprecated(note = "use `StoreRetryPolicy`")]
+pub type RetryPolicy = StoreRetryPolicy;
+#[deprecated(note = "use `StoreFaults`")]
+pub type Faults = StoreFaults;
+#[deprecated(note = "use `StoreOperation`")]
+pub type Operation = StoreOperation;
+#[deprecated(note = "use `SegmentOwner`")]
+pub type Owner = SegmentOwner;

@@ -18,8 +18,12 @@ mod environment;
 mod identity;
 mod listing;
 mod local;
-mod measure;
-pub(crate) mod objects;
+mod metrics;
+#[cfg(test)]
+#[path = "../tests/s3/mock.rs"]
+mod mock;
+mod objects;
+mod reader;
 mod retry;
 mod s3;
 mod throttle;
@@ -41,11 +45,11 @@ use pando_types::request::MountInfo;
 pub use self::environment::Environment;
 pub use self::local::Disk;
 use self::objects::Objects;
-pub use self::retry::RetryPolicy;
+use self::reader::Reader;
+pub use self::retry::StoreRetryPolicy;
 use crate::error::SegmentError;
-use crate::faults::Faults;
-use crate::format::{self, Owner};
-use crate::reader::Reader;
+use crate::faults::StoreFaults;
+use crate::format::{self, SegmentOwner};
 
 /// Where a cluster's segments are. Credentials are never part of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,16 +115,16 @@ impl Store {
         // Opening reads files and creates folders.
         tokio::task::spawn_blocking(move || open_blocking(&config, &environment))
             .await
-            .unwrap_or_else(|e| Err(address_error("...", &format!("its opening was cut off: {e}"))))
+            .unwrap_or_else(|e| Err(address_error("...", &format!("opening it was interrupted: {e}"))))
     }
 
     /// The same store with fault injection.
-    pub fn with_faults(self, faults: Faults) -> Store {
+    pub fn with_faults(self, faults: StoreFaults) -> Store {
         self.rebuilt(|objects| objects.faults = Some(faults))
     }
 
     /// The same store with another retry policy.
-    pub fn with_retry(self, policy: RetryPolicy) -> Store {
+    pub fn with_retry(self, policy: StoreRetryPolicy) -> Store {
         self.rebuilt(|objects| objects.policy = policy)
     }
 
@@ -137,15 +141,15 @@ impl Store {
     /// Checks that the store can list, write, read and delete, using a temporary object. Fails
     /// within seconds, because a person is waiting.
     pub async fn check(&self) -> Result<(), SegmentError> {
-        let objects = self.objects().impatient();
+        let objects = self.objects().interactive();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let probe = self.cluster.clone().join(format!("probe-{:x}-{now:x}", std::process::id()));
         let content = Bytes::from_static(b"written by a check of pando; may be deleted");
         // List first, because some servers create a missing bucket on a write. The prefix is new,
         // so a versioned bucket has no delete markers to skip.
-        objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.refuse(failure))?;
+        objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.to_error(failure))?;
         // A key that may not delete would leave a probe behind at each start.
-        objects.delete(&probe).await.map_err(|failure| objects.refuse(failure))?;
+        objects.delete(&probe).await.map_err(|failure| objects.to_error(failure))?;
         let tried = async {
             objects.put(&probe, vec![content.clone()]).await?;
             objects.read(&probe, GetRange::Suffix(content.len() as u64)).await
@@ -153,8 +157,8 @@ impl Store {
         let tried = tried.await;
         // Delete even after a failure, because the put may have taken effect.
         let deleted = objects.delete(&probe).await;
-        let found = tried.map_err(|failure| objects.refuse(failure))?;
-        deleted.map_err(|failure| objects.refuse(failure))?;
+        let found = tried.map_err(|failure| objects.to_error(failure))?;
+        deleted.map_err(|failure| objects.to_error(failure))?;
         match found.bytes == content {
             true => Ok(()),
             false => Err(objects.failed("a probe came back with other bytes", false)),
@@ -168,8 +172,8 @@ impl Store {
         object.push(Bytes::copy_from_slice(&format::encode_seal(id)));
         let checks = self.reader.checks_of(id, &object);
         let objects = self.objects();
-        objects.require_room(object.iter().map(|part| part.len() as u64).sum()).await?;
-        objects.put(&self.key(id), object).await.map_err(|failure| objects.refuse(failure))?;
+        objects.require_space(object.iter().map(|part| part.len() as u64).sum()).await?;
+        objects.put(&self.key(id), object).await.map_err(|failure| objects.to_error(failure))?;
         // The writer is likely to read the segment, and then saves a request.
         if let Some(checks) = checks {
             self.reader.remember(id, checks);
@@ -179,10 +183,10 @@ impl Store {
 
     /// Verifies a whole segment and copies it to another store.
     pub async fn copy_to(&self, id: SegmentId, other: &Store) -> Result<(), SegmentError> {
-        let object = self.reader.whole(id, self.key(id)).await?;
+        let object = self.reader.read_whole(id, self.key(id)).await?;
         let objects = other.objects();
-        objects.require_room(object.len() as u64).await?;
-        objects.put(&other.key(id), vec![object]).await.map_err(|failure| objects.refuse(failure))
+        objects.require_space(object.len() as u64).await?;
+        objects.put(&other.key(id), vec![object]).await.map_err(|failure| objects.to_error(failure))
     }
 
     /// Reads and verifies a range of a segment's data. Fetches only the 64 KiB blocks around the
@@ -203,14 +207,14 @@ impl Store {
     }
 
     /// The owner table and the data length of a segment, for checks and repairs.
-    pub async fn owners(&self, id: SegmentId) -> Result<(Vec<Owner>, u64), SegmentError> {
+    pub async fn owners(&self, id: SegmentId) -> Result<(Vec<SegmentOwner>, u64), SegmentError> {
         self.reader.owners(id, self.key(id)).await
     }
 
     /// Deletes a segment. Succeeds if the segment does not exist.
     pub async fn delete(&self, id: SegmentId) -> Result<(), SegmentError> {
         self.reader.forget(id);
-        self.objects().delete(&self.key(id)).await.map_err(|failure| self.objects().refuse(failure))
+        self.objects().delete(&self.key(id)).await.map_err(|failure| self.objects().to_error(failure))
     }
 
     /// Lists all segments of the cluster, in no particular order. Skips other objects.
@@ -223,7 +227,7 @@ impl Store {
             .filter_map(move |found| {
                 let item = match found {
                     Ok(meta) => listed(&meta, depth, now).map(Ok),
-                    Err(failure) => Some(Err(objects.refuse(failure))),
+                    Err(failure) => Some(Err(objects.to_error(failure))),
                 };
                 std::future::ready(item)
             })
@@ -237,7 +241,7 @@ impl Store {
         let Some(directory) = &objects.directory else { return Ok(0) };
         let folder = directory.join(self.cluster.as_ref());
         let swept = tokio::task::spawn_blocking(move || local::sweep_unfinished(&folder, older_than)).await;
-        let swept = swept.map_err(|_| objects.failed("its sweep was cut off", false))?;
+        let swept = swept.map_err(|_| objects.failed("the removal of temporary files was interrupted", false))?;
         swept.map_err(|e| classify::classify_io(&e, &objects.name))
     }
 
@@ -251,7 +255,7 @@ impl Store {
         self.objects().slow_progress.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// See [`RetryPolicy::visibility_delay`].
+    /// See [`StoreRetryPolicy::visibility_delay`].
     pub fn visibility_delay(&self) -> Duration {
         self.objects().policy.visibility_delay
     }
@@ -288,8 +292,8 @@ fn name_hash(id: SegmentId) -> u8 {
 
 fn open_blocking(config: &StoreConfig, environment: &Environment) -> Result<Store, SegmentError> {
     let url = config.url.as_str();
-    let sane = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
-    if config.cluster.is_empty() || config.cluster.len() > 64 || !config.cluster.bytes().all(sane) {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
+    if config.cluster.is_empty() || config.cluster.len() > 64 || !config.cluster.bytes().all(is_allowed) {
         let why = format!("the cluster id {:?} is not 1 to 64 letters, digits, - or _", config.cluster);
         return Err(address_error(url, &why));
     }
@@ -318,11 +322,11 @@ fn open_s3(
     environment: &Environment,
 ) -> Result<(Objects, Path), SegmentError> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-    let sane = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     if bucket.contains('@') || bucket.contains(':') {
-        return Err(address_error("s3://...", "credentials do not belong into it"));
+        return Err(address_error("s3://...", "it must not contain credentials"));
     }
-    if bucket.is_empty() || !bucket.bytes().all(sane) {
+    if bucket.is_empty() || !bucket.bytes().all(is_allowed) {
         return Err(address_error(url, "it names no bucket"));
     }
     let prefix = Path::parse(prefix.trim_matches('/')).map_err(|_| address_error(url, "its prefix is not a path"))?;
@@ -343,4 +347,4 @@ fn address_error(url: &str, why: &str) -> SegmentError {
 mod tests;
 
 #[cfg(test)]
-mod patience_test;
+mod slow_store_test;

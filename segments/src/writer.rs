@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use pando_types::InodeId;
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX};
 
-use crate::format::{Owner, encode_footer};
+use crate::format::{SegmentOwner, encode_footer};
 
 /// Slices below this size are copied into one buffer.
 pub const COALESCE_BELOW_BYTES: usize = 16 << 10;
@@ -25,7 +25,7 @@ pub struct Writer {
     /// Small slices that follow `parts`.
     small: BytesMut,
     length: usize,
-    owners: Vec<Owner>,
+    owners: Vec<SegmentOwner>,
     /// Checksums of full blocks.
     crcs: Vec<u32>,
     /// Checksum of the block that is not full yet.
@@ -100,7 +100,12 @@ impl Writer {
             {
                 last.length += data.len() as u32;
             }
-            _ => self.owners.push(Owner { inode, file_offset, segment_offset: at as u32, length: data.len() as u32 }),
+            _ => self.owners.push(SegmentOwner {
+                inode,
+                file_offset,
+                segment_offset: at as u32,
+                length: data.len() as u32,
+            }),
         }
         at as u64
     }
@@ -164,3 +169,6 @@ mod tests {
         assert_eq!(writer.room(), 0);
     }
 }
+
+#[cfg(test)]
+mod format_test;

@@ -18,7 +18,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
-use pando_segments::{Environment, Fault, Faults, Operation, RetryPolicy, SegmentError, Store, StoreConfig, Writer};
+use pando_segments::{
+    Environment, Fault, SegmentError, Store, StoreConfig, StoreFaults, StoreOperation, StoreRetryPolicy, Writer,
+};
 use pando_types::{InodeId, SegmentId, SessionId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -240,15 +242,15 @@ async fn damage_in_the_bucket_is_found() {
     for n in 1..=3 {
         store.put(id(n), segment(&data)).await.unwrap();
     }
-    let spoil = |n, change: &dyn Fn(&mut Vec<u8>)| {
+    let damage = |n, change: &dyn Fn(&mut Vec<u8>)| {
         let path = server.file(id(n));
         let mut object = std::fs::read(&path).unwrap();
         change(&mut object);
         std::fs::write(path, object).unwrap();
     };
-    spoil(1, &|object| object[150_000] ^= 4);
-    spoil(2, &|object| object.truncate(100_000));
-    spoil(3, &|object| object.clear());
+    damage(1, &|object| object[150_000] ^= 4);
+    damage(2, &|object| object.truncate(100_000));
+    damage(3, &|object| object.clear());
     // With and without cached checks.
     for store in [store, server.store("s3://grove").await] {
         for n in 1..=3 {
@@ -277,16 +279,16 @@ async fn setup_errors_are_one_sentence_without_secrets() {
         (&closed, keys(KEY, SECRET), "does not answer"),
         (&nowhere, keys(KEY, SECRET), "does not answer"),
     ];
-    for (config, environment, tells) in cases {
+    for (config, environment, expected) in cases {
         let began = Instant::now();
         let error = checked(config, environment).await.unwrap_err();
-        let told = error.to_string();
-        assert!(told.contains(tells), "{told}");
-        assert!(!told.contains('\n') && told.len() < 300, "one sentence: {told}");
+        let message = error.to_string();
+        assert!(message.contains(expected), "{message}");
+        assert!(!message.contains('\n') && message.len() < 300, "one sentence: {message}");
         for secret in [SECRET, "a-wrong-secret", "AKIA"] {
-            assert!(!told.contains(secret) && !format!("{error:?}").contains(secret), "{told}");
+            assert!(!message.contains(secret) && !format!("{error:?}").contains(secret), "{message}");
         }
-        assert!(began.elapsed() < Duration::from_secs(8), "a person waits");
+        assert!(began.elapsed() < Duration::from_secs(8), "the check fails quickly");
     }
 }
 
@@ -326,12 +328,12 @@ async fn a_restart_of_the_server_is_waited_for() {
 #[tokio::test]
 async fn a_lost_answer_does_no_harm() {
     let server = Server::start();
-    let faults = Faults::new();
+    let faults = StoreFaults::new();
     let store = server.store("s3://grove").await.with_faults(faults.clone());
-    for operation in [Operation::Put, Operation::Get, Operation::Delete] {
+    for operation in [StoreOperation::Put, StoreOperation::Get, StoreOperation::Delete] {
         faults.inject(operation, Fault::LoseAnswer, 1);
     }
-    faults.inject(Operation::List, Fault::Refuse, 1);
+    faults.inject(StoreOperation::List, Fault::Refuse, 1);
     store.put(id(1), segment(b"abc")).await.unwrap();
     assert_eq!(store.read(id(1), 0..3).await.unwrap(), &b"abc"[..]);
     assert_eq!(store.list().count().await, 1);
@@ -342,14 +344,14 @@ async fn a_lost_answer_does_no_harm() {
 /// One server is always busy. The other accepts requests and never answers.
 #[tokio::test]
 async fn busy_or_silent_server_fails_after_the_last_try() {
-    let policy = RetryPolicy {
+    let policy = StoreRetryPolicy {
         tries: 3,
         busy_patience: Duration::ZERO,
         first_pause: Duration::from_millis(10),
         try_timeout: Duration::from_millis(300),
-        ..RetryPolicy::REMOTE
+        ..StoreRetryPolicy::REMOTE
     };
-    for (answer, tells) in [
+    for (answer, expected) in [
         (
             Some(
                 "HTTP/1.1 503 Slow Down\r\ncontent-length: 44\r\n\r\n\
@@ -382,7 +384,7 @@ async fn busy_or_silent_server_fails_after_the_last_try() {
         let config = StoreConfig { url: "s3://grove".into(), s3_endpoint: Some(endpoint), cluster: "c1".into() };
         let store = Store::open_in(&config, keys(KEY, SECRET)).await.unwrap().with_retry(policy);
         let error = store.put(id(1), segment(b"abc")).await.unwrap_err();
-        assert!(error.is_transient() && error.to_string().contains(tells), "{error}");
+        assert!(error.is_transient() && error.to_string().contains(expected), "{error}");
         assert_eq!(server.await.unwrap(), 3, "each try asked once");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use pando_segments::{Fault, Faults, Operation, Store};
+use pando_segments::{Fault, Store, StoreFaults, StoreOperation};
 use pando_types::command::AttrChange;
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, FILE_BYTES_MAX};
 use pando_types::{Errno, FsError, InodeId, SegmentId};
@@ -37,7 +37,7 @@ struct Setup {
     server: Arc<FakeServer>,
     files: Arc<Files>,
     store: Store,
-    faults: Faults,
+    faults: StoreFaults,
     _directory: TempDir,
 }
 
@@ -241,7 +241,7 @@ async fn file_of_several_blocks_matches_the_model() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_larger_than_the_budget_stays_within_it() {
     let setup = setup(16 * MIB).await;
-    setup.faults.inject(Operation::Put, Fault::Slow(Duration::from_millis(20)), u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Slow(Duration::from_millis(20)), u32::MAX);
     let handle = setup.create(1).await;
     let data = Random::new(5).bytes(90 * MIB);
     for (n, part) in data.chunks(MIB).enumerate() {
@@ -283,7 +283,7 @@ async fn many_writers_share_a_small_budget_and_all_finish() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_files_closed_together_share_a_segment_and_a_commit() {
     let setup = Arc::new(setup(64 * MIB).await);
-    setup.faults.inject(Operation::Put, Fault::Slow(Duration::from_millis(30)), u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Slow(Duration::from_millis(30)), u32::MAX);
     let tasks: Vec<_> = (1..301)
         .map(|inode| {
             let setup = setup.clone();
@@ -297,7 +297,7 @@ async fn small_files_closed_together_share_a_segment_and_a_commit() {
     for task in tasks {
         task.await.unwrap();
     }
-    let puts = setup.faults.calls(Operation::Put);
+    let puts = setup.faults.calls(StoreOperation::Put);
     assert!(puts <= 12, "{puts} segments for 300 files");
     assert_eq!(setup.server.commits.load(Ordering::Relaxed), puts);
     for inode in [1, 150, 300] {
@@ -311,7 +311,7 @@ async fn tiny_files_need_no_segment() {
     let handle = setup.create(1).await;
     setup.write(handle, 0, b"tiny").await;
     setup.close(handle).await.unwrap();
-    assert_eq!(setup.faults.calls(Operation::Put), 0);
+    assert_eq!(setup.faults.calls(StoreOperation::Put), 0);
     assert_eq!(setup.server.inline_of(InodeId(1)), b"tiny");
     let handle = setup.open(1, OpenMode { append: true, ..READ_WRITE }).await;
     setup.write(handle, 0, b" but growing").await;
@@ -328,7 +328,7 @@ async fn tiny_files_need_no_segment() {
 #[tokio::test]
 async fn small_files_commit_inline_and_move_to_a_shared_segment() {
     let setup = setup(64 * MIB).await;
-    setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
     for inode in 1..30 {
         let handle = setup.create(inode).await;
         setup.write(handle, 0, &[inode as u8; 10_000]).await;
@@ -413,7 +413,7 @@ async fn failed_upload_is_reported_once_per_handle_and_retried() {
         let setup = setup(64 * MIB).await;
         let first = setup.create(1).await;
         let second = setup.open(1, READ_WRITE).await;
-        setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+        setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
         let data = Random::new(1).bytes(size);
         setup.write(first, 0, &data[..size / 2]).await;
         setup.write(second, size / 2, &data[size / 2..]).await;
@@ -438,7 +438,7 @@ async fn block_waiting_for_the_packer_survives_reclaim() {
     }
     let file = setup.files.table.find(InodeId(3)).unwrap();
     let sealed = file.with(|state| state.seal_all());
-    setup.faults.inject(Operation::Put, Fault::Slow(Duration::from_millis(300)), 2);
+    setup.faults.inject(StoreOperation::Put, Fault::Slow(Duration::from_millis(300)), 2);
     let commit = |n: usize| {
         let (files, handle) = (setup.files.clone(), handles[n]);
         async move { files.fsync(handle).await.unwrap() }
@@ -482,12 +482,12 @@ async fn small_files_are_read_from_the_local_disk_the_second_time() {
         reader.chunks.clear();
     };
     read().await;
-    let before = setup.faults.calls(Operation::Get);
+    let before = setup.faults.calls(StoreOperation::Get);
     // The cache writes to the disk in the background.
     eventually("nothing is fetched any more", async || {
-        let before = setup.faults.calls(Operation::Get);
+        let before = setup.faults.calls(StoreOperation::Get);
         read().await;
-        setup.faults.calls(Operation::Get) == before
+        setup.faults.calls(StoreOperation::Get) == before
     })
     .await;
     assert!(before > 0);
@@ -519,7 +519,7 @@ async fn writeback_waits_longer_for_a_rewritten_file() {
 async fn writers_continue_after_the_store_recovers() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
-    setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
     let data = Random::new(1).bytes(100 * MIB);
     let write_all = async {
         for (at, part) in data.chunks(MIB).enumerate() {
@@ -545,7 +545,7 @@ async fn a_file_that_cannot_be_stored_keeps_its_last_committed_content() {
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 9000]).await;
     setup.close(handle).await.unwrap();
-    setup.faults.inject(Operation::Put, Fault::Full, u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Full, u32::MAX);
     let handle = setup.open(1, READ_WRITE).await;
     setup.write(handle, 0, &[2; 5 * MIB]).await;
     let other = setup.open(1, READ).await;
@@ -566,7 +566,7 @@ async fn failed_commit_is_reported_to_a_rename() {
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 20_000]).await;
-    setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
     assert!(setup.files.commit_inode(InodeId(1)).await.is_err());
     setup.faults.clear();
     assert_eq!(setup.files.commit_inode(InodeId(1)).await, Ok(()), "once");
@@ -662,7 +662,7 @@ async fn damaged_segment_fails_only_its_own_file() {
         setup.close(handle).await.unwrap();
     }
     let damaged = setup.open(1, READ).await;
-    setup.faults.inject(Operation::Get, Fault::Corrupt, u32::MAX);
+    setup.faults.inject(StoreOperation::Get, Fault::Corrupt, u32::MAX);
     let error = setup.files.read(damaged, 0, 1000).await.unwrap_err();
     assert_eq!(error.errno, Errno::EIO);
     setup.faults.clear();
@@ -708,7 +708,7 @@ async fn remote_truncation_during_prefetch_gives_a_correct_prefix() {
     setup.close(handle).await.unwrap();
     let reading = setup.open(1, READ).await;
     let old = setup.server.segments_of(InodeId(1));
-    setup.faults.inject(Operation::Get, Fault::Slow(Duration::from_millis(20)), u32::MAX);
+    setup.faults.inject(StoreOperation::Get, Fault::Slow(Duration::from_millis(20)), u32::MAX);
     let mut read = setup.files.read(reading, 0, MIB).await.unwrap().to_vec();
     read.extend_from_slice(&setup.files.read(reading, MIB as u64, MIB).await.unwrap());
     let config = Buffers { bytes: 64 * MIB as u64, ..Buffers::default() };
@@ -764,32 +764,32 @@ async fn a_stream_is_fetched_ahead_and_random_reads_fetch_what_they_need() {
     setup.write(handle, 0, &data).await;
     setup.close(handle).await.unwrap();
     let handle = setup.open(1, READ).await;
-    let before = setup.faults.calls(Operation::Get);
+    let before = setup.faults.calls(StoreOperation::Get);
     for n in 0..30 {
         let part = setup.files.read(handle, (n * MIB) as u64, MIB).await.unwrap();
         assert!(part[..] == data[n * MIB..(n + 1) * MIB]);
     }
-    let streamed = setup.faults.calls(Operation::Get) - before;
+    let streamed = setup.faults.calls(StoreOperation::Get) - before;
     assert!(streamed < 20, "{streamed} gets for 30 MiB read in order");
     setup.close(handle).await.unwrap();
     setup.files.chunks.clear();
     let handle = setup.open(1, READ).await;
     let mut random = Random::new(2);
-    let before = setup.faults.calls(Operation::Get);
+    let before = setup.faults.calls(StoreOperation::Get);
     for _ in 0..50 {
         let at = random.below(29 << 20) as usize;
         assert!(setup.files.read(handle, at as u64, 4096).await.unwrap()[..] == data[at..at + 4096]);
     }
-    assert!(setup.faults.calls(Operation::Get) - before <= 100);
+    assert!(setup.faults.calls(StoreOperation::Get) - before <= 100);
     assert!(
         setup.files.chunks.clear() <= 50 * CHECKSUM_BLOCK_BYTES as u64,
         "only the checksum blocks of the reads are cached"
     );
-    let before = setup.faults.calls(Operation::Get);
+    let before = setup.faults.calls(StoreOperation::Get);
     for at in (5 * MIB..5 * MIB + CHECKSUM_BLOCK_BYTES).step_by(4096) {
         assert!(setup.files.read(handle, at as u64, 4096).await.unwrap()[..] == data[at..at + 4096]);
     }
-    assert_eq!(setup.faults.calls(Operation::Get) - before, 1, "a block that is read page by page");
+    assert_eq!(setup.faults.calls(StoreOperation::Get) - before, 1, "a block that is read page by page");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
-use pando_segments::{Faults, RetryPolicy, Store, StoreConfig};
+use pando_segments::{Store, StoreConfig, StoreFaults, StoreRetryPolicy};
 use pando_types::command::{Commit, CommitContent, FileCommit, SetTime};
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, INLINE_BYTES_MAX};
 use pando_types::request::Content;
@@ -280,12 +280,12 @@ pub(crate) async fn content(server: &FakeServer, inode: InodeId, offset: u64) ->
 }
 
 /// A store in a directory, with fault injection and short retry pauses.
-pub(crate) async fn store(directory: &std::path::Path) -> (Store, Faults) {
+pub(crate) async fn store(directory: &std::path::Path) -> (Store, StoreFaults) {
     let url = format!("file://{}", directory.display());
     let config = StoreConfig { url, s3_endpoint: None, cluster: "test".into() };
-    let faults = Faults::new();
+    let faults = StoreFaults::new();
     let short = std::time::Duration::from_millis(1);
-    let retry = RetryPolicy { tries: 2, first_pause: short, ..RetryPolicy::LOCAL };
+    let retry = StoreRetryPolicy { tries: 2, first_pause: short, ..StoreRetryPolicy::LOCAL };
     let store = Store::open(&config).await.unwrap().with_faults(faults.clone()).with_retry(retry);
     (store, faults)
 }

@@ -5,6 +5,7 @@
 use pando_types::acl::PERMISSION_BITS;
 use pando_types::attr::{MODE_BITS, MODE_SETGID, MODE_SETUID};
 use pando_types::caller::User;
+use pando_types::command::Create;
 use pando_types::{Attr, FileKind};
 
 use super::MODE_STICKY;
@@ -32,4 +33,17 @@ pub fn creation_mode(user: &User, parent: &Attr, kind: FileKind, mode: u32) -> u
     let gets_foreign_group = parent.mode & MODE_SETGID != 0 && !keeps_setgid(user.is_root(), || user.is_in(parent.gid));
     let cleared = if gets_foreign_group && mode & SETGID_PROGRAM == SETGID_PROGRAM { MODE_SETGID } else { 0 };
     mode & MODE_BITS & !cleared
+}
+
+/// The mode and the group of a new inode in a directory without a default ACL. A setgid directory
+/// passes its group on to all children, and its setgid bit to subdirectories.
+pub(crate) fn inherited_mode_and_group(create: &Create, parent: &Attr) -> (u32, u32) {
+    let setgid = parent.mode & MODE_SETGID;
+    let masked = create.mode & MODE_BITS & !(create.umask & PERMISSION_BITS);
+    let mode = match create.node.kind() {
+        FileKind::Symlink => PERMISSION_BITS,
+        FileKind::Directory => masked | setgid,
+        _ => masked,
+    };
+    (mode, if setgid != 0 { parent.gid } else { create.gid })
 }

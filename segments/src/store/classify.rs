@@ -12,27 +12,27 @@ use std::io;
 use object_store::Error as StoreError;
 use object_store::client::{HttpError, HttpErrorKind};
 
-use super::objects::Failure;
+use super::objects::RequestFailure;
 use crate::error::SegmentError;
 
 /// Translates the error of a request. `store` is the store's address, for the message.
-pub(super) fn classify(error: &StoreError, store: &str, local: bool) -> Failure {
+pub(super) fn classify(error: &StoreError, store: &str, local: bool) -> RequestFailure {
     match (local, error) {
-        (true, StoreError::NotFound { .. }) => Failure::Missing,
+        (true, StoreError::NotFound { .. }) => RequestFailure::Missing,
         (true, _) => classify_local(error, store),
         (false, _) => classify_remote(error, store),
     }
 }
 
-fn classify_local(error: &StoreError, store: &str) -> Failure {
+fn classify_local(error: &StoreError, store: &str) -> RequestFailure {
     let Some(io) = causes(error).find_map(|cause| cause.downcast_ref::<io::Error>()) else {
         // A generic error without an I/O cause means that the range is outside the file.
         return match error {
-            StoreError::Generic { .. } => Failure::Short,
+            StoreError::Generic { .. } => RequestFailure::Short,
             _ => failed(store, "its task ended early", false),
         };
     };
-    Failure::Other(classify_io(io, store))
+    RequestFailure::Other(classify_io(io, store))
 }
 
 /// Translates an error of the local file system.
@@ -52,7 +52,7 @@ pub(super) fn classify_io(error: &io::Error, store: &str) -> SegmentError {
     }
 }
 
-fn classify_remote(error: &StoreError, store: &str) -> Failure {
+fn classify_remote(error: &StoreError, store: &str) -> RequestFailure {
     let text = error.to_string();
     if let Some((status, code)) = status_of(&text) {
         return classify_status(status, code, store);
@@ -65,19 +65,19 @@ fn classify_remote(error: &StoreError, store: &str) -> Failure {
                 "name its CA in AWS_CA_BUNDLE or SSL_CERT_FILE, and check its host name and this machine's clock";
             return unsuitable(store, format!("has a certificate that is not trusted ({why})"), advice);
         }
-        return Failure::Other(SegmentError::Unreachable { store: owned, why });
+        return RequestFailure::Other(SegmentError::Unreachable { store: owned, why });
     }
     if text.contains("non-partial response") {
         let advice = "use a store, and proxies, that answer range requests with status 206";
         return unsuitable(store, "ignores byte ranges".into(), advice);
     }
     match text.contains("redirect") {
-        true => Failure::Other(SegmentError::Region { store: owned, why: "it redirects".into() }),
+        true => RequestFailure::Other(SegmentError::Region { store: owned, why: "it redirects".into() }),
         false => failed(store, "its answer was not understood", true),
     }
 }
 
-fn classify_status(status: u16, code: Option<&str>, store: &str) -> Failure {
+fn classify_status(status: u16, code: Option<&str>, store: &str) -> RequestFailure {
     let owned = store.to_owned();
     let why = describe(status, code);
     let other = match (status, code.unwrap_or_default()) {
@@ -85,8 +85,8 @@ fn classify_status(status: u16, code: Option<&str>, store: &str) -> Failure {
         (_, "InvalidBucketName") => {
             SegmentError::Address { url: owned, why: "the name of its bucket is not allowed".to_owned() }
         }
-        (404, _) => return Failure::Missing,
-        (416, _) => return Failure::Short,
+        (404, _) => return RequestFailure::Missing,
+        (416, _) => return RequestFailure::Short,
         (
             _,
             "InvalidAccessKeyId"
@@ -106,7 +106,7 @@ fn classify_status(status: u16, code: Option<&str>, store: &str) -> Failure {
         )
         | (300..=399, _) => SegmentError::Region { store: owned, why },
         // A request that was delayed in the network succeeds when it is signed again.
-        (_, "RequestTimeTooSkewed") => return failed(store, "the clocks here and there differ too much", true),
+        (_, "RequestTimeTooSkewed") => return failed(store, "its clock differs too much from this machine's", true),
         (507, _) | (_, "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded" | "QuotaExceeded") => {
             SegmentError::Full { store: owned }
         }
@@ -125,7 +125,7 @@ fn classify_status(status: u16, code: Option<&str>, store: &str) -> Failure {
         }
         _ => return failed(store, &why, false),
     };
-    Failure::Other(other)
+    RequestFailure::Other(other)
 }
 
 /// Whether a put was refused for lack of a checksum header, as buckets with Object Lock do.
@@ -155,8 +155,8 @@ fn describe(status: u16, code: Option<&str>) -> String {
     code.map_or_else(|| format!("status {status}"), |code| format!("{code}, status {status}"))
 }
 
-fn unsuitable(store: &str, why: String, advice: &'static str) -> Failure {
-    Failure::Other(SegmentError::Unsuitable { store: store.to_owned(), why, advice })
+fn unsuitable(store: &str, why: String, advice: &'static str) -> RequestFailure {
+    RequestFailure::Other(SegmentError::Unsuitable { store: store.to_owned(), why, advice })
 }
 
 /// The status and the S3 error code in an error's text.
@@ -167,8 +167,8 @@ fn status_of(text: &str) -> Option<(u16, Option<&str>)> {
     Some((status, code.filter(|code| code.len() <= 64 && code.bytes().all(|b| b.is_ascii_alphanumeric()))))
 }
 
-fn failed(store: &str, why: &str, transient: bool) -> Failure {
-    Failure::Other(SegmentError::Failed { store: store.to_owned(), why: why.to_owned(), transient })
+fn failed(store: &str, why: &str, transient: bool) -> RequestFailure {
+    RequestFailure::Other(SegmentError::Failed { store: store.to_owned(), why: why.to_owned(), transient })
 }
 
 fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
@@ -195,16 +195,16 @@ mod tests {
                     Service Unavailable: <?xml?><Error><Code>SlowDown</Code></Error>";
         assert_eq!(status_of(text), Some((503, Some("SlowDown"))));
         assert_eq!(status_of("status code: 403 Forbidden: "), Some((403, None)));
-        assert_eq!(status_of("status code: 403: <Code>a<b</Code>"), Some((403, None)), "nothing strange is passed on");
+        assert_eq!(status_of("status code: 403: <Code>a<b</Code>"), Some((403, None)), "a malformed code is dropped");
         assert_eq!(status_of("connection refused"), None);
     }
 
     #[test]
     fn statuses_map_to_their_errors() {
         let of = |status, code| match classify_status(status, code, "s3://b") {
-            Failure::Missing => "missing".to_owned(),
-            Failure::Short => "short".to_owned(),
-            Failure::Other(e) => {
+            RequestFailure::Missing => "missing".to_owned(),
+            RequestFailure::Short => "short".to_owned(),
+            RequestFailure::Other(e) => {
                 format!("{e:?}").split([' ', '{']).next().unwrap().to_owned() + if e.is_transient() { "+" } else { "" }
             }
         };

@@ -8,16 +8,17 @@
 //! Invariants: a failed refresh keeps the current credentials, and no error contains a secret.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
 use object_store::{CredentialProvider, RetryConfig};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::classify::summary;
 use super::environment::{Environment, Profile};
-use super::transport::{Route, Transport};
+use super::transport::{HttpTransport, Route};
 use crate::error::SegmentError;
 
 /// How often profile files are read again. A service is only asked shortly before its credentials
@@ -110,7 +111,7 @@ impl Credentials {
     }
 
     fn current(&self) -> MutexGuard<'_, Option<(Keys, Instant)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 }
 
@@ -131,8 +132,8 @@ impl Source {
             Source::Profile(environment) => {
                 let environment = environment.clone();
                 let read = timeout(time_max, tokio::task::spawn_blocking(move || environment.profile())).await;
-                let Ok(Ok(profile)) = read else { return Err(none("the profile cannot be read in time")) };
-                keys_of(&profile?)?.ok_or_else(|| none("the profile has no keys"))
+                let Ok(Ok(profile)) = read else { return Err(no_credentials("the profile cannot be read in time")) };
+                keys_of(&profile?)?.ok_or_else(|| no_credentials("the profile has no keys"))
             }
             Source::Service { name, builder, cache } => {
                 let asked = async {
@@ -147,7 +148,7 @@ impl Source {
                     Ok(Err(error)) => summary(&error),
                     Err(_) => "no answer".to_owned(),
                 };
-                Err(none(&format!("neither variables nor a profile, and none from {name}: {why}")))
+                Err(no_credentials(&format!("neither variables nor a profile, and none from {name}: {why}")))
             }
         }
     }
@@ -165,17 +166,18 @@ fn service(environment: &Environment, profile: &Profile, builder: &AmazonS3Build
         && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
     {
         (CONTAINER, if uri.starts_with("https:") { Route::Https } else { Route::Direct })
-    } else if let Some(key) = &profile.elsewhere {
-        return Err(none(&format!(
+    } else if let Some(key) = &profile.unsupported_source {
+        return Err(no_credentials(&format!(
             "the profile uses {key}, which is not supported; `aws configure export-credentials` prints its keys"
         )));
     } else if environment.flag("AWS_EC2_METADATA_DISABLED")? == Some(true) {
-        return Err(none("neither variables nor a profile"));
+        return Err(no_credentials("neither variables nor a profile"));
     } else {
         ("an instance role", Route::Direct)
     };
     let retry = RetryConfig { max_retries: 2, ..RetryConfig::default() };
-    let builder = builder.clone().with_retry(retry).with_http_connector(Transport::new(environment, profile, route)?);
+    let builder =
+        builder.clone().with_retry(retry).with_http_connector(HttpTransport::new(environment, profile, route)?);
     Ok(Source::Service { name, builder: Box::new(builder), cache: None })
 }
 
@@ -189,8 +191,8 @@ fn keys(id: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<O
             let keys = AwsCredential { key_id: id.into(), secret_key: secret.into(), token: token.map(Into::into) };
             printable(Arc::new(keys)).map(Some)
         }
-        (Some(_), None) => Err(none("an access key id without its secret")),
-        (None, Some(_)) => Err(none("a secret access key without its id")),
+        (Some(_), None) => Err(no_credentials("an access key id without its secret")),
+        (None, Some(_)) => Err(no_credentials("a secret access key without its id")),
         (None, None) => Ok(None),
     }
 }
@@ -199,11 +201,11 @@ fn keys(id: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<O
 fn printable(keys: Keys) -> Result<Keys, SegmentError> {
     let has_control = keys.token.iter().chain([&keys.key_id]).any(|text| text.contains(char::is_control));
     match has_control {
-        true => Err(none("the key id or the token holds a line end or another control character")),
+        true => Err(no_credentials("the key id or the token holds a line end or another control character")),
         false => Ok(keys),
     }
 }
 
-fn none(why: &str) -> SegmentError {
+fn no_credentials(why: &str) -> SegmentError {
     SegmentError::NoCredentials { why: why.to_owned() }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Profile {
     pub endpoint: Option<String>,
     pub ca_bundle: Option<String>,
     /// A key of the profile that selects an unsupported source of credentials.
-    pub elsewhere: Option<String>,
+    pub unsupported_source: Option<String>,
 }
 
 impl fmt::Debug for Environment {
@@ -178,7 +178,7 @@ impl Profile {
             "endpoint_url" => &mut self.endpoint,
             "ca_bundle" => &mut self.ca_bundle,
             "role_arn" | "sso_session" | "sso_start_url" | "credential_process" => {
-                self.elsewhere.get_or_insert_with(|| key.to_owned());
+                self.unsupported_source.get_or_insert_with(|| key.to_owned());
                 return;
             }
             _ => return,
@@ -229,7 +229,7 @@ mod tests {
         assert_eq!(got.secret.as_deref(), Some("ci-secret"));
         assert_eq!((got.token.as_deref(), got.region.as_deref()), (Some("tok"), Some("us-west-2")));
         let got = profile(&home, &[("AWS_PROFILE", "sso")]).unwrap();
-        assert_eq!((got.key_id, got.elsewhere.as_deref()), (None, Some("sso_session")));
+        assert_eq!((got.key_id, got.unsupported_source.as_deref()), (None, Some("sso_session")));
     }
 
     #[test]

@@ -9,10 +9,10 @@ use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use pando_types::request::MountInfo;
 
-use super::objects::{Failure, Objects};
+use super::objects::{Objects, RequestFailure};
 use super::{Environment, Store, StoreConfig};
 use crate::error::SegmentError;
-use crate::faults::Operation;
+use crate::faults::StoreOperation;
 
 impl Store {
     /// Opens the store for a client, and checks the credentials and the bucket. If the store is
@@ -53,18 +53,18 @@ impl Store {
         if self.has_identity().await? {
             return Ok(());
         }
-        let objects = self.objects().impatient();
-        let refuse = |failure| objects.refuse(failure);
+        let objects = self.objects().interactive();
+        let to_error = |failure| objects.to_error(failure);
         if was_written && self.list().try_next().await?.is_none() {
             return Err(self.other_bucket());
         }
         let content = format!("Pando cluster {}\n", self.cluster.filename().unwrap_or_default());
-        objects.put(&self.identity_key(), vec![Bytes::from(content)]).await.map_err(refuse)
+        objects.put(&self.identity_key(), vec![Bytes::from(content)]).await.map_err(to_error)
     }
 
     async fn has_identity(&self) -> Result<bool, SegmentError> {
-        let objects = self.objects().impatient();
-        objects.exists(&self.identity_key()).await.map_err(|failure| objects.refuse(failure))
+        let objects = self.objects().interactive();
+        objects.exists(&self.identity_key()).await.map_err(|failure| objects.to_error(failure))
     }
 
     fn identity_key(&self) -> Path {
@@ -78,23 +78,23 @@ impl Store {
 
 impl Objects {
     /// Makes the check that [`Store::connect`] has deferred, if there is one.
-    pub(super) async fn require_identity(&self) -> Result<(), Failure> {
+    pub(super) async fn require_identity(&self) -> Result<(), RequestFailure> {
         let Some(key) = self.expected_identity.as_ref().filter(|_| self.identity_seen.get().is_none()) else {
             return Ok(());
         };
         // Boxed, so that this rare call does not enlarge the future of every read.
         if !Box::pin(self.exists(key)).await? {
-            return Err(Failure::Other(self.other_bucket(key)));
+            return Err(RequestFailure::Other(self.other_bucket(key)));
         }
         self.identity_seen.get_or_init(|| ());
         Ok(())
     }
 
     /// Uses GET, because the response to HEAD has no error code.
-    async fn exists(&self, key: &Path) -> Result<bool, Failure> {
-        let ask = |_, _| async { self.store.get(key).await.map(|_| true).map_err(|e| self.meaning(&e)) };
-        match self.call(Operation::Get, 0, ask).await {
-            Err(Failure::Missing) => Ok(false),
+    async fn exists(&self, key: &Path) -> Result<bool, RequestFailure> {
+        let ask = |_, _| async { self.store.get(key).await.map(|_| true).map_err(|e| self.classify(&e)) };
+        match self.call(StoreOperation::Get, 0, ask).await {
+            Err(RequestFailure::Missing) => Ok(false),
             done => done,
         }
     }

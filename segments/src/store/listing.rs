@@ -11,12 +11,12 @@ use object_store::ObjectMeta;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 
-use super::objects::{Failure, Objects};
+use super::objects::{Objects, RequestFailure};
 use super::s3::Bucket;
-use super::transport::Progress;
-use crate::faults::Operation;
+use super::transport::TransferProgress;
+use crate::faults::StoreOperation;
 
-type Listing = BoxStream<'static, Result<ObjectMeta, Failure>>;
+type Listing = BoxStream<'static, Result<ObjectMeta, RequestFailure>>;
 
 impl Objects {
     /// All objects below a folder. An error ends the listing.
@@ -37,14 +37,14 @@ fn list_bucket(objects: Objects, bucket: Arc<Bucket>, folder: Path) -> Listing {
         let (objects, bucket, prefix) = (objects.clone(), bucket.clone(), format!("{folder}/"));
         async move {
             let Some(options) = next else { return Ok(None) };
-            let ask = |_, progress: Progress| async {
+            let ask = |_, progress: TransferProgress| async {
                 let options = PaginatedListOptions { extensions: progress.into_extensions(), ..options.clone() };
-                bucket.client.list_paginated(Some(&prefix), options).await.map_err(|e| objects.meaning(&e))
+                bucket.client.list_paginated(Some(&prefix), options).await.map_err(|e| objects.classify(&e))
             };
-            let page = objects.call(Operation::List, 0, ask).await?;
+            let page = objects.call(StoreOperation::List, 0, ask).await?;
             let page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.is_some() && page_token == options.page_token {
-                return Err(Failure::Other(objects.failed("its listing repeats a page", false)));
+                return Err(RequestFailure::Other(objects.failed("its listing repeats a page", false)));
             }
             let next = page_token.is_some().then(|| PaginatedListOptions { page_token, ..options });
             Ok(Some((stream::iter(page.result.objects).map(Ok), next)))
@@ -54,16 +54,16 @@ fn list_bucket(objects: Objects, bucket: Arc<Bucket>, folder: Path) -> Listing {
 }
 
 /// A directory is listed in no fixed order, so only the start of a listing can be retried.
-async fn list_directory(objects: Objects, folder: Path) -> Result<Listing, Failure> {
+async fn list_directory(objects: Objects, folder: Path) -> Result<Listing, RequestFailure> {
     let start = |_, _| async {
         let mut rest = objects.store.list(Some(&folder)).fuse();
-        Ok((rest.try_next().await.map_err(|e| objects.meaning(&e))?, rest))
+        Ok((rest.try_next().await.map_err(|e| objects.classify(&e))?, rest))
     };
-    let (first, rest) = objects.call(Operation::List, 0, start).await?;
+    let (first, rest) = objects.call(StoreOperation::List, 0, start).await?;
     let rest = stream::try_unfold((objects, rest), |(objects, mut rest)| async move {
         let deadline = objects.policy.try_timeout;
         let next = tokio::time::timeout(deadline, rest.try_next()).await.map_err(|_| objects.timed_out(deadline))?;
-        Ok::<_, Failure>(next.map_err(|e| objects.meaning(&e))?.map(|meta| (meta, (objects, rest))))
+        Ok::<_, RequestFailure>(next.map_err(|e| objects.classify(&e))?.map(|meta| (meta, (objects, rest))))
     });
     Ok(stream::iter(first.map(Ok)).chain(rest).boxed())
 }

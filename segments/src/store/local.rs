@@ -111,10 +111,12 @@ pub(super) fn sweep_unfinished(folder: &Path, older_than: Duration) -> io::Resul
     let now = SystemTime::now();
     let mut swept = 0;
     for hash in 0..=u8::MAX {
-        let Some(entries) = found(fs::read_dir(folder.join(format!("{hash:02x}"))))? else { continue };
+        let Some(entries) = if_exists(fs::read_dir(folder.join(format!("{hash:02x}"))))? else { continue };
         for entry in entries {
             let path = entry?.path();
-            if is_unfinished(&path) && age(&path, now)? >= Some(older_than) && found(fs::remove_file(&path))?.is_some()
+            if is_unfinished(&path)
+                && age(&path, now)? >= Some(older_than)
+                && if_exists(fs::remove_file(&path))?.is_some()
             {
                 swept += 1;
             }
@@ -130,11 +132,11 @@ fn is_unfinished(path: &Path) -> bool {
 
 /// How long ago a file was last written, or `None` if it does not exist.
 fn age(path: &Path, now: SystemTime) -> io::Result<Option<Duration>> {
-    let Some(meta) = found(fs::symlink_metadata(path))? else { return Ok(None) };
+    let Some(meta) = if_exists(fs::symlink_metadata(path))? else { return Ok(None) };
     Ok(Some(now.duration_since(meta.modified()?).unwrap_or_default()))
 }
 
-fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -148,7 +150,7 @@ mod tests {
 
     #[test]
     fn file_system_without_directory_fsync_is_refused_with_the_reason() {
-        let told = sync_folder(Path::new("/proc/self"), "/store").unwrap_err().to_string();
-        assert!(told.contains("without fsync for directories"), "{told}");
+        let message = sync_folder(Path::new("/proc/self"), "/store").unwrap_err().to_string();
+        assert!(message.contains("without fsync for directories"), "{message}");
     }
 }

@@ -23,12 +23,12 @@ use tokio::time::Instant;
 
 use super::classify::classify;
 use super::credentials::Keys;
-use super::retry::RetryPolicy;
+use super::retry::StoreRetryPolicy;
 use super::s3::Bucket;
 use super::throttle::Throttle;
-use super::transport::Progress;
+use super::transport::TransferProgress;
 use crate::error::SegmentError;
-use crate::faults::{Fault, Faults, Operation, spoil};
+use crate::faults::{Fault, StoreFaults, StoreOperation, damage};
 
 /// Concurrent transfers extend a request's deadline by at most the time for these bytes: a minute.
 const SHARED_BYTES_MAX: u64 = 60_000_000;
@@ -41,7 +41,7 @@ const DEADLINE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum RequestFailure {
     /// There is no such object.
     Missing,
     /// The object ends before the range begins.
@@ -52,7 +52,7 @@ pub(crate) enum Failure {
 
 /// A range of an object, and the size of the whole object.
 #[derive(Debug, Clone)]
-pub(crate) struct Part {
+pub(crate) struct ObjectPart {
     pub bytes: Bytes,
     pub object_bytes: u64,
 }
@@ -72,17 +72,17 @@ pub(crate) struct Objects {
     pub(crate) directory: Option<PathBuf>,
     /// The store's address, for messages.
     pub(crate) name: Arc<str>,
-    pub(crate) policy: RetryPolicy,
-    pub(crate) faults: Option<Faults>,
+    pub(crate) policy: StoreRetryPolicy,
+    pub(crate) faults: Option<StoreFaults>,
     throttle: Arc<Throttle>,
     /// The total size of all running transfers.
-    moving: Arc<AtomicU64>,
+    transfer_bytes: Arc<AtomicU64>,
 }
 
 /// Counts the bytes of a transfer while it runs.
-struct Moving<'a>(&'a AtomicU64, u64);
+struct TransferGuard<'a>(&'a AtomicU64, u64);
 
-impl Drop for Moving<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
@@ -91,9 +91,9 @@ impl Drop for Moving<'_> {
 impl Objects {
     pub(crate) fn new(store: Arc<dyn ObjectStore>, directory: Option<PathBuf>, name: &str) -> Objects {
         let policy = match &directory {
-            Some(root) if super::local::is_shared(root) => RetryPolicy::SHARED,
-            Some(_) => RetryPolicy::LOCAL,
-            None => RetryPolicy::REMOTE,
+            Some(root) if super::local::is_shared(root) => StoreRetryPolicy::SHARED,
+            Some(_) => StoreRetryPolicy::LOCAL,
+            None => StoreRetryPolicy::REMOTE,
         };
         Objects {
             store,
@@ -106,7 +106,7 @@ impl Objects {
             policy,
             faults: None,
             throttle: Arc::new(Throttle::new()),
-            moving: Arc::default(),
+            transfer_bytes: Arc::default(),
         }
     }
 
@@ -116,16 +116,16 @@ impl Objects {
     }
 
     /// The same store for a call that a person waits for.
-    pub(super) fn impatient(&self) -> Objects {
-        Objects { policy: self.policy.impatient(), ..self.clone() }
+    pub(super) fn interactive(&self) -> Objects {
+        Objects { policy: self.policy.interactive(), ..self.clone() }
     }
 
     /// Stores an object; durable when this returns.
-    pub(crate) async fn put(&self, key: &Path, parts: Vec<Bytes>) -> Result<(), Failure> {
+    pub(crate) async fn put(&self, key: &Path, parts: Vec<Bytes>) -> Result<(), RequestFailure> {
         let payload: PutPayload = parts.into_iter().collect();
         let bytes = payload.content_length() as u64;
         self.require_identity().await?;
-        self.call(Operation::Put, bytes, |_, progress| async {
+        self.call(StoreOperation::Put, bytes, |_, progress| async {
             // The put would recreate a missing folder, possibly under the mount point of an
             // unmounted disk.
             self.require_folder(key).await?;
@@ -134,98 +134,102 @@ impl Objects {
                 Some(bucket) => bucket.put(key, payload.clone(), options).await,
                 None => self.store.put(key, payload.clone()).await,
             };
-            put.map(|_| ()).map_err(|e| self.meaning(&e))
+            put.map(|_| ()).map_err(|e| self.classify(&e))
         })
         .await
     }
 
     /// Fails if the object's folder is missing, which suggests an unmounted disk.
-    async fn require_folder(&self, key: &Path) -> Result<(), Failure> {
+    async fn require_folder(&self, key: &Path) -> Result<(), RequestFailure> {
         let Some(object) = self.directory.as_ref().map(|root| root.join(key.as_ref())) else { return Ok(()) };
         // Unlike stat, open makes NFS revalidate the folder and its cached missing names.
         match object.parent() {
             Some(folder) if tokio::fs::File::open(folder).await.is_err_and(|e| e.kind() == ErrorKind::NotFound) => {
-                Err(Failure::Other(SegmentError::NoDirectory { path: self.name.to_string() }))
+                Err(RequestFailure::Other(SegmentError::NoDirectory { path: self.name.to_string() }))
             }
             _ => Ok(()),
         }
     }
 
     /// Translates the error of a read.
-    async fn unread(&self, key: &Path, error: &object_store::Error) -> Failure {
-        match self.meaning(error) {
-            Failure::Missing => self.require_folder(key).await.err().unwrap_or(Failure::Missing),
+    async fn classify_read(&self, key: &Path, error: &object_store::Error) -> RequestFailure {
+        match self.classify(error) {
+            RequestFailure::Missing => self.require_folder(key).await.err().unwrap_or(RequestFailure::Missing),
             other => other,
         }
     }
 
     /// Reads a range that is known to be in the object.
-    pub(crate) async fn read_exact(&self, key: &Path, range: Range<u64>) -> Result<Bytes, Failure> {
+    pub(crate) async fn read_exact(&self, key: &Path, range: Range<u64>) -> Result<Bytes, RequestFailure> {
         let wanted = range.end - range.start;
-        let whole = |bytes: Bytes| if bytes.len() as u64 == wanted { Ok(bytes) } else { Err(Failure::Short) };
+        let whole = |bytes: Bytes| if bytes.len() as u64 == wanted { Ok(bytes) } else { Err(RequestFailure::Short) };
         if self.bucket.is_some() {
             return whole(self.read(key, GetRange::Bounded(range)).await?.bytes);
         }
-        self.call(Operation::Get, wanted, |faults, _| {
+        self.call(StoreOperation::Get, wanted, |faults, _| {
             let range = range.clone();
             async move {
                 let got = match self.store.get_ranges(key, &[range]).await {
                     Ok(got) => got,
-                    Err(error) => return Err(self.unread(key, &error).await),
+                    Err(error) => return Err(self.classify_read(key, &error).await),
                 };
-                whole(spoil(&faults, got.into_iter().next().unwrap_or_default()))
+                whole(damage(&faults, got.into_iter().next().unwrap_or_default()))
             }
         })
         .await
     }
 
     /// Reads a range, or the part of it that lies within the object.
-    pub(crate) async fn read(&self, key: &Path, range: GetRange) -> Result<Part, Failure> {
+    pub(crate) async fn read(&self, key: &Path, range: GetRange) -> Result<ObjectPart, RequestFailure> {
         let bytes = match &range {
             GetRange::Bounded(range) => range.end - range.start,
             GetRange::Suffix(bytes) => *bytes,
             GetRange::Offset(_) => 0,
         };
         self.require_identity().await?;
-        self.call(Operation::Get, bytes, |faults, progress| {
+        self.call(StoreOperation::Get, bytes, |faults, progress| {
             let extensions = progress.into_extensions();
             let options = GetOptions { range: Some(range.clone()), extensions, ..GetOptions::default() };
             async move {
                 let got = match self.store.get_opts(key, options).await {
                     Ok(got) => got,
-                    Err(error) => return Err(self.unread(key, &error).await),
+                    Err(error) => return Err(self.classify_read(key, &error).await),
                 };
                 let object_bytes = got.meta.size;
-                let bytes = got.bytes().await.map_err(|e| self.meaning(&e))?;
-                Ok(Part { bytes: spoil(&faults, bytes), object_bytes })
+                let bytes = got.bytes().await.map_err(|e| self.classify(&e))?;
+                Ok(ObjectPart { bytes: damage(&faults, bytes), object_bytes })
             }
         })
         .await
     }
 
     /// Deletes an object. Succeeds if the object does not exist.
-    pub(crate) async fn delete(&self, key: &Path) -> Result<(), Failure> {
+    pub(crate) async fn delete(&self, key: &Path) -> Result<(), RequestFailure> {
         let done = self
-            .call(Operation::Delete, 0, |_, _| async { self.store.delete(key).await.map_err(|e| self.meaning(&e)) })
+            .call(StoreOperation::Delete, 0, |_, _| async {
+                self.store.delete(key).await.map_err(|e| self.classify(&e))
+            })
             .await;
         match done {
-            Err(Failure::Missing) => Ok(()),
+            Err(RequestFailure::Missing) => Ok(()),
             done => done,
         }
     }
 
     /// Translates the failure of a request for which "missing" can only mean the store itself.
-    pub(crate) fn refuse(&self, failure: Failure) -> SegmentError {
+    pub(crate) fn to_error(&self, failure: RequestFailure) -> SegmentError {
         match failure {
-            Failure::Other(error) => error,
-            Failure::Missing if self.directory.is_some() => SegmentError::NoDirectory { path: self.name.to_string() },
-            Failure::Missing => SegmentError::NoBucket { store: self.name.to_string() },
-            Failure::Short => self.failed("it returned less than was stored", false),
+            RequestFailure::Other(error) => error,
+            RequestFailure::Missing if self.directory.is_some() => {
+                SegmentError::NoDirectory { path: self.name.to_string() }
+            }
+            RequestFailure::Missing => SegmentError::NoBucket { store: self.name.to_string() },
+            RequestFailure::Short => self.failed("it returned less than was stored", false),
         }
     }
 
     /// Fails if a local store has less than `bytes` free.
-    pub(crate) async fn require_room(&self, bytes: u64) -> Result<(), SegmentError> {
+    pub(crate) async fn require_space(&self, bytes: u64) -> Result<(), SegmentError> {
         let Some(directory) = self.directory.clone() else { return Ok(()) };
         let space = tokio::task::spawn_blocking(move || super::local::space(&directory)).await;
         match space {
@@ -238,19 +242,19 @@ impl Objects {
         SegmentError::Failed { store: self.name.to_string(), why: why.to_owned(), transient }
     }
 
-    pub(super) fn meaning(&self, error: &object_store::Error) -> Failure {
+    pub(super) fn classify(&self, error: &object_store::Error) -> RequestFailure {
         classify(error, &self.name, self.directory.is_some())
     }
 
     /// Runs `one_try` until it succeeds, fails permanently, or the retry policy gives up.
     pub(super) async fn call<T, F>(
         &self,
-        operation: Operation,
+        operation: StoreOperation,
         bytes: u64,
-        one_try: impl Fn(Vec<Fault>, Progress) -> F,
-    ) -> Result<T, Failure>
+        one_try: impl Fn(Vec<Fault>, TransferProgress) -> F,
+    ) -> Result<T, RequestFailure>
     where
-        F: Future<Output = Result<T, Failure>>,
+        F: Future<Output = Result<T, RequestFailure>>,
     {
         let credentials = self.bucket.as_ref().and_then(|bucket| bucket.credentials.as_ref());
         let first_began = Instant::now();
@@ -262,19 +266,19 @@ impl Objects {
             };
             let try_began = Instant::now();
             let tried = Wait::Store.during(self.try_once(operation, bytes, &one_try)).await;
-            super::measure::count_try(operation, try_began.into_std(), tried.as_ref().err());
+            super::metrics::count_try(operation, try_began.into_std(), tried.as_ref().err());
             let failure = match tried {
                 Ok(value) => return Ok(value),
                 Err(failure) => failure,
             };
             match (&failure, credentials) {
-                (Failure::Other(SegmentError::Credentials { .. }), Some(credentials)) if !is_renewed => {
+                (RequestFailure::Other(SegmentError::Credentials { .. }), Some(credentials)) if !is_renewed => {
                     is_renewed = true;
                     if Some(wait_for_keys(Box::pin(credentials.renew(try_began))).await?) != keys {
                         continue;
                     }
                 }
-                (Failure::Other(SegmentError::Busy { .. }), _) => {
+                (RequestFailure::Other(SegmentError::Busy { .. }), _) => {
                     self.throttle.slow_down();
                     busy += 1;
                     if let Some(pause) = self.policy.busy_pause(busy, first_began.elapsed()) {
@@ -291,7 +295,7 @@ impl Objects {
             // whole schedule.
             let elapsed = if failed == 1 && self.directory.is_none() { Duration::ZERO } else { began.elapsed() };
             let pause = match &failure {
-                Failure::Other(error) if error.is_transient() => self.policy.pause(failed, elapsed),
+                RequestFailure::Other(error) if error.is_transient() => self.policy.pause(failed, elapsed),
                 _ => None,
             };
             let Some(pause) = pause else { return Err(failure) };
@@ -302,21 +306,21 @@ impl Objects {
 
     async fn try_once<T, F>(
         &self,
-        operation: Operation,
+        operation: StoreOperation,
         bytes: u64,
-        one_try: &impl Fn(Vec<Fault>, Progress) -> F,
-    ) -> Result<T, Failure>
+        one_try: &impl Fn(Vec<Fault>, TransferProgress) -> F,
+    ) -> Result<T, RequestFailure>
     where
-        F: Future<Output = Result<T, Failure>>,
+        F: Future<Output = Result<T, RequestFailure>>,
     {
         let _permit = self.throttle.admit().await;
-        self.moving.fetch_add(bytes, Ordering::Relaxed);
-        let _moving = Moving(&self.moving, bytes);
+        self.transfer_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let _transfer = TransferGuard(&self.transfer_bytes, bytes);
         let faults = self.faults.as_ref().map(|faults| faults.take(operation)).unwrap_or_default();
         let lost = faults.contains(&Fault::LoseAnswer);
-        let (began, progress) = (Instant::now(), Progress::default());
+        let (began, progress) = (Instant::now(), TransferProgress::default());
         let mut answer = std::pin::pin!(async {
-            self.suffer(&faults).await?;
+            self.apply_faults(&faults).await?;
             one_try(faults, progress.clone()).await
         });
         let (mut moved, mut deadline) = (began, Duration::ZERO);
@@ -332,7 +336,7 @@ impl Objects {
                 return Err(self.timed_out(deadline));
             }
             match tokio::time::timeout(left.min(DEADLINE_INTERVAL), &mut answer).await {
-                Ok(_) if lost => return Err(self.silent("injected: the answer was lost".to_owned())),
+                Ok(_) if lost => return Err(self.unreachable("injected: the answer was lost".to_owned())),
                 Ok(answer) => return answer,
                 Err(_) => {}
             }
@@ -342,30 +346,32 @@ impl Objects {
     /// How long a try may show no progress. All running transfers share the link to the store.
     fn deadline(&self, bytes: u64) -> Duration {
         let shared_max = if self.directory.is_some() { DIRECTORY_SHARED_BYTES_MAX } else { SHARED_BYTES_MAX };
-        self.policy.try_deadline(bytes.max(self.moving.load(Ordering::Relaxed).min(shared_max)))
+        self.policy.try_deadline(bytes.max(self.transfer_bytes.load(Ordering::Relaxed).min(shared_max)))
     }
 
-    pub(super) fn timed_out(&self, after: Duration) -> Failure {
-        self.silent(format!("no answer within {} s", after.as_secs()))
+    pub(super) fn timed_out(&self, after: Duration) -> RequestFailure {
+        self.unreachable(format!("no answer within {} s", after.as_secs()))
     }
 
-    fn silent(&self, why: String) -> Failure {
-        Failure::Other(SegmentError::Unreachable { store: self.name.to_string(), why })
+    fn unreachable(&self, why: String) -> RequestFailure {
+        RequestFailure::Other(SegmentError::Unreachable { store: self.name.to_string(), why })
     }
 
     /// Applies the faults that take effect before the real request.
-    async fn suffer(&self, faults: &[Fault]) -> Result<(), Failure> {
+    async fn apply_faults(&self, faults: &[Fault]) -> Result<(), RequestFailure> {
         let store = self.name.to_string();
         for fault in faults {
             match fault {
                 Fault::Slow(by) => tokio::time::sleep(*by).await,
-                Fault::Refuse => return Err(Failure::Other(self.failed("injected: too busy", true))),
-                Fault::Throttle => return Err(Failure::Other(SegmentError::Busy { store, why: "injected".into() })),
-                Fault::Deny => {
-                    return Err(Failure::Other(SegmentError::Credentials { store, why: "injected".to_owned() }));
+                Fault::Refuse => return Err(RequestFailure::Other(self.failed("injected: too busy", true))),
+                Fault::Throttle => {
+                    return Err(RequestFailure::Other(SegmentError::Busy { store, why: "injected".into() }));
                 }
-                Fault::Full => return Err(Failure::Other(SegmentError::Full { store })),
-                Fault::Forget => return Err(Failure::Missing),
+                Fault::Deny => {
+                    return Err(RequestFailure::Other(SegmentError::Credentials { store, why: "injected".to_owned() }));
+                }
+                Fault::Full => return Err(RequestFailure::Other(SegmentError::Full { store })),
+                Fault::Forget => return Err(RequestFailure::Missing),
                 Fault::LoseAnswer | Fault::Corrupt | Fault::Cut => {}
             }
         }
@@ -374,9 +380,9 @@ impl Objects {
 }
 
 /// Waits for credentials. The metrics count the wait and any failure for the store.
-async fn wait_for_keys(search: impl Future<Output = Result<Keys, SegmentError>>) -> Result<Keys, Failure> {
+async fn wait_for_keys(search: impl Future<Output = Result<Keys, SegmentError>>) -> Result<Keys, RequestFailure> {
     Wait::Store.during(search).await.map_err(|error| {
         pando_metrics::STORE.errors.inc();
-        Failure::Other(error)
+        RequestFailure::Other(error)
     })
 }

@@ -3,8 +3,8 @@
 //! A "busy" response does not count as a failed try. It has a longer schedule with jitter, because
 //! many clients get it at the same moment.
 //!
-//! Invariant: no try begins after [`RetryPolicy::give_up_after`]. The exception is the second try
-//! on a remote store, because concurrent transfers may have extended the first (`objects.rs`).
+//! Invariant: no try begins after [`StoreRetryPolicy::give_up_after`]. The exception is the second
+//! try on a remote store, because concurrent transfers may have extended the first (`objects.rs`).
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The schedule of a call's tries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetryPolicy {
+pub struct StoreRetryPolicy {
     /// The limit of tries. At least one is always made.
     pub tries: u32,
     /// Pause after the first failed try.
@@ -34,9 +34,9 @@ pub struct RetryPolicy {
     pub visibility_delay: Duration,
 }
 
-impl RetryPolicy {
+impl StoreRetryPolicy {
     /// For S3: pauses of 0.2, 0.6, 1.8 and 5.4 s, within 10 s. A try may take 5 s plus 1 s per MB.
-    pub const REMOTE: RetryPolicy = RetryPolicy {
+    pub const REMOTE: StoreRetryPolicy = StoreRetryPolicy {
         tries: 5,
         first_pause: Duration::from_millis(200),
         factor: 3,
@@ -50,15 +50,17 @@ impl RetryPolicy {
 
     /// For a local directory. A try may take a minute, because an fsync may have to wait for the
     /// cached writes of other programs.
-    pub const LOCAL: RetryPolicy = RetryPolicy { try_timeout: Duration::from_secs(60), ..RetryPolicy::REMOTE };
+    pub const LOCAL: StoreRetryPolicy =
+        StoreRetryPolicy { try_timeout: Duration::from_secs(60), ..StoreRetryPolicy::REMOTE };
 
     /// For a directory on a network: by default NFS caches for up to 60 s that a name is absent.
-    pub const SHARED: RetryPolicy = RetryPolicy { visibility_delay: Duration::from_secs(65), ..RetryPolicy::LOCAL };
+    pub const SHARED: StoreRetryPolicy =
+        StoreRetryPolicy { visibility_delay: Duration::from_secs(65), ..StoreRetryPolicy::LOCAL };
 
     /// The policy for a request that a person waits for: two tries.
-    pub(crate) fn impatient(self) -> RetryPolicy {
+    pub(crate) fn interactive(self) -> StoreRetryPolicy {
         let busy_patience = self.busy_patience.min(self.give_up_after);
-        RetryPolicy { tries: self.tries.min(2), busy_patience, page_timeout: self.try_timeout, ..self }
+        StoreRetryPolicy { tries: self.tries.min(2), busy_patience, page_timeout: self.try_timeout, ..self }
     }
 
     /// The pause after busy response number `count` (from 1), or `None` to give up.
@@ -89,18 +91,18 @@ mod tests {
 
     #[test]
     fn pauses_after_busy_answers_differ_and_are_bounded() {
-        let pause = |_| RetryPolicy::REMOTE.busy_pause(99, Duration::ZERO).unwrap();
+        let pause = |_| StoreRetryPolicy::REMOTE.busy_pause(99, Duration::ZERO).unwrap();
         let pauses: std::collections::BTreeSet<_> = (0..20).map(pause).collect();
         assert!(pauses.len() > 10 && pauses.last() <= Some(&BUSY_PAUSE_MAX), "{pauses:?}");
     }
 
     #[test]
     fn pauses_grow_and_end() {
-        let policy = RetryPolicy::REMOTE;
+        let policy = StoreRetryPolicy::REMOTE;
         let pauses: Vec<_> = (1..=5).map(|n| policy.pause(n, Duration::ZERO).map(|p| p.as_millis())).collect();
         assert_eq!(pauses, [Some(200), Some(600), Some(1800), Some(5400), None]);
         assert_eq!(policy.pause(1, Duration::from_millis(9_900)), None, "no try begins after the end");
         assert_eq!(policy.try_deadline(16_000_000), Duration::from_secs(21));
-        assert_eq!(policy.impatient().pause(2, Duration::ZERO), None);
+        assert_eq!(policy.interactive().pause(2, Duration::ZERO), None);
     }
 }

@@ -19,7 +19,7 @@ use reqwest::Url;
 use super::classify::{demands_checksum, root_cause};
 use super::credentials::Credentials;
 use super::environment::{Environment, Profile, bad_setting};
-use super::transport::{Route, Transport};
+use super::transport::{HttpTransport, Route};
 use crate::error::SegmentError;
 
 /// The clients and credentials for one bucket.
@@ -49,7 +49,7 @@ impl Bucket {
         let mut builder = configured(environment, &profile)?
             .with_bucket_name(name)
             .with_virtual_hosted_style_request(address.is_virtual_hosted)
-            .with_http_connector(Transport::new(environment, &profile, address.route)?)
+            .with_http_connector(HttpTransport::new(environment, &profile, address.route)?)
             .with_disable_bulk_delete(true)
             .with_retry(RetryConfig { max_retries: 0, retry_timeout: Duration::ZERO, ..RetryConfig::default() });
         if let Some(url) = &address.url {
@@ -100,7 +100,7 @@ fn configured(environment: &Environment, profile: &Profile) -> Result<AmazonS3Bu
     let region = region.or(profile.region.as_deref()).unwrap_or("us-east-1");
     match region.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(builder.with_region(region)),
-        false => Err(bad_setting("AWS_REGION or region", &format!("{region:?} is no region"))),
+        false => Err(bad_setting("AWS_REGION or region", &format!("{region:?} is not a region"))),
     }
 }
 
@@ -135,7 +135,7 @@ impl Address {
             _ => return Err(bad("it must begin with https:// or http://")),
         };
         let url = Url::parse(endpoint).ok().filter(|_| endpoint.parse::<http::Uri>().is_ok());
-        let url = url.ok_or_else(|| bad("it names no host, or is no URL"))?;
+        let url = url.ok_or_else(|| bad("it names no host, or is not a URL"))?;
         // An IP address has no subdomains.
         let domain = url.domain().unwrap_or_default();
         let is_virtual_hosted = virtual_hosted == Some(true) && !domain.is_empty();
@@ -151,7 +151,7 @@ impl Address {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock;
+    use crate::store::mock;
 
     const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hush")];
 
@@ -171,12 +171,12 @@ mod tests {
             (&KEYS[..1], "without its secret"),
             (&KEYS[1..], "without its id"),
             (&[("AWS_ACCESS_KEY_ID", "id\r"), KEYS[1]], "a line end"),
-            (&[("AWS_REGION", "eu\r")], "is no region"),
+            (&[("AWS_REGION", "eu\r")], "is not a region"),
             (&[("AWS_UNSIGNED_PAYLOAD", "perhaps")], "perhaps"),
             (&[("AWS_PROXY_URL", "http://me:hush@")], "AWS_PROXY_URL cannot be used"),
         ] {
-            let told = open(variables).unwrap_err().to_string();
-            assert!(told.contains(expected) && !told.contains("hush"), "{told}");
+            let message = open(variables).unwrap_err().to_string();
+            assert!(message.contains(expected) && !message.contains("hush"), "{message}");
         }
     }
 
@@ -187,11 +187,11 @@ mod tests {
             ("http://me:hush@localhost", "must not hold credentials"),
             ("me:hush@localhost", "must not hold credentials"),
             ("http://", "names no host"),
-            ("http://localhost:port", "is no URL"),
-            ("http://localhost\r", "is no URL"),
+            ("http://localhost:port", "is not a URL"),
+            ("http://localhost\r", "is not a URL"),
         ] {
-            let told = Address::of("b", Some(endpoint), None).unwrap_err().to_string();
-            assert!(told.contains(expected) && !told.contains("hush"), "{told}");
+            let message = Address::of("b", Some(endpoint), None).unwrap_err().to_string();
+            assert!(message.contains(expected) && !message.contains("hush"), "{message}");
         }
     }
 
@@ -204,7 +204,7 @@ mod tests {
             [(Some("http://localhost"), true), (Some("https://localhost"), false), (None, false)]
         {
             let route = Address::of("b", endpoint, None).unwrap().route;
-            let transport = Transport::new(&environment, &Profile::default(), route).unwrap();
+            let transport = HttpTransport::new(&environment, &Profile::default(), route).unwrap();
             let request = http::Request::get(server.url()).body(HttpRequestBody::empty()).unwrap();
             assert_eq!(transport.call(request).await.is_ok(), is_allowed, "{endpoint:?}");
         }

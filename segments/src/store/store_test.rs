@@ -6,8 +6,7 @@ use pando_types::limits::CHECKSUM_BLOCK_BYTES;
 use pando_types::{InodeId, SessionId};
 
 use super::*;
-use crate::faults::{Fault, Operation};
-use crate::mock;
+use crate::faults::{Fault, StoreOperation};
 use crate::writer::Writer;
 
 const BLOCK: u64 = CHECKSUM_BLOCK_BYTES as u64;
@@ -36,9 +35,9 @@ fn config(directory: &std::path::Path) -> StoreConfig {
 }
 
 /// A store that retries at once, and its faults.
-async fn open(directory: &std::path::Path) -> (Store, Faults) {
-    let faults = Faults::new();
-    let policy = RetryPolicy { first_pause: Duration::from_millis(1), factor: 1, ..RetryPolicy::LOCAL };
+async fn open(directory: &std::path::Path) -> (Store, StoreFaults) {
+    let faults = StoreFaults::new();
+    let policy = StoreRetryPolicy { first_pause: Duration::from_millis(1), factor: 1, ..StoreRetryPolicy::LOCAL };
     (Store::open(&config(directory)).await.unwrap().with_faults(faults.clone()).with_retry(policy), faults)
 }
 
@@ -47,7 +46,7 @@ fn file(directory: &std::path::Path, id: SegmentId) -> PathBuf {
     directory.join("c1").join(format!("{:02x}", name_hash(id))).join(id.to_string())
 }
 
-fn spoil(path: &std::path::Path, change: impl FnOnce(&mut Vec<u8>)) {
+fn damage(path: &std::path::Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut object = std::fs::read(path).unwrap();
     change(&mut object);
     std::fs::write(path, object).unwrap();
@@ -60,7 +59,7 @@ fn names_do_not_change() {
     assert_eq!(hashes, [36, 159, 168, 6]);
     let mut seen = [0u32; 256];
     (0..25_600).for_each(|n| seen[usize::from(name_hash(id(n)))] += 1);
-    assert!(seen.iter().all(|n| (50..150).contains(n)), "folders are used alike: {seen:?}");
+    assert!(seen.iter().all(|n| (50..150).contains(n)), "folders are used evenly: {seen:?}");
 }
 
 #[tokio::test]
@@ -105,10 +104,10 @@ async fn damage_on_disk_is_named_and_other_segments_are_not_touched() {
     for n in 1..=6 {
         store.put(id(n), segment(&data)).await.unwrap();
     }
-    spoil(&file(dir.path(), id(1)), |object| object[100_000] ^= 1);
-    spoil(&file(dir.path(), id(2)), |object| object.truncate(150_000));
-    spoil(&file(dir.path(), id(3)), |object| object.clear());
-    spoil(&file(dir.path(), id(4)), |object| {
+    damage(&file(dir.path(), id(1)), |object| object[100_000] ^= 1);
+    damage(&file(dir.path(), id(2)), |object| object.truncate(150_000));
+    damage(&file(dir.path(), id(3)), |object| object.clear());
+    damage(&file(dir.path(), id(4)), |object| {
         let last = object.len() - 60;
         object[last] ^= 1;
     });
@@ -132,7 +131,7 @@ async fn a_missing_segment_is_named() {
     let (store, faults) = open(dir.path()).await;
     let error = store.read(id(9), 0..10).await.unwrap_err();
     assert!(matches!(error, SegmentError::Missing { segment, .. } if segment == id(9)), "{error}");
-    assert!(faults.calls(Operation::Get) <= 2, "what is missing is not asked for again");
+    assert!(faults.calls(StoreOperation::Get) <= 2, "a missing segment is not retried");
     store.put(id(1), segment(b"abc")).await.unwrap();
     store.delete(id(1)).await.unwrap();
     store.delete(id(1)).await.unwrap();
@@ -146,9 +145,9 @@ async fn damage_in_transit_is_repaired_by_a_second_fetch() {
     let (store, faults) = open(dir.path()).await;
     store.put(id(1), segment(&data)).await.unwrap();
     for fault in [Fault::Corrupt, Fault::Cut] {
-        faults.inject(Operation::Get, fault, 1);
+        faults.inject(StoreOperation::Get, fault, 1);
         assert_eq!(store.read(id(1), 10..99_000).await.unwrap(), data[10..99_000], "{fault:?}");
-        faults.inject(Operation::Get, fault, u32::MAX);
+        faults.inject(StoreOperation::Get, fault, u32::MAX);
         let error = store.read(id(1), 10..99_000).await.unwrap_err();
         assert!(matches!(error, SegmentError::Corrupt { .. }), "{fault:?}: {error}");
         faults.clear();
@@ -159,24 +158,24 @@ async fn damage_in_transit_is_repaired_by_a_second_fetch() {
 async fn only_transient_errors_are_retried() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open(dir.path()).await;
-    faults.inject(Operation::Put, Fault::Refuse, 2);
-    faults.inject(Operation::Put, Fault::LoseAnswer, 3);
+    faults.inject(StoreOperation::Put, Fault::Refuse, 2);
+    faults.inject(StoreOperation::Put, Fault::LoseAnswer, 3);
     store.put(id(1), segment(b"abc")).await.unwrap();
-    assert_eq!(faults.calls(Operation::Put), 4, "refused twice, one answer lost, done");
-    faults.inject(Operation::Get, Fault::Refuse, 1);
+    assert_eq!(faults.calls(StoreOperation::Put), 4, "refused twice, one answer lost, done");
+    faults.inject(StoreOperation::Get, Fault::Refuse, 1);
     assert_eq!(store.read(id(1), 0..3).await.unwrap(), &b"abc"[..]);
 
-    faults.inject(Operation::Put, Fault::Refuse, u32::MAX);
+    faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
     let error = store.put(id(2), segment(b"abc")).await.unwrap_err();
     assert!(error.is_transient(), "{error}");
-    assert_eq!(faults.calls(Operation::Put), 4 + u64::from(RetryPolicy::LOCAL.tries));
+    assert_eq!(faults.calls(StoreOperation::Put), 4 + u64::from(StoreRetryPolicy::LOCAL.tries));
     faults.clear();
-    for (fault, tells) in [(Fault::Full, "is full"), (Fault::Deny, "credentials")] {
-        let before = faults.calls(Operation::Put);
-        faults.inject(Operation::Put, fault, u32::MAX);
+    for (fault, expected) in [(Fault::Full, "is full"), (Fault::Deny, "credentials")] {
+        let before = faults.calls(StoreOperation::Put);
+        faults.inject(StoreOperation::Put, fault, u32::MAX);
         let error = store.put(id(3), segment(b"abc")).await.unwrap_err().to_string();
-        assert!(error.contains(tells), "{error}");
-        assert_eq!(faults.calls(Operation::Put), before + 1);
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(faults.calls(StoreOperation::Put), before + 1);
         faults.clear();
     }
 }
@@ -186,21 +185,21 @@ async fn a_call_ends_in_bounded_time() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open(dir.path()).await;
     store.put(id(1), segment(b"abc")).await.unwrap();
-    let store = store.with_retry(RetryPolicy {
+    let store = store.with_retry(StoreRetryPolicy {
         tries: u32::MAX,
         first_pause: Duration::from_millis(10),
         factor: 1,
         give_up_after: Duration::from_millis(200),
         try_timeout: Duration::from_millis(50),
         bytes_per_second_min: 1_000_000,
-        ..RetryPolicy::LOCAL
+        ..StoreRetryPolicy::LOCAL
     });
-    faults.inject(Operation::Get, Fault::Slow(Duration::from_secs(3600)), u32::MAX);
+    faults.inject(StoreOperation::Get, Fault::Slow(Duration::from_secs(3600)), u32::MAX);
     let began = Instant::now();
     let error = store.read(id(1), 0..1).await.unwrap_err();
     assert!(matches!(&error, SegmentError::Unreachable { .. }), "{error}");
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-    assert!(faults.calls(Operation::Get) > 2, "a try that hangs is not the last");
+    assert!(faults.calls(StoreOperation::Get) > 2, "a try that hangs is not the last");
 }
 
 /// Concurrent transfers may have extended the first try beyond the whole schedule.
@@ -208,13 +207,17 @@ async fn a_call_ends_in_bounded_time() {
 async fn a_remote_store_is_always_asked_twice() {
     let config = StoreConfig { url: "s3://bucket".into(), s3_endpoint: None, cluster: "c1".into() };
     let keys = mock::variables(&[("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hush")]).into_iter().collect();
-    let (faults, short) = (Faults::new(), Duration::from_millis(20));
-    let policy =
-        RetryPolicy { first_pause: short / 20, give_up_after: short, try_timeout: 2 * short, ..RetryPolicy::REMOTE };
+    let (faults, short) = (StoreFaults::new(), Duration::from_millis(20));
+    let policy = StoreRetryPolicy {
+        first_pause: short / 20,
+        give_up_after: short,
+        try_timeout: 2 * short,
+        ..StoreRetryPolicy::REMOTE
+    };
     let store = Store::open_in(&config, keys).await.unwrap().with_faults(faults.clone()).with_retry(policy);
-    faults.inject(Operation::Delete, Fault::Slow(Duration::from_secs(3600)), u32::MAX);
+    faults.inject(StoreOperation::Delete, Fault::Slow(Duration::from_secs(3600)), u32::MAX);
     assert!(matches!(store.delete(id(1)).await, Err(SegmentError::Unreachable { .. })));
-    assert_eq!(faults.calls(Operation::Delete), 2);
+    assert_eq!(faults.calls(StoreOperation::Delete), 2);
 }
 
 #[tokio::test]
@@ -223,14 +226,14 @@ async fn readers_of_one_segment_share_the_fetch_of_its_tail() {
     let data = bytes(16 * CHECKSUM_BLOCK_BYTES, 4);
     open(dir.path()).await.0.put(id(1), segment(&data)).await.unwrap();
     let (cold, faults) = open(dir.path()).await;
-    faults.inject(Operation::Get, Fault::Slow(Duration::from_millis(50)), u32::MAX);
+    faults.inject(StoreOperation::Get, Fault::Slow(Duration::from_millis(50)), u32::MAX);
     let reads = (0..16u64).map(|n| cold.read(id(1), n * BLOCK..(n + 1) * BLOCK));
     for (n, read) in futures::future::join_all(reads).await.into_iter().enumerate() {
         assert_eq!(read.unwrap(), data[n * CHECKSUM_BLOCK_BYTES..][..CHECKSUM_BLOCK_BYTES]);
     }
-    assert_eq!(faults.calls(Operation::Get), 16 + 1);
+    assert_eq!(faults.calls(StoreOperation::Get), 16 + 1);
     cold.read(id(1), 5..6).await.unwrap();
-    assert_eq!(faults.calls(Operation::Get), 16 + 2, "the checks are kept");
+    assert_eq!(faults.calls(StoreOperation::Get), 16 + 2, "the checks are kept");
 }
 
 #[tokio::test]
@@ -238,7 +241,7 @@ async fn cancelled_readers_do_not_block_later_reads() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).await.0.put(id(1), segment(b"abc")).await.unwrap();
     let (cold, faults) = open(dir.path()).await;
-    faults.inject(Operation::Get, Fault::Slow(Duration::from_millis(50)), u32::MAX);
+    faults.inject(StoreOperation::Get, Fault::Slow(Duration::from_millis(50)), u32::MAX);
     {
         let first = cold.read(id(1), 0..3);
         tokio::pin!(first);
@@ -255,11 +258,11 @@ async fn cancelled_readers_do_not_block_later_reads() {
 async fn concurrent_transfers_extend_the_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open(dir.path()).await;
-    let policy = RetryPolicy { tries: 1, try_timeout: Duration::from_millis(50), ..RetryPolicy::LOCAL };
+    let policy = StoreRetryPolicy { tries: 1, try_timeout: Duration::from_millis(50), ..StoreRetryPolicy::LOCAL };
     let store = store.with_retry(policy);
     let put = |n: u64| store.put(id(n), segment(&bytes(1_000_000, n)));
     let slow = Fault::Slow(Duration::from_millis(1500));
-    faults.inject(Operation::Put, slow, 3);
+    faults.inject(StoreOperation::Put, slow, 3);
     assert!(put(1).await.is_err(), "alone it has one second for its megabyte");
     let (second, third) = futures::join!(put(2), put(3));
     assert_eq!((second, third), (Ok(()), Ok(())));
@@ -280,7 +283,7 @@ async fn listing_skips_objects_that_are_not_segments() {
     std::fs::write(folder.join("00/not-a-segment-name"), "x").unwrap();
     let wrong = format!("{:02x}", name_hash(id(1)).wrapping_add(1));
     std::fs::write(folder.join(wrong).join(id(1).to_string()), "x").unwrap();
-    faults.inject(Operation::List, Fault::Refuse, 2);
+    faults.inject(StoreOperation::List, Fault::Refuse, 2);
     let mut found: Vec<_> = store.list().map(|item| item.unwrap()).collect().await;
     found.sort_by_key(|(id, ..)| *id);
     assert!(found.iter().all(|(_, _, age)| *age < Duration::from_secs(600)));
@@ -294,7 +297,7 @@ async fn sweep_removes_old_temporary_files() {
     store.put(id(1), segment(b"abc")).await.unwrap();
     let left = PathBuf::from(format!("{}#1", file(dir.path(), id(2)).display()));
     std::fs::write(&left, "half").unwrap();
-    assert_eq!(store.sweep_unfinished(Duration::from_secs(3600)).await.unwrap(), 0, "it may be under way");
+    assert_eq!(store.sweep_unfinished(Duration::from_secs(3600)).await.unwrap(), 0, "the put may be running");
     assert_eq!(store.sweep_unfinished(Duration::ZERO).await.unwrap(), 1);
     assert!(!left.exists());
     assert_eq!(store.read(id(1), 0..3).await.unwrap(), &b"abc"[..]);
@@ -305,7 +308,7 @@ async fn invalid_store_address_is_refused_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), "").unwrap();
     let path = dir.path().display();
-    for (url, tells) in [
+    for (url, expected) in [
         (format!("file://{path}/nowhere"), "does not exist"),
         (format!("file://{path}/file"), "not a directory"),
         ("file://relative".to_owned(), "not absolute"),
@@ -317,7 +320,7 @@ async fn invalid_store_address_is_refused_with_the_reason() {
         let config = StoreConfig { url: url.clone(), ..config(dir.path()) };
         let error =
             Store::open_in(&config, Environment::from_iter(mock::variables(&[]))).await.unwrap_err().to_string();
-        assert!(error.contains(tells) && !error.contains("hush"), "{url}: {error}");
+        assert!(error.contains(expected) && !error.contains("hush"), "{url}: {error}");
     }
     let error = Store::find(&config(dir.path())).await.unwrap_err().to_string();
     assert!(error.contains("has nothing of this cluster") && !dir.path().join("c1").exists(), "{error}");
@@ -335,9 +338,9 @@ async fn check_passes_on_a_good_store_and_names_faults() {
     let (store, faults) = open(dir.path()).await;
     store.check().await.unwrap();
     assert_eq!(std::fs::read_dir(dir.path().join("c1")).unwrap().count(), 256, "the probe is gone");
-    faults.inject(Operation::Get, Fault::Corrupt, 1);
+    faults.inject(StoreOperation::Get, Fault::Corrupt, 1);
     assert!(store.check().await.unwrap_err().to_string().contains("other bytes"));
-    faults.inject(Operation::Put, Fault::Refuse, u32::MAX);
+    faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
     let began = Instant::now();
     assert!(store.check().await.unwrap_err().is_transient());
     assert!(began.elapsed() < Duration::from_secs(3));
@@ -364,19 +367,19 @@ async fn a_read_returns_a_slice_of_what_was_fetched() {
     store.clone().put(id(1), segment(&data)).await.unwrap();
     let read = store.read(id(1), 5..6).await.unwrap();
     assert_eq!(read, data[5..6]);
-    assert_eq!(faults.calls(Operation::Get), 1, "who wrote a segment has its checks");
+    assert_eq!(faults.calls(StoreOperation::Get), 1, "a put caches the checks");
 }
 
 #[tokio::test]
 async fn copy_to_another_store_refuses_a_damaged_segment() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let ((from, _), (to, _)) = (open(here.path()).await, open(there.path()).await);
+    let (source_dir, target_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let ((from, _), (to, _)) = (open(source_dir.path()).await, open(target_dir.path()).await);
     let data = bytes(2 * BLOCK as usize + 5, 3);
     from.put(id(1), segment(&data)).await.unwrap();
     from.copy_to(id(1), &to).await.unwrap();
     assert_eq!(to.read(id(1), 0..data.len() as u64).await.unwrap(), data);
     assert!(matches!(from.copy_to(id(2), &to).await, Err(SegmentError::Missing { .. })));
-    spoil(&file(here.path(), id(1)), |object| object[BLOCK as usize] ^= 1);
+    damage(&file(source_dir.path(), id(1)), |object| object[BLOCK as usize] ^= 1);
     assert!(matches!(from.copy_to(id(1), &to).await, Err(SegmentError::Corrupt { .. })));
 }
 

@@ -2,10 +2,10 @@
 //!
 //! Not here: the pauses between tries ([`super::retry`]).
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use pando_types::limits::{STORE_REQUESTS_MAX, STORE_REQUESTS_MIN};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
@@ -30,13 +30,13 @@ impl Throttle {
 
     /// Waits for a permit. The deadlines of earlier requests limit the wait.
     pub(super) async fn admit(&self) -> SemaphorePermit<'_> {
-        let halvings = remaining(*self.halved.lock().unwrap_or_else(PoisonError::into_inner));
+        let halvings = remaining(*self.halved.lock());
         self.permits.acquire_many(1 << halvings).await.expect("the semaphore is never closed")
     }
 
     /// Notes a busy answer.
     pub(super) fn slow_down(&self) {
-        let mut halved = self.halved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut halved = self.halved.lock();
         if halved.is_none_or(|(_, at)| at.elapsed() >= HALVING_INTERVAL) {
             *halved = Some(((remaining(*halved) + 1).min(HALVINGS_MAX), Instant::now()));
         }

@@ -45,9 +45,9 @@ pub(super) enum Route {
 
 /// Records whether a request has transferred bytes. It is passed in the request's extensions.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Progress(Arc<AtomicBool>);
+pub(super) struct TransferProgress(Arc<AtomicBool>);
 
-impl Progress {
+impl TransferProgress {
     /// Whether bytes have moved since the last call.
     pub(super) fn take(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
@@ -66,10 +66,14 @@ impl Progress {
 
 /// An HTTP client. Clones share their connections.
 #[derive(Debug, Clone)]
-pub(super) struct Transport(Client);
+pub(super) struct HttpTransport(Client);
 
-impl Transport {
-    pub(super) fn new(environment: &Environment, profile: &Profile, route: Route) -> Result<Transport, SegmentError> {
+impl HttpTransport {
+    pub(super) fn new(
+        environment: &Environment,
+        profile: &Profile,
+        route: Route,
+    ) -> Result<HttpTransport, SegmentError> {
         // Fails only if the process has chosen its provider already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let bundle = environment.value("AWS_CA_BUNDLE").or(profile.ca_bundle.as_deref());
@@ -78,13 +82,13 @@ impl Transport {
         let failed = |error: reqwest::Error| SegmentError::NoCertificates { why: root_cause(&error) };
         if environment.flag("AWS_DISABLE_SYSTEM_CERTIFICATES")? != Some(true) {
             match builder(environment, route)?.tls_certs_merge(roots.clone()).build() {
-                Ok(client) => return Ok(Transport(client)),
+                Ok(client) => return Ok(HttpTransport(client)),
                 Err(error) if route == Route::Https && roots.is_empty() => return Err(failed(error)),
                 // The system has no certificates, but they are not needed.
                 Err(_) => {}
             }
         }
-        builder(environment, route)?.tls_certs_only(roots).build().map(Transport).map_err(failed)
+        builder(environment, route)?.tls_certs_only(roots).build().map(HttpTransport).map_err(failed)
     }
 }
 
@@ -141,17 +145,17 @@ fn read_bundle(path: &str) -> Result<Vec<Certificate>, SegmentError> {
     found.ok_or_else(|| bad(format!("{path} holds no certificate in PEM")))
 }
 
-impl HttpConnector for Transport {
+impl HttpConnector for HttpTransport {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Transport {
+impl HttpService for HttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
-        let progress = head.extensions.get::<Progress>().cloned().unwrap_or_default();
+        let progress = head.extensions.get::<TransferProgress>().cloned().unwrap_or_default();
         let body = match body.as_bytes() {
             Some(bytes) => Body::from(bytes.clone()),
             None => {

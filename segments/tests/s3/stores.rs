@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use pando_segments::{RetryPolicy, SegmentError, Store};
+use pando_segments::{SegmentError, Store, StoreRetryPolicy};
 use pando_types::request::MountInfo;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -59,12 +59,12 @@ async fn transfers_that_make_progress_outlast_their_deadline() {
     let respond = |head: &str| if head.starts_with("put") { mock::ok("") } else { page(&" ".repeat(100_000)) };
     let bucket = Mock::of_connections(move |stream| mock::exchange(SlowLink(stream, 0), respond));
     let time = Duration::from_secs(3);
-    let policy = RetryPolicy {
+    let policy = StoreRetryPolicy {
         tries: 1,
         try_timeout: time,
         page_timeout: time,
         bytes_per_second_min: u64::MAX,
-        ..RetryPolicy::REMOTE
+        ..StoreRetryPolicy::REMOTE
     };
     let store = open(&bucket.url(), &[]).await.unwrap().with_retry(policy);
     // Larger than the sockets' buffers, which hide progress.
@@ -78,7 +78,7 @@ async fn slow_down_does_not_use_up_the_tries() {
     let asked = AtomicU32::new(0);
     let bucket =
         Mock::start(move |_| if asked.fetch_add(1, SeqCst) < 8 { mock::error(503, "SlowDown") } else { mock::ok("") });
-    let policy = RetryPolicy { first_pause: Duration::from_millis(1), ..RetryPolicy::REMOTE };
+    let policy = StoreRetryPolicy { first_pause: Duration::from_millis(1), ..StoreRetryPolicy::REMOTE };
     open(&bucket.url(), &[]).await.unwrap().with_retry(policy).put(id(1), segment(b"abc")).await.unwrap();
 }
 
@@ -98,7 +98,7 @@ async fn listing_outlasts_slow_empty_pages_and_resumes_at_a_failed_one() {
             _ => next(9),
         }
     });
-    let policy = RetryPolicy { try_timeout: Duration::from_millis(50), ..RetryPolicy::REMOTE };
+    let policy = StoreRetryPolicy { try_timeout: Duration::from_millis(50), ..StoreRetryPolicy::REMOTE };
     let store = open(&bucket.url(), &[]).await.unwrap().with_retry(policy);
     assert_eq!(store.list().try_collect::<Vec<_>>().await.unwrap().len(), 1);
     assert!(store.list().try_next().await.unwrap_err().to_string().contains("repeats a page"));
@@ -110,8 +110,8 @@ async fn check_lists_no_folder_of_segments_and_names_ignored_ranges() {
         true => mock::error(400, "TooManyDeleteMarkers"),
         false => page(""),
     });
-    let told = open(&bucket.url(), &[]).await.unwrap().check().await.unwrap_err().to_string();
-    assert!(told.contains("ignores byte ranges"), "{told}");
+    let message = open(&bucket.url(), &[]).await.unwrap().check().await.unwrap_err().to_string();
+    assert!(message.contains("ignores byte ranges"), "{message}");
 }
 
 #[tokio::test]
@@ -140,8 +140,8 @@ async fn bucket_goes_into_the_host_name_on_request() {
     // The mock is also the proxy, so no name is resolved.
     let (proxy, url) = (bucket.url(), bucket.url().replace("127.0.0.1", "localhost"));
     let variables = [("AWS_PROXY_URL", &*proxy), ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")];
-    let told = put(&url, &variables[..1]).await.unwrap_err().to_string();
-    assert!(told.contains("set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"), "{told}");
+    let message = put(&url, &variables[..1]).await.unwrap_err().to_string();
+    assert!(message.contains("set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"), "{message}");
     put(&url, &variables).await.unwrap();
 }
 
@@ -199,8 +199,8 @@ async fn web_identity_signs_requests_and_its_refusal_shows_no_token() {
     ]);
     let store = Store::open_in(&config_at(&bucket.url()), variables).await.unwrap();
     std::fs::write(&token, "hush").unwrap();
-    let told = store.delete(id(1)).await.unwrap_err().to_string();
-    assert!(told.contains("the web identity: AccessDenied") && !told.contains("hush"), "{told}");
+    let message = store.delete(id(1)).await.unwrap_err().to_string();
+    assert!(message.contains("the web identity: AccessDenied") && !message.contains("hush"), "{message}");
     std::fs::write(&token, "good").unwrap();
     store.delete(id(1)).await.unwrap();
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pando_segments::{Fault, Operation};
+use pando_segments::{Fault, StoreOperation};
 use pando_types::Errno;
 use tempfile::TempDir;
 
@@ -28,7 +28,7 @@ const STAGED: OpenMode = OpenMode {
 struct Setup {
     server: Arc<FakeServer>,
     store: Store,
-    faults: pando_segments::Faults,
+    faults: pando_segments::StoreFaults,
     objects: TempDir,
     disk: TempDir,
     memory: usize,
@@ -116,7 +116,7 @@ async fn staged_file_closes_before_upload_and_remote_readers_wait() {
     for length in [40 * MIB, 100_000] {
         let setup = setup().await;
         let data = Random::new(1).bytes(length);
-        setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+        setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
         let staging_client = setup.staging_client().await;
         write(&staging_client, &data).await.unwrap();
         assert_eq!(setup.server.attr(FILE).size, length as u64);
@@ -139,7 +139,7 @@ async fn staged_file_closes_before_upload_and_remote_readers_wait() {
 async fn next_client_uploads_segments_left_on_the_staging_disk() {
     let setup = setup().await;
     let data = Random::new(2).bytes(20 * MIB);
-    setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
     let first = setup.staging_client().await;
     write(&first, &data).await.unwrap();
     drop(first);
@@ -155,7 +155,7 @@ async fn next_client_uploads_segments_left_on_the_staging_disk() {
 #[tokio::test(flavor = "multi_thread")]
 async fn live_staging_disk_registers_again_after_being_given_up() {
     let setup = setup().await;
-    setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
     let staging_client = setup.staging_client().await;
     write(&staging_client, &[1; 100_000]).await.unwrap();
     setup.server.staged.lock().unwrap().clear();
@@ -171,7 +171,7 @@ async fn live_staging_disk_registers_again_after_being_given_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_staging_disk_gives_eio_and_counts_lost_bytes() {
     let setup = setup().await;
-    setup.faults.inject(Operation::Put, Fault::Deny, u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
     let first = setup.staging_client().await;
     write(&first, &Random::new(3).bytes(20 * MIB)).await.unwrap();
     drop(first);
@@ -193,7 +193,7 @@ async fn lost_staging_disk_gives_eio_and_counts_lost_bytes() {
 async fn blocks_are_spilled_where_memory_is_short_and_stored_before_the_close() {
     let setup = setup().await;
     let (staging_client, data) = (setup.staging_client().await, Random::new(4).bytes(128 * MIB));
-    setup.faults.inject(Operation::Put, Fault::Slow(Duration::from_secs(1)), u32::MAX);
+    setup.faults.inject(StoreOperation::Put, Fault::Slow(Duration::from_secs(1)), u32::MAX);
     let handle = staging_client.open_for_test(FILE, OpenMode { staged: false, ..STAGED }).await.unwrap().handle;
     for (at, part) in data.chunks(MIB).enumerate() {
         staging_client.write(handle, (at * MIB) as u64, part, false).await.unwrap();
@@ -235,18 +235,18 @@ async fn second_mount_cannot_open_a_staging_folder() {
 #[tokio::test(flavor = "multi_thread")]
 async fn segment_that_a_shared_directory_shows_late_is_not_lost() {
     let mut setup = setup().await;
-    let shared = pando_segments::RetryPolicy::SHARED;
+    let shared = pando_segments::StoreRetryPolicy::SHARED;
     setup.store = setup.store.with_retry(shared);
     let data = Random::new(1).bytes(100_000);
     write(&setup.client(None, 0).await, &data).await.unwrap();
     let elsewhere = setup.client(None, 0).await;
-    setup.faults.inject(Operation::Get, Fault::Forget, 8);
+    setup.faults.inject(StoreOperation::Get, Fault::Forget, 8);
     assert!(read(&elsewhere).await.unwrap() == data);
-    setup.faults.inject(Operation::Get, Fault::Forget, 4);
+    setup.faults.inject(StoreOperation::Get, Fault::Forget, 4);
     assert_eq!(elsewhere.unstored(FILE).await, Ok(Unstored::default()));
 
     let visibility_delay = Duration::from_millis(300);
-    setup.store = setup.store.with_retry(pando_segments::RetryPolicy { visibility_delay, ..shared });
-    setup.faults.inject(Operation::Get, Fault::Forget, u32::MAX);
+    setup.store = setup.store.with_retry(pando_segments::StoreRetryPolicy { visibility_delay, ..shared });
+    setup.faults.inject(StoreOperation::Get, Fault::Forget, u32::MAX);
     assert!(read(&setup.client(None, 0).await).await.unwrap_err().detail.contains("is missing"));
 }

@@ -9,16 +9,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
-use pando_types::attr::{MODE_BITS, MODE_SETGID};
+use pando_types::attr::MODE_BITS;
 use pando_types::command::{AttrChange, Create, NewNode, SetTime};
 use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, SUBDIRECTORIES_MAX};
 use pando_types::request::{DirectoryEntry, DirectoryPage, ReadDir};
 use pando_types::{Attr, Errno, FileKind, FileName, InodeId, Timestamp};
 
-use crate::permission::without_privileges;
-
-/// Permissions of a symbolic link.
-const SYMLINK_MODE: u32 = 0o777;
+use crate::permission::{inherited_mode_and_group, without_privileges};
 
 type Names = BTreeMap<FileName, (InodeId, FileKind)>;
 
@@ -200,11 +197,7 @@ impl DelegatedTree {
 fn new_attr(create: &Create, inode: InodeId, parent: &Attr, now: Timestamp) -> Attr {
     let kind = create.node.kind();
     let is_dir = kind == FileKind::Directory;
-    let inherits = parent.mode & MODE_SETGID != 0;
-    let mode = match kind {
-        FileKind::Symlink => SYMLINK_MODE,
-        _ => create.mode & MODE_BITS & !(create.umask & 0o777),
-    };
+    let (mode, gid) = inherited_mode_and_group(create, parent);
     let (size, rdev) = match &create.node {
         NewNode::Symlink { target } => (target.len() as u64, 0),
         NewNode::CharDevice { rdev } | NewNode::BlockDevice { rdev } => (0, *rdev),
@@ -213,10 +206,10 @@ fn new_attr(create: &Create, inode: InodeId, parent: &Attr, now: Timestamp) -> A
     Attr {
         inode,
         kind,
-        mode: if is_dir && inherits { mode | MODE_SETGID } else { mode },
+        mode,
         nlink: if is_dir { 2 } else { 1 },
         uid: create.uid,
-        gid: if inherits { parent.gid } else { create.gid },
+        gid,
         rdev,
         size,
         allocated: 0,

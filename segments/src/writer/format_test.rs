@@ -2,10 +2,11 @@
 //! detected.
 
 use bytes::Bytes;
+use pando_types::{SegmentId, SessionId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::writer::{COALESCE_BELOW_BYTES, Writer};
+use crate::format::*;
 
 const ID: SegmentId = SegmentId { session: SessionId(0x0102), sequence: 0x0304 };
 
@@ -16,7 +17,7 @@ fn sealed(writer: Writer, id: SegmentId) -> (Vec<u8>, u64) {
     (object, length)
 }
 
-fn decode(id: SegmentId, object: &[u8]) -> Result<(Checks, Vec<Owner>), FormatError> {
+fn decode(id: SegmentId, object: &[u8]) -> Result<(Checks, Vec<SegmentOwner>), FormatError> {
     let tail = &object[object.len().saturating_sub(TAIL_BYTES_MAX)..];
     let checks = decode_tail(id, tail, object.len() as u64)?;
     let range = checks.owners_range();
@@ -48,7 +49,7 @@ fn golden_bytes_of_version_1() {
 
 #[test]
 fn crc32c_matches_the_standard_check_value() {
-    assert_eq!(crc32c::crc32c(b"123456789"), 0xE306_9283, "RFC 3720, B.4, and everyone else");
+    assert_eq!(crc32c::crc32c(b"123456789"), 0xE306_9283, "RFC 3720, B.4");
 }
 
 #[test]
@@ -73,7 +74,7 @@ fn the_largest_segment_fits_in_one_tail() {
 fn another_name_another_version_and_another_size_are_refused() {
     let object = small();
     let other = SegmentId { sequence: 9, ..ID };
-    assert_eq!(decode(other, &object).unwrap_err(), FormatError::Damaged("another segment lies under its name"));
+    assert_eq!(decode(other, &object).unwrap_err(), FormatError::Damaged("the object holds a different segment"));
     let mut newer = object.clone();
     let at = newer.len() - 8;
     newer[at] = 2;
@@ -88,9 +89,9 @@ fn another_name_another_version_and_another_size_are_refused() {
 fn every_flipped_bit_is_found() {
     let object = small();
     for bit in 0..object.len() * 8 {
-        let mut spoiled = object.clone();
-        spoiled[bit / 8] ^= 1 << (bit % 8);
-        let found = decode(ID, &spoiled).map(|(checks, _)| checks.verify(0, &spoiled[..12]));
+        let mut damaged = object.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        let found = decode(ID, &damaged).map(|(checks, _)| checks.verify(0, &damaged[..12]));
         // The checksum also covers the four unused bytes of the seal.
         assert!(!matches!(found, Ok(Ok(()))), "bit {bit}");
     }
@@ -162,7 +163,7 @@ proptest! {
         check_count in prop_oneof![any::<u32>(), 0u32..4],
         owners in prop::collection::vec((any::<u64>(), any::<u64>(), any::<u32>(), any::<u32>()), 0..4),
     ) {
-        let owners: Vec<_> = owners.into_iter().map(|(inode, file_offset, segment_offset, length)| Owner {
+        let owners: Vec<_> = owners.into_iter().map(|(inode, file_offset, segment_offset, length)| SegmentOwner {
             inode: InodeId(inode), file_offset, segment_offset, length,
         }).collect();
         let mut object = encode_footer(data_length, &owners, &[1, 2]);

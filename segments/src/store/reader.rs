@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
@@ -22,10 +22,11 @@ use object_store::GetRange;
 use object_store::path::Path;
 use pando_types::SegmentId;
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, FOOTER_CACHE_BYTES, STORE_REQUESTS_MAX};
+use parking_lot::Mutex;
 
 use crate::error::SegmentError;
-use crate::format::{self, Checks, FormatError, Owner, TAIL_BYTES_MAX};
-use crate::store::objects::{Failure, Objects};
+use crate::format::{self, Checks, FormatError, SegmentOwner, TAIL_BYTES_MAX};
+use crate::store::objects::{Objects, RequestFailure};
 
 type Fetch = BoxFuture<'static, Result<Arc<Checks>, SegmentError>>;
 
@@ -33,7 +34,7 @@ type Fetch = BoxFuture<'static, Result<Arc<Checks>, SegmentError>>;
 #[derive(Debug)]
 pub(crate) struct Reader {
     pub(crate) objects: Objects,
-    cache: Mutex<Cache>,
+    cache: Mutex<ChecksCache>,
     fetches: Mutex<HashMap<SegmentId, WeakShared<Fetch>>>,
 }
 
@@ -74,33 +75,37 @@ impl Reader {
 
     /// The block that holds a byte, if the segment's checks are in the cache.
     pub(crate) fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
-        let data_length = lock(&self.cache).find(id)?.data_length;
+        let data_length = self.cache.lock().find(id)?.data_length;
         let start = at - at % CHECKSUM_BLOCK_BYTES as u64;
         (at < data_length).then(|| start..data_length.min(start + CHECKSUM_BLOCK_BYTES as u64))
     }
 
     /// The owner table and the length of the data.
-    pub(crate) async fn owners(self: &Arc<Self>, id: SegmentId, key: Path) -> Result<(Vec<Owner>, u64), SegmentError> {
+    pub(crate) async fn owners(
+        self: &Arc<Self>,
+        id: SegmentId,
+        key: Path,
+    ) -> Result<(Vec<SegmentOwner>, u64), SegmentError> {
         let checks = self.checks(id, &key).await?;
         let range = checks.owners_range();
         let bytes = match range.is_empty() {
             true => Bytes::new(),
-            false => self.objects.read_exact(&key, range).await.map_err(|failure| self.name(id, failure))?,
+            false => self.objects.read_exact(&key, range).await.map_err(|failure| self.segment_error(id, failure))?,
         };
-        let owners = format::decode_owners(&checks, &bytes).map_err(|e| self.unusable(id, e))?;
+        let owners = format::decode_owners(&checks, &bytes).map_err(|e| self.format_error(id, e))?;
         Ok((owners, checks.data_length))
     }
 
     /// Reads and verifies the whole object, including its footer and seal.
-    pub(crate) async fn whole(&self, id: SegmentId, key: Path) -> Result<Bytes, SegmentError> {
+    pub(crate) async fn read_whole(&self, id: SegmentId, key: Path) -> Result<Bytes, SegmentError> {
         let read = self.objects.read(&key, GetRange::Offset(0)).await;
-        let object = read.map_err(|failure| self.name(id, failure))?.bytes;
+        let object = read.map_err(|failure| self.segment_error(id, failure))?.bytes;
         let checks =
             format::decode_tail(id, &object[object.len().saturating_sub(TAIL_BYTES_MAX)..], object.len() as u64)
-                .map_err(|e| self.unusable(id, e))?;
+                .map_err(|e| self.format_error(id, e))?;
         match checks.verify(0, &object[..checks.data_length as usize]) {
             Ok(()) => Ok(object),
-            Err(block) => Err(self.spoiled(id, block)),
+            Err(block) => Err(self.checksum_error(id, block)),
         }
     }
 
@@ -120,11 +125,11 @@ impl Reader {
     }
 
     pub(crate) fn remember(&self, id: SegmentId, checks: Checks) {
-        lock(&self.cache).insert(id, Arc::new(checks), FOOTER_CACHE_BYTES);
+        self.cache.lock().insert(id, Arc::new(checks), FOOTER_CACHE_BYTES);
     }
 
     pub(crate) fn forget(&self, id: SegmentId) {
-        lock(&self.cache).remove(id);
+        self.cache.lock().remove(id);
     }
 
     async fn read_once(
@@ -136,34 +141,34 @@ impl Reader {
         let block = CHECKSUM_BLOCK_BYTES as u64;
         let start = range.start - range.start % block;
         let end = range.end.checked_next_multiple_of(block).unwrap_or(u64::MAX);
-        let cached = lock(&self.cache).find(id);
+        let cached = self.cache.lock().find(id);
         let (checks, bytes) = match cached {
             Some(checks) => {
                 self.check_end(id, &checks, range)?;
                 let blocks = start..end.min(checks.data_length);
                 let read = self.objects.read_exact(key, blocks).await;
-                (checks, read.map_err(|failure| self.name(id, failure))?)
+                (checks, read.map_err(|failure| self.segment_error(id, failure))?)
             }
             None => {
                 let blocks = async {
                     let read = self.objects.read(key, GetRange::Bounded(start..end)).await;
-                    read.map_err(|failure| self.name(id, failure))
+                    read.map_err(|failure| self.segment_error(id, failure))
                 };
                 let (checks, part) = futures::try_join!(self.checks(id, key), blocks)?;
                 self.check_end(id, &checks, range)?;
                 // The last block may be short, so the fetched range may extend into the footer.
                 let length = end.min(checks.data_length) - start;
                 if (part.bytes.len() as u64) < length {
-                    return Err(self.name(id, Failure::Short));
+                    return Err(self.segment_error(id, RequestFailure::Short));
                 }
                 (checks, part.bytes.slice(..length as usize))
             }
         };
-        checks.verify(start, &bytes).map_err(|block| self.spoiled(id, block))?;
+        checks.verify(start, &bytes).map_err(|block| self.checksum_error(id, block))?;
         Ok((start, bytes))
     }
 
-    fn spoiled(&self, id: SegmentId, block: u64) -> SegmentError {
+    fn checksum_error(&self, id: SegmentId, block: u64) -> SegmentError {
         let from = block * CHECKSUM_BLOCK_BYTES as u64;
         self.corrupt(id, format!("the checksum of its bytes from {from} on is wrong"))
     }
@@ -179,8 +184,8 @@ impl Reader {
     /// The checks of a segment: from the cache, from a running fetch, or from the store.
     async fn checks(self: &Arc<Self>, id: SegmentId, key: &Path) -> Result<Arc<Checks>, SegmentError> {
         let fetch = {
-            let mut fetches = lock(&self.fetches);
-            if let Some(checks) = lock(&self.cache).find(id) {
+            let mut fetches = self.fetches.lock();
+            if let Some(checks) = self.cache.lock().find(id) {
                 return Ok(checks);
             }
             if let Some(fetch) = fetches.get(&id).and_then(WeakShared::upgrade) {
@@ -200,27 +205,27 @@ impl Reader {
 
     async fn fetch(self: Arc<Self>, id: SegmentId, key: Path) -> Result<Arc<Checks>, SegmentError> {
         let read = self.objects.read(&key, GetRange::Suffix(TAIL_BYTES_MAX as u64)).await;
-        let decoded = read
-            .map_err(|failure| self.name(id, failure))
-            .and_then(|part| format::decode_tail(id, &part.bytes, part.object_bytes).map_err(|e| self.unusable(id, e)));
+        let decoded = read.map_err(|failure| self.segment_error(id, failure)).and_then(|part| {
+            format::decode_tail(id, &part.bytes, part.object_bytes).map_err(|e| self.format_error(id, e))
+        });
         let checks = decoded.map(Arc::new);
-        let mut fetches = lock(&self.fetches);
+        let mut fetches = self.fetches.lock();
         if let Ok(checks) = &checks {
-            lock(&self.cache).insert(id, Arc::clone(checks), FOOTER_CACHE_BYTES);
+            self.cache.lock().insert(id, Arc::clone(checks), FOOTER_CACHE_BYTES);
         }
         fetches.remove(&id);
         checks
     }
 
-    fn name(&self, id: SegmentId, failure: Failure) -> SegmentError {
+    fn segment_error(&self, id: SegmentId, failure: RequestFailure) -> SegmentError {
         match failure {
-            Failure::Missing => SegmentError::Missing { segment: id, store: self.objects.name.to_string() },
-            Failure::Short => self.corrupt(id, "it is shorter than it should be".to_owned()),
-            Failure::Other(error) => error,
+            RequestFailure::Missing => SegmentError::Missing { segment: id, store: self.objects.name.to_string() },
+            RequestFailure::Short => self.corrupt(id, "it is shorter than it should be".to_owned()),
+            RequestFailure::Other(error) => error,
         }
     }
 
-    fn unusable(&self, id: SegmentId, error: FormatError) -> SegmentError {
+    fn format_error(&self, id: SegmentId, error: FormatError) -> SegmentError {
         match error {
             FormatError::Version { .. } => SegmentError::Version { segment: id, why: error },
             FormatError::Damaged(why) => self.corrupt(id, why.to_owned()),
@@ -232,13 +237,9 @@ impl Reader {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The checks of the most recently used segments.
 #[derive(Debug, Default)]
-struct Cache {
+struct ChecksCache {
     entries: HashMap<SegmentId, (Arc<Checks>, u64)>,
     /// The segments by their last use, oldest first.
     order: BTreeMap<u64, SegmentId>,
@@ -249,7 +250,7 @@ struct Cache {
 /// The approximate memory for one entry in both maps.
 const ENTRY_BYTES: usize = 96;
 
-impl Cache {
+impl ChecksCache {
     fn find(&mut self, id: SegmentId) -> Option<Arc<Checks>> {
         let (checks, used) = self.entries.get_mut(&id)?;
         self.order.remove(used);
@@ -292,13 +293,13 @@ mod tests {
     fn the_cache_is_bounded_and_forgets_the_oldest() {
         let id = |sequence| SegmentId { session: SessionId(1), sequence };
         let one = checks(256).memory_bytes() + ENTRY_BYTES;
-        let mut cache = Cache::default();
+        let mut cache = ChecksCache::default();
         for sequence in 0..3 {
             cache.insert(id(sequence), checks(256), 3 * one);
         }
         assert!(cache.find(id(0)).is_some(), "all three fit");
         cache.insert(id(3), checks(256), 3 * one);
-        assert!(cache.find(id(1)).is_none(), "the one used longest ago went");
+        assert!(cache.find(id(1)).is_none(), "the least recently used entry is evicted");
         assert!(cache.find(id(0)).is_some() && cache.find(id(2)).is_some() && cache.find(id(3)).is_some());
         cache.insert(id(3), checks(0), 3 * one);
         assert_eq!(cache.bytes, 2 * one + checks(0).memory_bytes() + ENTRY_BYTES);
