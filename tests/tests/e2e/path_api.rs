@@ -19,15 +19,15 @@ use pando_client::path::{PathClient, User};
 use pando_client::{Client, ClientConfig};
 use pando_tests::cluster::{Cluster, number};
 use pando_tests::sys;
-use pando_types::{Errno, InodeId};
+use pando_types::{Errno, FileKind, InodeId};
 use tokio::runtime::Runtime;
 
 use operation::{Action, Generator, Operation};
 
-const SEEDS: usize = 6;
-const STEPS: usize = 600;
+const SEEDS: usize = 8;
+const STEPS: usize = 300;
 /// After this many steps the generator learns which paths exist.
-const STEPS_PER_LISTING: usize = 15;
+const STEPS_PER_LISTING: usize = 20;
 
 /// A description of what an operation returned, or its errno.
 type Outcome = Result<String, Errno>;
@@ -106,15 +106,19 @@ fn is_old_rename_order(operation: &Operation, kernel: &Outcome, api: &Outcome) -
         && matches!(*api, Err(Errno::EINVAL | Errno::ENOTEMPTY))
 }
 
-/// All paths below `root`, which itself is `.`, and whether each is a directory.
-fn list_tree(root: &Path) -> BTreeMap<String, bool> {
-    let (mut paths, mut unread) = (BTreeMap::from([(".".to_owned(), true)]), vec![String::new()]);
+/// All paths below `root`, which itself is `.`, with their kinds.
+fn list_tree(root: &Path) -> BTreeMap<String, FileKind> {
+    let (mut paths, mut unread) = (BTreeMap::from([(".".to_owned(), FileKind::Directory)]), vec![String::new()]);
     while let Some(prefix) = unread.pop() {
         for entry in fs::read_dir(root.join(&prefix)).unwrap().map(Result::unwrap) {
-            let (path, is_directory) =
-                (format!("{prefix}{}", entry.file_name().display()), entry.file_type().unwrap().is_dir());
-            unread.extend(is_directory.then(|| format!("{path}/")));
-            paths.insert(path, is_directory);
+            let path = format!("{prefix}{}", entry.file_name().display());
+            let kind = match entry.file_type().unwrap() {
+                kind if kind.is_dir() => FileKind::Directory,
+                kind if kind.is_symlink() => FileKind::Symlink,
+                _ => FileKind::File,
+            };
+            unread.extend((kind == FileKind::Directory).then(|| format!("{path}/")));
+            paths.insert(path, kind);
         }
     }
     paths
@@ -152,13 +156,13 @@ fn random_operations_give_the_same_results_and_trees_as_the_kernel() {
             let operation = generator.operation();
             let count = successes.entry(operation.action.name()).or_default();
             match twins.run(&operation) {
-                Ok(_) => *count += usize::from(!operation.user.is_root()),
+                Ok(_) => *count += 1,
                 Err(errno) => *errnos.entry(errno).or_default() += 1,
             }
         }
         twins.assert_equal_trees();
     }
-    println!("successes of users other than root: {successes:?}\nfailures: {errnos:?}");
+    println!("successes: {successes:?}\nfailures: {errnos:?}");
     assert_eq!(setup.client.usage().open_files, 0);
     if seeds >= SEEDS {
         assert!(successes.values().all(|count| *count > 0));

@@ -5,11 +5,11 @@ use std::fmt;
 
 use pando_client::path::{RenameMode, SetTime, User};
 use pando_tests::bytes::Random;
-use pando_types::Timestamp;
+use pando_types::{FileKind, Timestamp};
 
 const UIDS: [u32; 4] = [0, 1001, 1002, 1003];
 const GIDS: [u32; 3] = [2001, 2002, 2003];
-const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+const NAMES: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 const ACCESS_ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
 const XATTRS: [&str; 7] = [ACCESS_ACL, ACCESS_ACL, DEFAULT_ACL, "user.x", "user.x", "trusted.x", "security.x"];
@@ -77,13 +77,13 @@ impl fmt::Display for Operation {
 
 pub struct Generator {
     random: Random,
-    /// Paths that existed recently, and whether each is a directory.
-    pub existing: BTreeMap<String, bool>,
+    /// Paths that existed recently, with their kinds.
+    pub existing: BTreeMap<String, FileKind>,
 }
 
 impl Generator {
     pub fn new(seed: u64) -> Generator {
-        Generator { random: Random::new(seed), existing: BTreeMap::from([(".".into(), true)]) }
+        Generator { random: Random::new(seed), existing: BTreeMap::from([(".".into(), FileKind::Directory)]) }
     }
 
     /// Operations of root that build a random tree, and the snapshot `a` of it.
@@ -94,16 +94,18 @@ impl Generator {
             if self.existing.contains_key(&path) {
                 continue;
             }
-            self.existing.insert(path.clone(), is_directory);
-            if self.existing.len() > 20 {
-                steps.push((path, Action::Symlink(self.existing_path(false))));
+            if self.existing.len() >= 20 {
+                self.existing.insert(path.clone(), FileKind::Symlink);
+                steps.push((path, Action::Symlink(format!("/{}", self.existing_path(None)))));
                 continue;
             }
+            self.existing.insert(path.clone(), if is_directory { FileKind::Directory } else { FileKind::File });
             let mut actions = vec![if is_directory { Action::Mkdir(0) } else { Action::create(0) }];
             actions.push(Action::Chown(Some(self.pick(&UIDS)), Some(self.pick(&GIDS))));
             actions.extend(self.one_in(3).then(|| Action::SetXattr(ACCESS_ACL, self.acl())));
             actions.extend((is_directory && self.one_in(4)).then(|| Action::SetXattr(DEFAULT_ACL, self.acl())));
-            actions.push(Action::Chmod(self.mode()));
+            let searchable = if is_directory && !self.one_in(6) { 0o111 } else { 0 };
+            actions.push(Action::Chmod(self.mode() | searchable));
             steps.extend(actions.into_iter().map(|action| (path.clone(), action)));
         }
         steps.push((".snap/a".into(), Action::Mkdir(0o777)));
@@ -114,28 +116,32 @@ impl Generator {
         let uid = if self.one_in(8) { 0 } else { self.pick(&UIDS[1..]) };
         let groups = GIDS.into_iter().filter(|_| self.one_in(4)).collect();
         let (user, action) = (User::new(uid, self.pick(&GIDS)).with_groups(groups), self.action());
-        let is_new = match action {
-            Action::Mkdir(_) | Action::Symlink(_) => true,
-            Action::Open { flags, .. } => flags & libc::O_CREAT != 0,
-            _ => self.one_in(10),
+        let path = match action {
+            _ if self.one_in(5) => self.existing_path(None),
+            Action::Mkdir(_) | Action::Symlink(_) => self.child_path(),
+            Action::Open { flags, .. } if flags & libc::O_CREAT != 0 => self.child_path(),
+            Action::Open { .. } | Action::Truncate(_) | Action::Link(_) => self.existing_path(Some(FileKind::File)),
+            Action::List | Action::SyncDirectory | Action::Rmdir => self.existing_path(Some(FileKind::Directory)),
+            Action::Readlink => self.existing_path(Some(FileKind::Symlink)),
+            _ => self.existing_path(None),
         };
-        Operation { user, umask: self.pick(&[0, 0, 0o002, 0o022, 0o077]), path: self.path(is_new), action }
+        Operation { user, umask: self.pick(&[0, 0, 0o002, 0o022, 0o077]), path: self.vary(path), action }
     }
 
     fn action(&mut self) -> Action {
         use RenameMode::{Exchange, NoReplace, Replace};
-        match self.random.below(36) {
+        match self.random.below(38) {
             0 => Action::Stat,
             1 => Action::Lstat,
             2 => Action::List,
             3 => Action::SyncDirectory,
-            4 => Action::Mkdir(self.mode()),
-            5 => Action::Symlink(self.path(true)),
+            4 | 29 => Action::Mkdir(self.mode()),
+            5 => Action::Symlink(self.target()),
             6 => Action::Readlink,
-            7..9 => Action::Link(self.path(true)),
-            9..14 => Action::Rename(self.path(true), self.pick(&[Replace, Replace, NoReplace, Exchange])),
+            7..9 => Action::Link(self.target()),
+            9..14 => Action::Rename(self.target(), self.pick(&[Replace, Replace, NoReplace, Exchange])),
             14 => Action::Remove,
-            15 => Action::Rmdir,
+            15 | 30 => Action::Rmdir,
             16..19 => Action::Chmod(self.mode()),
             19..21 => {
                 Action::Chown(self.one_in(3).then(|| self.pick(&UIDS)), (!self.one_in(4)).then(|| self.pick(&GIDS)))
@@ -160,10 +166,15 @@ impl Generator {
         Action::Open { flags, mode: self.mode(), offset, data, sync: self.one_in(8) }
     }
 
-    /// Mostly a plain path, and sometimes an unusual spelling or an invalid one.
-    fn path(&mut self, may_be_new: bool) -> String {
-        let path = if may_be_new { self.child_path() } else { self.existing_path(false) };
-        match self.random.below(48) {
+    /// The second path of a rename, link or symlink.
+    fn target(&mut self) -> String {
+        let path = if self.one_in(3) { self.existing_path(None) } else { self.child_path() };
+        self.vary(path)
+    }
+
+    /// Mostly returns the path unchanged, and sometimes an unusual or invalid variant.
+    fn vary(&mut self, path: String) -> String {
+        match self.random.below(64) {
             0..3 => format!("{path}/"),
             3..7 => format!("/{path}"),
             7 => format!("../.././/{path}"),
@@ -173,25 +184,29 @@ impl Generator {
             12..15 => format!("{path}/{}", self.pick(&NAMES)),
             15 => format!("{path}/{}", "n".repeat(256)),
             16 => self.pick(&["", "/", ".", ".."]).into(),
-            17 => format!(".snap/a/{path}"),
-            18 => format!("{}/.snap{}", self.existing_path(true), self.pick(&["", "/a", "/a/b", "/a/../..", "/b"])),
+            17 | 19 => format!(".snap/a/{path}"),
+            18 => format!(
+                "{}/.snap{}",
+                self.existing_path(Some(FileKind::Directory)),
+                self.pick(&["", "/a", "/a/b", "/a/../..", "/b"])
+            ),
             _ => path,
         }
     }
 
     fn child_path(&mut self) -> String {
-        format!("{}/{}", self.existing_path(true), self.pick(&NAMES))
+        format!("{}/{}", self.existing_path(Some(FileKind::Directory)), self.pick(&NAMES))
     }
 
-    fn existing_path(&mut self, only_directories: bool) -> String {
-        let paths: Vec<_> =
-            self.existing.iter().filter(|(_, is_directory)| **is_directory || !only_directories).collect();
-        paths[self.random.below(paths.len() as u64) as usize].0.clone()
+    /// A path of this kind, or of any kind. It is the root if there is none.
+    fn existing_path(&mut self, kind: Option<FileKind>) -> String {
+        let paths: Vec<_> = self.existing.iter().filter(|(_, of)| kind.is_none_or(|kind| kind == **of)).collect();
+        paths.get(self.random.below(paths.len().max(1) as u64) as usize).map_or(".", |(path, _)| path.as_str()).into()
     }
 
     /// Most permission bits are set, or few operations would get past their path.
     fn permissions(&mut self) -> u32 {
-        if self.one_in(3) { self.pick(&[0, 1, 2, 3, 4, 5, 5, 6]) } else { 7 }
+        if self.one_in(4) { self.pick(&[0, 0, 1, 2, 3, 4, 5, 5, 5, 6]) } else { 7 }
     }
 
     fn mode(&mut self) -> u32 {
