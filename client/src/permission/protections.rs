@@ -12,12 +12,14 @@ const MODE_OTHER_WRITE: u32 = 0o002;
 /// The values of the sysctls `fs.protected_*`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Protections {
-    /// A hard link to another user's file needs read and write access to it.
+    /// `fs.protected_hardlinks`: a hard link to another user's file needs read and write access to
+    /// it.
     pub hardlinks: bool,
-    /// Another user's symlink in a sticky, world-writable directory is not followed.
+    /// `fs.protected_symlinks`: another user's symlink in a sticky, world-writable directory is not
+    /// followed.
     pub symlinks: bool,
-    /// `O_CREAT` does not open another user's file in a sticky directory that is world-writable
-    /// (1), or that is world-writable or group-writable (2).
+    /// `fs.protected_regular`: `O_CREAT` does not open another user's file in a sticky directory
+    /// that is world-writable (1), or that is world-writable or group-writable (2).
     pub regular: u8,
 }
 
