@@ -109,7 +109,14 @@ impl Namespace {
                 None => delegation.deliver().await,
             }
         }
-        self.meta.lookup(parent, name).await.map(|attr| self.overlay(attr))
+        let attr = self.meta.lookup(parent, name).await?;
+        let Some(delegation) = self.delegations().of(attr.inode) else { return Ok(attr) };
+        match delegation.attr(attr.inode) {
+            Some(cached) => Ok(cached),
+            // The server's answer may not count names that were not delivered yet.
+            None if attr.kind == FileKind::Directory && delegation.is_active() => self.getattr(attr.inode).await,
+            None => Ok(attr),
+        }
     }
 
     /// Replaces attributes from a server by those of a delegation, which are newer.

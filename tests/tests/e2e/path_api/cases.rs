@@ -108,3 +108,19 @@ fn example_of_the_manual_saves_a_file() {
     setup.runtime.block_on(example::save_model(setup.cluster.address(0))).unwrap();
     assert_eq!(fs::read(setup.mount.join("team/model")).unwrap(), b"weights");
 }
+
+/// A removal invalidates the cached attributes, and the next name reaches the server a moment
+/// later.
+#[test]
+fn stat_of_a_delegated_directory_counts_undelivered_names() {
+    let setup = Setup::start();
+    let root = setup.as_root();
+    setup.runtime.block_on(async {
+        root.mkdir("d", 0o755).await.unwrap();
+        for _ in 0..20 {
+            root.symlink("target", "d/link").await.unwrap();
+            assert_eq!(root.stat("d").await.unwrap().size, 1);
+            root.remove("d/link").await.unwrap();
+        }
+    });
+}
