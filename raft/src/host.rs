@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::error::RaftError;
 use crate::group::{Group, GroupParts};
 use crate::image::SpooledImage;
-use crate::log::{Disk, LogDb};
+use crate::log::{LogDb, LogDisk};
 use crate::machine::Machine;
 use crate::mark::Mark;
 use crate::options::RaftOptions;
@@ -51,7 +51,7 @@ impl Host {
     }
 
     /// Opens the log on this disk; images that are being received go to `images`.
-    pub fn open_on(disk: Arc<dyn Disk>, images: &Path, options: RaftOptions) -> Result<Host, RaftError> {
+    pub fn open_on(disk: Arc<dyn LogDisk>, images: &Path, options: RaftOptions) -> Result<Host, RaftError> {
         options.validate()?;
         make_dir(images)?;
         let log = LogDb::on(images, disk);

@@ -29,7 +29,7 @@ mod transport;
 pub use error::{ProposeError, RaftError};
 pub use group::Group;
 pub use host::Host;
-pub use log::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
+pub use log::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
 pub use machine::{Flusher, ImageSource, Machine, MachineError};
 pub use mark::index_of_mark;
 pub use options::{RaftOptions, SyncFault};

@@ -1,7 +1,7 @@
 //! The log store of a node. All groups share one database and its fsyncs.
 //!
 //! [`LogDb`] is the database, and [`GroupLog`] is one group's view of it for openraft. [`Reader`]
-//! reads entries. [`Disk`] is the storage below: RocksDB on a server. `log/records.rs` has the
+//! reads entries. [`LogDisk`] is the storage below: RocksDB on a server. `log/records.rs` has the
 //! formats. Not here: when to purge.
 //!
 //! Invariants:
@@ -24,7 +24,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
 
-pub use disk::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
+pub use disk::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
 pub(crate) use group_log::{Durable, GroupLog};
 use openraft::type_config::TypeConfigExt as _;
 use pando_types::ShardId;
@@ -43,7 +43,7 @@ const KEYS_END: [u8; 5] = [u8::MAX; 5];
 
 /// The log database of a node.
 pub(crate) struct LogDb {
-    disk: Arc<dyn Disk>,
+    disk: Arc<dyn LogDisk>,
     failure: Arc<LogFailure>,
 }
 
@@ -61,7 +61,7 @@ impl LogDb {
     }
 
     /// The log on this disk. `name` identifies it in error messages.
-    pub fn on(name: &Path, disk: Arc<dyn Disk>) -> LogDb {
+    pub fn on(name: &Path, disk: Arc<dyn LogDisk>) -> LogDb {
         LogDb { disk, failure: Arc::new(LogFailure::new(name)) }
     }
 

@@ -121,7 +121,7 @@ struct StalledDisk {
     gave_up: AtomicBool,
 }
 
-impl crate::log::Disk for StalledDisk {
+impl crate::log::LogDisk for StalledDisk {
     fn write(&self, _: DiskBatch) -> io::Result<()> {
         self.entered.store(true, Ordering::SeqCst);
         let begun = Instant::now();

@@ -11,19 +11,19 @@ use std::ops::ControlFlow;
 /// The callback that receives the result of a sync.
 pub type Synced = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The callback of [`Disk::scan`] for each key and value. `Break` ends the scan.
+/// The callback of [`LogDisk::scan`] for each key and value. `Break` ends the scan.
 pub type VisitRecord<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// A key with its value.
 pub type DiskRecord = (Vec<u8>, Vec<u8>);
 
 /// Holds the log of a node.
-pub trait Disk: Send + Sync + 'static {
+pub trait LogDisk: Send + Sync + 'static {
     /// Makes the changes of a batch in order, atomically. Readable when this returns, durable after
     /// a later sync.
     fn write(&self, batch: DiskBatch) -> io::Result<()>;
 
-    /// Like [`Disk::write`], but writes nothing and returns false if the write would block.
+    /// Like [`LogDisk::write`], but writes nothing and returns false if the write would block.
     fn try_write(&self, _batch: &DiskBatch) -> io::Result<bool> {
         Ok(false)
     }

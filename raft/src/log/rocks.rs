@@ -11,7 +11,7 @@ use rocksdb::{
     DB, DBCompressionType, Direction, ErrorKind, IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 
-use super::disk::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
+use super::disk::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
 use super::sync::Syncer;
 use super::synced_mark::SyncedMark;
 use crate::options::RaftOptions;
@@ -102,7 +102,7 @@ fn range(from: &[u8], to: &[u8]) -> ReadOptions {
     options
 }
 
-impl Disk for RocksDisk {
+impl LogDisk for RocksDisk {
     fn write(&self, batch: DiskBatch) -> io::Result<()> {
         self.db.write(changes(&batch)).map_err(io::Error::other)
     }

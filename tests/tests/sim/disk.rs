@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use pando_raft::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
+use pando_raft::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
 
 use crate::random::Random;
 
@@ -140,7 +140,7 @@ fn apply(map: &mut Map, batch: &DiskBatch) {
     }
 }
 
-impl Disk for SimDisk {
+impl LogDisk for SimDisk {
     fn write(&self, batch: DiskBatch) -> io::Result<()> {
         let mut state = self.lock();
         if state.has_crashed || state.health == Health::Full {
