@@ -30,9 +30,11 @@ mod format;
 mod frame;
 
 /// The error type that `frame` expects.
-#[derive(Debug)]
-enum RpcError {
-    TooLarge { bytes: usize },
+mod error {
+    #[derive(Debug)]
+    pub enum RpcError {
+        TooLarge { bytes: usize },
+    }
 }
 
 /// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
@@ -195,7 +197,7 @@ fn frames(bytes: &[u8]) {
         match frame::take(&mut input) {
             Ok(Some((id, body))) => frame::put(&mut output, id, &body).expect("a frame that has come can be sent"),
             Ok(None) => break,
-            Err(RpcError::TooLarge { bytes }) => return assert!(!(8..=FRAME_BYTES_MAX).contains(&bytes)),
+            Err(error::RpcError::TooLarge { bytes }) => return assert!(!(8..=FRAME_BYTES_MAX).contains(&bytes)),
         }
     }
     assert_eq!([&output[..], &input[..]].concat(), bytes);
