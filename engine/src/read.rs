@@ -20,7 +20,7 @@ pub use admin::{
 };
 pub use changes::changed_directories;
 pub use content::{content, readlink};
-pub use directory::{directory_named, lookup, names_upto, parent, readdir};
+pub use directory::{dentry, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
 pub use history::unneeded_history;
 pub use inode::{

@@ -6,5 +6,6 @@ mod attempt;
 pub(crate) mod change;
 pub(crate) mod fragments;
 pub(crate) mod outcome;
+mod predict;
 pub(crate) mod schedules;
 pub(crate) mod snapshots;

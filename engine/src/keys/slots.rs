@@ -50,6 +50,11 @@ impl Slots {
         self.0.is_empty()
     }
 
+    /// Whether the set contains every slot.
+    pub fn is_all(&self) -> bool {
+        self.0 == [(SlotId(0), SlotId(SlotId::COUNT - 1))]
+    }
+
     /// Whether the set contains a slot.
     pub fn has(&self, slot: SlotId) -> bool {
         let at = self.0.partition_point(|(_, last)| *last < slot);

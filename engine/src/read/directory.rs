@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use pando_types::fragments::{Cut, MovedName};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::{DirectoryEntry, DirectoryPage, InodeRef, Located};
-use pando_types::{Errno, FileKind, FileName, InodeId};
+use pando_types::{Errno, FileName, InodeId};
 
 use super::inode::{fragment_map, head};
 use crate::error::{Corrupt, ReadError};
@@ -36,10 +36,9 @@ fn find(view: &impl View, slots: &Slots, inode: InodeId) -> Result<InodeRef, Rea
     Ok(if head.is_fragmented() { InodeRef::Elsewhere(inode) } else { InodeRef::Here(head.attr(inode)) })
 }
 
-/// The inode id of a name, if the name is a directory. Reads only the dentry.
-pub fn directory_named(view: &impl View, parent: InodeId, name: &FileName) -> Result<Option<InodeId>, ReadError> {
-    let dentry = view.get(&dentry::key(parent, name))?.map(|value| Dentry::decode(&value)).transpose()?;
-    Ok(dentry.filter(|dentry| dentry.kind == FileKind::Directory).map(|dentry| dentry.inode))
+/// The dentry of a name, without reading its inode or the directory's fragment map.
+pub fn dentry(view: &impl View, parent: InodeId, name: &FileName) -> Result<Option<Dentry>, ReadError> {
+    Ok(view.get(&dentry::key(parent, name))?.map(|value| Dentry::decode(&value)).transpose()?)
 }
 
 fn dangling(parent: InodeId, name: &FileName, child: InodeId) -> Corrupt {

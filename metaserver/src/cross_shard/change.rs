@@ -1,16 +1,18 @@
 //! Runs a change that may touch several shards, such as a rename, and retries it on conflicts.
 //!
 //! The leader of the change's home shard is the coordinator. All durable state is in the shards'
-//! logs. Not here: one round of prepare, decide and finish (`attempt.rs`), recovery (`outcome.rs`).
+//! logs. Not here: finding the other shards (`predict.rs`), one round of prepare, decide and finish
+//! (`attempt.rs`), recovery (`outcome.rs`).
 //! Invariant: a change is answered only after every shard has finished it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use pando_types::{Envelope, FsError, OpId, Reply};
+use pando_types::{Envelope, FsError, InodeId, OpId, Reply};
 use tokio::time::Instant;
 
 use super::attempt::Attempt;
+use super::predict;
 use crate::leader::{Leader, final_reply};
 use crate::node::LocalNode;
 use crate::replica::{Replica, ShardSummary};
@@ -25,18 +27,29 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// state cached.
 pub(crate) async fn run(node: &LocalNode, leader: &Leader, envelope: Envelope) -> Result<Reply, FsError> {
     let mut guard = leader.revoke_leases(&envelope.command, envelope.op.session).await?;
-    let reply = retry_on_conflict(node, leader, envelope).await?;
+    let reply = retry_on_conflict(node, leader, envelope, guard.removed).await?;
     leader.complete_change(&mut guard).await;
     Ok(reply)
 }
 
-async fn retry_on_conflict(node: &LocalNode, leader: &Leader, envelope: Envelope) -> Result<Reply, FsError> {
+async fn retry_on_conflict(
+    node: &LocalNode,
+    leader: &Leader,
+    envelope: Envelope,
+    removed: Option<InodeId>,
+) -> Result<Reply, FsError> {
     let op = envelope.op;
     let deadline = Instant::now() + CONFLICT_TIMEOUT;
     let mut pause = PAUSE_FIRST;
     loop {
         let before = leader.replica.summary();
-        let reply = match leader.replica.proposer.propose(envelope.clone()).await? {
+        let is_candidate = predict::is_candidate(&leader.replica, &before.slots, &envelope.command, removed);
+        let reply = if is_candidate && let Some(wants) = Box::pin(predict::wants(&leader.replica, &envelope)).await? {
+            Reply::Wants(wants)
+        } else {
+            leader.replica.proposer.propose(envelope.clone()).await?
+        };
+        let reply = match reply {
             // Boxed, because this future is large and most changes do not need it.
             Reply::Wants(wants) => {
                 Box::pin(Attempt::new(node, &leader.replica, &envelope).run(wants, deadline)).await?

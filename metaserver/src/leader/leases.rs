@@ -209,6 +209,8 @@ pub(crate) struct ChangeGuard<'a> {
     directories: Vec<InodeId>,
     /// The files whose attributes change. They may move to another directory meanwhile.
     files: Vec<InodeId>,
+    /// The inode that an rmdir removes or a rename replaces, as read for its leases.
+    pub removed: Option<InodeId>,
     by: SessionId,
     /// The change may be in the log, and its result is not known; see [`in_doubt`].
     is_in_doubt: bool,
@@ -237,9 +239,10 @@ impl Leader {
     /// change is applied, then pass it to [`Leader::complete_change`].
     pub(crate) async fn revoke_leases(&self, command: &Command, by: SessionId) -> Result<ChangeGuard<'_>, FsError> {
         self.wait_for_old_leases(by).await?;
-        let Touched { mut directories, files } = touched(&self.replica.kv.view(), command, by);
+        let Touched { mut directories, files, removed } = touched(&self.replica.kv.view(), command, by);
         directories.extend(self.covering_directories(&files));
-        let mut guard = ChangeGuard { leases: &self.leases, directories: Vec::new(), files, by, is_in_doubt: false };
+        let mut guard =
+            ChangeGuard { leases: &self.leases, directories: Vec::new(), files, removed, by, is_in_doubt: false };
         self.revoke_directories(&mut guard, directories).await;
         guard.is_in_doubt = true;
         Ok(guard)
@@ -255,6 +258,9 @@ impl Leader {
 
     /// The directories whose leases cover the attributes of `files`.
     fn covering_directories(&self, files: &[InodeId]) -> Vec<InodeId> {
+        if files.is_empty() {
+            return Vec::new();
+        }
         let view = self.replica.kv.view();
         files.iter().filter_map(|file| read::covering_directory(&view, *file).ok().flatten()).collect()
     }
@@ -345,7 +351,10 @@ mod tests {
 
     fn change(leases: &Leases, by: SessionId) -> (ChangeGuard<'_>, Vec<(SessionId, u64)>) {
         let waits = leases.begin(DIR, by, |holder| Some(holder.0 * 10));
-        (ChangeGuard { leases, directories: vec![DIR], files: Vec::new(), by, is_in_doubt: false }, waits)
+        (
+            ChangeGuard { leases, directories: vec![DIR], files: Vec::new(), removed: None, by, is_in_doubt: false },
+            waits,
+        )
     }
 
     #[test]

@@ -118,6 +118,15 @@ impl Client {
         reply
     }
 
+    /// Sends a change, and no retry of an earlier change.
+    pub async fn change_without_retries(&mut self, command: Command) -> Reply {
+        self.sequence += 1;
+        self.answered.clear();
+        let op = OpId { session: self.session, sequence: self.sequence };
+        let envelope = Envelope { op, acked: self.sequence, command };
+        self.send_until_answered(envelope.clone(), ApplyChange::first_try(envelope)).await
+    }
+
     /// Sends a change, loses the answer, crashes the leader, and returns the reply to the retry.
     /// Calls `check_applied` before the retry.
     pub async fn change_with_leader_crash(

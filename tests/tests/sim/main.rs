@@ -18,6 +18,7 @@ mod faults;
 mod final_checks;
 mod fragments;
 mod ledger;
+mod log_entries;
 mod maintenance;
 mod net;
 mod private_names;
@@ -92,6 +93,11 @@ fn file_created_in_a_moving_directory_stays_reachable() {
 #[test]
 fn retry_after_failover_gets_the_first_reply_for_each_command() {
     run_seeds("retried_after_failover", 4);
+}
+
+#[test]
+fn cross_shard_change_writes_no_entry_before_it_prepares() {
+    run_seeds("entries_per_change", 4);
 }
 
 #[test]

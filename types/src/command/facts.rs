@@ -7,11 +7,11 @@
 
 use super::delegation::{Delivery, LocalChange};
 use super::size::{self, COMMAND_BYTES, NUMBER_BYTES};
-use super::{CloneFiles, Command, Commit, Create, Decide, FileCommit, Rename, XattrMode, validate};
+use super::{CloneFiles, Command, Commit, Create, Decide, FileCommit, NewNode, Rename, XattrMode, validate};
 use crate::attr::{AttrChange, FileKind};
 use crate::error::Errno;
 use crate::file_lock::LockChange;
-use crate::ids::{InodeId, SessionId};
+use crate::ids::{InodeId, SessionId, SlotId};
 use crate::intent::Want;
 use crate::limits::{
     FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
@@ -26,8 +26,10 @@ pub struct CommandFacts<'a> {
     /// No file permission covers the command, so an ordinary user may not send it.
     pub needs_root: bool,
     pub home: HomeInodes<'a>,
-    /// An inode outside `home` that must also be live, not in a snapshot.
+    /// A live inode outside `home` that the command uses. It may be in another shard.
     pub other_inode: Option<InodeId>,
+    /// The slots in which the command creates directories. They may be in other shards.
+    pub new_directory_slots: &'a [SlotId],
     pub touches: Touches<'a>,
     /// The directory on which the reply may grant a client lease.
     pub leased_with_reply: Option<InodeId>,
@@ -109,7 +111,7 @@ impl Command {
     pub fn facts(&self) -> CommandFacts<'_> {
         use Command::*;
         use SentBy::{AnyLeader, Client, Leader, LeaderFor};
-        use Touches::{Directory, DirectoryAndInode, Nothing, Wanted};
+        use Touches::{DirectoryAndInode, Nothing, Wanted};
         match self {
             Create(new) => create(new).leasing(new.parent),
             CreateDelegated(new) => create_directory(new).leasing(new.parent),
@@ -142,9 +144,7 @@ impl Command {
             Finish { steps, .. } => bookkeeping(AnyLeader).plus_bytes(steps.iter().map(size::step).sum()),
             Abort { .. } => bookkeeping(Leader),
             Forget { intents } => bookkeeping(Leader).plus_numbers(3 * intents.len()),
-            Fragment { directory, slots } => {
-                change(Leader, Directory(*directory)).at(*directory).crossing().plus_numbers(slots.len())
-            }
+            Fragment { directory, slots } => fragment(*directory, slots),
             TakeNames { parts, .. } => change(AnyLeader, Nothing).plus_bytes(size::moved_names(parts)),
             ReleaseNames { directory, .. } => change(Leader, Nothing).at(*directory),
             SetSnapshots(snapshots) => change(AnyLeader, Nothing).plus_numbers(2 * snapshots.live.len()),
@@ -198,6 +198,7 @@ fn change(sender: SentBy, touches: Touches<'_>) -> CommandFacts<'_> {
         needs_root: false,
         home: HomeInodes::None,
         other_inode: None,
+        new_directory_slots: &[],
         touches,
         leased_with_reply: None,
         may_cross: false,
@@ -222,7 +223,8 @@ fn attributes_of<'a>(inode: InodeId) -> CommandFacts<'a> {
 
 fn create(create: &Create) -> CommandFacts<'_> {
     let row = names_in(create.parent).growing().plus_bytes(size::symlink_target(create));
-    CommandFacts { validity: validate::create(create), ..row }
+    let slots = if let NewNode::Directory { slot } = &create.node { std::slice::from_ref(slot) } else { &[] };
+    CommandFacts { new_directory_slots: slots, validity: validate::create(create), ..row }
 }
 
 fn create_directory(new: &Create) -> CommandFacts<'_> {
@@ -291,6 +293,10 @@ fn deliver(delivery: &Delivery) -> CommandFacts<'_> {
     CommandFacts { bulk: Some(Bulk::Delivery(delivery)), ..change(SentBy::Client, Touches::Delivered(delivery)) }
         .at(delivery.directory)
         .plus_bytes(delivery.changes.iter().map(|delivered| delivered.encoded_bytes_max()).sum())
+}
+
+fn fragment(directory: InodeId, slots: &[SlotId]) -> CommandFacts<'_> {
+    CommandFacts { sender: SentBy::Leader, new_directory_slots: slots, ..names_in(directory).plus_numbers(slots.len()) }
 }
 
 fn orphans(sender: SentBy, inodes: &[InodeId]) -> CommandFacts<'_> {

@@ -53,7 +53,14 @@ async fn release(leader: &Leader) {
         return;
     }
     let (directories, files) = (Vec::from_iter(directories), Vec::from_iter(files));
-    let mut guard = ChangeGuard { leases, directories, files, by: SessionId::LEADER, is_in_doubt: leader.is_active() };
+    let mut guard = ChangeGuard {
+        leases,
+        directories,
+        files,
+        removed: None,
+        by: SessionId::LEADER,
+        is_in_doubt: leader.is_active(),
+    };
     // A no-op. Proposals are applied in order, so its reply shows that all earlier ones are done.
     let barrier = Command::Forget { intents: Vec::new() };
     if guard.is_in_doubt && leader.replica.proposer.propose_own(barrier).await.is_ok() {

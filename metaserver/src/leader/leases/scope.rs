@@ -1,5 +1,6 @@
 //! Which leases an answer may grant, and which leases a change must revoke.
 
+use pando_engine::keys::dentry::Dentry;
 use pando_engine::kv::any::AnyView;
 use pando_engine::read;
 use pando_types::command::Touches;
@@ -51,20 +52,25 @@ pub(super) struct Touched {
     pub directories: Vec<InodeId>,
     /// Inodes whose attributes change. The caller finds the directories that cover them.
     pub files: Vec<InodeId>,
+    /// The inode that an rmdir removes or a rename replaces. It may be in another shard.
+    pub removed: Option<InodeId>,
 }
 
 pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> Touched {
+    let dentry = |parent, name| read::dentry(view, parent, name).ok().flatten();
     // A directory that is removed or replaced loses its own leases too.
-    let named = |parent, name| read::directory_named(view, parent, name).ok().flatten();
+    let if_directory = |dentry: Option<Dentry>| dentry.filter(|d| d.kind == FileKind::Directory).map(|d| d.inode);
     let directories = |directories: Vec<InodeId>| Touched { directories, ..Touched::default() };
     let files = |files: Vec<InodeId>| Touched { files, ..Touched::default() };
     match command.facts().touches {
         Touches::Nothing => Touched::default(),
         Touches::Directory(directory) => directories(vec![directory]),
         Touches::Inode(inode) => files(vec![inode]),
-        Touches::DirectoryAndInode(directory, inode) => Touched { directories: vec![directory], files: vec![inode] },
+        Touches::DirectoryAndInode(directory, inode) => Touched { directories: vec![directory], ..files(vec![inode]) },
         Touches::Subdirectory { parent, name, source } => {
-            directories([parent].into_iter().chain(source).chain(named(parent, name)).collect())
+            let target = dentry(parent, name);
+            let leased = [parent].into_iter().chain(source).chain(if_directory(target));
+            Touched { removed: target.map(|target| target.inode), ..directories(leased.collect()) }
         }
         Touches::Committed(commits) => files(commits.iter().map(|file| file.inode).collect()),
         Touches::Delivered(delivery) if read::is_delegated_to(view, delivery.directory, by) => Touched::default(),
@@ -74,7 +80,7 @@ pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> T
             for want in wants {
                 match want {
                     Want::Name { parent, name } => {
-                        touched.directories.extend([*parent].into_iter().chain(named(*parent, name)));
+                        touched.directories.extend([*parent].into_iter().chain(if_directory(dentry(*parent, name))));
                     }
                     Want::Inode(inode) => touched.files.push(*inode),
                     Want::Path(_) | Want::NewDirectory(_) => {}
