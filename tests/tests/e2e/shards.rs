@@ -201,7 +201,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
     let members = cluster.shards().swap_remove(1);
     let [a, b] = [members[0].to_string(), members[1].to_string()];
     assert_verb_fails(&["shard", "move", "1", &a, &b], "move one of them to another node");
-    assert_verb_fails(&["shard", "move", "1", "1", "7"], "node 7 is not there");
+    assert_verb_fails(&["shard", "move", "1", "1", "7"], "node 7 does not exist");
 
     let unmoved = (0..2).find(|shard| !cluster.shards()[*shard].contains(&4)).unwrap();
     // Move from a node that has replicas of both shards, so that the cluster stays balanced.

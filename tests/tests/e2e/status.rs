@@ -151,7 +151,7 @@ fn wrong_addresses_and_ids_are_refused_at_once() {
         expect(&cluster, &format!("{verb} {}", closed.address()), 1, "Connection refused", SECOND);
         expect(&cluster, &format!("{verb} ./objects"), 1, "neither HOST:PORT nor a mount", SECOND);
     }
-    expect(&cluster, "node drain one @1", 2, "'one' is no id", SECOND);
+    expect(&cluster, "node drain one @1", 2, "'one' is not an id", SECOND);
     expect(&cluster, "shard transfer @1 0 1", 0, "node 1 leads shard 0", DEADLINE);
     expect(&cluster, "node drain 1 @1 --wait", 1, "no node can take the replicas", DEADLINE);
     expect(&cluster, "status @1", 0, " 1 problem\n", SECOND);

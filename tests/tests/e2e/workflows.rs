@@ -106,8 +106,7 @@ fn checkpoint_counts_leave_out_the_marker_file() {
 fn checkpoint_on_a_local_disk_can_be_verified() {
     let folder = tempfile::tempdir_in("/var/tmp").unwrap();
     let path = folder.path().join("step-1");
-    fs::write(checkpoint::begin(&path, None).unwrap().join("0.pt"), "weights").unwrap();
-    checkpoint::done(&path, 0, 1, None).unwrap();
+    fs::create_dir(&path).and_then(|()| fs::write(path.join("0.pt"), "weights")).unwrap();
     assert_eq!(checkpoint::verify(&path, &|_| ()).unwrap(), FileCounts { files: 1, bytes: 7, failed: 0 });
 }
 
