@@ -1,15 +1,17 @@
-//! Log lines on stderr; `PANDO_LOG` chooses which, in the syntax of `RUST_LOG`.
+//! Logging to stderr. `PANDO_LOG` sets the filter, in the syntax of `RUST_LOG`.
 //!
-//! Without it: until a verb serves, next to nothing, for what goes wrong then is told by its one error.
+//! By default, few warnings are logged before a verb serves, because a failed start is reported by
+//! one error message.
 
 use std::io::{self, Write};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing_subscriber::EnvFilter;
 
-use crate::escape;
-use repeats::Repeats;
+use crate::output::escape;
+use repeats::RepeatedLines;
 
 pub mod file;
 mod repeats;
@@ -17,18 +19,17 @@ mod repeats;
 /// The target of the lines about a process's start, signals and end.
 pub const PROCESS: &str = "pando::process";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const STARTING: &str =
-    "error,pando::mountpoint=warn,pando_metaserver::token_file=warn,pando_metaserver::server::reserve=warn";
-/// Of all our crates (a name stands for all that begin with it) warnings, of the libraries what a person must look at.
-const SERVING: &str = "error,pando=warn,pando::process=info";
+const STARTING_FILTER: &str = "error,pando::mounting::target=warn,pando_metaserver::server::token_file=warn,pando_metaserver::server::reserve=warn";
+/// Warnings of Pando's crates (a target is a prefix), and errors of libraries.
+const SERVING_FILTER: &str = "error,pando=warn,pando::process=info";
 
-/// Changes what is logged, once the process serves.
-static RAISE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
+/// Switches to the filter for a serving process.
+static USE_SERVING_FILTER: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 /// The role of this process, like `server at HOST:PORT`, once it serves.
 static ROLE: OnceLock<String> = OnceLock::new();
-/// Set once lines go where they will go for the rest of the process.
+/// Set once the log has its final destination.
 pub static STARTED: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
-static REPEATS: Mutex<Repeats> = Mutex::new(Repeats::new());
+static REPEATS: Mutex<RepeatedLines> = Mutex::new(RepeatedLines::new());
 
 /// Writes each event as one safe line. The subscriber hands over a whole event in one call.
 struct EscapedStderr;
@@ -36,7 +37,7 @@ struct EscapedStderr;
 impl Write for EscapedStderr {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let line = escape::message(String::from_utf8_lossy(event).trim_end());
-        if repeats().admit(&line, Instant::now()) {
+        if REPEATS.lock().admit(&line, Instant::now()) {
             write_line(line);
         }
         Ok(event.len())
@@ -47,11 +48,7 @@ impl Write for EscapedStderr {
     }
 }
 
-fn repeats() -> MutexGuard<'static, Repeats> {
-    REPEATS.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// A full disk or a closed pipe loses the line. Told of the error, the subscriber would panic.
+/// Ignores a full disk or a closed pipe, because the subscriber panics on a write error.
 fn write_line(line: String) {
     io::stderr().write_all((line + "\n").as_bytes()).ok();
 }
@@ -65,34 +62,45 @@ fn own_crates(filter: &str) -> String {
     filter.split(',').map(scoped).collect::<Vec<_>>().join(",")
 }
 
-/// Starts logging.
+/// Extends a directive for the client or the mount to the crates that they are built from. The
+/// added directives come first, so that an explicit one overrides them.
+fn with_lower_crates(filter: &str) -> String {
+    let pairs =
+        [("pando_client", "pando_metaclient"), ("pando_client", "pando_vfs"), ("pando_client_fuse", "pando_vfs")];
+    let added = pairs.into_iter().flat_map(|(upper, lower)| {
+        let levels = filter.split(',').filter_map(move |directive| directive.trim().strip_prefix(upper));
+        levels.filter(|level| level.is_empty() || level.starts_with('=')).map(move |level| format!("{lower}{level},"))
+    });
+    added.collect::<String>() + filter
+}
+
 pub fn start() -> anyhow::Result<()> {
     let chosen = match std::env::var("PANDO_LOG") {
-        Ok(text) => Some(EnvFilter::try_new(own_crates(&text)).map_err(|e| {
-            anyhow::anyhow!("PANDO_LOG is not understood ({e}); write it like `info` or `warn,pando_client=debug`")
+        Ok(text) => Some(EnvFilter::try_new(own_crates(&with_lower_crates(&text))).map_err(|e| {
+            anyhow::anyhow!("PANDO_LOG is invalid ({e}); write it like `info` or `warn,pando_client=debug`")
         })?),
         Err(_) => None,
     };
     let fixed = chosen.is_some();
-    let filter = chosen.unwrap_or_else(|| EnvFilter::new(STARTING));
+    let filter = chosen.unwrap_or_else(|| EnvFilter::new(STARTING_FILTER));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| EscapedStderr).with_ansi(false);
     let builder = builder.with_filter_reloading();
     let handle = builder.reload_handle();
     builder.init();
     if !fixed {
-        let raise = move || {
-            // It fails only when the subscriber is gone, and with it everything to log.
-            handle.reload(EnvFilter::new(SERVING)).ok();
+        let switch = move || {
+            // This fails only if the subscriber has been dropped.
+            handle.reload(EnvFilter::new(SERVING_FILTER)).ok();
         };
-        RAISE.set(Box::new(raise)).ok();
+        USE_SERVING_FILTER.set(Box::new(switch)).ok();
     }
     Ok(())
 }
 
-/// From now on the process serves: warnings have nobody else to tell them.
+/// Enables warnings. A serving process can report problems only through its log.
 pub fn serving() {
-    if let Some(raise) = RAISE.get() {
-        raise();
+    if let Some(switch) = USE_SERVING_FILTER.get() {
+        switch();
     }
 }
 
@@ -109,17 +117,30 @@ pub fn maintain() {
     file::limit_size();
 }
 
-/// Writes the last lines of this process.
-pub fn stopped(is_clean: bool) {
+/// Writes the last log lines. `signal` is the signal that stopped the process, if any.
+pub fn stopped(is_clean: bool, signal: Option<&str>) {
     write_summaries(Duration::ZERO);
     if let Some(role) = ROLE.get() {
-        let cause = crate::stop::received().map(|signal| format!(" by {signal}")).unwrap_or_default();
+        let cause = signal.map(|signal| format!(" by {signal}")).unwrap_or_default();
         let outcome = if is_clean { "" } else { " with an error" };
         tracing::info!(target: PROCESS, pid = std::process::id(), "pando {VERSION} stopped{cause}{outcome}: {role}");
     }
 }
 
 fn write_summaries(age_min: Duration) {
-    let lines = repeats().summaries(Instant::now(), age_min);
+    let lines = REPEATS.lock().summaries(Instant::now(), age_min);
     lines.into_iter().for_each(write_line);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_for_the_client_includes_its_lower_crates() {
+        let expected = "pando_metaclient=debug,pando_vfs=debug,warn,pando_client=debug";
+        assert_eq!(with_lower_crates("warn,pando_client=debug"), expected);
+        assert_eq!(with_lower_crates("pando_client_fuse"), "pando_vfs,pando_client_fuse");
+        assert_eq!(with_lower_crates("pando_client::file=info"), "pando_client::file=info");
+    }
 }

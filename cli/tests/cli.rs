@@ -1,13 +1,20 @@
-//! The binary as a user meets it: exit codes, one-sentence errors, and a server without a mount.
+//! Tests the exit codes and the one-line errors of the program.
 //!
-//! Not here: anything that mounts (tests/tests/e2e).
+//! Not here: tests that mount (tests/tests/e2e).
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs `pando` with nothing of the environment that could change what it does.
+/// Runs `pando` without any `PANDO_*` environment variable.
 fn pando(data: &Path, args: &[&str]) -> Output {
+    run_as("pando", data, args)
+}
+
+/// Like [`pando`], under the program name `name`.
+fn run_as(name: &str, data: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pando"));
+    command.arg0(name);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("PANDO_") {
             command.env_remove(name);
@@ -16,7 +23,7 @@ fn pando(data: &Path, args: &[&str]) -> Output {
     command.args(args).env("XDG_DATA_HOME", data).output().expect("the binary runs")
 }
 
-/// Asserts the exit code, and that the error is one sentence for a person.
+/// Asserts the exit code, and that the error is one line that contains `word`.
 #[track_caller]
 fn fails(output: &Output, code: i32, word: &str) {
     let error = String::from_utf8_lossy(&output.stderr);
@@ -27,7 +34,7 @@ fn fails(output: &Output, code: i32, word: &str) {
 }
 
 #[test]
-fn mistakes_on_the_command_line_are_code_2() {
+fn usage_errors_exit_with_2() {
     let dir = tempfile::tempdir().expect("a directory");
     fails(&pando(dir.path(), &["status", "--nonsense"]), 2, "--nonsense");
     fails(&pando(dir.path(), &["umount"]), 2, "DIR");
@@ -36,11 +43,11 @@ fn mistakes_on_the_command_line_are_code_2() {
     assert_eq!(pando(dir.path(), &[]).status.code(), Some(2));
     assert_eq!(pando(dir.path(), &["--help"]).status.code(), Some(0));
     assert_eq!(pando(dir.path(), &["fsck", "--help"]).status.code(), Some(0));
-    assert!(std::fs::read_dir(dir.path()).expect("still there").next().is_none(), "nothing was made");
+    assert!(std::fs::read_dir(dir.path()).expect("the directory exists").next().is_none(), "nothing was made");
 }
 
 #[test]
-fn failures_are_code_1_and_change_nothing() {
+fn failures_exit_with_1_and_change_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).to_str().expect("a plain path").to_owned();
     fails(&pando(dir.path(), &["status"]), 1, "nothing runs on");
@@ -55,5 +62,32 @@ fn failures_are_code_1_and_change_nothing() {
     std::fs::write(path("bad.toml"), "nonsense = 1\n").expect("written");
     fails(&pando(dir.path(), &["server", "--config", &path("bad.toml")]), 1, "nonsense");
     std::fs::remove_file(path("bad.toml")).expect("removed");
-    assert!(std::fs::read_dir(dir.path()).expect("still there").next().is_none(), "nothing was made");
+    assert!(std::fs::read_dir(dir.path()).expect("the directory exists").next().is_none(), "nothing was made");
+}
+
+#[test]
+fn fake_mount_checks_its_options_and_changes_nothing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let point = dir.path().join("mnt");
+    let fake = |options| {
+        let args = ["127.0.0.1:1", point.to_str().expect("a plain path"), "-f", "-o", options];
+        run_as("/sbin/mount.pando", dir.path(), &args)
+    };
+    for options in ["rw,retry=0", "remount,ro"] {
+        let output = fake(options);
+        assert!(output.status.success() && output.stdout.is_empty() && output.stderr.is_empty(), "{output:?}");
+    }
+    fails(&fake("rw,quota"), 2, "`quota` is not known");
+    fails(&fake("rw,memory_max=lots"), 2, "lots");
+    assert!(!point.exists());
+}
+
+#[test]
+fn mount_helper_explains_a_source_without_a_port() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let point = dir.path().to_str().expect("a plain path");
+    // The second host has the name of a verb.
+    for (name, source, options) in [("pando", "localhost", "ro,dev,suid"), ("/sbin/mount.fuse.pando", "server", "ro")] {
+        fails(&run_as(name, dir.path(), &[source, point, "-o", options]), 2, "has no port; write HOST:PORT");
+    }
 }

@@ -1,6 +1,8 @@
-//! Work that goes on if whoever asked for it goes away: a call that is interrupted must not leave a change in the air.
+//! A future that finishes even if its caller drops it, so that an interrupted call does not leave a
+//! change half done.
 //!
-//! Unlike a task it runs where it is awaited, which saves two changes of threads. Needs a tokio runtime.
+//! Unlike a task it runs where it is awaited, which saves two thread switches. Needs a tokio
+//! runtime.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,10 +11,10 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-/// See the module. None once it is done.
+/// A future that is spawned as a task if it is dropped unfinished. Holds `None` once finished.
 pub(crate) struct Detached<T: Send + 'static>(Option<BoxFuture<'static, T>>);
 
-/// Has work done to its end, whether this is awaited or dropped.
+/// Runs `work` to completion, whether the result is awaited or dropped.
 pub(crate) fn detached<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Detached<T> {
     Detached(Some(Box::pin(work)))
 }
@@ -21,8 +23,8 @@ impl<T: Send + 'static> Future for Detached<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        // Taken out, since work that has panicked must not go on.
-        let mut work = self.0.take().expect("it is not polled after its end");
+        // Take the future out, so that `drop` does not spawn it after a panic.
+        let mut work = self.0.take().expect("a finished future is not polled");
         let polled = work.as_mut().poll(context);
         if polled.is_pending() {
             self.0 = Some(work);
@@ -46,17 +48,17 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn what_is_dropped_goes_on() {
+    async fn dropped_future_runs_to_completion() {
         assert_eq!(detached(async { 1 }).await, 1);
-        let (go, gone) = oneshot::channel::<()>();
+        let (resume, resumed) = oneshot::channel::<()>();
         let (done, is_done) = oneshot::channel();
         let mut work = detached(async move {
-            gone.await.unwrap();
+            resumed.await.unwrap();
             done.send(2).unwrap();
         });
         assert!(tokio::time::timeout(Duration::from_millis(10), &mut work).await.is_err());
         drop(work);
-        go.send(()).unwrap();
+        resume.send(()).unwrap();
         assert_eq!(is_done.await, Ok(2));
     }
 }

@@ -1,7 +1,7 @@
-//! Every invariant of a shard's whole state, checked over a view. Used by tests, simulation and `pando fsck`.
+//! Checks the invariants of a shard's state, for `pando fsck`, tests and the simulation.
 //!
-//! One pass over all keys with point reads, so that memory is a few bits per inode and a slot's segments, not the tree.
-//! It repairs nothing. It looks at the slots that the shard owns, and at its own records.
+//! It makes one pass over the shard's slots and its own records, with point reads. It needs a few
+//! bits of memory for each inode, and the segments of one slot. It repairs nothing.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -11,9 +11,9 @@ use pando_types::{InodeId, SegmentId, ShardId, SlotId};
 
 use crate::error::{Corrupt, EngineError, ReadError};
 use crate::keys::inode::Inode;
-use crate::keys::shard::State;
+use crate::keys::shard::ShardState;
 use crate::keys::slots::Slots;
-use crate::keys::usage::Usage;
+use crate::keys::usage::SlotUsage;
 use crate::keys::{self, KeyKind, SHARD_SLOT, counter};
 use crate::kv::{KvError, View};
 
@@ -25,12 +25,12 @@ mod records;
 /// Most problems that a report lists.
 const PROBLEMS_MAX: usize = 1000;
 
-/// Checks everything. Problems are in the report; an error means that the check itself could not go on.
+/// Checks a shard. The report lists the problems; an error means that the check could not finish.
 pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
     let mut check = Check::new(view, shard);
     check.slots = crate::read::slots(view, shard)?;
     let state = view.get(&keys::shard::state_key(shard))?;
-    match state.as_deref().map(State::decode).transpose() {
+    match state.as_deref().map(ShardState::decode).transpose() {
         Ok(state) => check.state = state,
         Err(error) => check.problem(error.0),
     }
@@ -52,33 +52,33 @@ pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
     Ok(check.report)
 }
 
-/// The check under way.
+/// The state of the pass.
 struct Check<'v, V: View> {
     view: &'v V,
     shard: ShardId,
     slots: Slots,
     report: FsckReport,
-    state: Option<State>,
-    /// The slot that the pass is in, its next sequence and the bytes of its segments that extents refer to.
+    state: Option<ShardState>,
+    /// The current slot, its next inode sequence, and the referenced bytes of each of its segments.
     slot: u32,
     next: u64,
     live: BTreeMap<SegmentId, u64>,
-    /// The inode whose records the pass is in.
+    /// The inode that owns the current record, cached.
     owner: Option<(InodeId, Option<Inode>)>,
-    /// The directory that the last link was a name in, and whether it is of this shard and whole.
+    /// The last result of `has_names_here`, cached.
     parent: Option<(InodeId, bool)>,
     /// Inodes that have links, directories, and inodes whose first dentry was seen.
-    linked: bits::Bits,
-    directories: bits::Bits,
-    named: bits::Bits,
+    linked: bits::InodeSet,
+    directories: bits::InodeSet,
+    named: bits::InodeSet,
     bytes: u64,
-    /// What the slot's usage says less what was found in it.
-    usage: Usage,
-    found: Usage,
-    /// The same of what only snapshots hold, and the inode that was counted last.
-    kept: Usage,
-    found_kept: Usage,
-    gone: Option<InodeId>,
+    /// The current slot's usage as recorded, and as counted by the pass.
+    usage: SlotUsage,
+    counted: SlotUsage,
+    /// The snapshot-only usage as recorded and as counted, and the last removed inode counted.
+    snapshot_usage: SlotUsage,
+    counted_snapshot_usage: SlotUsage,
+    last_removed: Option<InodeId>,
 }
 
 impl<'v, V: View> Check<'v, V> {
@@ -94,15 +94,15 @@ impl<'v, V: View> Check<'v, V> {
             live: BTreeMap::new(),
             owner: None,
             parent: None,
-            linked: bits::Bits::default(),
-            directories: bits::Bits::default(),
-            named: bits::Bits::default(),
+            linked: bits::InodeSet::default(),
+            directories: bits::InodeSet::default(),
+            named: bits::InodeSet::default(),
             bytes: 0,
-            usage: Usage::default(),
-            found: Usage::default(),
-            kept: Usage::default(),
-            found_kept: Usage::default(),
-            gone: None,
+            usage: SlotUsage::default(),
+            counted: SlotUsage::default(),
+            snapshot_usage: SlotUsage::default(),
+            counted_snapshot_usage: SlotUsage::default(),
+            last_removed: None,
         }
     }
 
@@ -112,7 +112,7 @@ impl<'v, V: View> Check<'v, V> {
         }
     }
 
-    /// Notes a broken rule.
+    /// Reports a problem unless the condition holds.
     fn expect(&mut self, holds: bool, sentence: impl FnOnce() -> String) {
         if !holds {
             self.problem(sentence());
@@ -137,17 +137,17 @@ impl<'v, V: View> Check<'v, V> {
         }
         let of_shard = kind >= KeyKind::State;
         if of_shard != (slot == SHARD_SLOT) || (!of_shard && slot >= SlotId::COUNT) {
-            return Err(Corrupt("it lies in a slot where its kind has no place".into()).into());
+            return Err(Corrupt("its kind is not allowed in its slot".into()).into());
         }
         if of_shard && id != u64::from(self.shard.0) {
-            return Err(Corrupt(format!("it is of shard {id}")).into());
+            return Err(Corrupt(format!("it belongs to shard {id}")).into());
         }
         match kind {
             KeyKind::Counter => self.next = counter::decode(value)?,
-            KeyKind::Usage => self.usage = Usage::decode(value)?,
-            KeyKind::Kept => self.kept = Usage::decode(value)?,
+            KeyKind::Usage => self.usage = SlotUsage::decode(value)?,
+            KeyKind::SnapshotUsage => self.snapshot_usage = SlotUsage::decode(value)?,
             KeyKind::History => self.history(key, value)?,
-            KeyKind::HistoryByTime => self.history_by_time(key)?,
+            KeyKind::HistoryIndex => self.history_index(key)?,
             KeyKind::Inode => self.inode(InodeId(id), value)?,
             KeyKind::Dentry => self.dentry(key, value)?,
             KeyKind::Extent | KeyKind::Xattr => self.owned(kind, key)?,
@@ -155,7 +155,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Orphan => self.orphan(InodeId(id), value)?,
             KeyKind::Segment => self.segment(key, value)?,
             KeyKind::DeadSegment => self.dead_segment(key, value)?,
-            KeyKind::OrphanOf => self.orphan_of(key)?,
+            KeyKind::OrphanIndex => self.orphan_index(key)?,
             KeyKind::FileLock => self.file_lock(InodeId(id), value)?,
             KeyKind::State | KeyKind::Applied => {}
             KeyKind::Session => self.session(rest, value)?,
@@ -187,13 +187,17 @@ impl<'v, V: View> Check<'v, V> {
         for (id, bytes) in std::mem::take(&mut self.live) {
             self.problem(format!("segment {id} has {bytes} bytes of extents in slot {slot} and no record"));
         }
-        let pairs =
-            [(&mut self.usage, &mut self.found, ""), (&mut self.kept, &mut self.found_kept, " in snapshots only")];
-        for (usage, found, of) in pairs.map(|(usage, found, of)| (std::mem::take(usage), std::mem::take(found), of)) {
-            self.expect(usage == found, || {
-                let Usage { inodes, bytes } = found;
-                let (said, more) = (usage.inodes, usage.bytes);
-                format!("slot {slot} says {said} inodes and {more} bytes{of}, there are {inodes} and {bytes}")
+        let pairs = [
+            (&mut self.usage, &mut self.counted, ""),
+            (&mut self.snapshot_usage, &mut self.counted_snapshot_usage, " in snapshots only"),
+        ];
+        for (usage, counted, scope) in
+            pairs.map(|(usage, counted, scope)| (std::mem::take(usage), std::mem::take(counted), scope))
+        {
+            self.expect(usage == counted, || {
+                let SlotUsage { inodes, bytes } = counted;
+                let (recorded_inodes, recorded_bytes) = (usage.inodes, usage.bytes);
+                format!("slot {slot} says {recorded_inodes} inodes and {recorded_bytes} bytes{scope}, there are {inodes} and {bytes}")
             });
         }
     }
@@ -212,7 +216,3 @@ impl<'v, V: View> Check<'v, V> {
         Ok(())
     }
 }
-
-#[cfg(test)]
-#[path = "fsck/fsck_test.rs"]
-mod tests;

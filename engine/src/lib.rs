@@ -1,22 +1,20 @@
-//! The single-node metadata engine: deterministic, synchronous, pure but for its key-value store.
+//! The state machine of one shard: deterministic, synchronous, and pure except for its store.
 //!
-//! A log entry goes in, replies and effects come out, one write batch goes to the store ([`Engine::apply`]).
-//! Not here: consensus, clocks, randomness, sockets, and whatever a leader does about an [`Effect`].
-//! Invariant: the same entries, in whatever batches, give the same bytes in the store.
+//! [`Engine::apply`] takes log entries, writes one batch, and returns replies and effects.
+//! Not here: consensus, clocks, randomness, sockets, and performing an [`Effect`].
+//! Invariant: the same entries give the same stored bytes, however they are batched.
 
+pub mod access;
 pub mod digest;
 pub mod effect;
 pub mod engine;
 pub mod error;
 pub mod fsck;
+pub mod intent_locks;
 pub mod keys;
 pub mod kv;
-pub mod locks;
 pub mod read;
 
-#[cfg(test)]
-#[path = "harness_test.rs"]
-mod harness;
 mod ops;
 mod txn;
 
@@ -24,5 +22,5 @@ pub use effect::Effect;
 pub use engine::{Applied, Engine, rehearse};
 pub use error::{Corrupt, EngineError, ReadError};
 pub use fsck::fsck;
+pub use intent_locks::IntentLocks;
 pub use kv::{Batch, Kv, KvError, View};
-pub use locks::Locks;

@@ -1,7 +1,8 @@
-//! A command through the engine: deduplicated, carried out, its reply kept. Once, for all commands.
+//! The path of every command: check the sender, deduplicate, execute, and store the reply.
 //!
-//! Each verb has a file that checks, then stages, then replies; a refusal must come before the first staged change. Nothing here
-//! or below consults anything but the command, the transaction and constants.
+//! Each file in `ops/` checks, then stages changes, then replies.
+//! Invariants: a refusal comes before the first staged change. Execution depends only on the
+//! command and the transaction.
 
 use pando_types::intent::Want;
 use pando_types::{Command, Envelope, Errno, FileKind, Fragments, InodeId, OpId, Reply, SessionId, ShardId};
@@ -10,7 +11,7 @@ use crate::error::{Corrupt, EngineError};
 use crate::keys::inode::{Head, Inode};
 use crate::keys::slots::Slots;
 use crate::kv::View;
-use crate::txn::{Admission, Txn};
+use crate::txn::{Dedup, Txn};
 
 mod acl;
 mod clone;
@@ -40,17 +41,17 @@ mod xattr;
 /// Why an operation did not happen.
 #[derive(Debug)]
 pub(crate) enum OpError {
-    /// It may not: a reply.
+    /// The command is refused with this errno.
     Refused(Errno),
-    /// Not now: a change under way has locked what it needs.
+    /// A change in progress blocks the command.
     Busy,
-    /// Not yet: this is to be known of other shards.
+    /// The command needs these records of other shards.
     Wants(Vec<Want>),
-    /// Not yet: this directory is delegated to another client.
+    /// The directory is delegated to another client.
     Held { directory: InodeId, holder: SessionId },
-    /// Not here: the name lives in a fragment of this directory.
+    /// The name belongs to a fragment of this directory.
     Fragmented(InodeId, Fragments),
-    /// It could not: the replica halts.
+    /// The store failed or is damaged, so the whole batch fails.
     Engine(EngineError),
 }
 
@@ -90,30 +91,31 @@ pub(crate) fn root<V: View>(txn: &mut Txn<'_, V>) -> Result<(), EngineError> {
     txn.insert(InodeId::ROOT, Inode { head, tail: Vec::new() })
 }
 
-/// Carries out one command.
+/// Applies one command.
 pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Result<Reply, EngineError> {
     let op = envelope.op;
-    if let Some(errno) = forbidden(op.session, &envelope.command) {
-        return Ok(Reply::Refused(errno));
+    let facts = envelope.command.facts();
+    if !facts.sender.allows(op.session) {
+        return Ok(Reply::Refused(Errno::EPERM));
     }
-    // Ending a session forgets its replies, its own included: it is repeatable by nature.
+    // `CloseSession` deletes the session's replies, so it is not deduplicated. It is idempotent.
     if op.session == SessionId::LEADER || matches!(envelope.command, Command::CloseSession { .. }) {
-        if txn.is_behind && waits(&envelope.command) {
+        if txn.is_behind && facts.waits_for_generation {
             return Ok(Reply::Busy);
         }
-        return carry_out(txn, op, &envelope.command);
+        return execute(txn, op, &envelope.command);
     }
-    match txn.admit(op, envelope.acked)? {
-        Admission::Known(reply) => Ok(reply),
-        Admission::Stale => Ok(Reply::Stale),
-        Admission::New => {
-            if txn.is_behind && waits(&envelope.command) {
+    match txn.deduplicate(op, envelope.acked)? {
+        Dedup::Applied(reply) => Ok(reply),
+        Dedup::Stale => Ok(Reply::Stale),
+        Dedup::New => {
+            if txn.is_behind && facts.waits_for_generation {
                 return Ok(Reply::Busy);
             }
-            if envelope.command.home().iter().any(|inode| !txn.owns(inode.slot())) {
+            if facts.home.iter().any(|inode| !txn.owns(inode.slot())) {
                 return Ok(Reply::Elsewhere);
             }
-            let reply = carry_out(txn, op, &envelope.command)?;
+            let reply = execute(txn, op, &envelope.command)?;
             if reply.is_final() {
                 txn.record(op, &reply)?;
             }
@@ -122,63 +124,7 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
     }
 }
 
-/// What is done in the next generation only: all that a snapshot can show. The rest may be what this one waits for.
-fn waits(command: &Command) -> bool {
-    !matches!(
-        command,
-        Command::OpenSession
-            | Command::ReopenSession { .. }
-            | Command::CloseSession { .. }
-            | Command::JoinSession { .. }
-            | Command::ReleaseOrphans { .. }
-            | Command::Reclaim { .. }
-            | Command::ForgetSegments { .. }
-            | Command::SetShardMap(_)
-            | Command::Finish { .. }
-            | Command::Abort { .. }
-            | Command::Forget { .. }
-            | Command::PrepareDigest
-            | Command::SetDivergence(_)
-            | Command::RewindTime(_)
-            | Command::Revoke { .. }
-            | Command::Split { .. }
-            | Command::Lock { .. }
-            | Command::Stage { .. }
-            | Command::ReportStaged { .. }
-            | Command::DropHistory { .. }
-    )
-}
-
-/// What a client may not ask for.
-fn forbidden(session: SessionId, command: &Command) -> Option<Errno> {
-    let allowed = match command {
-        Command::OpenSession
-        | Command::ReopenSession { .. }
-        | Command::JoinSession { .. }
-        | Command::Reclaim { .. }
-        | Command::ForgetSegments { .. }
-        | Command::SetShardMap(_)
-        | Command::Prepare { .. }
-        | Command::Finish { .. }
-        | Command::Abort { .. }
-        | Command::Forget { .. }
-        | Command::PrepareDigest
-        | Command::SetDivergence(_)
-        | Command::RewindTime(_)
-        | Command::Revoke { .. }
-        | Command::Fragment { .. }
-        | Command::TakeNames { .. }
-        | Command::ReleaseNames { .. }
-        | Command::SetSnapshots(_)
-        | Command::DropHistory { .. }
-        | Command::Split { .. } => session == SessionId::LEADER,
-        Command::CloseSession { session: closed } => session == SessionId::LEADER || session == *closed,
-        _ => true,
-    };
-    (!allowed).then_some(Errno::EPERM)
-}
-
-fn carry_out<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
+fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
     let session = op.session;
     txn.client = session;
     let result = match command {
@@ -241,43 +187,3 @@ fn carry_out<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resu
         Err(OpError::Engine(error)) => Err(error),
     }
 }
-
-#[cfg(test)]
-#[path = "ops/ops_test.rs"]
-mod tests;
-
-#[cfg(test)]
-#[path = "ops/access_test.rs"]
-mod access_tests;
-
-#[cfg(test)]
-#[path = "ops/delegation_test.rs"]
-mod delegation_tests;
-
-#[cfg(test)]
-#[path = "ops/time_test.rs"]
-mod time_tests;
-
-#[cfg(test)]
-#[path = "ops/data_test.rs"]
-mod data_tests;
-
-#[cfg(test)]
-#[path = "ops/append_test.rs"]
-mod append_tests;
-
-#[cfg(test)]
-#[path = "ops/file_lock_test.rs"]
-mod file_lock_tests;
-
-#[cfg(test)]
-#[path = "ops/fragment_test.rs"]
-mod fragment_tests;
-
-#[cfg(test)]
-#[path = "ops/snapshots_test.rs"]
-mod snapshots_tests;
-
-#[cfg(test)]
-#[path = "ops/intent_test.rs"]
-mod intent_tests;

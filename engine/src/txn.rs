@@ -1,8 +1,9 @@
-//! One batch in the making: staged writes over a view, reads see them.
+//! The transaction of one batch: writes are staged over a view, and reads see them.
 //!
-//! Inodes, counters, sessions and totals are kept decoded and written once, at [`Txn::finish`]. Operations check everything before they
-//! stage anything, so that a refused one leaves nothing behind. Invariant: what is staged depends on the entries
-//! alone, not on how they were cut into batches; so births are set when a record changes, not when it is written.
+//! Inodes, counters, sessions and totals are cached decoded and written once, by [`Txn::finish`].
+//! There is no rollback, so commands check everything before they stage anything.
+//! Invariant: the result does not depend on how entries are batched. So a record's `birth` is set
+//! when it changes, not when it is written.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,51 +13,51 @@ use pando_types::{Generation, InodeId, SessionId, ShardId, SlotId, Snapshots, Ti
 
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
+use crate::intent_locks::IntentLocks;
 use crate::keys::inode::{self, Head, Inode};
-use crate::keys::shard::{self, State};
+use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
-use crate::keys::usage::{self, Usage};
+use crate::keys::usage::{self, SlotUsage};
 use crate::keys::{counter, layout};
 use crate::kv::{Batch, View};
-use crate::locks::Locks;
 
-mod abroad;
 mod history;
+mod remote_facts;
 mod sessions;
 mod view;
 
-pub(crate) use abroad::Abroad;
-pub(crate) use sessions::Admission;
+pub(crate) use remote_facts::RemoteFacts;
+pub(crate) use sessions::Dedup;
 
-/// See the module.
+/// The staged writes and caches of one batch.
 pub(crate) struct Txn<'v, V: View> {
     view: &'v V,
     shard: ShardId,
     fresh: bool,
-    state: State,
+    state: ShardState,
     now: Timestamp,
     staged: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    inodes: BTreeMap<InodeId, Cached>,
+    inodes: BTreeMap<InodeId, CachedInode>,
     counters: BTreeMap<SlotId, Counter>,
-    usages: BTreeMap<SlotId, Usage>,
-    /// What only snapshots hold.
-    kept: BTreeMap<SlotId, Usage>,
+    usages: BTreeMap<SlotId, SlotUsage>,
+    /// The usage that only snapshots hold.
+    snapshot_usages: BTreeMap<SlotId, SlotUsage>,
     slots: Slots,
-    locks: Arc<Locks>,
+    locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
-    changed: Vec<history::Changed>,
-    /// Its generation has ended elsewhere, and cannot yet end here.
+    changed: Vec<history::PendingVersion>,
+    /// The entry has a newer generation, which a prepared change keeps this shard from entering.
     pub is_behind: bool,
-    /// Of the command under way.
-    pub abroad: Abroad,
-    /// Whose command is under way.
+    /// The other shards' part of the current command.
+    pub remote: RemoteFacts,
+    /// The session of the current command.
     pub client: SessionId,
     sessions: sessions::Cache,
     effects: Vec<Effect>,
 }
 
-/// An inode as this batch knows it.
-struct Cached {
+/// A cached inode; `None` if it does not exist.
+struct CachedInode {
     inode: Option<Inode>,
     dirty: bool,
 }
@@ -66,51 +67,58 @@ struct Counter {
     dirty: bool,
 }
 
-/// What [`Txn::finish`] leaves.
-pub(crate) struct Finished {
+/// The result of [`Txn::finish`].
+pub(crate) struct FinishedBatch {
     pub batch: Batch,
-    pub state: Option<State>,
+    pub state: Option<ShardState>,
     pub slots: Slots,
-    pub locks: Arc<Locks>,
+    pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
     pub effects: Vec<Effect>,
 }
 
 impl<'v, V: View> Txn<'v, V> {
     /// Begins a batch; `state` is `None` before the shard's first entry.
-    pub fn new(view: &'v V, shard: ShardId, state: Option<State>, slots: Slots, locks: Arc<Locks>) -> Txn<'v, V> {
+    pub fn new(
+        view: &'v V,
+        shard: ShardId,
+        state: Option<ShardState>,
+        slots: Slots,
+        locks: Arc<IntentLocks>,
+    ) -> Txn<'v, V> {
         Txn {
             view,
             shard,
             fresh: state.is_none(),
-            state: state.unwrap_or(State::EMPTY),
+            state: state.unwrap_or(ShardState::EMPTY),
             now: Timestamp::default(),
             staged: BTreeMap::new(),
             inodes: BTreeMap::new(),
             counters: BTreeMap::new(),
             usages: BTreeMap::new(),
-            kept: BTreeMap::new(),
+            snapshot_usages: BTreeMap::new(),
             slots,
             locks,
             snapshots: Arc::default(),
             changed: Vec::new(),
             is_behind: false,
-            abroad: Abroad::default(),
+            remote: RemoteFacts::default(),
             client: SessionId::LEADER,
             sessions: sessions::Cache::default(),
             effects: Vec::new(),
         }
     }
 
-    /// The same, with what is known of snapshots.
+    /// Sets the list of snapshots that the batch starts with.
     pub fn with_snapshots(self, snapshots: Arc<Snapshots>) -> Self {
         Txn { snapshots, ..self }
     }
 
-    /// Moves the shard's clocks to an entry's stamp; neither goes back. Tells whether it is the shard's first entry.
+    /// Advances time and generation to an entry's stamps. Returns whether it is the shard's first
+    /// entry.
     pub fn begin_entry(&mut self, time: Timestamp, generation: Generation) -> bool {
         self.state.time = self.state.time.max(time);
-        self.is_behind = !self.raise(generation);
+        self.is_behind = !self.advance_generation(generation);
         self.now = self.state.time;
         std::mem::take(&mut self.fresh)
     }
@@ -126,27 +134,26 @@ impl<'v, V: View> Txn<'v, V> {
         self.shard
     }
 
-    /// Whether a slot is the shard's.
+    /// Whether the shard owns a slot.
     pub fn owns(&self, slot: SlotId) -> bool {
         self.slots.has(slot)
     }
 
-    /// What changes under way have locked.
-    pub fn locks(&self) -> &Locks {
+    /// The locks of cross-shard changes.
+    pub fn locks(&self) -> &IntentLocks {
         &self.locks
     }
 
-    /// The same, to be changed.
-    pub fn locks_mut(&mut self) -> &mut Locks {
+    pub fn locks_mut(&mut self) -> &mut IntentLocks {
         Arc::make_mut(&mut self.locks)
     }
 
-    /// The slots that are the shard's.
+    /// The slots that the shard owns.
     pub fn slots(&self) -> &Slots {
         &self.slots
     }
 
-    /// The shard has these slots from now on.
+    /// Replaces the shard's slots.
     pub fn set_slots(&mut self, slots: Slots) {
         self.staged.insert(slots::key(self.shard), Some(slots.encode()));
         self.slots = slots;
@@ -156,7 +163,7 @@ impl<'v, V: View> Txn<'v, V> {
         self.now
     }
 
-    /// What a client did earlier takes effect at its own time.
+    /// Overrides the time, for a change that a client has made earlier.
     pub fn set_now(&mut self, now: Timestamp) {
         self.now = now;
     }
@@ -178,16 +185,17 @@ impl<'v, V: View> Txn<'v, V> {
     }
 
     pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.keep_changed(&key);
+        self.save_before_change(&key);
         self.staged.insert(key, Some(value));
     }
 
     pub fn delete(&mut self, key: Vec<u8>) {
-        self.keep_changed(&key);
+        self.save_before_change(&key);
         self.staged.insert(key, None);
     }
 
-    /// Up to `limit` records of `[from, to)`, parsed in key order. Not for inodes, counters and sessions.
+    /// Up to `limit` records of `[from, to)`, parsed in key order. Not for inodes, counters and
+    /// sessions.
     pub fn scan<T>(
         &self,
         from: &[u8],
@@ -219,10 +227,11 @@ impl<'v, V: View> Txn<'v, V> {
         self.inode(id).map(|inode| inode.map(|inode| inode.head))
     }
 
-    /// An inode that must exist, to be changed. Its bytes are accounted by [`Txn::allocate`] alone.
+    /// Marks an existing inode as changed and returns it. Only [`Txn::allocate`] may change
+    /// `allocated`.
     pub fn inode_mut(&mut self, id: InodeId) -> Result<&mut Inode, EngineError> {
-        if self.keeps() {
-            self.keep_inode(id)?;
+        if self.needs_history() {
+            self.save_inode(id)?;
         }
         let birth = self.generation();
         let cached = self.load(id)?;
@@ -248,7 +257,7 @@ impl<'v, V: View> Txn<'v, V> {
     pub fn insert(&mut self, id: InodeId, inode: Inode) -> Result<(), EngineError> {
         self.state.inodes += 1;
         self.usage(id.slot())?.inodes += 1;
-        self.inodes.insert(id, Cached { inode: Some(inode), dirty: true });
+        self.inodes.insert(id, CachedInode { inode: Some(inode), dirty: true });
         Ok(())
     }
 
@@ -256,27 +265,27 @@ impl<'v, V: View> Txn<'v, V> {
     pub fn remove(&mut self, id: InodeId) -> Result<(), EngineError> {
         let allocated = self.inode_mut(id)?.head.allocated;
         self.allocate(id, 0, allocated)?;
-        self.keep_removed(id)?;
+        self.count_removed_inode(id)?;
         let wrong = || Corrupt("there are more inodes than the total".into());
         self.state.inodes = self.state.inodes.checked_sub(1).ok_or_else(wrong)?;
         let usage = self.usage(id.slot())?;
         usage.inodes = usage.inodes.checked_sub(1).ok_or_else(wrong)?;
-        self.inodes.insert(id, Cached { inode: None, dirty: true });
+        self.inodes.insert(id, CachedInode { inode: None, dirty: true });
         Ok(())
     }
 
-    fn load(&mut self, id: InodeId) -> Result<&mut Cached, EngineError> {
+    fn load(&mut self, id: InodeId) -> Result<&mut CachedInode, EngineError> {
         use std::collections::btree_map::Entry;
         match self.inodes.entry(id) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
                 let inode = self.view.get(&inode::key(id))?.map(|value| Inode::decode(&value)).transpose()?;
-                Ok(entry.insert(Cached { inode, dirty: false }))
+                Ok(entry.insert(CachedInode { inode, dirty: false }))
             }
         }
     }
 
-    /// The first slot from `first` to `last` that has anything.
+    /// The first slot in `first..=last` that has records.
     pub fn next_slot(&self, first: SlotId, last: SlotId) -> Result<Option<SlotId>, EngineError> {
         let mut found = self.usages.range(first..=last).next().map(|(slot, _)| *slot);
         self.view.scan(&first.0.to_be_bytes(), &(last.0 + 1).to_be_bytes(), &mut |key, _| {
@@ -287,27 +296,27 @@ impl<'v, V: View> Txn<'v, V> {
         Ok(found)
     }
 
-    /// Hands what this slot holds to another shard's totals: what it is.
-    pub fn give(&mut self, slot: SlotId) -> Result<Usage, EngineError> {
+    /// Subtracts a slot's usage from the shard's totals, and returns that usage.
+    pub fn subtract_usage(&mut self, slot: SlotId) -> Result<SlotUsage, EngineError> {
         let usage = *self.usage(slot)?;
-        let wrong = || Corrupt(format!("slot {slot} has more than its shard"));
+        let wrong = || Corrupt(format!("slot {slot} has a higher usage than its shard"));
         self.state.inodes = self.state.inodes.checked_sub(usage.inodes).ok_or_else(wrong)?;
         self.state.bytes = self.state.bytes.checked_sub(usage.bytes).ok_or_else(wrong)?;
         Ok(usage)
     }
 
     /// Clocks and totals.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> ShardState {
         self.state
     }
 
     /// A slot's usage, to be changed.
-    fn usage(&mut self, slot: SlotId) -> Result<&mut Usage, EngineError> {
+    fn usage(&mut self, slot: SlotId) -> Result<&mut SlotUsage, EngineError> {
         use std::collections::btree_map::Entry;
         match self.usages.entry(slot) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
-                let stored = self.view.get(&usage::key(slot))?.map(|value| Usage::decode(&value)).transpose()?;
+                let stored = self.view.get(&usage::key(slot))?.map(|value| SlotUsage::decode(&value)).transpose()?;
                 Ok(entry.insert(stored.unwrap_or_default()))
             }
         }
@@ -318,14 +327,14 @@ impl<'v, V: View> Txn<'v, V> {
         self.next_inodes(slot, 1)
     }
 
-    /// The first of so many ids in a row.
+    /// Allocates `count` consecutive ids and returns the first.
     pub fn next_inodes(&mut self, slot: SlotId, count: u32) -> Result<Option<InodeId>, EngineError> {
         if !self.counters.contains_key(&slot) {
             let stored = self.view.get(&counter::key(slot))?;
             let next = stored.map_or(Ok(counter::first(slot)), |value| counter::decode(&value))?;
             self.counters.insert(slot, Counter { next, dirty: false });
         }
-        let counter = self.counters.get_mut(&slot).expect("it was just put there");
+        let counter = self.counters.get_mut(&slot).expect("it was just inserted");
         let end = counter.next + u64::from(count);
         if (end - 1) >> InodeId::SEQUENCE_BITS != 0 {
             return Ok(None);
@@ -336,9 +345,9 @@ impl<'v, V: View> Txn<'v, V> {
     }
 
     /// Everything staged as one batch in key order, with the applied mark.
-    pub fn finish(mut self, mark: &[u8]) -> Result<Finished, EngineError> {
+    pub fn finish(mut self, mark: &[u8]) -> Result<FinishedBatch, EngineError> {
         self.stage_sessions();
-        self.keep_rest()?;
+        self.save_pending_versions()?;
         let mut staged = std::mem::take(&mut self.staged);
         for (id, cached) in std::mem::take(&mut self.inodes).into_iter().filter(|(_, cached)| cached.dirty) {
             staged.insert(inode::key(id), cached.inode.map(|inode| inode.encode()));
@@ -349,8 +358,8 @@ impl<'v, V: View> Txn<'v, V> {
         for (slot, usage) in std::mem::take(&mut self.usages) {
             staged.insert(usage::key(slot), Some(usage.encode()));
         }
-        for (slot, kept) in std::mem::take(&mut self.kept) {
-            staged.insert(usage::kept_key(slot), (kept != Usage::default()).then(|| kept.encode()));
+        for (slot, usage) in std::mem::take(&mut self.snapshot_usages) {
+            staged.insert(usage::snapshot_usage_key(slot), (usage != SlotUsage::default()).then(|| usage.encode()));
         }
         let state = (!self.fresh).then_some(self.state);
         if let Some(state) = &state {
@@ -366,7 +375,7 @@ impl<'v, V: View> Txn<'v, V> {
             }
         }
         let Txn { slots, locks, snapshots, effects, .. } = self;
-        Ok(Finished { batch, state, slots, locks, snapshots, effects })
+        Ok(FinishedBatch { batch, state, slots, locks, snapshots, effects })
     }
 }
 

@@ -1,6 +1,8 @@
-//! The engine against a small reference tree: random commands, each reply foretold, then the whole state compared and fsck clean.
+//! Compares the engine with a reference model: random commands, each reply, the whole state, and
+//! fsck.
 //!
-//! A seed is a run; the same entries must give the same bytes in any store and in any batches. `PANDO_SEED=n` runs one seed.
+//! The same entries must also give the same bytes in any store and any batches. `PANDO_SEED=n` runs
+//! one seed.
 #![allow(clippy::unwrap_used)]
 
 #[path = "model/compare.rs"]
@@ -15,8 +17,8 @@ mod hostile;
 mod random;
 #[path = "model/reference.rs"]
 mod reference;
-#[path = "model/several.rs"]
-mod several;
+#[path = "model/shards.rs"]
+mod shards;
 #[path = "model/snapshots.rs"]
 mod snapshots;
 
@@ -61,7 +63,7 @@ pub fn assert_clean(view: &impl View, what: &str) {
     assert_eq!(report.problems, Vec::<String>::new(), "{what}");
 }
 
-/// What a run leaves: its log, its store, its model.
+/// The result of a run.
 struct Run {
     log: Vec<LogEntry>,
     kv: Arc<MemKv>,
@@ -69,18 +71,18 @@ struct Run {
     coverage: Coverage,
 }
 
-/// How often each kind of command was carried out, and refused.
+/// How often each kind of command succeeded, and how often it was refused.
 type Coverage = BTreeMap<String, (u64, u64)>;
 
-/// The replies that were given, for resending.
-pub type Given = BTreeMap<OpId, (Envelope, Reply)>;
+/// The commands that were answered, with their replies, for retries.
+pub type Answered = BTreeMap<OpId, (Envelope, Reply)>;
 
 fn run(seed: u64) -> Run {
     let kv = Arc::new(MemKv::new());
     let mut engine = Engine::open(kv.clone(), SHARD).unwrap();
     let mut generator = Generator::new(seed);
     let mut model = Model::default();
-    let mut given = Given::new();
+    let mut given = Answered::new();
     let mut log = Vec::new();
     let mut effects: Vec<Effect> = Vec::new();
     let mut coverage = Coverage::new();
@@ -110,7 +112,7 @@ fn run(seed: u64) -> Run {
     Run { log, kv, model, coverage }
 }
 
-pub fn check_reply(model: &mut Model, given: &mut Given, envelope: &Envelope, reply: &Reply, seed: u64) {
+pub fn check_reply(model: &mut Model, given: &mut Answered, envelope: &Envelope, reply: &Reply, seed: u64) {
     let op = envelope.op;
     if let Some((_, first)) = given.get(&op) {
         let expected = if model.sessions.contains_key(&op.session) { first } else { &Reply::Stale };
@@ -125,7 +127,7 @@ pub fn check_reply(model: &mut Model, given: &mut Given, envelope: &Envelope, re
     }
 }
 
-/// Applies a log anew, cut into other batches.
+/// Applies a log again, in different batches.
 pub fn replay<K: Kv>(kv: Arc<K>, log: &[LogEntry], last_mark: &[u8], seed: u64) {
     let mut engine = Engine::open(kv, SHARD).unwrap();
     let mut random = Random::new(seed ^ 0xabcd);
@@ -144,7 +146,7 @@ pub fn last_mark(seed: u64) -> Vec<u8> {
 }
 
 #[test]
-fn random_commands_do_what_the_reference_tree_does() {
+fn random_commands_match_the_reference_model() {
     let mut coverage = Coverage::new();
     for seed in seeds(SEEDS) {
         let run = run(seed);
@@ -188,7 +190,7 @@ fn the_store_on_disk_has_the_same_bytes_also_when_opened_again() {
 }
 
 #[test]
-fn what_could_not_be_read_is_tried_again() {
+fn batch_can_be_retried_after_a_failed_read() {
     let run = run(3);
     let (kv, whole) = (Arc::new(MemKv::new()), Arc::new(MemKv::new()));
     let mut engine = Engine::open(kv.clone(), SHARD).unwrap();

@@ -1,6 +1,7 @@
-//! Random bytes to everything that reads bytes of others, or of a disk. The first byte says to which.
+//! Gives random bytes to every decoder of network or disk data. The first byte selects the decoder.
 //!
-//! Nothing panics, a small input takes little memory, and what was read is written and read again the same.
+//! Checks that nothing panics, that memory is bounded, and that decoded values survive a round
+//! trip.
 
 #![no_main]
 
@@ -8,11 +9,11 @@ use std::fmt::Debug;
 
 use bytes::{BufMut, BytesMut};
 use libfuzzer_sys::fuzz_target;
+use pando_types::request::{ApplyChange, RequestMessage, Response, ResponseMessage};
 use pando_types::acl::Acl;
 use pando_engine::keys::{self, KeyKind};
-use pando_fuzz::{begin_with, memory, samples};
+use pando_fuzz::{seed_with, memory, samples};
 use pando_types::limits::FRAME_BYTES_MAX;
-use pando_types::request::{Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::ShardMap;
 use pando_types::{
     Command, Errno, FsError, Generation, InodeId, LogEntry, NodeId, Reply, SegmentId, SessionId, codec,
@@ -20,7 +21,7 @@ use pando_types::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-// These two need nothing of their crates, which would bring a runtime and an object store.
+// Included by path, because their crates would bring a runtime and an object store.
 #[allow(dead_code)]
 #[path = "../../segments/src/format.rs"]
 mod format;
@@ -28,13 +29,15 @@ mod format;
 #[path = "../../rpc/src/frame.rs"]
 mod frame;
 
-/// What `frame` calls an error.
-#[derive(Debug)]
-enum RpcError {
-    TooLarge { bytes: usize },
+/// The error type that `frame` expects.
+mod error {
+    #[derive(Debug)]
+    pub enum RpcError {
+        TooLarge { bytes: usize },
+    }
 }
 
-/// The decoders beside those of stored values, which have the byte of their [`KeyKind`].
+/// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
 const DECODERS: [fn(&[u8]); 9] = [
     message::<LogEntry>,
     message::<Command>,
@@ -47,12 +50,12 @@ const DECODERS: [fn(&[u8]); 9] = [
     frames,
 ];
 
-begin_with!(|| {
+seed_with!(|| {
     let with = |first: u8, rest: &[u8]| [&[first][..], rest].concat();
     let mut all = Vec::new();
-    for (at, command) in samples::commands().into_iter().enumerate() {
+    for (at, command) in samples::commands().into_iter().chain(samples::every_command()).enumerate() {
         let entry = samples::entry(at as u64 + 1, command.clone());
-        let request = Request::Change(entry.commands[0].clone());
+        let request = ApplyChange::first_try(entry.commands[0].clone());
         let map = ShardMap::single(NodeId(1), "host:1".into());
         let session = samples::SESSION;
         let request = RequestMessage {
@@ -60,7 +63,7 @@ begin_with!(|| {
             epoch: map.epoch,
             generation: Generation::FIRST,
             session,
-            request,
+            user: None, request: request.into(),
         };
         let result = if at % 2 == 0 { Ok(Response::ShardMap(map)) } else { Err(FsError::user(Errno::EIO)) };
         let response = ResponseMessage::new(result);
@@ -109,11 +112,11 @@ macro_rules! round_trip {
 fn value(kind: KeyKind, bytes: &[u8]) {
     use keys::{
         counter, dentry::Dentry, file_lock::FileLocks, history, inode::Inode, intent, moving, op_result::OpResults, orphan::Orphan, schedule, segment, session,
-        shard, shard_map, slots::Slots, snapshot_name, snapshot_owner, snapshots, staged, usage::Usage, xattr,
+        shard, shard_map, slots::Slots, snapshot_name, snapshot_owner, snapshots, staged, usage::SlotUsage, xattr,
     };
     match kind {
         KeyKind::Counter => round_trip!(bytes, counter::decode, |next: &u64| counter::encode(*next)),
-        KeyKind::Usage | KeyKind::Kept => round_trip!(bytes, Usage::decode, Usage::encode),
+        KeyKind::Usage | KeyKind::SnapshotUsage => round_trip!(bytes, SlotUsage::decode, SlotUsage::encode),
         KeyKind::Inode => {
             round_trip!(bytes, Inode::decode, Inode::encode);
             let _ = Inode::decode(bytes).map(|inode| keys::delegation::Delegation::decode(&inode.tail));
@@ -125,10 +128,10 @@ fn value(kind: KeyKind, bytes: &[u8]) {
             round_trip!(bytes, decode, |(_, extent, birth): &(_, _, Generation)| keys::extent::encode(extent, *birth));
         }
         KeyKind::Xattr | KeyKind::Backlink => drop(xattr::decode(bytes.to_vec())),
-        KeyKind::Orphan | KeyKind::OrphanOf => round_trip!(bytes, Orphan::decode, Orphan::encode),
+        KeyKind::Orphan | KeyKind::OrphanIndex => round_trip!(bytes, Orphan::decode, Orphan::encode),
         KeyKind::Segment => round_trip!(bytes, segment::Segment::decode, segment::Segment::encode),
         KeyKind::DeadSegment => round_trip!(bytes, segment::decode_dead, |length: &u64| segment::encode_dead(*length)),
-        KeyKind::State => round_trip!(bytes, shard::State::decode, shard::State::encode),
+        KeyKind::State => round_trip!(bytes, shard::ShardState::decode, shard::ShardState::encode),
         KeyKind::Applied | KeyKind::Removed => drop(shard::decode_applied(bytes)),
         KeyKind::Session => round_trip!(bytes, session::Session::decode, session::Session::encode),
         KeyKind::OpResult => round_trip!(bytes, OpResults::decode, OpResults::encode),
@@ -140,7 +143,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Moving => round_trip!(bytes, moving::decode, moving::encode),
         KeyKind::Staged => round_trip!(bytes, staged::decode, |place: &String| staged::encode(place)),
         KeyKind::Snapshots => round_trip!(bytes, snapshots::decode, snapshots::encode),
-        KeyKind::History | KeyKind::HistoryByTime => drop(history::decode(bytes)),
+        KeyKind::History | KeyKind::HistoryIndex => drop(history::decode(bytes)),
         KeyKind::SnapshotName => drop((snapshot_name::decode(bytes, &[1; 17]), snapshot_name::decode(b"directory", bytes))),
         KeyKind::Divergence => drop(keys::divergence::decode(bytes)),
         KeyKind::SnapshotOwner => drop((snapshot_owner::parse(bytes), snapshot_owner::decode(bytes))),
@@ -154,7 +157,7 @@ fn key(bytes: &[u8]) {
     let _ = (keys::segment::parse(bytes), keys::orphan::parse_index(bytes), keys::intent::parse(bytes));
     let _ = (keys::moving::parse(bytes), keys::session::parse(rest), keys::op_result::parse(rest));
     let _ = (keys::extent::decode(bytes, &[1; 33]), keys::staged::parse(rest));
-    let _ = (keys::history::parse(bytes), keys::history::parse_by_time(bytes));
+    let _ = (keys::history::parse(bytes), keys::history::parse_index(bytes));
 }
 
 fn acl(bytes: &[u8]) {
@@ -163,7 +166,7 @@ fn acl(bytes: &[u8]) {
     let _ = (acl.mode(), acl.equivalent_mode(), acl.inherit(0o777), acl.permits((1, 2), 3, 4));
 }
 
-/// The end of a segment, as it is and with checksums that are right, which random bytes never have.
+/// Decodes the end of a segment twice: as given, and with correct checksums added.
 fn segment(bytes: &[u8]) {
     let id = SegmentId { session: SessionId(1), sequence: 2 };
     let _ = format::decode_tail(id, bytes, bytes.len() as u64);
@@ -194,7 +197,7 @@ fn frames(bytes: &[u8]) {
         match frame::take(&mut input) {
             Ok(Some((id, body))) => frame::put(&mut output, id, &body).expect("a frame that has come can be sent"),
             Ok(None) => break,
-            Err(RpcError::TooLarge { bytes }) => return assert!(!(8..=FRAME_BYTES_MAX).contains(&bytes)),
+            Err(error::RpcError::TooLarge { bytes }) => return assert!(!(8..=FRAME_BYTES_MAX).contains(&bytes)),
         }
     }
     assert_eq!([&output[..], &input[..]].concat(), bytes);

@@ -1,4 +1,4 @@
-//! Valid values: what a client sends when it makes, writes, names and removes files, and the records that this leaves.
+//! Valid seed inputs: commands, and the records that they produce.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use pando_types::command::{
     AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode, XattrMode,
 };
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
-use pando_types::locks::{Flavour, Lock, LockChange, Owner};
+use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
 use pando_types::{
     Command, Envelope, Extent, FileName, FileRange, Generation, InodeId, LogEntry, OpId, SegmentId, SessionId, ShardId,
-    Schedule, SlotId, Snapshot, Snapshots, Timestamp, XattrName,
+    Schedule, SlotId, Snapshot, Snapshots, Timestamp, XattrName, codec,
 };
 
 /// The shard of all samples.
@@ -30,15 +30,15 @@ pub fn entry(sequence: u64, command: Command) -> LogEntry {
 
 /// The entry that opens the client's session.
 pub fn opening() -> LogEntry {
-    led(Command::OpenSession)
+    leader_entry(Command::OpenSession)
 }
 
-fn led(command: Command) -> LogEntry {
+fn leader_entry(command: Command) -> LogEntry {
     let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command };
     LogEntry { time: Timestamp(1000), generation: Generation::FIRST, commands: vec![envelope] }
 }
 
-/// One command of each kind that clients send, in an order in which most of them do something.
+/// A client's commands, in an order in which most of them succeed.
 pub fn commands() -> Vec<Command> {
     let name = |text: &str| FileName::new(text.as_bytes()).expect("a valid name");
     let xattr = XattrName::new(b"user.a").expect("a valid name");
@@ -110,17 +110,17 @@ pub fn commands() -> Vec<Command> {
     ]
 }
 
-/// The same as entries, with a snapshot in between: what is changed after it is kept as history.
+/// The scenario as log entries, with a snapshot in the middle so that history is written.
 pub fn entries() -> Vec<LogEntry> {
     let commands = commands().into_iter().enumerate();
     let mut entries: Vec<LogEntry> = commands.map(|(at, command)| entry(at as u64 + 1, command)).collect();
     let (version, upto) = (1, Generation::FIRST);
     let live = vec![Snapshot { generation: upto, directory: ROOT }];
-    entries.insert(entries.len() / 2, led(Command::SetSnapshots(Box::new(Snapshots { version, upto, live }))));
+    entries.insert(entries.len() / 2, leader_entry(Command::SetSnapshots(Box::new(Snapshots { version, upto, live }))));
     entries
 }
 
-/// Everything that is stored after these entries, and in between.
+/// All records that exist after any of the entries.
 pub fn records() -> Vec<(Vec<u8>, Vec<u8>)> {
     let kv = Arc::new(MemKv::new());
     let mut engine = Engine::open(kv.clone(), SHARD).expect("an empty store");
@@ -137,4 +137,14 @@ pub fn records() -> Vec<(Vec<u8>, Vec<u8>)> {
     records.sort();
     records.dedup();
     records
+}
+
+/// One command of every variant, so that a new command needs no sample of its own.
+///
+/// Bytes of 1 decode as any field: the number 1, `Some`, a list of one, an enum's second variant.
+pub fn every_command() -> Vec<Command> {
+    let with_tag = |tag: u8| {
+        (0..256).find_map(|ones| codec::decode(&[vec![codec::VERSION, tag], vec![1; ones]].concat()).ok())
+    };
+    (0..128).filter_map(with_tag).collect()
 }

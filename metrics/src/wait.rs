@@ -20,7 +20,7 @@ pub enum Wait {
     Store,
     /// A commit that another task carries out: store, then metadata.
     SharedCommit,
-    /// Room in the client's buffers.
+    /// Free space in the client's buffers.
     Memory,
     /// The disk of the local cache.
     LocalCache,
@@ -53,7 +53,7 @@ pub(crate) const NAMES: [&str; Wait::Other as usize + 1] = [
     "other",
 ];
 
-/// What one poll has to tell.
+/// The notes that marked futures leave during one poll.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Note {
     pub wait: Option<Wait>,
@@ -66,7 +66,7 @@ thread_local! {
 
 /// Notes the op id of a change, by which the lines of a mount and a server can be matched.
 pub fn note_op_id(request: &Request) {
-    if let Request::Change(envelope) | Request::ChangeAgain(envelope) = request {
+    if let Some(envelope) = request.envelope() {
         NOTE.set(Note { op_id: Some(envelope.op), ..NOTE.get() });
     }
 }

@@ -1,24 +1,33 @@
-//! Segments: the immutable objects that hold file bytes, and the store that keeps them.
+//! Segments, the immutable objects that hold file bytes, and the object store that keeps them.
 //!
-//! [`Writer`] packs bytes into a segment, [`Store`] keeps it in a local directory or in S3 and reads it back, checked.
-//! Not here: which segment a file's bytes are in (extents, kept by the metadata servers), when a segment is written
-//! (the client) and when it is deleted (the metadata servers' gc). Only this crate knows object_store.
+//! [`Writer`] packs bytes into a segment. [`Store`] keeps segments in a directory or in S3, and
+//! verifies them when it reads. Only this crate uses object_store.
 //!
-//! Invariants: an object is written once under a name of its own, and nothing depends on conditional puts; what
-//! [`Store::read`] returns is what was written, or an error; a put that returned is durable.
+//! Not here: which segment holds a file's bytes (the extents on the metadata servers), when a
+//! segment is written (the client), and when it is deleted (the servers' collector).
+//!
+//! Invariants:
+//! - Each name is only used for one content, so nothing depends on conditional puts.
+//! - [`Store::read`] returns the written bytes or an error.
+//! - A segment is durable when its put returns.
 
 pub mod error;
 pub mod faults;
 pub mod format;
-#[cfg(test)]
-#[path = "../tests/s3/mock.rs"]
-mod mock;
-mod reader;
 pub mod store;
 pub mod writer;
 
 pub use error::SegmentError;
-pub use faults::{Fault, Faults, Operation};
-pub use format::Owner;
-pub use store::{Disk, Environment, Listed, RetryPolicy, Store, StoreConfig};
+pub use faults::{Fault, StoreFaults, StoreOperation};
+pub use format::SegmentOwner;
+pub use store::{Disk, Environment, Listed, Store, StoreConfig, StoreRetryPolicy};
 pub use writer::Writer;
+
+#[deprecated(note = "use `StoreRetryPolicy`")]
+pub type RetryPolicy = StoreRetryPolicy;
+#[deprecated(note = "use `StoreFaults`")]
+pub type Faults = StoreFaults;
+#[deprecated(note = "use `StoreOperation`")]
+pub type Operation = StoreOperation;
+#[deprecated(note = "use `SegmentOwner`")]
+pub type Owner = SegmentOwner;

@@ -1,11 +1,16 @@
-//! Where segments are kept: a local directory or an S3 bucket.
+//! The object store for segments: a local directory or an S3 bucket.
 //!
-//! Objects are named `CLUSTER/HH/SESSION-SEQUENCE` below the store's address: HH is a hash of the rest, so that a store
-//! that splits by prefix spreads them; session and sequence are in hex.
-//! Not here: the layout of objects ([`crate::format`]), what is deleted when (the metadata servers' gc).
+//! Objects are named `CLUSTER/HH/SESSION-SEQUENCE` (in hex) below the store's address. HH is a hash
+//! of the segment id, which spreads the load in a store that partitions by prefix.
 //!
-//! Invariants: a name's hash never changes, since objects are found by it; a put that returned is durable; errors name
-//! the store and, where there is one, the segment; no error and no log line holds a secret.
+//! Not here: the layout of objects ([`crate::format`]), when segments are deleted (the servers'
+//! collector).
+//!
+//! Invariants:
+//! - The hash function never changes, because existing objects are found by it.
+//! - A segment is durable when its put returns.
+//! - An error names the store, and the segment if there is one.
+//! - No error or log line contains a secret.
 
 mod classify;
 mod credentials;
@@ -13,8 +18,12 @@ mod environment;
 mod identity;
 mod listing;
 mod local;
-mod measure;
-pub(crate) mod objects;
+mod metrics;
+#[cfg(test)]
+#[path = "../tests/s3/mock.rs"]
+mod mock;
+mod objects;
+mod reader;
 mod retry;
 mod s3;
 mod throttle;
@@ -36,20 +45,21 @@ use pando_types::request::MountInfo;
 pub use self::environment::Environment;
 pub use self::local::Disk;
 use self::objects::Objects;
-pub use self::retry::RetryPolicy;
+use self::reader::Reader;
+pub use self::retry::StoreRetryPolicy;
 use crate::error::SegmentError;
-use crate::faults::Faults;
-use crate::format::{self, Owner};
-use crate::reader::Reader;
+use crate::faults::StoreFaults;
+use crate::format::{self, SegmentOwner};
 
 /// Where a cluster's segments are. Credentials are never part of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreConfig {
     /// `file:///ABSOLUTE/DIRECTORY` or `s3://BUCKET[/PREFIX]`.
     pub url: String,
-    /// URL of an S3-compatible store; without it the AWS variables and files are asked, then AWS's own is used.
+    /// The URL of an S3-compatible store. The default comes from the AWS variables and files, and
+    /// otherwise is AWS itself.
     pub s3_endpoint: Option<String>,
-    /// The cluster's id: the folder that keeps it apart from other clusters in the same place.
+    /// The cluster's id. It names the folder that separates clusters in the same store.
     pub cluster: String,
 }
 
@@ -60,7 +70,7 @@ impl From<&MountInfo> for StoreConfig {
     }
 }
 
-/// A segment that was found in the store.
+/// A listed segment: its id, the size of its object, and its age.
 pub type Listed = (SegmentId, u64, Duration);
 
 /// The object store of one cluster. Clones share their connections and caches.
@@ -71,13 +81,15 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store, with credentials from the process's environment. A directory must exist, and gets the cluster's
-    /// folders; a bucket is not asked yet ([`Store::check`]).
+    /// Opens the store with credentials from the process's environment. A directory must exist, and
+    /// the cluster's folders are created in it. A bucket gets no request yet (see
+    /// [`Store::check`]).
     pub async fn open(config: &StoreConfig) -> Result<Store, SegmentError> {
         Store::open_in(config, Environment::of_process()).await
     }
 
-    /// As [`Store::open`], for a cluster that has used the store before: a directory of the same name on another machine is not taken for it.
+    /// Like [`Store::open`], for a cluster that has used the store before. Refuses a directory
+    /// without the cluster's folder, such as one with the same path on another machine.
     pub async fn find(config: &StoreConfig) -> Result<Store, SegmentError> {
         Store::find_in(config, Environment::of_process()).await
     }
@@ -100,19 +112,19 @@ impl Store {
     /// As [`Store::open`], with the given variables in place of the process's.
     pub async fn open_in(config: &StoreConfig, environment: Environment) -> Result<Store, SegmentError> {
         let config = config.clone();
-        // Files are read and folders are made.
+        // Opening reads files and creates folders.
         tokio::task::spawn_blocking(move || open_blocking(&config, &environment))
             .await
-            .unwrap_or_else(|e| Err(address_error("...", &format!("its opening was cut off: {e}"))))
+            .unwrap_or_else(|e| Err(address_error("...", &format!("opening it was interrupted: {e}"))))
     }
 
-    /// The same store with faults in its way.
-    pub fn with_faults(self, faults: Faults) -> Store {
+    /// The same store with fault injection.
+    pub fn with_faults(self, faults: StoreFaults) -> Store {
         self.rebuilt(|objects| objects.faults = Some(faults))
     }
 
-    /// The same store with another schedule of retries.
-    pub fn with_retry(self, policy: RetryPolicy) -> Store {
+    /// The same store with another retry policy.
+    pub fn with_retry(self, policy: StoreRetryPolicy) -> Store {
         self.rebuilt(|objects| objects.policy = policy)
     }
 
@@ -126,86 +138,86 @@ impl Store {
         &self.reader.objects
     }
 
-    /// Whether the store can be reached, listed, written and read, tried with an object that is deleted again. Fails
-    /// within seconds, for a person waits.
+    /// Checks that the store can list, write, read and delete, using a temporary object. Fails
+    /// within seconds, because a person is waiting.
     pub async fn check(&self) -> Result<(), SegmentError> {
-        let objects = self.objects().impatient();
+        let objects = self.objects().interactive();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let probe = self.cluster.clone().join(format!("probe-{:x}-{now:x}", std::process::id()));
         let content = Bytes::from_static(b"written by a check of pando; may be deleted");
-        // First, since some servers make a bucket that is written to. Nothing was ever stored below
-        // this prefix, so a versioned bucket has no delete markers to skip.
-        objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.refuse(failure))?;
+        // List first, because some servers create a missing bucket on a write. The prefix is new,
+        // so a versioned bucket has no delete markers to skip.
+        objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.to_error(failure))?;
         // A key that may not delete would leave a probe behind at each start.
-        objects.delete(&probe).await.map_err(|failure| objects.refuse(failure))?;
+        objects.delete(&probe).await.map_err(|failure| objects.to_error(failure))?;
         let tried = async {
             objects.put(&probe, vec![content.clone()]).await?;
             objects.read(&probe, GetRange::Suffix(content.len() as u64)).await
         };
         let tried = tried.await;
-        // Also after a failure: the put may have been done.
+        // Delete even after a failure, because the put may have taken effect.
         let deleted = objects.delete(&probe).await;
-        let found = tried.map_err(|failure| objects.refuse(failure))?;
-        deleted.map_err(|failure| objects.refuse(failure))?;
+        let found = tried.map_err(|failure| objects.to_error(failure))?;
+        deleted.map_err(|failure| objects.to_error(failure))?;
         match found.bytes == content {
             true => Ok(()),
             false => Err(objects.failed("a probe came back with other bytes", false)),
         }
     }
 
-    /// Stores a segment made by [`crate::Writer::finish`]; it is durable when this returns. Retries what may pass. The
-    /// same content may be put again, also under another name.
+    /// Durably stores a segment from [`crate::Writer::finish`]. Retries transient errors. The same
+    /// content may be stored again, also under another id.
     pub async fn put(&self, id: SegmentId, object: Vec<Bytes>) -> Result<(), SegmentError> {
         let mut object = object;
         object.push(Bytes::copy_from_slice(&format::encode_seal(id)));
         let checks = self.reader.checks_of(id, &object);
         let objects = self.objects();
-        objects.require_room(object.iter().map(|part| part.len() as u64).sum()).await?;
-        objects.put(&self.key(id), object).await.map_err(|failure| objects.refuse(failure))?;
-        // Who wrote it is likely to read it: one trip less.
+        objects.require_space(object.iter().map(|part| part.len() as u64).sum()).await?;
+        objects.put(&self.key(id), object).await.map_err(|failure| objects.to_error(failure))?;
+        // The writer is likely to read the segment, and then saves a request.
         if let Some(checks) = checks {
             self.reader.remember(id, checks);
         }
         Ok(())
     }
 
-    /// Puts a segment of this store into another one, too, after checking all of it.
+    /// Verifies a whole segment and copies it to another store.
     pub async fn copy_to(&self, id: SegmentId, other: &Store) -> Result<(), SegmentError> {
-        let object = self.reader.whole(id, self.key(id)).await?;
+        let object = self.reader.read_whole(id, self.key(id)).await?;
         let objects = other.objects();
-        objects.require_room(object.len() as u64).await?;
-        objects.put(&other.key(id), vec![object]).await.map_err(|failure| objects.refuse(failure))
+        objects.require_space(object.len() as u64).await?;
+        objects.put(&other.key(id), vec![object]).await.map_err(|failure| objects.to_error(failure))
     }
 
-    /// Reads a range of a segment's data, checked. Fetches the 64 KiB blocks around the range and no more; what is
-    /// returned is a slice of them.
+    /// Reads and verifies a range of a segment's data. Fetches only the 64 KiB blocks around the
+    /// range, and returns a slice of them.
     pub async fn read(&self, id: SegmentId, range: Range<u64>) -> Result<Bytes, SegmentError> {
         self.reader.read(id, self.key(id), range).await
     }
 
-    /// The same with all of these blocks, and where the first one begins.
+    /// Like [`Store::read`], but returns the whole blocks and the offset of the first.
     pub async fn read_around(&self, id: SegmentId, range: Range<u64>) -> Result<(u64, Bytes), SegmentError> {
         self.reader.read_around(id, self.key(id), range).await
     }
 
-    /// What is fetched at least for a byte of a segment's data, if that is known without asking: a reader of few bytes may want the rest.
+    /// The block that a read at offset `at` would fetch, if that is known without a request. A
+    /// caller that needs few bytes may want to cache the rest.
     pub fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
         self.reader.block(id, at)
     }
 
-    /// Whose bytes a segment holds, and how many there are: for checks and repairs.
-    pub async fn owners(&self, id: SegmentId) -> Result<(Vec<Owner>, u64), SegmentError> {
+    /// The owner table and the data length of a segment, for checks and repairs.
+    pub async fn owners(&self, id: SegmentId) -> Result<(Vec<SegmentOwner>, u64), SegmentError> {
         self.reader.owners(id, self.key(id)).await
     }
 
-    /// Deletes a segment; one that is not there is fine.
+    /// Deletes a segment. Succeeds if the segment does not exist.
     pub async fn delete(&self, id: SegmentId) -> Result<(), SegmentError> {
         self.reader.forget(id);
-        self.objects().delete(&self.key(id)).await.map_err(|failure| self.objects().refuse(failure))
+        self.objects().delete(&self.key(id)).await.map_err(|failure| self.objects().to_error(failure))
     }
 
-    /// All segments of the cluster, each with its bytes in the store and the time since it was stored, in no order.
-    /// Other objects are passed over.
+    /// Lists all segments of the cluster, in no particular order. Skips other objects.
     pub fn list(&self) -> BoxStream<'static, Result<Listed, SegmentError>> {
         let objects = self.objects().clone();
         let depth = self.cluster.parts().count();
@@ -215,40 +227,40 @@ impl Store {
             .filter_map(move |found| {
                 let item = match found {
                     Ok(meta) => listed(&meta, depth, now).map(Ok),
-                    Err(failure) => Some(Err(objects.refuse(failure))),
+                    Err(failure) => Some(Err(objects.to_error(failure))),
                 };
                 std::future::ready(item)
             })
             .boxed()
     }
 
-    /// Removes files that puts cut off by a crash have left in a local directory, if they are older than this, and
-    /// answers how many. [`Store::list`] does not show them. A bucket never has any.
+    /// Removes temporary files of interrupted puts that are older than `older_than`, and returns
+    /// their number. Only a directory has such files, and [`Store::list`] does not show them.
     pub async fn sweep_unfinished(&self, older_than: Duration) -> Result<u64, SegmentError> {
         let objects = self.objects();
         let Some(directory) = &objects.directory else { return Ok(0) };
         let folder = directory.join(self.cluster.as_ref());
         let swept = tokio::task::spawn_blocking(move || local::sweep_unfinished(&folder, older_than)).await;
-        let swept = swept.map_err(|_| objects.failed("its sweep was cut off", false))?;
+        let swept = swept.map_err(|_| objects.failed("the removal of temporary files was interrupted", false))?;
         swept.map_err(|e| classify::classify_io(&e, &objects.name))
     }
 
-    /// Bytes of the file system under a local directory: all, and free. A bucket has no bounds. May wait for a disk.
+    /// The total and free bytes of a directory's file system, or `None` for a bucket. May block.
     pub fn space(&self) -> Option<(u64, u64)> {
         local::space(self.objects().directory.as_deref()?)
     }
 
-    /// A number that grows while transfers that already take long keep moving bytes.
+    /// A counter that grows while slow transfers make progress.
     pub fn slow_progress(&self) -> u64 {
         self.objects().slow_progress.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// See [`RetryPolicy::visibility_delay`].
+    /// See [`StoreRetryPolicy::visibility_delay`].
     pub fn visibility_delay(&self) -> Duration {
         self.objects().policy.visibility_delay
     }
 
-    /// The directory of a local store, if it is not there: its disk may not be mounted.
+    /// The cluster's directory in a local store, if it is missing. Its disk may not be mounted.
     pub fn missing_directory(&self) -> Option<PathBuf> {
         let directory = self.objects().directory.as_ref()?.join(self.cluster.as_ref());
         (!directory.is_dir()).then_some(directory)
@@ -270,7 +282,7 @@ fn listed(meta: &ObjectMeta, depth: usize, now: SystemTime) -> Option<Listed> {
     Some((id, meta.size, now.duration_since(stored).unwrap_or_default()))
 }
 
-/// One of 256 folders, equally likely for sessions and sequences that count up (the finish of splitmix64).
+/// Chooses one of 256 folders, uniformly even for consecutive ids (the finalizer of splitmix64).
 fn name_hash(id: SegmentId) -> u8 {
     let mut mixed = id.session.0.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(id.sequence);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -280,8 +292,8 @@ fn name_hash(id: SegmentId) -> u8 {
 
 fn open_blocking(config: &StoreConfig, environment: &Environment) -> Result<Store, SegmentError> {
     let url = config.url.as_str();
-    let sane = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
-    if config.cluster.is_empty() || config.cluster.len() > 64 || !config.cluster.bytes().all(sane) {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
+    if config.cluster.is_empty() || config.cluster.len() > 64 || !config.cluster.bytes().all(is_allowed) {
         let why = format!("the cluster id {:?} is not 1 to 64 letters, digits, - or _", config.cluster);
         return Err(address_error(url, &why));
     }
@@ -310,11 +322,11 @@ fn open_s3(
     environment: &Environment,
 ) -> Result<(Objects, Path), SegmentError> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-    let sane = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     if bucket.contains('@') || bucket.contains(':') {
-        return Err(address_error("s3://...", "credentials do not belong into it"));
+        return Err(address_error("s3://...", "it must not contain credentials"));
     }
-    if bucket.is_empty() || !bucket.bytes().all(sane) {
+    if bucket.is_empty() || !bucket.bytes().all(is_allowed) {
         return Err(address_error(url, "it names no bucket"));
     }
     let prefix = Path::parse(prefix.trim_matches('/')).map_err(|_| address_error(url, "its prefix is not a path"))?;
@@ -335,4 +347,4 @@ fn address_error(url: &str, why: &str) -> SegmentError {
 mod tests;
 
 #[cfg(test)]
-mod patience_test;
+mod slow_store_test;

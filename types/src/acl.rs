@@ -1,28 +1,28 @@
-//! POSIX ACLs by Linux's rules: its xattr form (version 2), validity, inheritance, and how they follow the mode.
+//! POSIX ACLs by the rules of Linux: xattr form (version 2), validity, inheritance and chmod.
 //!
-//! Pure. Invariant: an [`Acl`] that exists is valid as `posix_acl_valid` has it: one entry each for owner, group and others, entries in
-//! order, a mask when any user or group is named.
+//! Invariant: every [`Acl`] is valid by `posix_acl_valid`: one entry each for owner, group and
+//! others, entries in order, and a mask if any user or group is named.
 
 use crate::error::Errno;
 
-/// Where the access ACL is stored.
+/// The xattr that stores the access ACL.
 pub const ACCESS_XATTR: &[u8] = b"system.posix_acl_access";
-/// Where a directory's default ACL is stored.
+/// The xattr that stores a directory's default ACL.
 pub const DEFAULT_XATTR: &[u8] = b"system.posix_acl_default";
 /// Read, write and execute of owner, group and others.
 pub const PERMISSION_BITS: u32 = 0o777;
-/// May be read, of one of the three.
+/// The read bit of one permission class.
 pub const READ: u32 = 4;
-/// May be written.
+/// The write bit.
 pub const WRITE: u32 = 2;
-/// May be run; of a directory: may be walked through.
+/// The execute bit; for a directory, the search bit.
 pub const EXECUTE: u32 = 1;
 
 const XATTR_VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
 const NO_ID: u32 = u32::MAX;
 
-/// Whom an entry is about. The order is the order in an ACL.
+/// The subject of an ACL entry. The variants are in the order of the entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Tag {
     Owner,
@@ -48,7 +48,7 @@ impl Tag {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Entry {
+struct AclEntry {
     tag: Tag,
     permissions: u16,
     id: u32,
@@ -57,11 +57,12 @@ struct Entry {
 /// A valid ACL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acl {
-    entries: Vec<Entry>,
+    entries: Vec<AclEntry>,
 }
 
 impl Acl {
-    /// Reads Linux's xattr form; `None` for an ACL without entries. EINVAL, EOPNOTSUPP (another version).
+    /// Reads Linux's xattr form; `None` for an ACL without entries. EINVAL, EOPNOTSUPP (another
+    /// version).
     pub fn decode(bytes: &[u8]) -> Result<Option<Acl>, Errno> {
         let (version, entries) = bytes.split_first_chunk().ok_or(Errno::EINVAL)?;
         if u32::from_le_bytes(*version) != XATTR_VERSION {
@@ -91,19 +92,20 @@ impl Acl {
         bytes
     }
 
-    /// The permission bits that `stat` shows for it: the mask stands for the group.
+    /// The permission bits that `stat` shows. If there is a mask, it gives the group bits.
     pub fn mode(&self) -> u32 {
         let group = if self.find(Mask).is_some() { Mask } else { OwningGroup };
         [(Owner, 6), (group, 3), (Other, 0)].into_iter().map(|(tag, shift)| self.permissions(tag) << shift).sum()
     }
 
-    /// The mode that says the same, if one can: there are no named entries and no mask.
+    /// The mode that grants the same permissions, if the ACL has no named entries and no mask.
     pub fn equivalent_mode(&self) -> Option<u32> {
         let plain = self.entries.iter().all(|entry| matches!(entry.tag, Owner | OwningGroup | Other));
         plain.then(|| self.mode())
     }
 
-    /// The access ACL and permission bits of what is made with `mode` under this default ACL (`posix_acl_create`).
+    /// The access ACL and permission bits of an inode that is created with `mode` under this
+    /// default ACL (`posix_acl_create`).
     pub fn inherit(&self, mode: u32) -> (Acl, u32) {
         let mut access = self.clone();
         let group = if self.find(Mask).is_some() { Mask } else { OwningGroup };
@@ -120,8 +122,8 @@ impl Acl {
         (access, permissions)
     }
 
-    /// Whether it grants all of these (bits of [`READ`], [`WRITE`], [`EXECUTE`]) to a user with one group who is not the owner
-    /// (`posix_acl_permission`).
+    /// Whether the ACL grants all `wanted` bits ([`READ`], [`WRITE`], [`EXECUTE`]) to a user who
+    /// has one group and is not the owner (`posix_acl_permission`).
     pub fn permits(&self, (uid, gid): (u32, u32), owning_group: u32, wanted: u32) -> bool {
         self.permits_groups(uid, &[gid], owning_group, wanted)
     }
@@ -129,11 +131,11 @@ impl Acl {
     /// As [`Acl::permits`], for a user with several groups.
     pub fn permits_groups(&self, uid: u32, gids: &[u32], owning_group: u32, wanted: u32) -> bool {
         let mask = self.find(Mask).map_or(7, |entry| u32::from(entry.permissions));
-        let grants = |entry: &Entry| u32::from(entry.permissions) & wanted == wanted;
+        let grants = |entry: &AclEntry| u32::from(entry.permissions) & wanted == wanted;
         if let Some(entry) = self.entries.iter().find(|entry| entry.tag == User && entry.id == uid) {
             return grants(entry) && mask & wanted == wanted;
         }
-        let of_group = |entry: &&Entry| match entry.tag {
+        let of_group = |entry: &&AclEntry| match entry.tag {
             OwningGroup => gids.contains(&owning_group),
             Group => gids.contains(&entry.id),
             _ => false,
@@ -145,7 +147,7 @@ impl Acl {
         }
     }
 
-    /// The mode was set (`posix_acl_chmod`): owner, others, and the mask or the group follow.
+    /// Updates the entries of owner, others, and mask or group to a new mode (`posix_acl_chmod`).
     pub fn chmod(&mut self, mode: u32) {
         let group = if self.find(Mask).is_some() { Mask } else { OwningGroup };
         for entry in &mut self.entries {
@@ -159,7 +161,7 @@ impl Acl {
         }
     }
 
-    fn find(&self, tag: Tag) -> Option<&Entry> {
+    fn find(&self, tag: Tag) -> Option<&AclEntry> {
         self.entries.iter().find(|entry| entry.tag == tag)
     }
 
@@ -168,17 +170,17 @@ impl Acl {
     }
 }
 
-fn decode_entry(bytes: &[u8]) -> Option<Entry> {
+fn decode_entry(bytes: &[u8]) -> Option<AclEntry> {
     let tag = Tag::from_wire(u16::from_le_bytes([bytes[0], bytes[1]]))?;
     let id = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
     let named = matches!(tag, User | Group);
     let entry =
-        Entry { tag, permissions: u16::from_le_bytes([bytes[2], bytes[3]]), id: if named { id } else { NO_ID } };
+        AclEntry { tag, permissions: u16::from_le_bytes([bytes[2], bytes[3]]), id: if named { id } else { NO_ID } };
     (!named || id != NO_ID).then_some(entry)
 }
 
 /// `posix_acl_valid`: owner, users, owning group, groups, mask, others, in this order.
-fn is_valid(entries: &[Entry]) -> bool {
+fn is_valid(entries: &[AclEntry]) -> bool {
     let count = |tag| entries.iter().filter(|entry| entry.tag == tag).count();
     let named = count(User) + count(Group) > 0;
     let once = [Owner, OwningGroup, Other].into_iter().all(|tag| count(tag) == 1);
@@ -204,7 +206,7 @@ mod tests {
     const NONE: u32 = u32::MAX;
 
     #[test]
-    fn reads_what_setfacl_writes_and_writes_it_back() {
+    fn setfacl_bytes_round_trip() {
         // setfacl -m u:1000:rw file (mode 0644), as getfattr -e hex shows it.
         let bytes = acl(&[(1, 6, NONE), (2, 6, 1000), (4, 4, NONE), (16, 6, NONE), (32, 4, NONE)]);
         let parsed = Acl::decode(&bytes).unwrap().unwrap();
@@ -215,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_linux_refuses() {
+    fn invalid_acl_is_refused_as_on_linux() {
         let base = [(1, 6, NONE), (4, 4, NONE), (32, 4, NONE)];
         let bad: [&[(u16, u16, u32)]; 9] = [
             &[(1, 6, NONE), (4, 4, NONE)],
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_default_acl_limits_what_the_mode_asks() {
+    fn default_acl_limits_the_requested_mode() {
         let default = acl(&[(1, 7, NONE), (2, 7, 9), (4, 5, NONE), (16, 7, NONE), (32, 5, NONE)]);
         let (access, mode) = Acl::decode(&default).unwrap().unwrap().inherit(0o640);
         assert_eq!(mode, 0o640);
@@ -253,10 +255,10 @@ mod tests {
     fn a_named_entry_comes_before_groups_and_groups_before_others() {
         let entries = [(1, 7, NONE), (2, 6, 9), (4, 4, NONE), (8, 3, 20), (16, 6, NONE), (32, 1, NONE)];
         let acl = Acl::decode(&acl(&entries)).unwrap().unwrap();
-        let granted = |who| (0..8).filter(|wanted| acl.permits(who, 10, *wanted)).collect::<Vec<_>>();
+        let granted = |user| (0..8).filter(|wanted| acl.permits(user, 10, *wanted)).collect::<Vec<_>>();
         assert_eq!(granted((9, 20)), [0, 2, 4, 6], "as the user, not by the group");
         assert_eq!(granted((5, 10)), [0, 4]);
-        assert_eq!(granted((5, 20)), [0, 2], "the mask takes the rest");
+        assert_eq!(granted((5, 20)), [0, 2], "the mask removes the other bits");
         assert_eq!(granted((5, 5)), [0, 1], "no mask for others");
     }
 

@@ -1,32 +1,35 @@
 //! The vocabulary of Pando: ids, names, attributes, commands, requests, errors and limits.
 //!
-//! Pure values and their codec. Not here: clocks, randomness, files, sockets, locks.
-//! Invariant: a value of a checked type ([`FileName`], [`XattrName`]) is valid by construction, also after decoding.
+//! Pure values and their codec. Not here: clocks, randomness, files, sockets, mutexes.
+//! Invariant: a value of a checked type ([`FileName`], [`XattrName`]) is always valid, also after
+//! decoding.
 
 pub mod acl;
 pub mod attr;
+pub mod caller;
 pub mod codec;
 pub mod command;
 pub mod comparison;
-pub mod delegation;
 pub mod epoch;
 pub mod error;
 pub mod extent;
+pub mod file_lock;
 pub mod fragments;
 pub mod hash;
 pub mod ids;
 pub mod input;
 pub mod intent;
 pub mod limits;
-pub mod locks;
 pub mod name;
+pub mod pando_attributes;
 pub mod report;
 pub mod request;
 pub mod shard_map;
 pub mod snapshot;
+pub mod status;
 
 pub use attr::{Attr, FileKind, Timestamp};
-pub use command::{Command, Envelope, LogEntry, Reply};
+pub use command::{Command, Envelope, LogEntry, Reply, delegation};
 pub use epoch::{Generation, MapEpoch};
 pub use error::{Errno, ErrorKind, FsError};
 pub use extent::{Extent, FileRange};
@@ -34,3 +37,7 @@ pub use fragments::Fragments;
 pub use ids::{InodeId, NodeId, OpId, RaftId, SegmentId, SessionId, ShardId, SlotId};
 pub use name::{FileName, XattrName};
 pub use snapshot::{NamedSnapshot, Schedule, Snapshot, Snapshots};
+
+/// The path under which version 0.1.0 exports [`file_lock`].
+#[doc(hidden)]
+pub use file_lock as locks;

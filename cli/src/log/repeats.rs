@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 
 use crate::limits::LOG_LINES_COUNTED_MAX;
 
-/// Between two summaries of a line.
+/// Interval between summaries of a repeated line.
 pub const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The lines that were written lately.
-pub struct Repeats(BTreeMap<String, Repeated>);
+/// Recently written lines and their repetition counts.
+pub struct RepeatedLines(BTreeMap<String, Repeated>);
 
 struct Repeated {
     since: Instant,
     count: u64,
-    /// With its own time stamp.
+    /// The latest repetition, including its timestamp.
     last_line: String,
 }
 
-impl Repeats {
-    pub const fn new() -> Repeats {
-        Repeats(BTreeMap::new())
+impl RepeatedLines {
+    pub const fn new() -> RepeatedLines {
+        RepeatedLines(BTreeMap::new())
     }
 
     /// Whether to write this line, `TIME LEVEL TEXT`. Otherwise it is counted.
@@ -39,7 +39,8 @@ impl Repeats {
         true
     }
 
-    /// The summaries of lines counted for `age_min`, by time. Lines that have ceased are forgotten.
+    /// Returns, in time order, summaries of the lines that were counted for at least `age_min`.
+    /// Forgets lines that were not repeated.
     pub fn summaries(&mut self, now: Instant, age_min: Duration) -> Vec<String> {
         let mut lines = Vec::new();
         self.0.retain(|_, Repeated { since, count, last_line }| {
@@ -73,7 +74,7 @@ mod tests {
 
     #[test]
     fn lasting_fault_costs_one_line_an_interval() {
-        let (mut repeats, start) = (Repeats::new(), Instant::now());
+        let (mut repeats, start) = (RepeatedLines::new(), Instant::now());
         let line = |n: u32| format!("T{n}  WARN no answer within {n} ms shard=1");
         assert_eq!((0..9).filter(|n| repeats.admit(&line(*n), start)).count(), 1);
         for other in ["T  WARN no answer within 5 ms shard=2", "T  INFO same", "T  INFO same"] {
@@ -82,12 +83,12 @@ mod tests {
         assert!(repeats.summaries(start + INTERVAL / 2, INTERVAL).is_empty());
         assert_eq!(repeats.summaries(start + INTERVAL, INTERVAL), [line(8) + " (repeated 8 times in 60 s)"]);
         assert!(repeats.summaries(start + 2 * INTERVAL, INTERVAL).is_empty());
-        assert!(repeats.admit(&line(9), start + 2 * INTERVAL), "a fault that comes back is news");
+        assert!(repeats.admit(&line(9), start + 2 * INTERVAL), "a returning fault is logged again");
     }
 
     #[test]
     fn distinct_lines_are_all_written_in_bounded_memory() {
-        let mut repeats = Repeats::new();
+        let mut repeats = RepeatedLines::new();
         assert!((0..2 * LOG_LINES_COUNTED_MAX).all(|n| repeats.admit(&format!("T ERROR file {n}"), Instant::now())));
         assert_eq!(repeats.0.len(), LOG_LINES_COUNTED_MAX);
     }

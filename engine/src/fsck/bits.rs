@@ -1,16 +1,16 @@
-//! A sparse set of inode ids: a bit per id in blocks of neighbours, since ids of a slot are dense.
+//! A sparse bitmap of inode ids. It is stored in blocks because the ids of a slot are dense.
 
 use std::collections::BTreeMap;
 
 const BLOCK_BITS: u64 = 4096;
 
 #[derive(Default)]
-pub(super) struct Bits {
+pub(super) struct InodeSet {
     blocks: BTreeMap<u64, [u64; BLOCK_BITS as usize / 64]>,
 }
 
-impl Bits {
-    /// Adds an id; tells whether it is new.
+impl InodeSet {
+    /// Adds an id. Returns whether it is new.
     pub fn set(&mut self, id: u64) -> bool {
         let block = self.blocks.entry(id / BLOCK_BITS).or_insert([0; BLOCK_BITS as usize / 64]);
         let (word, bit) = (&mut block[(id % BLOCK_BITS) as usize / 64], 1 << (id % 64));
@@ -37,11 +37,11 @@ impl Bits {
 
 #[cfg(test)]
 mod tests {
-    use super::Bits;
+    use super::InodeSet;
 
     #[test]
     fn remembers_ids() {
-        let mut bits = Bits::default();
+        let mut bits = InodeSet::default();
         for id in [u64::MAX, 5, 4096, 63, 64] {
             assert!(bits.set(id) && !bits.set(id) && bits.has(id));
         }

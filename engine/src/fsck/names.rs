@@ -1,12 +1,12 @@
-//! Names against inodes: each dentry means an inode of its kind, each linked inode has its names, every directory hangs
-//! under the root.
+//! Checks dentries against inodes: each dentry refers to an inode of its kind, each linked inode
+//! has its dentries, and each directory is reachable from the root.
 
 use std::collections::BTreeSet;
 
 use pando_types::{FileKind, InodeId};
 
 use super::Check;
-use super::bits::Bits;
+use super::bits::InodeSet;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{self, Head, Inode};
@@ -14,12 +14,12 @@ use crate::keys::{KeyKind, backlink, owner};
 use crate::kv::{KvError, View};
 
 impl<V: View> Check<'_, V> {
-    /// The fixed part of an inode; a damaged one counts as absent here, and is told where the pass meets it.
+    /// Reads an inode's head. A damaged inode counts as absent; the pass reports it separately.
     fn head(&self, id: InodeId) -> Result<Option<Head>, KvError> {
         Ok(self.view.get(&inode::key(id))?.and_then(|value| Head::decode(&value).ok().map(|(head, _)| head)))
     }
 
-    /// The inode whose records the pass is in, read once.
+    /// Reads the inode that owns the current record, with a cache of one.
     fn owner(&mut self, id: InodeId) -> Result<Option<&Inode>, KvError> {
         if self.owner.as_ref().is_none_or(|(known, _)| *known != id) {
             let value = self.view.get(&inode::key(id))?;
@@ -33,39 +33,41 @@ impl<V: View> Check<'_, V> {
         let dentry = Dentry::decode(value)?;
         let id = dentry.inode;
         let Some(directory) = self.owner(parent)?.map(|inode| inode.head).filter(Head::is_dir) else {
-            return Err(Corrupt(format!("name {name} lies in inode {parent}, which is no directory")).into());
+            return Err(Corrupt(format!("name {name} is in inode {parent}, which is not a directory")).into());
         };
-        // Whoever has the inode may not know which fragment has its name.
+        // An inode records its directory, not the fragment with its name, so only sums are
+        // compared.
         if !self.slots.has(id.slot()) || directory.is_fragmented() || directory.directory(parent) != parent {
             self.report.names_of_others.add(id, directory.directory(parent));
             return Ok(());
         }
         let Some(head) = self.head(id)? else {
-            return Err(
-                Corrupt(format!("name {name} in directory {parent} means inode {id}, which does not exist")).into()
-            );
+            return Err(Corrupt(format!(
+                "name {name} in directory {parent} refers to inode {id}, which does not exist"
+            ))
+            .into());
         };
         self.expect(head.kind == dentry.kind, || {
-            format!("name {name} in directory {parent} says another kind than inode {id}")
+            format!("name {name} in directory {parent} has another kind than inode {id}")
         });
-        self.expect(id != InodeId::ROOT, || format!("name {name} in directory {parent} means the root directory"));
+        self.expect(id != InodeId::ROOT, || format!("name {name} in directory {parent} refers to the root directory"));
         if !head.is_dir() && head.nlink > 1 && self.view.get(&backlink::key(id, parent, &name))?.is_some() {
             return Ok(());
         }
         self.expect(head.nlink > 0, || {
-            format!("name {name} in directory {parent} means inode {id}, which has no links")
+            format!("name {name} in directory {parent} refers to inode {id}, which has no links")
         });
         self.expect(head.parent == parent, || {
-            format!("name {name} in directory {parent} means inode {id}, whose parent is {}", head.parent)
+            format!("name {name} in directory {parent} refers to inode {id}, whose parent is {}", head.parent)
         });
         let first = self.named.set(id.0);
         self.expect(first, || {
-            format!("name {name} in directory {parent} is a further one of inode {id}, without back-link")
+            format!("name {name} in directory {parent} is a second name of inode {id}, without back-link")
         });
         Ok(())
     }
 
-    /// An extent or xattr: its inode knows of such records, and counted them where the pass met it.
+    /// Checks that the inode of an extent or xattr expects such records. `inode` has counted them.
     pub(super) fn owned(&mut self, kind: KeyKind, key: &[u8]) -> Result<(), EngineError> {
         let (id, _) = owner(key)?;
         let owner = self.owner(id)?;
@@ -73,27 +75,27 @@ impl<V: View> Check<'_, V> {
             KeyKind::Extent => owner.is_some_and(|inode| inode.head.kind == FileKind::File && inode.has_extents()),
             _ => owner.is_some_and(|inode| inode.head.xattrs > 0),
         };
-        self.expect(known, || format!("a record of kind {kind:?} belongs to inode {id}, which does not know of any"));
+        self.expect(known, || format!("a record of kind {kind:?} belongs to inode {id}, which should have none"));
         Ok(())
     }
 
     pub(super) fn backlink(&mut self, key: &[u8]) -> Result<(), EngineError> {
         let (id, parent, name) = backlink::parse(key)?;
         let known = self.owner(id)?.is_some_and(|inode| !inode.head.is_dir() && inode.head.nlink > 1);
-        self.expect(known, || format!("a back-link belongs to inode {id}, which does not know of any"));
+        self.expect(known, || format!("a back-link belongs to inode {id}, which should have none"));
         if !self.has_names_here(parent)? {
             self.report.links_from_others.add(id, parent);
             return Ok(());
         }
         let value = self.view.get(&dentry::key(parent, &name))?;
-        let meant = value.map(|value| Dentry::decode(&value)).transpose()?.map(|dentry| dentry.inode);
-        self.expect(meant == Some(id), || {
-            format!("inode {id} has a back-link to name {name} in directory {parent}, which is not its")
+        let target = value.map(|value| Dentry::decode(&value)).transpose()?.map(|dentry| dentry.inode);
+        self.expect(target == Some(id), || {
+            format!("inode {id} has a back-link to name {name} in directory {parent}, which does not refer to it")
         });
         Ok(())
     }
 
-    /// Whether all names of a directory are in this shard's own records of it: it is of the shard, and not fragmented.
+    /// Whether this shard has all dentries of a directory: it owns it, and it is not fragmented.
     pub(super) fn has_names_here(&mut self, parent: InodeId) -> Result<bool, KvError> {
         if let Some((_, here)) = self.parent.filter(|(known, _)| *known == parent) {
             return Ok(here);
@@ -110,7 +112,7 @@ impl<V: View> Check<'_, V> {
             self.problem(format!("inode {id} has links and no name"));
         }
         let directories = std::mem::take(&mut self.directories);
-        let mut reached = Bits::default();
+        let mut reached = InodeSet::default();
         reached.set(InodeId::ROOT.0);
         for id in directories.iter() {
             let mut path = BTreeSet::new();
@@ -121,9 +123,9 @@ impl<V: View> Check<'_, V> {
                     _ => break,
                 }
             }
-            // Above another shard's directory that shard looks.
-            let hangs = reached.has(at) || !self.slots.has(InodeId(at).slot());
-            self.expect(hangs, || format!("directory {id} does not hang under the root"));
+            // The ancestors of another shard's directory are checked by that shard.
+            let is_reachable = reached.has(at) || !self.slots.has(InodeId(at).slot());
+            self.expect(is_reachable, || format!("directory {id} is not reachable from the root"));
             for id in path {
                 reached.set(id);
             }

@@ -9,17 +9,14 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
-/// The key.
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Divergence, shard, 0)
 }
 
-/// The value.
 pub fn encode(comparison: &Comparison) -> Vec<u8> {
     [vec![VERSION], codec::encode(comparison)].concat()
 }
 
-/// Reads a value.
 pub fn decode(bytes: &[u8]) -> Result<Comparison, Corrupt> {
     codec::decode(Fields::value("divergence", bytes)?.rest()).map_err(|e| Corrupt(format!("divergence record: {e}")))
 }
@@ -30,7 +27,7 @@ mod tests {
     use pando_types::NodeId;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         let (digests, skipped) = (vec![(NodeId(4), 5)], vec![(NodeId(6), "x".into())]);
         let comparison = Comparison { shard: ShardId(2), index: 3, digests, skipped };
         assert_eq!(key(ShardId(2)), [255, 255, 255, 255, 0x58, 0, 0, 0, 0, 0, 0, 0, 2]);

@@ -14,7 +14,6 @@ pub fn prefix() -> Vec<u8> {
     of_shard(KeyKind::SnapshotOwner, ShardId(0), 8)
 }
 
-/// The key.
 pub fn key(generation: Generation) -> Vec<u8> {
     [&prefix()[..], &generation.0.to_be_bytes()].concat()
 }
@@ -27,7 +26,6 @@ pub fn parse(rest: &[u8]) -> Result<Generation, Corrupt> {
     Ok(generation)
 }
 
-/// The value.
 pub fn encode(uid: u32) -> Vec<u8> {
     [&[VERSION][..], &uid.to_le_bytes()].concat()
 }
@@ -46,7 +44,7 @@ mod tests {
     use crate::keys::PREFIX_BYTES;
 
     #[test]
-    fn golden_and_back() {
+    fn golden_bytes_round_trip() {
         let (key, value) = (key(Generation(2)), encode(7));
         assert_eq!(key, [255, 255, 255, 255, 0x59, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]);
         assert_eq!(value, [1, 7, 0, 0, 0]);

@@ -1,7 +1,9 @@
-//! Usage: how many inodes a slot has, and how many bytes are allocated to its files; and the same of what only snapshots have.
+//! Usage: the inodes and allocated bytes of a slot. A second record counts those that only
+//! snapshots hold.
 //!
-//! Key: slot, id 0. Value: version, inodes, bytes u64. Invariants: the sums over the slot's inodes, and over its history: inodes that were
-//! removed, stored bytes that files have lost; no record means none.
+//! Key: slot, id 0. Value: version, inodes, bytes u64. A missing record means zero.
+//! Invariants: the first record equals the sums over the slot's inodes. The second equals the
+//! removed inodes and lost bytes in the slot's history.
 
 use pando_types::SlotId;
 
@@ -9,27 +11,24 @@ use super::layout::{Fields, VERSION};
 use super::{KeyKind, prefix};
 use crate::error::Corrupt;
 
-/// The value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Usage {
+pub struct SlotUsage {
     /// Inodes, orphans included.
     pub inodes: u64,
     /// Bytes of extents and inline data.
     pub bytes: u64,
 }
 
-/// The key.
 pub fn key(slot: SlotId) -> Vec<u8> {
     prefix(slot.0, KeyKind::Usage, 0, 0)
 }
 
-/// The key of what only snapshots hold.
-pub fn kept_key(slot: SlotId) -> Vec<u8> {
-    prefix(slot.0, KeyKind::Kept, 0, 0)
+/// The key of the snapshot-only usage.
+pub fn snapshot_usage_key(slot: SlotId) -> Vec<u8> {
+    prefix(slot.0, KeyKind::SnapshotUsage, 0, 0)
 }
 
-impl Usage {
-    /// The value.
+impl SlotUsage {
     pub fn encode(&self) -> Vec<u8> {
         let mut value = vec![VERSION];
         value.extend_from_slice(&self.inodes.to_le_bytes());
@@ -37,10 +36,9 @@ impl Usage {
         value
     }
 
-    /// Reads a value.
-    pub fn decode(bytes: &[u8]) -> Result<Usage, Corrupt> {
+    pub fn decode(bytes: &[u8]) -> Result<SlotUsage, Corrupt> {
         let mut fields = Fields::value("usage", bytes)?;
-        let usage = Usage { inodes: fields.u64()?, bytes: fields.u64()? };
+        let usage = SlotUsage { inodes: fields.u64()?, bytes: fields.u64()? };
         fields.end()?;
         Ok(usage)
     }
@@ -54,21 +52,21 @@ mod tests {
     #[test]
     fn golden() {
         assert_eq!(key(SlotId(2)), [0, 0, 0, 2, 0x11, 0, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(kept_key(SlotId(2)), [0, 0, 0, 2, 0x12, 0, 0, 0, 0, 0, 0, 0, 0]);
-        let usage = Usage { inodes: 3, bytes: 4 };
+        assert_eq!(snapshot_usage_key(SlotId(2)), [0, 0, 0, 2, 0x12, 0, 0, 0, 0, 0, 0, 0, 0]);
+        let usage = SlotUsage { inodes: 3, bytes: 4 };
         assert_eq!(usage.encode(), [1, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     proptest! {
         #[test]
         fn round_trip(inodes: u64, bytes: u64) {
-            let usage = Usage { inodes, bytes };
-            prop_assert_eq!(Usage::decode(&usage.encode()).unwrap(), usage);
+            let usage = SlotUsage { inodes, bytes };
+            prop_assert_eq!(SlotUsage::decode(&usage.encode()).unwrap(), usage);
         }
 
         #[test]
         fn any_bytes_decode_or_are_corrupt(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-            let _ = Usage::decode(&bytes);
+            let _ = SlotUsage::decode(&bytes);
         }
     }
 }

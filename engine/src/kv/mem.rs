@@ -1,30 +1,29 @@
-//! A store in memory: for tests and simulation, with faults on request.
+//! A store in memory with fault injection, for tests and the simulation.
 //!
-//! A crash is played with [`MemKv::after_crash`]: a new store with what was flushed. Views are copies on write: a write while
-//! a view lives copies the map.
+//! [`MemKv::after_crash`] simulates a crash. Views are copy-on-write: a write copies the map if a
+//! view exists.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::{Batch, Change, Kv, KvError, Record, View, Visit};
+use super::{Batch, BatchWrite, Kv, KvError, Record, ScanVisitor, View};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The store.
 #[derive(Debug, Default)]
 pub struct MemKv {
-    state: Mutex<State>,
+    state: Mutex<MemState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MemState {
     map: Arc<Map>,
     /// As of the last flush.
     durable: Arc<Map>,
     writes_until_fault: Option<u64>,
-    /// Views to come that cannot be read.
+    /// The number of future views whose reads fail.
     unreadable: u64,
 }
 
@@ -34,23 +33,23 @@ impl MemKv {
         MemKv::default()
     }
 
-    /// After this many more writes, every write and flush fails; `None` heals.
+    /// Makes all writes and flushes fail after this many more writes. `None` ends the fault.
     pub fn fail_after(&self, writes: Option<u64>) {
         self.lock().writes_until_fault = writes;
     }
 
-    /// Records cannot be read in so many of the next views.
+    /// Makes point reads fail in the next `views` views.
     pub fn fail_reads(&self, views: u64) {
         self.lock().unreadable = views;
     }
 
-    /// What a crash now would leave: everything that was flushed, nothing since.
+    /// A new store with only the flushed data, as after a crash.
     pub fn after_crash(&self) -> MemKv {
         let durable = self.lock().durable.clone();
-        MemKv { state: Mutex::new(State { map: durable.clone(), durable, ..State::default() }) }
+        MemKv { state: Mutex::new(MemState { map: durable.clone(), durable, ..MemState::default() }) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, MemState> {
         self.state.lock().expect("no code under this lock panics")
     }
 }
@@ -75,10 +74,10 @@ impl Kv for MemKv {
         let map = Arc::make_mut(&mut state.map);
         for change in batch.0 {
             match change {
-                Change::Put(key, value) => drop(map.insert(key, value)),
-                Change::Delete(key) => drop(map.remove(&key)),
-                Change::DeleteRange(from, to) if from < to => drop(map.extract_if(from..to, |_, _| true).count()),
-                Change::DeleteRange(..) => {}
+                BatchWrite::Put(key, value) => drop(map.insert(key, value)),
+                BatchWrite::Delete(key) => drop(map.remove(&key)),
+                BatchWrite::DeleteRange(from, to) if from < to => drop(map.extract_if(from..to, |_, _| true).count()),
+                BatchWrite::DeleteRange(..) => {}
             }
         }
         Ok(())
@@ -94,7 +93,7 @@ impl Kv for MemKv {
     }
 }
 
-/// A picture of a [`MemKv`].
+/// A view of a [`MemKv`].
 #[derive(Debug, Clone)]
 pub struct MemView {
     map: Arc<Map>,
@@ -110,7 +109,7 @@ impl View for MemView {
         keys.iter().map(|key| self.get(key)).collect()
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), KvError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         if from < to {
             for (key, value) in self.map.range::<[u8], _>((Included(from), Excluded(to))) {
                 if let ControlFlow::Break(()) = visit(key, value) {

@@ -1,40 +1,42 @@
-//! Cloning: files share stored bytes, and none is stored again (as `ioctl_ficlonerange(2)`).
+//! Cloning: files share stored bytes instead of copying them, as with `ioctl_ficlonerange(2)`.
 //!
-//! Not here: bytes of a range that lie in the inode, which cost no more to copy. Invariant: a segment's live bytes are the sum of its extents, so
-//! one that several files share lives until the last has let go.
+//! Ranges with inline data are refused, because copying them is as cheap.
+//! Invariant: a segment's live bytes are the sum of its extents, so a shared segment lives until
+//! its last extent is removed.
 
 use pando_types::command::{AttrChange, CloneFiles, CloneRange, SetTime};
 use pando_types::limits::{ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_BYTES_MAX};
 use pando_types::{Errno, Extent, FileKind, Generation, InodeId, Reply};
 
-use super::names::{self, Place};
+use super::names::{self, DentryPosition};
 use super::{OpError, extents, segments, setattr, xattr};
 use crate::error::EngineError;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::{after, xattr as xattrs};
 use crate::kv::View;
-use crate::read::Past;
+use crate::read::SnapshotView;
 use crate::txn::Txn;
 
-/// ENOENT; EINVAL for what is no file, one file alone, or no range of it; EFBIG, and see [`pando_types::Command::CloneRange`]. `then`: the first
-/// file as it was at the end of this generation.
+/// Clones a range. If `snapshot` is set, the source is read from the snapshot of that generation.
+/// ENOENT, EFBIG; EINVAL for a non-regular file, a live source that is the destination, or a range
+/// outside the source. See also [`pando_types::Command::CloneRange`].
 pub(super) fn clone_range<V: View>(
     txn: &mut Txn<'_, V>,
     range: &CloneRange,
-    then: Option<Generation>,
+    snapshot: Option<Generation>,
 ) -> Result<Reply, OpError> {
     let &CloneRange { from, from_offset, to, to_offset, length } = range;
     if from.slot() != to.slot() {
         return Err(Errno::EXDEV.into());
     }
     let target = txn.head(to)?.ok_or(Errno::ENOENT)?;
-    if target.kind != FileKind::File || length == 0 || (from == to && then.is_none()) {
+    if target.kind != FileKind::File || length == 0 || (from == to && snapshot.is_none()) {
         return Err(Errno::EINVAL.into());
     }
     let from_end = from_offset.checked_add(length).ok_or(Errno::EINVAL)?;
     let to_end = to_offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX).ok_or(Errno::EFBIG)?;
-    let shared = match then {
-        Some(generation) => stored(&past(txn, generation)?, from, (from_offset, from_end))?,
+    let shared = match snapshot {
+        Some(generation) => stored(&snapshot_view(txn, generation)?, from, (from_offset, from_end))?,
         None => stored(txn, from, (from_offset, from_end))?,
     };
     extents::clear(txn, to, to_offset, to_end)?;
@@ -49,7 +51,7 @@ pub(super) fn clone_range<V: View>(
     head.ctime = now;
     setattr::content_changed(txn, to)?;
     setattr::change(txn, to, &AttrChange { mtime: Some(SetTime::Now), ..AttrChange::default() })?;
-    Ok(Reply::Inode(names::child(txn, to)?.attr(to)))
+    Ok(Reply::Inode(names::existing_head(txn, to)?.attr(to)))
 }
 
 /// The extents of a range of a file.
@@ -71,28 +73,31 @@ fn inode_of(view: &impl View, id: InodeId) -> Result<Inode, OpError> {
     Ok(Inode::decode(&value)?)
 }
 
-/// What there was at the end of a generation. ESTALE if no snapshot shows it any more.
-fn past<'t, 'v, V: View>(txn: &'t mut Txn<'v, V>, then: Generation) -> Result<Past<'t, Txn<'v, V>>, OpError> {
-    if then >= txn.generation() {
+/// A view of the snapshot of a generation. ESTALE if the snapshot is deleted.
+fn snapshot_view<'t, 'v, V: View>(
+    txn: &'t mut Txn<'v, V>,
+    snapshot: Generation,
+) -> Result<SnapshotView<'t, Txn<'v, V>>, OpError> {
+    if snapshot >= txn.generation() {
         return Err(OpError::Busy);
     }
-    if txn.snapshots().have_lost(then) {
+    if txn.snapshots().lack_generation(snapshot) {
         return Err(Errno::ESTALE.into());
     }
-    // It may have been changed in this batch.
-    txn.keep_rest()?;
-    Ok(Past::new(txn, then))
+    // The source may have changed earlier in this batch.
+    txn.save_pending_versions()?;
+    Ok(SnapshotView::new(txn, snapshot))
 }
 
-/// A file to be made again.
-struct Original {
+/// The records of a source file.
+struct SourceFile {
     inode: Inode,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     extents: Vec<Extent>,
 }
 
-impl Original {
-    fn read(view: &impl View, id: InodeId) -> Result<Original, OpError> {
+impl SourceFile {
+    fn read(view: &impl View, id: InodeId) -> Result<SourceFile, OpError> {
         let inode = inode_of(view, id)?;
         if inode.head.is_dir() {
             return Err(Errno::EISDIR.into());
@@ -107,7 +112,7 @@ impl Original {
             view.scan(&prefix, &after(&prefix), take).map_err(EngineError::from)?;
         }
         let xattrs = found.into_iter().map(|(name, value)| Ok((name, xattrs::decode(value)?)));
-        Ok(Original { xattrs: xattrs.collect::<Result<_, OpError>>()?, inode, extents })
+        Ok(SourceFile { xattrs: xattrs.collect::<Result<_, OpError>>()?, inode, extents })
     }
 
     fn bytes(&self) -> usize {
@@ -126,7 +131,7 @@ impl Original {
     }
 }
 
-/// See [`CloneFiles`]. EINVAL if the names are in no order.
+/// EINVAL unless the names ascend. The argument's type lists the other errors.
 pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> Result<Reply, OpError> {
     let CloneFiles { parent, generation, files } = clone;
     let directory = names::directory(txn, *parent)?.directory(*parent);
@@ -137,14 +142,14 @@ pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> 
         if source.slot() != parent.slot() {
             return Err(Errno::EXDEV.into());
         }
-        if names::entry(txn, Place { parent: *parent, name })?.is_some() {
+        if names::entry(txn, DentryPosition { parent: *parent, name })?.is_some() {
             return Err(Errno::EEXIST.into());
         }
     }
     let (mut originals, mut extents, mut bytes) = (Vec::with_capacity(files.len()), 0, 0);
-    let then = past(txn, *generation)?;
+    let snapshot = snapshot_view(txn, *generation)?;
     for (_, source) in files {
-        let original = Original::read(&then, *source)?;
+        let original = SourceFile::read(&snapshot, *source)?;
         (extents, bytes) = (extents + original.extents.len(), bytes + original.bytes());
         if extents > EXTENTS_PER_COMMIT_MAX || bytes > ENTRY_BYTES_MAX {
             return Err(Errno::E2BIG.into());
@@ -155,7 +160,7 @@ pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> 
     for (id, (original, (name, _))) in (first.0..).map(InodeId).zip(originals.into_iter().zip(files)) {
         let kind = original.inode.head.kind;
         original.make(txn, id, directory)?;
-        names::point(txn, Place { parent: *parent, name }, id, kind);
+        names::put_dentry(txn, DentryPosition { parent: *parent, name }, id, kind);
     }
     names::touch(txn, *parent, files.len() as i64, 0)?;
     Ok(Reply::Cloned(first))

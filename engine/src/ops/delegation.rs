@@ -1,7 +1,8 @@
-//! Delegations: a directory that only its client changes, and what that has done in it.
+//! Delegations: reserving inode ids, delivering a client's local changes, and revoking.
 //!
-//! Not here: when a client is asked to give one back (the metaserver). Invariants: an inode id that a client gives was reserved for it
-//! and is given once; of a delivery, what is refused leaves nothing behind, and the rest takes effect.
+//! Not here: recalls (metaserver).
+//! Invariants: an id that a client assigns was reserved for it and is used once. A refused change
+//! in a delivery has no effect, and the other changes are applied.
 
 use pando_types::command::{Create, NewNode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
@@ -15,7 +16,7 @@ use crate::keys::inode::{DELEGATED, Head, Inode};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// To whom a directory is delegated, if others must ask for it.
+/// The holder of an active delegation on a directory of this shard.
 pub(super) fn holder<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -24,14 +25,14 @@ pub(super) fn holder<V: View>(
     if head.flags & DELEGATED == 0 || !txn.owns(id.slot()) {
         return Ok(None);
     }
-    Ok(of(txn, id)?.map(|delegation| delegation.holder))
+    Ok(load(txn, id)?.map(|delegation| delegation.holder))
 }
 
-fn of<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>, EngineError> {
+fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>, EngineError> {
     Ok(txn.inode(id)?.map(Inode::delegation).transpose()?.flatten())
 }
 
-/// ENOENT, ESTALE (it is not delegated to this client, or not any more), ENOSPC.
+/// ENOENT, ESTALE (the session has no active delegation), ENOSPC.
 pub(super) fn reserve<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -42,7 +43,7 @@ pub(super) fn reserve<V: View>(
     if head.flags & DELEGATED == 0 || count == 0 || count > INODES_PER_RESERVE_MAX {
         return Err(Errno::ESTALE.into());
     }
-    let mut delegation = of(txn, id)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
+    let mut delegation = load(txn, id)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
     let first = txn.next_inodes(id.slot(), count)?.ok_or(Errno::ENOSPC)?;
     if !delegation.reserve(first, count) {
         return Err(Errno::ENOSPC.into());
@@ -51,7 +52,7 @@ pub(super) fn reserve<V: View>(
     Ok(Reply::Reserved { first, count })
 }
 
-/// ENOENT (the directory was removed), ESTALE (it was never this client's), EINVAL.
+/// ENOENT (the directory was removed), ESTALE (the session is not the recorded holder), EINVAL.
 pub(super) fn deliver<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -59,7 +60,8 @@ pub(super) fn deliver<V: View>(
 ) -> Result<Reply, OpError> {
     let Delivery { directory, changes, last } = delivery;
     names::directory(txn, *directory)?;
-    let mut delegation = of(txn, *directory)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
+    let mut delegation =
+        load(txn, *directory)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
     if changes.len() > CHANGES_PER_DELIVERY_MAX || !changes.iter().all(|delivered| is_within(*directory, delivered)) {
         return Err(Errno::EINVAL.into());
     }
@@ -70,14 +72,14 @@ pub(super) fn deliver<V: View>(
     let mut replies = Vec::with_capacity(changes.len());
     for Delivered { time, change } in changes {
         txn.set_now((*time).min(now));
-        let done = carry_out(txn, &mut delegation, change);
+        let done = execute(txn, &mut delegation, change);
         txn.set_now(now);
         replies.push(match done {
             Ok(reply) => reply,
             Err(OpError::Refused(errno)) => Reply::Refused(errno),
-            // What would have to wait was looked for above, and nothing is of other shards.
+            // Locks were checked above, and all inodes are in this shard.
             Err(OpError::Busy | OpError::Wants(_) | OpError::Held { .. }) => Reply::Refused(Errno::EINVAL),
-            // Others were let in, since this client did not answer, and have made it very large.
+            // The delegation was revoked, and the directory has been fragmented since.
             Err(OpError::Fragmented(..)) => Reply::Refused(Errno::EAGAIN),
             Err(error @ OpError::Engine(_)) => return Err(error),
         });
@@ -90,13 +92,13 @@ pub(super) fn deliver<V: View>(
     Ok(Reply::Delivered(replies))
 }
 
-/// Everything about it lies in the directory's slot, and so in this shard.
+/// Whether all inodes of a change are in the directory's slot, and so in this shard.
 fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
     let slot = directory.slot();
     match &delivered.change {
         LocalChange::Create { create, inode } => {
-            let place = if let NewNode::Directory { slot } = &create.node { *slot } else { slot };
-            [create.parent.slot(), inode.slot(), place].iter().all(|other| *other == slot)
+            let children_slot = if let NewNode::Directory { slot } = &create.node { *slot } else { slot };
+            [create.parent.slot(), inode.slot(), children_slot].iter().all(|other| *other == slot)
         }
         LocalChange::SetAttr { inode, .. } => inode.slot() == slot,
         LocalChange::Commit(commit) => commit.files.iter().all(|file| file.inode.slot() == slot),
@@ -110,19 +112,15 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
     matches!(&delivered.change, LocalChange::Create { create, .. } if locked(create.parent, &create.name))
 }
 
-fn carry_out<V: View>(
-    txn: &mut Txn<'_, V>,
-    delegation: &mut Delegation,
-    change: &LocalChange,
-) -> Result<Reply, OpError> {
+fn execute<V: View>(txn: &mut Txn<'_, V>, delegation: &mut Delegation, change: &LocalChange) -> Result<Reply, OpError> {
     match change {
-        LocalChange::Create { create, inode } => give(txn, delegation, create, *inode),
+        LocalChange::Create { create, inode } => create_with_reserved_id(txn, delegation, create, *inode),
         LocalChange::SetAttr { inode, change } => setattr::setattr(txn, *inode, change, None).map(|_| Reply::Done),
         LocalChange::Commit(commit) => commit::commit(txn, commit),
     }
 }
 
-fn give<V: View>(
+fn create_with_reserved_id<V: View>(
     txn: &mut Txn<'_, V>,
     delegation: &mut Delegation,
     create: &Create,
@@ -134,13 +132,13 @@ fn give<V: View>(
     create::create_as(txn, create, create::Identity::Given(inode)).map(|_| Reply::Done)
 }
 
-/// Ends a delegation; one that is another client's by now is left alone.
+/// Revokes a delegation, unless another session holds it.
 pub(super) fn revoke<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) -> Result<Reply, OpError> {
-    // It may have been handed to another shard, which has its own log.
+    // A split may have moved the directory to another shard.
     if !txn.owns(id.slot()) {
         return Ok(Reply::Elsewhere);
     }
-    if of(txn, id)?.is_some_and(|delegation| delegation.holder == holder) {
+    if load(txn, id)?.is_some_and(|delegation| delegation.holder == holder) {
         txn.inode_mut(id)?.head.flags &= !DELEGATED;
     }
     Ok(Reply::Done)

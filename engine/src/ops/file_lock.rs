@@ -1,11 +1,12 @@
-//! Locks of programs on files, as far as a shard knows them.
+//! Grants and releases file locks (flock and fcntl) in a shard.
 //!
-//! Most files are locked from one client only: that one gets the file as its own ("home"), and decides by itself until another asks.
-//! Not here: who is asked for a file and who waits (the metaserver), the rules of locks (`pando_types::locks`). Invariant: a session
-//! that has ended has no locks, and stands in nobody's way.
+//! Most files are locked by one client only. That client becomes the file's home and manages its
+//! locks until another client asks for one.
+//! Not here: recalls and waiting (metaserver), and conflict rules (`pando_types::file_lock`).
+//! Invariant: an ended session holds no locks.
 
+use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
-use pando_types::locks::{Lock, LockChange, LockReply, Table};
 use pando_types::{Errno, FileKind, InodeId, Reply, SessionId};
 
 use super::OpError;
@@ -14,7 +15,8 @@ use crate::keys::file_lock::{self, FileLocks};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EPERM for the leader, who has no programs; ENOENT; EINVAL for what is no regular file or no lock; ENOLCK for too many; ESTALE.
+/// EPERM for the leader's session; ENOENT; EINVAL for a non-regular file or an invalid lock; ENOLCK
+/// for too many locks; ESTALE.
 pub(super) fn change<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -27,7 +29,7 @@ pub(super) fn change<V: View>(
     if txn.head(id)?.ok_or(Errno::ENOENT)?.kind != FileKind::File {
         return Err(Errno::EINVAL.into());
     }
-    let known = living(txn, id)?;
+    let known = load(txn, id)?;
     match change {
         LockChange::Take(lock) | LockChange::Release(lock) if !lock.is_valid() => Err(Errno::EINVAL.into()),
         LockChange::Take(lock) => take(txn, id, known, lock.of(session)),
@@ -40,7 +42,7 @@ pub(super) fn change<V: View>(
             Ok(Reply::Done)
         }
         LockChange::HandBack(locks) => {
-            let table = Table::of(locks.iter().map(|lock| lock.of(session)).collect()).ok_or(Errno::EINVAL)?;
+            let table = LockTable::of(locks.iter().map(|lock| lock.of(session)).collect()).ok_or(Errno::EINVAL)?;
             if known != Some(FileLocks::Home(session)) {
                 return Err(Errno::ESTALE.into());
             }
@@ -55,9 +57,9 @@ fn take<V: View>(txn: &mut Txn<'_, V>, id: InodeId, known: Option<FileLocks>, lo
         Some(FileLocks::Home(holder)) if holder != session => return Ok(Reply::Lock(LockReply::Held(holder))),
         Some(FileLocks::Home(_)) => return Ok(Reply::Lock(LockReply::Home { session, locks: None })),
         Some(FileLocks::Shared(table)) => table,
-        None => Table::default(),
+        None => LockTable::default(),
     };
-    if table.is_of(session) {
+    if table.belongs_to(session) {
         txn.put(file_lock::key(id), FileLocks::Home(session).encode());
         return Ok(Reply::Lock(LockReply::Home { session, locks: Some(table.locks().to_vec()) }));
     }
@@ -69,7 +71,7 @@ fn take<V: View>(txn: &mut Txn<'_, V>, id: InodeId, known: Option<FileLocks>, lo
     Ok(Reply::Lock(LockReply::Taken(session)))
 }
 
-fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, table: Table) -> Result<Reply, OpError> {
+fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, table: LockTable) -> Result<Reply, OpError> {
     if table.locks().len() > LOCKS_PER_FILE_MAX {
         return Err(Errno::ENOLCK.into());
     }
@@ -80,12 +82,12 @@ fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, table: Table) -> Result<Reply
     Ok(Reply::Done)
 }
 
-fn living<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<FileLocks>, EngineError> {
+fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<FileLocks>, EngineError> {
     let Some(value) = txn.get(&file_lock::key(id))? else { return Ok(None) };
-    FileLocks::decode(&value)?.living(|session| txn.session_alive(session))
+    FileLocks::decode(&value)?.without_ended_sessions(|session| txn.session_alive(session))
 }
 
-/// An inode goes, and its locks with it.
+/// Deletes the locks of an inode that is being removed.
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     if txn.get(&file_lock::key(id))?.is_some() {
         txn.delete(file_lock::key(id));

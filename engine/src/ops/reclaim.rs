@@ -1,4 +1,4 @@
-//! Reclaim: the records of orphans that nobody holds go, a bounded number of extents per command.
+//! Reclaim: removes the records of free orphans, with a bounded number of extents for each command.
 
 use pando_types::limits::{EXTENTS_PER_RECLAIM_MAX, INODES_PER_RECLAIM_MAX};
 use pando_types::{Errno, InodeId, Reply, SessionId};
@@ -8,16 +8,16 @@ use crate::effect::Effect;
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EINVAL for more inodes than a command may name. What the bound leaves is told again by an effect.
+/// EINVAL for too many inodes. An inode with remaining extents causes another `OrphanFree` effect.
 pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Result<Reply, OpError> {
     if inodes.len() > INODES_PER_RECLAIM_MAX {
         return Err(Errno::EINVAL.into());
     }
     let mut budget = EXTENTS_PER_RECLAIM_MAX;
-    let mut gone = 0;
+    let mut reclaimed = 0;
     for &id in inodes {
         let Some(record) = orphan::find(txn, id)?.filter(|_| txn.owns(id.slot())) else {
-            gone += 1;
+            reclaimed += 1;
             continue;
         };
         if record.holder != SessionId::LEADER && txn.session_alive(record.holder)? {
@@ -30,9 +30,9 @@ pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Resu
         }
         xattr::drop_all(txn, id)?;
         file_lock::forget(txn, id)?;
-        orphan::unmark(txn, id, record.holder);
+        orphan::delete_record(txn, id, record.holder);
         txn.remove(id)?;
-        gone += 1;
+        reclaimed += 1;
     }
-    Ok(Reply::Reclaimed { inodes: gone })
+    Ok(Reply::Reclaimed { inodes: reclaimed })
 }

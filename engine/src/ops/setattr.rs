@@ -1,4 +1,4 @@
-//! Setattr: attributes, and the size with what lies beyond it.
+//! Setattr: changes attributes, and truncates or extends files.
 
 use pando_types::attr::{MODE_BITS, MODE_SETGID, MODE_SETUID};
 use pando_types::command::{AttrChange, SetTime};
@@ -12,10 +12,11 @@ use crate::txn::Txn;
 
 /// Executable by the group: without it, sgid on a file means mandatory locking and is kept.
 const MODE_GROUP_EXECUTE: u32 = 0o010;
-/// What Linux drops when a file changes hands or content.
+/// Linux removes this xattr when a file's owner or content changes.
 const CAPABILITY: &[u8] = b"security.capability";
 
-/// ENOENT, EOPNOTSUPP (mode of a symbolic link), EISDIR and EINVAL (size of what has none), EFBIG.
+/// ENOENT, EOPNOTSUPP (mode of a symbolic link), EISDIR and EINVAL (size of a non-regular file),
+/// EFBIG.
 pub(super) fn setattr<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -38,16 +39,16 @@ pub(super) fn setattr<V: View>(
     }
     self::change(txn, id, change)?;
     if !parts.is_empty() {
-        fragment::repeat(txn, &parts, change, None)?;
+        fragment::update_fragments(txn, &parts, change, None)?;
         return Ok(Reply::Done);
     }
-    Ok(Reply::Inode(names::child(txn, id)?.attr(id)))
+    Ok(Reply::Inode(names::existing_head(txn, id)?.attr(id)))
 }
 
 /// Sets a file's size; its times change even if the size does not, as with `O_TRUNC`.
 fn resize<V: View>(txn: &mut Txn<'_, V>, id: InodeId, size: u64) -> Result<(), EngineError> {
     let now = txn.now();
-    let old = names::child(txn, id)?.size;
+    let old = names::existing_head(txn, id)?.size;
     if size < old {
         extents::clear(txn, id, size, u64::MAX)?;
     }
@@ -59,17 +60,17 @@ fn resize<V: View>(txn: &mut Txn<'_, V>, id: InodeId, size: u64) -> Result<(), E
     content_changed(txn, id)
 }
 
-/// Drops what vouches for a file's content, whoever changed it, as Linux does.
+/// Removes the file's capabilities after a change of content by any user, as Linux does.
 pub(super) fn content_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
-    if names::child(txn, id)?.xattrs > 0 {
+    if names::existing_head(txn, id)?.xattrs > 0 {
         xattr::drop_one(txn, id, CAPABILITY)?;
     }
     Ok(())
 }
 
-/// Changes attributes of an inode that exists; nothing about them can be refused.
+/// Changes the attributes of an existing inode. Never refuses.
 pub(super) fn change<V: View>(txn: &mut Txn<'_, V>, id: InodeId, change: &AttrChange) -> Result<(), EngineError> {
-    let old = names::child(txn, id)?;
+    let old = names::existing_head(txn, id)?;
     let mut new = old;
     let now = txn.now();
     let chown = change.uid.is_some() || change.gid.is_some();

@@ -12,7 +12,8 @@ use crate::kv::View;
 use crate::txn::Txn;
 use pando_types::acl::{ACCESS_XATTR, DEFAULT_XATTR};
 
-/// ENOENT, E2BIG, EEXIST, ENODATA, ENOSPC (too many), EPERM (`user.` on neither file nor directory), EOPNOTSUPP, EINVAL.
+/// ENOENT, E2BIG, EEXIST, ENODATA, ENOSPC (too many), EPERM (`user.` on neither file nor
+/// directory), EOPNOTSUPP, EINVAL.
 pub(super) fn set<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -26,9 +27,9 @@ pub(super) fn set<V: View>(
         return Err(Errno::E2BIG.into());
     }
     if is_acl(name.as_bytes()) {
-        let parts = repeating(txn, id, &head, name)?;
+        let parts = fragments_with_copy(txn, id, &head, name)?;
         let reply = acl::set(txn, id, &head, name.as_bytes(), value)?;
-        fragment::repeat(txn, &parts, &AttrChange::default(), Some(value))?;
+        fragment::update_fragments(txn, &parts, &AttrChange::default(), Some(value))?;
         return Ok(reply);
     }
     let exists = txn.get(&xattr::key(id, name.as_bytes()))?.is_some();
@@ -38,7 +39,7 @@ pub(super) fn set<V: View>(
         _ => {}
     }
     if !exists {
-        check_room(&head)?;
+        check_count(&head)?;
     }
     let now = txn.now();
     put(txn, id, name.as_bytes(), value)?;
@@ -46,15 +47,15 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-/// ENOENT, ENODATA (but not for ACLs, whose absence is a fine result), EPERM, EOPNOTSUPP.
+/// ENOENT, ENODATA, EPERM, EOPNOTSUPP. Removing an absent ACL succeeds.
 pub(super) fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &XattrName) -> Result<Reply, OpError> {
     let head = txn.head(id)?.ok_or(Errno::ENOENT)?;
     check_name(name, &head)?;
-    let parts = repeating(txn, id, &head, name)?;
+    let parts = fragments_with_copy(txn, id, &head, name)?;
     let now = txn.now();
     if drop_one(txn, id, name.as_bytes())? {
         txn.inode_mut(id)?.head.ctime = now;
-        fragment::repeat(txn, &parts, &AttrChange::default(), Some(&[]))?;
+        fragment::update_fragments(txn, &parts, &AttrChange::default(), Some(&[]))?;
         Ok(Reply::Done)
     } else if is_acl(name.as_bytes()) {
         Ok(Reply::Done)
@@ -63,8 +64,8 @@ pub(super) fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &XattrNam
     }
 }
 
-/// The fragments that repeat an attribute: new names there inherit the default ACL.
-fn repeating<V: View>(
+/// The fragments that need a copy of this attribute. Only the default ACL is copied.
+fn fragments_with_copy<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
     head: &Head,
@@ -77,12 +78,12 @@ fn is_acl(name: &[u8]) -> bool {
     name == ACCESS_XATTR || name == DEFAULT_XATTR
 }
 
-/// There is room for one more attribute.
-pub(super) fn check_room(head: &Head) -> Result<(), Errno> {
+/// ENOSPC if the inode cannot have another attribute.
+pub(super) fn check_count(head: &Head) -> Result<(), Errno> {
     if usize::from(head.xattrs) >= XATTRS_PER_INODE_MAX { Err(Errno::ENOSPC) } else { Ok(()) }
 }
 
-/// The namespace exists, the name has more than a namespace, and the kind of inode may have it.
+/// Checks that the namespace exists, is followed by a name, and is allowed for this kind of inode.
 fn check_name(name: &XattrName, head: &Head) -> Result<(), Errno> {
     let name = name.as_bytes();
     if is_acl(name) {
@@ -105,7 +106,7 @@ fn acl_flag(name: &[u8]) -> u8 {
     }
 }
 
-/// Writes an attribute, for which there is room.
+/// Writes an attribute. The caller has checked the limit on their number.
 pub(super) fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8], value: &[u8]) -> Result<(), EngineError> {
     let key = xattr::key(id, name);
     let new = txn.get(&key)?.is_none();
@@ -122,10 +123,10 @@ pub(super) fn get<V: View>(txn: &Txn<'_, V>, id: InodeId, name: &[u8]) -> Result
     Ok(txn.get(&xattr::key(id, name))?.map(xattr::decode).transpose()?)
 }
 
-/// Removes an attribute; tells whether it was there.
+/// Removes an attribute. Returns whether it existed.
 pub(super) fn drop_one<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8]) -> Result<bool, EngineError> {
     let key = xattr::key(id, name);
-    if names::child(txn, id)?.xattrs == 0 || txn.get(&key)?.is_none() {
+    if names::existing_head(txn, id)?.xattrs == 0 || txn.get(&key)?.is_none() {
         return Ok(false);
     }
     txn.delete(key);
@@ -135,9 +136,9 @@ pub(super) fn drop_one<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &[u8]) 
     Ok(true)
 }
 
-/// Removes all attributes, of which there are few.
+/// Removes all attributes; there are at most [`XATTRS_PER_INODE_MAX`].
 pub(super) fn drop_all<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
-    if names::child(txn, id)?.xattrs == 0 {
+    if names::existing_head(txn, id)?.xattrs == 0 {
         return Ok(());
     }
     let prefix = xattr::prefix(id);

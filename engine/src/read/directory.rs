@@ -4,10 +4,10 @@ use std::ops::ControlFlow;
 
 use pando_types::fragments::{Cut, MovedName};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
-use pando_types::request::{DirectoryEntry, DirectoryPage};
-use pando_types::{Attr, Errno, FileKind, FileName, Fragments, InodeId};
+use pando_types::request::{DirectoryEntry, DirectoryPage, InodeRef, Located};
+use pando_types::{Errno, FileName, InodeId};
 
-use super::inode::{head, map};
+use super::inode::{fragment_map, head};
 use crate::error::{Corrupt, ReadError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{self, DELEGATED, Head};
@@ -15,49 +15,38 @@ use crate::keys::slots::Slots;
 use crate::keys::{PREFIX_BYTES, after};
 use crate::kv::View;
 
-/// What is found of an inode.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
-    /// It is of this shard.
-    Here(Attr),
-    /// It has to be asked for by itself: it is of another shard, or a fragmented directory.
-    Elsewhere(InodeId),
-    /// The name lives in a fragment of its directory, if it does.
-    Fragmented(Fragments),
-}
-
-/// What a name means. An absent name is ENOENT, also under what is no directory.
-pub fn lookup(view: &impl View, slots: &Slots, parent: InodeId, name: &FileName) -> Result<Found, ReadError> {
+/// Looks up a name. ENOENT if it is absent, also if `parent` is not a directory.
+pub fn lookup(view: &impl View, slots: &Slots, parent: InodeId, name: &FileName) -> Result<Located, ReadError> {
     let Some(value) = view.get(&dentry::key(parent, name))? else {
-        let map = map(view, parent)?.filter(|map| map.moved.covers(name));
-        return map.map(Found::Fragmented).ok_or_else(|| Errno::ENOENT.into());
+        let map = fragment_map(view, parent)?.filter(|map| map.moved.covers(name));
+        return map.map(Located::Fragmented).ok_or_else(|| Errno::ENOENT.into());
     };
     let child = Dentry::decode(&value)?.inode;
     match find(view, slots, child) {
         Err(ReadError::Refused(_)) => Err(dangling(parent, name, child).into()),
-        result => result,
+        result => result.map(Located::Inode),
     }
 }
 
-fn find(view: &impl View, slots: &Slots, inode: InodeId) -> Result<Found, ReadError> {
+fn find(view: &impl View, slots: &Slots, inode: InodeId) -> Result<InodeRef, ReadError> {
     if !slots.has(inode.slot()) {
-        return Ok(Found::Elsewhere(inode));
+        return Ok(InodeRef::Elsewhere(inode));
     }
     let head = head(view, inode)?;
-    Ok(if head.is_fragmented() { Found::Elsewhere(inode) } else { Found::Here(head.attr(inode)) })
+    Ok(if head.is_fragmented() { InodeRef::Elsewhere(inode) } else { InodeRef::Here(head.attr(inode)) })
 }
 
-/// The directory that a name means, if it means one. Nothing is said of its state.
-pub fn directory_named(view: &impl View, parent: InodeId, name: &FileName) -> Result<Option<InodeId>, ReadError> {
-    let dentry = view.get(&dentry::key(parent, name))?.map(|value| Dentry::decode(&value)).transpose()?;
-    Ok(dentry.filter(|dentry| dentry.kind == FileKind::Directory).map(|dentry| dentry.inode))
+/// The dentry of a name, without reading its inode or the directory's fragment map.
+pub fn dentry(view: &impl View, parent: InodeId, name: &FileName) -> Result<Option<Dentry>, ReadError> {
+    Ok(view.get(&dentry::key(parent, name))?.map(|value| Dentry::decode(&value)).transpose()?)
 }
 
 fn dangling(parent: InodeId, name: &FileName, child: InodeId) -> Corrupt {
-    Corrupt(format!("name {name} in directory {parent} means inode {child}, which does not exist"))
+    Corrupt(format!("name {name} in directory {parent} refers to inode {child}, which does not exist"))
 }
 
-/// A page of the names that a directory has itself, in name order, at most `limit` entries. ENOENT, ENOTDIR.
+/// Up to `limit` entries of a directory in name order, without those in its fragments. ENOENT,
+/// ENOTDIR.
 pub fn readdir(
     view: &impl View,
     slots: &Slots,
@@ -71,7 +60,7 @@ pub fn readdir(
     }
     let limit = (limit as usize).clamp(1, DIR_ENTRIES_PER_PAGE_MAX);
     let prefix = dentry::prefix(directory);
-    // A name has no NUL, so that this is the first possible key after the name.
+    // Names contain no NUL, so this is the first possible key after the name.
     let from = after_name.map_or_else(|| prefix.clone(), |name| [&dentry::key(directory, name)[..], &[0]].concat());
     let mut page = DirectoryPage { entries: Vec::new(), end: true };
     let mut damage: Option<Corrupt> = None;
@@ -113,14 +102,14 @@ fn add_attributes(
     for (entry, value) in entries.iter_mut().zip(view.multi_get(&keys)?) {
         let value = value.ok_or_else(|| dangling(directory, &entry.name, entry.inode))?;
         let (head, _) = Head::decode(&value)?;
-        // Others have to be asked for these: by a question for this directory alone.
+        // Fragmented and delegated directories get no attributes here; they need their own getattr.
         entry.is_plain = head.xattrs == 0;
         entry.attr = (!head.is_fragmented() && head.flags & DELEGATED == 0).then(|| head.attr(entry.inode));
     }
     Ok(())
 }
 
-/// The names that a directory has itself, up to a cut: those that it holds for its fragments.
+/// The dentries of the directory itself before a cut: the batch to move to its fragments.
 pub fn names_upto(view: &impl View, directory: InodeId, cut: &Cut) -> Result<Vec<MovedName>, ReadError> {
     let (from, to) = dentry::until(directory, cut);
     let mut names = Vec::new();
@@ -136,7 +125,7 @@ pub fn names_upto(view: &impl View, directory: InodeId, cut: &Cut) -> Result<Vec
 }
 
 /// The parent of a directory; the root's is itself. ENOENT, ENOTDIR.
-pub fn parent(view: &impl View, slots: &Slots, directory: InodeId) -> Result<Found, ReadError> {
+pub fn parent(view: &impl View, slots: &Slots, directory: InodeId) -> Result<InodeRef, ReadError> {
     let head = head(view, directory)?;
     if head.is_dir() { find(view, slots, head.parent) } else { Err(Errno::ENOTDIR.into()) }
 }

@@ -1,6 +1,7 @@
-//! Sessions of a batch: who is registered, and which operations already have a reply.
+//! The sessions and stored replies in a transaction, for deduplication.
 //!
-//! Invariant: of a session, the replies of `[acked, acked + SESSION_WINDOW_OPS)` that were given are known; no others are needed.
+//! Invariant: a session's final replies in `[acked, acked + SESSION_WINDOW_OPS)` are stored. No
+//! others are needed.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use crate::keys::session::{self, Session};
 use crate::keys::{PREFIX_BYTES, after};
 use crate::kv::View;
 
-/// Sessions per shard: what fits below the shard in a session id.
+/// A session id has 32 bits for its number, below the shard.
 const SESSIONS_MAX: u64 = 1 << 32;
 
 #[derive(Default)]
@@ -28,32 +29,32 @@ struct Dirty<T> {
     dirty: bool,
 }
 
-/// What to do with an operation.
-pub(crate) enum Admission {
-    /// Carry it out.
+/// The result of looking up an op id.
+pub(crate) enum Dedup {
+    /// The operation has not been applied.
     New,
-    /// It was carried out; this was the reply.
-    Known(Reply),
-    /// The session is gone, the reply forgotten, or the window passed.
+    /// The operation was applied with this reply.
+    Applied(Reply),
+    /// The session has ended, or the sequence is outside its window.
     Stale,
 }
 
 impl<V: View> Txn<'_, V> {
     /// Opens a session; `None` when the shard has given out all ids.
-    pub fn open_session(&mut self, place: u64) -> Option<SessionId> {
+    pub fn open_session(&mut self, mount_id: u64) -> Option<SessionId> {
         if self.state.sessions + 1 >= SESSIONS_MAX {
             return None;
         }
         self.state.sessions += 1;
         let id = SessionId((u64::from(self.shard.0) << 32) | self.state.sessions);
-        let value = Some(Session { acked: 0, opened: self.now, place });
+        let value = Some(Session { acked: 0, opened: self.now, mount_id });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
         Some(id)
     }
 
-    /// A session of another shard is open here too.
+    /// Registers a session that another shard has opened.
     pub fn join_session(&mut self, id: SessionId) {
-        let value = Some(Session { acked: 0, opened: self.now, place: 0 });
+        let value = Some(Session { acked: 0, opened: self.now, mount_id: 0 });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
     }
 
@@ -62,30 +63,30 @@ impl<V: View> Txn<'_, V> {
         Ok(self.session(id)?.value.is_some())
     }
 
-    /// The session that was opened in a place, if it is open.
-    pub fn session_of(&self, place: u64) -> Result<Option<SessionId>, EngineError> {
+    /// The open session with this mount id.
+    pub fn session_of_mount(&self, mount_id: u64) -> Result<Option<SessionId>, EngineError> {
         let (cached, prefix) = (&self.sessions.sessions, session::prefix(self.shard));
-        let found = cached.iter().find(|(_, known)| known.value.is_some_and(|session| session.place == place));
+        let found = cached.iter().find(|(_, known)| known.value.is_some_and(|session| session.mount_id == mount_id));
         if let Some((id, _)) = found {
             return Ok(Some(*id));
         }
         let parse =
-            |key: &[u8], value: &[u8]| Ok((session::parse(&key[PREFIX_BYTES..])?, Session::decode(value)?.place));
+            |key: &[u8], value: &[u8]| Ok((session::parse(&key[PREFIX_BYTES..])?, Session::decode(value)?.mount_id));
         let stored = self.scan(&prefix, &after(&prefix), usize::MAX, parse)?;
-        Ok(stored.into_iter().find(|(id, of)| *of == place && !cached.contains_key(id)).map(|(id, _)| id))
+        Ok(stored.into_iter().find(|(id, mount)| *mount == mount_id && !cached.contains_key(id)).map(|(id, _)| id))
     }
 
     /// Whether more than one session is open.
     pub fn has_several_sessions(&self) -> Result<bool, EngineError> {
         let (cached, prefix) = (&self.sessions.sessions, session::prefix(self.shard));
-        // So many of them may be known better here.
+        // The cache may override up to `cached.len()` of the stored sessions.
         let limit = cached.len() + 2;
         let stored = self.scan(&prefix, &after(&prefix), limit, |key, _| session::parse(&key[PREFIX_BYTES..]))?;
         let open = cached.values().filter(|session| session.value.is_some()).count();
         Ok(open + stored.iter().filter(|id| !cached.contains_key(id)).count() > 1)
     }
 
-    /// Forgets a session and its replies; tells whether it was open.
+    /// Deletes a session and its replies. Returns whether it was open.
     pub fn close_session(&mut self, id: SessionId) -> Result<bool, EngineError> {
         if !self.session_alive(id)? {
             return Ok(false);
@@ -101,12 +102,12 @@ impl<V: View> Txn<'_, V> {
         Ok(true)
     }
 
-    /// Takes note of what the client has acknowledged, and looks the operation up.
-    pub fn admit(&mut self, op: OpId, acked: u64) -> Result<Admission, EngineError> {
-        let Some(session) = self.session(op.session)?.value else { return Ok(Admission::Stale) };
+    /// Drops the replies that the client has acknowledged, and looks up the operation.
+    pub fn deduplicate(&mut self, op: OpId, acked: u64) -> Result<Dedup, EngineError> {
+        let Some(session) = self.session(op.session)?.value else { return Ok(Dedup::Stale) };
         let acked = acked.max(session.acked);
         if op.sequence < acked || op.sequence - acked >= SESSION_WINDOW_OPS {
-            return Ok(Admission::Stale);
+            return Ok(Dedup::Stale);
         }
         if acked > session.acked {
             self.forget_results(op.session, session.acked, acked);
@@ -114,30 +115,30 @@ impl<V: View> Txn<'_, V> {
             self.sessions.sessions.insert(op.session, Dirty { value, dirty: true });
         }
         let results = self.results(op.session, op_result::record_of(op.sequence))?;
-        match results.value.0.get(&op_result::place_of(op.sequence)) {
-            None => Ok(Admission::New),
+        match results.value.0.get(&op_result::index_of(op.sequence)) {
+            None => Ok(Dedup::New),
             Some(reply) => {
                 let damaged =
                     |error| Corrupt(format!("reply of session {} operation {}: {error}", op.session, op.sequence));
-                Ok(Admission::Known(codec::decode(reply).map_err(damaged)?))
+                Ok(Dedup::Applied(codec::decode(reply).map_err(damaged)?))
             }
         }
     }
 
-    /// Keeps the reply of an admitted operation.
+    /// Stores the reply of a new operation.
     pub fn record(&mut self, op: OpId, reply: &Reply) -> Result<(), EngineError> {
         let Some(session) = self.session(op.session)?.value else { return Ok(()) };
         let record = op_result::record_of(op.sequence);
         let first = record * op_result::OPS_PER_RECORD;
         let results = self.results(op.session, record)?;
-        results.value.0.retain(|place, _| first + u64::from(*place) >= session.acked);
-        results.value.0.insert(op_result::place_of(op.sequence), codec::encode(reply));
+        results.value.0.retain(|index, _| first + u64::from(*index) >= session.acked);
+        results.value.0.insert(op_result::index_of(op.sequence), codec::encode(reply));
         results.dirty = true;
         Ok(())
     }
 
     fn forget_results(&mut self, id: SessionId, from: u64, to: u64) {
-        // Nothing was ever recorded beyond the old window, however far the client claims to be.
+        // No reply is stored beyond the old window, however large `to` is.
         let last = op_result::record_of(from.saturating_add(SESSION_WINDOW_OPS)) + 1;
         for record in op_result::record_of(from)..op_result::record_of(to).min(last) {
             self.sessions.results.remove(&(id, record));
@@ -151,7 +152,7 @@ impl<V: View> Txn<'_, V> {
             let value = stored.map(|value| Session::decode(&value)).transpose()?;
             self.sessions.sessions.insert(id, Dirty { value, dirty: false });
         }
-        Ok(self.sessions.sessions.get_mut(&id).expect("it was just put there"))
+        Ok(self.sessions.sessions.get_mut(&id).expect("it was just inserted"))
     }
 
     fn results(&mut self, id: SessionId, record: u64) -> Result<&mut Dirty<OpResults>, EngineError> {
@@ -160,10 +161,10 @@ impl<V: View> Txn<'_, V> {
             let value = stored.map_or(Ok(OpResults::default()), |value| OpResults::decode(&value))?;
             self.sessions.results.insert((id, record), Dirty { value, dirty: false });
         }
-        Ok(self.sessions.results.get_mut(&(id, record)).expect("it was just put there"))
+        Ok(self.sessions.results.get_mut(&(id, record)).expect("it was just inserted"))
     }
 
-    /// Stages what is known of sessions; they are read anew when needed.
+    /// Stages the changed sessions and replies, and empties their cache.
     pub fn stage_sessions(&mut self) {
         let cache = std::mem::take(&mut self.sessions);
         for (id, session) in cache.sessions.into_iter().filter(|(_, session)| session.dirty) {

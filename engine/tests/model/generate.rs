@@ -1,4 +1,5 @@
-//! Random commands that meet each other: few names, few directories, small files, two or three sessions, retries.
+//! Generates random commands that often conflict: few names, few directories, small files, two or
+//! three sessions, and retries.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use pando_types::{
 
 use crate::random::Random;
 use crate::reference::Model;
-use crate::{Given, SHARD};
+use crate::{Answered, SHARD};
 
 pub struct Generator {
     random: Random,
@@ -31,11 +32,11 @@ impl Generator {
         Generator { random: Random::new(seed), time: 1_000_000, sequences: BTreeMap::new(), segments: 0 }
     }
 
-    pub fn entries(&mut self, model: &Model, view: &impl View, given: &Given) -> Vec<LogEntry> {
+    pub fn entries(&mut self, model: &Model, view: &impl View, given: &Answered) -> Vec<LogEntry> {
         (0..=self.random.below(3)).map(|_| self.entry(model, view, given)).collect()
     }
 
-    fn entry(&mut self, model: &Model, view: &impl View, given: &Given) -> LogEntry {
+    fn entry(&mut self, model: &Model, view: &impl View, given: &Answered) -> LogEntry {
         // Time sometimes stands still and sometimes goes back.
         self.time += self.random.below(100) as i64 - 20;
         let mut commands: Vec<Envelope> = Vec::new();
@@ -52,8 +53,8 @@ impl Generator {
         LogEntry { time: Timestamp(self.time), generation: Generation::FIRST, commands }
     }
 
-    /// Something sent before whose reply its session has not acknowledged.
-    fn retry(&mut self, given: &Given) -> Option<Envelope> {
+    /// An earlier command whose reply is not acknowledged yet.
+    fn retry(&mut self, given: &Answered) -> Option<Envelope> {
         let sequences = &self.sequences;
         let open: Vec<_> =
             given.iter().filter(|(op, _)| op.sequence >= sequences[&op.session].1).map(|(_, known)| &known.0).collect();
@@ -183,7 +184,7 @@ impl Generator {
         let mut inodes: Vec<InodeId> = (0..=self.random.below(3)).map(|_| self.any_file(model)).collect();
         inodes.sort();
         inodes.dedup();
-        // A segment is of one slot.
+        // A segment belongs to one slot.
         let slot = self.random.pick(&inodes).slot();
         inodes.retain(|inode| inode.slot() == slot);
         self.segments += 1;
@@ -267,7 +268,7 @@ impl Generator {
         if ids.is_empty() { InodeId::ROOT } else { *self.random.pick(&ids) }
     }
 
-    /// Any inode, now and then one that does not exist.
+    /// A random inode, which sometimes does not exist.
     fn any(&mut self, model: &Model) -> InodeId {
         let ids: Vec<InodeId> = model.nodes.keys().copied().collect();
         if ids.is_empty() || self.random.one_in(10) {

@@ -1,12 +1,12 @@
-//! Snapshots of any directory, taken and deleted while random commands go on: each shows what there was when it was taken, and leaves nothing
-//! behind. History that is of no use to any is dropped all the while.
+//! Creates and deletes snapshots between random commands, while unneeded history is dropped. Each
+//! snapshot must show the state at its creation, and leave no records after its deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use pando_engine::keys::{KeyKind, split};
 use pando_engine::kv::mem::MemKv;
-use pando_engine::read::{self, Past};
+use pando_engine::read::{self, SnapshotView};
 use pando_engine::{Engine, Kv, View};
 use pando_types::command::{CloneFiles, CloneRange};
 use pando_types::{
@@ -19,14 +19,14 @@ use crate::fragments::{getattr, list};
 use crate::generate::Generator;
 use crate::random::Random;
 use crate::reference::{Model, Node};
-use crate::{BATCHES, Given, SHARD, assert_clean, check_reply, dump, last_mark, replay, seeds};
+use crate::{Answered, BATCHES, SHARD, assert_clean, check_reply, dump, last_mark, replay, seeds};
 
 const SEEDS: u64 = 100;
-/// Pieces of history that go with one command.
+/// History records in one `DropHistory`.
 const DROPPED_AT_ONCE: usize = 20;
 
-/// What there was when a snapshot was taken, of this directory.
-struct Taken {
+/// The expected content of a snapshot.
+struct ExpectedSnapshot {
     directory: InodeId,
     attrs: BTreeMap<InodeId, Attr>,
     model: Model,
@@ -36,7 +36,7 @@ struct Run {
     engine: Engine<MemKv>,
     log: Vec<LogEntry>,
     snapshots: Snapshots,
-    taken: BTreeMap<Generation, Taken>,
+    taken: BTreeMap<Generation, ExpectedSnapshot>,
 }
 
 impl Run {
@@ -53,7 +53,7 @@ impl Run {
         applied.replies.remove(0).remove(0)
     }
 
-    fn tell(&mut self, mark: &[u8]) {
+    fn send_list(&mut self, mark: &[u8]) {
         self.snapshots.version += 1;
         self.lead(Command::SetSnapshots(Box::new(self.snapshots.clone())), mark);
     }
@@ -66,23 +66,23 @@ impl Run {
             next.extend(model.nodes[&id].entries.values().copied());
         }
         let generation = self.engine.generation();
-        self.taken.insert(generation, Taken { directory, attrs, model: model.clone() });
+        self.taken.insert(generation, ExpectedSnapshot { directory, attrs, model: model.clone() });
         self.snapshots.live.push(Snapshot { generation, directory });
-        model.kept.insert(directory);
+        model.with_snapshots.insert(directory);
         self.snapshots.upto = generation;
-        self.tell(mark);
+        self.send_list(mark);
         assert_eq!(self.engine.generation(), generation.next());
     }
 
     fn delete(&mut self, model: &mut Model, at: usize, mark: &[u8]) {
         self.taken.remove(&self.snapshots.live.remove(at).generation);
-        model.kept = self.snapshots.live.iter().map(|snapshot| snapshot.directory).collect();
-        self.tell(mark);
+        model.with_snapshots = self.snapshots.live.iter().map(|snapshot| snapshot.directory).collect();
+        self.send_list(mark);
     }
 
-    /// Makes copies of what was in a directory, in one of now; tells how many.
+    /// Clones the files of a snapshot's directory into a live directory. Returns their number.
     fn clone_files(&mut self, model: &mut Model, random: &mut Random, mark: &[u8]) -> usize {
-        let taken: Vec<(&Generation, &Taken)> = self.taken.iter().collect();
+        let taken: Vec<(&Generation, &ExpectedSnapshot)> = self.taken.iter().collect();
         let (generation, then) = *random.pick(&taken);
         let is_dir = |model: &Model, id: &InodeId| model.nodes[id].kind == FileKind::Directory;
         let directories: Vec<&InodeId> = then.attrs.keys().filter(|id| is_dir(&then.model, id)).collect();
@@ -104,16 +104,17 @@ impl Run {
             return 0;
         }
         let clone = CloneFiles { parent, generation: *generation, files: files.clone() };
-        let Reply::Cloned(first) = self.send(Command::CloneFiles(clone), mark) else { panic!("nothing is in the way") };
+        let Reply::Cloned(first) = self.send(Command::CloneFiles(clone), mark) else { panic!("the clone was refused") };
         for (at, (name, original)) in files.iter().enumerate() {
             model.clone_file(&nodes[original], InodeId(first.0 + at as u64), parent, name);
         }
         files.len()
     }
 
-    /// Has a file of now share bytes with one of before; tells whether it could.
+    /// Clones a range of a snapshot's file into a live file. Returns whether to count it as a
+    /// clone.
     fn clone_range(&mut self, model: &mut Model, random: &mut Random, mark: &[u8]) -> bool {
-        let taken: Vec<(&Generation, &Taken)> = self.taken.iter().collect();
+        let taken: Vec<(&Generation, &ExpectedSnapshot)> = self.taken.iter().collect();
         let (generation, then) = *random.pick(&taken);
         let (before, now): (Vec<&InodeId>, Vec<&InodeId>) = (then.attrs.keys().collect(), model.nodes.keys().collect());
         let (from, to) = (**random.pick(&before), **random.pick(&now));
@@ -128,15 +129,16 @@ impl Run {
         model.nodes.get(&to).is_some_and(|node| node.changed) && from.slot() == to.slot()
     }
 
-    /// What differs now from what there was is in a directory that is told to have changed.
-    fn find_changes(&self, generation: Generation, then: &Taken, what: &str) {
+    /// Checks that `read::changed_directories` reports the directory of each inode that differs
+    /// from the snapshot.
+    fn find_changes(&self, generation: Generation, then: &ExpectedSnapshot, what: &str) {
         let (view, until) = (self.engine.kv().view(), Generation(u64::MAX));
-        let (mut changed, mut behind) = (BTreeSet::new(), None::<Vec<u8>>);
+        let (mut changed, mut cursor) = (BTreeSet::new(), None::<Vec<u8>>);
         loop {
-            let page = read::changed(&view, SHARD, (generation, until), behind.as_deref(), 7).unwrap();
+            let page = read::changed_directories(&view, SHARD, (generation, until), cursor.as_deref(), 7).unwrap();
             changed.extend(page.0);
-            behind = page.1;
-            if behind.is_none() {
+            cursor = page.1;
+            if cursor.is_none() {
                 break;
             }
         }
@@ -145,18 +147,19 @@ impl Run {
             else {
                 continue;
             };
-            let places = node.links.iter().map(|(parent, _)| *parent);
+            let parents = node.links.iter().map(|(parent, _)| *parent);
             let is_dir = node.kind == FileKind::Directory;
-            let mut expected = if is_dir { vec![*id] } else { places.collect() };
+            let mut expected = if is_dir { vec![*id] } else { parents.collect() };
             expected.retain(|directory| then.attrs.contains_key(directory) && !changed.contains(directory));
-            assert!(expected.is_empty(), "{what}: {id} has changed, and nothing is told of {expected:?}");
+            assert!(expected.is_empty(), "{what}: {id} has changed, but these are not reported: {expected:?}");
         }
     }
 
     fn trim(&mut self, mark: &[u8]) {
         loop {
             let all = (Generation(0), Generation(u64::MAX));
-            let (records, _) = read::idle_history(&self.engine.kv().view(), SHARD, all, None, DROPPED_AT_ONCE).unwrap();
+            let (records, _) =
+                read::unneeded_history(&self.engine.kv().view(), SHARD, all, None, DROPPED_AT_ONCE).unwrap();
             if records.is_empty() {
                 return;
             }
@@ -167,7 +170,7 @@ impl Run {
     fn compare(&self, what: &str) {
         let view = self.engine.kv().view();
         for (generation, taken) in &self.taken {
-            let (past, what) = (Past::new(&view, *generation), format!("{what}, snapshot {}", generation.0));
+            let (past, what) = (SnapshotView::new(&view, *generation), format!("{what}, snapshot {}", generation.0));
             for (id, attr) in &taken.attrs {
                 let found = getattr(&past, *id).unwrap_or_else(|error| panic!("{what}: inode {id}: {error}"));
                 assert_eq!(found, *attr, "{what}: inode {id}");
@@ -175,7 +178,7 @@ impl Run {
                     compare_node(&past, *id, &taken.model.nodes[id], &what);
                     continue;
                 }
-                // What it lies in is not in the snapshot.
+                // The parent of the snapshot's directory is not in the snapshot.
                 let names: Vec<_> = list(&past, *id).into_iter().map(|entry| (entry.name, entry.inode)).collect();
                 let expected = taken.model.nodes[id].entries.iter().map(|(name, inode)| (name.clone(), *inode));
                 assert_eq!(names, expected.collect::<Vec<_>>(), "{what}: entries of {id}");
@@ -186,16 +189,16 @@ impl Run {
 }
 
 fn history(view: &impl View) -> usize {
-    let kinds = [KeyKind::History, KeyKind::HistoryByTime, KeyKind::Kept];
+    let kinds = [KeyKind::History, KeyKind::HistoryIndex, KeyKind::SnapshotUsage];
     dump(view).iter().filter(|(key, _)| kinds.contains(&split(key).unwrap().1)).count()
 }
 
 #[test]
-fn snapshots_show_what_there_was_and_leave_nothing_behind() {
+fn snapshots_show_the_old_state_and_leave_no_history_after_deletion() {
     let (mut kept, mut cloned, mut ranges) = (0, 0, 0);
     for seed in seeds(SEEDS) {
         let (mut generator, mut random) = (Generator::new(seed), Random::new(seed ^ 0x5a5a));
-        let (mut model, mut given) = (Model::default(), Given::new());
+        let (mut model, mut given) = (Model::default(), Answered::new());
         let engine = Engine::open(Arc::new(MemKv::new()), SHARD).unwrap();
         let mut run = Run { engine, log: Vec::new(), snapshots: Snapshots::default(), taken: BTreeMap::new() };
         for batch in 0..BATCHES {
@@ -250,6 +253,6 @@ fn snapshots_show_what_there_was_and_leave_nothing_behind() {
     }
     assert!(
         kept > 1000 && cloned > 200 && ranges > 200,
-        "{kept} pieces of history, {cloned} and {ranges} clones are few"
+        "{kept} history records, {cloned} file clones and {ranges} range clones are too few"
     );
 }

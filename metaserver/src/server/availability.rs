@@ -1,7 +1,7 @@
 //! Watches whether this node's shards have a leader with a majority, for the log and the metrics.
 //!
-//! A replica's own view does not tell: without a majority it keeps naming its last leader.
-//! Invariant: an election alone writes no line; an outage writes one as it starts and one as it ends.
+//! A replica cannot tell by itself: without a majority it keeps naming its last leader. Invariant:
+//! an election logs nothing; an outage logs one line at its start and one at its end.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,20 +10,20 @@ use std::time::Duration;
 use futures::future::join_all;
 use tracing::warn;
 
-use crate::replicas::Replicas;
+use crate::node::LocalNode;
 
-/// Between two rounds, and the time that a leader has for its answer.
+/// The time between two rounds, and the timeout for a leader's answer.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Failed rounds in a row that are more than an election.
+/// This many consecutive failed rounds take longer than an election, and count as an outage.
 const OUTAGE_ROUNDS: u32 = 3;
 
 /// Keeps `leaderless` current until it is dropped.
-pub(super) async fn watch(here: Arc<Replicas>, leaderless: Arc<AtomicUsize>) {
+pub(super) async fn watch(node: Arc<LocalNode>, leaderless: Arc<AtomicUsize>) {
     let mut failed_rounds = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let ids: Vec<_> = here.shards().iter().map(|shard| shard.id).collect();
-        let reads = join_all(ids.into_iter().map(|id| tokio::time::timeout(INTERVAL, here.totals(id)))).await;
+        let ids: Vec<_> = node.replicas().iter().map(|replica| replica.shard).collect();
+        let reads = join_all(ids.into_iter().map(|id| tokio::time::timeout(INTERVAL, node.totals(id)))).await;
         let shards = reads.iter().filter(|read| !matches!(read, Ok(Ok(_)))).count();
         leaderless.store(shards, Ordering::Relaxed);
         if shards == 0 && failed_rounds >= OUTAGE_ROUNDS {

@@ -1,8 +1,8 @@
 //! Starts a node whose log or state may be lost or damaged.
 //!
-//! Where other nodes can rebuild its replicas, it sets both aside and starts empty. Otherwise it
-//! refuses, until the operator accepts the loss. Not here: the rebuild (`placement/members.rs`).
-//! Invariant: nothing is deleted before the replicas are rebuilt.
+//! If other nodes can rebuild its replicas, the node moves both aside and starts empty. Otherwise
+//! it refuses to start until the operator accepts the loss. Not here: the rebuild
+//! (`placement/voters.rs`). Invariant: nothing is deleted before the replicas are rebuilt.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,67 +13,73 @@ use std::time::Duration;
 use pando_engine::{Engine, Kv, read};
 use pando_raft::{Host, MachineError, RaftError};
 use pando_types::NodeId;
-use pando_types::request::{Request, Response};
+use pando_types::request::ReadShardMap;
 use pando_types::shard_map::{ClusterTag, Shard, ShardMap};
 use tracing::{error, info, warn};
 
-use super::ground::Ground;
-use super::{ServerError, last_map};
-use crate::data_dir::failed;
-use crate::node::{Node, Place};
-use crate::peers::{ASK_TIMEOUT, ask_leader};
-use crate::replicas::Replicas;
-use crate::shard::ShardError;
-use crate::tasks::off_workers;
+use super::data_dir::io_error;
+use super::error::ServerError;
+use super::join::NodeMembership;
+use super::last_map;
+use super::running_node::RunningNode;
+use super::storage::Storage;
+use crate::node::LocalNode;
+use crate::node::peers::{ASK_TIMEOUT, ask_leader};
+use crate::replica::ReplicaError;
+use crate::tasks::run_blocking;
 
-/// The operator makes this file. It holds for one start, which a flag in a unit file would not.
+/// The operator creates this file. Unlike a flag in a unit file, it applies to one start only.
 const ACCEPT_LOSS: &str = "ACCEPT_LOSS";
-/// Begins the names of folders with files that are set aside.
+/// The name prefix of the folders into which damaged files are moved.
 const ASIDE: &str = "damaged-";
-/// How often a node with such folders looks whether it is rebuilt; longer than a leader lease.
+/// How often a node with such folders checks whether it is rebuilt. Longer than a leader lease.
 const DISCARD_INTERVAL: Duration = Duration::from_secs(2);
-/// Begins RocksDB's errors about damaged files. The consensus library passes errors on as text.
+/// The prefix of RocksDB's errors about damaged files. The Raft library passes errors on as text.
 const CORRUPTION: &str = "Corruption: ";
 
-impl Ground {
-    /// Opens the databases, and starts the node on them. `failure`: why it has just stopped.
-    pub(super) async fn start(&self, place: Place, failure: Option<String>) -> Result<Node, ServerError> {
+impl Storage {
+    /// Opens the databases and starts the node. On a restart, `failure` is the reason that it
+    /// stopped.
+    pub(super) async fn start(
+        &self,
+        membership: NodeMembership,
+        failure: Option<String>,
+    ) -> Result<RunningNode, ServerError> {
         let (data, consent) = (&self.config.data, self.config.data.join(ACCEPT_LOSS));
         if consent.exists() {
             let removed = fs::remove_file(&consent).and_then(|()| File::open(data)?.sync_all());
-            removed.map_err(|e| failed("remove", &consent, e))?;
+            removed.map_err(|e| io_error("remove", &consent, e))?;
             self.accept_loss().await.map_err(|error| self.lost(error))?;
-            return self.start_as_it_is(place).await.map_err(|error| self.lost(error));
+            return self.start_without_repair(membership).await.map_err(|error| self.lost(error));
         }
-        let place = Place { last_map: last_map::read(data), ..place };
-        let rebuildable = place.last_map.as_ref().is_some_and(|map| can_be_rebuilt(map, self.node));
-        let cause = if place.last_map.is_some() && !Host::exists(&self.log)? {
+        let membership = NodeMembership { last_map: last_map::read(data), ..membership };
+        let rebuildable = membership.last_map.as_ref().is_some_and(|map| can_be_rebuilt(map, self.node));
+        let cause = if membership.last_map.is_some() && !Host::exists(&self.log)? {
             format!("the raft log in {} is missing", self.log.display())
         } else if let Some(failure) = failure.filter(|failure| rebuildable && failure.contains(CORRUPTION)) {
-            // Opening does not read every block: the same failure would come again and again.
+            // Opening does not read every block, so a plain restart would fail the same way later.
             failure
         } else {
-            match self.start_as_it_is(place.clone()).await {
+            match self.start_without_repair(membership.clone()).await {
                 Ok(node) => return Ok(node),
                 Err(error) => damage_of(&error).ok_or(error)?,
             }
         };
         let is_unreplicated = |map: &ShardMap| map.shards.iter().all(|shard| shard.replicas.len() == 1);
-        match self.find_map(&place).await {
-            Some(map) if can_be_rebuilt(&map, self.node) => self.start_empty(place, map, &cause).await,
+        match self.find_map(&membership).await {
+            Some(map) if can_be_rebuilt(&map, self.node) => self.start_empty(membership, map, &cause).await,
             Some(map) if is_unreplicated(&map) => Err(ServerError::Damaged { cause, data: data.clone() }),
             _ => Err(ServerError::NoMajority { cause, data: data.clone() }),
         }
     }
 
-    /// The shard map: of the file MAP, else of a node in `join`, else of the state.
-    async fn find_map(&self, place: &Place) -> Option<ShardMap> {
-        if place.last_map.is_some() {
-            return place.last_map.clone();
+    /// Finds the shard map: in the file MAP, at a node in `join`, or in the state, in that order.
+    async fn find_map(&self, membership: &NodeMembership) -> Option<ShardMap> {
+        if membership.last_map.is_some() {
+            return membership.last_map.clone();
         }
-        if !place.seeds.is_empty()
-            && let Ok(Response::ShardMap(map)) =
-                ask_leader(&*self.pool, &place.seeds, &Request::ShardMap, ASK_TIMEOUT).await
+        if !membership.seeds.is_empty()
+            && let Ok(map) = ask_leader(&*self.pool, &membership.seeds, ReadShardMap, ASK_TIMEOUT).await
             && map.cluster == ClusterTag::of(&self.mount.cluster)
         {
             return Some(map);
@@ -82,34 +88,40 @@ impl Ground {
     }
 
     /// Sets log and state aside, and starts without replicas.
-    async fn start_empty(&self, place: Place, map: ShardMap, cause: &str) -> Result<Node, ServerError> {
+    async fn start_empty(
+        &self,
+        membership: NodeMembership,
+        map: ShardMap,
+        cause: &str,
+    ) -> Result<RunningNode, ServerError> {
         let data = &self.config.data;
         let shards: Vec<u32> = held(&map, self.node).map(|shard| shard.id.0).collect();
         error!(?shards, "{cause}; this node has lost its replicas, and has no vote until the others have rebuilt them");
-        // In this order: a start that is cut off finds a map and no log, and comes here again.
-        last_map::write(data, &map).map_err(|e| failed("write to", data, e))?;
+        // Write the map first: after a crash, the next start finds a map and no log, and resumes
+        // here.
+        last_map::write(data, &map).map_err(|e| io_error("write to", data, e))?;
         for folder in [&self.log, &self.state] {
-            set_aside(folder).map_err(|e| failed("move the files of", folder, e))?;
+            set_aside(folder).map_err(|e| io_error("move the files of", folder, e))?;
         }
-        self.start_as_it_is(Place { last_map: Some(map), founding: false, ..place }).await
+        self.start_without_repair(NodeMembership { last_map: Some(map), founding: false, ..membership }).await
     }
 
-    /// Cuts the log where it cannot be read, or begins it anew behind the state.
+    /// Truncates the log at the damage, or starts a new log after the state's last entry.
     async fn accept_loss(&self) -> Result<(), ServerError> {
         let kv = self.open_state()?;
-        let shards = read::shards(&kv.view()).map_err(|e| ShardError::from(MachineError::new(e)))?;
+        let shards = read::shards(&kv.view()).map_err(|e| ReplicaError::from(MachineError::new(e)))?;
         let host = match Host::exists(&self.log)?.then(|| self.open_log(true)) {
             None | Some(Err(RaftError::Damaged(_))) if shards.is_empty() => {
                 return Err(RaftError::Damaged("the raft log is lost and the state is empty".into()).into());
             }
             None | Some(Err(RaftError::Damaged(_))) => {
-                set_aside(&self.log).map_err(|e| failed("move the files of", &self.log, e))?;
+                set_aside(&self.log).map_err(|e| io_error("move the files of", &self.log, e))?;
                 self.open_log(true)?
             }
             Some(opened) => opened?,
         };
         for shard in shards {
-            let engine = Engine::open(kv.clone(), shard).map_err(ShardError::from)?;
+            let engine = Engine::open(kv.clone(), shard).map_err(ReplicaError::from)?;
             host.accept_lost_log(shard, self.node, engine.applied().unwrap_or_default()).await?;
         }
         error!("{ACCEPT_LOSS} is there: changes that cannot be read from the raft log are given up");
@@ -121,16 +133,16 @@ impl Ground {
     }
 }
 
-/// What is damaged, if the error is of that kind.
+/// Describes the damage, if the error reports damaged data.
 fn damage_of(error: &ServerError) -> Option<String> {
     match error {
         ServerError::Raft(RaftError::Damaged(cause))
-        | ServerError::Shard(ShardError::Raft(RaftError::Damaged(cause))) => Some(cause.clone()),
+        | ServerError::Replica(ReplicaError::Raft(RaftError::Damaged(cause))) => Some(cause.clone()),
         other => other.to_string().contains(CORRUPTION).then(|| format!("a database is damaged ({other})")),
     }
 }
 
-/// Refuses tables without the file that lists them: RocksDB would begin anew and delete them.
+/// Refuses table files without the file CURRENT: RocksDB would start empty and delete them.
 pub(super) fn check_state_files(state: &Path) -> Result<(), RaftError> {
     let has = |end: &str| names_in(state, |name| name.ends_with(end)).map(|names| !names.is_empty());
     if let (Ok(true), Ok(false)) = (has(".sst"), has("CURRENT")) {
@@ -143,13 +155,13 @@ fn held(map: &ShardMap, node: NodeId) -> impl Iterator<Item = &Shard> {
     map.shards.iter().filter(move |shard| shard.replicas.contains(&node))
 }
 
-/// Whether every shard has a majority without this node. The map runs ahead of the replicas, so
-/// with one replica a shard it is never certain.
+/// Whether every shard has a majority without this node. The map changes before the replicas do, so
+/// this is never certain in a cluster configured for one replica per shard.
 fn can_be_rebuilt(map: &ShardMap, node: NodeId) -> bool {
     map.replicas >= 3 && held(map, node).all(|shard| shard.replicas.len() >= 3)
 }
 
-/// Moves a folder's files into a new folder inside it: the folder itself may be a disk of its own.
+/// Moves a folder's files into a new subfolder. The folder itself may be a mount point.
 fn set_aside(folder: &Path) -> io::Result<()> {
     let names = names_in(folder, |name| !name.starts_with(ASIDE) && name != "lost+found")?;
     if names.is_empty() {
@@ -169,16 +181,16 @@ fn names_in(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<P
     Ok(names)
 }
 
-/// Deletes what was set aside in these folders, once the node is rebuilt.
-pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Replicas>) {
+/// Deletes the damaged files in these folders once the node is rebuilt.
+pub(super) async fn discard_set_aside(folders: [PathBuf; 2], node: Arc<LocalNode>) {
     for folder in folders {
         for name in names_in(&folder, |name| name.starts_with(ASIDE)).unwrap_or_default() {
             tokio::time::sleep(DISCARD_INTERVAL).await;
-            while !is_rebuilt(&replicas).await {
+            while !is_rebuilt(&node).await {
                 tokio::time::sleep(DISCARD_INTERVAL).await;
             }
             let aside = folder.join(name);
-            match off_workers(|| fs::remove_dir_all(&aside)) {
+            match run_blocking(|| fs::remove_dir_all(&aside)) {
                 Ok(()) => info!(?aside, "damaged files are deleted"),
                 Err(error) => warn!(?aside, %error, "damaged files cannot be deleted; they are not needed"),
             }
@@ -186,11 +198,12 @@ pub(super) async fn discard_set_aside(folders: [PathBuf; 2], replicas: Arc<Repli
     }
 }
 
-/// Whether this node votes wherever the map wants it, and every shard has a majority.
-async fn is_rebuilt(replicas: &Replicas) -> bool {
-    let Ok(map) = replicas.cluster.map() else { return false };
+/// Whether this node votes in all shards that the map assigns to it, and every shard has a
+/// majority.
+async fn is_rebuilt(node: &LocalNode) -> bool {
+    let Ok(map) = node.cluster.map() else { return false };
     let votes =
-        |id| replicas.shard(id).is_some_and(|shard| shard.group.is_voter() && !shard.group.members_are_changing());
-    held(&map, replicas.cluster.node).all(|shard| votes(shard.id))
-        && futures::future::try_join_all(map.shards.iter().map(|shard| replicas.totals(shard.id))).await.is_ok()
+        |id| node.replica(id).is_some_and(|replica| replica.group.is_voter() && !replica.group.members_are_changing());
+    held(&map, node.id()).all(|shard| votes(shard.id))
+        && futures::future::try_join_all(map.shards.iter().map(|shard| node.totals(shard.id))).await.is_ok()
 }

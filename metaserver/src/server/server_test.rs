@@ -1,20 +1,23 @@
-//! A whole server over a real store and real disk, with an rpc pool as its client.
+//! Tests of a whole server with a real store and disk, through an rpc connection.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use pando_rpc::Pool;
-use pando_segments::Store;
-use pando_segments::Writer;
+use pando_segments::{Store, Writer};
 use pando_types::command::{Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode};
 use pando_types::delegation::Delivery;
 use pando_types::limits::DELEGATION_TTL_MS;
-use pando_types::request::{Collected, DirectoryPage, Listener, Request, RequestMessage, Response};
+use pando_types::request::{
+    ApplyChange, CloseSession, CollectGarbage, Collected, DirectoryPage, FindSegmentsInUse, GetAttr, InodeQuery,
+    InodeRef, KeepAlive, Listener, Located, Lookup, OpenSession, Partial, PollRecalls, ReadDir, ReadMountInfo,
+    ReadShardMap, ReadStatus, Request, RequestMessage, Response, RunFsck,
+};
 use pando_types::shard_map::ClusterTag;
 use pando_types::{
-    Attr, Command, Envelope, Errno, ErrorKind, Extent, FileName, Generation, InodeId, MapEpoch, OpId, Reply, SegmentId,
-    SessionId, ShardId, SlotId,
+    Attr, Command, Envelope, Errno, ErrorKind, Extent, FileName, FsError, Generation, InodeId, MapEpoch, OpId, Reply,
+    SegmentId, SessionId, ShardId, SlotId,
 };
 
 use super::*;
@@ -31,15 +34,15 @@ fn config(root: &Path) -> Config {
     config
 }
 
-async fn start(root: &Path, ttl: Duration) -> (Server, Client) {
-    let server = Server::start_with_ttl(config(root), ttl).await.unwrap();
+async fn start(root: &Path, ttl: Duration) -> (MetadataServer, Client) {
+    let server = MetadataServer::start_with_ttl(config(root), ttl).await.unwrap();
     let client = Client::connect(server.address().to_string()).await;
     (server, client)
 }
 
-impl Server {
+impl MetadataServer {
     fn applied(&self) -> u64 {
-        self.ground.service.replicas().unwrap().list()[0].applied
+        self.storage.service.node().unwrap().replica_statuses()[0].applied
     }
 }
 
@@ -72,25 +75,31 @@ impl Client {
     async fn connect(address: String) -> Client {
         let (epoch, session, next) = (MapEpoch(0), SessionId(0), AtomicU64::new(1));
         let mut client = Client { address, pool: Pool::new(), epoch, session, next };
-        match client.ask(Request::ShardMap).await {
+        match client.ask(ReadShardMap).await {
             Ok(Response::ShardMap(map)) => client.epoch = map.epoch,
             other => panic!("{other:?}"),
         }
-        match client.ask(Request::OpenSession { place: 0 }).await {
+        match client.ask(OpenSession { client_key: 0 }).await {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
         client
     }
 
-    async fn ask(&self, request: Request) -> Result<Response, FsError> {
+    async fn ask(&self, request: impl Into<Request>) -> Result<Response, FsError> {
         self.ask_by(self.epoch, request).await
     }
 
-    async fn ask_by(&self, epoch: MapEpoch, request: Request) -> Result<Response, FsError> {
+    async fn ask_by(&self, epoch: MapEpoch, request: impl Into<Request>) -> Result<Response, FsError> {
         let cluster = ClusterTag::UNKNOWN;
-        let message =
-            RequestMessage { cluster, epoch, generation: Generation::FIRST, session: SessionId::LEADER, request };
+        let message = RequestMessage {
+            cluster,
+            epoch,
+            generation: Generation::FIRST,
+            session: SessionId::LEADER,
+            user: None,
+            request: request.into(),
+        };
         self.pool.call(&self.address, &message, Duration::from_secs(20)).await.unwrap().result
     }
 
@@ -100,7 +109,7 @@ impl Client {
     }
 
     async fn send(&self, envelope: Envelope) -> Result<Reply, FsError> {
-        match self.ask(Request::Change(envelope)).await? {
+        match self.ask(ApplyChange::first_try(envelope)).await? {
             Response::Reply(reply) => Ok(reply),
             other => panic!("{other:?}"),
         }
@@ -118,38 +127,38 @@ impl Client {
     }
 
     async fn lookup(&self, parent: InodeId, text: &str) -> Result<Attr, Errno> {
-        match self.ask(Request::Lookup { parent, name: name(text) }).await {
-            Ok(Response::Attr(attr)) => Ok(attr),
+        match self.ask(Lookup { name: name(text) }.of(parent)).await {
+            Ok(Response::Located(Located::Inode(InodeRef::Here(attr)))) => Ok(attr),
             Err(FsError { kind: ErrorKind::User, errno, .. }) => Err(errno),
             other => panic!("{other:?}"),
         }
     }
 
     async fn names(&self, inode: InodeId) -> Vec<String> {
-        let request = Request::ReadDir { inode, after: None, plus: true, limit: 1000 };
-        let Ok(Response::Directory(DirectoryPage { entries, end: true })) = self.ask(request).await else {
+        let request = ReadDir { after: None, plus: true, limit: 1000 }.of(inode);
+        let Ok(Response::Directory(Partial { own: DirectoryPage { entries, end: true }, fragments: None })) =
+            self.ask(request).await
+        else {
             panic!("no directory")
         };
         entries.iter().map(|e| e.name.to_string()).collect()
     }
 
     async fn collect(&self) -> Collected {
-        match self.ask(Request::Collect { shard: ShardId(0) }).await {
+        match self.ask(CollectGarbage { shard: ShardId(0) }).await {
             Ok(Response::Collected(collected)) => collected,
             other => panic!("{other:?}"),
         }
     }
 
     async fn assert_clean(&self) {
-        let Ok(Response::Fsck(report)) = self.ask(Request::Fsck { shard: ShardId(0) }).await else {
-            panic!("no report")
-        };
+        let Ok(Response::Fsck(report)) = self.ask(RunFsck { shard: ShardId(0) }).await else { panic!("no report") };
         assert_eq!(report.problems, Vec::<String>::new());
     }
 
     /// The store as a mount opens it.
     async fn store(&self) -> Store {
-        let Ok(Response::Mount(mount)) = self.ask(Request::Mount).await else { panic!("no mount info") };
+        let Ok(Response::Mount(mount)) = self.ask(ReadMountInfo).await else { panic!("no mount info") };
         store::open(mount, false).await.unwrap().0
     }
 
@@ -191,28 +200,28 @@ async fn in_store(store: &Store) -> Vec<SegmentId> {
 async fn until<F: Future<Output = bool>>(what: impl Fn() -> F) {
     let begun = Instant::now();
     while !what().await {
-        assert!(begun.elapsed() < Duration::from_secs(20), "it never happened");
+        assert!(begun.elapsed() < Duration::from_secs(20), "timed out waiting for a condition");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Found by the simulation: the refusal was on no record, and an earlier try that was still under way made the file afterwards.
+/// The refusal must be recorded, or a delayed first try could create the file afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_create_that_was_refused_to_a_further_try_never_happens() {
+async fn late_first_try_of_a_refused_create_has_no_effect() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     client.make(create(InodeId::ROOT, "f", NewNode::File)).await;
     let late = client.envelope(create(InodeId::ROOT, "f", NewNode::File));
     let refused = Ok(Response::Reply(Reply::Refused(Errno::EEXIST)));
-    assert_eq!(client.ask(Request::ChangeAgain(late.clone())).await, refused);
+    assert_eq!(client.ask(ApplyChange::retry(late.clone())).await, refused);
     client.change(unlink(InodeId::ROOT, "f", None)).await;
-    assert_eq!(client.ask(Request::Change(late)).await, refused, "the first try, which comes late");
+    assert_eq!(client.ask(ApplyChange::first_try(late)).await, refused, "the first try, which comes late");
     assert_eq!(client.lookup(InodeId::ROOT, "f").await, Err(Errno::ENOENT));
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_namespace_works_and_outlives_a_restart() {
+async fn namespace_changes_survive_a_restart() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     let dir = client.make(directory(InodeId::ROOT, "data")).await;
@@ -249,9 +258,9 @@ async fn the_namespace_works_and_outlives_a_restart() {
     server.shutdown().await.unwrap();
 }
 
-/// What is dropped without a shutdown is what a kill leaves: the log alone.
+/// A copy of a running server's files is equivalent to the files after a kill.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
+async fn crash_keeps_acknowledged_changes_and_retries_apply_once() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     let dir = client.make(directory(InodeId::ROOT, "d")).await;
@@ -260,7 +269,7 @@ async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     assert_eq!(client.send(envelope.clone()).await.unwrap(), first, "a retry gets the same reply");
     let mkdir = client.envelope(directory(InodeId::ROOT, "e"));
     let made = client.send(mkdir.clone()).await.unwrap();
-    assert_eq!(client.send(mkdir.clone()).await.unwrap(), made, "the short cut for existing names spares retries");
+    assert_eq!(client.send(mkdir.clone()).await.unwrap(), made, "a retry does not fail with EEXIST");
     for n in 0..50 {
         client.make(create(dir.inode, &format!("f{n}"), NewNode::File)).await;
     }
@@ -270,25 +279,21 @@ async fn a_crash_loses_nothing_that_was_answered_and_a_retry_counts_once() {
     server.shutdown().await.unwrap();
 
     let mut config = config(copy.path());
-    // The copy says that its segments are where the original's are.
+    // The copy's FORMAT names the original's object store.
     config.object_store = format!("file://{}", root.path().join("objects").display());
-    let server = Server::start_with_ttl(config, LONG_TTL).await.unwrap();
+    let server = MetadataServer::start_with_ttl(config, LONG_TTL).await.unwrap();
     let mut client = Client::connect(server.address().to_string()).await;
     assert_eq!(client.names(dir.inode).await.len(), 51);
     assert_eq!(client.send(envelope).await.unwrap(), first, "also after the crash");
     assert_eq!(client.send(mkdir).await.unwrap(), made);
     assert_eq!(client.names(dir.inode).await.len(), 51);
     client.session = session;
-    assert_eq!(
-        client.ask(Request::KeepAlive { shard: ShardId(0), session }).await,
-        Ok(Response::Done),
-        "the session lives on"
-    );
+    assert_eq!(client.ask(KeepAlive { shard: ShardId(0), session }).await, Ok(Response::Done), "the session lives on");
     client.assert_clean().await;
     server.shutdown().await.unwrap();
 }
 
-/// A picture of the files while the server runs: appended files may be ahead of what was synced, never behind.
+/// Copies a running server's files. The copy contains at least all synced data.
 fn copy_tree(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
@@ -303,7 +308,7 @@ fn copy_tree(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_exists_costs_no_log_entry() {
+async fn mkdir_of_an_existing_name_costs_no_log_entry() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     client.make(directory(InodeId::ROOT, "shared")).await;
@@ -325,7 +330,7 @@ async fn many_clients_at_once_share_log_entries() {
     let calls: Vec<_> = (0..1000)
         .map(|n| {
             let client = client.clone();
-            // Sent by hand: nothing here may be outside the session's window.
+            // Acknowledge nothing, so that every op id stays inside the session's window.
             let op = OpId { session: client.session, sequence: 2 + n };
             let envelope = Envelope { op, acked: 0, command: create(dir.inode, &format!("f{n}"), NewNode::File) };
             tokio::spawn(async move { client.send(envelope).await })
@@ -342,46 +347,46 @@ async fn many_clients_at_once_share_log_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_session_ends_and_lets_its_orphans_go() {
+async fn silent_session_expires_and_releases_its_orphans() {
     let root = tempfile::tempdir().unwrap();
     let (server, alive) = start(root.path(), SHORT_TTL).await;
     let silent = Client::connect(alive.address.clone()).await;
     let file = silent.make(create(InodeId::ROOT, "f", NewNode::File)).await;
     assert!(matches!(silent.change(unlink(InodeId::ROOT, "f", None)).await, Reply::Unlinked { held: true, .. }));
-    let getattr = Request::GetAttr { inode: file.inode };
+    let getattr = GetAttr.of(file.inode);
     assert!(alive.ask(getattr.clone()).await.is_ok(), "kept while its session lives");
-    let keep = Request::KeepAlive { shard: ShardId(0), session: alive.session };
+    let keep = KeepAlive { shard: ShardId(0), session: alive.session };
     until(|| async {
         assert_eq!(alive.ask(keep.clone()).await, Ok(Response::Done));
         alive.ask(getattr.clone()).await.is_err()
     })
     .await;
-    let stale = silent.ask(Request::KeepAlive { shard: ShardId(0), session: silent.session }).await.unwrap_err();
+    let stale = silent.ask(KeepAlive { shard: ShardId(0), session: silent.session }).await.unwrap_err();
     assert_eq!(stale.kind, ErrorKind::Stale);
     assert_eq!(silent.change(unlink(InodeId::ROOT, "g", None)).await, Reply::Stale);
     // A session that was never opened, and one that is closed by its owner.
-    assert!(alive.ask(Request::KeepAlive { shard: ShardId(0), session: SessionId(999) }).await.is_err());
-    let close = Request::CloseSession { shard: ShardId(0), session: alive.session };
+    assert!(alive.ask(KeepAlive { shard: ShardId(0), session: SessionId(999) }).await.is_err());
+    let close = CloseSession { shard: ShardId(0), session: alive.session };
     assert_eq!(alive.ask(close).await, Ok(Response::Done));
     assert_eq!(alive.ask(keep).await.unwrap_err().kind, ErrorKind::Stale);
     Client::connect(alive.address.clone()).await.assert_clean().await;
     server.shutdown().await.unwrap();
 }
 
-/// What was closed in the directory may take long to store.
+/// The holder may need a long time to store the files that were closed in the directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_answers_is_waited_for_until_it_gives_its_directory_back() {
+async fn polling_client_keeps_a_recalled_delegation_beyond_the_ttl() {
     let root = tempfile::tempdir().unwrap();
     let (server, holder) = start(root.path(), LONG_TTL).await;
     let other = Client::connect(holder.address.clone()).await;
     let Command::Create(wanted) = directory(InodeId::ROOT, "d") else { panic!("no create") };
     let Reply::Delegated(made) = holder.change(Command::CreateDelegated(wanted)).await else { panic!("not delegated") };
-    let longer_than_for_the_dead = Duration::from_millis(DELEGATION_TTL_MS + 1500);
+    let beyond_ttl = Duration::from_millis(DELEGATION_TTL_MS + 1500);
     let (shard, session) = (ShardId(0), holder.session);
     let gives_back = async {
         let begun = Instant::now();
-        while begun.elapsed() < longer_than_for_the_dead {
-            let request = Request::Recalls { shard, session, listener: Listener::default(), open: Vec::new() };
+        while begun.elapsed() < beyond_ttl {
+            let request = PollRecalls { shard, session, listener: Listener::default(), open: Vec::new() };
             holder.ask(request).await.unwrap();
         }
         let last = Delivery { directory: made.inode, changes: Vec::new(), last: true };
@@ -389,16 +394,16 @@ async fn a_client_that_answers_is_waited_for_until_it_gives_its_directory_back()
     };
     let looks = async {
         let begun = Instant::now();
-        let request = Request::ReadDir { inode: made.inode, after: None, plus: true, limit: 10 };
+        let request = ReadDir { after: None, plus: true, limit: 10 }.of(made.inode);
         while other.ask(request.clone()).await.is_err() {}
-        assert!(begun.elapsed() >= longer_than_for_the_dead, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() >= beyond_ttl, "{:?}", begun.elapsed());
     };
     tokio::join!(gives_back, looks);
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
+async fn uncommitted_segments_are_collected_only_after_their_session_ends() {
     let root = tempfile::tempdir().unwrap();
     let (server, alive) = start(root.path(), LONG_TTL).await;
     let dead = Client::connect(alive.address.clone()).await;
@@ -410,31 +415,29 @@ async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
     let living = alive.put_segment(&store, 1).await;
     assert_eq!(alive.collect().await, Collected { objects: 3, ..Collected::default() }, "both sessions live");
 
-    let close = Request::CloseSession { shard: ShardId(0), session: dead.session };
+    let close = CloseSession { shard: ShardId(0), session: dead.session };
     assert_eq!(dead.ask(close).await, Ok(Response::Done));
     assert_eq!(alive.collect().await, Collected { leaked_segments: 1, objects: 3, ..Collected::default() });
     let mut kept = vec![committed, living];
     kept.sort();
     assert_eq!(in_store(&store).await, kept);
     let Ok(Response::Segments(in_use)) =
-        alive.ask(Request::SegmentsInUse { shard: ShardId(0), segments: vec![committed, leaked, living] }).await
+        alive.ask(FindSegmentsInUse { shard: ShardId(0), segments: vec![committed, leaked, living] }).await
     else {
         panic!("no answer")
     };
     assert_eq!(in_use, [committed, living]);
 
-    // The last reference goes: the object follows, by the effect alone.
+    // Removing the last reference deletes the object, without an explicit collection.
     alive.change(unlink(InodeId::ROOT, "f", Some(file.inode))).await;
     until(|| async { in_store(&store).await == [living] }).await;
     until(|| async {
-        let Ok(Response::Fsck(report)) = alive.ask(Request::Fsck { shard: ShardId(0) }).await else {
-            panic!("no report")
-        };
+        let Ok(Response::Fsck(report)) = alive.ask(RunFsck { shard: ShardId(0) }).await else { panic!("no report") };
         (report.orphans, report.dead_segments) == (0, 0)
     })
     .await;
     alive.assert_clean().await;
-    // Bytes of another's session could be collected at any moment: they are not taken.
+    // Another session's segment could be collected at any time, so the commit is refused.
     let other = alive.make(create(InodeId::ROOT, "g", NewNode::File)).await;
     let commit = Commit { files: vec![], segments: vec![NewSegment { id: committed, length: 1 }] };
     assert!(alive.send(alive.envelope(Command::Commit(commit))).await.is_err());
@@ -443,7 +446,7 @@ async fn segments_of_the_dead_are_collected_and_those_of_the_living_are_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_server_missed_while_it_was_down_is_collected() {
+async fn garbage_from_before_a_restart_is_collected() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
     let store = client.store().await;
@@ -455,10 +458,10 @@ async fn what_a_server_missed_while_it_was_down_is_collected() {
     server.shutdown().await.unwrap();
 
     let (server, after) = start(root.path(), SHORT_TTL).await;
-    let keep = Request::KeepAlive { shard: ShardId(0), session: after.session };
+    let keep = KeepAlive { shard: ShardId(0), session: after.session };
     until(|| async {
         assert_eq!(after.ask(keep.clone()).await, Ok(Response::Done));
-        let Ok(Response::Status(status)) = after.ask(Request::Status).await else { panic!("no status") };
+        let Ok(Response::Status(status)) = after.ask(ReadStatus).await else { panic!("no status") };
         // The session that was open when the server stopped has ended, and what it held has gone.
         (status.sessions, status.totals.inodes) == (1, 1)
     })
@@ -470,11 +473,11 @@ async fn what_a_server_missed_while_it_was_down_is_collected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_map_is_redirected_and_nothing_done() {
+async fn request_with_another_map_epoch_is_not_executed() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
-    let change = Request::Change(client.envelope(create(InodeId::ROOT, "f", NewNode::File)));
-    for request in [change, Request::GetAttr { inode: InodeId::ROOT }] {
+    let change = ApplyChange::first_try(client.envelope(create(InodeId::ROOT, "f", NewNode::File)));
+    for request in [Request::from(change), GetAttr.of(InodeId::ROOT).into()] {
         let error = client.ask_by(MapEpoch(0), request.clone()).await.unwrap_err();
         let ErrorKind::Redirect(map) = error.kind else { panic!("{error:?}") };
         assert_eq!(map.validate(), Ok(()));
@@ -482,27 +485,27 @@ async fn a_wrong_map_is_redirected_and_nothing_done() {
         assert_eq!(client.ask_by(MapEpoch(2), request).await.unwrap_err().kind, ErrorKind::Unavailable);
     }
     assert_eq!(client.names(InodeId::ROOT).await, Vec::<String>::new());
-    // The map itself is for everybody.
-    assert!(matches!(client.ask_by(MapEpoch(0), Request::ShardMap).await, Ok(Response::ShardMap(_))));
+    // The map itself can be fetched with any epoch.
+    assert!(matches!(client.ask_by(MapEpoch(0), ReadShardMap).await, Ok(Response::ShardMap(_))));
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_refuses_to_be_stopped_by_who_does_not_know_that_it_is_one() {
+async fn replica_refuses_removal_by_an_outdated_membership() {
     let root = tempfile::tempdir().unwrap();
     let (server, client) = start(root.path(), LONG_TTL).await;
-    let error = server.ground.service.replicas().unwrap().stop(ShardId(0), 0).await.unwrap_err();
+    let error = server.storage.service.node().unwrap().remove_replica(ShardId(0), 0).await.unwrap_err();
     assert!(error.detail.contains("a member by a later entry"), "{}", error.detail);
     client.make(directory(InodeId::ROOT, "still")).await;
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_start_says_why_and_leaves_no_trace() {
+async fn failed_start_gives_the_reason_and_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
     let good = config(root.path());
     let refused = |config: Config| async {
-        match Server::start(config).await {
+        match MetadataServer::start(config).await {
             Ok(_) => panic!("it started"),
             Err(error) => error.to_string(),
         }
@@ -515,7 +518,7 @@ async fn what_cannot_start_says_why_and_leaves_no_trace() {
     assert!(refused(nonsense).await.contains("cannot be used"));
     assert!(!good.data.exists(), "nothing was made");
 
-    let server = Server::start(good.clone()).await.unwrap();
+    let server = MetadataServer::start(good.clone()).await.unwrap();
     assert!(refused(good.clone()).await.contains("in use by another process"));
     let mut taken = config(&root.path().join("second"));
     taken.listen = server.address().to_string();
@@ -531,10 +534,13 @@ async fn what_cannot_start_says_why_and_leaves_no_trace() {
     let (objects, away) = (root.path().join("objects"), root.path().join("away"));
     std::fs::rename(&objects, &away).unwrap();
     std::fs::create_dir(&objects).unwrap();
-    assert!(refused(good.clone()).await.contains("mount the disk that has it"), "it lies below the store's disk");
+    assert!(
+        refused(good.clone()).await.contains("mount the disk that has it"),
+        "an empty mount point is not the store"
+    );
     std::fs::remove_dir(&objects).unwrap();
     std::fs::rename(&away, &objects).unwrap();
-    Server::start(good).await.unwrap().shutdown().await.unwrap();
+    MetadataServer::start(good).await.unwrap().shutdown().await.unwrap();
 }
 
 #[path = "cancel_test.rs"]
@@ -543,5 +549,5 @@ mod cancel;
 #[path = "compare_test.rs"]
 mod compare;
 
-#[path = "locks_test.rs"]
-mod locks;
+#[path = "file_locks_test.rs"]
+mod file_locks;

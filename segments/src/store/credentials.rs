@@ -1,34 +1,39 @@
-//! The credentials that sign requests: found, kept, and renewed.
+//! Finds, caches and renews the credentials that sign requests.
 //!
-//! They are fetched before a request and outside its deadline, so the answer of a credential
-//! service is never taken for the store's. Not here: the profile files ([`super::environment`]).
-//! Invariants: a failed refresh keeps the credentials in use; no error holds a secret.
+//! They are fetched before a request and outside its deadline, so a response of the credential
+//! service is never mistaken for one of the store.
+//!
+//! Not here: the profile files ([`super::environment`]).
+//!
+//! Invariants: a failed refresh keeps the current credentials, and no error contains a secret.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
 use object_store::{CredentialProvider, RetryConfig};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::classify::summary;
 use super::environment::{Environment, Profile};
-use super::transport::{Route, Transport};
+use super::transport::{HttpTransport, Route};
 use crate::error::SegmentError;
 
-/// How often files are read again. A service is only asked shortly before its credentials end.
+/// How often profile files are read again. A service is only asked shortly before its credentials
+/// expire.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a refresh may delay the one call that makes it.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long calls wait when there are no usable credentials.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two such fetches, so that rejected credentials do not flood their service.
+/// The pause between forced fetches, so that rejected credentials do not flood their service.
 const FETCH_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) type Keys = Arc<AwsCredential>;
 
-/// See the module.
+/// The current keys of a bucket, and their source.
 pub(super) struct Credentials {
     /// The keys in use, and when their source was last asked.
     current: Mutex<Option<(Keys, Instant)>>,
@@ -37,7 +42,7 @@ pub(super) struct Credentials {
 
 struct Fetcher {
     source: Source,
-    /// The end and the result of the last fetch, for the calls that waited for it.
+    /// The end time and the result of the last fetch, for the calls that waited for it.
     last: Option<(Instant, Result<Keys, SegmentError>)>,
 }
 
@@ -86,7 +91,7 @@ impl Credentials {
         Ok(keys)
     }
 
-    /// Keys that came from their source after `since`, past every cache.
+    /// Returns keys that were fetched from their source after `since`, bypassing all caches.
     pub(super) async fn renew(&self, since: Instant) -> Result<Keys, SegmentError> {
         let mut fetcher = self.fetcher.lock().await;
         let Fetcher { source, last } = &mut *fetcher;
@@ -106,7 +111,7 @@ impl Credentials {
     }
 
     fn current(&self) -> MutexGuard<'_, Option<(Keys, Instant)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 }
 
@@ -127,8 +132,8 @@ impl Source {
             Source::Profile(environment) => {
                 let environment = environment.clone();
                 let read = timeout(time_max, tokio::task::spawn_blocking(move || environment.profile())).await;
-                let Ok(Ok(profile)) = read else { return Err(none("the profile cannot be read in time")) };
-                keys_of(&profile?)?.ok_or_else(|| none("the profile has no keys"))
+                let Ok(Ok(profile)) = read else { return Err(no_credentials("the profile cannot be read in time")) };
+                keys_of(&profile?)?.ok_or_else(|| no_credentials("the profile has no keys"))
             }
             Source::Service { name, builder, cache } => {
                 let asked = async {
@@ -143,7 +148,7 @@ impl Source {
                     Ok(Err(error)) => summary(&error),
                     Err(_) => "no answer".to_owned(),
                 };
-                Err(none(&format!("neither variables nor a profile, and none from {name}: {why}")))
+                Err(no_credentials(&format!("neither variables nor a profile, and none from {name}: {why}")))
             }
         }
     }
@@ -161,17 +166,18 @@ fn service(environment: &Environment, profile: &Profile, builder: &AmazonS3Build
         && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
     {
         (CONTAINER, if uri.starts_with("https:") { Route::Https } else { Route::Direct })
-    } else if let Some(key) = &profile.elsewhere {
-        return Err(none(&format!(
+    } else if let Some(key) = &profile.unsupported_source {
+        return Err(no_credentials(&format!(
             "the profile uses {key}, which is not supported; `aws configure export-credentials` prints its keys"
         )));
     } else if environment.flag("AWS_EC2_METADATA_DISABLED")? == Some(true) {
-        return Err(none("neither variables nor a profile"));
+        return Err(no_credentials("neither variables nor a profile"));
     } else {
         ("an instance role", Route::Direct)
     };
     let retry = RetryConfig { max_retries: 2, ..RetryConfig::default() };
-    let builder = builder.clone().with_retry(retry).with_http_connector(Transport::new(environment, profile, route)?);
+    let builder =
+        builder.clone().with_retry(retry).with_http_connector(HttpTransport::new(environment, profile, route)?);
     Ok(Source::Service { name, builder: Box::new(builder), cache: None })
 }
 
@@ -185,21 +191,21 @@ fn keys(id: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<O
             let keys = AwsCredential { key_id: id.into(), secret_key: secret.into(), token: token.map(Into::into) };
             printable(Arc::new(keys)).map(Some)
         }
-        (Some(_), None) => Err(none("an access key id without its secret")),
-        (None, Some(_)) => Err(none("a secret access key without its id")),
+        (Some(_), None) => Err(no_credentials("an access key id without its secret")),
+        (None, Some(_)) => Err(no_credentials("a secret access key without its id")),
         (None, None) => Ok(None),
     }
 }
 
-/// object_store panics on keys that do not fit into a header.
+/// Refuses keys that are invalid in an HTTP header, because object_store panics on them.
 fn printable(keys: Keys) -> Result<Keys, SegmentError> {
     let has_control = keys.token.iter().chain([&keys.key_id]).any(|text| text.contains(char::is_control));
     match has_control {
-        true => Err(none("the key id or the token holds a line end or another control character")),
+        true => Err(no_credentials("the key id or the token holds a line end or another control character")),
         false => Ok(keys),
     }
 }
 
-fn none(why: &str) -> SegmentError {
+fn no_credentials(why: &str) -> SegmentError {
     SegmentError::NoCredentials { why: why.to_owned() }
 }

@@ -1,8 +1,10 @@
 //! A bucket of S3 or of a compatible store: its address and the client's settings.
 //!
-//! Objects are put whole: a segment has at most 16 MiB and a bit, its client uploads several at once, and parts would
-//! cost two more round trips and leave unfinished uploads behind. Every put is signed with the SHA-256 of its bytes,
-//! which the server checks. Retries are ours ([`super::retry`]), so object_store's are off.
+//! Objects are uploaded in one request. A segment has at most about 16 MiB and a client uploads
+//! several at once, so multipart uploads would only add two round trips and leave unfinished
+//! uploads behind. Every put is signed with the SHA-256 of its bytes, which the server verifies.
+//!
+//! The retries of object_store are disabled in favour of [`super::retry`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,17 +19,17 @@ use reqwest::Url;
 use super::classify::{demands_checksum, root_cause};
 use super::credentials::Credentials;
 use super::environment::{Environment, Profile, bad_setting};
-use super::transport::{Route, Transport};
+use super::transport::{HttpTransport, Route};
 use crate::error::SegmentError;
 
-/// See the module.
+/// The clients and credentials for one bucket.
 pub(super) struct Bucket {
     pub(super) client: AmazonS3,
     /// The endpoint in use; none for AWS's default.
     pub(super) endpoint: Option<String>,
     /// None if requests are not signed.
     pub(super) credentials: Option<Arc<Credentials>>,
-    /// Adds a checksum header to puts. Object Lock demands it, but not every store knows it.
+    /// Adds a checksum header to puts. Object Lock requires it, but not every store supports it.
     checksum_client: AmazonS3,
     sends_checksums: AtomicBool,
 }
@@ -39,7 +41,7 @@ impl fmt::Debug for Bucket {
 }
 
 impl Bucket {
-    /// Nothing is sent yet. `endpoint` goes before the environment's.
+    /// Sends no request. `endpoint` takes precedence over the environment.
     pub(super) fn open(name: &str, endpoint: Option<&str>, environment: &Environment) -> Result<Bucket, SegmentError> {
         let profile = environment.profile()?;
         let endpoint = endpoint.or_else(|| environment.endpoint(&profile));
@@ -47,7 +49,7 @@ impl Bucket {
         let mut builder = configured(environment, &profile)?
             .with_bucket_name(name)
             .with_virtual_hosted_style_request(address.is_virtual_hosted)
-            .with_http_connector(Transport::new(environment, &profile, address.route)?)
+            .with_http_connector(HttpTransport::new(environment, &profile, address.route)?)
             .with_disable_bulk_delete(true)
             .with_retry(RetryConfig { max_retries: 0, retry_timeout: Duration::ZERO, ..RetryConfig::default() });
         if let Some(url) = &address.url {
@@ -98,7 +100,7 @@ fn configured(environment: &Environment, profile: &Profile) -> Result<AmazonS3Bu
     let region = region.or(profile.region.as_deref()).unwrap_or("us-east-1");
     match region.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(builder.with_region(region)),
-        false => Err(bad_setting("AWS_REGION or region", &format!("{region:?} is no region"))),
+        false => Err(bad_setting("AWS_REGION or region", &format!("{region:?} is not a region"))),
     }
 }
 
@@ -119,7 +121,7 @@ struct Address {
 impl Address {
     fn of(bucket: &str, endpoint: Option<&str>, virtual_hosted: Option<bool>) -> Result<Address, SegmentError> {
         let Some(endpoint) = endpoint else {
-            // A dot in the bucket's name would not fit AWS's certificate.
+            // A host name with a dot in the bucket's name would not match AWS's certificate.
             let is_virtual_hosted = virtual_hosted != Some(false) && !bucket.contains('.');
             return Ok(Address { url: None, is_virtual_hosted, is_aws: true, route: Route::Https });
         };
@@ -133,8 +135,8 @@ impl Address {
             _ => return Err(bad("it must begin with https:// or http://")),
         };
         let url = Url::parse(endpoint).ok().filter(|_| endpoint.parse::<http::Uri>().is_ok());
-        let url = url.ok_or_else(|| bad("it names no host, or is no URL"))?;
-        // An IP address has no names below it.
+        let url = url.ok_or_else(|| bad("it names no host, or is not a URL"))?;
+        // An IP address has no subdomains.
         let domain = url.domain().unwrap_or_default();
         let is_virtual_hosted = virtual_hosted == Some(true) && !domain.is_empty();
         let mut url = endpoint.trim_end_matches('/').to_owned();
@@ -149,7 +151,7 @@ impl Address {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock;
+    use crate::store::mock;
 
     const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hush")];
 
@@ -163,18 +165,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_said() {
+    fn bad_settings_are_named_without_secrets() {
         for (variables, expected) in [
             (&[("AWS_EC2_METADATA_DISABLED", "true")][..], "neither variables nor a profile"),
             (&KEYS[..1], "without its secret"),
             (&KEYS[1..], "without its id"),
             (&[("AWS_ACCESS_KEY_ID", "id\r"), KEYS[1]], "a line end"),
-            (&[("AWS_REGION", "eu\r")], "is no region"),
+            (&[("AWS_REGION", "eu\r")], "is not a region"),
             (&[("AWS_UNSIGNED_PAYLOAD", "perhaps")], "perhaps"),
             (&[("AWS_PROXY_URL", "http://me:hush@")], "AWS_PROXY_URL cannot be used"),
         ] {
-            let told = open(variables).unwrap_err().to_string();
-            assert!(told.contains(expected) && !told.contains("hush"), "{told}");
+            let message = open(variables).unwrap_err().to_string();
+            assert!(message.contains(expected) && !message.contains("hush"), "{message}");
         }
     }
 
@@ -185,16 +187,16 @@ mod tests {
             ("http://me:hush@localhost", "must not hold credentials"),
             ("me:hush@localhost", "must not hold credentials"),
             ("http://", "names no host"),
-            ("http://localhost:port", "is no URL"),
-            ("http://localhost\r", "is no URL"),
+            ("http://localhost:port", "is not a URL"),
+            ("http://localhost\r", "is not a URL"),
         ] {
-            let told = Address::of("b", Some(endpoint), None).unwrap_err().to_string();
-            assert!(told.contains(expected) && !told.contains("hush"), "{told}");
+            let message = Address::of("b", Some(endpoint), None).unwrap_err().to_string();
+            assert!(message.contains(expected) && !message.contains("hush"), "{message}");
         }
     }
 
     #[tokio::test]
-    async fn plain_http_is_for_an_http_endpoint_alone() {
+    async fn plain_http_needs_an_http_endpoint() {
         use object_store::client::{HttpRequestBody, HttpService};
         let server = mock::Mock::start(|_| mock::ok(""));
         let environment = mock::variables(&[("AWS_ALLOW_HTTP", "true")]).into_iter().collect();
@@ -202,7 +204,7 @@ mod tests {
             [(Some("http://localhost"), true), (Some("https://localhost"), false), (None, false)]
         {
             let route = Address::of("b", endpoint, None).unwrap().route;
-            let transport = Transport::new(&environment, &Profile::default(), route).unwrap();
+            let transport = HttpTransport::new(&environment, &Profile::default(), route).unwrap();
             let request = http::Request::get(server.url()).body(HttpRequestBody::empty()).unwrap();
             assert_eq!(transport.call(request).await.is_ok(), is_allowed, "{endpoint:?}");
         }

@@ -1,4 +1,4 @@
-//! What other local users may do without certificates, and a client certificate with them.
+//! The rights of other local users without TLS, and of a client certificate with TLS.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -11,9 +11,7 @@ use pando_rpc::RpcError;
 use pando_tests::cluster::Cluster;
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, start_ready, text};
 use pando_tests::port::Port;
-use pando_types::request::{Request, RequestMessage};
-use pando_types::shard_map::ClusterTag;
-use pando_types::{Generation, MapEpoch, SessionId};
+use pando_types::request::{ReadMountInfo, RequestMessage};
 use tokio::runtime::Runtime;
 
 pub const ALICE: u32 = 1000;
@@ -44,7 +42,7 @@ impl Program {
     }
 }
 
-/// A user with a home folder, and a server there that ends with this value.
+/// A user with a home folder, and the user's server, which is killed on drop.
 struct User {
     uid: u32,
     program: Program,
@@ -114,8 +112,8 @@ fn other_local_users_see_the_status_and_nothing_else() {
         let address = port.address();
         owner.serve(&format!("--listen {address}")).unwrap();
         for verb in ["fsck @", "gc @", "shard split 0 @", "node drain 1 @", "mount @ mnt --all-squash=0:0"] {
-            let said = text(&bob.run(&verb.replace('@', &address)));
-            assert!(said.contains("only root and the server's own user"), "{verb}: {said}");
+            let message = text(&bob.run(&verb.replace('@', &address)));
+            assert!(message.contains("only root and the server's own user"), "{verb}: {message}");
         }
         for verb in ["status", "node list", "shard list"] {
             assert_allowed(bob.run(&format!("{verb} {address}")));
@@ -142,8 +140,8 @@ fn node_sends_its_token_only_to_a_server_of_its_own_user() {
     }
     let (port, mut alice) = (Port::free(), User::new(ALICE));
     alice.serve(&format!("--listen {}", port.address())).unwrap();
-    let said = User::new(0).join(&alice, &port.address()).unwrap_err();
-    assert!(said.contains("run by another user"), "{said}");
+    let message = User::new(0).join(&alice, &port.address()).unwrap_err();
+    assert!(message.contains("run by another user"), "{message}");
     User::new(ALICE).join(&alice, &port.address()).unwrap();
 }
 
@@ -153,13 +151,12 @@ fn client_refuses_another_users_server_at_a_known_address() {
         return;
     }
     let (port, pool, runtime) = (Port::free(), Pool::new(), Runtime::new().unwrap());
-    let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, MapEpoch(0), Generation::FIRST);
-    let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request: Request::Mount };
+    let message = RequestMessage::unrouted(ReadMountInfo);
     let ask_server_of = |uid| {
         let mut user = User::new(uid);
         user.serve(&format!("--listen {}", port.address())).unwrap();
         let ask = || runtime.block_on(pool.call(&port.address(), &message, DEADLINE));
-        // The first call may still meet the connection to the previous server.
+        // The first call may still use the connection to the previous server.
         ask().or_else(|_| ask())
     };
     ask_server_of(ALICE).unwrap();
@@ -172,15 +169,15 @@ fn client_certificate_cannot_give_up_staged_bytes_of_another_session() {
     if plain_dir().is_some() {
         return;
     }
-    let (cluster, place) = (Cluster::start_with_tls(1), "lost:/disk#1");
+    let (cluster, staging_disk) = (Cluster::start_with_tls(1), "lost:/disk#1");
     Runtime::new().unwrap().block_on(async {
         let pool = Pool::new().with_tls(Some(Tls::read(&cluster.certificates("client")).unwrap()));
         let meta = Meta::connect_by(pool, cluster.address(0), RetryPolicy::default()).await.unwrap();
         let session = meta.segment_id(InodeId::ROOT).await.unwrap().session;
-        meta.stage(session, Some(place.into())).await.unwrap();
+        meta.stage(session, Some(staging_disk.into())).await.unwrap();
         meta.close().await;
     });
-    let said = text(&cluster.verb_with(Some("client"), &["gc", "--give-up", place]));
-    assert!(said.contains("needs a certificate for admin.pando"), "{said}");
-    assert_eq!(cluster.status().unwrap()["staged"][0], place);
+    let message = text(&cluster.verb_with(Some("client"), &["gc", "--give-up", staging_disk]));
+    assert!(message.contains("needs a certificate for admin.pando"), "{message}");
+    assert_eq!(cluster.status().unwrap()["staged"][0], staging_disk);
 }

@@ -1,4 +1,5 @@
-//! Programs on two mounts append to one file: every record is kept, whole, and behind the earlier ones of its writer.
+//! Programs on two mounts append to one file. Every record is kept whole, and the records of each
+//! writer stay in order.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -9,9 +10,9 @@ use pando_tests::cluster::Cluster;
 use pando_tests::pando::{DEADLINE, plain_dir, wait_for};
 use pando_tests::sys;
 
-use crate::same;
+use crate::assert_same_bytes;
 
-/// `writer number length:`, then as many bytes as that says.
+/// A record: the header `writer number length:`, then `length` bytes.
 fn record(writer: usize, number: usize, length: usize) -> Vec<u8> {
     let mut record = format!("{writer} {number} {length}:").into_bytes();
     record.resize(record.len() + length, b'a' + writer as u8);
@@ -37,7 +38,7 @@ fn open(path: &Path) -> File {
     OpenOptions::new().append(true).create(true).open(path).unwrap()
 }
 
-/// Appends `count` records, each by one call; `length` and `pause` (fsync, or close and open again) go by the record's number.
+/// Appends `count` records with one call each. After some records it syncs or reopens the file.
 fn write(path: &Path, writer: usize, count: usize, length: impl Fn(usize) -> usize) {
     let mut file = open(path);
     for number in 0..count {
@@ -65,7 +66,7 @@ fn race(mounts: &[&Path; 2], name: &str, count: usize, length: impl Fn(usize) ->
         }
     });
     let data = fs::read(mounts[0].join(name)).unwrap();
-    same(&fs::read(mounts[1].join(name)).unwrap(), &data);
+    assert_same_bytes(&fs::read(mounts[1].join(name)).unwrap(), &data);
     let found = records(&data);
     for writer in 0..4 {
         let own: Vec<_> = found.iter().filter(|(by, _)| *by == writer).map(|(_, number)| *number).collect();
@@ -73,9 +74,8 @@ fn race(mounts: &[&Path; 2], name: &str, count: usize, length: impl Fn(usize) ->
     }
 }
 
-/// Scenario G13.
 #[test]
-fn what_several_mounts_append_to_a_file_is_all_kept_whole_and_in_order() {
+fn appends_from_two_mounts_are_kept_whole_and_in_order() {
     if plain_dir().is_some() {
         return;
     }
@@ -84,7 +84,7 @@ fn what_several_mounts_append_to_a_file_is_all_kept_whole_and_in_order() {
     let mounts = [one.as_path(), other.as_path()];
     race(&mounts, "small", 30, |number| number % 50);
     race(&mounts, "log", 200, |number| 40 + number * 37 % 900);
-    // Larger than a request of the kernel, and than a block.
+    // Records larger than a kernel request and than a block.
     race(&mounts, "large", 6, |number| (number * 1_300_001) % 6_000_000);
     // In a directory that is delegated to the mount that made it.
     for mount in mounts {
@@ -95,7 +95,7 @@ fn what_several_mounts_append_to_a_file_is_all_kept_whole_and_in_order() {
 }
 
 #[test]
-fn an_append_after_another_mount_has_truncated_or_overwritten_goes_to_the_end_and_leaves_the_rest() {
+fn append_after_remote_truncate_goes_to_the_new_end() {
     if plain_dir().is_some() {
         return;
     }
@@ -113,7 +113,7 @@ fn an_append_after_another_mount_has_truncated_or_overwritten_goes_to_the_end_an
         expected[50] = b'X';
         expected.extend(b"one");
         for path in &paths {
-            same(&fs::read(path).unwrap(), &expected);
+            assert_same_bytes(&fs::read(path).unwrap(), &expected);
             assert_eq!(fs::metadata(path).unwrap().len(), 63);
         }
     }

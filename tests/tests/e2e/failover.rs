@@ -1,6 +1,6 @@
-//! Clusters of several nodes: they form, lose leaders, disks and whole nodes, and programs on a mount see nothing of it.
+//! Nodes join a cluster, and leaders, disks and nodes fail, without errors for programs on a mount.
 //!
-//! `PANDO_FAULTS=N` makes the fault test go N rounds instead of a few.
+//! `PANDO_FAULTS=N` sets the number of rounds of the fault test.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -15,52 +15,52 @@ use pando_tests::bytes::seeded;
 use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
 
-use crate::same;
+use crate::assert_same_bytes;
 
-/// What a program was told that it did.
+/// The effects of a program's acknowledged calls, and their timing.
 #[derive(Default)]
-struct Told {
-    there: BTreeSet<String>,
-    gone: BTreeSet<String>,
+struct Acknowledged {
+    existing: BTreeSet<String>,
+    removed: BTreeSet<String>,
     longest: Duration,
     calls: u64,
 }
 
-/// A program that makes, renames, links and removes names of its own, until it is told to stop. An error fails the test.
-struct Program {
+/// A thread that creates, renames, links and removes its own files. Any error fails the test.
+struct NameLoad {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Told>,
+    thread: JoinHandle<Acknowledged>,
     dir: PathBuf,
 }
 
-impl Program {
-    fn start(dir: PathBuf) -> Program {
+impl NameLoad {
+    fn start(dir: PathBuf) -> NameLoad {
         fs::create_dir(&dir).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let (until, at) = (stop.clone(), dir.clone());
-        Program { stop, thread: thread::spawn(move || work(&at, &until)), dir }
+        NameLoad { stop, thread: thread::spawn(move || work(&at, &until)), dir }
     }
 
-    /// Ends it, and checks that all that it was told is true.
-    fn finish(self) -> Told {
+    /// Stops the thread and checks that the directory reflects every acknowledged call.
+    fn finish(self) -> Acknowledged {
         self.stop.store(true, Ordering::Relaxed);
-        let told = self.thread.join().unwrap();
+        let acknowledged = self.thread.join().unwrap();
         let listed: BTreeSet<String> =
             fs::read_dir(&self.dir).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
-        assert_eq!(listed, told.there, "what is listed, and what the program was told is there");
-        for name in &told.gone {
+        assert_eq!(listed, acknowledged.existing, "the listing differs from the acknowledged names");
+        for name in &acknowledged.removed {
             assert!(!self.dir.join(name).exists(), "{name} was removed");
         }
-        for name in told.there.iter().step_by(7) {
+        for name in acknowledged.existing.iter().step_by(7) {
             let content = fs::read(self.dir.join(name)).unwrap();
-            same(&content, name.split('-').next().unwrap().as_bytes());
+            assert_same_bytes(&content, name.split('-').next().unwrap().as_bytes());
         }
-        told
+        acknowledged
     }
 }
 
-fn work(dir: &Path, stop: &AtomicBool) -> Told {
-    let mut told = Told::default();
+fn work(dir: &Path, stop: &AtomicBool) -> Acknowledged {
+    let mut acknowledged = Acknowledged::default();
     let mut n = 0;
     while !stop.load(Ordering::Relaxed) {
         let name = format!("f{n}");
@@ -79,37 +79,37 @@ fn work(dir: &Path, stop: &AtomicBool) -> Told {
             }
         };
         step().unwrap_or_else(|error| panic!("{name} after {:?}: {error}", start.elapsed()));
-        told.longest = told.longest.max(start.elapsed());
-        told.calls += 1;
+        acknowledged.longest = acknowledged.longest.max(start.elapsed());
+        acknowledged.calls += 1;
         match n % 4 {
-            0 => drop(told.there.insert(name)),
+            0 => drop(acknowledged.existing.insert(name)),
             1 => {
-                told.there.insert(format!("{name}-moved"));
-                told.gone.insert(name);
+                acknowledged.existing.insert(format!("{name}-moved"));
+                acknowledged.removed.insert(name);
             }
-            2 => told.there.extend([format!("{name}-linked"), name]),
-            _ => drop(told.gone.insert(name)),
+            2 => acknowledged.existing.extend([format!("{name}-linked"), name]),
+            _ => drop(acknowledged.removed.insert(name)),
         }
         n += 1;
     }
-    told
+    acknowledged
 }
 
 #[test]
-fn leaders_die_and_pause_and_programs_see_neither_errors_nor_losses() {
+fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
     if plain_dir().is_some() {
         return;
     }
     let nodes = number("PANDO_NODES", 3);
     let mut cluster = Cluster::start(nodes);
     let mount = cluster.mount();
-    let programs: Vec<_> = (0..2).map(|n| Program::start(mount.join(format!("program-{n}")))).collect();
+    let programs: Vec<_> = (0..2).map(|n| NameLoad::start(mount.join(format!("program-{n}")))).collect();
     let mut worst = Duration::ZERO;
     for round in 0..number("PANDO_FAULTS", 4) {
         sleep(Duration::from_millis(500));
         let leader = cluster.leader();
         match round % 4 {
-            // A follower's end is not felt at all; a leader's is a pause.
+            // The death of a follower has no effect on programs; that of a leader is a pause.
             2 => {
                 let follower = (leader + 1) % nodes;
                 cluster.kill(follower);
@@ -131,14 +131,15 @@ fn leaders_die_and_pause_and_programs_see_neither_errors_nor_losses() {
         }
         cluster.wait_healthy();
     }
-    let told: Vec<Told> = programs.into_iter().map(Program::finish).collect();
-    let (calls, longest) = (told.iter().map(|t| t.calls).sum::<u64>(), told.iter().map(|t| t.longest).max());
+    let acknowledged: Vec<Acknowledged> = programs.into_iter().map(NameLoad::finish).collect();
+    let (calls, longest) =
+        (acknowledged.iter().map(|t| t.calls).sum::<u64>(), acknowledged.iter().map(|t| t.longest).max());
     println!("{calls} steps; the longest took {longest:?}; first change after a leader's death: {worst:?} at most");
     cluster.fsck();
 }
 
 #[test]
-fn nodes_join_by_token_and_nothing_else_gets_in() {
+fn join_needs_the_token_and_a_matching_configuration() {
     if plain_dir().is_some() {
         return;
     }
@@ -146,7 +147,7 @@ fn nodes_join_by_token_and_nothing_else_gets_in() {
     assert_eq!(cluster.replicas(), [1]);
     let refusal = |cluster: &mut Cluster, change: &dyn Fn(String) -> String| {
         let at = cluster.len();
-        // The same as a node that would be let in, but for one line.
+        // A valid configuration, of which `change` breaks one line.
         let good = format!(
             "data = {:?}\nlisten = \"127.0.0.1:0\"\njoin = [{:?}]\ntoken_file = {:?}\n",
             cluster.data(at),
@@ -165,15 +166,18 @@ fn nodes_join_by_token_and_nothing_else_gets_in() {
     let wrong = cluster.data(0).join("../wrong");
     fs::write(&wrong, "0123456789abcdef\n").unwrap();
     let token = cluster.token().display().to_string();
-    let said = refusal(&mut cluster, &|good| good.replace(&token, &wrong.display().to_string()));
-    assert!(said.contains("the token is not that of this cluster") && !said.contains("0123456789abcdef"), "{said}");
-    let said = refusal(&mut cluster, &|good| good + "object_store = \"file:///elsewhere\"\n");
-    assert!(said.contains("leave object_store out"), "{said}");
+    let message = refusal(&mut cluster, &|good| good.replace(&token, &wrong.display().to_string()));
+    assert!(
+        message.contains("the token is not that of this cluster") && !message.contains("0123456789abcdef"),
+        "{message}"
+    );
+    let message = refusal(&mut cluster, &|good| good + "object_store = \"file:///elsewhere\"\n");
+    assert!(message.contains("leave object_store out"), "{message}");
     let taken = cluster.address(0).to_owned();
-    let said = refusal(&mut cluster, &|good| good + &format!("advertise = {taken:?}\n"));
-    assert!(said.contains("already a member"), "{said}");
-    let said = refusal(&mut cluster, &|good| good.replace("token_file", "#"));
-    assert!(said.contains("token_file is missing"), "{said}");
+    let message = refusal(&mut cluster, &|good| good + &format!("advertise = {taken:?}\n"));
+    assert!(message.contains("already a member"), "{message}");
+    let message = refusal(&mut cluster, &|good| good.replace("token_file", "#"));
+    assert!(message.contains("token_file is missing"), "{message}");
 
     cluster.add("[labels]\nzone = \"a\"\n");
     assert_eq!(cluster.replicas(), [1], "two replicas would survive no more than one");
@@ -188,7 +192,7 @@ fn nodes_join_by_token_and_nothing_else_gets_in() {
 }
 
 #[test]
-fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
+fn drained_node_can_be_removed_and_lost_node_replaced() {
     if plain_dir().is_some() {
         return;
     }
@@ -198,7 +202,7 @@ fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
         fs::write(mount.join(format!("file-{n}")), seeded(n, 3000)).unwrap();
     }
     let fourth = cluster.add("");
-    // The founder, which leads: of all nodes the one that could take itself for the whole cluster.
+    // Drain the founder while it leads: only this node could mistake itself for the whole cluster.
     let founder = 0;
     let output = cluster.verb(&["shard", "transfer", "0", "1"]);
     assert!(output.status.success(), "{}", text(&output));
@@ -208,7 +212,7 @@ fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
         let status = cluster.status()?;
         status["problems"].to_string().contains("node 1 is drained").then_some(())
     });
-    wait_for("a founder without a replica", DEADLINE, || (cluster.held(founder) == Some(0)).then_some(()));
+    wait_for("a founder without a replica", DEADLINE, || (cluster.replica_count(founder) == Some(0)).then_some(()));
     cluster.kill(founder);
     cluster.start_node(founder);
     assert!(mount.join("file-0").exists() && cluster.leader() != founder);
@@ -217,7 +221,7 @@ fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
     assert!(output.status.success(), "{}", text(&output));
     cluster.wait_healthy();
 
-    // The new node's disk is lost, and it with it: one that comes in its place gets the data from the others.
+    // The new node loses its disk and is removed. Its replacement gets the data from the others.
     cluster.kill(fourth);
     fs::remove_dir_all(cluster.data(fourth)).unwrap();
     let output = cluster.verb(&["node", "remove", &(fourth + 1).to_string()]);
@@ -228,16 +232,16 @@ fn a_drained_node_can_go_and_a_lost_one_is_replaced() {
     let last = cluster.leader();
     cluster.kill(last);
     for n in 0..20 {
-        same(&fs::read(mount.join(format!("file-{n}"))).unwrap(), &seeded(n, 3000));
+        assert_same_bytes(&fs::read(mount.join(format!("file-{n}"))).unwrap(), &seeded(n, 3000));
     }
     cluster.start_node(last);
     cluster.wait_healthy();
     cluster.fsck();
 }
 
-/// Its data is on a disk that is not there when it starts: it founds another cluster, which is empty.
+/// A first node that starts without its data founds a new, empty cluster.
 #[test]
-fn a_first_node_without_its_disk_is_not_taken_for_the_cluster() {
+fn mounts_ignore_a_first_node_that_lost_its_disk() {
     if plain_dir().is_some() {
         return;
     }
@@ -248,6 +252,6 @@ fn a_first_node_without_its_disk_is_not_taken_for_the_cluster() {
     fs::rename(cluster.data(0), cluster.data(0).with_extension("away")).unwrap();
     cluster.start_node(0);
     fs::write(root.join("other"), "after").unwrap();
-    same(&fs::read(root.join("file")).unwrap(), b"before");
-    same(&fs::read(cluster.mount().join("other")).unwrap(), b"after");
+    assert_same_bytes(&fs::read(root.join("file")).unwrap(), b"before");
+    assert_same_bytes(&fs::read(cluster.mount().join("other")).unwrap(), b"after");
 }

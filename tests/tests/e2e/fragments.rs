@@ -1,5 +1,6 @@
-//! One directory into which everybody creates: it is spread over shards meanwhile, and nobody sees more of that than inode numbers.
-//! Here an operator asks for it, so that it happens however fast the machine is.
+//! A directory is fragmented while many clients create in it; only inode numbers reveal that.
+//!
+//! The test asks for the fragmentation, so that it does not depend on the machine's speed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -16,26 +17,26 @@ use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
 use pando_types::command::{Create, NewNode};
 use pando_types::{FileName, InodeId};
 
-use crate::refused;
+use crate::assert_errno;
 use crate::shards::split;
 
-/// Clients without a kernel between them and the servers, and callers of each.
+/// The number of library clients. Each has `CALLERS` concurrent tasks.
 const CLIENTS: usize = 4;
 const CALLERS: usize = 32;
-/// What a directory that is not spread by then never will be.
+/// The test fails if the directory is not fragmented after this many creates.
 const NAMES_MAX: usize = 120_000;
 
 fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).unwrap()
 }
 
-/// The slot of an inode, which says where its directory or fragment lies.
+/// The slot of an inode, which identifies its directory or fragment.
 fn slot(ino: u64) -> u64 {
     ino >> 44
 }
 
-/// Creates by many callers until the new inodes lie in several places; the names that were made.
-fn crowd(address: &str) -> BTreeSet<String> {
+/// Creates files concurrently until one is created in a fragment. Returns all names.
+fn create_until_fragmented(address: &str) -> BTreeSet<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let mut callers = Vec::new();
@@ -54,7 +55,7 @@ fn crowd(address: &str) -> BTreeSet<String> {
                         let attr = meta.create(create).await.unwrap();
                         assert_eq!(meta.lookup(shared, &self::name(&text)).await.unwrap().inode, attr.inode, "{text}");
                         made.insert(text);
-                        assert!(made.len() < NAMES_MAX / CLIENTS / CALLERS, "it is still of one shard");
+                        assert!(made.len() < NAMES_MAX / CLIENTS / CALLERS, "the directory is still not fragmented");
                         if attr.inode.slot() != shared.slot() {
                             spread.store(true, Ordering::Relaxed);
                         }
@@ -71,7 +72,7 @@ fn crowd(address: &str) -> BTreeSet<String> {
     })
 }
 
-/// A program that makes files, renames some and removes some until it is told to stop; the names that are left.
+/// Creates, renames and removes files until `stop` is set. Returns the remaining names.
 fn work(dir: &Path, prefix: &str, stop: &AtomicBool) -> BTreeSet<String> {
     let mut there = BTreeSet::new();
     for n in 0.. {
@@ -102,7 +103,7 @@ fn listed(dir: &Path) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_directory_for_everybody_is_spread_over_shards_while_programs_work_in_it() {
+fn directory_is_fragmented_under_load_without_visible_change() {
     if plain_dir().is_some() {
         return;
     }
@@ -120,24 +121,24 @@ fn a_directory_for_everybody_is_spread_over_shards_while_programs_work_in_it() {
             thread::spawn(move || work(&dir, &format!("program{at}"), &stop))
         })
         .collect();
-    let crowd = thread::spawn({
+    let creators = thread::spawn({
         let address = cluster.address(0).to_owned();
-        move || crowd(&address)
+        move || create_until_fragmented(&address)
     });
     thread::sleep(Duration::from_millis(200));
     let output = cluster.verb(&["shard", "fragment", "/shared"]);
     assert!(output.status.success(), "{}", text(&output));
-    let mut expected = crowd.join().unwrap();
+    let mut expected = creators.join().unwrap();
     stop.store(true, Ordering::Relaxed);
     programs.into_iter().for_each(|program| expected.extend(program.join().unwrap()));
     for dir in &dirs {
-        assert!(listed(dir) == expected, "what is listed is what was made");
-        // A mount may show what others made a second later.
+        assert!(listed(dir) == expected, "the listing differs from the created names");
+        // The size may include the changes of other mounts only a second later.
         let size = || (dir.metadata().unwrap().size() == expected.len() as u64).then_some(());
         wait_for("the directory's size", DEADLINE, size);
     }
 
-    // What is made there is as the directory says, wherever it lies.
+    // In every fragment, new directories inherit the group and the setgid bit.
     let [here, there] = &dirs;
     chown(here, None, Some(77)).unwrap();
     fs::set_permissions(here, Permissions::from_mode(0o2775)).unwrap();
@@ -150,12 +151,12 @@ fn a_directory_for_everybody_is_spread_over_shards_while_programs_work_in_it() {
         assert_eq!(inner.join("..").metadata().unwrap().ino(), here.metadata().unwrap().ino());
         slots.insert(slot(made.ino()));
     }
-    assert!(slots.len() > 8, "they lie in {slots:?}");
+    assert!(slots.len() > 8, "too few slots: {slots:?}");
     assert_eq!(there.metadata().unwrap().nlink(), 42);
-    refused(fs::rename(here, here.join("inner0/x")), libc::EINVAL);
+    assert_errno(fs::rename(here, here.join("inner0/x")), libc::EINVAL);
     cluster.fsck();
 
-    refused(fs::remove_dir(here), libc::ENOTEMPTY);
+    assert_errno(fs::remove_dir(here), libc::ENOTEMPTY);
     let moved = here.with_file_name("moved");
     fs::rename(here, &moved).unwrap();
     (0..40).for_each(|n| fs::remove_dir(moved.join(format!("inner{n}"))).unwrap());

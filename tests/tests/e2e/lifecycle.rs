@@ -1,4 +1,4 @@
-//! Starting, stopping, unmounting, and finding everything again.
+//! Starting, stopping and unmounting lose no data.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -15,10 +15,10 @@ use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, text,
 use pando_tests::sys::{self, time};
 use pando_tests::tree::{self, Detail};
 
-use crate::wiring::Wired;
-use crate::{refused, same};
+use crate::single_server::SingleServer;
+use crate::{assert_errno, assert_same_bytes};
 
-/// One of everything.
+/// Creates files of every type and size class, with links and attributes.
 fn make_everything(dir: &Path) {
     for (name, length) in [("empty", 0usize), ("inline", 4000), ("packed", 100_000), ("large", 21 << 20)] {
         fs::write(dir.join(name), seeded(length as u64, length)).unwrap();
@@ -45,15 +45,15 @@ fn make_everything(dir: &Path) {
 }
 
 #[test]
-fn everything_is_there_after_a_restart() {
+fn tree_is_unchanged_after_a_restart() {
     let mut pando = Pando::up();
     make_everything(pando.mount());
     let before = tree::read(pando.mount(), Detail::All);
     assert!(before.len() > 300);
-    // Where other mounts of it look for it.
+    // The address must stay the same, because other mounts use it.
     let address = |pando: &Pando| {
-        let said = text(&pando.verb(&["status"]));
-        said.lines().find(|line| line.starts_with("address")).map(str::to_owned)
+        let message = text(&pando.verb(&["status"]));
+        message.lines().find(|line| line.starts_with("address")).map(str::to_owned)
     };
     let mut addresses = vec![address(&pando)];
     for _ in 0..2 {
@@ -62,11 +62,11 @@ fn everything_is_there_after_a_restart() {
         tree::assert_same(&tree::read(pando.mount(), Detail::All), &before);
         pando.fsck();
     }
-    // But for the case that another program has taken the port meanwhile.
+    // One change is tolerated: another program may have taken the port.
     assert!(addresses.windows(2).any(|pair| pair[0] == pair[1]), "{addresses:?}");
 }
 
-/// Writes files of several sizes until the mount goes, and tells which had been closed.
+/// Writes files of several sizes until the mount ends, and records the closed ones.
 fn write_until_stopped(dir: &Path, closed: &Mutex<BTreeMap<PathBuf, (u64, usize)>>, seed: u64) {
     for index in 0..if plain_dir().is_some() { 50 } else { u64::MAX } {
         let path = dir.join(format!("{seed}-{index}"));
@@ -84,13 +84,13 @@ fn write_until_stopped(dir: &Path, closed: &Mutex<BTreeMap<PathBuf, (u64, usize)
 }
 
 #[test]
-fn sigterm_while_writing_loses_nothing_that_was_closed() {
+fn sigterm_while_writing_loses_no_closed_file() {
     for signal in [libc::SIGTERM, libc::SIGINT] {
         let mut pando = Pando::up();
         let dir = pando.path("load");
         fs::create_dir(&dir).unwrap();
         let closed = Mutex::new(BTreeMap::new());
-        // Kept open and dirty over the stop: what had been fsynced must be there.
+        // This file stays open during the stop. Its synced content must survive.
         let mut open = OpenOptions::new().read(true).write(true).create_new(true).open(pando.path("open")).unwrap();
         open.write_all(&seeded(1, 200_000)).unwrap();
         open.sync_all().unwrap();
@@ -112,9 +112,12 @@ fn sigterm_while_writing_loses_nothing_that_was_closed() {
         assert!(closed.len() > 10, "only {} files were written", closed.len());
         pando.start();
         for (path, (content, length)) in &closed {
-            same(&fs::read(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())), &seeded(*content, *length));
+            assert_same_bytes(
+                &fs::read(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())),
+                &seeded(*content, *length),
+            );
         }
-        same(&fs::read(pando.path("open")).unwrap()[..200_000], &seeded(1, 200_000));
+        assert_same_bytes(&fs::read(pando.path("open")).unwrap()[..200_000], &seeded(1, 200_000));
         pando.fsck();
     }
 }
@@ -127,7 +130,7 @@ fn umount(dir: &Path) -> Output {
 }
 
 #[test]
-fn the_umount_verb_ends_the_process_and_loses_nothing() {
+fn umount_ends_the_process_and_loses_nothing() {
     if plain_dir().is_some() {
         return;
     }
@@ -138,26 +141,26 @@ fn the_umount_verb_ends_the_process_and_loses_nothing() {
     assert!(!sys::is_mounted(pando.mount()));
     assert!(pando.wait_end().unwrap().success(), "{}", pando.log());
     let again = umount(pando.mount());
-    crate::faults::one_sentence(&again, 1);
+    crate::faults::assert_one_line_error(&again, 1);
     pando.start();
-    same(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
 }
 
 #[test]
-fn a_dead_mount_point_is_freed() {
+fn dead_mount_point_is_freed() {
     if plain_dir().is_some() {
         return;
     }
-    // By the umount verb ...
+    // `pando umount` frees it.
     let mut pando = Pando::up();
     fs::write(pando.path("file"), b"kept").unwrap();
     pando.kill();
-    refused(fs::read_dir(pando.mount()), libc::ENOTCONN);
+    assert_errno(fs::read_dir(pando.mount()), libc::ENOTCONN);
     let output = umount(pando.mount());
     assert!(output.status.success(), "{}", text(&output));
     assert!(!sys::is_mounted(pando.mount()));
     assert_eq!(fs::read_dir(pando.mount()).unwrap().count(), 0);
-    // ... and by the next start.
+    // The next start frees it too.
     pando.start();
     pando.kill();
     pando.start();
@@ -167,7 +170,7 @@ fn a_dead_mount_point_is_freed() {
 }
 
 #[test]
-fn a_daemon_returns_when_the_mount_answers() {
+fn daemon_returns_when_the_mount_answers() {
     if plain_dir().is_some() {
         return;
     }
@@ -184,7 +187,7 @@ fn a_daemon_returns_when_the_mount_answers() {
     assert!(status.to_string().contains("sessions"), "{status}");
     drop(stop);
     wait_for("the daemon's end", DEADLINE, || (!sys::is_mounted(pando.mount())).then_some(()));
-    // Its lock goes with it: the data can be used again.
+    // The daemon's exit releases the lock on the data directory.
     wait_for("the data to be free", DEADLINE, || pando.verb(&["fsck"]).status.success().then_some(()));
 }
 
@@ -200,7 +203,7 @@ fn scopeguard(action: impl FnMut()) -> impl Drop {
 }
 
 #[test]
-fn status_fsck_and_gc_speak_json() {
+fn fsck_and_gc_print_json_with_and_without_a_running_server() {
     if plain_dir().is_some() {
         return;
     }
@@ -218,7 +221,7 @@ fn status_fsck_and_gc_speak_json() {
 }
 
 #[test]
-fn what_is_removed_leaves_the_store() {
+fn gc_deletes_the_segments_of_removed_files() {
     if plain_dir().is_some() {
         return;
     }
@@ -229,7 +232,7 @@ fn what_is_removed_leaves_the_store() {
     tree::make_small_files(&dir, 200);
     let stored = crate::faults::segments(&pando).iter().map(|(_, length)| length).sum::<u64>();
     assert!(stored > 30 << 20, "{stored} bytes in the store");
-    // Overwritten, cut and removed: nothing refers to the old bytes any more.
+    // After the overwrite and the removal, nothing refers to the old bytes.
     fs::write(dir.join("large"), b"small now").unwrap();
     fs::remove_dir_all(&dir).unwrap();
     wait_for("an empty store", DEADLINE, || {
@@ -239,19 +242,19 @@ fn what_is_removed_leaves_the_store() {
     pando.fsck();
 }
 
-/// Nothing is lost with it, and nobody waits for the servers.
+/// The mount has no unsaved data, so it need not wait.
 #[test]
-fn a_mount_whose_server_is_dead_can_be_unmounted_soon() {
+fn umount_does_not_wait_long_for_a_dead_server() {
     if plain_dir().is_some() {
         return;
     }
-    let mut wired = Wired::start(1);
-    fs::write(wired.mount(0).join("file"), "x").unwrap();
-    wired.kill_server();
-    // What the kernel knows of the root runs out.
+    let mut setup = SingleServer::start(1);
+    fs::write(setup.mount(0).join("file"), "x").unwrap();
+    setup.kill_server();
+    // Let the kernel's cached attributes of the root expire.
     sleep(Duration::from_secs(4));
     let begun = Instant::now();
-    let done = umount(wired.mount(0));
+    let done = umount(setup.mount(0));
     assert!(begun.elapsed() < Duration::from_secs(30), "{:?}: {}", begun.elapsed(), text(&done));
-    assert!(fs::read_dir(wired.mount(0)).unwrap().next().is_none(), "{}", text(&done));
+    assert!(fs::read_dir(setup.mount(0)).unwrap().next().is_none(), "{}", text(&done));
 }

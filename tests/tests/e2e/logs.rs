@@ -14,7 +14,7 @@ fn wait_line(log: &Path, words: &str) {
     wait_for(words, DEADLINE, || fs::read_to_string(log).ok()?.contains(words).then_some(()));
 }
 
-/// Does what logrotate does.
+/// Rotates a log as logrotate does.
 fn rotate(log: &Path, pid: u32) {
     wait_line(log, &format!("pando {VERSION} started: "));
     fs::rename(log, log.with_extension("1")).unwrap();
@@ -76,7 +76,7 @@ fn sighup_reopens_the_log_of_a_mount_and_leaves_it_mounted() {
 }
 
 #[test]
-fn fail_over_costs_one_line_in_the_log_of_a_mount() {
+fn failover_costs_one_line_in_the_log_of_a_mount() {
     if plain_dir().is_some() {
         return;
     }

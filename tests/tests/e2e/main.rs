@@ -1,7 +1,8 @@
-//! End to end: real `pando` processes, real mounts, real programs. One binary, a module per area.
+//! End-to-end tests with real `pando` processes, mounts and programs; one module for each area.
 //!
-//! Each test asserts what a user would notice. Tests that only need a file system run against a plain folder too
-//! (`PANDO_E2E_DIR=DIR`), which shows that they ask what ext4 does. Needs root for device nodes, other users and mounts.
+//! Each test asserts something that a user would notice. Tests that only need a file system also
+//! run in an ordinary folder (`PANDO_E2E_DIR=DIR`), which shows that ext4 passes them. Device
+//! nodes, other users and mounts need root.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,33 +11,34 @@ mod access_snapshots;
 mod appends;
 mod certificates;
 mod checkpoints;
+mod client_library;
 mod clocks;
 mod clones;
 mod coherence;
 mod crash;
 mod delegation;
-mod digests;
-mod everyday_verbs;
+mod escaping;
+mod external_suites;
 mod failover;
 mod faults;
 mod fragments;
 mod full_disk;
 mod growing_files;
 mod help;
-mod histories;
 mod interrupts;
 mod lifecycle;
+mod linearizability;
 mod local_cache;
 mod local_files;
 mod lock_owners;
 mod logs;
+mod malformed_requests;
 mod memory;
 mod monitoring;
 mod mount_limits;
 mod mounting;
-mod noise;
 mod old_kernels;
-mod output;
+mod path_api;
 mod posix_attrs;
 mod posix_io;
 mod posix_locks;
@@ -45,45 +47,55 @@ mod posix_range;
 mod programs;
 mod rebuilds;
 mod remount;
-mod rolling;
+mod replica_comparison;
+mod rolling_restart;
 mod s3;
 mod s3_access;
 mod setgid;
 mod shards;
+mod single_server;
 mod snapshots;
 mod squash;
 mod staging;
 mod status;
-mod suites;
 mod tls;
-mod traps;
-mod wiring;
+mod verb_output;
+mod workflows;
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use pando_tests::pando::Pando;
+use pando_tests::pando::{HANG_TIMEOUT, Options, Pando};
 
-/// A folder of the caller's own on the shared mount.
-pub struct Place {
+/// A test's own directory, by default on the shared mount.
+pub struct TestDir {
     pando: Arc<Pando>,
-    pub dir: PathBuf,
+    pub root: PathBuf,
 }
 
-impl Place {
-    pub fn new(name: &str) -> Place {
-        let pando = Pando::shared();
-        let dir = pando.path(name);
-        std::fs::create_dir(&dir).unwrap();
-        Place { pando, dir }
+impl TestDir {
+    pub fn new(name: &str) -> TestDir {
+        TestDir::on(Pando::shared(), name)
+    }
+
+    /// A directory on a separate mount whose data is on a tmpfs, where fsync is fast.
+    pub fn in_memory(name: &str) -> TestDir {
+        let options = Options { in_memory: true, hang_timeout: Some(4 * HANG_TIMEOUT), ..Options::default() };
+        TestDir::on(Arc::new(Pando::up_with(options)), name)
+    }
+
+    fn on(pando: Arc<Pando>, name: &str) -> TestDir {
+        let root = pando.path(name);
+        std::fs::create_dir(&root).unwrap();
+        TestDir { pando, root }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.join(name)
+        self.root.join(name)
     }
 
-    /// Standing on an ordinary file system, not on Pando.
+    /// Whether the directory is on an ordinary file system instead of Pando.
     pub fn is_plain(&self) -> bool {
         self.pando.is_plain()
     }
@@ -91,7 +103,7 @@ impl Place {
 
 /// Asserts that a call was refused with this errno.
 #[track_caller]
-pub fn refused<T>(result: io::Result<T>, errno: i32) {
+pub fn assert_errno<T>(result: io::Result<T>, errno: i32) {
     match result {
         Ok(_) => panic!("succeeded instead of {}", io::Error::from_raw_os_error(errno)),
         Err(error) => assert_eq!(error.raw_os_error(), Some(errno), "{error}"),
@@ -100,7 +112,7 @@ pub fn refused<T>(result: io::Result<T>, errno: i32) {
 
 /// Asserts equality of file content with a message that fits a terminal.
 #[track_caller]
-pub fn same(got: &[u8], want: &[u8]) {
+pub fn assert_same_bytes(got: &[u8], want: &[u8]) {
     if let Some(difference) = pando_tests::bytes::difference(got, want) {
         panic!("{difference}");
     }

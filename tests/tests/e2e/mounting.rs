@@ -1,6 +1,6 @@
 //! Mounting and unmounting as an operator does: fstab, boot order, systemd, other namespaces.
 //!
-//! Scripts run in mount and PID namespaces of their own, which take all that they started along.
+//! Each script runs in its own mount and PID namespaces, so its mounts and processes end with it.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -10,7 +10,7 @@ use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
 use pando_tests::port::Port;
 use pando_tests::sys;
 
-use crate::wiring::Wired;
+use crate::single_server::SingleServer;
 
 const PRELUDE: &str = r#"
 set -eu
@@ -192,7 +192,7 @@ fn umount_waits_for_the_right_process_in_another_pid_namespace() {
 }
 
 #[test]
-fn umount_takes_a_mount_of_0_1_0_and_waits_for_no_stranger() {
+fn umount_of_a_0_1_0_mount_does_not_wait_for_an_unrelated_process() {
     script(
         r#"
         mount -i -t fuse.pando -o fd=7,rootmode=40000,user_id=0,group_id=0 pando@1 mnt 7<> /dev/fuse
@@ -214,7 +214,7 @@ fn busy_mount_does_not_list_the_umount_itself() {
 }
 
 #[test]
-fn hints_can_be_pasted() {
+fn commands_in_hints_are_quoted_for_the_shell() {
     script(
         r#"
         pando up --data "it's data" 'my $mnt' --daemon > said
@@ -243,9 +243,9 @@ fn server_and_mount_tell_systemd_when_they_are_ready() {
             socket.recv(&mut message).expect("a notification");
             assert!(message.starts_with(b"READY=1\n"));
         };
-        let mut wired = Wired::server_over(None, vec![("NOTIFY_SOCKET".into(), format!("{prefix}{path}"))]);
+        let mut setup = SingleServer::start_with_store(None, vec![("NOTIFY_SOCKET".into(), format!("{prefix}{path}"))]);
         expect_ready();
-        wired.add_mount(&[]);
+        setup.add_mount(&[]);
         expect_ready();
     }
 }

@@ -14,12 +14,12 @@ fn write_files(dir: &Path) {
     fs::File::open(dir).unwrap().sync_all().unwrap();
 }
 
-/// The files that a new mount finds in a directory.
+/// The number of files that a new mount finds in a directory.
 fn count(cluster: &mut Cluster, dir: &str) -> usize {
     fs::read_dir(cluster.mount().join(dir)).unwrap().count()
 }
 
-fn must(cluster: &Cluster, args: &[&str]) -> String {
+fn run_ok(cluster: &Cluster, args: &[&str]) -> String {
     let output = cluster.verb(args);
     assert!(output.status.success(), "{args:?}: {}", text(&output));
     text(&output)
@@ -49,7 +49,7 @@ fn flip_middle(file: &Path) {
 }
 
 #[test]
-fn a_node_with_a_damaged_or_lost_log_or_state_says_so_and_is_rebuilt() {
+fn node_with_a_damaged_or_lost_log_or_state_reports_it_and_is_rebuilt() {
     let mut cluster = Cluster::start(3);
     write_files(&cluster.mount().join("d"));
     let data = cluster.data(0);
@@ -77,10 +77,10 @@ fn a_node_with_a_damaged_or_lost_log_or_state_says_so_and_is_rebuilt() {
 }
 
 #[test]
-fn a_flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
+fn flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
-    // Small files lie in the state; these fill the middle of its table.
+    // Inline files are stored in the state database; these fill the middle of its table file.
     for n in 0..FILES {
         let noise =
             (0..400).flat_map(|at| pando_types::hash::fnv1a(format!("{at} {n} noise").as_bytes()).to_le_bytes());
@@ -91,8 +91,8 @@ fn a_flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
     cluster.stop(follower);
     flip_middle(&newest(&cluster.data(follower).join("state"), "sst"));
     cluster.start_node(follower);
-    // A compaction may meet the block first; then the node is rebuilt by itself.
-    wait_for("the damage is told", DEADLINE, || {
+    // If a compaction reads the damaged block first, the node is rebuilt automatically.
+    wait_for("a report of the damage", DEADLINE, || {
         let checked = cluster.verb(&["fsck"]);
         let is_named = !checked.status.success() && text(&checked).contains("cannot read its replica");
         (is_named || cluster.log(follower).contains("has lost its replicas")).then_some(())
@@ -105,7 +105,7 @@ fn a_flipped_bit_in_a_table_of_a_follower_fails_fsck_until_it_is_rebuilt() {
 }
 
 #[test]
-fn a_lone_node_with_a_flipped_bit_refuses_until_the_loss_is_accepted() {
+fn single_node_with_a_damaged_log_starts_only_with_accept_loss() {
     let mut cluster = Cluster::start(1);
     write_files(&cluster.mount().join("d"));
     cluster.kill(0);
@@ -117,13 +117,13 @@ fn a_lone_node_with_a_flipped_bit_refuses_until_the_loss_is_accepted() {
     let consent = cluster.data(0).join("ACCEPT_LOSS");
     fs::write(&consent, "").unwrap();
     cluster.start_node(0);
-    assert!(!consent.exists(), "it holds for one start");
+    assert!(!consent.exists(), "ACCEPT_LOSS is valid for one start");
     assert!((1..FILES).contains(&count(&mut cluster, "d")));
     cluster.fsck();
 }
 
 #[test]
-fn a_lone_node_without_its_log_refuses_and_can_go_on_from_its_state() {
+fn single_node_without_its_log_starts_from_its_state_with_accept_loss() {
     let mut cluster = Cluster::start(1);
     write_files(&cluster.mount().join("d"));
     cluster.stop(0);
@@ -137,28 +137,28 @@ fn a_lone_node_without_its_log_refuses_and_can_go_on_from_its_state() {
 }
 
 #[test]
-fn a_drained_founder_starts_with_its_founding_configuration_and_gets_its_replica_back() {
+fn drained_founder_starts_with_its_founding_configuration_and_gets_its_replica_back() {
     let mut cluster = Cluster::start(1);
     write_files(&cluster.mount().join("d"));
     for _ in 0..3 {
         cluster.add("");
     }
     cluster.wait_healthy();
-    must(&cluster, &["node", "drain", "1"]);
-    wait_for("the founder is drained", DEADLINE, || (cluster.held(0) == Some(0)).then_some(()));
+    run_ok(&cluster, &["node", "drain", "1"]);
+    wait_for("the founder is drained", DEADLINE, || (cluster.replica_count(0) == Some(0)).then_some(()));
     cluster.stop(0);
     cluster.start_node(0);
-    must(&cluster, &["node", "undrain", "1"]);
-    must(&cluster, &["node", "drain", "2"]);
-    wait_for("node 2 is drained", DEADLINE, || (cluster.held(1) == Some(0)).then_some(()));
+    run_ok(&cluster, &["node", "undrain", "1"]);
+    run_ok(&cluster, &["node", "drain", "2"]);
+    wait_for("node 2 is drained", DEADLINE, || (cluster.replica_count(1) == Some(0)).then_some(()));
     make_leader(&cluster, 0);
     assert_eq!(count(&mut cluster, "d"), FILES);
     cluster.fsck();
 }
 
 #[test]
-fn a_transfer_to_the_leader_changes_nothing() {
+fn transfer_to_the_leader_changes_nothing() {
     let mut cluster = Cluster::start(1);
-    assert!(must(&cluster, &["shard", "transfer", "0", "1"]).contains("node 1 leads shard 0 already"));
+    assert!(run_ok(&cluster, &["shard", "transfer", "0", "1"]).contains("node 1 leads shard 0 already"));
     write_files(&cluster.mount().join("d"));
 }

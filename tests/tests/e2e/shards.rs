@@ -1,11 +1,13 @@
-//! Clusters of several shards: split while programs work, changes across shards over the death of every leader, and nothing half
-//! done.
+//! Clusters with several shards: splits under load, and cross-shard changes that stay atomic when
+//! leaders fail.
 //!
-//! `PANDO_FAULTS=N` makes the fault test go N rounds instead of a few, `PANDO_NODES=N` on so many nodes.
+//! `PANDO_FAULTS` sets the number of rounds of the fault test, and `PANDO_NODES` the number of
+//! nodes.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,44 +17,48 @@ use std::time::{Duration, Instant};
 use pando_client::{Meta, RetryPolicy};
 use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
+use pando_tests::sys;
 use pando_types::{Errno, FileName, InodeId};
 
-/// Directories of a program, each directly below the root and so, for most, of another shard than the next.
+use crate::assert_same_bytes;
+
+/// The number of directories of one workload. They are in the root, so they spread over the shards.
 const DIRS: usize = 6;
 
-/// A program that moves files and directories from directory to directory until it is told to stop. An error fails the test.
-struct Traveler {
+/// A thread that moves files and directories between directories. Any error fails the test.
+struct RenameLoad {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<(BTreeSet<PathBuf>, Duration)>,
     dirs: Vec<PathBuf>,
 }
 
-impl Traveler {
-    fn start(mount: &Path, name: &str) -> Traveler {
+impl RenameLoad {
+    fn start(mount: &Path, name: &str) -> RenameLoad {
         let dirs: Vec<PathBuf> = (0..DIRS).map(|n| mount.join(format!("{name}-{n}"))).collect();
         dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
         let stop = Arc::new(AtomicBool::new(false));
         let (until, of) = (stop.clone(), dirs.clone());
-        Traveler { stop, thread: thread::spawn(move || travel(&of, &until)), dirs }
+        RenameLoad { stop, thread: thread::spawn(move || rename_until_stopped(&of, &until)), dirs }
     }
 
-    /// Ends it, and checks that what is there is what it was told; how many steps it made, and the longest.
+    /// Stops the thread and checks that the directories reflect every acknowledged call. Returns
+    /// the number of remaining names and the time of the slowest step.
     fn finish(self) -> (usize, Duration) {
         self.stop.store(true, Ordering::Relaxed);
-        let (there, longest) = self.thread.join().unwrap();
+        let (existing, longest) = self.thread.join().unwrap();
         let listed: BTreeSet<PathBuf> =
             self.dirs.iter().flat_map(|dir| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path())).collect();
-        assert_eq!(listed, there, "what is listed, and what the program was told is there");
-        for path in there.iter().filter(|path| path.is_file()).step_by(5) {
+        assert_eq!(listed, existing, "the listing differs from the acknowledged names");
+        for path in existing.iter().filter(|path| path.is_file()).step_by(5) {
             let number = path.file_name().unwrap().to_str().unwrap().trim_start_matches(|c: char| !c.is_ascii_digit());
             assert_eq!(fs::read_to_string(path).unwrap(), number, "{}", path.display());
         }
-        (there.len(), longest)
+        (existing.len(), longest)
     }
 }
 
-fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) {
-    let mut there = BTreeSet::new();
+fn rename_until_stopped(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) {
+    let mut existing = BTreeSet::new();
     let mut longest = Duration::ZERO;
     let mut n = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -61,7 +67,7 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
         let step = || -> io::Result<Vec<PathBuf>> {
             let (file, moved) = (at(0).join(format!("file{n}")), at(1).join(format!("moved{n}")));
             match n % 5 {
-                // A file is moved, and has a further name in a third directory.
+                // Move a file, and link it into a third directory.
                 0 | 1 => {
                     fs::write(&file, n.to_string())?;
                     fs::rename(&file, &moved)?;
@@ -69,7 +75,7 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
                     fs::hard_link(&moved, &link)?;
                     Ok(vec![moved, link])
                 }
-                // Of two names the first goes.
+                // Link a file, and remove its first name.
                 2 => {
                     fs::write(&file, n.to_string())?;
                     let link = at(3).join(format!("link{n}"));
@@ -77,14 +83,14 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
                     fs::remove_file(&file)?;
                     Ok(vec![link])
                 }
-                // A file replaces another.
+                // Rename a file over another.
                 3 => {
                     fs::write(&file, n.to_string())?;
                     fs::write(&moved, "it is replaced")?;
                     fs::rename(&file, &moved)?;
                     Ok(vec![moved])
                 }
-                // A directory moves with what is in it, back and forth, and goes.
+                // Move a directory with its content, then remove both.
                 _ => {
                     let (dir, target) = (at(0).join(format!("dir{n}")), at(2).join(format!("dir{n}")));
                     fs::create_dir(&dir)?;
@@ -96,11 +102,11 @@ fn travel(dirs: &[PathBuf], stop: &AtomicBool) -> (BTreeSet<PathBuf>, Duration) 
                 }
             }
         };
-        there.extend(step().unwrap_or_else(|error| panic!("step {n} after {:?}: {error}", begun.elapsed())));
+        existing.extend(step().unwrap_or_else(|error| panic!("step {n} after {:?}: {error}", begun.elapsed())));
         longest = longest.max(begun.elapsed());
         n += 1;
     }
-    (there, longest)
+    (existing, longest)
 }
 
 /// Splits a shard and waits until the new one works.
@@ -113,14 +119,14 @@ pub fn split(cluster: &Cluster, shard: usize) {
 }
 
 #[test]
-fn shards_split_and_die_under_load_and_changes_across_them_are_whole() {
+fn cross_shard_changes_are_atomic_during_splits_and_leader_failures() {
     if plain_dir().is_some() {
         return;
     }
     let nodes = number("PANDO_NODES", 3);
     let mut cluster = Cluster::start(nodes);
     let mount = cluster.mount();
-    let travelers: Vec<_> = (0..2).map(|n| Traveler::start(&mount, &format!("traveler{n}"))).collect();
+    let workloads: Vec<_> = (0..2).map(|n| RenameLoad::start(&mount, &format!("traveler{n}"))).collect();
     for shard in [0, 0, 1] {
         split(&cluster, shard);
     }
@@ -146,13 +152,13 @@ fn shards_split_and_die_under_load_and_changes_across_them_are_whole() {
         let leaders: BTreeSet<usize> = cluster.leaders()?.into_iter().collect();
         (leaders.len() == nodes.min(4)).then_some(())
     });
-    let loads = wait_for("what is asked of each shard", DEADLINE, || cluster.loads());
-    assert!(loads.iter().sum::<u64>() > 0, "programs are at work: {loads:?}");
-    let told: Vec<_> = travelers.into_iter().map(Traveler::finish).collect();
-    println!("names left and longest step: {told:?}");
+    let loads = wait_for("the load of each shard", DEADLINE, || cluster.loads());
+    assert!(loads.iter().sum::<u64>() > 0, "no load is reported: {loads:?}");
+    let summaries: Vec<_> = workloads.into_iter().map(RenameLoad::finish).collect();
+    println!("names left and longest step: {summaries:?}");
     cluster.fsck();
 
-    // What was decided in the logs is there after a power cut, too.
+    // All decided changes also survive a crash of every node.
     (0..nodes).for_each(|node| cluster.kill(node));
     (0..nodes).for_each(|node| cluster.start_node(node));
     cluster.wait_healthy();
@@ -171,7 +177,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("file"), n.to_string()).unwrap();
     }
-    // A node that is away while a shard is split makes it up, and one that is new to the shard gets its state from others.
+    // A node that is down during a split catches up. A new node gets the state from the others.
     let away = (cluster.leader() + 1) % 3;
     cluster.kill(away);
     let output = cluster.verb(&["shard", "split", "0"]);
@@ -186,39 +192,39 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
         (cluster.shards().iter().filter(|members| members.contains(&4)).count() == 1).then_some(())
     });
     cluster.wait_healthy();
-    let refused = |args: &[&str], why: &str| {
+    let assert_verb_fails = |args: &[&str], why: &str| {
         let output = cluster.verb(args);
         assert!(!output.status.success() && text(&output).contains(why), "{}", text(&output));
     };
-    refused(&["shard", "split", "9"], "there is no shard 9");
-    refused(&["shard", "move", "9", "1", "2"], "there is no shard 9");
+    assert_verb_fails(&["shard", "split", "9"], "there is no shard 9");
+    assert_verb_fails(&["shard", "move", "9", "1", "2"], "there is no shard 9");
     let members = cluster.shards().swap_remove(1);
     let [a, b] = [members[0].to_string(), members[1].to_string()];
-    refused(&["shard", "move", "1", &a, &b], "move one of them to another node");
-    refused(&["shard", "move", "1", "1", "7"], "node 7 is not there");
+    assert_verb_fails(&["shard", "move", "1", &a, &b], "move one of them to another node");
+    assert_verb_fails(&["shard", "move", "1", "1", "7"], "node 7 does not exist");
 
-    let whole = (0..2).find(|shard| !cluster.shards()[*shard].contains(&4)).unwrap();
-    // One that has a replica of both, so that the nodes are as evenly used afterwards as before.
+    let unmoved = (0..2).find(|shard| !cluster.shards()[*shard].contains(&4)).unwrap();
+    // Move from a node that has replicas of both shards, so that the cluster stays balanced.
     let shards = cluster.shards();
-    let from = *shards[whole].iter().find(|node| shards[1 - whole].contains(node)).unwrap();
-    let output = cluster.verb(&["shard", "move", &whole.to_string(), &from.to_string(), "4"]);
+    let from = *shards[unmoved].iter().find(|node| shards[1 - unmoved].contains(node)).unwrap();
+    let output = cluster.verb(&["shard", "move", &unmoved.to_string(), &from.to_string(), "4"]);
     assert!(output.status.success(), "{}", text(&output));
     wait_for("a moved replica", DEADLINE, || {
-        let members = &cluster.shards()[whole];
+        let members = &cluster.shards()[unmoved];
         (members.contains(&4) && !members.contains(&from)).then_some(())
     });
     cluster.wait_healthy();
-    assert!(cluster.shards()[whole].contains(&4), "what was asked for is not taken back");
+    assert!(cluster.shards()[unmoved].contains(&4), "the planner undid the requested move");
 
-    // A node without a replica of shard 0 knows the map again when it comes back, and can lead what it has.
-    let outside = (1..=4).find(|node| !cluster.shards()[0].contains(node)).unwrap();
-    let place = usize::try_from(outside).unwrap() - 1;
-    cluster.kill(place);
-    cluster.start_node(place);
+    // A node without a replica of shard 0 learns the map after a restart, and can lead its shard.
+    let outsider = (1..=4).find(|node| !cluster.shards()[0].contains(node)).unwrap();
+    let index = usize::try_from(outsider).unwrap() - 1;
+    cluster.kill(index);
+    cluster.start_node(index);
     cluster.wait_healthy();
     wait_for("the outsider leads", DEADLINE, || {
-        let output = cluster.verb(&["shard", "transfer", "1", &outside.to_string()]);
-        (output.status.success() && cluster.leaders()?[1] == place).then_some(())
+        let output = cluster.verb(&["shard", "transfer", "1", &outsider.to_string()]);
+        (output.status.success() && cluster.leaders()?[1] == index).then_some(())
     });
     for n in 0..20 {
         assert_eq!(fs::read_to_string(mount.join(format!("dir{n}/file"))).unwrap(), n.to_string());
@@ -227,7 +233,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
     cluster.fsck();
 }
 
-/// Two directories that are moved into each other at the same time, again and again: at most one may succeed.
+/// Of two concurrent renames of directories into each other, at most one may succeed.
 #[test]
 fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
     if plain_dir().is_some() {
@@ -253,14 +259,14 @@ fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
         assert!(ok <= 1, "both were moved: {results:?}");
         won += ok;
     }
-    assert!(won > 0, "one of two is moved as a rule");
+    assert!(won > 0, "no rename succeeded");
     cluster.fsck();
 }
 
-/// Who sees that a file has left its old directory sees it in the new one, at once and in another shard; and who sees it in
-/// the new one does not see it in the old one any more.
+/// A reader that misses the old name finds the new name, and one that finds the new name misses the
+/// old name.
 #[test]
-fn a_rename_across_shards_is_seen_at_one_moment() {
+fn cross_shard_rename_is_atomic_for_readers() {
     const FILES: usize = 60;
     if plain_dir().is_some() {
         return;
@@ -287,7 +293,7 @@ fn a_rename_across_shards_is_seen_at_one_moment() {
     });
     let watchers = [false, true].into_iter().map(|newest_first| {
         let (address, stop) = (cluster.address(0).to_owned(), stop.clone());
-        thread::spawn(move || watch(&address, FILES, newest_first, &stop))
+        thread::spawn(move || watch_renames(&address, FILES, newest_first, &stop))
     });
     let watchers: Vec<_> = watchers.collect();
     mover.join().unwrap();
@@ -297,9 +303,9 @@ fn a_rename_across_shards_is_seen_at_one_moment() {
     cluster.fsck();
 }
 
-/// Looks at the two names of a file one after the other, without a kernel's cache, as the files are moved; how often a file was
-/// met that had just been moved.
-fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> u64 {
+/// Looks up the old and the new name of each file, without a kernel cache, while the files are
+/// renamed. Returns the number of renames that it checked.
+fn watch_renames(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> u64 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let meta = Meta::connect(address, RetryPolicy::default()).await.unwrap();
@@ -308,7 +314,7 @@ fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> 
         for n in 0..8 {
             dirs.push(meta.lookup(InodeId::ROOT, &name(format!("dir{n}"))).await.unwrap().inode);
         }
-        let there = async |dir: InodeId, text: String| match meta.lookup(dir, &name(text)).await {
+        let exists = async |dir: InodeId, text: String| match meta.lookup(dir, &name(text)).await {
             Ok(_) => true,
             Err(error) if error.errno == Errno::ENOENT => false,
             Err(error) => panic!("{error}"),
@@ -319,14 +325,14 @@ fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> 
                 let (old, new) =
                     ((dirs[at], format!("file{n}")), (dirs[(at + 1) % dirs.len()], format!("from{at}-{n}")));
                 let (first, second) = if newest_first { (new, old) } else { (old, new) };
-                // Until the first look says that it has been moved.
-                while there(first.0, first.1.clone()).await != newest_first {
+                // Wait until the first lookup shows the rename.
+                while exists(first.0, first.1.clone()).await != newest_first {
                     if stop.load(Ordering::Relaxed) {
                         return seen;
                     }
                 }
                 assert_ne!(
-                    there(second.0, second.1).await,
+                    exists(second.0, second.1).await,
                     newest_first,
                     "file{n} of dir{at} was in both, or in neither"
                 );
@@ -338,7 +344,7 @@ fn watch(address: &str, files: usize, newest_first: bool, stop: &AtomicBool) -> 
 }
 
 #[test]
-fn a_cluster_with_nodes_to_spare_splits_by_itself_once() {
+fn cluster_with_spare_nodes_splits_once_automatically() {
     if plain_dir().is_some() {
         return;
     }
@@ -355,6 +361,109 @@ fn a_cluster_with_nodes_to_spare_splits_by_itself_once() {
     for n in 0..40 {
         fs::rename(mount.join(format!("dir{n}")), mount.join(format!("moved{n}"))).unwrap();
     }
-    assert_eq!(cluster.shards().len(), 2, "no more than there are nodes for");
+    assert_eq!(cluster.shards().len(), 2, "six nodes need only two shards");
+    cluster.fsck();
+}
+
+/// Every path below a folder that ends with this name.
+fn find(folder: &Path, name: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.flat_map(|path| if path.ends_with(name) { vec![path] } else { find(&path, name) }).collect()
+}
+
+/// A file is created under a path that another mount has just moved, replaced or removed.
+#[test]
+fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(1);
+    split(&cluster, 0);
+    let (one, other) = (cluster.mount(), cluster.mount());
+    let mut made = 0;
+    for round in 0..12 {
+        let (here, there) = (one.join(format!("round{round}")), other.join(format!("round{round}")));
+        fs::create_dir_all(here.join("active")).unwrap();
+        fs::write(here.join("active/seed"), "x").unwrap();
+        wait_for("the seed in the other mount", DEADLINE, || there.join("active/seed").exists().then_some(()));
+        assert!(here.join("active/seed").exists(), "the seed is visible on the first mount");
+        // The target is in the root, so it may belong to another shard.
+        let away = other.join(format!("backup{round}"));
+        match round % 3 {
+            0 => fs::create_dir(&away).and_then(|()| fs::rename(there.join("active"), &away)).unwrap(),
+            1 => {
+                fs::rename(there.join("active"), &away).unwrap();
+                fs::create_dir(there.join("active")).unwrap();
+            }
+            _ => {
+                fs::remove_dir_all(there.join("active")).unwrap();
+                fs::create_dir(there.join("active")).unwrap();
+            }
+        }
+        let file = format!("file{round}");
+        let result = File::create_new(here.join("active").join(&file)).and_then(|mut to| {
+            to.write_all(b"payload")?;
+            sys::close(to)
+        });
+        let found = || [find(&one, &file), find(&other, &file)];
+        match result {
+            Ok(()) => {
+                made += 1;
+                let each = wait_for("the file that was made", Duration::from_secs(3), || {
+                    Some(found()).filter(|found| found.iter().all(|paths| paths.len() == 1))
+                });
+                each.iter().for_each(|paths| assert_same_bytes(&fs::read(&paths[0]).unwrap(), b"payload"));
+            }
+            Err(error) => {
+                assert!(matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle), "{error}");
+                assert_eq!(found(), [Vec::<PathBuf>::new(), Vec::new()], "the create was refused, but the file exists");
+            }
+        }
+    }
+    assert!(made > 0, "a directory that was moved can be written to");
+    cluster.fsck();
+}
+
+#[test]
+fn replica_built_from_an_image_reuses_no_inode_id() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let mount = cluster.mount();
+    let dirs: Vec<PathBuf> = (0..8).map(|n| mount.join(format!("dir{n}"))).collect();
+    dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
+    // The log of a new shard lacks the state from before the split, so a new replica needs an
+    // image.
+    split(&cluster, 0);
+    let mut inodes = BTreeSet::new();
+    let mut make = |text: &str| {
+        for dir in &dirs {
+            for n in 0..20 {
+                let file = File::create_new(dir.join(format!("{text}{n}"))).unwrap();
+                assert!(inodes.insert(file.metadata().unwrap().ino()), "an inode was allocated twice");
+            }
+        }
+    };
+    make("before");
+    let new = cluster.add("");
+    wait_for("a replica on the new node", DEADLINE, || {
+        cluster.shards().iter().any(|members| members.contains(&4)).then_some(())
+    });
+    cluster.wait_healthy();
+    let shards = cluster.shards();
+    if !shards[1].contains(&4) {
+        // Move from a node that has replicas of both shards, so that the cluster stays balanced.
+        let from = shards[1].iter().find(|node| shards[0].contains(node)).unwrap();
+        let output = cluster.verb(&["shard", "move", "1", &from.to_string(), "4"]);
+        assert!(output.status.success(), "{}", text(&output));
+        wait_for("a replica of the new shard", DEADLINE, || cluster.shards()[1].contains(&4).then_some(()));
+        cluster.wait_healthy();
+    }
+    wait_for("the new node leads", DEADLINE, || {
+        cluster.verb(&["shard", "transfer", "1", "4"]);
+        (cluster.leaders()?[1] == new).then_some(())
+    });
+    make("after");
     cluster.fsck();
 }

@@ -1,4 +1,4 @@
-//! Snapshots through the mount: `.snap` in every directory, right for ever, on one shard and on several.
+//! Snapshots through `.snap` on a mount, with one shard and with several.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,23 +15,23 @@ use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
 use pando_tests::{sys, tree};
 
-use crate::programs::must;
-use crate::refused;
+use crate::assert_errno;
+use crate::programs::run_ok;
 use crate::shards::split;
-use crate::wiring::Wired;
+use crate::single_server::SingleServer;
 
 /// Names, attributes and content below a directory.
-fn seen(root: &Path) -> BTreeMap<std::path::PathBuf, tree::Node> {
+fn read_tree(root: &Path) -> BTreeMap<std::path::PathBuf, tree::Node> {
     tree::read(root, tree::Detail::All)
 }
 
 #[test]
-fn a_snapshot_shows_what_there_was_and_lets_go_of_it() {
+fn snapshot_is_immutable_and_its_deletion_frees_space() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(2);
-    let (own, other) = (wired.mount(0), wired.mount(1));
+    let setup = SingleServer::start(2);
+    let (own, other) = (setup.mount(0), setup.mount(1));
     let dir = own.join("dir");
     fs::create_dir_all(dir.join("sub/deep")).unwrap();
     fs::write(dir.join("large"), seeded(1, 9 << 20)).unwrap();
@@ -42,7 +42,7 @@ fn a_snapshot_shows_what_there_was_and_lets_go_of_it() {
     sys::setxattr(&dir.join("sub"), "user.x", b"before", 0).unwrap();
     fs::set_permissions(dir.join("sub"), PermissionsExt::from_mode(0o750)).unwrap();
     fs::write(own.join("elsewhere"), seeded(5, 9 << 20)).unwrap();
-    let before = seen(&dir);
+    let before = read_tree(&dir);
     fs::create_dir(dir.join(".snap/one")).unwrap();
     fs::create_dir_all(own.join("just/made")).unwrap();
     fs::create_dir(own.join("just/made/.snap/at-once")).unwrap();
@@ -64,57 +64,61 @@ fn a_snapshot_shows_what_there_was_and_lets_go_of_it() {
     sys::setxattr(&dir.join("sub"), "user.x", b"after", 0).unwrap();
     fs::set_permissions(dir.join("sub"), PermissionsExt::from_mode(0o700)).unwrap();
     fs::create_dir(other.join("dir/.snap/two")).unwrap();
-    let after = seen(&dir);
+    let after = read_tree(&dir);
     for mount in [own, other] {
-        tree::assert_same(&seen(&mount.join("dir/.snap/one")), &before);
-        tree::assert_same(&seen(&mount.join("dir/.snap/two")), &after);
+        tree::assert_same(&read_tree(&mount.join("dir/.snap/one")), &before);
+        tree::assert_same(&read_tree(&mount.join("dir/.snap/two")), &after);
         assert_eq!(sys::getxattr(&mount.join("dir/.snap/one/sub"), "user.x").unwrap(), b"before");
-        assert_eq!(listed(&mount.join("dir/sub/.snap/one")), ["deep".into()].into(), "also from below");
+        assert_eq!(
+            listed(&mount.join("dir/sub/.snap/one")),
+            ["deep".into()].into(),
+            "the snapshot is visible in subdirectories"
+        );
     }
 
     let one = dir.join(".snap/one");
-    refused(fs::write(one.join("small"), "x"), libc::EROFS);
-    refused(fs::write(one.join("new"), "x"), libc::EROFS);
-    refused(fs::remove_file(one.join("small")), libc::EROFS);
-    refused(fs::rename(dir.join("small"), one.join("moved")), libc::EROFS);
-    refused(fs::set_permissions(one.join("small"), PermissionsExt::from_mode(0o600)), libc::EROFS);
-    refused(fs::create_dir(&one), libc::EEXIST);
-    refused(fs::create_dir(one.join(".snap/more")), libc::ENOENT);
-    refused(fs::remove_dir(dir.join(".snap/none")), libc::ENOENT);
-    refused(fs::remove_dir(dir.join(".snap")), libc::EBUSY);
-    refused(fs::rename(dir.join("sub"), own.join(".snap")), libc::EBUSY);
+    assert_errno(fs::write(one.join("small"), "x"), libc::EROFS);
+    assert_errno(fs::write(one.join("new"), "x"), libc::EROFS);
+    assert_errno(fs::remove_file(one.join("small")), libc::EROFS);
+    assert_errno(fs::rename(dir.join("small"), one.join("moved")), libc::EROFS);
+    assert_errno(fs::set_permissions(one.join("small"), PermissionsExt::from_mode(0o600)), libc::EROFS);
+    assert_errno(fs::create_dir(&one), libc::EEXIST);
+    assert_errno(fs::create_dir(one.join(".snap/more")), libc::ENOENT);
+    assert_errno(fs::remove_dir(dir.join(".snap/none")), libc::ENOENT);
+    assert_errno(fs::remove_dir(dir.join(".snap")), libc::EBUSY);
+    assert_errno(fs::rename(dir.join("sub"), own.join(".snap")), libc::EBUSY);
     fs::remove_dir_all(dir.join("sub")).unwrap();
     ["large", "small", "link"].iter().for_each(|name| fs::remove_file(dir.join(name)).unwrap());
-    refused(fs::remove_dir(&dir), libc::ENOTEMPTY);
-    tree::assert_same(&seen(&other.join("dir/.snap/one")), &before);
+    assert_errno(fs::remove_dir(&dir), libc::ENOTEMPTY);
+    tree::assert_same(&read_tree(&other.join("dir/.snap/one")), &before);
 
-    let less_is_stored = |what: &str, before: u64| {
+    let wait_for_smaller_store = |what: &str, before: u64| {
         wait_for(what, DEADLINE, || {
             let mut gc = Command::new(binary());
-            gc.args(["gc", wired.address()]);
+            gc.args(["gc", setup.address()]);
             let output = run(gc, DEADLINE);
             assert!(output.status.success(), "{}", text(&output));
-            (wired.stored() < before).then_some(())
+            (setup.stored_bytes() < before).then_some(())
         })
     };
-    let stored = wired.stored();
+    let stored = setup.stored_bytes();
     fs::remove_file(own.join("elsewhere")).unwrap();
-    less_is_stored("the bytes of a file outside to go", stored);
-    tree::assert_same(&seen(&other.join("dir/.snap/one")), &before);
-    let stored = wired.stored();
+    wait_for_smaller_store("the collection of a file outside the snapshots", stored);
+    tree::assert_same(&read_tree(&other.join("dir/.snap/one")), &before);
+    let stored = setup.stored_bytes();
     ["one", "two"].iter().for_each(|name| fs::remove_dir(dir.join(".snap").join(name)).unwrap());
     fs::remove_dir(&dir).unwrap();
-    less_is_stored("the bytes that only snapshots had to go", stored);
+    wait_for_smaller_store("the collection of the snapshots' bytes", stored);
     let mut fsck = Command::new(binary());
-    fsck.args(["fsck", wired.address()]);
+    fsck.args(["fsck", setup.address()]);
     let output = run(fsck, DEADLINE);
     assert!(output.status.success(), "{}", text(&output));
 }
 
-/// Tokens wander from directory to directory, each of which is of another shard than the next; each has a number in its file, which grows, and
-/// is written to a second place afterwards.
+/// Token files move between directories of different shards. Each snapshot must contain every token
+/// exactly once.
 #[test]
-fn a_snapshot_of_several_shards_has_all_of_a_change_and_what_came_before_it() {
+fn snapshot_across_shards_is_atomic_and_causally_consistent() {
     if plain_dir().is_some() {
         return;
     }
@@ -128,25 +132,25 @@ fn a_snapshot_of_several_shards_has_all_of_a_change_and_what_came_before_it() {
     (0..TOKENS).for_each(|n| drop(File::create(dir(&mount, n).join(format!("token-{n}"))).unwrap()));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let wander = |token: usize| {
+        let move_token = |token: usize| {
             let name = format!("token-{token}");
             let mut at = token;
             while !stop.load(Ordering::Relaxed) {
                 fs::rename(dir(&mount, at).join(&name), dir(&mount, at + 1).join(&name)).unwrap();
-                // Whoever sees the second name must see the first.
+                // A snapshot that has the second name must have the first.
                 fs::create_dir(dir(&mount, at).join(format!("first-{token}-{at}"))).unwrap();
                 fs::create_dir(dir(&mount, at + 3).join(format!("second-{token}-{at}"))).unwrap();
                 at += 1;
             }
             at
         };
-        let workers: Vec<_> = (0..TOKENS).map(|token| scope.spawn(move || wander(token))).collect();
+        let workers: Vec<_> = (0..TOKENS).map(|token| scope.spawn(move || move_token(token))).collect();
         let rounds = number("PANDO_SNAPSHOTS", 12);
         let mut slowest = Duration::ZERO;
         for round in 0..rounds {
             sleep(Duration::from_millis(100));
             let begun = Instant::now();
-            // While a dead leader's changes are taken over it may be refused.
+            // A snapshot may be refused while a new leader finishes the changes of a dead one.
             wait_for("a snapshot", DEADLINE, || {
                 let made = fs::create_dir(first.join(format!(".snap/{round}")));
                 let is_refused = made.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EAGAIN));
@@ -169,10 +173,10 @@ fn a_snapshot_of_several_shards_has_all_of_a_change_and_what_came_before_it() {
             let names: Vec<String> = (0..DIRS).flat_map(names).map(|name| name.into_string().unwrap()).collect();
             let tokens = names.iter().filter(|name| name.starts_with("token-"));
             assert_eq!(tokens.clone().collect::<BTreeSet<_>>().len(), TOKENS, "snapshot {round}: {names:?}");
-            assert_eq!(tokens.count(), TOKENS, "snapshot {round} has one twice");
+            assert_eq!(tokens.count(), TOKENS, "snapshot {round} has a token twice");
             let firsts: BTreeSet<&str> = names.iter().filter_map(|name| name.strip_prefix("first-")).collect();
             for second in names.iter().filter_map(|name| name.strip_prefix("second-")) {
-                assert!(firsts.contains(second), "snapshot {round} has what came after {second}, and not that");
+                assert!(firsts.contains(second), "snapshot {round} has second-{second} without first-{second}");
             }
         }
     });
@@ -180,30 +184,30 @@ fn a_snapshot_of_several_shards_has_all_of_a_change_and_what_came_before_it() {
 }
 
 #[test]
-fn a_program_reads_on_in_a_snapshot_while_files_change() {
+fn open_snapshot_file_is_unaffected_by_an_overwrite() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let (file, content) = (wired.mount(0).join("file"), seeded(3, 6 << 20));
+    let setup = SingleServer::start(1);
+    let (file, content) = (setup.mount(0).join("file"), seeded(3, 6 << 20));
     fs::write(&file, &content).unwrap();
-    fs::create_dir(wired.mount(0).join(".snap/now")).unwrap();
-    let mut past = File::open(wired.mount(0).join(".snap/now/file")).unwrap();
+    fs::create_dir(setup.mount(0).join(".snap/now")).unwrap();
+    let mut past = File::open(setup.mount(0).join(".snap/now/file")).unwrap();
     let mut read = vec![0; 1 << 20];
     past.read_exact(&mut read).unwrap();
     fs::write(&file, seeded(4, 6 << 20)).unwrap();
     past.read_to_end(&mut read).unwrap();
-    crate::same(&read, &content);
+    crate::assert_same_bytes(&read, &content);
 }
 
-/// A database in WAL mode whose program is at work, and a repository that git has just changed.
+/// The database is open in WAL mode, and git has just changed the repository.
 #[test]
-fn a_database_and_a_repository_are_whole_in_a_snapshot() {
+fn sqlite_database_and_git_repository_are_consistent_in_a_snapshot() {
     if plain_dir().is_some() {
         return;
     }
-    let wired = Wired::start(1);
-    let dir = wired.mount(0).join("work");
+    let setup = SingleServer::start_in_memory(1);
+    let dir = setup.mount(0).join("work");
     fs::create_dir(&dir).unwrap();
     let python = |program: &str| {
         let mut command = Command::new("python3");
@@ -212,7 +216,7 @@ fn a_database_and_a_repository_are_whole_in_a_snapshot() {
         assert!(output.status.success(), "{}", text(&output));
         text(&output)
     };
-    let told = python(
+    let printed = python(
         "import os, sqlite3, subprocess
 database = sqlite3.connect('base.db')
 database.execute('pragma journal_mode=wal')
@@ -236,23 +240,23 @@ print(past.execute('select count(*), sum(n) from t').fetchone())
 git('-C', '.snap/now/repo', '-c', 'safe.directory=*', 'fsck', '--full')
 print(git('-C', '.snap/now/repo', '-c', 'safe.directory=*', 'log', '--oneline').stdout.count(b'\\n'))",
     );
-    assert!(told.contains("(500, 124750)\n5"), "{told}");
+    assert!(printed.contains("(500, 124750)\n5"), "{printed}");
 }
 
-/// Programs that know nothing of snapshots are at work, and each snapshot is a moment at which they could have lost power, but with nothing lost.
+/// git and cargo do not know about the snapshots. Each snapshot must contain all earlier commits.
 #[test]
-fn a_repository_is_whole_in_snapshots_that_are_taken_while_git_and_cargo_work() {
+fn git_repository_is_consistent_in_snapshots_taken_under_load() {
     if plain_dir().is_some() {
         return;
     }
     const COMMITS: usize = 25;
-    let wired = Wired::start(1);
-    let repo = wired.mount(0).join("repo");
+    let setup = SingleServer::start_in_memory(1);
+    let repo = setup.mount(0).join("repo");
     fs::create_dir_all(repo.join("src")).unwrap();
     fs::write(repo.join("Cargo.toml"), "[package]\nname = \"small\"\nversion = \"0.1.0\"\nedition = \"2021\"\n")
         .unwrap();
     fs::write(repo.join(".gitignore"), "target\n").unwrap();
-    // Replaced at once, as editors do: a compiler that reads while the file is written over would find it empty.
+    // Replace the file by rename, or the compiler could read it while it is empty.
     let source = |n: usize| {
         fs::write(repo.join("main.new"), format!("fn main() {{ println!(\"{n}\"); }}\n")).unwrap();
         fs::rename(repo.join("main.new"), repo.join("src/main.rs")).unwrap();
@@ -260,7 +264,7 @@ fn a_repository_is_whole_in_snapshots_that_are_taken_while_git_and_cargo_work() 
     let git = |args: &[&str]| {
         let mut git = Command::new("git");
         git.args(["-c", "user.name=n", "-c", "user.email=e", "-c", "gc.autoDetach=false", "-C"]).arg(&repo).args(args);
-        must(git)
+        run_ok(git)
     };
     git(&["init", "-q"]);
     source(0);
@@ -282,7 +286,7 @@ fn a_repository_is_whole_in_snapshots_that_are_taken_while_git_and_cargo_work() 
             while commits.load(Ordering::SeqCst) < COMMITS {
                 let mut build = Command::new(&cargo);
                 build.args(["build", "--offline", "-q"]).current_dir(&repo).env_remove("CARGO_TARGET_DIR");
-                must(build);
+                run_ok(build);
             }
         });
         let mut taken = Vec::new();
@@ -299,7 +303,7 @@ fn a_repository_is_whole_in_snapshots_that_are_taken_while_git_and_cargo_work() 
         building.join().unwrap();
         taken
     });
-    assert!(taken.len() > 5, "{} snapshots are few", taken.len());
+    assert!(taken.len() > 5, "only {} snapshots were taken", taken.len());
     for (number, at_least) in taken.iter().enumerate().filter(|(_, commits)| **commits > 0) {
         let then = format!(".snap/{number}");
         git(&["-C", &then, "fsck", "--full"]);

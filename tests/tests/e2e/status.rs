@@ -21,19 +21,19 @@ fn pando(cluster: &Cluster, line: &str) -> Output {
     run(command, DEADLINE)
 }
 
-/// Asserts exit code, words and time. A busy machine gets further tries.
+/// Asserts exit code, output and duration. Retries, because the machine may be busy.
 #[track_caller]
 fn expect(cluster: &Cluster, line: &str, code: i32, words: &str, time_max: Duration) -> Output {
     let first = Instant::now();
     loop {
         let begun = Instant::now();
         let output = pando(cluster, line);
-        let (took, said) = (begun.elapsed(), text(&output));
-        if output.status.code() == Some(code) && said.contains(words) && took < time_max {
-            println!("pando {line}: {took:?}, {said}");
+        let (took, message) = (begun.elapsed(), text(&output));
+        if output.status.code() == Some(code) && message.contains(words) && took < time_max {
+            println!("pando {line}: {took:?}, {message}");
             return output;
         }
-        assert!(first.elapsed() < 25 * SECOND, "pando {line}: {took:?}, {said}");
+        assert!(first.elapsed() < 25 * SECOND, "pando {line}: {took:?}, {message}");
         std::thread::sleep(SECOND / 10);
     }
 }
@@ -48,7 +48,7 @@ fn status_without_a_majority_names_the_nodes_within_a_second() {
     fs::create_dir(mount.join("below")).unwrap();
     expect(&cluster, "status --check mnt-0", 0, " ok\n", SECOND);
     cluster.pause(2);
-    expect(&cluster, "status @2", 0, "2 of its 3 replicas, it works on", SECOND);
+    expect(&cluster, "status @2", 0, "2 of its 3 replicas, it is still available", SECOND);
     expect(&cluster, "status --check @3,@1", 3, "`pando node remove 3`", SECOND);
     cluster.pause(1);
     assert!(!text(&expect(&cluster, "status @1", 1, NO_MAJORITY, SECOND)).contains("node remove"));
@@ -66,7 +66,7 @@ fn status_without_a_majority_names_the_nodes_within_a_second() {
         expect(&cluster, line, 1, NO_MAJORITY, 5 * SECOND);
     }
     let log = cluster.log(0);
-    assert!(log.matches("the members of a shard are left").count() < 6, "{log}");
+    assert!(log.matches("cannot change the voters of a shard").count() < 6, "{log}");
 
     for has_map in [true, false] {
         cluster.kill(0);
@@ -80,7 +80,7 @@ fn status_without_a_majority_names_the_nodes_within_a_second() {
         assert_eq!(found, json!(["unavailable", null, true, false]));
     }
     cluster.start_node(1);
-    expect(&cluster, "status @1", 0, "it works on", SECOND);
+    expect(&cluster, "status @1", 0, "it is still available", SECOND);
 }
 
 #[test]
@@ -96,8 +96,8 @@ fn status_of_a_cut_off_node_blames_the_network() {
     for other in [1, 2] {
         net.cut(0, other);
     }
-    let said = text(&expect(&cluster, "status --check @1", 3, "node 1 is alive, but node", SECOND));
-    assert!(!said.contains("node remove 1"), "{said}");
+    let message = text(&expect(&cluster, "status --check @1", 3, "node 1 is alive, but node", SECOND));
+    assert!(!message.contains("node remove 1"), "{message}");
     // The operator is on the side of node 1.
     for other in [1, 2] {
         net.cut(3, other);
@@ -107,7 +107,7 @@ fn status_of_a_cut_off_node_blames_the_network() {
 }
 
 #[test]
-fn drain_waits_and_removed_nodes_say_that_they_are() {
+fn drain_waits_and_removed_nodes_report_their_removal() {
     if plain_dir().is_some() {
         return;
     }
@@ -115,7 +115,7 @@ fn drain_waits_and_removed_nodes_say_that_they_are() {
     cluster.stop(2);
     expect(&cluster, "node remove 3 @1", 0, "removed", DEADLINE);
     wait_for("two voters", DEADLINE, || (!cluster.status()?["problems"].to_string().contains("moving")).then_some(()));
-    // A node whose peers are too slow to tell it starts.
+    // The node starts if its peers answer too slowly, so try several times.
     let refusal = (0..5).find_map(|_| cluster.try_start_node(2).inspect(|()| cluster.kill(2)).err());
     assert!(refusal.expect("a refusal to start").contains("node 3 was removed from this cluster"));
 
@@ -151,7 +151,7 @@ fn wrong_addresses_and_ids_are_refused_at_once() {
         expect(&cluster, &format!("{verb} {}", closed.address()), 1, "Connection refused", SECOND);
         expect(&cluster, &format!("{verb} ./objects"), 1, "neither HOST:PORT nor a mount", SECOND);
     }
-    expect(&cluster, "node drain one @1", 2, "'one' is no id", SECOND);
+    expect(&cluster, "node drain one @1", 2, "'one' is not an id", SECOND);
     expect(&cluster, "shard transfer @1 0 1", 0, "node 1 leads shard 0", DEADLINE);
     expect(&cluster, "node drain 1 @1 --wait", 1, "no node can take the replicas", DEADLINE);
     expect(&cluster, "status @1", 0, " 1 problem\n", SECOND);

@@ -1,7 +1,8 @@
-//! A client of the simulation: one session, operations one after the other, each repeated under its name until it is answered.
+//! A simulated client: one session with sequential operations, each retried until it is answered.
 //!
-//! Not the client library: that stands on sockets. The rules are the same: any replica may be asked, a redirect brings a newer
-//! map, an operation keeps its id over all tries, and a session joins each shard that it writes to.
+//! The client library needs sockets, so it is not used. This client follows the same rules: it may
+//! ask any replica, a redirect brings a newer map, an operation keeps its id in all retries, and
+//! the session joins each shard that it writes to.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,7 +10,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pando_metaserver::Transport;
-use pando_types::request::{Listener, Recalled, Request, RequestMessage, Response};
+use pando_types::request::{
+    Answer, ApplyChange, Ask, InodeQuery, InodeRef, JoinSession, KeepAlive, Listener, Located, Lookup, OpenSession,
+    PollRecalls, ReadShardMap, Recalled, Request, RequestMessage, Response,
+};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{
     Command, Envelope, Errno, ErrorKind, FileName, Fragments, FsError, Generation, InodeId, MapEpoch, NodeId, OpId,
@@ -19,30 +23,30 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::net::Wire;
+use crate::net::SimTransport;
 use crate::random::Random;
-use crate::world::{PATIENCE, World, address};
+use crate::world::{TIMEOUT, World, address};
 
-/// Operations whose replies the servers must still know.
-const REMEMBERED: usize = 12;
+/// The number of recent operations whose replies the servers must keep.
+const REPLIES_KEPT: usize = 12;
 const TRY_TIMEOUT: Duration = Duration::from_secs(3);
 const LISTEN_PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// A simulated client with its session.
 pub struct Client {
     pub world: Arc<World>,
     pub random: Random,
     name: String,
-    wire: Wire,
+    transport: SimTransport,
     _alive: watch::Sender<bool>,
     map: ShardMap,
-    /// The fragmented directories that it has met.
+    /// The fragment maps of the directories that the client knows to be fragmented.
     pub maps: BTreeMap<InodeId, Fragments>,
     session: SessionId,
-    /// Asks all servers what is wanted of it, as long as this lives. It keeps nothing.
+    /// The task that polls all servers for recalls. The client caches nothing.
     _listening: JoinSet<()>,
     joined: BTreeSet<ShardId>,
-    /// The latest that it has heard of.
+    /// The highest generation in any answer.
     generation: Generation,
     sequence: u64,
     answered: VecDeque<(Envelope, Reply)>,
@@ -54,12 +58,12 @@ pub fn name(text: &str) -> FileName {
 
 impl Client {
     pub async fn new(world: &Arc<World>, number: u64) -> Client {
-        let (alive, lives) = watch::channel(true);
+        let (alive, is_alive) = watch::channel(true);
         let name = format!("client-{number}");
         let mut client = Client {
             world: world.clone(),
             random: Random::new(world.seed, &name),
-            wire: world.net.wire(&name, lives),
+            transport: world.net.transport(&name, is_alive),
             name,
             _alive: alive,
             map: world.map().await,
@@ -71,38 +75,41 @@ impl Client {
             sequence: 0,
             answered: VecDeque::new(),
         };
-        match client.ask(ShardId(0), None, &mut Request::OpenSession { place: 0 }).await {
+        match client.ask(ShardId(0), None, &mut OpenSession { client_key: 0 }.into()).await {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
-        client._listening.spawn(listen(world.clone(), client.wire.clone(), client.session));
+        client._listening.spawn(listen(world.clone(), client.transport.clone(), client.session));
         client
     }
 
-    /// Whether a node vouches for the session, in either way.
+    /// Whether a node confirms the session, by a keep-alive or by a poll for recalls.
     pub async fn is_kept_alive_at(&mut self, node: NodeId) -> bool {
         let (shard, session) = (ShardId(0), self.session);
-        let kept = self.ask_node(node, Request::KeepAlive { shard, session }).await.is_ok();
-        kept || self.ask_node(node, Request::LockRecalls { shard, session }).await.is_ok()
+        let kept = self.ask_node(node, KeepAlive { shard, session }).await.is_ok();
+        let poll = PollRecalls { shard, session, listener: Listener::default(), open: Vec::new() };
+        kept || self.ask_node(node, poll).await.is_ok()
     }
 
-    /// Sends a change where it says and returns its reply; makes sure now and then that an earlier one is still answered as it was.
-    pub async fn change_there(&mut self, command: Command) -> Reply {
+    /// Sends a change without routing it to fragments, and returns the reply. Sometimes also checks
+    /// that a retry of an earlier change gets its original reply.
+    pub async fn send_change(&mut self, command: Command) -> Reply {
         self.sequence += 1;
         let oldest = self.answered.front().map_or(self.sequence, |(envelope, _)| envelope.op.sequence);
         let op = OpId { session: self.session, sequence: self.sequence };
         let envelope = Envelope { op, acked: oldest, command };
-        let reply = self.carry_out(envelope.clone(), Request::Change(envelope.clone())).await;
-        self.world.note(&self.name, &(&envelope.command, &reply));
-        // Servers refuse that without a record: a client that has such an answer has sent the change once, and never again.
+        let reply = self.send_until_answered(envelope.clone(), ApplyChange::first_try(envelope.clone())).await;
+        self.world.record(&self.name, &(&envelope.command, &reply));
+        // Servers do not record these refusals. That is safe, because a client does not resend a
+        // change that was answered.
         let on_record = !matches!((&envelope.command, &reply), (Command::Create(_), Reply::Refused(Errno::EEXIST)))
             && reply != Reply::Refused(Errno::ENOSPC)
-            // A snapshot may be deleted by then.
+            // The snapshot may be deleted before the retry.
             && !matches!(envelope.command, Command::CreateSnapshot { .. });
         if on_record && reply.is_final() {
             self.answered.push_back((envelope, reply.clone()));
         }
-        if self.answered.len() > REMEMBERED {
+        if self.answered.len() > REPLIES_KEPT {
             self.answered.pop_front();
         }
         if self.random.one_in(6) && !self.answered.is_empty() {
@@ -111,33 +118,50 @@ impl Client {
         reply
     }
 
-    /// Makes a change whose answer is lost, and whose leader crashes then; returns what a further try is answered. `carried_out`
-    /// is told the operation in between.
-    pub async fn change_over_a_crash(&mut self, command: Command, carried_out: impl AsyncFn(OpId, ShardId)) -> Reply {
+    /// Sends a change, and no retry of an earlier change.
+    pub async fn change_without_retries(&mut self, command: Command) -> Reply {
         self.sequence += 1;
         self.answered.clear();
         let op = OpId { session: self.session, sequence: self.sequence };
         let envelope = Envelope { op, acked: self.sequence, command };
-        let shard = self.map.shard_of(envelope.command.home()[0].slot()).expect("a map has no gaps").id;
+        self.send_until_answered(envelope.clone(), ApplyChange::first_try(envelope)).await
+    }
+
+    /// Sends a change, loses the answer, crashes the leader, and returns the reply to the retry.
+    /// Calls `check_applied` before the retry.
+    pub async fn change_with_leader_crash(
+        &mut self,
+        command: Command,
+        check_applied: impl AsyncFn(OpId, ShardId),
+    ) -> Reply {
+        self.sequence += 1;
+        self.answered.clear();
+        let op = OpId { session: self.session, sequence: self.sequence };
+        let envelope = Envelope { op, acked: self.sequence, command };
+        let shard = self
+            .map
+            .shard_of(envelope.command.facts().home.first().expect("the command names an inode").slot())
+            .expect("a map has no gaps")
+            .id;
         self.join(shard).await;
         self.wait_attached().await;
         let leader = self.world.leader(shard).await;
         self.world.net.cut(&address(leader), &self.name);
-        let answer = self.ask_node(leader, Request::Change(envelope.clone())).await;
-        assert!(answer.is_err(), "it was lost: {answer:?}");
+        let answer = self.ask_node(leader, ApplyChange::first_try(envelope.clone())).await;
+        assert!(answer.is_err(), "the answer should be lost: {answer:?}");
         self.world.crash(leader);
         self.world.net.heal();
-        carried_out(op, shard).await;
-        let reply = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope.clone())).await;
-        self.world.note(&self.name, &(&envelope.command, &reply));
-        let again = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope)).await;
+        check_applied(op, shard).await;
+        let reply = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
+        self.world.record(&self.name, &(&envelope.command, &reply));
+        let again = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope)).await;
         assert_eq!(again, reply);
         self.world.start(leader, None).await;
         reply
     }
 
-    /// Waits until the leaders have stayed the same for two rounds of this client's listening. A new
-    /// leader holds changes back until it has heard the client, and a cut link stalls a round.
+    /// Waits until the leaders have not changed for two rounds of this client's polling. A new
+    /// leader delays changes until the client has polled it, and a cut link stalls a round.
     async fn wait_attached(&self) {
         let mut before = Vec::new();
         loop {
@@ -150,32 +174,33 @@ impl Client {
         }
     }
 
-    /// Sends an operation that was answered once more: it gets its first reply.
+    /// Resends a random answered operation, and asserts that it gets its original reply.
     async fn retry_one(&mut self) {
         let at = self.random.below(self.answered.len() as u64) as usize;
         let (envelope, first) = self.answered[at].clone();
-        let again = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope.clone())).await;
-        assert_eq!(again, first, "{}: {:?} was answered otherwise when it was sent again", self.name, envelope);
+        let again = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
+        assert_eq!(again, first, "{}: {:?} got a different reply to its retry", self.name, envelope);
     }
 
-    /// Sends every operation that the servers must still know once more.
+    /// Resends every operation whose reply the servers must still have.
     pub async fn retry_all(&mut self) {
         for (envelope, first) in self.answered.clone() {
-            let again = self.carry_out(envelope.clone(), Request::ChangeAgain(envelope.clone())).await;
-            assert_eq!(again, first, "{}: {:?} was answered otherwise when it was sent again", self.name, envelope);
+            let again = self.send_until_answered(envelope.clone(), ApplyChange::retry(envelope.clone())).await;
+            assert_eq!(again, first, "{}: {:?} got a different reply to its retry", self.name, envelope);
         }
     }
 
     async fn join(&mut self, shard: ShardId) {
         if self.joined.insert(shard) {
-            let mut join = Request::JoinSession { shard, session: self.session };
+            let mut join = JoinSession { shard, session: self.session }.into();
             let joined = self.ask(shard, None, &mut join).await;
             assert!(joined.is_ok(), "{joined:?}");
         }
     }
 
-    async fn carry_out(&mut self, envelope: Envelope, mut request: Request) -> Reply {
-        let home = envelope.command.home().first().copied().unwrap_or(InodeId::ROOT);
+    async fn send_until_answered(&mut self, envelope: Envelope, request: ApplyChange) -> Reply {
+        let mut request = request.into();
+        let home = envelope.command.facts().home.first().unwrap_or(InodeId::ROOT);
         loop {
             let shard = self.map.shard_of(home.slot()).expect("a map has no gaps").id;
             self.join(shard).await;
@@ -193,12 +218,13 @@ impl Client {
         }
     }
 
-    /// A read of what is of this inode's shard; refusals are for the caller.
-    pub async fn read(&mut self, of: InodeId, mut request: Request) -> Result<Response, Errno> {
+    /// Sends a read to the shard of an inode. Returns the errno if the read is refused.
+    pub async fn read<R: Ask>(&mut self, of: InodeId, request: R) -> Result<R::Answer, Errno> {
+        let mut request = request.into();
         loop {
             let shard = self.map.shard_of(of.slot()).expect("a map has no gaps").id;
             match self.ask(shard, Some(of), &mut request).await {
-                Ok(response) => return Ok(response),
+                Ok(response) => return Ok(Answer::from_response(response).unwrap()),
                 Err(FsError { kind: ErrorKind::Redirect(_), .. }) => {}
                 Err(FsError { kind: ErrorKind::User, errno, .. }) => return Err(errno),
                 Err(error) => panic!("{}: {request:?}: {error:?}", self.name),
@@ -206,26 +232,27 @@ impl Client {
         }
     }
 
-    /// What a name means as this node tells, if it does.
+    /// Looks up a name at one node. The outer `None` means that the node gave no answer.
     pub async fn lookup_at(&mut self, node: NodeId, parent: InodeId, text: &str) -> Option<Option<InodeId>> {
-        match self.ask_node(node, Request::Lookup { parent, name: name(text) }).await {
-            Ok(Response::Attr(attr)) => Some(Some(attr.inode)),
-            Ok(Response::Elsewhere(inode)) => Some(Some(inode)),
+        match self.ask_node(node, Lookup { name: name(text) }.of(parent)).await {
+            Ok(Response::Located(Located::Inode(InodeRef::Here(attr)))) => Some(Some(attr.inode)),
+            Ok(Response::Located(Located::Inode(InodeRef::Elsewhere(inode)))) => Some(Some(inode)),
             Err(FsError { kind: ErrorKind::User, errno: Errno::ENOENT, .. }) => Some(None),
             _ => None,
         }
     }
 
-    /// Asks the replicas of a shard until one answers. A redirect is an answer if the shard is not `of`'s any more.
+    /// Asks the replicas of a shard until one answers. Returns a redirect only if the inode `of`
+    /// has moved to another shard.
     async fn ask(&mut self, shard: ShardId, of: Option<InodeId>, request: &mut Request) -> Result<Response, FsError> {
         let begun = Instant::now();
         let mut hint = self.map.shard(shard).and_then(|shard| shard.leader);
         loop {
-            assert!(begun.elapsed() < PATIENCE, "{}: nobody answers {request:?}", self.name);
+            assert!(begun.elapsed() < TIMEOUT, "{}: nobody answers {request:?}", self.name);
             let replicas = self.map.shard(shard).map(|shard| shard.replicas.clone()).unwrap_or_default();
             let node = hint.take().unwrap_or_else(|| *self.random.pick(&replicas));
             let answer = self.ask_node(node, request.clone()).await;
-            request.again();
+            request.mark_as_retry();
             match answer {
                 Ok(response) => return Ok(response),
                 Err(error) => match error.kind {
@@ -247,40 +274,47 @@ impl Client {
         }
     }
 
-    async fn ask_node(&mut self, node: NodeId, request: Request) -> Result<Response, FsError> {
+    async fn ask_node(&mut self, node: NodeId, request: impl Into<Request>) -> Result<Response, FsError> {
         let Some(address) = self.map.address_of(node).map(str::to_owned) else {
             return Err(FsError::unavailable("no such node"));
         };
         let (cluster, epoch, generation) = (self.map.cluster, self.map.epoch, self.generation);
-        let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request };
-        let answer = self.wire.call(&address, &message, TRY_TIMEOUT).await?;
+        let message = RequestMessage {
+            cluster,
+            epoch,
+            generation,
+            session: SessionId::LEADER,
+            user: None,
+            request: request.into(),
+        };
+        let answer = self.transport.call(&address, &message, TRY_TIMEOUT).await?;
         self.generation = self.generation.max(answer.generation);
         answer.result
     }
 }
 
-/// A new leader lets changes through once it has heard the clients, or after some seconds.
-async fn listen(world: Arc<World>, wire: Wire, session: SessionId) {
+/// Polls for recalls. A new leader delays changes for some seconds unless all clients have polled.
+async fn listen(world: Arc<World>, transport: SimTransport, session: SessionId) {
     let ask = async |node: NodeId, epoch, request| {
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
-        let message = RequestMessage { cluster, epoch, generation, session, request };
-        wire.call(&address(node), &message, TRY_TIMEOUT).await?.result
+        let message = RequestMessage { cluster, epoch, generation, session, user: None, request };
+        transport.call(&address(node), &message, TRY_TIMEOUT).await?.result
     };
-    let mut said: BTreeMap<ShardId, Listener> = BTreeMap::new();
+    let mut listeners: BTreeMap<ShardId, Listener> = BTreeMap::new();
     loop {
         for node in world.nodes() {
-            let Ok(Response::ShardMap(map)) = ask(node, MapEpoch(0), Request::ShardMap).await else { continue };
+            let Ok(Response::ShardMap(map)) = ask(node, MapEpoch(0), ReadShardMap.into()).await else { continue };
             let asked = map.shards.iter().flat_map(|shard| shard.replicas.iter().map(|node| (shard.id, *node)));
             let asked = asked.map(|(shard, node)| {
-                let listener = said.get(&shard).copied().unwrap_or_default();
-                let recalls = Request::Recalls { shard, session, listener, open: Vec::new() };
-                let answer = ask(node, map.epoch, recalls);
+                let listener = listeners.get(&shard).copied().unwrap_or_default();
+                let recalls = PollRecalls { shard, session, listener, open: Vec::new() };
+                let answer = ask(node, map.epoch, recalls.into());
                 async move { (shard, listener, answer.await) }
             });
             for (shard, before, answer) in join_all(asked).await {
                 if let Ok(Response::Recalled(Recalled { attachment, number, .. })) = answer {
                     let dropped = if attachment == before.attachment { number } else { 0 };
-                    said.insert(shard, Listener { attachment, dropped, ..before });
+                    listeners.insert(shard, Listener { attachment, dropped, ..before });
                 }
             }
         }

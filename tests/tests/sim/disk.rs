@@ -1,7 +1,7 @@
-//! A disk for a node's log that forgets what was not synced, and fails.
+//! A simulated disk for a node's log, which can fail and loses unsynced writes in a crash.
 //!
-//! Writes are readable at once and durable after a sync, which takes a while. A crash leaves what was synced and a random
-//! part of what came after, in order and batch by batch, as a write-ahead log does.
+//! Writes are readable immediately, and durable after a sync, which takes time. A crash keeps the
+//! synced batches and a random prefix of the others, as a write-ahead log does.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -9,41 +9,41 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use pando_raft::{Disk, DiskBatch, DiskChange, DiskRecord, Synced, VisitRecord};
+use pando_raft::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
 
 use crate::random::Random;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// How the disk is.
+/// The condition of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    Well,
-    /// There is little room left.
+    Healthy,
+    /// Little space is left.
     NearlyFull,
-    /// Nothing more can be written.
+    /// Writes fail.
     Full,
-    /// A sync fails.
+    /// Syncs fail.
     Failing,
 }
 
-/// See the module.
+/// The log disk of one simulated node.
 pub struct SimDisk {
     me: Weak<SimDisk>,
     random: Arc<Random>,
-    state: Mutex<State>,
+    state: Mutex<DiskState>,
 }
 
-struct State {
+struct DiskState {
     live: Map,
     durable: Map,
-    /// Written after `durable`.
+    /// The batches that are not yet in `durable`.
     unsynced: VecDeque<DiskBatch>,
     waiting: Vec<Synced>,
     syncing: bool,
     health: Health,
-    /// Its node has crashed: nothing that is left of it is heard or heeded.
-    gone: bool,
+    /// The node has crashed: writes of its remaining tasks fail, and their syncs never complete.
+    has_crashed: bool,
 }
 
 impl SimDisk {
@@ -52,25 +52,25 @@ impl SimDisk {
     }
 
     fn with(random: Arc<Random>, content: Map) -> Arc<SimDisk> {
-        let state = State {
+        let state = DiskState {
             live: content.clone(),
             durable: content,
             unsynced: VecDeque::new(),
             waiting: Vec::new(),
             syncing: false,
-            health: Health::Well,
-            gone: false,
+            health: Health::Healthy,
+            has_crashed: false,
         };
         Arc::new_cyclic(|me| SimDisk { me: me.clone(), random, state: Mutex::new(state) })
     }
 
-    /// What the node finds when it starts again after a crash now.
+    /// Simulates a crash, and returns the disk that the restarted node finds.
     pub fn after_crash(&self) -> Arc<SimDisk> {
         let mut state = self.lock();
-        state.gone = true;
+        state.has_crashed = true;
         let mut content = std::mem::take(&mut state.durable);
         let kept = self.random.below(state.unsynced.len() as u64 + 1) as usize;
-        state.unsynced.iter().take(kept).for_each(|batch| carry_out(&mut content, batch));
+        state.unsynced.iter().take(kept).for_each(|batch| apply(&mut content, batch));
         SimDisk::with(self.random.clone(), content)
     }
 
@@ -82,16 +82,16 @@ impl SimDisk {
         self.lock().health = health;
     }
 
-    /// Whether a group's log begins after its first entry (the kind of that record is a promise of the log's format).
+    /// Whether a group's log has been purged. The log format fixes the kind byte of that record.
     pub fn has_purged(&self) -> bool {
         self.lock().live.keys().any(|key| key.get(4) == Some(&3))
     }
 
-    pub fn is_well(&self) -> bool {
-        matches!(self.lock().health, Health::Well | Health::NearlyFull)
+    pub fn is_writable(&self) -> bool {
+        matches!(self.lock().health, Health::Healthy | Health::NearlyFull)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().unwrap()
     }
 
@@ -110,13 +110,13 @@ impl SimDisk {
             let result = {
                 let state = &mut *self.lock();
                 match state.health {
-                    _ if state.gone => return,
-                    Health::Well | Health::NearlyFull => {
-                        state.unsynced.drain(..batches).for_each(|batch| carry_out(&mut state.durable, &batch));
+                    _ if state.has_crashed => return,
+                    Health::Healthy | Health::NearlyFull => {
+                        state.unsynced.drain(..batches).for_each(|batch| apply(&mut state.durable, &batch));
                         None
                     }
                     Health::Full => Some(io::ErrorKind::StorageFull),
-                    // The kernel has dropped what it could not write; it is readable and never becomes durable.
+                    // As in Linux, failed writes stay readable but never become durable.
                     Health::Failing => {
                         state.unsynced.drain(..batches);
                         Some(io::ErrorKind::Other)
@@ -128,7 +128,7 @@ impl SimDisk {
     }
 }
 
-fn carry_out(map: &mut Map, batch: &DiskBatch) {
+fn apply(map: &mut Map, batch: &DiskBatch) {
     for change in &batch.0 {
         match change {
             DiskChange::Put(key, value) => drop(map.insert(key.clone(), value.clone())),
@@ -140,13 +140,13 @@ fn carry_out(map: &mut Map, batch: &DiskBatch) {
     }
 }
 
-impl Disk for SimDisk {
+impl LogDisk for SimDisk {
     fn write(&self, batch: DiskBatch) -> io::Result<()> {
         let mut state = self.lock();
-        if state.gone || state.health == Health::Full {
+        if state.has_crashed || state.health == Health::Full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        carry_out(&mut state.live, &batch);
+        apply(&mut state.live, &batch);
         state.unsynced.push_back(batch);
         Ok(())
     }

@@ -1,13 +1,16 @@
-//! Faults, drawn from the seed: crashes, full and failing disks, cuts of the network, leaders that change, splits, loss.
+//! Random faults: crashes, full and failing disks, partitions, leader transfers, splits, and lost
+//! messages.
 //!
-//! Never more at once than a majority bears for good: whatever is broken is mended after a while.
+//! Every fault is repaired after a while, so a majority is never lost permanently.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use pando_engine::keys::slots::Slots;
 use pando_engine::{Kv, read};
-use pando_types::request::{NodeChange, Request, Response};
+use pando_types::request::{
+    ChangeNode, FragmentDirectory, NodeChange, ReadShardMap, Response, SplitShard, TransferShard,
+};
 use pando_types::{InodeId, NodeId, ShardId};
 use tokio::time::Instant;
 
@@ -15,11 +18,11 @@ use crate::disk::Health;
 use crate::net::Rates;
 use crate::world::{World, address};
 
-/// Shards that splits may lead to.
+/// Splits stop at this number of shards.
 const SHARDS_MAX: usize = 4;
 
-/// Makes trouble for so long; [`mend`] afterwards.
-pub async fn trouble(world: &Arc<World>, time: Duration) {
+/// Injects random faults for the given time. Call [`repair_all`] afterwards.
+pub async fn inject(world: &Arc<World>, time: Duration) {
     let (random, until) = (&world.random, Instant::now() + time);
     world.net.set(Rates { lost: random.below(30), repeated: random.below(30), late: random.below(60) });
     while Instant::now() < until {
@@ -38,25 +41,25 @@ pub async fn trouble(world: &Arc<World>, time: Duration) {
             8 => world.net.heal(),
             9 => {
                 let (shard, to) = (ShardId(random.below(SHARDS_MAX as u64) as u32), *random.pick(&nodes));
-                let _ = world.ask(&address(node), Request::TransferShard { shard, to }).await;
+                let _ = world.ask(&address(node), TransferShard { shard, to }).await;
             }
             10 => split(world, node).await,
             11 if nodes.len() > 3 => {
                 let change = if random.one_in(2) { NodeChange::Drain } else { NodeChange::Undrain };
-                // Only the leader of shard 0 takes it.
+                // Only the leader of shard 0 accepts this request.
                 for asked in &nodes {
-                    let changed = world.ask(&address(*asked), Request::ChangeNode { node, change }).await;
-                    world.note(&"change", &(node, change, changed.is_ok()));
+                    let changed = world.ask(&address(*asked), ChangeNode { node, change }).await;
+                    world.record(&"change", &(node, change, changed.is_ok()));
                 }
             }
-            _ => world.flush_by_itself(node),
+            _ => world.flush_state(node),
         }
         tokio::time::sleep(Duration::from_millis(random.below(1500))).await;
         repair(world).await;
     }
 }
 
-/// So many crashes, one after the other, each of which is over after some seconds.
+/// Crashes a random node and restarts it some seconds later, `count` times.
 pub async fn crashes(world: &Arc<World>, count: usize) {
     for _ in 0..count {
         tokio::time::sleep(Duration::from_millis(world.random.below(2000))).await;
@@ -75,21 +78,21 @@ fn cut(world: &World, node: NodeId) {
             world.net.cut(&address(other), &address(node));
         }
     }
-    world.note(&"cut", &(node, both));
+    world.record(&"cut", &(node, both));
 }
 
 async fn split(world: &World, node: NodeId) {
-    let Ok(Response::ShardMap(map)) = world.ask(&address(node), Request::ShardMap).await else {
+    let Ok(Response::ShardMap(map)) = world.ask(&address(node), ReadShardMap).await else {
         return;
     };
     if map.shards.len() < SHARDS_MAX {
         let shard = world.random.pick(&map.shards).id;
-        let split = world.ask(&address(node), Request::SplitShard { shard }).await.map(|_| shard);
-        world.note(&"split", &split.map_err(|error| error.detail));
+        let split = world.ask(&address(node), SplitShard { shard }).await.map(|_| shard);
+        world.record(&"split", &split.map_err(|error| error.detail));
     }
 }
 
-/// A directory of the first level, or the root itself, is spread over the shards, if its leader can be found.
+/// Fragments the root or a top-level directory, if its leader is reachable.
 async fn fragment(world: &World) {
     let kv = world.kv(world.nodes()[0]);
     let Ok(page) = read::readdir(&kv.view(), &Slots::all(), InodeId::ROOT, None, false, 100) else { return };
@@ -99,19 +102,19 @@ async fn fragment(world: &World) {
     }
     let directory = *world.random.pick(&directories);
     for node in world.nodes() {
-        let asked = world.ask(&address(node), Request::Fragment { directory }).await;
-        world.note(&"fragment", &(directory, node, asked.is_ok()));
+        let asked = world.ask(&address(node), FragmentDirectory { directory }).await;
+        world.record(&"fragment", &(directory, node, asked.is_ok()));
     }
 }
 
-/// Starts what is down, mostly; a node whose disk has failed is started again once that is mended.
+/// Repairs most failed disks and restarts most stopped nodes. Sometimes heals the network.
 async fn repair(world: &Arc<World>) {
     for node in world.nodes() {
         if world.random.one_in(4) {
             continue;
         }
-        if !world.is_disk_well(node) {
-            world.set_disk(node, Health::Well);
+        if !world.is_disk_writable(node) {
+            world.set_disk(node, Health::Healthy);
             if world.is_up(node) {
                 world.crash(node);
             }
@@ -125,24 +128,24 @@ async fn repair(world: &Arc<World>) {
     }
 }
 
-/// All faults are over.
-pub async fn mend(world: &Arc<World>) {
+/// Repairs all faults.
+pub async fn repair_all(world: &Arc<World>) {
     world.net.set(Rates::default());
     world.net.heal();
     for node in world.nodes() {
-        if !world.is_disk_well(node) {
-            world.set_disk(node, Health::Well);
+        if !world.is_disk_writable(node) {
+            world.set_disk(node, Health::Healthy);
             world.crash(node);
         }
     }
-    // One that has no replica needs others to be up.
+    // Repeat, because a node without a replica can start only when others are up.
     while world.nodes().iter().any(|node| !world.is_up(*node)) {
         for node in world.nodes().into_iter().filter(|node| !world.is_up(*node)) {
             world.start(node, None).await;
         }
     }
     for node in world.nodes() {
-        world.ask_leader(ShardId(0), Request::ChangeNode { node, change: NodeChange::Undrain }).await;
+        world.ask_leader(ShardId(0), ChangeNode { node, change: NodeChange::Undrain }).await;
     }
-    world.note(&"mended", &());
+    world.record(&"repaired", &());
 }

@@ -1,8 +1,9 @@
-//! Fragmented directories as a client sees them: changes go where names live, reads are put together.
+//! The simulated client's handling of fragmented directories: it routes changes to fragments and
+//! merges reads.
 
 use std::collections::BTreeMap;
 
-use pando_types::request::{DirectoryEntry, Request, Response};
+use pando_types::request::{DirectoryEntry, GetAttr, InodeQuery, Located, Lookup, Partial, ReadDir};
 use pando_types::{Attr, Command, Errno, FileName, Fragments, InodeId, Reply};
 
 use crate::client::{Client, name};
@@ -12,7 +13,7 @@ impl Client {
     pub async fn change(&mut self, command: Command) -> Reply {
         loop {
             let sent = self.direct(&command);
-            let reply = self.change_there(sent).await;
+            let reply = self.send_change(sent).await;
             match (reply, &command) {
                 (Reply::Fragmented(directory, map), _) => self.learn(directory, map),
                 (Reply::Done, Command::SetAttr { inode, .. }) => {
@@ -40,59 +41,46 @@ impl Client {
 
     fn direct(&self, command: &Command) -> Command {
         let mut command = command.clone();
-        command.send_names_home(|directory, name| self.home(directory, name));
+        command.route_to_fragments(|directory, name| self.home(directory, name));
         command
     }
 
-    /// What a name means.
+    /// The inode of a name, if the name exists.
     pub async fn lookup(&mut self, parent: InodeId, text: &str) -> Option<InodeId> {
         loop {
             let home = self.home(parent, &name(text));
-            match self.read(home, Request::Lookup { parent: home, name: name(text) }).await {
-                Ok(Response::Attr(attr)) => return Some(attr.inode),
-                Ok(Response::Elsewhere(inode)) => return Some(inode),
-                Ok(Response::Fragmented { map, .. }) => self.learn(parent, map),
+            match self.read(home, Lookup { name: name(text) }.of(home)).await {
+                Ok(Located::Inode(found)) => return Some(found.id()),
+                Ok(Located::Fragmented(map)) => self.learn(parent, map),
                 Err(Errno::ENOENT) => return None,
                 other => panic!("lookup of {text} in {parent}: {other:?}"),
             }
         }
     }
 
-    /// Attributes; those of fragments are added as far as runs look at them.
+    /// The attributes of an inode. For a fragmented directory, only size and link count are summed.
     pub async fn getattr(&mut self, inode: InodeId) -> Result<Attr, Errno> {
-        let (map, own) = match self.read(inode, Request::GetAttr { inode }).await? {
-            Response::Attr(attr) => return Ok(attr),
-            Response::Fragmented { map, own } => (map, *own),
-            other => panic!("attributes of {inode}: {other:?}"),
-        };
-        let Response::Attr(mut sum) = own else { panic!("{own:?}") };
-        for part in map.parts {
-            match self.read(part, Request::GetAttr { inode: part }).await? {
-                Response::Attr(attr) => (sum.size, sum.nlink) = (sum.size + attr.size, sum.nlink + attr.nlink - 2),
-                other => panic!("attributes of fragment {part}: {other:?}"),
-            }
+        let Partial { own: mut sum, fragments } = self.read(inode, GetAttr.of(inode)).await?;
+        for part in fragments.into_iter().flat_map(|map| map.parts) {
+            let attr = self.read(part, GetAttr.of(part)).await?.own;
+            (sum.size, sum.nlink) = (sum.size + attr.size, sum.nlink + attr.nlink - 2);
         }
         Ok(sum)
     }
 
-    /// Every name in order.
+    /// Lists a directory, sorted by name.
     pub async fn list(&mut self, directory: InodeId) -> Result<Vec<DirectoryEntry>, Errno> {
-        let list = |inode| Request::ReadDir { inode, after: None, plus: true, limit: 1000 };
-        let (mut pages, mut parts) = (Vec::new(), Vec::new());
-        match self.read(directory, list(directory)).await? {
-            Response::Fragmented { map, own } => {
-                parts.clone_from(&map.parts);
-                self.learn(directory, map);
-                pages.push(*own);
+        let list = |inode| ReadDir { after: None, plus: true, limit: 1000 }.of(inode);
+        let Partial { own, fragments } = self.read(directory, list(directory)).await?;
+        let mut pages = vec![own];
+        if let Some(map) = fragments {
+            self.learn(directory, map.clone());
+            for part in map.parts {
+                pages.push(self.read(part, list(part)).await?.own);
             }
-            page => pages.push(page),
-        }
-        for part in parts {
-            pages.push(self.read(part, list(part)).await?);
         }
         let mut found = BTreeMap::new();
         for page in pages {
-            let Response::Directory(page) = page else { panic!("a page of {directory}: {page:?}") };
             assert!(page.end);
             found.extend(page.entries.into_iter().map(|entry| (entry.name.clone(), entry)));
         }

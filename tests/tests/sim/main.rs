@@ -1,149 +1,156 @@
-//! A cluster in one thread and in its own time: several nodes of the server's own code on simulated disks, network and
-//! clocks. One seed is one run, and the same seed twice gives the same digest of everything that happened.
+//! Simulates a cluster in one thread and in virtual time: the real server code runs on simulated
+//! disks, network and clocks. The same seed always gives the same digest of all events.
 //!
-//! docs/design/2026-12-01-simulation.md says what is real and what is not. Each run is a process of its own, so that nothing
-//! of an earlier one is left in it:
+//! docs/internals/simulation.md says which parts are real. Each run is a separate process, so that
+//! earlier runs cannot affect it.
+//!
+//! `PANDO_SEEDS=1000` sets the number of seeds of each test. This command traces one run:
 //!
 //! ```text
-//! PANDO_SEEDS=1000 cargo nextest run -p pando-tests -E 'binary(sim)'      more seeds than the tests run by themselves
-//! PANDO_SEED=7 PANDO_SIM_TRACE=1 cargo nextest run -p pando-tests -E 'binary(sim)' --no-capture one_run    one, step by step
+//! PANDO_SEED=7 PANDO_SIM_TRACE=1 cargo nextest run -E 'binary(sim)' --no-capture one_run
 //! ```
 
 #![allow(clippy::unwrap_used)]
 
-mod cases;
 mod client;
 mod disk;
-mod ending;
 mod faults;
+mod final_checks;
 mod fragments;
 mod ledger;
+mod log_entries;
 mod maintenance;
 mod net;
-mod own;
+mod private_names;
 mod random;
+mod random_faults;
+mod retries;
 mod runs;
-mod shared;
+mod scenarios;
+mod shared_names;
 mod snapshots;
-mod storm;
-mod verbs;
 mod world;
 
-use runs::{Run, many};
+use runs::{Run, run_seeds};
 
-/// What a seed that fails is run with, and what every other test runs its seeds with.
+/// Runs the scenario and seed that the environment names. The other tests start it once per seed.
 #[test]
 fn one_run() {
     let run = Run::of_environment().unwrap_or(Run { scenario: "storm".into(), seed: 1 });
-    println!("{}", run.here());
+    println!("{}", run.run_in_process());
 }
 
 #[test]
 fn one_seed_gives_one_digest() {
     for seed in 1..=3 {
         let run = Run { scenario: "storm".into(), seed };
-        let first = run.as_process();
-        assert_eq!(first, run.as_process(), "seed {seed}");
-        assert_ne!(first, Run { scenario: "storm".into(), seed: seed + 100 }.as_process());
+        let first = run.run_in_child();
+        assert_eq!(first, run.run_in_child(), "seed {seed}");
+        assert_ne!(first, Run { scenario: "storm".into(), seed: seed + 100 }.run_in_child());
     }
 }
 
 #[test]
 fn faults_of_all_kinds_lose_nothing() {
-    many("storm", 120);
+    run_seeds("storm", 120);
 }
 
 #[test]
 fn drains_returning_replicas_and_lost_disks_lose_nothing() {
-    many("maintenance", 24);
+    run_seeds("maintenance", 24);
 }
 
 #[test]
-fn a_voter_that_lost_its_log_elects_nobody() {
-    many("a_voter_that_lost_its_log", 6);
+fn voter_that_lost_its_log_does_not_elect_a_stale_leader() {
+    run_seeds("voter_without_log", 6);
 }
 
 #[test]
-fn two_directories_renamed_into_each_other() {
-    many("renames_into_each_other", 24);
+fn only_one_of_two_directories_is_renamed_into_the_other() {
+    run_seeds("renames_into_each_other", 24);
 }
 
 #[test]
-fn rmdir_against_create() {
-    many("rmdir_against_create", 24);
+fn only_one_of_concurrent_rmdir_and_create_succeeds() {
+    run_seeds("rmdir_against_create", 24);
 }
 
 #[test]
-fn split_against_rename() {
-    many("split_against_rename", 12);
+fn renames_during_a_split_lose_nothing() {
+    run_seeds("split_against_rename", 12);
 }
 
 #[test]
-fn rename_over_a_hard_link_to_itself() {
-    many("rename_over_a_link_to_itself", 12);
+fn rename_over_a_hard_link_to_itself_keeps_both_names() {
+    run_seeds("rename_over_a_link_to_itself", 12);
 }
 
 #[test]
-fn create_in_a_directory_that_moves() {
-    many("create_in_a_directory_that_moves", 24);
+fn file_created_in_a_moving_directory_stays_reachable() {
+    run_seeds("create_in_a_directory_that_moves", 24);
 }
 
 #[test]
-fn a_retry_after_failover_of_each_verb() {
-    many("retried_after_failover", 4);
+fn retry_after_failover_gets_the_first_reply_for_each_command() {
+    run_seeds("retried_after_failover", 4);
 }
 
 #[test]
-fn inode_counters_after_an_image_was_installed() {
-    many("inode_counter_after_an_image", 4);
+fn cross_shard_change_writes_no_entry_before_it_prepares() {
+    run_seeds("entries_per_change", 4);
 }
 
 #[test]
-fn a_read_that_fails_for_a_moment_ends_no_replica() {
-    many("a_disk_that_cannot_read_for_a_moment", 4);
+fn inode_ids_are_not_reused_after_an_image_is_installed() {
+    run_seeds("inode_counter_after_an_image", 4);
 }
 
 #[test]
-fn a_cluster_whose_disks_are_nearly_full_still_deletes() {
-    many("disks_that_get_short_of_room", 8);
+fn transient_read_error_stops_no_replica() {
+    run_seeds("transient_read_errors", 4);
 }
 
 #[test]
-fn disks_that_were_full_and_are_freed() {
-    many("full_disks_that_are_freed", 8);
+fn cluster_whose_disks_are_nearly_full_still_deletes() {
+    run_seeds("nearly_full_disks", 8);
 }
 
 #[test]
-fn a_node_that_was_away_while_its_shard_was_split() {
-    many("split_while_a_node_is_away", 4);
+fn cluster_recovers_after_full_disks_are_freed() {
+    run_seeds("full_disks_that_are_freed", 8);
 }
 
 #[test]
-fn a_single_node_that_is_replaced() {
-    many("a_single_node_that_is_replaced", 8);
+fn node_that_missed_a_split_catches_up() {
+    run_seeds("split_while_a_node_is_away", 4);
 }
 
 #[test]
-fn replicas_that_come_back_after_a_split() {
-    many("replicas_that_come_back", 4);
+fn single_node_can_be_drained_and_replaced() {
+    run_seeds("single_node_replaced", 8);
 }
 
 #[test]
-fn create_against_a_rename_to_the_same_name() {
-    many("create_against_rename", 24);
+fn replicas_that_return_after_a_split_stay_consistent() {
+    run_seeds("replicas_that_come_back", 4);
 }
 
 #[test]
-fn a_snapshot_is_a_cut_through_all_shards() {
-    many("a_cut_through_a_chain", 40);
+fn only_one_of_concurrent_create_and_rename_gets_the_name() {
+    run_seeds("create_against_rename", 24);
 }
 
 #[test]
-fn a_snapshot_with_a_shard_that_cannot_be_reached() {
-    many("a_shard_that_cannot_be_reached", 4);
+fn snapshot_is_a_consistent_cut_through_all_shards() {
+    run_seeds("snapshots_during_a_chain", 40);
 }
 
 #[test]
-fn reads_at_a_leader_that_is_cut_off() {
-    many("reads_at_a_leader_that_is_cut_off", 8);
+fn snapshot_fails_cleanly_while_a_shard_is_unreachable() {
+    run_seeds("snapshot_with_unreachable_shard", 4);
+}
+
+#[test]
+fn partitioned_leader_serves_no_stale_read() {
+    run_seeds("reads_at_a_leader_that_is_cut_off", 8);
 }

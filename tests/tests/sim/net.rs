@@ -1,8 +1,9 @@
-//! A network between nodes and clients that loses, delays and reorders messages, and can be cut. It repeats those between the
-//! replicas of a group alone: all others expect what a connection promises, that a message comes once or not at all.
+//! A simulated network that loses, delays and reorders messages, and can be partitioned. It
+//! duplicates only Raft messages, because other requests rely on a connection to deliver them at
+//! most once.
 //!
-//! Every message is encoded and decoded as on the wire. Whoever is asked works on when the answer is not awaited any more; a
-//! crash ends what a node was about to answer.
+//! Every message is encoded and decoded as on the wire. A handler keeps running after its caller
+//! has timed out, but a crash of its node aborts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,51 +13,52 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pando_metaserver::{Service, Transport};
 use pando_rpc::{Handler, RpcError};
+use pando_types::caller::TenantId;
 use pando_types::codec;
-use pando_types::request::{Request, RequestMessage, ResponseMessage};
+use pando_types::request::{PeerRequest, Request, RequestMessage, ResponseMessage, StatusRequest};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::random::Random;
 
-/// Of a thousand messages, how many meet which fate.
+/// Fault rates per thousand messages.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rates {
     pub lost: u64,
-    /// Delivered once more, later.
+    /// Delivered a second time, later.
     pub repeated: u64,
-    /// Later by up to a second, and so overtaken by others.
+    /// Delayed by up to a second, so that other messages overtake it.
     pub late: u64,
 }
 
-/// See the module.
+/// The network of one run.
 pub struct Net {
     random: Random,
     began: Instant,
     traced: bool,
-    state: Mutex<State>,
+    state: Mutex<NetState>,
 }
 
 #[derive(Default)]
-struct State {
+struct NetState {
     up: BTreeMap<String, Endpoint>,
-    /// Addresses between which nothing passes, in this direction.
+    /// The pairs (from, to) of addresses whose messages are dropped.
     cut: BTreeSet<(String, String)>,
     rates: Rates,
 }
 
 type Answer = Result<ResponseMessage, RpcError>;
 
-/// Who listens at an address.
+/// The node that listens at an address.
 #[derive(Clone)]
 struct Endpoint {
     service: Arc<Service>,
     alive: watch::Receiver<bool>,
 }
 
-/// The network as one address sees it.
+/// The transport of one sender.
 #[derive(Clone)]
-pub struct Wire {
+pub struct SimTransport {
     net: Arc<Net>,
     from: String,
     alive: watch::Receiver<bool>,
@@ -76,15 +78,15 @@ impl Net {
         self.lock().up.remove(address);
     }
 
-    pub fn wire(self: &Arc<Net>, from: &str, alive: watch::Receiver<bool>) -> Wire {
-        Wire { net: self.clone(), from: from.to_owned(), alive }
+    pub fn transport(self: &Arc<Net>, from: &str, alive: watch::Receiver<bool>) -> SimTransport {
+        SimTransport { net: self.clone(), from: from.to_owned(), alive }
     }
 
     pub fn set(&self, rates: Rates) {
         self.lock().rates = rates;
     }
 
-    /// From now on nothing gets from the one to the other.
+    /// Drops all later messages from `from` to `to`.
     pub fn cut(&self, from: &str, to: &str) {
         self.lock().cut.insert((from.to_owned(), to.to_owned()));
     }
@@ -93,14 +95,19 @@ impl Net {
         self.lock().cut.clear();
     }
 
-    /// For a person who reads one run.
+    /// Prints a message if `PANDO_SIM_TRACE` is set.
     fn trace(&self, from: &str, to: &str, what: &str, request: &Request) {
-        if self.traced && !matches!(request, Request::Raft { .. } | Request::Replicas) {
+        if self.traced
+            && !matches!(
+                request,
+                Request::Peer(PeerRequest::RaftMessage(_)) | Request::Status(StatusRequest::ListReplicas(_))
+            )
+        {
             println!("    {:.6} {from} {what} {to}: {request:?}", self.began.elapsed().as_secs_f64());
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, NetState> {
         self.state.lock().unwrap()
     }
 
@@ -108,8 +115,8 @@ impl Net {
         self.lock().cut.contains(&(from.to_owned(), to.to_owned()))
     }
 
-    /// Waits as long as a message takes; false if it does not arrive.
-    async fn travel(&self, from: &str, to: &str) -> bool {
+    /// Waits for the latency of a message. Returns false if the message is lost.
+    async fn transmit(&self, from: &str, to: &str) -> bool {
         let rates = self.lock().rates;
         let micros = self.random.between(100, 1500);
         let late = self.random.below(1000) < rates.late;
@@ -119,17 +126,17 @@ impl Net {
         !lost && !self.is_cut(from, to)
     }
 
-    /// The answer, if it arrives.
+    /// Delivers a request and its answer. Returns `None` if either is lost.
     async fn exchange(self: Arc<Net>, from: String, to: String, body: Vec<u8>) -> Option<Answer> {
         let repeated = self.random.below(1000) < self.lock().rates.repeated;
-        if !self.travel(&from, &to).await {
+        if !self.transmit(&from, &to).await {
             return None;
         }
         let Some(endpoint) = self.lock().up.get(&to).cloned() else {
             return Some(Err(RpcError::Connect { address: to, source: io::ErrorKind::ConnectionRefused.into() }));
         };
         let message: RequestMessage = codec::decode(&body).expect("it was encoded here");
-        if repeated && let Request::Raft { .. } = message.request {
+        if repeated && let Request::Peer(PeerRequest::RaftMessage(_)) = message.request {
             let (net, endpoint, message) = (self.clone(), endpoint.clone(), message.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_micros(net.random.below(3_000_000))).await;
@@ -142,7 +149,7 @@ impl Net {
             return Some(Err(RpcError::Disconnected { address: to }));
         };
         self.trace(&to, &from, &format!("answers {:?}", codec::decode::<ResponseMessage>(&answer).ok()), &request);
-        let arrives = self.travel(&to, &from).await;
+        let arrives = self.transmit(&to, &from).await;
         arrives.then(|| codec::decode(&answer).map_err(|source| RpcError::Damaged { address: to, source }))
     }
 }
@@ -151,7 +158,10 @@ impl Endpoint {
     /// The encoded answer, unless the node crashes before it is given.
     async fn answer(mut self, message: RequestMessage) -> Option<Vec<u8>> {
         let service = self.service.clone();
-        let answering = tokio::spawn(async move { codec::encode(&service.handle(message).await) });
+        let answering =
+            tokio::spawn(
+                async move { codec::encode(&service.handle(message.caller(TenantId::DEFAULT), message).await) },
+            );
         let abort = answering.abort_handle();
         tokio::select! {
             biased;
@@ -164,7 +174,7 @@ impl Endpoint {
     }
 }
 
-impl Transport for Wire {
+impl Transport for SimTransport {
     fn call<'a>(
         &'a self,
         address: &'a str,
@@ -174,7 +184,7 @@ impl Transport for Wire {
         let body = codec::encode(request);
         let (net, from, to) = (self.net.clone(), self.from.clone(), address.to_owned());
         Box::pin(async move {
-            // On a task of its own: whoever gives up waiting does not take the message back.
+            // Use a separate task, so that a timeout of the caller does not cancel the message.
             let exchange = tokio::spawn(net.exchange(from, to, body));
             let late = || RpcError::TimedOut { address: address.to_owned(), waited_ms: timeout.as_millis() as u64 };
             if !*self.alive.borrow() {

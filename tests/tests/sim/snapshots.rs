@@ -1,4 +1,5 @@
-//! Snapshots are cuts: with a name everything is in them that could be seen when it was made, and nothing that came after they were answered for.
+//! Snapshots are consistent cuts. With each name, a snapshot contains all names that were visible
+//! when that name was created. It contains nothing that began after the snapshot's reply.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,24 +7,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pando_types::command::NewNode;
-use pando_types::request::{Request, Response};
+use pando_types::request::{InodeQuery, ListSnapshots, MoveReplica, Partial, ReadDir};
 use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId};
 use tokio::time::Instant;
 
-use crate::cases::Scene;
 use crate::client::{Client, name};
 use crate::net::Rates;
-use crate::own::create;
-use crate::world::{World, in_time};
-use crate::{ending, faults};
+use crate::private_names::create;
+use crate::scenarios::Scenario;
+use crate::world::{World, with_timeout};
+use crate::{faults, final_checks};
 
-/// Names in a chain, each in a directory of another shard than the one before.
+/// The length of the chain of names. Each name is in a different shard than the previous one.
 const LINKS: usize = 60;
-/// Those who make them in turn, each after it has seen the last.
+/// The number of clients that take turns to create a name after seeing the previous one.
 const MAKERS: usize = 3;
 
-/// A snapshot, and how many links there were when it was asked for, and when it was answered.
-struct Taken {
+/// A snapshot, with the length of the chain at its request and at its reply.
+struct TakenSnapshot {
     text: String,
     generation: Generation,
     at_least: usize,
@@ -34,7 +35,7 @@ async fn take(client: &mut Client, text: &str) -> Option<Generation> {
     match client.change(Command::CreateSnapshot { directory: InodeId::ROOT, name: name(text) }).await {
         Reply::Snapshot(generation) => Some(generation),
         Reply::Refused(Errno::EAGAIN) => None,
-        // Its answer was lost, and the next try was given up.
+        // The first answer was lost, and the retry was aborted.
         Reply::Refused(Errno::EEXIST) => None,
         other => panic!("{other:?}"),
     }
@@ -42,36 +43,36 @@ async fn take(client: &mut Client, text: &str) -> Option<Generation> {
 
 async fn snapshots(client: &mut Client) -> BTreeSet<String> {
     let of = vec![InodeId::ROOT];
-    match client.read(InodeId::ROOT, Request::Snapshots { of }).await {
-        Ok(Response::Snapshots(found)) => found.into_iter().map(|snapshot| snapshot.name.to_string()).collect(),
+    match client.read(InodeId::ROOT, ListSnapshots { of }).await {
+        Ok(found) => found.into_iter().map(|snapshot| snapshot.name.to_string()).collect(),
         other => panic!("{other:?}"),
     }
 }
 
 /// The links that a directory had at the end of a generation.
 async fn links(client: &mut Client, directory: InodeId, generation: Generation) -> Vec<usize> {
-    let request = Box::new(Request::ReadDir { inode: directory, after: None, plus: false, limit: 1000 });
-    match client.read(directory, Request::Past { generation, request }).await {
-        Ok(Response::Directory(page)) => {
+    let request = ReadDir { after: None, plus: false, limit: 1000 }.in_snapshot(generation, directory);
+    match client.read(directory, request).await {
+        Ok(Partial { own: page, fragments: None }) => {
             page.entries.iter().filter_map(|entry| entry.name.to_string().strip_prefix("link-")?.parse().ok()).collect()
         }
         other => panic!("{other:?}"),
     }
 }
 
-/// Snapshots while a chain of names goes from shard to shard, and messages are late, lost or overtaken, and nodes crash.
-pub async fn a_cut_through_a_chain(world: Arc<World>) {
+/// Takes snapshots while a chain of names grows across shards, with network faults and crashes.
+pub async fn snapshots_during_a_chain(world: Arc<World>) {
     let shards = world.random.between(2, 3) as usize;
-    let mut scene = Scene::new(&world, shards, MAKERS as u64 + 1).await;
+    let mut scenario = Scenario::new(&world, shards, MAKERS as u64 + 1).await;
     let mut directories = Vec::new();
     for shard in 0..shards {
-        directories.push(scene.directory_of(ShardId(shard as u32), &format!("d{shard}")).await.0);
+        directories.push(scenario.directory_of(ShardId(shard as u32), &format!("d{shard}")).await.0);
     }
     let random = &world.random;
     world.net.set(Rates { lost: random.below(20), repeated: random.below(30), late: random.below(200) });
     let (begun, made) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let mut taker = scene.clients.pop().unwrap();
-    let mut makers = std::mem::take(&mut scene.clients);
+    let mut taker = scenario.clients.pop().unwrap();
+    let mut makers = std::mem::take(&mut scenario.clients);
 
     let taking = {
         let (begun, made) = (begun.clone(), made.clone());
@@ -84,10 +85,10 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
                 }
                 let text = format!("s-{number}");
                 if let Some(generation) = take(&mut taker, &text).await {
-                    taken.push(Taken { text, generation, at_least, at_most: begun.load(Ordering::SeqCst) });
+                    taken.push(TakenSnapshot { text, generation, at_least, at_most: begun.load(Ordering::SeqCst) });
                 }
                 if taken.len() > 6 {
-                    let gone: Taken = taken.remove(taker.random.below(6) as usize);
+                    let gone: TakenSnapshot = taken.remove(taker.random.below(6) as usize);
                     let delete = Command::DeleteSnapshot { directory: InodeId::ROOT, name: name(&gone.text) };
                     assert_eq!(taker.change(delete).await, Reply::Done);
                 }
@@ -96,31 +97,31 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
             (taker, taken)
         })
     };
-    let (ledger, places) = (scene.ledger.clone(), directories.clone());
+    let (ledger, parents) = (scenario.ledger.clone(), directories.clone());
     let making = tokio::spawn(async move {
         for link in 0..LINKS {
             let maker = &mut makers[link % MAKERS];
-            let place = |link: usize| places[link % places.len()];
-            while link > 0 && maker.lookup(place(link - 1), &format!("link-{}", link - 1)).await.is_none() {
+            let parent_of = |link: usize| parents[link % parents.len()];
+            while link > 0 && maker.lookup(parent_of(link - 1), &format!("link-{}", link - 1)).await.is_none() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             begun.store(link + 1, Ordering::SeqCst);
-            let reply = maker.change(create(place(link), &format!("link-{link}"), NewNode::File)).await;
+            let reply = maker.change(create(parent_of(link), &format!("link-{link}"), NewNode::File)).await;
             let Reply::Inode(attr) = reply else { panic!("{reply:?}") };
-            ledger.given_out(attr.inode);
-            ledger.told().kept.insert(attr.inode);
+            ledger.record_new_inode(attr.inode);
+            ledger.answers().kept.insert(attr.inode);
             made.store(link + 1, Ordering::SeqCst);
         }
         makers
     });
     faults::crashes(&world, 2).await;
-    let makers = in_time("the chain", making).await.unwrap();
-    let (mut taker, taken) = in_time("snapshots", taking).await.unwrap();
-    faults::mend(&world).await;
+    let makers = with_timeout("the chain", making).await.unwrap();
+    let (mut taker, taken) = with_timeout("snapshots", taking).await.unwrap();
+    faults::repair_all(&world).await;
 
     let known: BTreeSet<String> = taken.iter().map(|snapshot| snapshot.text.clone()).collect();
-    assert_eq!(snapshots(&mut taker).await, known, "there is a snapshot exactly if it was answered for");
-    for Taken { text, generation, at_least, at_most } in &taken {
+    assert_eq!(snapshots(&mut taker).await, known, "exactly the acknowledged snapshots exist");
+    for TakenSnapshot { text, generation, at_least, at_most } in &taken {
         let mut found = BTreeSet::new();
         for directory in &directories {
             found.extend(links(&mut taker, *directory, *generation).await);
@@ -130,20 +131,20 @@ pub async fn a_cut_through_a_chain(world: Arc<World>) {
         assert!((*at_least..=*at_most).contains(&count), "{text}: {at_least} <= {count} <= {at_most}");
     }
     let clients = makers.into_iter().chain([taker]).map(|client| (client, None)).collect();
-    ending::check(&world, &scene.ledger, clients).await;
+    final_checks::check(&world, &scenario.ledger, clients).await;
 }
 
-/// All replicas of a shard are away when a snapshot is asked for: soon there is none, and nothing of it is left when they are back.
-pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
-    world.found(6, 2).await;
+/// While all replicas of a shard are down, a snapshot fails quickly and leaves nothing behind.
+pub async fn snapshot_with_unreachable_shard(world: Arc<World>) {
+    world.start_cluster(6, 2).await;
     let replicas = |map: &pando_types::shard_map::ShardMap, shard| map.shard(ShardId(shard)).unwrap().replicas.clone();
     loop {
         let map = world.map().await;
         let (first, second) = (replicas(&map, 0), replicas(&map, 1));
         let Some(from) = second.iter().find(|node| first.contains(node)).copied() else { break };
         let to = *world.nodes().iter().find(|node| !first.contains(node) && !second.contains(node)).unwrap();
-        world.ask_leader(ShardId(0), Request::MoveReplica { shard: ShardId(1), from, to }).await;
-        world.settled(3).await;
+        world.ask_leader(ShardId(0), MoveReplica { shard: ShardId(1), from, to }).await;
+        world.wait_until_stable(3).await;
     }
     let mut client = Client::new(&world, 0).await;
     assert!(take(&mut client, "before").await.is_some());
@@ -155,11 +156,11 @@ pub async fn a_shard_that_cannot_be_reached(world: Arc<World>) {
     let mut other = Client::new(&world, 1).await;
     assert_eq!(take(&mut other, "before").await, None);
     let kept = BTreeSet::from(["before".to_owned()]);
-    assert_eq!(snapshots(&mut client).await, kept, "who cannot make it again takes it from nobody");
+    assert_eq!(snapshots(&mut client).await, kept, "a failed create must keep the existing snapshot");
     for node in away {
         world.start(node, None).await;
     }
-    world.settled(3).await;
+    world.wait_until_stable(3).await;
     assert!(take(&mut client, "one").await.is_some());
-    ending::check(&world, &Arc::default(), vec![(client, None), (other, None)]).await;
+    final_checks::check(&world, &Arc::default(), vec![(client, None), (other, None)]).await;
 }

@@ -1,6 +1,6 @@
-//! A cluster of simulated nodes: started, crashed, brought back, and what must be true of it in the end.
+//! A simulated cluster, whose nodes can be started, crashed and restarted.
 //!
-//! Nodes are the server's own (`pando_metaserver::Node`) on a disk, a store, a network and a clock of the simulation.
+//! The nodes run the code of `pando_metaserver` on a simulated disk, store, network and clock.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -11,57 +11,59 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::mem::MemKv;
-use pando_metaserver::{Clock, Node, Parts, Place, Room, ServerError, Service, Transport};
-use pando_raft::{Host, Options};
+use pando_metaserver::{Clock, DiskSpace, NodeMembership, NodeParts, RunningNode, ServerError, Service, Transport};
+use pando_raft::{Host, RaftOptions};
 use pando_segments::Store;
 use pando_types::hash::fnv1a;
-use pando_types::request::{Join, MountInfo, Replica, Request, RequestMessage, Response, Secret};
-use pando_types::shard_map::{ClusterTag, Labels, ShardMap};
-use pando_types::{ErrorKind, FsError, Generation, MapEpoch, NodeId, SessionId, ShardId, Timestamp};
+use pando_types::request::{
+    Join, ListReplicas, MountInfo, ReadShardMap, Replica, Request, RequestMessage, Response, Secret, SplitShard,
+};
+use pando_types::shard_map::{Labels, ShardMap};
+use pando_types::{ErrorKind, FsError, NodeId, ShardId, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::disk::{Health, SimDisk};
-use crate::net::{Net, Wire};
+use crate::net::{Net, SimTransport};
 use crate::random::Random;
 
-/// Far longer than anything takes in a healthy cluster.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+/// Far longer than any operation takes in a healthy cluster.
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 const OPERATOR: &str = "operator";
 
-/// See the module.
+/// The nodes, network and event digest of one run.
 pub struct World {
     pub seed: u64,
     pub net: Arc<Net>,
     pub random: Random,
-    options: Options,
+    options: RaftOptions,
     dir: PathBuf,
     store: Store,
     began: Instant,
     machines: Mutex<BTreeMap<NodeId, Machine>>,
-    history: Mutex<History>,
-    operator: Wire,
-    _operates: watch::Sender<bool>,
+    events: Mutex<EventDigest>,
+    operator: SimTransport,
+    _operator_alive: watch::Sender<bool>,
 }
 
-/// What survives a crash of a node, and the node while it runs.
+/// The storage of a node, which survives a crash, and the node itself while it runs.
 struct Machine {
     kv: Arc<AnyKv>,
     disk: Arc<SimDisk>,
-    /// How far its wall clock is off, in milliseconds.
+    /// The offset of its wall clock, in milliseconds.
     skew: i64,
     starts: u32,
     up: Option<Up>,
 }
 
 struct Up {
-    node: Node,
+    node: RunningNode,
     alive: watch::Sender<bool>,
 }
 
-/// What has happened so far, as one number, and for who wants to read it.
+/// The hash and the number of all events so far.
 #[derive(Default)]
-struct History {
+struct EventDigest {
     digest: u64,
     lines: u64,
 }
@@ -82,11 +84,11 @@ impl World {
     pub fn new(seed: u64, dir: &Path, store: Store) -> Arc<World> {
         let random = Random::new(seed, "world");
         let (net, (alive, operates)) = (Net::new(seed), watch::channel(true));
-        // Often enough that replicas which were away need an image.
-        let options = Options { flush_entries: random.between(20, 120), ..Options::default() };
+        // Flush so often that a replica that was down needs an image.
+        let options = RaftOptions { flush_entries: random.between(20, 120), ..RaftOptions::default() };
         Arc::new(World {
             seed,
-            operator: net.wire(OPERATOR, operates),
+            operator: net.transport(OPERATOR, operates),
             net,
             random,
             options,
@@ -94,8 +96,8 @@ impl World {
             store,
             began: Instant::now(),
             machines: Mutex::default(),
-            history: Mutex::default(),
-            _operates: alive,
+            events: Mutex::default(),
+            _operator_alive: alive,
         })
     }
 
@@ -103,25 +105,25 @@ impl World {
         self.machines.lock().unwrap()
     }
 
-    /// Takes note of what happened.
-    pub fn note(&self, who: &dyn std::fmt::Display, what: &dyn Debug) {
+    /// Adds an event to the digest, and prints it if `PANDO_SIM_TRACE` is set.
+    pub fn record(&self, who: &dyn std::fmt::Display, what: &dyn Debug) {
         let line = format!("{:.6} {who} {what:?}", self.began.elapsed().as_secs_f64());
-        let mut history = self.history.lock().unwrap();
+        let mut events = self.events.lock().unwrap();
         if std::env::var_os("PANDO_SIM_TRACE").is_some() {
             println!("{line}");
         }
-        history.digest = fnv1a(format!("{:x} {line}", history.digest).as_bytes());
-        history.lines += 1;
+        events.digest = fnv1a(format!("{:x} {line}", events.digest).as_bytes());
+        events.lines += 1;
     }
 
-    /// The number that stands for everything that happened.
+    /// The hash of all events so far.
     pub fn digest(&self) -> u64 {
-        self.history.lock().unwrap().digest
+        self.events.lock().unwrap().digest
     }
 
-    /// How many things have happened, and how long that took in the world's time.
+    /// The number of events and the elapsed virtual time.
     pub fn length(&self) -> (u64, Duration) {
-        (self.history.lock().unwrap().lines, self.began.elapsed())
+        (self.events.lock().unwrap().lines, self.began.elapsed())
     }
 
     /// Every node, up or not.
@@ -133,27 +135,27 @@ impl World {
         self.machines().get(&node).is_some_and(|machine| machine.up.is_some())
     }
 
-    /// Starts so many nodes as one cluster of three replicas, if there are so many, and of this many shards.
-    pub async fn found(self: &Arc<World>, nodes: u64, shards: usize) {
+    /// Starts a cluster with the given numbers of nodes and shards, and up to three replicas.
+    pub async fn start_cluster(self: &Arc<World>, nodes: u64, shards: usize) {
         self.add(NodeId(1));
         self.start(NodeId(1), None).await;
         for _ in 1..nodes {
             self.join().await;
         }
         let replicas = nodes.min(3) as usize;
-        self.settled(replicas).await;
+        self.wait_until_stable(replicas).await;
         for n in 1..shards {
             self.split(ShardId(n as u32 - 1)).await;
-            self.settled(replicas).await;
+            self.wait_until_stable(replicas).await;
         }
     }
 
-    /// One node more.
+    /// Adds a node to the cluster.
     pub async fn join(self: &Arc<World>) -> NodeId {
         let (labels, object_store) = (Labels::default(), String::new());
         let next = NodeId(self.nodes().len() as u64 + 1);
         let join = Join { token: token(), node: None, address: address(next), labels, object_store };
-        match self.ask_leader(ShardId(0), Request::Join(join)).await {
+        match self.ask_leader(ShardId(0), join).await {
             Response::Joined(joined) => {
                 assert_eq!(joined.node, next);
                 self.add(next);
@@ -164,10 +166,10 @@ impl World {
         }
     }
 
-    /// Has a shard hand half of what it has to a new one.
+    /// Splits a shard in two.
     pub async fn split(&self, shard: ShardId) {
-        self.ask_leader(ShardId(0), Request::SplitShard { shard }).await;
-        self.note(&"split", &shard);
+        self.ask_leader(ShardId(0), SplitShard { shard }).await;
+        self.record(&"split", &shard);
     }
 
     fn add(&self, node: NodeId) {
@@ -177,31 +179,32 @@ impl World {
         self.machines().insert(node, machine);
     }
 
-    /// Starts a node that is not up. False: it has no replica and nobody tells it the map.
+    /// Starts a stopped node. Returns false if it has no replica and cannot get the shard map.
     pub async fn start(self: &Arc<World>, node: NodeId, joined: Option<ShardMap>) -> bool {
-        let (alive, lives) = watch::channel(true);
+        let (alive, is_alive) = watch::channel(true);
         let service = Arc::new(Service::default());
-        self.net.listen(&address(node), service.clone(), lives.clone());
-        let parts = self.parts(node, lives);
+        self.net.listen(&address(node), service.clone(), is_alive.clone());
+        let parts = self.parts(node, is_alive);
         let seeds = self.nodes().into_iter().filter(|other| *other != node).map(address).collect();
         let (founding, labels) = (node == NodeId(1) && self.machines()[&node].starts == 1, Labels::default());
-        let place = Place { address: address(node), labels, founding, replicas: 3, seeds, joined, last_map: None };
-        let mut running = match Node::start(parts, place.clone()).await {
+        let membership =
+            NodeMembership { address: address(node), labels, founding, replicas: 3, seeds, joined, last_map: None };
+        let mut running = match RunningNode::start(parts, membership.clone()).await {
             Ok(running) => running,
             Err(ServerError::Join(reason)) => {
-                self.note(&"not up", &(node, reason));
+                self.record(&"not up", &(node, reason));
                 self.net.close(&address(node));
                 return false;
             }
             Err(error) => panic!("node {node} does not start: {error}"),
         };
-        running.serve(&service, place);
+        running.serve(&service, membership);
         self.machines().get_mut(&node).unwrap().up = Some(Up { node: running, alive });
-        self.note(&"up", &node);
+        self.record(&"up", &node);
         true
     }
 
-    fn parts(&self, node: NodeId, lives: watch::Receiver<bool>) -> Parts {
+    fn parts(&self, node: NodeId, is_alive: watch::Receiver<bool>) -> NodeParts {
         let mut machines = self.machines();
         let machine = machines.get_mut(&node).unwrap();
         machine.starts += 1;
@@ -210,18 +213,18 @@ impl World {
             copy_files(&self.images(node, machine.starts - 1), &images);
         }
         let (began, skew, disk) = (self.began, machine.skew * 1_000_000, machine.disk.clone());
-        Parts {
+        NodeParts {
             node,
             mount: MountInfo { object_store: "file:///nowhere".into(), cluster: "sim".into(), ..MountInfo::default() },
             token: token(),
             kv: machine.kv.clone(),
             host: Host::open_on(machine.disk.clone(), &images, self.options.clone()).unwrap(),
             store: self.store.clone(),
-            transport: Arc::new(self.net.wire(&address(node), lives)),
+            transport: Arc::new(self.net.transport(&address(node), is_alive)),
             clock: Clock::new(move || Timestamp(1_800_000_000_000_000_000 + skew + began.elapsed().as_nanos() as i64)),
             session_ttl: Duration::from_secs(3600),
             trim_rate: 10_000,
-            room: Some(Room::told_by(move || disk.is_nearly_full())),
+            disk_space: Some(DiskSpace::with_probe(move || disk.is_nearly_full())),
         }
     }
 
@@ -229,9 +232,9 @@ impl World {
         self.dir.join(format!("images-{node}-{start}"))
     }
 
-    /// Ends a node without a word: what was not synced is lost, or part of it.
+    /// Crashes a node. Some or all of its unsynced writes are lost.
     pub fn crash(&self, node: NodeId) {
-        self.note(&"crash", &node);
+        self.record(&"crash", &node);
         self.net.close(&address(node));
         let mut machines = self.machines();
         let machine = machines.get_mut(&node).unwrap();
@@ -248,7 +251,7 @@ impl World {
     /// Crashes a node and gives it an empty disk: it keeps its id, and loses log and state.
     pub fn wipe(&self, node: NodeId) {
         self.crash(node);
-        self.note(&"wipe", &node);
+        self.record(&"wipe", &node);
         let starts = self.machines()[&node].starts + 1;
         std::fs::create_dir_all(self.images(node, starts)).unwrap();
         self.add(node);
@@ -257,10 +260,10 @@ impl World {
 
     /// Stops a node as an operator does: nothing is lost.
     pub async fn stop(&self, node: NodeId) {
-        self.note(&"stop", &node);
+        self.record(&"stop", &node);
         let up = self.machines().get_mut(&node).unwrap().up.take();
         if let Some(Up { node: running, alive }) = up {
-            // One whose disk has failed cannot stop in order.
+            // A node with a failed disk cannot stop cleanly.
             let stopped = running.shutdown().await;
             self.net.close(&address(node));
             alive.send_replace(false);
@@ -270,26 +273,26 @@ impl World {
         }
     }
 
-    /// The node's disk is not as it should be any more, or again.
+    /// Breaks or repairs a node's disk.
     pub fn set_disk(&self, node: NodeId, health: Health) {
-        self.note(&"disk", &(node, health));
+        self.record(&"disk", &(node, health));
         let machines = self.machines();
         machines[&node].disk.set(health);
         let full = health == Health::Full;
         mem(&machines[&node].kv).fail_after(full.then_some(0));
     }
 
-    /// So many views of a node's state to come cannot be read.
+    /// Makes reads fail in the next `views` views of a node's state.
     pub fn fail_reads(&self, node: NodeId, views: u64) {
         mem(&self.machines()[&node].kv).fail_reads(views);
     }
 
-    pub fn is_disk_well(&self, node: NodeId) -> bool {
-        self.machines()[&node].disk.is_well()
+    pub fn is_disk_writable(&self, node: NodeId) -> bool {
+        self.machines()[&node].disk.is_writable()
     }
 
-    /// What was applied so far survives a crash, as the store may decide by itself.
-    pub fn flush_by_itself(&self, node: NodeId) {
+    /// Makes the applied state durable, as a background flush of the database does.
+    pub fn flush_state(&self, node: NodeId) {
         use pando_engine::Kv;
         let _ = self.machines()[&node].kv.flush();
     }
@@ -300,14 +303,14 @@ impl World {
     }
 
     /// Asks one node, as an operator.
-    pub async fn ask(&self, address: &str, request: Request) -> Result<Response, FsError> {
-        let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, MapEpoch(0), Generation::FIRST);
-        let message = RequestMessage { cluster, epoch, generation, session: SessionId::LEADER, request };
+    pub async fn ask(&self, address: &str, request: impl Into<Request>) -> Result<Response, FsError> {
+        let message = RequestMessage::unrouted(request);
         self.operator.call(address, &message, Duration::from_secs(5)).await?.result
     }
 
     /// Asks all nodes in turn until the leader answers.
-    pub async fn ask_leader(&self, shard: ShardId, request: Request) -> Response {
+    pub async fn ask_leader(&self, shard: ShardId, request: impl Into<Request>) -> Response {
+        let request = request.into();
         let begun = Instant::now();
         loop {
             for node in self.nodes() {
@@ -319,19 +322,19 @@ impl World {
                     ),
                 }
             }
-            assert!(begun.elapsed() < PATIENCE, "nobody leads shard {shard}");
+            assert!(begun.elapsed() < TIMEOUT, "nobody leads shard {shard}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
     pub async fn map(&self) -> ShardMap {
-        match self.ask_leader(ShardId(0), Request::ShardMap).await {
+        match self.ask_leader(ShardId(0), ReadShardMap).await {
             Response::ShardMap(map) => map,
             other => panic!("{other:?}"),
         }
     }
 
-    /// Who leads a shard, as soon as somebody does.
+    /// Waits until a shard has a leader, and returns it.
     pub async fn leader(&self, shard: ShardId) -> NodeId {
         let begun = Instant::now();
         loop {
@@ -340,12 +343,12 @@ impl World {
                     return node;
                 }
             }
-            assert!(begun.elapsed() < PATIENCE, "nobody leads shard {shard}");
+            assert!(begun.elapsed() < TIMEOUT, "nobody leads shard {shard}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Whether a node's log begins after its first entry.
+    /// Whether a node has purged the start of a log.
     pub fn has_purged(&self, node: NodeId) -> bool {
         self.machines()[&node].disk.has_purged()
     }
@@ -354,15 +357,16 @@ impl World {
     pub async fn replicas(&self) -> BTreeMap<NodeId, Vec<Replica>> {
         let mut found = BTreeMap::new();
         for node in self.nodes() {
-            if let Ok(Response::Replicas(replicas)) = self.ask(&address(node), Request::Replicas).await {
+            if let Ok(Response::Replicas(replicas)) = self.ask(&address(node), ListReplicas).await {
                 found.insert(node, replicas);
             }
         }
         found
     }
 
-    /// Waits until every shard has so many replicas, which work, follow one leader and are equally far.
-    pub async fn settled(&self, replicas: usize) -> ShardMap {
+    /// Waits until every shard has `replicas` working replicas with the same leader and applied
+    /// index.
+    pub async fn wait_until_stable(&self, replicas: usize) -> ShardMap {
         let mut before = Vec::new();
         let begun = Instant::now();
         loop {
@@ -383,16 +387,16 @@ impl World {
             if settled && all == before {
                 return map;
             }
-            assert!(begun.elapsed() < PATIENCE, "the cluster does not come to rest: {map:?} {all:?}");
+            assert!(begun.elapsed() < TIMEOUT, "the cluster does not become stable: {map:?} {all:?}");
             before = all;
             tokio::time::sleep(Duration::from_millis(700)).await;
         }
     }
 }
 
-/// Runs until it is done, for [`PATIENCE`] at most.
-pub async fn in_time<T>(what: &str, work: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, work).await {
+/// Awaits `work`, and fails the run after [`TIMEOUT`].
+pub async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(TIMEOUT, work).await {
         Ok(done) => done,
         Err(_) => panic!("{what}: not in time"),
     }

@@ -1,7 +1,8 @@
-//! One writer of the crash test: random calls in a folder of its own, and the journal of what they promised.
+//! One writer of the crash test: random calls in its own folder, and a journal of their effects.
 //!
-//! Invariant: `known` is what the last acknowledged call left; `pending` holds every other state that the call under way
-//! may leave. A call that fails ends the round with `pending` as it is, since its effect may or may not have arrived.
+//! Invariant: `known` is the state after the last acknowledged call, and `pending` holds every
+//! other state that the current call may leave. A failed call ends the round and keeps `pending`,
+//! because it may or may not have taken effect.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -14,31 +15,31 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pando_tests::bytes::{Random, difference, seeded};
 use pando_tests::sys;
 
-/// What one name is.
+/// The content and mode of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct State {
+struct FileState {
     bytes: Arc<Vec<u8>>,
     mode: u32,
 }
 
-impl State {
-    fn with(&self, bytes: Vec<u8>) -> State {
-        State { bytes: Arc::new(bytes), mode: self.mode }
+impl FileState {
+    fn with(&self, bytes: Vec<u8>) -> FileState {
+        FileState { bytes: Arc::new(bytes), mode: self.mode }
     }
 }
 
-/// Names and what they are; `None`: the name is absent.
-type Change = BTreeMap<String, Option<State>>;
+/// The new state of some names; `None` if a name is removed.
+type Change = BTreeMap<String, Option<FileState>>;
 
 const NAMES: u64 = 14;
 
 pub struct Writer {
     folder: PathBuf,
     random: Random,
-    /// This one's files are large: they stream out while they are written.
+    /// Whether the files are so large that they are uploaded while they are written.
     large: bool,
     content: u64,
-    known: BTreeMap<String, State>,
+    known: BTreeMap<String, FileState>,
     pending: Vec<Change>,
     pub acknowledged: u64,
 }
@@ -60,7 +61,7 @@ impl Writer {
         fs::create_dir(&self.folder).unwrap();
     }
 
-    /// Calls until one is refused because the process behind the mount is gone.
+    /// Makes calls until one fails because the mount's process is gone.
     pub fn run_until_refused(&mut self, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             match self.step() {
@@ -82,7 +83,7 @@ impl Writer {
             (4..8, known) => self.publish(name, known),
             (8..11, Some(known)) => self.append(name, &known),
             (11..14, Some(known)) => self.patch(name, &known),
-            (14, Some(known)) => self.cut(name, &known),
+            (14, Some(known)) => self.truncate(name, &known),
             (15, Some(known)) => self.change_mode(name, &known),
             (16..18, Some(known)) => self.rename(name, known),
             (18.., Some(_)) => self.unlink(name),
@@ -90,8 +91,8 @@ impl Writer {
         }
     }
 
-    /// New content; two of them never look alike.
-    fn fresh(&mut self) -> Vec<u8> {
+    /// Generates content that differs from all earlier content.
+    fn new_content(&mut self) -> Vec<u8> {
         self.content += 1;
         let length = match self.random.below(if self.large { 3 } else { 10 }) {
             0 => 1 + self.random.below(4096),
@@ -106,7 +107,7 @@ impl Writer {
         self.pending = changes;
     }
 
-    /// The call returned: this is the state now.
+    /// Records that the current call has succeeded.
     fn acknowledge(&mut self, change: Change) {
         self.pending.clear();
         for (name, state) in change {
@@ -118,12 +119,12 @@ impl Writer {
     }
 
     /// Creates or truncates, writes, closes; every second time with fsync.
-    fn write_whole(&mut self, name: String, known: Option<State>) -> io::Result<()> {
-        let bytes = self.fresh();
-        let new = State { bytes: Arc::new(bytes), mode: known.as_ref().map_or(0o644, |known| known.mode) };
+    fn write_whole(&mut self, name: String, known: Option<FileState>) -> io::Result<()> {
+        let bytes = self.new_content();
+        let new = FileState { bytes: Arc::new(bytes), mode: known.as_ref().map_or(0o644, |known| known.mode) };
         let mut changes = vec![Change::from([(name.clone(), Some(new.clone()))])];
         if known.is_none() {
-            // The name is made before its content: an ordinary program sees that too.
+            // The name is created before the content is written, as on any file system.
             changes.push(Change::from([(name.clone(), Some(new.with(Vec::new())))]));
         }
         self.begin(changes);
@@ -143,11 +144,11 @@ impl Writer {
         sys::close(file)
     }
 
-    /// A temporary name, renamed over the final one without fsync, while open or after close.
-    fn publish(&mut self, name: String, known: Option<State>) -> io::Result<()> {
+    /// Writes a temporary file and renames it to `name` without fsync, before or after the close.
+    fn publish(&mut self, name: String, known: Option<FileState>) -> io::Result<()> {
         let temporary = format!("{name}.tmp");
-        let new = State { bytes: Arc::new(self.fresh()), mode: 0o644 };
-        let half = |state: State| Change::from([(temporary.clone(), Some(state)), (name.clone(), known.clone())]);
+        let new = FileState { bytes: Arc::new(self.new_content()), mode: 0o644 };
+        let half = |state: FileState| Change::from([(temporary.clone(), Some(state)), (name.clone(), known.clone())]);
         let done = Change::from([(temporary.clone(), None), (name.clone(), Some(new.clone()))]);
         self.begin(vec![half(new.with(Vec::new())), half(new.clone()), done.clone()]);
         let (from, to) = (self.folder.join(&temporary), self.folder.join(&name));
@@ -161,8 +162,8 @@ impl Writer {
         Ok(())
     }
 
-    fn append(&mut self, name: String, known: &State) -> io::Result<()> {
-        let more = self.fresh();
+    fn append(&mut self, name: String, known: &FileState) -> io::Result<()> {
+        let more = self.new_content();
         let new = known.with([&known.bytes[..], &more].concat());
         let done = Change::from([(name.clone(), Some(new))]);
         self.begin(vec![done.clone()]);
@@ -174,11 +175,11 @@ impl Writer {
     }
 
     /// Overwrites some ranges in place; one fsync makes them all durable, or none.
-    fn patch(&mut self, name: String, known: &State) -> io::Result<()> {
+    fn patch(&mut self, name: String, known: &FileState) -> io::Result<()> {
         let mut bytes = known.bytes.to_vec();
         let mut patches = Vec::new();
         for _ in 0..1 + self.random.below(3) {
-            let mut patch = self.fresh();
+            let mut patch = self.new_content();
             patch.truncate(100_000);
             let at = self.random.below(bytes.len() as u64 + 1) as usize;
             bytes.resize(bytes.len().max(at + patch.len()), 0);
@@ -196,7 +197,7 @@ impl Writer {
         sys::close(file)
     }
 
-    fn cut(&mut self, name: String, known: &State) -> io::Result<()> {
+    fn truncate(&mut self, name: String, known: &FileState) -> io::Result<()> {
         let mut bytes = known.bytes.to_vec();
         let length = self.random.below(bytes.len() as u64 * 2 + 1);
         bytes.resize(length as usize, 0);
@@ -209,16 +210,16 @@ impl Writer {
         Ok(())
     }
 
-    fn change_mode(&mut self, name: String, known: &State) -> io::Result<()> {
+    fn change_mode(&mut self, name: String, known: &FileState) -> io::Result<()> {
         let mode = [0o600, 0o640, 0o755, 0o604][self.random.below(4) as usize];
-        let done = Change::from([(name.clone(), Some(State { mode, ..known.clone() }))]);
+        let done = Change::from([(name.clone(), Some(FileState { mode, ..known.clone() }))]);
         self.begin(vec![done.clone()]);
         fs::set_permissions(self.folder.join(&name), fs::Permissions::from_mode(mode))?;
         self.acknowledge(done);
         Ok(())
     }
 
-    fn rename(&mut self, name: String, known: State) -> io::Result<()> {
+    fn rename(&mut self, name: String, known: FileState) -> io::Result<()> {
         let other = format!("file-{:02}", self.random.below(NAMES));
         if other == name {
             return Ok(());
@@ -238,7 +239,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Compares the folder with the journal, and goes on from what it found.
+    /// Compares the folder with the journal, then takes the folder's state as the known state.
     pub fn verify(&mut self, when: &str) {
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(&self.folder).unwrap_or_else(|e| panic!("{when}: {}: {e}", self.folder.display())) {
@@ -247,7 +248,7 @@ impl Writer {
             let bytes = fs::read(entry.path()).unwrap_or_else(|e| panic!("{when}: {name}: {e}"));
             let meta = entry.metadata().unwrap();
             assert_eq!(meta.len(), bytes.len() as u64, "{when}: {name}");
-            found.insert(name, State { bytes: Arc::new(bytes), mode: meta.permissions().mode() & 0o7777 });
+            found.insert(name, FileState { bytes: Arc::new(bytes), mode: meta.permissions().mode() & 0o7777 });
         }
         let mut closest = compare(&found, &self.known);
         for change in &self.pending {
@@ -277,7 +278,7 @@ impl Writer {
 }
 
 /// A line for each name that differs.
-fn compare(found: &BTreeMap<String, State>, allowed: &BTreeMap<String, State>) -> Vec<String> {
+fn compare(found: &BTreeMap<String, FileState>, allowed: &BTreeMap<String, FileState>) -> Vec<String> {
     let names = found.keys().chain(allowed.keys().filter(|name| !found.contains_key(*name)));
     let differ = |name: &String| match (found.get(name), allowed.get(name)) {
         (Some(found), Some(allowed)) => {

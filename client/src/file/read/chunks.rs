@@ -1,0 +1,342 @@
+//! The memory cache for ranges of segments (chunks) that were prefetched or just written. Segments
+//! never change, so a chunk is never stale.
+//!
+//! Not here: which ranges are prefetched (`prefetch.rs`).
+//!
+//! Invariants:
+//! - Chunks take their memory from the budget, and stay within the cache's share of it.
+//! - A chunk is fetched once, however many readers wait for it.
+//! - Chunks that were read to their end are evicted first.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use pando_segments::SegmentError;
+use pando_types::SegmentId;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+
+use crate::file::state::dirty::ByteRun;
+use crate::file::state::sealed::{SealedBlock, SegmentLocation};
+use crate::memory::budget::{Budget, MemoryGrant, Purpose};
+
+/// An unread chunk may be evicted after it was unused for this long.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+/// A block with more runs is not cached: the index would cost as much memory as the data.
+const RUNS_KEPT_MAX: usize = 32;
+
+/// The result of fetching a chunk, or `None` while the fetch runs.
+type Fetched = Option<Result<Bytes, SegmentError>>;
+
+/// The cached chunks of one client.
+pub(crate) struct ChunkCache {
+    index: Mutex<ChunkIndex>,
+    budget: Arc<Budget>,
+    share: AtomicU64,
+}
+
+#[derive(Default)]
+struct ChunkIndex {
+    chunks: BTreeMap<(SegmentId, u64), Chunk>,
+    /// The chunks in eviction order. A chunk with a negative key may be evicted at once.
+    order: BTreeMap<i64, (SegmentId, u64)>,
+    clock: i64,
+    bytes: u64,
+}
+
+struct Chunk {
+    length: u64,
+    used: i64,
+    begun: Instant,
+    touched: Instant,
+    /// No reader is expected, so the chunk is evicted before prefetched ones.
+    is_spare: bool,
+    fetched: watch::Receiver<Fetched>,
+    _grant: MemoryGrant,
+}
+
+impl Chunk {
+    fn new(length: u64, fetched: watch::Receiver<Fetched>, grant: MemoryGrant) -> Chunk {
+        let now = Instant::now();
+        Chunk { length, used: 0, begun: now, touched: now, is_spare: false, fetched, _grant: grant }
+    }
+}
+
+/// A chunk that was found in the cache. Its fetch may still be running.
+pub(crate) struct ChunkRef {
+    /// Offset of the chunk in the segment's data.
+    pub(crate) start: u64,
+    pub(crate) length: u64,
+    /// When the fetch started.
+    pub(crate) begun: Instant,
+    fetched: watch::Receiver<Fetched>,
+}
+
+/// The exclusive right to fetch a chunk. Dropping it without a result removes the chunk.
+pub(crate) struct ChunkFetch {
+    chunks: Arc<ChunkCache>,
+    key: (SegmentId, u64),
+    fetched: watch::Sender<Fetched>,
+    done: bool,
+}
+
+impl ChunkCache {
+    /// An empty cache that takes at most `share` bytes of the budget.
+    pub(crate) fn new(budget: Arc<Budget>, share: u64) -> Arc<ChunkCache> {
+        Arc::new(ChunkCache { index: Mutex::default(), budget, share: AtomicU64::new(share) })
+    }
+
+    /// Changes the cache's share of the budget, and evicts chunks beyond it.
+    pub(crate) fn set_share(&self, share: u64) {
+        self.share.store(share, Ordering::Relaxed);
+        let over = self.lock().bytes.saturating_sub(share);
+        self.shrink(over);
+    }
+
+    /// The chunk that holds offset `at` of a segment's data. The caller is about to read up to
+    /// `to`.
+    pub(crate) fn find(&self, segment: SegmentId, at: u64, to: u64) -> Option<ChunkRef> {
+        let mut index = self.lock();
+        let (&key, chunk) = index.chunks.range(..=(segment, at)).next_back()?;
+        let (length, end) = (chunk.length, key.1 + chunk.length);
+        if key.0 != segment || end <= at {
+            return None;
+        }
+        let (fetched, begun) = (chunk.fetched.clone(), chunk.begun);
+        index.touch(key, to >= end);
+        Some(ChunkRef { start: key.1, length, begun, fetched })
+    }
+
+    /// Where the first chunk after `at` begins.
+    pub(crate) fn next_start(&self, segment: SegmentId, at: u64) -> Option<u64> {
+        let index = self.lock();
+        let (key, _) = index.chunks.range((segment, at + 1)..).next()?;
+        (key.0 == segment).then_some(key.1)
+    }
+
+    /// Reserves a chunk for prefetching. Returns `None` if it is cached already, or memory is
+    /// short.
+    pub(crate) fn begin(self: &Arc<Self>, segment: SegmentId, start: u64, length: u64) -> Option<ChunkFetch> {
+        if self.find(segment, start, start).is_some() || !self.make_room(length) {
+            return None;
+        }
+        let grant = self.budget.try_take(Purpose::Buffer, length)?;
+        self.fetching((segment, start), length, grant, false)
+    }
+
+    /// Like [`Self::begin`], for a checksum block of which a reader needs only a part. The block is
+    /// cached in case the rest is read too. It may use the read reserve, because the kernel reads
+    /// page by page when buffers are full.
+    pub(crate) fn begin_spare(self: &Arc<Self>, segment: SegmentId, start: u64, length: u64) -> Option<ChunkFetch> {
+        let has_room = self.find(segment, start, start).is_none() && self.make_room(length);
+        let grant = has_room.then(|| self.budget.try_take(Purpose::Spare, length)).flatten()?;
+        self.fetching((segment, start), length, grant, true)
+    }
+
+    fn fetching(
+        self: &Arc<Self>,
+        key: (SegmentId, u64),
+        length: u64,
+        grant: MemoryGrant,
+        is_spare: bool,
+    ) -> Option<ChunkFetch> {
+        let (sender, fetched) = watch::channel(None);
+        self.lock().put(key, Chunk { is_spare, ..Chunk::new(length, fetched, grant) })?;
+        Some(ChunkFetch { chunks: self.clone(), key, fetched: sender, done: false })
+    }
+
+    /// Caches blocks that were just committed in a shared segment.
+    pub(crate) fn keep_packed(&self, packed: Vec<(Arc<SealedBlock>, SegmentLocation)>) {
+        for (block, location) in packed {
+            if let Some((runs, grant)) = block.committed(location) {
+                self.keep(location, runs, grant);
+            }
+        }
+    }
+
+    /// Caches bytes that were just stored, which saves fetching them.
+    fn keep(&self, location: SegmentLocation, runs: Vec<(u64, ByteRun)>, mut grant: MemoryGrant) {
+        if runs.len() > RUNS_KEPT_MAX || self.budget.is_short() || !self.make_room(grant.bytes()) {
+            return;
+        }
+        // Divide the memory of the pages evenly among their runs.
+        let each = grant.bytes() / runs.len().max(1) as u64;
+        let mut index = self.lock();
+        for (at, run) in runs {
+            let length = run.data.len() as u64;
+            let (_, fetched) = watch::channel(Some(Ok(run.data)));
+            let chunk = Chunk::new(length, fetched, grant.split(each.max(1)));
+            let _ = index.put((location.segment, location.base + at), chunk);
+        }
+    }
+
+    /// Tries to evict `bytes`, and returns the bytes freed. Recently prefetched chunks stay until
+    /// they are read, because they would only be fetched again.
+    pub(crate) fn shrink(&self, bytes: u64) -> u64 {
+        self.evict(bytes, |chunk| chunk.used < 0 || chunk.touched.elapsed() > IDLE_TIME)
+    }
+
+    /// Evicts all chunks, and returns the bytes freed.
+    #[cfg(test)]
+    pub(crate) fn clear(&self) -> u64 {
+        self.evict(u64::MAX, |_| true)
+    }
+
+    /// Evicts chunks in order, until `bytes` are freed or a chunk must stay.
+    fn evict(&self, bytes: u64, may_evict: impl Fn(&Chunk) -> bool) -> u64 {
+        let mut freed = 0;
+        let mut evicted = Vec::new();
+        let mut index = self.lock();
+        while freed < bytes {
+            let Some((&used, &key)) = index.order.first_key_value() else { break };
+            if !index.chunks.get(&key).is_none_or(&may_evict) {
+                break;
+            }
+            index.order.remove(&used);
+            if let Some(chunk) = index.chunks.remove(&key) {
+                index.bytes -= chunk.length;
+                freed += chunk.length;
+                evicted.push(chunk);
+            }
+        }
+        drop(index);
+        freed
+    }
+
+    fn make_room(&self, length: u64) -> bool {
+        let share = self.share.load(Ordering::Relaxed);
+        if length > share {
+            return false;
+        }
+        let over = (self.lock().bytes + length).saturating_sub(share);
+        over == 0 || self.shrink(over) >= over
+    }
+
+    fn remove(&self, key: (SegmentId, u64)) {
+        let mut index = self.lock();
+        if let Some(chunk) = index.chunks.remove(&key) {
+            index.bytes -= chunk.length;
+            index.order.remove(&chunk.used);
+            drop(index);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ChunkIndex> {
+        self.index.lock()
+    }
+}
+
+impl ChunkIndex {
+    fn touch(&mut self, key: (SegmentId, u64), finished: bool) {
+        self.clock += 1;
+        // Finished and spare chunks are evicted before all others, in the order of their last use.
+        if let Some(chunk) = self.chunks.get_mut(&key) {
+            let used = if finished || chunk.is_spare { i64::MIN + self.clock } else { self.clock };
+            self.order.remove(&chunk.used);
+            chunk.used = used;
+            chunk.touched = Instant::now();
+            self.order.insert(used, key);
+        }
+    }
+
+    /// Returns `None` and does nothing if the chunk exists.
+    fn put(&mut self, key: (SegmentId, u64), chunk: Chunk) -> Option<()> {
+        if self.chunks.contains_key(&key) {
+            return None;
+        }
+        self.bytes += chunk.length;
+        self.chunks.insert(key, chunk);
+        self.touch(key, false);
+        Some(())
+    }
+}
+
+impl ChunkRef {
+    /// Waits for the chunk's bytes. The store's retry policy limits the wait. Returns `None` if the
+    /// fetch was cancelled.
+    pub(crate) async fn bytes(mut self) -> Option<Result<Bytes, SegmentError>> {
+        let fetched = self.fetched.wait_for(Option::is_some).await.ok()?;
+        fetched.clone()
+    }
+}
+
+impl ChunkFetch {
+    /// Passes the result to all waiting readers. A failure is not cached.
+    pub(crate) fn finish(mut self, result: Result<Bytes, SegmentError>) {
+        self.done = result.is_ok();
+        self.fetched.send_replace(Some(result));
+    }
+}
+
+impl Drop for ChunkFetch {
+    fn drop(&mut self) {
+        if !self.done {
+            self.chunks.remove(self.key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pando_types::SessionId;
+
+    fn segment(n: u64) -> SegmentId {
+        SegmentId { session: SessionId(1), sequence: n }
+    }
+
+    #[tokio::test]
+    async fn chunk_is_fetched_once_for_all_readers() {
+        let budget = Budget::new(1000, 100);
+        let chunks = ChunkCache::new(budget.clone(), 300);
+        let fetching = chunks.begin(segment(1), 100, 50).unwrap();
+        assert!(chunks.begin(segment(1), 100, 50).is_none());
+        assert!(chunks.find(segment(1), 99, 99).is_none() && chunks.find(segment(2), 120, 120).is_none());
+        assert_eq!(chunks.next_start(segment(1), 0), Some(100));
+        let waiting = tokio::spawn(chunks.find(segment(1), 149, 149).unwrap().bytes());
+        fetching.finish(Ok(Bytes::from(vec![7; 50])));
+        assert_eq!(waiting.await.unwrap().unwrap().unwrap().len(), 50);
+        let failing = chunks.begin(segment(1), 200, 50).unwrap();
+        drop(failing);
+        assert!(chunks.find(segment(1), 200, 200).is_none(), "a cancelled fetch leaves no chunk");
+        assert_eq!(budget.usage().0, 50);
+    }
+
+    #[tokio::test]
+    async fn spare_block_uses_the_read_reserve_and_is_evicted_first() {
+        let budget = Budget::new(1000, 200);
+        let chunks = ChunkCache::new(budget.clone(), 300);
+        let full = budget.try_take(Purpose::Buffer, 800).unwrap();
+        assert!(chunks.begin(segment(1), 0, 100).is_none());
+        chunks.begin_spare(segment(1), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+        assert!(chunks.find(segment(1), 10, 20).is_some());
+        drop(full);
+        for n in 2..5 {
+            chunks.begin(segment(n), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+        }
+        assert!(chunks.find(segment(1), 0, 1).is_none() && chunks.find(segment(2), 0, 1).is_some());
+    }
+
+    #[tokio::test]
+    async fn cache_stays_within_its_share_and_evicts_read_chunks_first() {
+        let budget = Budget::new(1000, 100);
+        let chunks = ChunkCache::new(budget.clone(), 300);
+        for n in 0..3 {
+            assert!(chunks.begin(segment(9), 0, 301).is_none(), "larger than the share");
+            chunks.begin(segment(n), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+        }
+        assert!(chunks.begin(segment(3), 0, 100).is_none(), "the others wait for their readers");
+        assert!(chunks.find(segment(2), 0, 100).is_some(), "read to its end");
+        chunks.begin(segment(3), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+        assert!(chunks.find(segment(2), 0, 0).is_none() && chunks.find(segment(0), 0, 0).is_some());
+        assert_eq!(budget.usage().0, 300);
+        assert!(chunks.find(segment(3), 0, 100).is_some());
+        chunks.set_share(150);
+        assert_eq!(budget.usage().0, 200, "two have not been read");
+        assert_eq!((chunks.shrink(u64::MAX), chunks.clear()), (0, 200));
+        assert_eq!(budget.usage().0, 0);
+    }
+}

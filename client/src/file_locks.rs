@@ -1,0 +1,482 @@
+//! File locks (flock, fcntl) that are valid across all clients.
+//!
+//! Most files are locked by one client only. The first client to lock a file becomes its "home" and
+//! grants its locks locally, in memory. When another client wants a lock, the home hands the locks
+//! back to the file's shard. The shard grants them as long as several clients hold some.
+//!
+//! Not here: the conflict rules (`pando_types`), signals and descriptors (`vfs`).
+//!
+//! Invariants: no lock is granted locally if the shard has been silent long enough to have ended
+//! the session. Bytes written under a lock are committed before another client gets the lock, and
+//! that client sees them.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use dashmap::DashMap;
+use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt};
+use pando_metaclient::{BootInstant, Meta};
+use pando_metrics::Wait;
+use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
+use pando_types::limits::{LOCKS_PER_FILE_MAX, SESSION_TTL_MS};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+
+use crate::file::Files;
+use crate::namespace::Namespace;
+
+/// A shard that answered within this time has not ended the session. The margin is for clock drift.
+const CONFIRMATION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS / 10 * 9);
+/// A file without locks is handed back after this time. Other clients then need no recall, and do
+/// not wait if this client dies.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
+/// With more files than this, those without locks are handed back at once.
+const FILES_MAX: usize = 16 << 10;
+/// Files that are handed back at the same time.
+const HAND_BACK_MAX: usize = 64;
+/// A waiter tries again after this time, even without a notification.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// The most concurrent waits at shards, well below a connection's request limit. Further waiters
+/// try again after [`WAIT_PAUSE`].
+const REMOTE_WAITS_MAX: usize = 256;
+const WAIT_PAUSE: Duration = Duration::from_millis(100);
+/// The time between two sweeps for idle files. A sweep visits every file.
+const SWEEP_PAUSE: Duration = Duration::from_secs(1);
+
+/// The file locks of one client.
+pub struct Locks {
+    meta: Meta,
+    namespace: Namespace,
+    open_files: Arc<Files>,
+    files: DashMap<InodeId, Arc<LockedFile>>,
+    /// The shards with files whose home is this client, and when the last answered request was sent
+    /// to each. Each has a task that sweeps its files.
+    shards: Mutex<HashMap<ShardId, Option<BootInstant>>>,
+    /// Which owners wait for which, to detect deadlocks.
+    pub(crate) waits: Mutex<WaitGraph>,
+    remote_waits: Semaphore,
+}
+
+/// The outcome of trying to take a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Locking {
+    /// The lock is granted.
+    Held {
+        /// Another client may have changed the file since this client last held a lock on it, so
+        /// cached attributes may be outdated.
+        anew: bool,
+    },
+    /// This lock conflicts with the wanted one.
+    Blocked(Lock),
+}
+
+/// A file that this client's programs lock.
+#[derive(Default)]
+struct LockedFile {
+    state: Mutex<FileLockState>,
+    /// Held while a request about the file's locks is in progress.
+    requesting: tokio::sync::Mutex<()>,
+    /// Notified when a lock is released, downgraded or handed back.
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct FileLockState {
+    /// The locks of this client's programs. The session in them is always [`SessionId::LEADER`].
+    table: LockTable,
+    /// The session that holds the locks.
+    session: Option<SessionId>,
+    /// Whether this client is the file's home and grants its locks locally.
+    home: bool,
+    used: Option<BootInstant>,
+}
+
+impl FileLockState {
+    /// Switches to a session. The locks of an earlier session are lost.
+    fn set_session(&mut self, session: SessionId) {
+        if self.session.replace(session).is_some_and(|old| old != session) {
+            self.lose();
+        }
+    }
+
+    /// Makes this client the file's home. `locks` are the existing locks, if the shard had them.
+    fn begin(&mut self, session: SessionId, locks: Option<Vec<Lock>>) {
+        self.set_session(session);
+        if let Some(locks) = locks {
+            let own = locks.into_iter().map(|lock| lock.of(SessionId::LEADER)).collect();
+            self.table = LockTable::of(own).unwrap_or_default();
+        }
+        (self.home, self.used) = (true, Some(BootInstant::now()));
+    }
+
+    fn lose(&mut self) {
+        self.home = false;
+        if !std::mem::take(&mut self.table).is_empty() {
+            tracing::warn!("file locks were lost: this client's session expired at the metadata servers");
+        }
+    }
+}
+
+impl LockedFile {
+    fn with<T>(&self, visit: impl FnOnce(&mut FileLockState) -> T) -> T {
+        visit(&mut self.state.lock())
+    }
+
+    /// Releases a range locally. Returns false if the shard must release it.
+    fn release_locally(&self, range: &Lock) -> bool {
+        let (done, any) = self.with(|state| match state.home {
+            true => (true, state.table.release(range)),
+            false => (!state.table.has(range), false),
+        });
+        if any {
+            self.changed.notify_waiters();
+        }
+        done
+    }
+}
+
+/// Calls fail with the errno that the system call should report. Callers identify a lock owner by
+/// its id; its session is always [`SessionId::LEADER`].
+impl Locks {
+    pub(crate) fn new(meta: Meta, namespace: Namespace, open_files: Arc<Files>) -> Arc<Locks> {
+        let (files, shards, waits) = (DashMap::new(), Mutex::default(), Mutex::default());
+        let remote_waits = Semaphore::new(REMOTE_WAITS_MAX);
+        Arc::new(Locks { meta, namespace, open_files, files, shards, waits, remote_waits })
+    }
+
+    /// Takes a lock unless another one conflicts. ENOLCK.
+    pub async fn take(self: &Arc<Self>, inode: InodeId, wanted: Lock) -> Result<Locking, FsError> {
+        let file = self.file(inode);
+        if let Some(result) = self.take_locally(inode, &file, wanted, false) {
+            return result;
+        }
+        let result = self.take_at_shard(inode, &file, wanted).await;
+        self.remove_if_unused(inode, &file);
+        result
+    }
+
+    async fn take_at_shard(
+        self: &Arc<Self>,
+        inode: InodeId,
+        file: &LockedFile,
+        wanted: Lock,
+    ) -> Result<Locking, FsError> {
+        let _requesting = file.requesting.lock().await;
+        let mut anew = false;
+        loop {
+            if let Some(result) = self.take_locally(inode, file, wanted, anew) {
+                return result;
+            }
+            if file.with(|state| state.home) {
+                self.confirm(inode, file).await?;
+                continue;
+            }
+            if file.with(|state| state.table.converts(&wanted)) {
+                self.release_at_shard(inode, file, wanted).await?;
+            }
+            let sent = BootInstant::now();
+            let reply = self.request_lock(inode, file, wanted).await?;
+            anew = true;
+            match reply {
+                LockReply::Home { session, locks } => {
+                    // Fetch other clients' writes before any local program can get a lock.
+                    self.open_files.refresh(inode).await?;
+                    file.with(|state| state.begin(session, locks));
+                    self.watch_shard(self.meta.shard(inode), Some(sent));
+                }
+                LockReply::Taken(session) => {
+                    file.with(|state| {
+                        state.set_session(session);
+                        state.table.take(wanted);
+                    });
+                    return self.open_files.refresh(inode).await.map(|()| Locking::Held { anew });
+                }
+                LockReply::Blocked(blocker) => return Ok(Locking::Blocked(self.to_local(blocker))),
+                LockReply::Held(_) => return Err(FsError::bug("the shard did not recall the file's locks")),
+            }
+        }
+    }
+
+    async fn request_lock(&self, inode: InodeId, file: &LockedFile, wanted: Lock) -> Result<LockReply, FsError> {
+        self.namespace.sync(inode).await?;
+        match self.meta.take_lock(inode, wanted).await {
+            Ok(reply) => Ok(reply),
+            Err(error) => {
+                if error.kind != ErrorKind::User {
+                    // The shard may have granted it. Record it, so that closing the file releases
+                    // it.
+                    file.with(|state| state.table.take(wanted));
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Tries to take a lock locally. `None` if the shard must be asked.
+    fn take_locally(
+        &self,
+        inode: InodeId,
+        file: &LockedFile,
+        wanted: Lock,
+        anew: bool,
+    ) -> Option<Result<Locking, FsError>> {
+        let confirmed = self.is_confirmed(inode);
+        file.with(|state| {
+            if !state.home || !confirmed || state.session != self.meta.session() {
+                return None;
+            }
+            state.used = Some(BootInstant::now());
+            if state.table.converts(&wanted) {
+                state.table.release(&wanted);
+                file.changed.notify_waiters();
+            }
+            if let Some(blocker) = state.table.blocker(&wanted) {
+                return Some(Ok(Locking::Blocked(blocker)));
+            }
+            // A new lock that splits an existing one adds two entries.
+            if state.table.locks().len() + 2 > LOCKS_PER_FILE_MAX {
+                return Some(Err(FsError::user(Errno::ENOLCK)));
+            }
+            let is_downgrade = state.table.has(&wanted) && !wanted.exclusive;
+            state.table.take(wanted);
+            if is_downgrade {
+                file.changed.notify_waiters();
+            }
+            Some(Ok(Locking::Held { anew }))
+        })
+    }
+
+    /// Releases an owner's locks of one flavour in a range.
+    pub async fn release(&self, inode: InodeId, range: Lock) -> Result<(), FsError> {
+        let Some(file) = self.files.get(&inode).map(|file| file.clone()) else { return Ok(()) };
+        if !file.release_locally(&range) {
+            let _requesting = file.requesting.lock().await;
+            if !file.release_locally(&range) {
+                self.release_at_shard(inode, &file, range).await?;
+            }
+        }
+        self.remove_if_unused(inode, &file);
+        Ok(())
+    }
+
+    async fn release_at_shard(&self, inode: InodeId, file: &LockedFile, range: Lock) -> Result<(), FsError> {
+        self.commit_writes(inode).await;
+        match self.meta.change_lock(inode, LockChange::Release(range)).await {
+            Err(error) if error.errno != Errno::ENOENT => return Err(error),
+            _ => file.with(|state| state.table.release(&range)),
+        };
+        file.changed.notify_waiters();
+        Ok(())
+    }
+
+    /// Commits the file, so that the next lock holder sees the writes. A failure is reported by the
+    /// next close or fsync.
+    async fn commit_writes(&self, inode: InodeId) {
+        if let Err(error) = self.open_files.commit_inode(inode).await {
+            tracing::debug!(%inode, %error, "cannot commit bytes written under a file lock");
+        }
+    }
+
+    /// The lock that conflicts with `wanted`, if any. Only this client's locks include a process
+    /// id.
+    pub async fn blocker(self: &Arc<Self>, inode: InodeId, wanted: Lock) -> Result<Option<Lock>, FsError> {
+        let file = self.file(inode);
+        let blocker = loop {
+            match file.with(|state| state.home.then(|| state.table.blocker(&wanted))) {
+                Some(blocker) if self.is_confirmed(inode) => break blocker,
+                Some(_) => {
+                    let _requesting = file.requesting.lock().await;
+                    self.confirm(inode, &file).await?;
+                }
+                None => {
+                    self.namespace.sync(inode).await?;
+                    break self.meta.blocker(inode, wanted, false, false).await?.map(|blocker| self.to_local(blocker));
+                }
+            }
+        };
+        self.remove_if_unused(inode, &file);
+        Ok(blocker)
+    }
+
+    /// Waits until it is worth trying `wanted` again after `blocker` conflicted with it. Safe to
+    /// cancel. With `detect`, fails with EDEADLK if the blocker's owner waits for this owner.
+    pub async fn wait(&self, inode: InodeId, wanted: Lock, blocker: Lock, detect: bool) -> Result<(), FsError> {
+        let begin = |blockers| detect.then(|| WaitGuard::begin(&self.waits, wanted.owner, blockers)).transpose();
+        let known = self.files.get(&inode).map(|file| file.clone()).filter(|file| file.with(|state| state.home));
+        if let Some(file) = known {
+            let changed = file.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            let blockers: BTreeSet<Owner> =
+                file.with(|state| state.table.blockers(&wanted).map(|held| held.owner).collect());
+            if !blockers.is_empty() {
+                let _waiting = begin(blockers)?;
+                let _ = Wait::FileLock.during(tokio::time::timeout(WAIT_MAX, changed)).await;
+            }
+            return Ok(());
+        }
+        let _waiting = begin(BTreeSet::from([blocker.owner]))?;
+        match self.remote_waits.try_acquire() {
+            Ok(_permit) => Wait::FileLock.during(self.meta.blocker(inode, wanted, true, detect)).await.map(|_| ()),
+            Err(_) => {
+                Wait::FileLock.during(tokio::time::sleep(WAIT_PAUSE)).await;
+                Ok(())
+            }
+        }
+    }
+
+    fn file(&self, inode: InodeId) -> Arc<LockedFile> {
+        self.files.entry(inode).or_default().clone()
+    }
+
+    /// Removes a file that has no state left, unless another call is using it.
+    fn remove_if_unused(&self, inode: InodeId, file: &Arc<LockedFile>) {
+        let is_idle = |file: &LockedFile| file.with(|state| !state.home && state.table.is_empty());
+        if is_idle(file) {
+            // The two references are the table's and the caller's.
+            self.files.remove_if(&inode, |_, file| Arc::strong_count(file) <= 2 && is_idle(file));
+        }
+    }
+
+    /// Converts a shard's lock for local callers: hides the own session and other clients' pids.
+    fn to_local(&self, held: Lock) -> Lock {
+        match self.meta.session() == Some(held.owner.session) {
+            true => held.of(SessionId::LEADER),
+            false => Lock { pid: 0, ..held },
+        }
+    }
+
+    fn is_confirmed(&self, inode: InodeId) -> bool {
+        self.shards
+            .lock()
+            .get(&self.meta.shard(inode))
+            .and_then(|at| *at)
+            .is_some_and(|at| at.elapsed() < CONFIRMATION_TTL)
+    }
+
+    /// Records that a shard answered a request sent at `sent`, and starts sweeping its files.
+    fn watch_shard(self: &Arc<Self>, shard: ShardId, sent: Option<BootInstant>) {
+        let mut shards = self.shards.lock();
+        let confirmed = shards.entry(shard).or_insert_with(|| {
+            tokio::spawn(sweep_periodically(Arc::downgrade(self), shard));
+            None
+        });
+        *confirmed = sent.max(*confirmed);
+    }
+
+    /// Records that a shard answered a poll, which has renewed the session there.
+    pub(crate) fn shard_answered(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
+        if self.meta.session() == Some(session)
+            && let Some(confirmed) = self.shards.lock().get_mut(&shard)
+        {
+            *confirmed = Some(sent).max(*confirmed);
+        }
+    }
+
+    /// Starts handing back the locks of files that other clients want.
+    pub(crate) fn recall(self: &Arc<Self>, files: &[InodeId]) {
+        for &inode in files {
+            let locks = self.clone();
+            tokio::spawn(async move { locks.hand_back(inode).await });
+        }
+    }
+
+    /// After a shard's long silence, checks that this client is still the file's home.
+    async fn confirm(self: &Arc<Self>, inode: InodeId, file: &LockedFile) -> Result<(), FsError> {
+        let sent = BootInstant::now();
+        let known = self.meta.renew_session(inode).await;
+        match known {
+            Ok(()) if file.with(|state| state.session == self.meta.session()) => {
+                self.watch_shard(self.meta.shard(inode), Some(sent));
+            }
+            Err(error) if error.kind != ErrorKind::Stale => return Err(error),
+            _ => file.with(FileLockState::lose),
+        }
+        Ok(())
+    }
+
+    /// Hands a file's locks back to its shard.
+    async fn hand_back(&self, inode: InodeId) {
+        let file = self.file(inode);
+        let requesting = file.requesting.lock().await;
+        let was_home = file.with(|state| std::mem::take(&mut state.home));
+        self.commit_writes(inode).await;
+        let locks = file.with(|state| state.table.locks().to_vec());
+        match self.meta.change_lock(inode, LockChange::HandBack(locks)).await {
+            Err(error) if error.errno == Errno::ESTALE && was_home => file.with(FileLockState::lose),
+            Err(error) => tracing::debug!(%inode, %error, "cannot hand back a file's locks"),
+            Ok(_) => {}
+        }
+        file.changed.notify_waiters();
+        drop(requesting);
+        self.remove_if_unused(inode, &file);
+    }
+
+    /// Hands back a shard's idle files. Returns whether any of its files remain.
+    async fn sweep(self: &Arc<Self>, shard: ShardId) -> bool {
+        let session = self.meta.session();
+        for (_, (_, file)) in self.home_files() {
+            file.with(|state| {
+                if state.session != session {
+                    state.lose()
+                }
+            });
+        }
+        let idle_time = if self.files.len() > FILES_MAX { Duration::ZERO } else { IDLE_TIME_MAX };
+        let is_idle =
+            |state: &FileLockState| state.table.is_empty() && state.used.is_none_or(|at| at.elapsed() >= idle_time);
+        let idle = self.home_files().filter(|(of, file)| *of == shard && file.1.with(|state| is_idle(state)));
+        let idle: Vec<InodeId> = idle.map(|(_, (inode, _))| inode).collect();
+        stream::iter(idle).for_each_concurrent(HAND_BACK_MAX, |inode| self.hand_back(inode)).await;
+        let left: BTreeSet<ShardId> = self.home_files().map(|(of, _)| of).collect();
+        // A split may have moved files to a shard that is not watched yet.
+        left.iter().filter(|other| **other != shard).for_each(|other| self.watch_shard(*other, None));
+        let mut shards = self.shards.lock();
+        // Check again under the mutex, which a call takes after it becomes a file's home.
+        let has_files = self.home_files().any(|(of, _)| of == shard);
+        if !has_files {
+            shards.remove(&shard);
+        }
+        has_files
+    }
+
+    /// The files whose home is this client, with their shards.
+    fn home_files(&self) -> impl Iterator<Item = (ShardId, (InodeId, Arc<LockedFile>))> {
+        let all = self.files.iter().filter(|entry| entry.value().with(|state| state.home));
+        all.map(|entry| (self.meta.shard(*entry.key()), (*entry.key(), entry.value().clone())))
+    }
+}
+
+/// Registers a wait for deadlock detection until it is dropped.
+struct WaitGuard<'a>(&'a Mutex<WaitGraph>, u64);
+
+impl<'a> WaitGuard<'a> {
+    /// Fails with EDEADLK if the wait would close a cycle.
+    fn begin(waits: &'a Mutex<WaitGraph>, waiter: Owner, blockers: BTreeSet<Owner>) -> Result<WaitGuard<'a>, FsError> {
+        let number = waits.lock().begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
+        Ok(WaitGuard(waits, number))
+    }
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        self.0.lock().end(self.1);
+    }
+}
+
+/// Sweeps a shard's files while this client is the home of any. Boxed because a sweep may start
+/// this task for another shard.
+fn sweep_periodically(locks: Weak<Locks>, shard: ShardId) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        loop {
+            tokio::time::sleep(SWEEP_PAUSE).await;
+            let Some(locks) = locks.upgrade() else { return };
+            if !locks.sweep(shard).await {
+                return;
+            }
+        }
+    })
+}

@@ -1,0 +1,524 @@
+//! One delegated directory: its cached tree, and the changes not yet delivered to its shard.
+//!
+//! Changes take effect locally first. They are delivered in order and in batches, after a short
+//! delay or as soon as a caller waits for them.
+//!
+//! Invariants: a crash loses only the latest changes, never one in the middle. No name or attribute
+//! changes locally once the delegation is recalled, or while its shard has been silent for too
+//! long.
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use pando_metaclient::{BootInstant, Meta, clock};
+use pando_metrics::Wait;
+use pando_types::command::{AttrChange, Commit, Create, NewNode};
+use pando_types::delegation::{Delivered, Delivery, LocalChange};
+use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, DELEGATION_TTL_MS, ENTRY_BYTES_MAX, INODES_PER_RESERVE_MAX};
+use pando_types::request::{DirectoryPage, ReadDir};
+use pando_types::{Attr, Errno, FileName, FsError, InodeId, Reply, SessionId, Timestamp};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
+
+use super::lost_changes::{LostChanges, affected_inodes};
+use super::tree::{DelegatedLookup, DelegatedTree};
+use crate::detached::detached;
+use crate::file::Committed;
+
+/// How long changes are batched unless a caller waits. It is longer than a server's fsync, and
+/// short enough that a crash loses little.
+const DELIVERY_DELAY: Duration = Duration::from_millis(5);
+/// The most undelivered changes. A caller that makes more waits for a delivery.
+const OUTBOX_MAX: usize = 8 * CHANGES_PER_DELIVERY_MAX;
+/// The most names cached per delegation, at about 300 bytes each. The oldest directories are
+/// evicted.
+const NAMES_MAX: usize = 64 << 10;
+const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
+
+/// The delegation of the directory `root` and everything created below it.
+pub(crate) struct HeldDelegation {
+    meta: Meta,
+    pub(crate) root: InodeId,
+    /// The session that holds the delegation. The delegation ends with it.
+    pub(crate) session: SessionId,
+    state: Mutex<DelegationState>,
+    /// Held while a request is in progress, so that deliveries stay in order.
+    sending: tokio::sync::Mutex<()>,
+    /// The number of live [`ExpediteGuard`]s.
+    expedite_count: AtomicUsize,
+    expedited: Notify,
+    begun: BootInstant,
+    /// When the last answered poll was sent, in milliseconds since `begun`.
+    confirmed_ms: AtomicU64,
+    lost: Arc<LostChanges>,
+}
+
+struct DelegationState {
+    phase: Phase,
+    tree: DelegatedTree,
+    ids: Range<u64>,
+    /// A time of the shard and when it arrived. Estimates from it lag slightly, so a local change
+    /// is never dated later than its delivery.
+    clock: (Timestamp, BootInstant),
+    outbox: VecDeque<PendingChange>,
+    /// Undelivered attribute changes with their change numbers. They are applied again on top of
+    /// the result of an earlier commit.
+    pending_attrs: HashMap<InodeId, Vec<(u64, Timestamp, AttrChange)>>,
+    /// The number of changes so far. `answered_count` of them were answered or have failed.
+    change_count: u64,
+    answered_count: u64,
+    /// Whether a task is waiting to start the next delivery.
+    is_delivery_scheduled: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// No inode ids are reserved yet, and no call is answered locally.
+    New,
+    Active,
+    /// The delegation is recalled. Only commits are still accepted.
+    Recalled,
+    /// The last delivery, which returns the delegation, is in progress.
+    Returning,
+    /// The delegation is returned or lost.
+    Ended,
+}
+
+struct PendingChange {
+    delivered: Delivered,
+    answer: Option<oneshot::Sender<Committed>>,
+}
+
+/// The outcome of trying a change locally.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LocalOutcome<T> {
+    Done(T),
+    /// Inode ids must be reserved first.
+    NeedsIds,
+    /// The outbox is full and must be delivered first.
+    Full,
+    /// The caller must deliver the outbox and then send the change to the shard.
+    Remote,
+}
+
+impl HeldDelegation {
+    /// The delegation of a new directory, whose create request was sent at `begun`.
+    pub(crate) fn new(
+        meta: Meta,
+        attr: Attr,
+        session: SessionId,
+        begun: BootInstant,
+        lost: Arc<LostChanges>,
+    ) -> HeldDelegation {
+        let state = DelegationState {
+            phase: Phase::New,
+            clock: (attr.ctime, BootInstant::now()),
+            ids: 0..0,
+            outbox: VecDeque::new(),
+            pending_attrs: HashMap::new(),
+            change_count: 0,
+            answered_count: 0,
+            is_delivery_scheduled: false,
+            tree: DelegatedTree::new(attr.clone()),
+        };
+        HeldDelegation {
+            meta,
+            root: attr.inode,
+            session,
+            state: Mutex::new(state),
+            sending: tokio::sync::Mutex::default(),
+            expedite_count: AtomicUsize::new(0),
+            expedited: Notify::new(),
+            begun,
+            confirmed_ms: AtomicU64::new(0),
+            lost,
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, DelegationState> {
+        self.state.lock()
+    }
+
+    /// Locks the state, if calls may be answered from it.
+    fn lock_if_active(&self) -> Option<MutexGuard<'_, DelegationState>> {
+        let state = self.lock();
+        let since =
+            self.begun.elapsed().saturating_sub(Duration::from_millis(self.confirmed_ms.load(Ordering::Acquire)));
+        (state.phase == Phase::Active && since < TTL).then_some(state)
+    }
+
+    /// Whether calls are answered locally, while the shard keeps other clients out.
+    pub(crate) fn is_active(&self) -> bool {
+        self.lock_if_active().is_some()
+    }
+
+    /// Records that the shard answered a poll sent at `sent`.
+    pub(crate) fn confirm(&self, sent: BootInstant) {
+        let at = sent.saturating_duration_since(self.begun).as_millis() as u64;
+        self.confirmed_ms.fetch_max(at, Ordering::AcqRel);
+    }
+
+    /// Looks a name up locally. `None` if the shard must be asked.
+    pub(crate) fn lookup(&self, parent: InodeId, name: &FileName) -> Option<DelegatedLookup> {
+        self.lock_if_active()?.tree.lookup(parent, name)
+    }
+
+    /// The cached attributes of an inode.
+    pub(crate) fn attr(&self, inode: InodeId) -> Option<Attr> {
+        self.lock_if_active()?.tree.attr(inode).cloned()
+    }
+
+    /// A page of a cached directory. Entries lack the attributes that are not cached.
+    pub(crate) fn page(&self, directory: InodeId, request: &ReadDir) -> Option<DirectoryPage> {
+        self.lock_if_active()?.tree.page(directory, request)
+    }
+
+    /// Creates a name and an inode locally. EEXIST, EMLINK.
+    pub(crate) fn create(&self, create: &Create) -> Result<LocalOutcome<Attr>, Errno> {
+        if self.lock().phase == Phase::New {
+            return Ok(LocalOutcome::NeedsIds);
+        }
+        let Some(mut state) = self.lock_if_active().filter(|state| state.tree.has_directory(create.parent)) else {
+            return Ok(LocalOutcome::Remote);
+        };
+        if state.outbox.len() >= OUTBOX_MAX {
+            return Ok(LocalOutcome::Full);
+        }
+        if state.ids.is_empty() {
+            return Ok(LocalOutcome::NeedsIds);
+        }
+        let (inode, now) = (InodeId(state.ids.start), state.now());
+        let mut create = create.clone();
+        if let NewNode::Directory { slot } = &mut create.node {
+            *slot = self.root.slot();
+        }
+        let attr = state.tree.create(&create, inode, now)?;
+        state.ids.start += 1;
+        state.push(now, LocalChange::Create { create, inode }, None);
+        Ok(LocalOutcome::Done(attr))
+    }
+
+    /// Changes the attributes of a cached inode locally.
+    pub(crate) fn set(&self, inode: InodeId, change: &AttrChange) -> LocalOutcome<Attr> {
+        let Some(mut state) = self.lock_if_active() else { return LocalOutcome::Remote };
+        if state.outbox.len() >= OUTBOX_MAX {
+            return LocalOutcome::Full;
+        }
+        let now = state.now();
+        if state.tree.attr(inode).is_none() {
+            return LocalOutcome::Remote;
+        }
+        let Some(attr) = state.tree.set(inode, change, now) else { return LocalOutcome::Remote };
+        state.push(now, LocalChange::SetAttr { inode, change: *change }, None);
+        let number = state.change_count;
+        state.pending_attrs.entry(inode).or_default().push((number, now, *change));
+        LocalOutcome::Done(attr)
+    }
+
+    /// Queues a commit behind the earlier changes. Returns it if the delegation accepts no commits.
+    pub(crate) fn commit(&self, commit: Commit) -> Result<oneshot::Receiver<Committed>, Commit> {
+        let mut state = self.lock();
+        if matches!(state.phase, Phase::New | Phase::Returning | Phase::Ended) {
+            return Err(commit);
+        }
+        let (sender, answer) = oneshot::channel();
+        let now = state.now();
+        state.push(now, LocalChange::Commit(commit), Some(sender));
+        Ok(answer)
+    }
+
+    /// Reserves more inode ids. Returns false if that fails or the delegation has ended.
+    pub(crate) async fn reserve(&self) -> bool {
+        let _sending = Wait::Metadata.during(self.sending.lock()).await;
+        if !self.lock().ids.is_empty() {
+            return true;
+        }
+        let reserved = self.meta.reserve_inodes(self.root, INODES_PER_RESERVE_MAX).await;
+        let mut state = self.lock();
+        match reserved {
+            Ok(ids) if matches!(state.phase, Phase::New | Phase::Active) => {
+                state.ids = ids;
+                state.phase = Phase::Active;
+                true
+            }
+            Ok(_) => false,
+            Err(error) => {
+                tracing::debug!(directory = %self.root, %error, "cannot reserve inode ids for a delegation");
+                state.phase = if state.phase == Phase::New { Phase::Ended } else { state.phase };
+                false
+            }
+        }
+    }
+
+    /// Schedules a delivery after [`DELIVERY_DELAY`]. Call it after each change.
+    pub(crate) fn deliver_soon(self: &Arc<Self>) {
+        let idle = !std::mem::replace(&mut self.lock().is_delivery_scheduled, true);
+        if idle {
+            let delegation = self.clone();
+            tokio::spawn(async move {
+                let until = tokio::time::Instant::now() + DELIVERY_DELAY;
+                while !delegation.is_awaited()
+                    && tokio::time::timeout_at(until, delegation.expedited.notified()).await.is_ok()
+                {}
+                delegation.lock().is_delivery_scheduled = false;
+                delegation.send().await;
+            });
+        }
+    }
+
+    /// While the guard lives, commits are delivered without delay. Names still wait, because the
+    /// expected commit will carry them along.
+    pub(crate) fn expedite(self: &Arc<Self>) -> ExpediteGuard {
+        self.expedite_count.fetch_add(1, Ordering::AcqRel);
+        if self.is_awaited() {
+            self.expedited.notify_one();
+        }
+        ExpediteGuard(self.clone())
+    }
+
+    /// Whether a new commit must be delivered without delay.
+    pub(crate) fn is_expedited(&self) -> bool {
+        self.expedite_count.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether a caller waits for a commit that is still in the outbox.
+    fn is_awaited(&self) -> bool {
+        self.is_expedited() && self.lock().outbox.iter().rev().any(|pending| pending.answer.is_some())
+    }
+
+    /// Delivers all changes made before this call. Failures are recorded in [`LostChanges`].
+    pub(crate) async fn deliver(self: &Arc<Self>) {
+        if !self.is_delivered() {
+            // The delivery must finish even if the caller is dropped.
+            let delegation = self.clone();
+            detached(async move { delegation.send().await }).await;
+        }
+    }
+
+    /// Whether no change is waiting for the shard's answer.
+    pub(crate) fn is_delivered(&self) -> bool {
+        self.lock().is_delivered()
+    }
+
+    /// Sends batches until all changes made so far are answered.
+    async fn send(&self) {
+        let target_count = self.lock().change_count;
+        while self.lock().answered_count < target_count {
+            let _sending = Wait::Metadata.during(self.sending.lock()).await;
+            self.send_batch(false).await;
+        }
+    }
+
+    /// Sends one batch; the caller holds `sending`. With `ending`, the batch that empties the
+    /// outbox also returns the delegation. Returns whether this batch did so.
+    async fn send_batch(&self, ending: bool) -> bool {
+        let (batch, last) = {
+            let mut state = self.lock();
+            let batch = state.take_batch();
+            let last = ending && state.outbox.is_empty();
+            state.phase = if last { Phase::Returning } else { state.phase };
+            (batch, last)
+        };
+        if batch.is_empty() && !last {
+            return last;
+        }
+        let affected: Vec<_> = batch.iter().map(|pending| affected_inodes(&pending.delivered.change)).collect();
+        let (changes, answers): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|pending| (pending.delivered, pending.answer)).unzip();
+        let count = changes.len();
+        let result = self.meta.deliver(Delivery { directory: self.root, changes, last }).await;
+        let mut state = self.lock();
+        let first = state.answered_count + 1;
+        state.answered_count += count as u64;
+        match result {
+            Ok(replies) if replies.len() == count => {
+                for ((number, affected), (answer, reply)) in
+                    (first..).zip(affected).zip(answers.into_iter().zip(replies))
+                {
+                    if let Err(errno) = state.apply_reply(number, answer, reply) {
+                        self.lost.record(affected.into_iter().flatten(), &FsError::user(errno));
+                    }
+                }
+            }
+            answer => {
+                let error =
+                    answer.err().unwrap_or_else(|| FsError::bug("the replies do not match the delivered changes"));
+                self.lost.record(affected.into_iter().flatten().flatten(), &error);
+                state.fail_changes(answers, &error);
+                self.fail_outbox(&mut state, &error);
+            }
+        }
+        state.phase = if last { Phase::Ended } else { state.phase };
+        let answered_count = state.answered_count;
+        state
+            .pending_attrs
+            .retain(|_, pending_attrs| pending_attrs.last().is_some_and(|(number, _, _)| *number > answered_count));
+        last
+    }
+
+    /// Fails all queued changes, because no change may be applied after an earlier one was lost.
+    fn fail_outbox(&self, state: &mut DelegationState, error: &FsError) {
+        let rest = std::mem::take(&mut state.outbox);
+        self.lost.record(rest.iter().flat_map(|pending| affected_inodes(&pending.delivered.change)).flatten(), error);
+        state.answered_count += rest.len() as u64;
+        state.fail_changes(rest.into_iter().map(|pending| pending.answer).collect(), error);
+    }
+
+    /// Ends the delegation because its session has ended.
+    pub(crate) fn expire(&self) {
+        let mut state = self.lock();
+        if !matches!(state.phase, Phase::Returning | Phase::Ended) {
+            self.fail_outbox(&mut state, &FsError::unavailable("the session of this client has ended"));
+        }
+    }
+
+    /// Stops answering calls locally. Returns false if that had already stopped.
+    pub(crate) fn begin_recall(&self) -> bool {
+        let mut state = self.lock();
+        let first = matches!(state.phase, Phase::New | Phase::Active);
+        if first {
+            state.phase = Phase::Recalled;
+        }
+        first
+    }
+
+    /// Delivers all changes and gives the delegation back. Returns the inodes that were cached.
+    pub(crate) async fn give_back(&self) -> Vec<InodeId> {
+        let _sending = Wait::Metadata.during(self.sending.lock()).await;
+        while !self.send_batch(true).await {}
+        self.lock().tree.evict(self.root)
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.lock().phase == Phase::Ended
+    }
+
+    /// The number of local changes so far.
+    pub(crate) fn change_count(&self) -> u64 {
+        self.lock().change_count
+    }
+
+    /// Caches attributes that were requested after `change_count` changes. Invalidates them instead
+    /// if there has been another change since.
+    pub(crate) fn update_attr(&self, attr: &Attr, change_count: u64) {
+        let mut state = self.lock();
+        match state.change_count == change_count {
+            true => state.tree.update_attr(attr),
+            false => state.tree.invalidate_attr(attr.inode),
+        }
+    }
+
+    /// Caches the result of a commit that the shard applied after `change_count` changes.
+    pub(crate) fn record_commit(&self, change_count: u64, attr: &Attr) {
+        self.lock().record_commit(change_count, attr);
+    }
+
+    /// Updates the cached tree for a change that was sent directly to the shard.
+    pub(crate) fn update_tree<T>(&self, change: impl FnOnce(&mut DelegatedTree) -> T) -> T {
+        change(&mut self.lock().tree)
+    }
+
+    /// Evicts the whole tree if all changes are delivered. Returns the evicted inodes.
+    pub(crate) fn evict_all(&self) -> Vec<InodeId> {
+        let mut state = self.lock();
+        if state.is_delivered() { state.tree.evict(self.root) } else { Vec::new() }
+    }
+
+    /// Evicts the oldest directories if too many names are cached. Returns the evicted inodes.
+    pub(crate) fn shrink(&self) -> Vec<InodeId> {
+        let mut state = self.lock();
+        if state.tree.len() <= NAMES_MAX || !state.is_delivered() {
+            return Vec::new();
+        }
+        let mut evicted = Vec::new();
+        while state.tree.len() > NAMES_MAX / 2 {
+            // If only the root is left, evict the root.
+            let oldest = state.tree.oldest(self.root).unwrap_or(self.root);
+            evicted.extend(state.tree.evict(oldest));
+        }
+        evicted
+    }
+}
+
+impl DelegationState {
+    /// Estimates the shard's time: the directory's creation time plus the time elapsed since.
+    fn now(&self) -> Timestamp {
+        let (then, at) = self.clock;
+        clock::corrected(then.plus(at.elapsed()))
+    }
+
+    fn push(&mut self, time: Timestamp, change: LocalChange, answer: Option<oneshot::Sender<Committed>>) {
+        self.outbox.push_back(PendingChange { delivered: Delivered { time, change }, answer });
+        self.change_count += 1;
+    }
+
+    fn is_delivered(&self) -> bool {
+        self.answered_count == self.change_count
+    }
+
+    /// Takes as many changes from the outbox as fit into one delivery.
+    fn take_batch(&mut self) -> Vec<PendingChange> {
+        let mut bytes = 0;
+        let fits = |pending: &PendingChange| {
+            bytes += pending.delivered.encoded_bytes_max();
+            bytes <= ENTRY_BYTES_MAX / 2
+        };
+        let fitting = self.outbox.iter().take(CHANGES_PER_DELIVERY_MAX).map(fits).take_while(|fits| *fits).count();
+        let count = fitting.max(1).min(self.outbox.len());
+        self.outbox.drain(..count).collect()
+    }
+
+    /// Handles the reply to one change. Fails if it was refused and no caller waits for the reply.
+    fn apply_reply(
+        &mut self,
+        number: u64,
+        answer: Option<oneshot::Sender<Committed>>,
+        reply: Reply,
+    ) -> Result<(), Errno> {
+        match (answer, reply) {
+            (Some(answer), Reply::Committed(results)) => {
+                results.iter().flatten().for_each(|attr| self.record_commit(number, attr));
+                let _ = answer.send(Ok(results));
+            }
+            (Some(answer), Reply::Refused(errno)) => drop(answer.send(Err(FsError::user(errno)))),
+            (_, Reply::Refused(errno)) => {
+                // This happens only if the shard revoked a delegation that was not returned in
+                // time.
+                tracing::error!(%errno, "a delegated change is lost: its shard refused it");
+                return Err(errno);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Caches the attributes as of change `number`, then applies the later attribute changes again.
+    fn record_commit(&mut self, number: u64, attr: &Attr) {
+        self.tree.update_attr(attr);
+        for (_, time, change) in
+            self.pending_attrs.get(&attr.inode).into_iter().flatten().filter(|(set, _, _)| *set > number)
+        {
+            self.tree.set(attr.inode, change, *time);
+        }
+    }
+
+    fn fail_changes(&mut self, answers: Vec<Option<oneshot::Sender<Committed>>>, error: &FsError) {
+        if !answers.is_empty() {
+            tracing::error!(%error, changes = answers.len(), "delegated changes are lost: the delivery failed");
+        }
+        self.phase = Phase::Ended;
+        answers.into_iter().flatten().for_each(|answer| drop(answer.send(Err(error.clone()))));
+    }
+}
+
+/// See [`HeldDelegation::expedite`].
+pub(crate) struct ExpediteGuard(Arc<HeldDelegation>);
+
+impl Drop for ExpediteGuard {
+    fn drop(&mut self) {
+        self.0.expedite_count.fetch_sub(1, Ordering::AcqRel);
+    }
+}

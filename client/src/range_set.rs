@@ -1,0 +1,129 @@
+//! A set of byte offsets, stored as ranges.
+//!
+//! Invariant: ranges are not empty, do not overlap and do not touch, so equal sets have equal
+//! ranges.
+
+use std::collections::BTreeMap;
+
+/// Maps the start of each range to its end (exclusive).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RangeSet {
+    ranges: BTreeMap<u64, u64>,
+    bytes: u64,
+}
+
+impl RangeSet {
+    /// Adds `[from, to)`.
+    pub(crate) fn insert(&mut self, from: u64, to: u64) {
+        if from >= to {
+            return;
+        }
+        let (mut start, mut end) = (from, to);
+        while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
+            if e < start {
+                break;
+            }
+            if s <= start && e >= end {
+                return;
+            }
+            self.ranges.remove(&s);
+            self.bytes -= e - s;
+            start = start.min(s);
+            end = end.max(e);
+        }
+        self.ranges.insert(start, end);
+        self.bytes += end - start;
+    }
+
+    /// Removes `[from, to)`.
+    pub(crate) fn remove(&mut self, from: u64, to: u64) {
+        while let Some((&s, &e)) = self.ranges.range(..to).next_back() {
+            if e <= from || from >= to {
+                break;
+            }
+            self.ranges.remove(&s);
+            self.bytes -= e - s;
+            for (start, end) in [(s, e.min(from)), (s.max(to), e)] {
+                if start < end {
+                    self.ranges.insert(start, end);
+                    self.bytes += end - start;
+                }
+            }
+        }
+    }
+
+    /// The end of the range that contains `at`.
+    pub(crate) fn end_of(&self, at: u64) -> Option<u64> {
+        self.ranges.range(..=at).next_back().map(|(_, &e)| e).filter(|&e| e > at)
+    }
+
+    /// The start of the first range that starts after `at`.
+    pub(crate) fn next_start(&self, at: u64) -> Option<u64> {
+        self.ranges.range(at + 1..).next().map(|(&s, _)| s)
+    }
+
+    /// Whether all of `[from, to)` is in the set.
+    pub(crate) fn contains(&self, from: u64, to: u64) -> bool {
+        from >= to || self.end_of(from).is_some_and(|end| end >= to)
+    }
+
+    /// All ranges, ascending.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        self.ranges.iter().map(|(&s, &e)| (s, e))
+    }
+
+    /// The first byte in the set.
+    pub(crate) fn first(&self) -> Option<u64> {
+        self.ranges.keys().next().copied()
+    }
+
+    /// Number of ranges.
+    pub(crate) fn len(&self) -> usize {
+        self.ranges.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Bytes in the set.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_set_matches_a_bitmap() {
+        let mut seed = 7u64;
+        let mut random_below = |limit: u64| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (seed >> 33) % limit
+        };
+        for _ in 0..200 {
+            let mut set = RangeSet::default();
+            let mut reference = [false; 64];
+            for _ in 0..60 {
+                let from = random_below(64) as usize;
+                let to = from + random_below(65 - from as u64) as usize;
+                let add = random_below(2) == 0;
+                reference[from..to].fill(add);
+                match add {
+                    true => set.insert(from as u64, to as u64),
+                    false => set.remove(from as u64, to as u64),
+                }
+                let ranges: Vec<_> = set.iter().collect();
+                assert!(ranges.windows(2).all(|w| w[0].1 < w[1].0), "{ranges:?}");
+                assert_eq!(set.bytes(), reference.iter().filter(|b| **b).count() as u64);
+                for (at, is_member) in reference.iter().enumerate() {
+                    assert_eq!(set.end_of(at as u64).is_some(), *is_member, "{at} in {ranges:?}");
+                }
+                let next = (from + 1..64).find(|&i| reference[i] && !reference[i - 1]);
+                assert_eq!(set.next_start(from as u64), next.map(|n| n as u64));
+            }
+        }
+    }
+}

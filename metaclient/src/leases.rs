@@ -1,0 +1,211 @@
+//! The client leases that this client holds: the directories whose answers it may cache.
+//!
+//! An answer may be cached if the lease on its directory was held before the request was sent, and
+//! is still held. The leader recalls the lease before another client changes the directory.
+//!
+//! Not here: polling for recalls (`recall_loop.rs`), and the caches themselves.
+//!
+//! Invariants: a lease is invalid if its shard has not answered for [`DELEGATION_TTL_MS`]. A lease
+//! is ignored if a recall arrived while its request was in progress.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use dashmap::DashMap;
+use pando_types::limits::{DELEGATION_TTL_MS, LEASE_MS};
+use pando_types::{InodeId, ShardId};
+use parking_lot::Mutex;
+
+use crate::boot_clock::BootInstant;
+
+/// The most leases held, at about 50 bytes each. Further ones are ignored until some expire.
+const LEASES_MAX: usize = 256 << 10;
+/// The least time between two sweeps of a full table, because a sweep visits every lease.
+const SWEEP_PAUSE: Duration = Duration::from_secs(5);
+const LEASE: Duration = Duration::from_millis(LEASE_MS);
+const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
+
+/// A logical time that orders requests against the arrival of leases.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Moment(u64);
+
+impl Moment {
+    /// Before any lease.
+    pub const FIRST: Moment = Moment(0);
+
+    /// The following moment.
+    pub fn next(self) -> Moment {
+        Moment(self.0 + 1)
+    }
+}
+
+/// The table of leases, by directory.
+#[derive(Default)]
+pub struct HeldLeases {
+    clock: AtomicU64,
+    recall_count: AtomicU64,
+    held: DashMap<InodeId, HeldLease>,
+    swept: Mutex<Option<Instant>>,
+    /// For each shard, when the last answered poll was sent.
+    confirmed: DashMap<ShardId, BootInstant>,
+    enabled: AtomicBool,
+}
+
+struct HeldLease {
+    since: Moment,
+    renewed: Instant,
+}
+
+impl HeldLeases {
+    /// Makes the recall loops ask for leases.
+    pub(crate) fn enable(&self) {
+        self.enabled.store(true, Ordering::Release);
+    }
+
+    /// Whether this client asks for leases.
+    pub(crate) fn are_enabled(&self) -> bool {
+        self.enabled.load(Ordering::Acquire)
+    }
+
+    /// The current moment. Read it before sending a request whose answer is to be cached.
+    pub fn now(&self) -> Moment {
+        Moment(self.clock.load(Ordering::Acquire))
+    }
+
+    /// Returns a moment later than all that were read so far.
+    pub fn advance(&self) -> Moment {
+        Moment(self.clock.fetch_add(1, Ordering::AcqRel)).next()
+    }
+
+    /// Read this before sending a request, and pass it to [`HeldLeases::accept`] with the answer.
+    pub(crate) fn recall_count(&self) -> u64 {
+        self.recall_count.load(Ordering::Acquire)
+    }
+
+    /// Records the leases that came with an answer.
+    pub(crate) fn accept(&self, leases: &[InodeId], recall_count: u64) {
+        let now = Instant::now();
+        for directory in leases {
+            if self.held.contains_key(directory) || self.has_room(now) {
+                let mut held =
+                    self.held.entry(*directory).or_insert_with(|| HeldLease { since: self.advance(), renewed: now });
+                held.renewed = now;
+            }
+            // Check after the insert: a recall that this check misses removes the lease itself.
+            if self.recall_count() != recall_count {
+                self.held.remove(directory);
+            }
+        }
+    }
+
+    fn has_room(&self, now: Instant) -> bool {
+        if self.held.len() < LEASES_MAX {
+            return true;
+        }
+        let mut swept = self.swept.lock();
+        if swept.is_some_and(|at| now < at + SWEEP_PAUSE) {
+            return false;
+        }
+        *swept = Some(now);
+        drop(swept);
+        self.held.retain(|_, held| now.saturating_duration_since(held.renewed) < LEASE);
+        self.held.len() < LEASES_MAX
+    }
+
+    /// Whether an answer about a directory may be cached, if its request was sent after `since`.
+    pub(crate) fn covers(&self, directory: InodeId, shard: ShardId, since: Moment) -> bool {
+        let held = self.held.get(&directory).is_some_and(|held| held.since <= since && held.renewed.elapsed() < LEASE);
+        held && self.confirmed.get(&shard).is_some_and(|confirmed| confirmed.elapsed() < TTL)
+    }
+
+    /// Records that a shard answered a poll sent at `sent`, so its leases are still valid.
+    pub(crate) fn confirm(&self, shard: ShardId, sent: BootInstant) {
+        self.confirmed.insert(shard, sent);
+    }
+
+    /// Removes the leases on directories that other clients may now change.
+    pub fn remove(&self, directories: &[InodeId]) {
+        if directories.is_empty() {
+            return;
+        }
+        self.recall_count.fetch_add(1, Ordering::AcqRel);
+        for directory in directories {
+            self.held.remove(directory);
+        }
+    }
+
+    /// Removes all leases that a shard granted.
+    pub(crate) fn remove_shard(&self, shard: ShardId, shard_of: impl Fn(InodeId) -> ShardId) {
+        self.confirmed.remove(&shard);
+        self.recall_count.fetch_add(1, Ordering::AcqRel);
+        self.held.retain(|directory, _| shard_of(*directory) != shard);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIR: InodeId = InodeId(7);
+    const SHARD: ShardId = ShardId(0);
+
+    fn leased() -> HeldLeases {
+        let leases = HeldLeases::default();
+        leases.confirm(SHARD, BootInstant::now());
+        leases.accept(&[DIR], leases.recall_count());
+        leases
+    }
+
+    #[test]
+    fn lease_covers_only_later_requests() {
+        let leases = HeldLeases::default();
+        let before = leases.now();
+        leases.confirm(SHARD, BootInstant::now());
+        leases.accept(&[DIR], leases.recall_count());
+        assert!(!leases.covers(DIR, SHARD, before), "the request is older than the lease");
+        let since = leases.now();
+        assert!(leases.covers(DIR, SHARD, since) && !leases.covers(InodeId(8), SHARD, since));
+        leases.accept(&[DIR], leases.recall_count());
+        assert!(leases.covers(DIR, SHARD, since), "a renewal keeps the lease");
+        leases.remove(&[DIR]);
+        assert!(!leases.covers(DIR, SHARD, since));
+    }
+
+    #[test]
+    fn lease_that_arrives_after_its_recall_is_ignored() {
+        let leases = leased();
+        let sent = leases.recall_count();
+        leases.remove(&[DIR]);
+        leases.accept(&[DIR], sent);
+        assert!(!leases.covers(DIR, SHARD, leases.now()));
+    }
+
+    #[test]
+    fn leases_of_a_silent_shard_are_invalid() {
+        let leases = leased();
+        leases.confirm(SHARD, BootInstant::now().checked_sub(TTL).expect("the machine has run for some seconds"));
+        assert!(!leases.covers(DIR, SHARD, leases.now()));
+    }
+
+    #[test]
+    fn removing_a_shard_removes_its_leases() {
+        let leases = leased();
+        leases.remove_shard(SHARD, |_| SHARD);
+        assert!(!leases.covers(DIR, SHARD, leases.now()));
+        leases.confirm(SHARD, BootInstant::now());
+        assert!(!leases.covers(DIR, SHARD, leases.now()), "a later answer does not restore them");
+    }
+
+    #[test]
+    fn full_table_renews_its_leases_and_is_not_swept_for_every_answer() {
+        let (leases, renewed) = (HeldLeases::default(), Instant::now());
+        for inode in 0..LEASES_MAX as u64 {
+            leases.held.insert(InodeId(inode), HeldLease { since: Moment::FIRST, renewed });
+        }
+        leases.accept(&[DIR], leases.recall_count());
+        assert!(leases.held.get(&DIR).unwrap().renewed > renewed);
+        assert!(!leases.has_room(renewed + LEASE - SWEEP_PAUSE / 2));
+        assert!(!leases.has_room(renewed + LEASE), "the leases have expired, but no sweep is due");
+        assert!(leases.has_room(renewed + LEASE + SWEEP_PAUSE));
+    }
+}

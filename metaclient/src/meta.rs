@@ -1,0 +1,297 @@
+//! [`Meta`], with one async function per verb. This file has the verbs on names and attributes.
+//!
+//! Not here: open files, uncommitted bytes and caches (the crate `client`).
+//!
+//! Invariants: a change takes effect once, however often it is sent. A read sees every change that
+//! was acknowledged before. Every call ends within the policy's deadline.
+
+mod admin;
+pub mod clone;
+pub mod diff;
+mod file_locks;
+mod fragments;
+mod leases;
+mod remove;
+mod snapshots;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_rpc::Pool;
+use pando_types::caller::User;
+use pando_types::command::{CloneRange, Commit, Create, Rename, XattrMode};
+use pando_types::request::{
+    Answer, Content, DirectoryEntry, DirectoryPage, GetAttr, GetXattr, InodeQuery, InodeRef, ListXattr, Partial,
+    ReadContent, ReadDir, ReadLink, ReadParent,
+};
+use pando_types::{
+    Attr, Command, Errno, FileName, FsError, InodeId, SegmentId, ShardId, XattrName, command::AttrChange,
+};
+
+use crate::calls::Calls;
+use crate::connection::ClusterConnection;
+use crate::retry::RetryPolicy;
+use crate::snapshot_inodes::is_snapshot_inode;
+
+pub use crate::reply::{Renamed, Unlinked};
+
+/// The most attempts to look up a name that other clients keep replacing.
+const LOOKUPS_MAX: usize = 16;
+/// The most concurrent attribute requests for one page of a directory.
+const GETATTRS_MAX: usize = 32;
+
+/// A connection to the metadata servers of a cluster. Clones share it.
+///
+/// The methods that are hidden from this documentation serve `pando-client` and may change.
+#[derive(Clone)]
+pub struct Meta {
+    calls: Calls,
+}
+
+/// Each call fails with the errno that the system call should report, or with EIO if no server
+/// answered in time.
+impl Meta {
+    /// Connects to a cluster. `address` is a comma-separated list of `host:port`, of which one must
+    /// answer. Needs a tokio runtime.
+    pub fn connect(address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
+        Meta::connect_by(Pool::new(), address, policy)
+    }
+
+    /// Like [`Meta::connect`], using the connections of `pool`.
+    pub fn connect_by(pool: Pool, address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
+        Box::pin(async move {
+            let connection = Arc::new(ClusterConnection::open(pool, address, policy).await?);
+            Ok(Meta { calls: Calls { connection, user: None } })
+        })
+    }
+
+    /// The same connection, whose reads and changes tell the servers that `user` asks. This does
+    /// not check file permissions.
+    pub fn as_user(&self, user: User) -> Meta {
+        Meta { calls: Calls { connection: self.calls.connection.clone(), user: Some(user) } }
+    }
+
+    /// The attributes of a name's inode. ENOENT, ENOTDIR.
+    pub async fn lookup(&self, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
+        self.resolve_attr(|| self.lookup_in_fragment(parent, name)).await
+    }
+
+    /// Runs a request that finds an inode, and fetches the attributes if another shard has them.
+    async fn resolve_attr<F>(&self, ask: impl Fn() -> F) -> Result<Attr, FsError>
+    where
+        F: Future<Output = Result<InodeRef, FsError>>,
+    {
+        for _ in 0..LOOKUPS_MAX {
+            let inode = match ask().await? {
+                InodeRef::Elsewhere(inode) => inode,
+                InodeRef::Here(attr) => return Ok(attr),
+            };
+            match self.getattr(inode).await {
+                // The inode was removed or replaced between the two requests.
+                Err(error) if error.errno == Errno::ENOENT => {}
+                answer => return answer,
+            }
+        }
+        Err(FsError::unavailable("a name kept being replaced during its lookup"))
+    }
+
+    /// The attributes of an inode. ENOENT.
+    pub async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
+        match self.query(inode, GetAttr).await? {
+            Partial { own, fragments: Some(map) } => self.sum_fragment_attrs(inode, map, own).await,
+            Partial { own, fragments: None } => Ok(own),
+        }
+    }
+
+    /// A page of a regular file's content map, from `offset` (bytes) on.
+    pub async fn content(&self, inode: InodeId, offset: u64) -> Result<Content, FsError> {
+        self.query(inode, ReadContent { offset }).await
+    }
+
+    /// Up to `limit` entries of a directory in name order, starting after the name `after`. With
+    /// `plus`, the entries include attributes.
+    pub async fn readdir(
+        &self,
+        inode: InodeId,
+        after: Option<FileName>,
+        plus: bool,
+        limit: u32,
+    ) -> Result<DirectoryPage, FsError> {
+        self.list(inode, ReadDir { after, plus, limit }).await
+    }
+
+    /// Like [`Meta::readdir`], with the arguments in one value.
+    pub async fn list(&self, directory: InodeId, mut request: ReadDir) -> Result<DirectoryPage, FsError> {
+        loop {
+            let page = self.read_page(directory, &request).await?;
+            request.after = page.entries.last().map(|entry| entry.name.clone());
+            let page = if request.plus { self.fetch_missing_attrs(page).await? } else { page };
+            // Callers take an empty page for the end, so skip a page whose inodes are all gone.
+            if !page.entries.is_empty() || page.end || request.after.is_none() {
+                return Ok(page);
+            }
+        }
+    }
+
+    /// Fetches the attributes of inodes in other shards. Leaves out inodes that are gone.
+    async fn fetch_missing_attrs(&self, page: DirectoryPage) -> Result<DirectoryPage, FsError> {
+        let DirectoryPage { entries, end } = page;
+        let complete = stream::iter(entries).map(|mut entry| async move {
+            if entry.attr.is_none() {
+                entry.attr = match self.getattr(entry.inode).await {
+                    Err(error) if error.errno == Errno::ENOENT => return Ok::<_, FsError>(None),
+                    answer => Some(answer?),
+                };
+            }
+            Ok(Some(entry))
+        });
+        let entries: Vec<Option<DirectoryEntry>> = complete.buffered(GETATTRS_MAX).try_collect().await?;
+        Ok(DirectoryPage { entries: entries.into_iter().flatten().collect(), end })
+    }
+
+    /// Shares a byte range of one file with another, and returns the target's attributes. See
+    /// [`Command::CloneRange`] for the errors.
+    #[doc(hidden)]
+    pub async fn clone_range(&self, range: CloneRange) -> Result<Attr, FsError> {
+        let command = match self.decode_snapshot_inode(range.from) {
+            Some((generation, from)) => Command::ClonePast { generation, range: CloneRange { from, ..range } },
+            None => Command::CloneRange(range),
+        };
+        self.calls.change(range.to.slot(), command).await
+    }
+
+    /// A symbolic link's target. EINVAL for anything else.
+    pub async fn readlink(&self, inode: InodeId) -> Result<Vec<u8>, FsError> {
+        self.query(inode, ReadLink).await
+    }
+
+    /// An extended attribute. ENODATA.
+    pub async fn getxattr(&self, inode: InodeId, name: &XattrName) -> Result<Vec<u8>, FsError> {
+        self.query(inode, GetXattr { name: name.clone() }).await
+    }
+
+    /// Names of the extended attributes.
+    pub async fn listxattr(&self, inode: InodeId) -> Result<Vec<XattrName>, FsError> {
+        self.query(inode, ListXattr).await
+    }
+
+    /// The parent of a directory. The root is its own parent.
+    pub async fn parent(&self, inode: InodeId) -> Result<Attr, FsError> {
+        self.resolve_attr(|| self.query(inode, ReadParent)).await
+    }
+
+    /// Creates a name and an inode. EEXIST, ENOENT, ENOTDIR.
+    pub async fn create(&self, create: Create) -> Result<Attr, FsError> {
+        self.change_names(Command::Create(create)).await
+    }
+
+    /// Removes a name. `unheld` is an inode that this client does not have open: if the name refers
+    /// to it, the server does not keep it as an orphan for this client. ENOENT, EISDIR.
+    pub async fn unlink(&self, parent: InodeId, name: &FileName, unheld: Option<InodeId>) -> Result<Unlinked, FsError> {
+        self.change_names(Command::Unlink { parent, name: name.clone(), unheld }).await
+    }
+
+    /// Removes an empty directory. ENOTEMPTY, ENOTDIR.
+    pub async fn rmdir(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
+        self.change_names(Command::Rmdir { parent, name: name.clone() }).await
+    }
+
+    /// Moves a name.
+    pub async fn rename(&self, rename: Rename) -> Result<Renamed, FsError> {
+        self.change_names(Command::Rename(rename)).await
+    }
+
+    /// Creates a hard link. EEXIST, EMLINK, EPERM for a directory.
+    pub async fn link(&self, target: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
+        let command = Command::Link { inode: target, parent, name: name.clone() };
+        self.change_names(command).await
+    }
+
+    /// Changes attributes, and the size (bytes) if given.
+    pub async fn setattr(&self, target: InodeId, change: AttrChange, size: Option<u64>) -> Result<Attr, FsError> {
+        match self.calls.change(target.slot(), Command::SetAttr { inode: target, change, size }).await? {
+            // The attributes of a fragmented directory must be gathered from its fragments.
+            None => self.getattr(target).await,
+            Some(attr) => Ok(attr),
+        }
+    }
+
+    /// Makes stored bytes part of files. Returns one result per file. All files and segments must
+    /// belong to one shard.
+    ///
+    /// Fails with EIO if the session that wrote the segments has ended, because they may have been
+    /// collected.
+    pub async fn commit(&self, commit: Commit) -> Result<Vec<Result<Attr, Errno>>, FsError> {
+        let Some(slot) = commit.files.first().map(|f| f.inode.slot()) else { return Ok(Vec::new()) };
+        self.calls.change(slot, Command::Commit(commit)).await
+    }
+
+    /// Sets an extended attribute. EEXIST, ENODATA by `mode`.
+    pub async fn setxattr(
+        &self,
+        inode: InodeId,
+        name: &XattrName,
+        value: Vec<u8>,
+        mode: XattrMode,
+    ) -> Result<(), FsError> {
+        self.calls.change(inode.slot(), Command::SetXattr { inode, name: name.clone(), value, mode }).await
+    }
+
+    /// Removes an extended attribute. ENODATA.
+    pub async fn removexattr(&self, inode: InodeId, name: &XattrName) -> Result<(), FsError> {
+        self.calls.change(inode.slot(), Command::RemoveXattr { inode, name: name.clone() }).await
+    }
+
+    /// Reports that these orphans, all of one shard, are no longer open.
+    pub async fn release_orphans(&self, inodes: Vec<InodeId>) -> Result<(), FsError> {
+        let Some(slot) = inodes.first().map(|i| i.slot()) else { return Ok(()) };
+        self.calls.change(slot, Command::ReleaseOrphans { inodes }).await
+    }
+
+    /// Allocates the id of a segment that will be committed to files in the slot of `inode`.
+    pub async fn segment_id(&self, inode: InodeId) -> Result<SegmentId, FsError> {
+        let deadline = self.connection().deadline();
+        Ok(self.calls.session(inode.slot(), deadline).await?.segment_id(inode.slot()))
+    }
+
+    /// Whether a directory is known to be fragmented.
+    #[doc(hidden)]
+    pub fn is_fragmented(&self, directory: InodeId) -> bool {
+        self.connection().fragments.has(directory)
+    }
+
+    /// The shard that holds an inode, according to the cached shard map.
+    pub fn shard(&self, inode: InodeId) -> ShardId {
+        self.connection().router.shard(inode.slot())
+    }
+
+    /// Ends the session. Changes made afterwards open a new one.
+    pub fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.calls.close_session())
+    }
+
+    /// Ends the session of the previous process that used this file, and records this client's
+    /// sessions there. Call it before the first change.
+    #[doc(hidden)]
+    pub async fn use_session_file(&self, path: &Path) {
+        self.calls.use_session_file(path).await;
+    }
+
+    fn connection(&self) -> &ClusterConnection {
+        &self.calls.connection
+    }
+
+    /// Runs a query on a live inode, an inode in a snapshot, or a `.snap` directory.
+    async fn query<Q: InodeQuery>(&self, inode: InodeId, query: Q) -> Result<Q::Answer, FsError> {
+        Q::Answer::from_response(match is_snapshot_inode(inode) {
+            true => self.read_snapshot_inode(inode, query.into()).await?,
+            false => self.calls.send(inode.slot(), query.of(inode).into()).await?,
+        })
+    }
+}
+
+#[cfg(test)]
+#[path = "meta/meta_test.rs"]
+mod tests;

@@ -1,0 +1,214 @@
+//! Sends one request until it is answered. Only this file decides which errors are retried.
+//!
+//! Not here: op ids (`session.rs`), choosing the server (`router.rs`).
+//!
+//! Invariants: a change keeps its op id in every attempt. No call outlives its deadline. A stale
+//! session is reported together with whether an earlier attempt may have been applied.
+
+use std::collections::BTreeSet;
+use std::collections::hash_map::RandomState;
+use std::hash::{BuildHasher, Hasher};
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use pando_metrics::{CLIENT, Wait, note_op_id, request_kind};
+use pando_rpc::RpcError;
+use pando_types::request::{RequestMessage, Response};
+use pando_types::{ErrorKind, FsError, Reply, SlotId};
+
+use crate::leases::HeldLeases;
+use crate::router::Router;
+
+/// How long and how often to try.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetryPolicy {
+    /// A call gives up after this long, with EIO.
+    pub deadline: Duration,
+    /// An attempt times out after this long and is repeated.
+    pub attempt: Duration,
+    /// The wait after the first failed attempt. It doubles with each further failure.
+    pub backoff_first: Duration,
+    /// The longest wait between two attempts.
+    pub backoff_max: Duration,
+}
+
+impl Default for RetryPolicy {
+    /// 30 s covers an election or a server restart; a longer outage should reach the application. A
+    /// silent server is abandoned after 3 s. No backoff is longer than an election.
+    fn default() -> RetryPolicy {
+        RetryPolicy {
+            deadline: Duration::from_secs(30),
+            attempt: Duration::from_secs(3),
+            backoff_first: Duration::from_millis(5),
+            backoff_max: Duration::from_millis(200),
+        }
+    }
+}
+
+/// Redirects that are followed without a wait. More of them mean that the servers disagree.
+const REDIRECTS_AT_ONCE: u32 = 3;
+
+/// Why a call has no answer.
+#[derive(Debug)]
+pub(crate) enum CallFailure {
+    /// The session has ended. `may_be_applied`: an earlier attempt may have taken effect.
+    Stale { may_be_applied: bool, error: FsError },
+    /// Any other error. The caller must not retry.
+    Error(FsError),
+}
+
+impl From<CallFailure> for FsError {
+    fn from(failure: CallFailure) -> FsError {
+        match failure {
+            CallFailure::Stale { error, .. } | CallFailure::Error(error) => error,
+        }
+    }
+}
+
+/// The next step after an attempt.
+enum NextStep {
+    Return(Result<Response, CallFailure>),
+    Again,
+    After(Duration, String),
+}
+
+/// Sends a request to the leader of the slot's shard until it is answered or `deadline` has passed.
+pub(crate) fn call<'a>(
+    (router, leases): (&'a Router, &'a HeldLeases),
+    slot: SlotId,
+    message: &'a mut RequestMessage,
+    policy: &'a RetryPolicy,
+    deadline: Instant,
+) -> BoxFuture<'a, Result<Response, CallFailure>> {
+    Box::pin(Wait::Metadata.during(async move {
+        note_op_id(&message.request);
+        let mut attempts = Attempts { may_be_applied: false, failed: 0, redirects: 0, foreign_servers: BTreeSet::new() };
+        loop {
+            let address = router.address(slot);
+            message.cluster = router.cluster();
+            message.epoch = router.epoch();
+            message.generation = router.generation();
+            let sent = Instant::now();
+            let left = deadline.saturating_duration_since(sent);
+            let recall_count = leases.recall_count();
+            let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
+                Ok(answer) => {
+                    router.observe_generation(answer.generation);
+                    crate::clock::observe(answer.time, sent);
+                    leases.accept(&answer.leases, recall_count);
+                    router.mark_reachable(&address);
+                    attempts.after_answer(router, slot, &address, answer.result, policy)
+                }
+                Err(error) => attempts.after_rpc_error(router, slot, &address, error, policy),
+            };
+            if let Some(kind) = request_kind(&message.request) {
+                CLIENT.metadata_calls.add(kind, sent.elapsed());
+                CLIENT.metadata_retries.inc_by(u64::from(matches!(next, NextStep::After(..))));
+            }
+            message.request.mark_as_retry();
+            match next {
+                NextStep::Return(result) => return result,
+                NextStep::Again => {}
+                NextStep::After(wait, reason) => {
+                    if Instant::now() + wait >= deadline {
+                        return Err(CallFailure::Error(FsError::unavailable(format!(
+                            "no answer from the metadata server at {address} in time ({reason}); `pando status` shows which nodes are alive"
+                        ))));
+                    }
+                    tokio::time::sleep(wait).await;
+                }
+            }
+        }
+    }))
+}
+
+/// The history of one call's attempts.
+struct Attempts {
+    may_be_applied: bool,
+    failed: u32,
+    redirects: u32,
+    /// Addresses of servers that turned out to belong to another cluster.
+    foreign_servers: BTreeSet<String>,
+}
+
+impl Attempts {
+    fn after_answer(
+        &mut self,
+        router: &Router,
+        slot: SlotId,
+        address: &str,
+        result: Result<Response, FsError>,
+        policy: &RetryPolicy,
+    ) -> NextStep {
+        let error = match result {
+            Ok(Response::Reply(Reply::Stale)) => FsError::stale("the session of this client has ended"),
+            Ok(response) => return NextStep::Return(Ok(response)),
+            Err(error) => error,
+        };
+        match error.kind {
+            ErrorKind::OtherCluster if self.note_foreign_server(router, address) => {
+                router.mark_unreachable(slot, address, &error.detail);
+                NextStep::After(self.backoff(policy), error.detail)
+            }
+            ErrorKind::User | ErrorKind::Corrupt | ErrorKind::Bug | ErrorKind::OtherCluster => {
+                NextStep::Return(Err(CallFailure::Error(error)))
+            }
+            ErrorKind::Stale => {
+                NextStep::Return(Err(CallFailure::Stale { may_be_applied: self.may_be_applied, error }))
+            }
+            ErrorKind::Throttled(after_ms) => NextStep::After(Duration::from_millis(after_ms.max(1)), error.detail),
+            ErrorKind::Redirect(map) => {
+                router.adopt(*map);
+                self.redirects += 1;
+                if self.redirects <= REDIRECTS_AT_ONCE && router.address(slot) != address {
+                    return NextStep::Again;
+                }
+                // This server does not know the leader. Another one may.
+                router.try_next_server(slot, address);
+                NextStep::After(self.backoff(policy), error.detail)
+            }
+            ErrorKind::Unavailable => {
+                self.may_be_applied = true;
+                router.try_next_server(slot, address);
+                NextStep::After(self.backoff(policy), error.detail)
+            }
+        }
+    }
+
+    fn after_rpc_error(
+        &mut self,
+        router: &Router,
+        slot: SlotId,
+        address: &str,
+        error: RpcError,
+        policy: &RetryPolicy,
+    ) -> NextStep {
+        self.may_be_applied |= !matches!(error, RpcError::Connect { .. } | RpcError::Untrusted { .. });
+        let untrusted = matches!(error, RpcError::Untrusted { .. });
+        let error = FsError::from(error);
+        // Retrying does not fix a bad certificate. But a client that was accepted before keeps
+        // looking for a node that accepts it.
+        if untrusted && router.has_tried_all_seeds(self.failed as usize + 1) {
+            return NextStep::Return(Err(CallFailure::Error(error)));
+        }
+        if error.kind != ErrorKind::Unavailable {
+            return NextStep::Return(Err(CallFailure::Error(error)));
+        }
+        router.mark_unreachable(slot, address, &error.detail);
+        NextStep::After(self.backoff(policy), error.detail)
+    }
+
+    /// Records a server of another cluster. Returns whether any other server is left to try.
+    fn note_foreign_server(&mut self, router: &Router, address: &str) -> bool {
+        self.foreign_servers.insert(address.to_owned());
+        self.foreign_servers.len() < router.server_count()
+    }
+
+    /// Exponential backoff, scaled to a random 50 to 100 %, so that clients do not retry together.
+    fn backoff(&mut self, policy: &RetryPolicy) -> Duration {
+        let full = policy.backoff_first.saturating_mul(1 << self.failed.min(16)).min(policy.backoff_max);
+        self.failed += 1;
+        let random = RandomState::new().build_hasher().finish() % 512;
+        full * (512 + random as u32) / 1024
+    }
+}

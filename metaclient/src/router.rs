@@ -1,0 +1,325 @@
+//! Routes a request: slot -> shard -> address of the presumed leader.
+//!
+//! Not here: retrying. Invariants: the map's epoch never decreases. A wrong guess costs a redirect,
+//! and never causes a wrong answer.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use dashmap::DashSet;
+use pando_rpc::Pool;
+use pando_types::epoch::{Generation, MapEpoch};
+use pando_types::shard_map::{ClusterTag, ShardMap};
+use pando_types::{NodeId, ShardId, SlotId};
+use parking_lot::RwLock;
+
+/// The routing state of a client.
+pub(crate) struct Router {
+    pool: Pool,
+    /// The configured addresses. They are used until there is a map, and if no replica answers.
+    seeds: Vec<String>,
+    /// The index of the current seed, modulo their number.
+    seed: AtomicUsize,
+    table: RwLock<RoutingTable>,
+    generation: AtomicU64,
+    /// The servers whose last attempt failed, so that each outage of a server is logged once.
+    unreachable: DashSet<String>,
+}
+
+#[derive(Default)]
+struct RoutingTable {
+    map: Option<ShardMap>,
+    /// The server to try for each shard whose leader in the map failed or is unknown.
+    choice: HashMap<ShardId, Choice>,
+    /// Leaders that failed to answer. A map of the same epoch that still names them is outdated.
+    failed: HashMap<ShardId, NodeId>,
+}
+
+/// A server to try. The replicas are tried in the map's order, then a seed.
+#[derive(Clone, Copy)]
+enum Choice {
+    Replica(NodeId),
+    Seed,
+}
+
+impl Router {
+    /// `seeds` must not be empty.
+    pub(crate) fn new<'a>(seeds: impl IntoIterator<Item = &'a str>, pool: Pool) -> Router {
+        Router {
+            pool,
+            seeds: seeds.into_iter().map(|seed| seed.trim().to_owned()).collect(),
+            seed: AtomicUsize::new(0),
+            table: RwLock::default(),
+            generation: AtomicU64::new(Generation::FIRST.0),
+            unreachable: DashSet::new(),
+        }
+    }
+
+    pub(crate) fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    pub(crate) fn seeds(&self) -> &[String] {
+        &self.seeds
+    }
+
+    /// The number of distinct addresses among the seeds and in the map.
+    pub(crate) fn server_count(&self) -> usize {
+        let mut all: BTreeSet<String> = self.seeds.iter().cloned().collect();
+        self.read(|table| all.extend(table.map.iter().flat_map(|map| &map.nodes).map(|node| node.address.clone())));
+        all.len()
+    }
+
+    /// Whether no server has ever sent a map, and `failed` attempts have covered all seeds.
+    pub(crate) fn has_tried_all_seeds(&self, failed: usize) -> bool {
+        self.read(|t| t.map.is_none()) && failed >= self.seeds.len()
+    }
+
+    /// Epoch of the map in use; 0 before there is one.
+    pub(crate) fn epoch(&self) -> MapEpoch {
+        self.read(|t| t.map.as_ref().map_or(MapEpoch(0), |m| m.epoch))
+    }
+
+    /// The cluster of the map in use; unknown before there is a map.
+    pub(crate) fn cluster(&self) -> ClusterTag {
+        self.read(|t| t.map.as_ref().map_or(ClusterTag::UNKNOWN, |m| m.cluster))
+    }
+
+    /// Highest generation seen.
+    pub(crate) fn generation(&self) -> Generation {
+        Generation(self.generation.load(Ordering::Relaxed))
+    }
+
+    /// Records the generation that an answer carried.
+    pub(crate) fn observe_generation(&self, generation: Generation) {
+        self.generation.fetch_max(generation.0, Ordering::Relaxed);
+    }
+
+    /// The shard that owns a slot; shard 0 before there is a map.
+    pub(crate) fn shard(&self, slot: SlotId) -> ShardId {
+        self.read(|t| t.map.as_ref().and_then(|m| m.shard_of(slot)).map_or(ShardId(0), |s| s.id))
+    }
+
+    /// Every shard, with one of its slots; shard 0 before there is a map.
+    pub(crate) fn shards(&self) -> Vec<(ShardId, SlotId)> {
+        let mut shards: Vec<(ShardId, SlotId)> = self.read(|t| {
+            t.map
+                .as_ref()
+                .map_or(vec![(ShardId(0), SlotId(0))], |m| m.ranges.iter().map(|r| (r.shard, r.first)).collect())
+        });
+        shards.sort_unstable();
+        shards.dedup_by_key(|(shard, _)| *shard);
+        shards
+    }
+
+    /// The comma-separated addresses of all nodes.
+    pub(crate) fn addresses(&self) -> String {
+        let all = |map: &ShardMap| map.nodes.iter().map(|node| node.address.clone()).collect::<Vec<_>>().join(",");
+        self.read(|table| table.map.as_ref().map(all)).unwrap_or_else(|| self.seeds.join(","))
+    }
+
+    /// The server to ask about a slot.
+    pub(crate) fn address(&self, slot: SlotId) -> String {
+        self.read(|table| {
+            let map = table.map.as_ref()?;
+            let shard = map.shard_of(slot)?;
+            let node = match table.choice.get(&shard.id) {
+                Some(Choice::Seed) => return None,
+                Some(Choice::Replica(node)) => *node,
+                None => shard.leader.or_else(|| shard.replicas.first().copied())?,
+            };
+            map.address_of(node).map(str::to_owned)
+        })
+        .unwrap_or_else(|| self.seeds[self.seed.load(Ordering::Relaxed) % self.seeds.len()].clone())
+    }
+
+    /// Uses a map that a server sent. Returns false if the map is invalid, is older than the one in
+    /// use, or belongs to another cluster.
+    pub(crate) fn adopt(&self, mut map: ShardMap) -> bool {
+        if let Err(problem) = map.validate() {
+            tracing::warn!(problem, "ignoring a shard map from a server");
+            return false;
+        }
+        let mut table = self.table.write();
+        if table.map.as_ref().is_some_and(|m| m.epoch > map.epoch || m.cluster != map.cluster) {
+            return false;
+        }
+        // A server knows only the leaders of its own replicas. Keep the other known leaders.
+        for shard in map.shards.iter_mut().filter(|shard| shard.leader.is_none()) {
+            let known = table.map.as_ref().and_then(|known| leader_of(known, shard.id));
+            shard.leader = known.filter(|leader| shard.replicas.contains(leader));
+        }
+        let is_same_epoch = table.map.as_ref().is_some_and(|m| m.epoch == map.epoch);
+        let RoutingTable { choice, failed, .. } = &mut *table;
+        let names_failed_leader =
+            |id: ShardId| is_same_epoch && failed.contains_key(&id) && failed.get(&id).copied() == leader_of(&map, id);
+        choice.retain(|id, _| names_failed_leader(*id));
+        failed.retain(|id, _| choice.contains_key(id));
+        table.map = Some(map);
+        true
+    }
+
+    /// Records that a server answered, and logs the end of its outage.
+    pub(crate) fn mark_reachable(&self, address: &str) {
+        if self.unreachable.contains(address) && self.unreachable.remove(address).is_some() {
+            tracing::warn!(address, "the metadata server answers again");
+        }
+    }
+
+    /// Logs that a server cannot be reached, and moves on to the next one.
+    pub(crate) fn mark_unreachable(&self, slot: SlotId, address: &str, reason: &str) {
+        if self.unreachable.insert(address.to_owned()) {
+            tracing::warn!(address, reason, "the metadata server does not answer; retrying, with the others too");
+        }
+        self.try_next_server(slot, address);
+    }
+
+    /// Moves on after `address` failed for a slot: to the shard's next replica, then to a seed,
+    /// then to the first replica again.
+    pub(crate) fn try_next_server(&self, slot: SlotId, address: &str) {
+        if self.address(slot) != address {
+            return; // another request has moved on already
+        }
+        let mut guard = self.table.write();
+        let table = &mut *guard;
+        let Some(shard) = table.map.as_ref().and_then(|m| m.shard_of(slot)) else {
+            self.seed.fetch_add(1, Ordering::Relaxed);
+            return;
+        };
+        if matches!(table.choice.get(&shard.id), Some(Choice::Seed)) {
+            self.seed.fetch_add(1, Ordering::Relaxed);
+        }
+        let next = match table.choice.get(&shard.id).copied() {
+            Some(Choice::Seed) => shard.replicas.first().copied(),
+            Some(Choice::Replica(current)) => next_replica(&shard.replicas, current),
+            None => {
+                shard.leader.map_or(shard.replicas.get(1).copied(), |current| next_replica(&shard.replicas, current))
+            }
+        };
+        if let (None, Some(leader)) = (table.choice.get(&shard.id), shard.leader) {
+            table.failed.insert(shard.id, leader);
+        }
+        table.choice.insert(shard.id, next.map_or(Choice::Seed, Choice::Replica));
+    }
+
+    fn read<T>(&self, visit: impl FnOnce(&RoutingTable) -> T) -> T {
+        visit(&self.table.read())
+    }
+}
+
+fn leader_of(map: &ShardMap, shard: ShardId) -> Option<NodeId> {
+    map.shard(shard)?.leader
+}
+
+/// The replica after this one, if it is not the last.
+fn next_replica(replicas: &[NodeId], current: NodeId) -> Option<NodeId> {
+    let at = replicas.iter().position(|n| *n == current)?;
+    replicas.get(at + 1).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pando_types::shard_map::{Labels, Node};
+
+    fn three_replicas() -> ShardMap {
+        let mut map = ShardMap::single(NodeId(1), "a:1".into());
+        map.next_node = NodeId(4);
+        for (id, address) in [(2, "b:1"), (3, "c:1")] {
+            let (id, labels) = (NodeId(id), Labels::default());
+            map.nodes.push(Node { id, address: address.into(), labels, draining: false });
+            let NodeId(id) = id;
+            map.shards[0].replicas.push(NodeId(id));
+        }
+        map
+    }
+
+    #[test]
+    fn every_replica_and_the_seed_are_asked_in_turn() {
+        let router = Router::new(["seed:1"], Pool::new());
+        let slot = SlotId(7);
+        assert_eq!(router.address(slot), "seed:1");
+        assert!(router.adopt(three_replicas()));
+        let mut asked = Vec::new();
+        for _ in 0..5 {
+            let address = router.address(slot);
+            router.try_next_server(slot, &address);
+            asked.push(address);
+        }
+        assert_eq!(asked, ["a:1", "b:1", "c:1", "seed:1", "a:1"]);
+    }
+
+    #[test]
+    fn failure_seen_by_many_requests_skips_one_server() {
+        let router = Router::new(["seed:1"], Pool::new());
+        router.adopt(three_replicas());
+        for _ in 0..3 {
+            router.try_next_server(SlotId(0), "a:1");
+        }
+        assert_eq!(router.address(SlotId(0)), "b:1");
+    }
+
+    #[test]
+    fn without_a_map_the_seeds_are_asked_in_turn() {
+        let router = Router::new("a:1, b:1".split(','), Pool::new());
+        let mut asked = Vec::new();
+        for _ in 0..3 {
+            let address = router.address(SlotId(0));
+            router.try_next_server(SlotId(0), &address);
+            asked.push(address);
+        }
+        assert_eq!(asked, ["a:1", "b:1", "a:1"]);
+        assert!(!router.has_tried_all_seeds(1) && router.has_tried_all_seeds(2) && router.server_count() == 2);
+        router.adopt(three_replicas());
+        assert!(!router.has_tried_all_seeds(9), "a server has accepted this client");
+    }
+
+    /// An outdated server keeps naming the dead leader. The client must still try the others.
+    #[test]
+    fn outdated_map_does_not_restore_a_failed_leader() {
+        let router = Router::new(["seed:1"], Pool::new());
+        let led_by = |leader| three_replicas().led_by(ShardId(0), Some(NodeId(leader)));
+        assert!(router.adopt(led_by(3)));
+        let mut asked = Vec::new();
+        for _ in 0..4 {
+            let address = router.address(SlotId(0));
+            router.try_next_server(SlotId(0), &address);
+            router.adopt(led_by(3));
+            asked.push(address);
+        }
+        assert_eq!(asked, ["c:1", "seed:1", "a:1", "b:1"]);
+        router.adopt(led_by(2));
+        assert_eq!(router.address(SlotId(0)), "b:1", "a new leader is used");
+    }
+
+    #[test]
+    fn map_without_a_leader_keeps_the_known_leader() {
+        let router = Router::new(["seed:1"], Pool::new());
+        router.adopt(three_replicas().led_by(ShardId(0), Some(NodeId(3))));
+        router.adopt(three_replicas().led_by(ShardId(0), None));
+        assert_eq!(router.address(SlotId(0)), "c:1");
+        let mut moved = three_replicas().led_by(ShardId(0), None);
+        moved.epoch = MapEpoch(7);
+        moved.shards[0].replicas.pop();
+        router.adopt(moved);
+        assert_eq!(router.address(SlotId(0)), "a:1", "the old leader has no replica");
+    }
+
+    #[test]
+    fn older_foreign_and_invalid_maps_are_ignored() {
+        let router = Router::new(["seed:1"], Pool::new());
+        let mut new = three_replicas();
+        new.epoch = MapEpoch(5);
+        new.shards[0].leader = Some(NodeId(3));
+        assert!(router.adopt(new));
+        assert!(!router.adopt(three_replicas()));
+        assert_eq!(router.address(SlotId(0)), "c:1");
+        let mut others = three_replicas();
+        (others.epoch, others.cluster) = (MapEpoch(9), ClusterTag::of("another"));
+        assert!(!router.adopt(others));
+        let mut broken = three_replicas();
+        broken.epoch = MapEpoch(9);
+        broken.ranges.clear();
+        assert!(!router.adopt(broken));
+    }
+}

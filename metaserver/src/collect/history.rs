@@ -1,0 +1,134 @@
+//! Drops the history that no snapshot needs, such as that of deleted snapshots.
+//!
+//! Two ranges of generations are scanned: from a deleted snapshot to the next one that covers its
+//! directory, and from the newest snapshot on, for changes outside all snapshot directories. Not
+//! here: deciding whether a record is needed (engine).
+
+use std::time::Duration;
+
+use pando_engine::read;
+use pando_types::{Command, FsError, Generation, InodeId, Snapshot, Snapshots};
+use tokio::time::Instant;
+
+use crate::replica::Replica;
+use crate::tasks::Pace;
+
+/// The most records that one command drops.
+const RECORDS_PER_BATCH: usize = 1000;
+/// Needed records are scanned repeatedly, so wait this many times a scan's duration before the
+/// next.
+const RESCAN_FACTOR: u32 = 20;
+
+/// A finished scan, with the snapshots that existed at its start.
+#[derive(Clone)]
+pub(super) struct HistoryScan {
+    snapshots: Snapshots,
+    /// When to scan the changes since the newest snapshot again.
+    rescan_at: Instant,
+}
+
+/// Drops unused history; in the background at most `rate` records per second. Without a previous
+/// scan in `before`, all history is scanned.
+pub(super) async fn collect(
+    replica: &Replica,
+    before: Option<HistoryScan>,
+    (pace, rate): (Pace, u32),
+) -> Result<HistoryScan, FsError> {
+    let id = replica.shard;
+    let snapshots = replica.read(|view| read::snapshots(view, id)).await?;
+    let is_due = pace == Pace::Now || before.as_ref().is_none_or(|last_scan| last_scan.rescan_at <= Instant::now());
+    let mut took = Duration::ZERO;
+    for range in ranges(before.as_ref().map(|last_scan| &last_scan.snapshots), &snapshots, is_due) {
+        let mut cursor: Option<Vec<u8>> = None;
+        loop {
+            let (begun, from) = (Instant::now(), cursor.take());
+            let scan = replica
+                .read_long(move |view| read::unneeded_history(view, id, range, from.as_deref(), RECORDS_PER_BATCH));
+            let (records, next_cursor) = scan.await?;
+            took += begun.elapsed();
+            let duration_min = Duration::from_secs(1).mul_f64(records.len() as f64 / f64::from(rate));
+            if !records.is_empty() {
+                replica.proposer.propose_own(Command::DropHistory { records }).await?;
+            }
+            cursor = next_cursor;
+            if cursor.is_none() {
+                break;
+            }
+            pace.pause(begun).await;
+            if pace == Pace::Background {
+                tokio::time::sleep_until(begun + duration_min).await;
+            }
+        }
+    }
+    let rescan_at = match (is_due, before) {
+        (false, Some(last_scan)) => last_scan.rescan_at,
+        _ => Instant::now() + took * RESCAN_FACTOR,
+    };
+    Ok(HistoryScan { snapshots, rescan_at })
+}
+
+/// The half-open ranges of generations in which the last valid generation of an unused record can
+/// lie.
+fn ranges(before: Option<&Snapshots>, now: &Snapshots, is_due: bool) -> Vec<(Generation, Generation)> {
+    let end = Generation(u64::MAX);
+    if now.version == 0 {
+        return Vec::new();
+    }
+    let Some(before) = before else { return vec![(Generation(0), end)] };
+    // From the next snapshot that covers the deleted one's directory, all records are still needed.
+    let next = |deleted: &Snapshot| {
+        let has_all = |next: &&Snapshot| next.directory == deleted.directory || next.directory == InodeId::ROOT;
+        now.live.iter().filter(has_all).map(|next| next.generation).find(|next| *next > deleted.generation)
+    };
+    let deleted = before.live.iter().filter(|snapshot| !now.live.contains(snapshot));
+    let mut ranges: Vec<_> = deleted.map(|deleted| (deleted.generation, next(deleted).unwrap_or(end))).collect();
+    // A snapshot of the root needs everything.
+    let is_partial = now.live.last().is_some_and(|newest| newest.directory != InodeId::ROOT);
+    let has_changed = now.upto > before.upto;
+    ranges.extend((has_changed || is_partial && is_due).then_some((before.upto, end)));
+    merged(ranges)
+}
+
+/// Merges overlapping ranges.
+fn merged(mut ranges: Vec<(Generation, Generation)>) -> Vec<(Generation, Generation)> {
+    ranges.sort_unstable();
+    let mut merged: Vec<(Generation, Generation)> = Vec::new();
+    for (from, to) in ranges {
+        match merged.last_mut() {
+            Some(last) if from <= last.1 => last.1 = last.1.max(to),
+            _ => merged.push((from, to)),
+        }
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_scan_runs_from_deleted_snapshot_to_next_covering_one() {
+        let list = |generations: &[u64]| {
+            // Even generations are snapshots of the root.
+            let snapshot = |generation: &u64| Snapshot {
+                generation: Generation(*generation),
+                directory: InodeId(InodeId::ROOT.0 + generation % 2),
+            };
+            let upto = Generation(generations.last().copied().unwrap_or(7).max(7));
+            Snapshots { version: 1, upto, live: generations.iter().map(snapshot).collect() }
+        };
+        let ranges = |before: Option<&[u64]>, now: &[u64], is_due| {
+            let found = ranges(before.map(list).as_ref(), &list(now), is_due);
+            found.into_iter().map(|(from, to)| (from.0, to.0)).collect::<Vec<_>>()
+        };
+        const END: u64 = u64::MAX;
+        assert_eq!(ranges(Some(&[1, 3, 4, 5, 6]), &[3, 4, 6], true), [(1, 3), (5, 6)]);
+        assert_eq!(ranges(Some(&[2, 3, 5]), &[3, 5], true), [(2, END)], "no later snapshot covers the root");
+        assert_eq!(ranges(Some(&[1, 2, 4]), &[4], true), [(1, 4)]);
+        assert_eq!(ranges(Some(&[4]), &[], true), [(4, END)]);
+        assert_eq!(ranges(Some(&[4]), &[4, 9], false), [(7, END)], "there may have been one of generation 8");
+        assert_eq!(ranges(Some(&[5]), &[5], true), [(7, END)], "changes outside the snapshot are not needed");
+        assert_eq!(ranges(Some(&[5]), &[5], false), []);
+        assert_eq!(ranges(None, &[4], false), [(0, END)]);
+    }
+}

@@ -1,0 +1,51 @@
+//! Removes orphans (inodes without a name) through the log, once no client has them open.
+
+use pando_engine::read;
+use pando_types::limits::INODES_PER_RECLAIM_MAX;
+use pando_types::{Command, FsError, InodeId, Reply};
+use tokio::time::Instant;
+
+use crate::leader::Leader;
+use crate::tasks::Pace;
+
+/// The most orphans that one scan returns. Each takes 8 bytes.
+const ORPHANS_PER_SCAN: usize = 64 << 10;
+
+/// Removes the given orphans that no client has open. Returns whether another round is needed, as
+/// it is for very large files.
+pub(super) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
+    let closed = leader.closed_orphans(inodes).await?;
+    reclaim_closed(leader, &closed, pace).await.map(|removed| removed < closed.len() as u64)
+}
+
+/// Removes all orphans that no client has open, and returns their number.
+pub(super) async fn collect_all(leader: &Leader, pace: Pace) -> Result<u64, FsError> {
+    let mut removed = 0;
+    loop {
+        let free = leader.replica.read(|view| read::free_orphans(view, leader.replica.shard, ORPHANS_PER_SCAN)).await?;
+        let closed = leader.closed_orphans(free).await?;
+        if closed.is_empty() {
+            return Ok(removed);
+        }
+        removed += reclaim_closed(leader, &closed, pace).await?;
+    }
+}
+
+async fn reclaim_closed(leader: &Leader, inodes: &[InodeId], pace: Pace) -> Result<u64, FsError> {
+    let mut removed = 0;
+    for batch in inodes.chunks(INODES_PER_RECLAIM_MAX) {
+        removed += reclaim_batch(leader, batch.to_vec(), pace).await?;
+        leader.open_files.removed(batch);
+    }
+    Ok(removed)
+}
+
+async fn reclaim_batch(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<u64, FsError> {
+    let begun = Instant::now();
+    let reply = leader.replica.proposer.propose_own(Command::Reclaim { inodes }).await?;
+    pace.pause(begun).await;
+    match reply {
+        Reply::Reclaimed { inodes } => Ok(inodes),
+        other => Err(FsError::bug(format!("a reclaim was answered with {other:?}"))),
+    }
+}

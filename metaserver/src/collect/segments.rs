@@ -1,0 +1,146 @@
+//! Deletes unreferenced objects from the store. A dead segment has lost its last reference. A
+//! leaked segment never had one, because its client died before the commit.
+//!
+//! Invariants: a dead segment's record is removed only after its object; a leaked segment is
+//! deleted only after its session has ended, when no commit can refer to it.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use futures::StreamExt;
+use pando_engine::read;
+use pando_segments::{SegmentError, Store};
+use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
+use pando_types::request::FindSegmentsInUse;
+use pando_types::{Command, FsError, SegmentId, ShardId, SlotId};
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::node::peers::PeerClient;
+use crate::replica::Replica;
+use crate::tasks::Pace;
+
+/// The number of concurrent deletions, a small part of a store's capacity.
+const DELETES_IN_PARALLEL: usize = 8;
+/// The age at which the temporary file of an interrupted put is deleted from a local store.
+const UNFINISHED_AGE: Duration = Duration::from_secs(3600);
+
+/// Deletes the objects, then their records, and returns their number. Objects that the store fails
+/// to delete are kept, with a warning.
+pub(super) async fn delete_dead(
+    replica: &Replica,
+    store: &Store,
+    dead: Vec<SegmentId>,
+    pace: Pace,
+) -> Result<u64, FsError> {
+    let mut deleted = 0;
+    for batch in dead.chunks(SEGMENTS_PER_REQUEST_MAX) {
+        let begun = Instant::now();
+        let ids: HashSet<SegmentId> = batch.iter().copied().collect();
+        let gone = delete(store, ids).await;
+        let segments: Vec<_> = batch.iter().filter(|id| gone.contains(id)).copied().collect();
+        deleted += segments.len() as u64;
+        if !segments.is_empty() {
+            replica.proposer.propose_own(Command::ForgetSegments { segments }).await?;
+        }
+        pace.pause(begun).await;
+    }
+    Ok(deleted)
+}
+
+/// Deletes all dead segments of the shard, and returns their number.
+pub(super) async fn collect_dead(replica: &Replica, store: &Store, pace: Pace) -> Result<u64, FsError> {
+    let mut deleted = 0;
+    loop {
+        let dead = replica.read(|view| read::dead_segments(view, replica.shard, SEGMENTS_PER_REQUEST_MAX)).await?;
+        let found = dead.len() as u64;
+        let done = delete_dead(replica, store, dead, pace).await?;
+        deleted += done;
+        // Stop after a failed deletion, or the same segments would be found forever.
+        if found == 0 || done < found {
+            return Ok(deleted);
+        }
+    }
+}
+
+/// Lists the store and deletes leaked segments. Returns the numbers of deleted and listed objects.
+pub(super) async fn collect_leaked(
+    peers: &PeerClient,
+    root: &Replica,
+    store: &Store,
+    pace: Pace,
+) -> Result<(u64, u64), FsError> {
+    let (mut leaked, mut objects) = (0, 0);
+    let mut listed = store.list().chunks(SEGMENTS_PER_REQUEST_MAX);
+    while let Some(chunk) = listed.next().await {
+        let begun = Instant::now();
+        let chunk = chunk.into_iter().collect::<Result<Vec<_>, SegmentError>>()?;
+        let ids: Vec<SegmentId> = chunk.into_iter().map(|(id, ..)| id).collect();
+        objects += ids.len() as u64;
+        let kept = in_use(peers, root, &ids).await?;
+        let mut unused: HashSet<SegmentId> = ids.into_iter().collect();
+        kept.iter().for_each(|id| {
+            unused.remove(id);
+        });
+        leaked += delete(store, unused).await.len() as u64;
+        pace.pause(begun).await;
+    }
+    // To a clock that is ahead, puts in progress look old.
+    if root.clock.is_wall_right() {
+        store.sweep_unfinished(UNFINISHED_AGE).await?;
+    }
+    Ok((leaked, objects))
+}
+
+/// Returns the segments that must be kept, according to the shards that own their slots.
+async fn in_use(peers: &PeerClient, root: &Replica, ids: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
+    let map = peers.map()?;
+    let mut by_shard: BTreeMap<ShardId, Vec<SegmentId>> = BTreeMap::new();
+    for id in ids {
+        // An id with an invalid slot goes to shard 0, which keeps it.
+        let owner = map.shard_of(id.slot()).map_or(root.shard, |shard| shard.id);
+        by_shard.entry(owner).or_default().push(*id);
+    }
+    let mut kept = Vec::new();
+    for (shard, segments) in by_shard {
+        if shard == root.shard {
+            kept.extend(in_use_in_shard(root, &segments).await?);
+            continue;
+        }
+        kept.extend(peers.ask_shard(shard, None, FindSegmentsInUse { shard, segments }).await?);
+    }
+    Ok(kept)
+}
+
+/// Returns the segments that must be kept. Fails if one belongs to another shard's slot.
+pub(crate) async fn in_use_in_shard(replica: &Replica, segments: &[SegmentId]) -> Result<Vec<SegmentId>, FsError> {
+    let kept = replica.read(|view| read::segments_in_use(view, replica.shard, segments)).await?;
+    let summary = replica.summary();
+    if segments.iter().any(|id| id.slot().0 < SlotId::COUNT && !summary.slots.has(id.slot())) {
+        return Err(FsError::unavailable("these files are moving to another shard"));
+    }
+    Ok(kept)
+}
+
+/// Deletes objects, and returns the ids of the deleted ones.
+async fn delete(store: &Store, ids: HashSet<SegmentId>) -> HashSet<SegmentId> {
+    let results = futures::stream::iter(ids)
+        .map(|id| async move { (id, store.delete(id).await) })
+        .buffer_unordered(DELETES_IN_PARALLEL)
+        .collect::<Vec<_>>()
+        .await;
+    let mut gone = HashSet::new();
+    let mut refused = None;
+    for (id, result) in results {
+        match result {
+            Ok(()) => {
+                gone.insert(id);
+            }
+            Err(error) => refused = Some(error),
+        }
+    }
+    if let Some(error) = refused {
+        warn!(%error, "some segments could not be deleted yet");
+    }
+    gone
+}

@@ -1,0 +1,140 @@
+//! Creates snapshots: shard 0 ends the generation, and its leader makes all other shards end it
+//! too.
+//!
+//! Not here: keeping history (engine), dropping it (`collect/history.rs`). Invariants: a snapshot
+//! is acknowledged only after every shard has ended its generation, so it contains no later change;
+//! every leader of shard 0 keeps the other shards' snapshot lists current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use pando_engine::{Kv, read};
+use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, MapEpoch, Reply, ShardId, Snapshots};
+use tokio::time::Instant;
+use tracing::{debug, warn};
+
+use crate::node::LocalNode;
+use crate::replica::Replica;
+
+/// A snapshot fails if a shard has not ended the generation after this time. Clients retry after 3
+/// s.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The pause before a retry while cross-shard changes of the generation are in progress.
+const PAUSE: Duration = Duration::from_millis(2);
+/// How often the leader of shard 0 checks whether it must send the snapshot list again.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Creates a snapshot. Fails with EAGAIN if a shard cannot be reached.
+pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelope) -> Result<Reply, FsError> {
+    let timed_out = || FsError::unavailable("the operation timed out");
+    let (Command::CreateSnapshot { directory, name } | Command::CreateUserSnapshot { directory, name, .. }) =
+        envelope.command.clone()
+    else {
+        return Err(FsError::bug("another change was taken for a new snapshot"));
+    };
+    // The lock keeps a retry, or another client, from finding a snapshot that will be rolled back.
+    let Ok(_guard) = tokio::time::timeout(SNAPSHOT_TIMEOUT, node.cluster.snapshot_lock.lock()).await else {
+        return Err(refused(&timed_out()));
+    };
+    let named = replica.read(|view| read::named_snapshots(view, &[directory])).await?;
+    let exists = named.iter().any(|snapshot| snapshot.name == name);
+    let created = tokio::time::timeout(SNAPSHOT_TIMEOUT, try_create(node, replica, envelope, exists)).await;
+    let error = match created.unwrap_or_else(|_| Err(timed_out())) {
+        Ok(reply) => return Ok(reply),
+        // Do not roll back: the existing snapshot may have been acknowledged.
+        Err(error) if exists => return Err(error),
+        Err(error) => error,
+    };
+    match replica.proposer.propose_own(Command::DeleteSnapshot { directory, name }).await? {
+        Reply::Done | Reply::Refused(_) => Err(refused(&error)),
+        other => Err(FsError::bug(format!("the rollback of a snapshot was answered with {other:?}"))),
+    }
+}
+
+fn refused(error: &FsError) -> FsError {
+    let detail = format!("there is no snapshot: {}; try again later", error.detail);
+    FsError { kind: ErrorKind::User, errno: Errno::EAGAIN, detail }
+}
+
+/// On error the snapshot may exist on some shards, and the caller must delete it. `exists` means
+/// that it was there before this call.
+async fn try_create(node: &LocalNode, replica: &Replica, envelope: Envelope, exists: bool) -> Result<Reply, FsError> {
+    if !exists {
+        // Check that all shards are reachable first, or the others would wait in the next
+        // generation.
+        broadcast(node, &read_list(replica).await?).await?;
+    }
+    let generation = loop {
+        match replica.proposer.propose(envelope.clone()).await? {
+            Reply::Snapshot(generation) => break generation,
+            Reply::Busy => {
+                // Advance the generation, so that new cross-shard changes wait for the snapshot.
+                node.cluster
+                    .clock
+                    .advance_to(read::generation(&replica.kv.view(), replica.shard).unwrap_or_default().next());
+                tokio::time::sleep(PAUSE).await;
+            }
+            other => return Ok(other),
+        }
+    };
+    let snapshots = read_list(replica).await?;
+    if snapshots.lack_generation(generation) {
+        return Err(FsError::unavailable("it was deleted meanwhile"));
+    }
+    broadcast(node, &snapshots).await?;
+    Ok(Reply::Snapshot(generation))
+}
+
+async fn read_list(replica: &Replica) -> Result<Snapshots, FsError> {
+    replica.read(|view| read::snapshots(view, ShardId(0))).await
+}
+
+async fn broadcast(node: &LocalNode, snapshots: &Snapshots) -> Result<(), FsError> {
+    let map = node.cluster.map()?;
+    let others = map.shards.iter().map(|shard| shard.id).filter(|id| *id != ShardId(0));
+    try_join_all(others.map(|id| send_list(node, id, snapshots))).await.map(|_| ())
+}
+
+async fn send_list(node: &LocalNode, shard: ShardId, snapshots: &Snapshots) -> Result<(), FsError> {
+    let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
+    loop {
+        let failure = match node.propose_part(shard, Command::SetSnapshots(Box::new(snapshots.clone()))).await {
+            Ok(Reply::Done) => return Ok(()),
+            Ok(Reply::Busy) => FsError::unavailable(format!("changes of shard {shard} are in progress")),
+            Ok(other) => return Err(FsError::bug(format!("a list of snapshots was answered with {other:?}"))),
+            Err(error) => error,
+        };
+        if Instant::now() >= deadline {
+            return Err(failure);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Sends the snapshot list to new shards and to shards that missed it. Runs until it is dropped.
+pub(crate) async fn run(node: Arc<LocalNode>) {
+    let mut sent: Option<(u64, MapEpoch)> = None;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let (Ok(replica), Ok(map)) = (node.leading_replica(ShardId(0)), node.cluster.map()) else {
+            sent = None;
+            continue;
+        };
+        let snapshots = match read_list(&replica).await {
+            Ok(snapshots) if snapshots.version > 0 => snapshots,
+            Ok(_) => continue,
+            Err(error) => {
+                debug!(%error, "the list of snapshots cannot be read");
+                continue;
+            }
+        };
+        let now = Some((snapshots.version, map.epoch));
+        if sent != now {
+            match broadcast(&node, &snapshots).await {
+                Ok(()) => sent = now,
+                Err(error) => warn!(%error, "a shard does not know the newest list of snapshots yet"),
+            }
+        }
+    }
+}

@@ -1,0 +1,402 @@
+//! Client leases: which clients may cache a directory, and revoking that right before a change.
+//!
+//! A lease covers a directory's names (present and absent), its attributes, and the attributes of
+//! its files that have no other name. It is granted with an answer about the directory, and
+//! recalled before another client's change goes to the log.
+//!
+//! Leases are in memory only. A new leader therefore delays changes until each client has dropped
+//! its older leases, or they have expired. Not here: delivering recalls (`recalls.rs`). Invariant:
+//! while a change is in progress, no other client gets a lease on a directory that it touches.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use pando_engine::{Kv, read};
+use pando_metrics::Wait;
+use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX, SESSION_TTL_MS};
+use pando_types::{Command, FsError, InodeId, Reply, SessionId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+
+use super::Leader;
+use super::clients::POLL_TTL;
+use scope::{Touched, touched};
+
+pub(crate) mod in_doubt;
+pub(crate) mod scope;
+
+/// A lease's lifetime on the server. A client may cache answers for [`LEASE_MS`] after the grant,
+/// and use each for [`LEASE_MS`] more.
+const LEASE_LIFETIME: Duration = Duration::from_millis(2 * LEASE_MS + 1000);
+/// After a recall, other clients get no lease on the directory for this long, so that a series of
+/// changes needs only one recall.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// The least time between two sweeps of a full stripe.
+const SWEEP_PAUSE: Duration = Duration::from_secs(1);
+/// The number of separately locked parts of the table.
+const STRIPES: usize = 64;
+/// How often a new leader checks whether all clients have attached.
+const ATTACH_POLL: Duration = Duration::from_millis(2);
+
+/// The client leases of one shard.
+pub(crate) struct Leases {
+    stripes: Vec<Mutex<Stripe>>,
+    hash: RandomState,
+    /// The latest term in which all leases of earlier leaders are known to be dropped or expired.
+    clean_term: AtomicU64,
+    /// The latest term in which this replica has led, and when it first waited for old leases in
+    /// it.
+    leader_since: Mutex<Option<(u64, Instant)>>,
+    in_doubt: Mutex<in_doubt::InDoubt>,
+}
+
+#[derive(Default)]
+struct Stripe {
+    directories: HashMap<InodeId, Directory>,
+    /// The number of leases in this stripe.
+    leases: usize,
+    /// When expired leases were last removed.
+    swept: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Directory {
+    holders: Vec<Holder>,
+    /// The session of each change in progress.
+    changing: Vec<SessionId>,
+    /// The only session that may get a lease until the instant. [`SessionId::LEADER`] means none
+    /// may.
+    reserved: Option<(SessionId, Instant)>,
+}
+
+struct Holder {
+    session: SessionId,
+    until: Instant,
+    /// The number of the recall message, if the lease is being recalled.
+    recall: Option<u64>,
+}
+
+impl Default for Leases {
+    fn default() -> Leases {
+        let stripes = (0..STRIPES).map(|_| Mutex::default()).collect();
+        Leases {
+            stripes,
+            hash: RandomState::new(),
+            clean_term: AtomicU64::new(0),
+            leader_since: Mutex::new(None),
+            in_doubt: Mutex::default(),
+        }
+    }
+}
+
+impl Directory {
+    /// Reserves the directory for the session that changes it, or for none if several change it.
+    fn reserve(&mut self, by: SessionId, now: Instant) {
+        let alone = self.reserved.is_none_or(|(owner, until)| owner == by || until <= now);
+        self.reserved = Some((if alone { by } else { SessionId::LEADER }, now + QUIET_PERIOD));
+    }
+
+    fn is_idle(&self, now: Instant) -> bool {
+        self.holders.is_empty() && self.changing.is_empty() && self.reserved.is_none_or(|(_, until)| until <= now)
+    }
+}
+
+impl Leases {
+    fn stripe(&self, directory: InodeId) -> MutexGuard<'_, Stripe> {
+        let at = self.hash.hash_one(directory) as usize % STRIPES;
+        self.stripes[at].lock()
+    }
+
+    /// Grants or renews a lease, if possible. `is_leasable` is called only for a new lease.
+    fn grant(&self, session: SessionId, directory: InodeId, now: Instant, is_leasable: impl FnOnce() -> bool) -> bool {
+        let mut stripe = self.stripe(directory);
+        if stripe.leases >= LEASES_PER_SHARD_MAX / STRIPES {
+            stripe.sweep(now);
+            if stripe.leases >= LEASES_PER_SHARD_MAX / STRIPES {
+                return false;
+            }
+        }
+        let entry = stripe.directories.entry(directory).or_default();
+        let is_blocked = entry.changing.iter().any(|other| *other != session)
+            || entry.reserved.is_some_and(|(owner, until)| owner != session && until > now);
+        let until = now + LEASE_LIFETIME;
+        let granted = match entry.holders.iter_mut().find(|holder| holder.session == session) {
+            _ if is_blocked => false,
+            Some(holder) => {
+                (holder.until, holder.recall) = (until, None);
+                true
+            }
+            None if is_leasable() => {
+                entry.holders.push(Holder { session, until, recall: None });
+                stripe.leases += 1;
+                true
+            }
+            None => false,
+        };
+        if !granted {
+            stripe.forget_idle(directory, now);
+        }
+        granted
+    }
+
+    /// Registers a change and recalls the other clients' leases. Returns the recalls to wait for.
+    fn begin(
+        &self,
+        directory: InodeId,
+        by: SessionId,
+        recall: impl Fn(SessionId) -> Option<u64>,
+    ) -> Vec<(SessionId, u64)> {
+        let now = Instant::now();
+        let mut stripe = self.stripe(directory);
+        let entry = stripe.directories.entry(directory).or_default();
+        entry.changing.push(by);
+        let before = entry.holders.len();
+        entry.holders.retain_mut(|holder| {
+            if holder.session != by && holder.recall.is_none() {
+                holder.recall = recall(holder.session).filter(|_| holder.until > now);
+                return holder.recall.is_some();
+            }
+            true
+        });
+        let waits: Vec<_> = entry.holders.iter().filter_map(|h| Some((h.session, h.recall?))).collect();
+        let removed = before - entry.holders.len();
+        if !waits.is_empty() || removed > 0 || entry.reserved.is_some() {
+            entry.reserve(by, now);
+        }
+        stripe.leases -= removed;
+        waits
+    }
+
+    /// Removes the leases whose recalls are complete.
+    fn end_recall(&self, directory: InodeId, dropped: &[(SessionId, u64)]) {
+        let mut stripe = self.stripe(directory);
+        let Some(entry) = stripe.directories.get_mut(&directory) else { return };
+        let before = entry.holders.len();
+        entry.holders.retain(|holder| !holder.recall.is_some_and(|number| dropped.contains(&(holder.session, number))));
+        let removed = before - entry.holders.len();
+        stripe.leases -= removed;
+    }
+}
+
+impl Stripe {
+    fn forget_idle(&mut self, directory: InodeId, now: Instant) {
+        if self.directories.get(&directory).is_some_and(|entry| entry.is_idle(now)) {
+            self.directories.remove(&directory);
+        }
+    }
+
+    /// Removes expired leases, at most once per [`SWEEP_PAUSE`].
+    fn sweep(&mut self, now: Instant) {
+        if self.swept.is_some_and(|at| now < at + SWEEP_PAUSE) {
+            return;
+        }
+        self.swept = Some(now);
+        let mut leases = 0;
+        self.directories.retain(|_, entry| {
+            entry.holders.retain(|holder| holder.until > now);
+            leases += entry.holders.len();
+            !entry.is_idle(now)
+        });
+        self.leases = leases;
+    }
+}
+
+/// A change in progress. While the guard lives, no other client gets a lease on its directories.
+pub(crate) struct ChangeGuard<'a> {
+    leases: &'a Leases,
+    directories: Vec<InodeId>,
+    /// The files whose attributes change. They may move to another directory meanwhile.
+    files: Vec<InodeId>,
+    /// The inode that an rmdir removes or a rename replaces, as read for its leases.
+    pub removed: Option<InodeId>,
+    by: SessionId,
+    /// The change may be in the log, and its result is not known; see [`in_doubt`].
+    is_in_doubt: bool,
+}
+
+impl Drop for ChangeGuard<'_> {
+    fn drop(&mut self) {
+        if self.is_in_doubt {
+            self.leases.keep_blocked(&self.directories, &self.files);
+        }
+        let now = Instant::now();
+        for directory in &self.directories {
+            let mut stripe = self.leases.stripe(*directory);
+            if let Some(entry) = stripe.directories.get_mut(directory)
+                && let Some(at) = entry.changing.iter().position(|session| *session == self.by)
+            {
+                entry.changing.swap_remove(at);
+            }
+            stripe.forget_idle(*directory, now);
+        }
+    }
+}
+
+impl Leader {
+    /// Revokes the other clients' leases that `command` invalidates. Hold the guard until the
+    /// change is applied, then pass it to [`Leader::complete_change`].
+    pub(crate) async fn revoke_leases(&self, command: &Command, by: SessionId) -> Result<ChangeGuard<'_>, FsError> {
+        self.wait_for_old_leases(by).await?;
+        let Touched { mut directories, files, removed } = touched(&self.replica.kv.view(), command, by);
+        directories.extend(self.covering_directories(&files));
+        let mut guard =
+            ChangeGuard { leases: &self.leases, directories: Vec::new(), files, removed, by, is_in_doubt: false };
+        self.revoke_directories(&mut guard, directories).await;
+        guard.is_in_doubt = true;
+        Ok(guard)
+    }
+
+    /// Call after a change is applied. Revokes the leases of any directory into which a changed
+    /// file was moved meanwhile.
+    pub(crate) async fn complete_change(&self, guard: &mut ChangeGuard<'_>) {
+        let directories = self.covering_directories(&guard.files);
+        self.revoke_directories(guard, directories).await;
+        guard.is_in_doubt = false;
+    }
+
+    /// The directories whose leases cover the attributes of `files`.
+    fn covering_directories(&self, files: &[InodeId]) -> Vec<InodeId> {
+        if files.is_empty() {
+            return Vec::new();
+        }
+        let view = self.replica.kv.view();
+        files.iter().filter_map(|file| read::covering_directory(&view, *file).ok().flatten()).collect()
+    }
+
+    async fn revoke_directories(&self, guard: &mut ChangeGuard<'_>, mut directories: Vec<InodeId>) {
+        directories.sort_unstable();
+        directories.dedup();
+        directories.retain(|directory| !guard.directories.contains(directory));
+        let mut waits = Vec::new();
+        for directory in directories {
+            let recall = |holder| self.clients.recall_lease(holder, directory);
+            let begun = self.leases.begin(directory, guard.by, recall);
+            guard.directories.push(directory);
+            if !begun.is_empty() {
+                waits.push((directory, begun));
+            }
+        }
+        for (directory, holders) in &waits {
+            for (holder, number) in holders {
+                Wait::Recall.during(self.clients.wait_acknowledged(*holder, *number)).await;
+            }
+            self.leases.end_recall(*directory, holders);
+        }
+    }
+
+    /// Proposes this shard's part of a change that another shard coordinates.
+    pub(crate) async fn propose_part(&self, command: Command) -> Result<Reply, FsError> {
+        // After the guard is dropped, intent locks prevent new leases until the change is finished.
+        let mut guard = self.revoke_leases(&command, SessionId::LEADER).await?;
+        let reply = self.replica.proposer.propose_own(command).await?;
+        guard.is_in_doubt = false;
+        Ok(reply)
+    }
+
+    /// Waits until no client other than `by` relies on a lease of an earlier leader.
+    pub(crate) async fn wait_for_old_leases(&self, by: SessionId) -> Result<(), FsError> {
+        let term = self.replica.group.term();
+        while self.leases.clean_term.load(Ordering::Acquire) != term {
+            let since = {
+                let mut leader_since = self.leases.leader_since.lock();
+                leader_since
+                    .filter(|(of, _)| *of == term)
+                    .unwrap_or_else(|| *leader_since.insert((term, Instant::now())))
+                    .1
+            };
+            let known = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
+            let all = known.iter().all(|session| self.clients.is_attached(*session, term));
+            if all || since.elapsed() > POLL_TTL {
+                self.leases.clean_term.store(term, Ordering::Release);
+            } else if known.iter().all(|session| *session == by || self.clients.is_attached(*session, term)) {
+                return Ok(());
+            } else {
+                Wait::Recall.during(tokio::time::sleep(ATTACH_POLL)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a live session may not have contacted this leader yet.
+    pub(crate) fn is_new_leader(&self) -> bool {
+        let leader_since = self.leases.leader_since.lock();
+        leader_since.is_none_or(|(_, since)| since.elapsed() <= Duration::from_millis(SESSION_TTL_MS))
+    }
+
+    /// Grants a lease if the client polls for recalls and no change conflicts with it.
+    pub(crate) fn grant_lease(&self, client: SessionId, directory: InodeId) -> bool {
+        let now = Instant::now();
+        let is_leasable = || {
+            let locks = &self.replica.summary().locks;
+            let whole = || read::is_leasable(&self.replica.kv.view(), directory).unwrap_or(false);
+            !locks.has_names_in(directory) && !locks.is_inode_locked(directory) && whole()
+        };
+        self.clients.accepts_leases(client, now) && self.leases.grant(client, directory, now, is_leasable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIR: InodeId = InodeId(7);
+    const READER: SessionId = SessionId(1);
+    const WRITER: SessionId = SessionId(2);
+
+    fn grant(leases: &Leases, session: SessionId, now: Instant) -> bool {
+        leases.grant(session, DIR, now, || true)
+    }
+
+    fn change(leases: &Leases, by: SessionId) -> (ChangeGuard<'_>, Vec<(SessionId, u64)>) {
+        let waits = leases.begin(DIR, by, |holder| Some(holder.0 * 10));
+        (
+            ChangeGuard { leases, directories: vec![DIR], files: Vec::new(), removed: None, by, is_in_doubt: false },
+            waits,
+        )
+    }
+
+    #[test]
+    fn change_recalls_only_other_clients_leases() {
+        let (leases, now) = (Leases::default(), Instant::now());
+        assert!(grant(&leases, READER, now) && grant(&leases, WRITER, now));
+        let (guard, waits) = change(&leases, WRITER);
+        assert_eq!(waits, [(READER, 10)]);
+        let (second, again) = change(&leases, WRITER);
+        assert_eq!(again, waits, "a second change waits for the same recall");
+        leases.end_recall(DIR, &waits);
+        assert!(!grant(&leases, READER, now), "while it is changed");
+        assert!(grant(&leases, WRITER, now));
+        drop((guard, second));
+        assert_eq!(change(&leases, WRITER).1, []);
+    }
+
+    #[test]
+    fn recently_changed_directory_is_leased_only_to_its_single_writer() {
+        let (leases, now) = (Leases::default(), Instant::now());
+        assert!(grant(&leases, READER, now));
+        drop(change(&leases, WRITER));
+        assert!(!grant(&leases, READER, now) && grant(&leases, WRITER, now));
+        assert!(grant(&leases, READER, now + QUIET_PERIOD * 2), "it is quiet again");
+        drop(change(&leases, WRITER));
+        drop(change(&leases, READER));
+        assert!(!grant(&leases, READER, now) && !grant(&leases, WRITER, now), "both change it");
+    }
+
+    #[test]
+    fn leases_are_bounded_and_expire() {
+        let (leases, now) = (Leases::default(), Instant::now());
+        let grant = |inode: u64, now| leases.grant(READER, InodeId(inode), now, || true);
+        let granted = (0..LEASES_PER_SHARD_MAX as u64 * 2).filter(|inode| grant(*inode, now)).count();
+        assert_eq!(granted, LEASES_PER_SHARD_MAX);
+        assert!(grant(u64::MAX, now + LEASE_LIFETIME * 2));
+    }
+
+    #[test]
+    fn change_without_lease_holders_leaves_no_entry() {
+        let leases = Leases::default();
+        drop(change(&leases, WRITER));
+        assert!(leases.stripe(DIR).directories.is_empty());
+    }
+}

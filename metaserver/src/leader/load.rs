@@ -1,0 +1,102 @@
+//! Measures a shard's load in requests per second.
+//!
+//! Not here: balancing (`placement/planner.rs`). Invariants: counting a request costs one atomic
+//! addition; a new leader reports no load until it has a meaningful sample.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+
+/// The approximate window of the moving average. It is shorter while the leader is new.
+const WINDOW: Duration = Duration::from_secs(60);
+/// How long a replica must lead before it reports its load.
+const SAMPLE_TIME_MIN: Duration = Duration::from_secs(5);
+
+/// A request counter and its moving average.
+#[derive(Default)]
+pub(crate) struct Load {
+    requests: AtomicU64,
+    /// `None` unless the replica leads.
+    mean: Mutex<Option<Mean>>,
+}
+
+#[derive(Clone, Copy)]
+struct Mean {
+    since: Instant,
+    until: Instant,
+    /// The counter's value at `until`.
+    requests: u64,
+    per_second: f64,
+}
+
+impl Load {
+    /// Counts one request.
+    pub fn add(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Updates the average. Call it about once per second.
+    pub fn observe(&self, leads: bool) {
+        let (now, requests) = (Instant::now(), self.requests.load(Ordering::Relaxed));
+        let mut mean = self.lock();
+        let known = mean.unwrap_or(Mean { since: now, until: now, requests, per_second: 0.0 });
+        *mean = leads.then(|| known.extend_to(now, requests));
+    }
+
+    /// Requests per second, if that is known.
+    pub fn per_second(&self) -> Option<u32> {
+        let mean = *self.lock();
+        mean.filter(|mean| mean.until - mean.since >= SAMPLE_TIME_MIN).map(|mean| mean.per_second.round() as u32)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Mean>> {
+        self.mean.lock()
+    }
+}
+
+impl Mean {
+    /// Adds the requests up to `now`, weighted by their interval's share of the window.
+    fn extend_to(self, now: Instant, requests: u64) -> Mean {
+        let (step, all) = (now - self.until, (now - self.since).min(WINDOW));
+        if step.is_zero() {
+            return self;
+        }
+        let recent = (requests - self.requests) as f64 / step.as_secs_f64();
+        let share = step.div_duration_f64(all).min(1.0);
+        Mean { until: now, requests, per_second: self.per_second + (recent - self.per_second) * share, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates a constant request rate.
+    async fn busy(load: &Load, seconds: u64, per_second: u64) {
+        for _ in 0..2 * seconds {
+            tokio::time::advance(Duration::from_millis(500)).await;
+            (0..per_second / 2).for_each(|_| load.add());
+            load.observe(true);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn load_is_reported_after_a_short_sample_and_decays_slowly() {
+        let load = Load::default();
+        (0..999).for_each(|_| load.add());
+        load.observe(true);
+        busy(&load, 4, 100).await;
+        assert_eq!(load.per_second(), None, "it has only just begun to lead");
+        busy(&load, 4, 100).await;
+        assert_eq!(load.per_second(), Some(100), "requests from before the leadership do not count");
+        busy(&load, 2, 1000).await;
+        assert!(load.per_second().is_some_and(|n| (150..400).contains(&n)), "{:?}", load.per_second());
+        busy(&load, 600, 1000).await;
+        busy(&load, 6, 0).await;
+        assert!(load.per_second().is_some_and(|n| (850..950).contains(&n)), "a pause: {:?}", load.per_second());
+        load.observe(false);
+        assert_eq!(load.per_second(), None);
+    }
+}

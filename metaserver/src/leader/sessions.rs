@@ -1,0 +1,117 @@
+//! Opens, renews, closes and expires client sessions.
+//!
+//! The list of sessions is replicated, but the time of their last request is not (`clients.rs`), so
+//! a new leader gives every session a full TTL. Invariants: a session ends only through the log; it
+//! expires only after this leader has seen [`SESSION_TTL_MS`] of silence.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pando_engine::keys::session;
+use pando_engine::{ReadError, View, read};
+use pando_types::limits::SESSION_TTL_MS;
+use pando_types::{Command, FsError, Reply, SessionId, ShardId};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::Leader;
+
+/// How often sessions are checked for expiry.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
+/// A tick that is this late means that the process was stalled and could not receive requests.
+const STALL_MIN: Duration = Duration::from_millis(SESSION_TTL_MS / 10);
+/// How often the sessions are reloaded from the state, in case an effect was lost.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+
+impl Leader {
+    /// Opens a session. If `client_key` is not 0, it replaces the previous session with that key.
+    pub(crate) async fn open_session(&self, client_key: u64) -> Result<SessionId, FsError> {
+        let open = if client_key == 0 { Command::OpenSession } else { Command::ReopenSession { place: client_key } };
+        match self.replica.proposer.propose_own(open).await? {
+            Reply::Session(session) => {
+                self.clients.add_session(session);
+                self.clients.attach_new(session, self.replica.group.term());
+                Ok(session)
+            }
+            other => Err(FsError::bug(format!("opening a session was answered with {other:?}"))),
+        }
+    }
+
+    /// Registers a session that was opened at shard 0.
+    pub(crate) async fn join_session(&self, session: SessionId) -> Result<(), FsError> {
+        self.replica.proposer.propose_own(Command::JoinSession { session }).await?;
+        self.clients.add_session(session);
+        Ok(())
+    }
+
+    /// Renews a session. Fails as `Stale` if the session has ended.
+    pub(crate) async fn keep_alive(&self, session: SessionId) -> Result<(), FsError> {
+        if self.clients.renew(session) {
+            // Confirm leadership: a newer leader may have closed the session.
+            return self.replica.read(|_| Ok(())).await;
+        }
+        let open_sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
+        if open_sessions.binary_search(&session).is_err() {
+            return Err(FsError::stale(format!("session {session} has ended after {SESSION_TTL_MS} ms of silence")));
+        }
+        self.clients.add_session(session);
+        Ok(())
+    }
+
+    /// Ends a session through the log.
+    pub(crate) async fn close_session(&self, session: SessionId) -> Result<Reply, FsError> {
+        self.clients.remove_session(session);
+        let closed = self.replica.proposer.propose_own(Command::CloseSession { session }).await?;
+        self.clients.remove_queue(session);
+        Ok(closed)
+    }
+
+    async fn reload_sessions(&self) -> Result<(), FsError> {
+        let open_sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
+        self.clients.set_sessions(&open_sessions);
+        Ok(())
+    }
+}
+
+/// Closes silent sessions while this replica leads. Runs until it is dropped.
+pub(crate) async fn expire(leader: Arc<Leader>, ttl: Duration) {
+    let mut ticks = tokio::time::interval(EXPIRY_INTERVAL.min(ttl / 3));
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut reloaded: Option<Instant> = None;
+    loop {
+        let tick_start = Instant::now();
+        ticks.tick().await;
+        if tick_start.elapsed() > EXPIRY_INTERVAL + STALL_MIN {
+            leader.clients.renew_all();
+        }
+        if !leader.is_active() {
+            leader.clients.set_sessions(&[]);
+            leader.open_files.clear();
+            reloaded = None;
+            continue;
+        }
+        if reloaded.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL) {
+            match leader.reload_sessions().await {
+                Ok(()) => reloaded = Some(Instant::now()),
+                Err(error) => {
+                    warn!(shard = %leader.replica.shard, %error, "cannot read the list of sessions yet");
+                    continue;
+                }
+            }
+        }
+        while let Some(session) = leader.clients.expired(Instant::now(), ttl).first().copied() {
+            match leader.close_session(session).await {
+                Ok(_) => info!(shard = %leader.replica.shard, %session, "ended a silent session"),
+                Err(error) => {
+                    warn!(shard = %leader.replica.shard, %session, %error, "cannot end a silent session yet");
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// Whether a session is open in this shard.
+pub(super) fn is_open(view: &impl View, shard: ShardId, session: SessionId) -> Result<bool, ReadError> {
+    Ok(view.get(&session::key(shard, session))?.is_some())
+}

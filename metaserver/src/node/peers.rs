@@ -1,0 +1,232 @@
+//! Sends Raft messages and other requests to the other nodes.
+//!
+//! Invariant: every call ends within its timeout.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use dashmap::DashMap;
+use futures::future::BoxFuture;
+use pando_metrics::Wait;
+use pando_raft::{PeerAnswer, PeerError, Peers};
+use pando_rpc::{Pool, RpcError};
+use pando_types::request::{Answer, Ask, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
+use pando_types::shard_map::{ClusterTag, ShardMap};
+use pando_types::{ErrorKind, FsError, NodeId, ShardId};
+use tokio::time::Instant;
+
+use crate::cluster::Cluster;
+
+/// The timeout of one request to another node.
+pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after every known node was tried without success.
+const ROUND_PAUSE: Duration = Duration::from_millis(200);
+
+/// Delivers a request and returns its answer: over real connections, or over a simulated network.
+/// After any error other than [`RpcError::Connect`], the request may have been executed.
+pub trait Transport: Send + Sync + 'static {
+    /// Sends `request`, and waits at most `timeout` for the answer.
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        request: &'a RequestMessage,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>>;
+
+    /// When this node's certificate expires, if the transport uses TLS.
+    fn certificate_end(&self) -> Option<SystemTime> {
+        None
+    }
+}
+
+impl Transport for Pool {
+    fn certificate_end(&self) -> Option<SystemTime> {
+        self.tls()?.valid_until()
+    }
+
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        request: &'a RequestMessage,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>> {
+        Box::pin(Pool::call(self, address, request, timeout))
+    }
+}
+
+/// The client with which this node calls the other nodes.
+pub(crate) struct PeerClient {
+    cluster: Arc<Cluster>,
+    transport: Arc<dyn Transport>,
+    /// The node that last answered as each shard's leader.
+    leaders: DashMap<ShardId, NodeId>,
+    /// Rotates the replica with which the search for a leader starts.
+    turn: AtomicUsize,
+}
+
+impl PeerClient {
+    pub fn new(cluster: Arc<Cluster>, transport: Arc<dyn Transport>) -> PeerClient {
+        PeerClient { cluster, transport, leaders: DashMap::new(), turn: AtomicUsize::new(0) }
+    }
+
+    /// When this node's certificate expires, if it has one.
+    pub fn certificate_end(&self) -> Option<SystemTime> {
+        self.transport.certificate_end()
+    }
+
+    /// The newest map that this node knows.
+    pub fn map(&self) -> Result<Arc<ShardMap>, FsError> {
+        self.cluster.map()
+    }
+
+    /// Calls [`ask_leader`] with this node's transport.
+    pub async fn ask_leader<R: Ask>(
+        &self,
+        seeds: &[String],
+        request: R,
+        timeout: Duration,
+    ) -> Result<R::Answer, FsError> {
+        ask_leader(&*self.transport, seeds, request, timeout).await
+    }
+
+    /// Sends a request to the node at `address`.
+    pub async fn ask_at<R: Ask>(&self, address: &str, request: R) -> Result<R::Answer, FsError> {
+        self.send(address, request).await?.answer_to::<R>()
+    }
+
+    /// Sends a request. Both nodes advance to the later of their two generations.
+    pub async fn send(&self, address: &str, request: impl Into<Request>) -> Result<ResponseMessage, RpcError> {
+        let clock = &self.cluster.clock;
+        let message = RequestMessage { generation: clock.generation(), ..self.message(request.into()) };
+        let answer = self.transport.call(address, &message, ASK_TIMEOUT).await?;
+        clock.observe(answer.generation);
+        Ok(answer)
+    }
+
+    /// Sends a request to a node of the map.
+    pub async fn ask<R: Ask>(&self, node: NodeId, request: R) -> Result<R::Answer, FsError> {
+        let address = self.cluster.address_of(node);
+        let address = address.ok_or_else(|| FsError::unavailable(format!("node {node} is not in the shard map")))?;
+        self.ask_at(&address, request).await
+    }
+
+    /// Sends a request to a shard's leader, trying `hint` first. A request that a node may have
+    /// received is not repeated, because it may still be executed.
+    pub async fn ask_shard<R: Ask>(
+        &self,
+        shard: ShardId,
+        hint: Option<NodeId>,
+        request: R,
+    ) -> Result<R::Answer, FsError> {
+        R::Answer::from_response(self.send_to_shard(shard, hint, request.into()).await?)
+    }
+
+    /// A peer request names this node's cluster, so that a node of another cluster refuses it.
+    fn message(&self, request: Request) -> RequestMessage {
+        let cluster =
+            if let Request::Peer(_) = request { ClusterTag::of(self.cluster.id()) } else { ClusterTag::UNKNOWN };
+        RequestMessage { cluster, ..RequestMessage::unrouted(request) }
+    }
+
+    async fn send_to_shard(&self, shard: ShardId, hint: Option<NodeId>, request: Request) -> Result<Response, FsError> {
+        let map = self.cluster.map()?;
+        let of_map = map.shard(shard).ok_or_else(|| FsError::unavailable(format!("there is no shard {shard}")))?;
+        let mut next = of_map.replicas.clone();
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed) % next.len().max(1);
+        next.rotate_left(turn);
+        next.extend(of_map.leader);
+        next.extend(self.leaders.get(&shard).map(|leader| *leader));
+        next.extend(hint);
+        let mut asked = HashSet::new();
+        let mut failure = FsError::unavailable(format!("shard {shard} has no leader"));
+        while let Some(node) = next.pop() {
+            let Some(address) = self.cluster.address_of(node).filter(|_| asked.insert(node)) else { continue };
+            self.leaders.remove(&shard);
+            match Wait::OtherShard.during(self.send(&address, request.clone())).await {
+                Ok(answer) => match answer.result {
+                    Err(FsError { kind: ErrorKind::Redirect(map), .. }) => {
+                        next.extend(map.shard(shard).and_then(|shard| shard.leader));
+                    }
+                    Err(error) => return Err(error),
+                    Ok(answer) => {
+                        self.leaders.insert(shard, node);
+                        return Ok(answer);
+                    }
+                },
+                Err(error @ (RpcError::Connect { .. } | RpcError::Untrusted { .. })) => failure = error.into(),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(failure)
+    }
+}
+
+impl Peers for PeerClient {
+    fn call(
+        &self,
+        to: NodeId,
+        address: &str,
+        group: ShardId,
+        message: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, PeerAnswer> {
+        // The map has a moved node's new address before the Raft membership does.
+        let address = self.cluster.address_of(to).unwrap_or_else(|| address.to_owned());
+        let (transport, message) = (self.transport.clone(), self.message(RaftMessage { shard: group, message }.into()));
+        Box::pin(async move {
+            match transport.call(&address, &message, timeout).await {
+                Ok(answer) => answer.answer_to::<RaftMessage>().map_err(|error| PeerError::Unreachable(error.detail)),
+                Err(RpcError::TimedOut { .. }) => Err(PeerError::TimedOut),
+                Err(error) => Err(PeerError::Unreachable(error.to_string())),
+            }
+        })
+    }
+}
+
+/// Sends a request to the leader of shard 0, which is found through `seeds`. Retries until
+/// `timeout`, unless authentication fails with every node.
+pub(crate) async fn ask_leader<R: Ask>(
+    transport: &dyn Transport,
+    seeds: &[String],
+    request: R,
+    timeout: Duration,
+) -> Result<R::Answer, FsError> {
+    let (message, deadline) = (RequestMessage::unrouted(request), Instant::now() + timeout);
+    let mut failure = FsError::unavailable("no address to ask was given");
+    loop {
+        let (mut asked, mut untrusted) = (HashSet::new(), 0);
+        let mut next: Vec<String> = seeds.iter().rev().cloned().collect();
+        while let Some(address) = next.pop() {
+            if Instant::now() >= deadline {
+                break;
+            }
+            if !asked.insert(address.clone()) {
+                continue;
+            }
+            let answer = match transport.call(&address, &message, ASK_TIMEOUT).await {
+                Ok(answer) => answer.answer_to::<R>(),
+                Err(error) => {
+                    untrusted += usize::from(matches!(error, RpcError::Untrusted { .. }));
+                    Err(error.into())
+                }
+            };
+            match answer {
+                Ok(answer) => return Ok(answer),
+                Err(FsError { kind: ErrorKind::Redirect(map), .. }) => {
+                    let leader = map.shard(ShardId(0)).and_then(|shard| shard.leader);
+                    next.extend(map.nodes.iter().map(|node| node.address.clone()));
+                    next.extend(leader.and_then(|leader| map.address_of(leader)).map(str::to_owned));
+                }
+                Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Throttled(_)) => failure = error,
+                Err(error) => return Err(error),
+            }
+        }
+        if Instant::now() >= deadline || (untrusted > 0 && untrusted == asked.len()) {
+            return Err(failure);
+        }
+        tokio::time::sleep(ROUND_PAUSE).await;
+    }
+}

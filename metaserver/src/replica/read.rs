@@ -1,0 +1,87 @@
+//! Linearizable reads: confirm leadership with a read fence, then read a view of the state.
+//!
+//! Not here: the queries (`pando_engine::read`). Invariant: every read follows a fence.
+
+use std::time::Duration;
+
+use pando_engine::keys::slots::Slots;
+use pando_engine::kv::any::AnyView;
+use pando_engine::{IntentLocks, Kv, ReadError};
+use pando_metrics::Wait;
+use pando_raft::ProposeError;
+use pando_types::{Errno, ErrorKind, FsError, SlotId};
+use tracing::error;
+
+use super::Replica;
+
+/// How long a read waits for an intent lock. The client then retries.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Replica {
+    /// Reads a view that contains every change acknowledged before this call. It runs on the
+    /// caller's task, so the read must be short.
+    pub(crate) async fn read<T>(&self, read: impl FnOnce(&AnyView<'_>) -> Result<T, ReadError>) -> Result<T, FsError> {
+        self.fence().await?;
+        read(&self.kv.view()).map_err(|e| self.read_error(e))
+    }
+
+    /// Reads from a slot of the shard. First waits while `is_locked` finds an intent lock, because
+    /// that change may already be visible in another shard. The inner result is that of `read`.
+    pub(crate) async fn read_slot<T>(
+        &self,
+        slot: SlotId,
+        is_locked: &impl Fn(&IntentLocks) -> bool,
+        read: &impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
+    ) -> Result<Result<T, ReadError>, FsError> {
+        loop {
+            self.fence().await?;
+            // Check before taking the view, so that the view contains the result of a released
+            // lock.
+            if !is_locked(&self.summary().locks) {
+                break;
+            }
+            if !Wait::OtherShard.during(self.wait_for(|summary| !is_locked(&summary.locks), LOCK_TIMEOUT)).await {
+                return Err(FsError::unavailable("a change of these files is in progress"));
+            }
+        }
+        let view = self.kv.view();
+        // Check after taking the view, so that a slot that was split off by then is not read.
+        let summary = self.summary();
+        if !summary.slots.has(slot) {
+            return Err(FsError::unavailable("these files are moving to another shard"));
+        }
+        Ok(read(&view, &summary.slots))
+    }
+
+    /// Like [`Replica::read`], but on a blocking thread, for reads that take seconds.
+    pub(crate) async fn read_long<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&AnyView<'_>) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, FsError> {
+        self.fence().await?;
+        let kv = self.kv.clone();
+        let result = tokio::task::spawn_blocking(move || read(&kv.view())).await;
+        result.map_err(|_| FsError::bug("a long read failed"))?.map_err(|e| self.read_error(e))
+    }
+
+    async fn fence(&self) -> Result<(), FsError> {
+        Wait::Majority.during(self.group.read_fence()).await.map_err(|failure| match failure {
+            ProposeError::TooLarge { .. } => FsError::bug(failure.to_string()),
+            ProposeError::NotLeader { .. } | ProposeError::Unavailable(_) | ProposeError::Fatal(_) => {
+                FsError::unavailable(failure.to_string())
+            }
+        })
+    }
+
+    /// Converts the error of a read, and logs it if it indicates damage.
+    pub(crate) fn read_error(&self, failure: ReadError) -> FsError {
+        let detail = failure.to_string();
+        match failure {
+            ReadError::Refused(errno) => return FsError::user(errno),
+            ReadError::Held { .. } => return FsError::unavailable(detail),
+            ReadError::Corrupt(_) => error!(shard = %self.shard, detail, "a read found damage"),
+            ReadError::Kv(_) => error!(shard = %self.shard, detail, "a read failed"),
+        }
+        FsError { kind: ErrorKind::Corrupt, errno: Errno::EIO, detail }
+    }
+}

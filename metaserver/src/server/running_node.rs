@@ -1,0 +1,170 @@
+//! Starts and stops a node with all its background tasks.
+//!
+//! Not here: files, sockets and settings; `server.rs` supplies real ones, the simulation its own.
+//! Invariant: dropping a node without [`RunningNode::shutdown`] acts as a crash, and makes nothing
+//! more durable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use pando_engine::kv::any::AnyKv;
+use pando_raft::Host;
+use pando_segments::Store;
+use pando_types::NodeId;
+use pando_types::request::{MountInfo, Secret};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::error::ServerError;
+use super::join::{self, NodeMembership};
+use crate::cluster::Cluster;
+use crate::cluster::clock::Clock;
+use crate::collect::Collectors;
+use crate::cross_shard::{fragments, outcome, schedules, snapshots};
+use crate::node::disk_space::DiskSpace;
+use crate::node::peers::{PeerClient, Transport};
+use crate::node::replicas::{self, RunningReplicas, SpawnTasks};
+use crate::node::{LocalNode, clock_survey};
+use crate::placement::{map, mover};
+use crate::service::Service;
+use crate::status::compare;
+use crate::tasks::Tasks;
+
+/// How long a shutdown waits for cancelled tasks to end.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
+const CLOSE_POLL: Duration = Duration::from_millis(5);
+const FAILURE_POLL: Duration = Duration::from_millis(500);
+
+/// The identity, storage, network and clock that a node runs on.
+pub struct NodeParts {
+    /// The node's id.
+    pub node: NodeId,
+    /// The cluster's id and the location of its object store.
+    pub mount: MountInfo,
+    /// The secret that a new node needs to join.
+    pub token: Secret,
+    /// The state database.
+    pub kv: Arc<AnyKv>,
+    /// The Raft log and groups.
+    pub host: Host,
+    /// The object store.
+    pub store: Store,
+    /// The connection to the other nodes.
+    pub transport: Arc<dyn Transport>,
+    /// The clock with which changes are stamped.
+    pub clock: Clock,
+    /// How long a session may be silent before it is closed.
+    pub session_ttl: Duration,
+    /// The most history records that a shard frees per second in the background.
+    pub trim_rate: u32,
+    /// The free space on the disk of the log and the state, if they are on a disk.
+    pub disk_space: Option<DiskSpace>,
+}
+
+/// A started node and its background tasks.
+pub struct RunningNode {
+    pub(super) node: Arc<LocalNode>,
+    collectors: Arc<Collectors>,
+    tasks: Tasks,
+}
+
+impl RunningNode {
+    /// Starts the node's replicas. Requests are answered only after [`RunningNode::serve`].
+    pub fn start(parts: NodeParts, membership: NodeMembership) -> BoxFuture<'static, Result<RunningNode, ServerError>> {
+        Box::pin(async move {
+            let NodeParts { node, mount, token, kv, host, store, transport, clock, session_ttl, trim_rate, disk_space } =
+                parts;
+            let cluster = Arc::new(Cluster::new(node, mount, token, clock));
+            if let Some(map) = membership.joined.clone() {
+                cluster.adopt(map);
+            }
+            let peers = Arc::new(PeerClient::new(cluster.clone(), transport));
+            let collectors = Arc::new(Collectors::new(peers.clone(), store.clone(), trim_rate));
+            let running = RunningReplicas::new(replica_tasks(collectors.clone(), session_ttl));
+            let (loads, nodes_low_on_space) = (watch::Sender::default(), watch::Sender::default());
+            let node = Arc::new(LocalNode {
+                cluster,
+                peers,
+                host,
+                kv,
+                store,
+                running,
+                loads,
+                nodes_low_on_space,
+                disk_space,
+                trim_rate,
+            });
+            if let Err(error) = join::start_replicas(&node, &membership).await {
+                if let Err(error) = node.shutdown().await {
+                    warn!(%error, "a node that could not start did not stop cleanly");
+                }
+                close(node).await;
+                return Err(error);
+            }
+            Ok(RunningNode { node, collectors, tasks: Tasks::default() })
+        })
+    }
+
+    /// Starts the node's background tasks, and lets `service` answer requests with it.
+    pub fn serve(&mut self, service: &Service, membership: NodeMembership) {
+        let RunningNode { node, collectors, tasks } = self;
+        service.serve(node, collectors.clone());
+        tasks.spawn(mover::run(node.clone()));
+        tasks.spawn(replicas::follow_splits(node.clone()));
+        tasks.spawn(outcome::run(node.clone()));
+        tasks.spawn(clock_survey::run(node.clone()));
+        tasks.spawn(compare::run(node.clone(), compare::INTERVAL));
+        tasks.spawn(fragments::run(node.clone()));
+        tasks.spawn(snapshots::run(node.clone()));
+        tasks.spawn(schedules::run(node.clone()));
+        tasks.spawn(map::keep_current(node.clone(), membership.seeds.clone()));
+        tasks.spawn(join::announce(node.clone(), membership));
+    }
+
+    /// Waits for a disk failure and returns its cause. The databases must then be reopened.
+    pub(crate) async fn failed(&self) -> String {
+        loop {
+            let LocalNode { host, kv, .. } = &*self.node;
+            if let Some(failure) = host.failure().or_else(|| kv.failure()) {
+                return failure.to_owned();
+            }
+            tokio::time::sleep(FAILURE_POLL).await;
+        }
+    }
+
+    /// Stops the node, makes its state durable, and closes its databases.
+    pub fn shutdown(self) -> BoxFuture<'static, Result<(), ServerError>> {
+        Box::pin(async move {
+            let RunningNode { node, tasks, .. } = self;
+            drop(tasks);
+            let stopped = node.shutdown().await;
+            close(node).await;
+            Ok(stopped?)
+        })
+    }
+}
+
+/// The background tasks of each replica.
+fn replica_tasks(collectors: Arc<Collectors>, session_ttl: Duration) -> SpawnTasks {
+    Box::new(move |leader, effects| {
+        let mut tasks = Tasks::default();
+        leader.spawn_tasks(session_ttl, &mut tasks);
+        collectors.spawn(leader.clone(), effects, &mut tasks);
+        tasks
+    })
+}
+
+/// Closes the databases once the cancelled tasks have released them.
+async fn close(mut node: Arc<LocalNode>) {
+    let deadline = Instant::now() + CLOSE_TIME_MAX;
+    while let Err(shared) = Arc::try_unwrap(node) {
+        if Instant::now() >= deadline {
+            warn!("a task of the server did not end; its databases stay open until it does");
+            return;
+        }
+        node = shared;
+        tokio::time::sleep(CLOSE_POLL).await;
+    }
+}

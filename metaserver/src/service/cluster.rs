@@ -1,0 +1,55 @@
+//! The requests of administrators: checks, garbage collection, and changes of nodes and shards.
+
+use std::future::ready;
+
+use pando_types::request::{ClusterRequest, Collected, FsckReport, Response};
+use pando_types::{Errno, ErrorKind, FsError, ShardId};
+
+use super::{Service, answer};
+use crate::cross_shard::fragments;
+use crate::node::LocalNode;
+use crate::placement::{membership, shards};
+use crate::status::compare;
+
+/// How long a client should wait while the same long operation runs for another client.
+const BUSY_WAIT_MS: u64 = 500;
+
+pub(super) async fn dispatch(
+    service: &Service,
+    node: &LocalNode,
+    request: ClusterRequest,
+) -> Result<Response, FsError> {
+    match request {
+        ClusterRequest::RunFsck(request) => answer(request, |r| fsck(service, node, r.shard)).await,
+        ClusterRequest::CompareReplicas(request) => answer(request, |r| compare::now(node, r.shard)).await,
+        ClusterRequest::CollectGarbage(request) => answer(request, |r| collect(service, node, r.shard)).await,
+        ClusterRequest::ChangeNode(request) => {
+            answer(request, |r| membership::change_node(node, r.node, r.change)).await
+        }
+        ClusterRequest::TransferShard(request) => answer(request, |r| shards::transfer(node, r.shard, r.to)).await,
+        ClusterRequest::SplitShard(request) => answer(request, |r| shards::split(node, r.shard)).await,
+        ClusterRequest::MoveReplica(request) => {
+            answer(request, |r| shards::move_replica(node, r.shard, r.from, r.to)).await
+        }
+        ClusterRequest::FragmentDirectory(request) => {
+            answer(request, |r| ready(fragments::request(node, r.directory))).await
+        }
+    }
+}
+
+async fn fsck(service: &Service, node: &LocalNode, shard: ShardId) -> Result<FsckReport, FsError> {
+    let replica = node.leading_replica(shard)?;
+    let _guard = service.fsck_lock.try_lock().map_err(|_| busy("a check"))?;
+    replica.read_long(move |view| pando_engine::fsck(view, shard)).await
+}
+
+async fn collect(service: &Service, node: &LocalNode, shard: ShardId) -> Result<Collected, FsError> {
+    node.leader(shard)?;
+    let collector = service.collector(shard).ok_or_else(|| FsError::unavailable("the server is stopping"))?;
+    collector.collect_now().await.ok_or_else(|| busy("a collection"))?
+}
+
+fn busy(operation: &str) -> FsError {
+    let detail = format!("{operation} is already running");
+    FsError { kind: ErrorKind::Throttled(BUSY_WAIT_MS), errno: Errno::EBUSY, detail }
+}

@@ -1,0 +1,96 @@
+//! The requests of clients: reads, changes, file locks and snapshots.
+
+use pando_engine::read;
+use pando_types::caller::Caller;
+use pando_types::file_lock::Lock;
+use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
+use pando_types::request::{ApplyChange, FileRequest, FindBlocker, InodeRead, Response};
+use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, ShardId};
+
+use super::{answer, read_shard, session};
+use crate::node::LocalNode;
+use crate::placement::slots;
+use crate::{admission, cross_shard};
+
+pub(super) async fn read_inode(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    read: InodeRead,
+) -> Result<Response, FsError> {
+    let leader = node.route(epoch, read.inode)?;
+    match read.snapshot {
+        None => leader.read_live(caller, read.inode, &read.query).await,
+        Some(generation) => leader.read_snapshot(generation, read.inode, &read.query).await,
+    }
+}
+
+pub(super) async fn dispatch(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: FileRequest,
+) -> Result<Response, FsError> {
+    match request {
+        FileRequest::ApplyChange(request) => answer(request, |r| change(node, caller, epoch, r)).await,
+        FileRequest::OpenSession(request) => answer(request, |r| session::open(node, caller, r)).await,
+        FileRequest::JoinSession(request) => answer(request, |r| session::join(node, caller, r)).await,
+        FileRequest::KeepAlive(request) => answer(request, |r| session::keep_alive(node, epoch, r)).await,
+        FileRequest::CloseSession(request) => answer(request, |r| session::close(node, r)).await,
+        FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, epoch, r)).await,
+
+        FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
+        FileRequest::ReadTotals(request) => {
+            answer(request, |r| read_shard(node, r.shard, move |view| read::totals(view, r.shard))).await
+        }
+        FileRequest::ListSnapshots(request) => answer(request, |r| list_snapshots(node, r.of)).await,
+        FileRequest::ListSchedules(request) => {
+            answer(request, |_| read_shard(node, ShardId(0), |view| read::schedules(view))).await
+        }
+        FileRequest::ListChanges(request) => {
+            answer(request, |r| async move { node.leader(r.shard)?.list_changes(r).await }).await
+        }
+    }
+}
+
+/// Validates, routes and admits a command, then passes it to the module that runs it.
+async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: ApplyChange) -> Result<Reply, FsError> {
+    let ApplyChange { mut envelope, is_retry } = request;
+    envelope.validate()?;
+    let facts = envelope.command.facts();
+    let (leader, may_cross) = (node.route_all(epoch, facts.home.iter())?, facts.may_cross);
+    leader.clients.renew(envelope.op.session);
+    admission::admit_change(node, &leader, caller, &facts, is_retry)?;
+    if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {
+        leader.hot_directories.count_create(create.parent, envelope.op.session);
+        if !is_retry && leader.is_name_taken(envelope.op, create).await? {
+            return Ok(Reply::Refused(Errno::EEXIST));
+        }
+        slots::assign(node, &leader.replica, create)?;
+    }
+    match envelope.command {
+        Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
+            cross_shard::snapshots::create(node, &leader.replica, envelope).await
+        }
+        Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
+        _ if may_cross => cross_shard::change::run(node, &leader, envelope).await,
+        _ => leader.change(envelope).await,
+    }
+}
+
+async fn find_blocker(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: FindBlocker,
+) -> Result<Option<Lock>, FsError> {
+    let FindBlocker { inode, wanted, wait, detect } = request;
+    node.route(epoch, inode)?.find_blocker(inode, wanted.of(caller.session), wait, detect).await
+}
+
+async fn list_snapshots(node: &LocalNode, directories: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
+    if directories.len() > ANCESTORS_PER_RENAME_MAX {
+        return Err(FsError::user(Errno::E2BIG));
+    }
+    read_shard(node, ShardId(0), |view| read::named_snapshots(view, &directories)).await
+}

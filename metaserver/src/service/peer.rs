@@ -1,0 +1,70 @@
+//! The requests of other nodes: Raft messages, replicas, and parts of cross-shard changes.
+
+use std::future::ready;
+
+use bytes::Bytes;
+use pando_engine::keys::slots::Slots;
+use pando_raft::PeerError;
+use pando_types::command::SentBy;
+use pando_types::comparison::DigestProgress;
+use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
+use pando_types::request::{NodeClocks, PeerRequest, Response};
+use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
+
+use super::answer;
+use crate::collect::segments;
+use crate::cross_shard::outcome;
+use crate::node::LocalNode;
+use crate::placement::{membership, shards};
+use crate::status::node_report;
+
+pub(super) async fn dispatch(node: &LocalNode, request: PeerRequest) -> Result<Response, FsError> {
+    match request {
+        PeerRequest::RaftMessage(request) => answer(request, |r| raft(node, r.shard, r.message)).await,
+        PeerRequest::Join(request) => answer(request, |r| membership::join(node, r)).await,
+        PeerRequest::StartReplica(request) => {
+            answer(request, |r| node.add_replica(r.shard, Slots::of(r.slots), r.voter)).await
+        }
+        PeerRequest::StopReplica(request) => answer(request, |r| node.remove_replica(r.shard, r.members_at)).await,
+        PeerRequest::ChooseHalf(request) => answer(request, |r| shards::choose_half(node, r.shard)).await,
+        PeerRequest::TakePart(request) => answer(request, |r| propose_part(node, r.shard, r.command)).await,
+        PeerRequest::ReadOutcome(request) => answer(request, |r| outcome::resolve(node, r.intent, r.shard)).await,
+        PeerRequest::FindSegmentsInUse(request) => {
+            answer(request, |r| segments_in_use(node, r.shard, r.segments)).await
+        }
+        PeerRequest::ContinueDigest(request) => answer(request, |r| digest_step(node, r.shard, r.index)).await,
+        PeerRequest::ReadNodeReport(request) => {
+            answer(request, |r| async move { Ok(Box::new(node_report::collect(node, r.epoch).await)) }).await
+        }
+        PeerRequest::ReadClocks(request) => {
+            let clock = &node.cluster.clock;
+            answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await
+        }
+    }
+}
+
+async fn raft(node: &LocalNode, shard: ShardId, message: Bytes) -> Result<Bytes, FsError> {
+    node.host.receive(shard, &message).await.map_err(|error| match error {
+        PeerError::Unreachable(detail) => FsError::unavailable(detail),
+        PeerError::TimedOut => FsError::unavailable(error.to_string()),
+    })
+}
+
+async fn propose_part(node: &LocalNode, shard: ShardId, command: Command) -> Result<Reply, FsError> {
+    if command.facts().sender != SentBy::AnyLeader {
+        return Err(FsError::user(Errno::EPERM));
+    }
+    node.leader(shard)?.propose_part(command).await
+}
+
+async fn segments_in_use(node: &LocalNode, shard: ShardId, ids: Vec<SegmentId>) -> Result<Vec<SegmentId>, FsError> {
+    if ids.len() > SEGMENTS_PER_REQUEST_MAX {
+        return Err(FsError::user(Errno::E2BIG));
+    }
+    segments::in_use_in_shard(&*node.leading_replica(shard)?, &ids).await
+}
+
+async fn digest_step(node: &LocalNode, shard: ShardId, index: u64) -> Result<DigestProgress, FsError> {
+    let replica = node.replica(shard).ok_or_else(|| FsError::unavailable("it is not running"))?;
+    replica.digest_step(index).await
+}

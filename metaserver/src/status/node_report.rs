@@ -1,0 +1,87 @@
+//! A node's report on itself.
+//!
+//! Invariant: a shard counts as led only after a linearizable read of it has succeeded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+use pando_engine::read;
+use pando_types::report::{NodeReport, RootFigures, ShardFigures};
+use pando_types::shard_map::ShardMap;
+use pando_types::{ErrorKind, FsError, MapEpoch, ShardId};
+use tokio::time::timeout;
+
+use super::{WAIT_MAX, snapshot_usage};
+use crate::node::LocalNode;
+use crate::replica::Replica;
+
+/// Builds the report within half of [`WAIT_MAX`]. `epoch` is the epoch of the requester's map.
+pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
+    let led = node.replicas().into_iter().filter(|replica| replica.group.is_leader());
+    let reads = join_all(
+        led.map(|replica| async move { (replica.shard, timeout(WAIT_MAX / 2, read_led(node, &replica)).await) }),
+    );
+    let reads = reads.await;
+    let mut report = NodeReport {
+        node: node.id(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        newer_map: node.cluster.map().ok().filter(|map| map.epoch > epoch).map(|map| ShardMap::clone(&map)),
+        replicas: node.replica_statuses(),
+        led: BTreeMap::new(),
+        root: None,
+        problems: Vec::new(),
+        certificate_end: None,
+    };
+    add_certificate(node, &mut report);
+    for (shard, read) in reads {
+        match read {
+            Ok(Ok((figures, root, problems))) => {
+                report.led.insert(shard, figures);
+                report.root = report.root.or(root);
+                report.problems.extend(problems);
+            }
+            Ok(Err(error)) if error.kind != ErrorKind::Unavailable => {
+                report.problems.push(format!("node {} cannot read shard {shard}: {}", report.node, error.detail));
+            }
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+    report
+}
+
+/// Reads the figures and problems of a shard that this node leads.
+async fn read_led(
+    node: &LocalNode,
+    replica: &Replica,
+) -> Result<(ShardFigures, Option<RootFigures>, Vec<String>), FsError> {
+    let mut problems = Vec::from_iter(replica.divergence().await?.and_then(|found| found.problem()));
+    let mut root = None;
+    if replica.shard == ShardId(0) {
+        problems.extend(snapshot_usage::problem(replica).await?);
+        let (sessions, staged) =
+            replica.read(|view| Ok((read::sessions(view, replica.shard)?.len(), read::staged(view)?))).await?;
+        let staged: BTreeSet<String> = staged.into_iter().map(|(_, place)| place).collect();
+        root = Some(RootFigures {
+            leader: node.id(),
+            sessions: sessions as u64,
+            applied: replica.group.applied_index(),
+            trim_rate: node.trim_rate,
+            staged: staged.into_iter().collect(),
+        });
+    }
+    let figures = replica.read(|view| {
+        Ok(ShardFigures {
+            totals: read::totals(view, replica.shard)?,
+            snapshots_only: read::snapshot_usage(view, replica.shard)?,
+        })
+    });
+    Ok((figures.await?, root, problems))
+}
+
+fn add_certificate(node: &LocalNode, report: &mut NodeReport) {
+    let (Some(end), id) = (node.peers.certificate_end(), report.node) else { return };
+    report.certificate_end = Some(humantime::format_rfc3339_seconds(end).to_string());
+    report.problems.extend(pando_rpc::expiry_warning(end, std::time::SystemTime::now()).map(|warning| {
+        format!("the certificate of node {id} {warning}; make a new one with `pando cert node` and copy it over the old files")
+    }));
+}

@@ -1,0 +1,47 @@
+//! The changes that a client makes locally in a delegated directory and delivers to its shard.
+//!
+//! Not here: granting and recalling delegations (metaserver), and which changes can be local
+//! (client).
+//! Invariant: the changes of one delivery are in one slot and are applied in order, in one batch.
+
+use serde::{Deserialize, Serialize};
+
+use crate::attr::Timestamp;
+use crate::command::{AttrChange, Commit, Create};
+use crate::ids::InodeId;
+
+/// Changes below a delegated directory, in the order in which they were made.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    /// The delegated directory.
+    pub directory: InodeId,
+    /// At most [`crate::limits::CHANGES_PER_DELIVERY_MAX`].
+    pub changes: Vec<Delivered>,
+    /// The client gives the delegation back.
+    pub last: bool,
+}
+
+/// A change that the client has already acknowledged to programs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivered {
+    /// The time of the change by the client's estimate of the shard's clock. The engine limits it
+    /// to the entry's time.
+    pub time: Timestamp,
+    pub change: LocalChange,
+}
+
+/// See [`Delivered`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LocalChange {
+    /// A name and an inode were made.
+    Create {
+        /// A new directory is in its parent's slot.
+        create: Create,
+        /// One of the ids reserved for the delegation. They are used in ascending order.
+        inode: InodeId,
+    },
+    /// Attributes were changed.
+    SetAttr { inode: InodeId, change: AttrChange },
+    /// Stored bytes became part of files.
+    Commit(Commit),
+}
