@@ -12,8 +12,8 @@ from .shell import output
 
 APACHE = Path("/usr/share/common-licenses/Apache-2.0")
 LICENSE_FILE = re.compile(r"((un)?licen[cs]e|copying|copyright|notice)(?!.*\.rs$)", re.IGNORECASE)
-# These crates also ship code that is not compiled, or offer the GPL as an alternative.
-# Only the files named here apply; of a header, its licence comment.
+# These crates also ship code that is not compiled, or offer the GPL as an alternative. Only the
+# files named here apply. For a header file, only its licence comment is used.
 BUNDLED = {
     "librocksdb-sys": [
         "rocksdb/LICENSE.Apache",

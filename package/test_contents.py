@@ -39,7 +39,8 @@ class Contents(unittest.TestCase):
                 text = (root / prefix / "lib/systemd/system" / unit).read_text()
                 path, *arguments = re.findall("ExecStart=(.*)", text)[0].split()
                 self.assertEqual(path, f"/{prefix}/bin/pando")
-                # An unknown flag is refused before --help is read.
+                # The program refuses an unknown flag before it reads --help, so this checks the
+                # flags.
                 output(program, *arguments, "--help")
 
     def test_example_mount_fits_the_program_and_the_example_server(self) -> None:

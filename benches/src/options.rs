@@ -43,7 +43,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// `None`: help was asked for.
+    /// Returns `None` if the arguments ask for help.
     pub fn parse(mut args: impl Iterator<Item = String>) -> Result<Option<Options>> {
         let mut options = Options {
             dir: "/var/tmp".into(),

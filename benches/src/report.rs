@@ -47,7 +47,7 @@ impl Results {
         }
     }
 
-    /// Samples of a metric on Pando.
+    /// The number of Pando's samples of a metric.
     pub fn count(&self, metric: &str) -> usize {
         self.0.iter().find(|row| row.metric == metric && row.target == PANDO).map_or(0, |row| row.samples.len())
     }

@@ -118,7 +118,7 @@ impl Filesystem for Adapter {
         _crtime: Option<SystemTime>, _chgtime: Option<SystemTime>, _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>, kill_suid_gid: bool, reply: ReplyAttr,
     ) {
-        // For a change of owner the flag is always set.
+        // The kernel sets `kill_suid_gid` for every change of owner, so it counts only with a size.
         let request = self.request(req).lacking_fsetid(kill_suid_gid && size.is_some());
         let (atime, mtime, handle) = (atime.map(set_time), mtime.map(set_time), fh.map(|fh| fh.0));
         let (inode, to) = (self.fs.inode(ino.0), SetAttrArgs { mode, uid, gid, size, atime, mtime, handle });
@@ -406,7 +406,7 @@ impl Filesystem for Adapter {
         reply.error(Errno::ENOTTY);
     }
 
-    /// Files are always ready; the kernel asks once and then answers itself.
+    /// Files are always ready. After ENOSYS the kernel answers every poll itself.
     #[rustfmt::skip]
     fn poll(
         &self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _ph: PollNotifier, _events: PollEvents,

@@ -149,7 +149,7 @@ fn open_session(adapter: Adapter, path: &Path, config: Config) -> io::Result<Ses
                 return Session::from_fd(adapter, device, SessionACL::All, config)
                     .inspect_err(|_| drop(mount_point::unmount_or_detach(path)));
             }
-            // fuser knows further ways to mount, and reports why they fail.
+            // Fall back to fuser, which tries other ways to mount and reports why they fail.
             Err(error) => tracing::debug!(%error, "fusermount3 did not mount"),
         }
     }

@@ -378,7 +378,7 @@ impl Client {
         self.namespace.listxattr(inode).await
     }
 
-    /// Sets an extended attribute. EEXIST, ENODATA by `mode`.
+    /// Sets an extended attribute. `mode` can make it fail with EEXIST or ENODATA.
     pub async fn setxattr(
         &self,
         inode: InodeId,

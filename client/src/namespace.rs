@@ -400,7 +400,7 @@ impl Namespace {
         self.meta.listxattr(inode).await
     }
 
-    /// Sets an extended attribute. EEXIST, ENODATA by `mode`.
+    /// Sets an extended attribute. `mode` can make it fail with EEXIST or ENODATA.
     pub(crate) async fn setxattr(
         &self,
         inode: InodeId,

@@ -46,7 +46,8 @@ pub(crate) struct Txn<'v, V: View> {
     locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
     changed: Vec<history::PendingVersion>,
-    /// The entry has a newer generation, which a prepared change keeps this shard from entering.
+    /// The entry has a newer generation than the shard. The shard cannot enter it while a
+    /// cross-shard change is prepared here.
     pub is_behind: bool,
     /// The other shards' part of the current command.
     pub remote: RemoteFacts,

@@ -99,7 +99,7 @@ impl ClusterConnection {
         let probe = ReadTotals { shard: self.router.shard(slot) };
         match self.call(slot, probe, deadline.min(self.deadline())).await {
             Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
-            // The long call reports damage and refusals itself.
+            // Ignore the result: the long call reports damage and refusals itself.
             Ok(_) | Err(_) => {}
         }
         let left = deadline.saturating_duration_since(Instant::now());

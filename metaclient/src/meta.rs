@@ -228,7 +228,7 @@ impl Meta {
         self.calls.change(slot, Command::Commit(commit)).await
     }
 
-    /// Sets an extended attribute. EEXIST, ENODATA by `mode`.
+    /// Sets an extended attribute. `mode` can make it fail with EEXIST or ENODATA.
     pub async fn setxattr(
         &self,
         inode: InodeId,

@@ -1,7 +1,8 @@
 //! Decides whether a caller may add work to a shard, before that work reaches the log.
 //!
 //! Not here: whether a command is well-formed (types) or valid in the state (engine). Invariant: a
-//! retry is refused with a final error only if its first try was, since that may still take effect.
+//! retry gets a final error only if its first try got one too, because an admitted first try may
+//! still take effect.
 
 use pando_engine::access::authorize;
 use pando_types::FsError;

@@ -3,9 +3,9 @@
 //! Each module uses only those listed after it:
 //! - `server`: settings, the data directory, start and shutdown.
 //! - `service`: passes each request to the module that handles it.
-//! - `admission`: refuses work before it reaches the log.
 //! - `status`: reports on the cluster, and compares replicas.
 //! - `cross_shard`: changes, fragments and snapshots that involve several shards.
+//! - `admission`: refuses work before it reaches the log.
 //! - `placement`: where directories, replicas and leaders go.
 //! - `collect`: garbage collection.
 //! - `node`: the replicas of this node, and calls to other nodes.

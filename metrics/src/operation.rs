@@ -86,7 +86,7 @@ impl<F: Future> Future for Timed<F> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
         this.operation.end_wait();
-        // In `pando up` a server's operation may run inside the poll of a mount's.
+        // In `pando up`, a server's operation may run inside the poll of a mount's operation.
         let outer = NOTE.take();
         let polled = this.work.poll(context);
         let note = NOTE.replace(outer);

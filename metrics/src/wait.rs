@@ -94,7 +94,8 @@ impl<F: Future> Future for Waiting<F> {
         let this = self.project();
         let polled = this.future.poll(context);
         let note = NOTE.get();
-        // The wait for a lock of another mount is a long call to a metadata server.
+        // `FileLock` overrides an inner mark: waiting for another mount's lock is a long call to a
+        // metadata server, which would count as `Metadata`.
         if polled.is_pending() && (note.wait.is_none() || *this.wait == Wait::FileLock) {
             NOTE.set(Note { wait: Some(*this.wait), ..note });
         }

@@ -1,11 +1,12 @@
-//! One replica of one Raft group: propose, read fence, members, messages of the others, shutdown.
+//! One replica of one Raft group: propose, read fence, members, messages from other replicas,
+//! shutdown.
 //!
 //! Starting is in `group/start.rs`, the read fence in `group/fence.rs`, flushing and purging in
 //! `group/compact.rs`. Members and their changes are in `group/members.rs`.
 //!
-//! Invariants:
-//! - a reply is the machine's reply to that payload, given after a majority has the entry on disk;
-//! - when the shutdown of a group returns, none of its tasks is left and its machine is dropped.
+//! Invariants: - a reply is the machine's reply to that payload, given after a majority has the
+//! entry on disk; - when the shutdown of a group returns, none of its tasks is left and its machine
+//! is dropped.
 
 mod compact;
 mod fence;
@@ -83,8 +84,8 @@ impl Group {
     /// Founds the group with these voters and their addresses. Does nothing if the group has been
     /// founded before.
     ///
-    /// To be called on one node of the group; a group of one has its leader when this returns.
-    /// Errors: this node is not among the members, or the replica has stopped.
+    /// Call it on one node of the group. A group of one has its leader when this returns. Fails if
+    /// this node is not among the members, or the replica has stopped.
     pub fn initialize(&self, members: BTreeMap<NodeId, String>) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let alone = members.len() == 1;
@@ -147,7 +148,8 @@ impl Group {
         }
     }
 
-    /// Whether this is a leader whose lease has run out: others may have elected another one.
+    /// Whether this replica is a leader whose leader lease has expired. The other replicas may have
+    /// elected a new leader.
     fn has_lost_majority(&self) -> bool {
         let metrics = self.0.metrics.borrow_watched();
         let is_alone = metrics.membership_config.voter_ids().count() < 2;
@@ -190,12 +192,12 @@ impl Group {
         self.0.state.applied_next().saturating_sub(1)
     }
 
-    /// Whether the replica takes part: neither it nor the node's log has failed.
+    /// Whether the replica works: neither the replica nor the node's log has failed.
     pub fn is_working(&self) -> bool {
         self.0.metrics.borrow_watched().running_state.is_ok() && self.0.log.failure().message().is_none()
     }
 
-    /// Handles a message of another replica. Errors: it cannot be read.
+    /// Handles a message from another replica. Fails if the message cannot be decoded.
     pub fn receive<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Bytes, RaftError>> {
         Box::pin(async move {
             let envelope: AddressedMessage = codec::decode(message).map_err(|e| RaftError::Message(e.to_string()))?;
@@ -210,8 +212,9 @@ impl Group {
         })
     }
 
-    /// Whether a message would take a new replica through history from before it was a member. It
-    /// must not repeat a split, since this node may hold the other half already.
+    /// Whether a message would make a new replica apply entries from before it became a member. The
+    /// replica must not replay a split, because this node may already hold the shard that the split
+    /// created.
     fn predates_joining(&self, message: &Message) -> bool {
         if self.0.id.incarnation() == 0 || self.0.state.applied_next() > 0 {
             return false;

@@ -63,12 +63,12 @@ impl Host {
         self.log.failure().message()
     }
 
-    /// Starts the replica of `group` that this node, `node`, holds. It takes up where it stopped.
-    /// Without a log it is a founder and waits for [`Group::initialize`]; a replica of an existing
-    /// group needs [`Host::join`] first.
+    /// Starts the replica of `group` on this node, whose id is `node`. The replica resumes from its
+    /// log. Without a log it is a founder and waits for [`Group::initialize`]; a replica of an
+    /// existing group needs [`Host::join`] first.
     ///
-    /// Errors: the group is started already, log or machine cannot be read, or they do not belong
-    /// together.
+    /// Fails if the group is started already, if log or machine cannot be read, or if they do not
+    /// belong together.
     pub async fn start(
         &self,
         group: ShardId,
@@ -90,7 +90,7 @@ impl Host {
         match before {
             None => Ok(started),
             Some(other) => {
-                // Two starts raced; the log has one owner only, so neither may go on.
+                // Two starts raced. A log may have only one owner, so both replicas are stopped.
                 started.shutdown().await?;
                 other.shutdown().await?;
                 self.lock().remove(&group);
@@ -144,8 +144,9 @@ impl Host {
         self.begin(group, self.inherited(group, voter)?).await
     }
 
-    /// Lets a machine whose log is lost go on from `mark`, under its old id; does nothing if there
-    /// is a log. This gives up acknowledged changes: only an operator may decide it.
+    /// Begins a new log for a machine whose log is lost, at `mark` and under the old id. Does
+    /// nothing if there is a log. This gives up acknowledged changes, so only an operator may
+    /// request it.
     pub async fn accept_lost_log(&self, group: ShardId, node: NodeId, mark: &[u8]) -> Result<(), RaftError> {
         let mark = Mark::decode(mark).map_err(|detail| RaftError::Stopped { group, detail })?;
         self.begin(group, mark.voter_on(node).map(RaftId::incarnation)).await

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pando_types::limits::{ENTRY_BYTES_MAX, FRAME_BYTES_MAX};
 
-/// Largest payload of a proposal, in bytes: an entry of commands with its envelope, and it must fit
+/// Largest payload of a proposal, in bytes: a log entry of commands with its envelope. It must fit
 /// in one frame.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);
 /// An append message takes no further entry beyond this many bytes; one entry always fits.
@@ -15,8 +15,8 @@ pub(crate) const APPEND_ENTRIES_MAX: u64 = 512;
 pub(crate) const BATCH_ENTRIES_MAX: usize = 128;
 /// Bytes of payloads after which a batch is handed to the machine.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
-/// A batch above this many bytes is applied off the runtime's worker threads: some 200 commands,
-/// half a millisecond.
+/// A batch with more bytes is applied outside the runtime's worker threads. This size is about 200
+/// commands, or half a millisecond.
 pub(crate) const BATCH_INLINE_BYTES_MAX: usize = 32 << 10;
 /// Largest chunk of an image, in bytes: one frame holds it.
 pub(crate) const IMAGE_CHUNK_BYTES_MAX: usize = 4 << 20;
@@ -24,12 +24,12 @@ pub(crate) const IMAGE_CHUNK_BYTES_MAX: usize = 4 << 20;
 pub(crate) const GROUP_QUEUE_MAX: u64 = 4096;
 /// Appends that may wait for one fsync, over all groups of the node.
 pub(crate) const SYNC_QUEUE_MAX: usize = 64 << 10;
-/// Newest entries that each group keeps in memory, in bytes of their log records: some batches of
-/// small changes.
+/// Bytes of the newest log records that each group keeps in memory: several batches of small
+/// changes.
 pub(crate) const RECENT_BYTES_MAX: usize = 256 << 10;
-/// An append with entries is given up after this; the follower's fsync may queue behind others.
+/// The timeout of an append with entries. The follower's fsync may have to wait for other fsyncs.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// One message of an image transfer is given up after this.
+/// The timeout of one message of an image transfer.
 pub(crate) const IMAGE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a sender asks whether its image has been installed.
 pub(crate) const IMAGE_POLL: Duration = Duration::from_millis(50);

@@ -8,7 +8,7 @@ use std::error::Error;
 
 use bytes::Bytes;
 
-/// LogFailure of a machine. It halts that replica of the group, never the process.
+/// A failure of a machine. It halts that replica of the group, never the process.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct MachineError(#[source] Box<dyn Error + Send + Sync>);
@@ -20,14 +20,14 @@ impl MachineError {
     }
 }
 
-/// Makes durable everything that was applied before it was created; runs on another thread while
-/// batches are applied.
+/// A job that makes durable all batches that were applied before the job was created. It runs on
+/// another thread while further batches are applied.
 pub type Flusher = Box<dyn FnOnce() -> Result<(), MachineError> + Send>;
 
-/// A replicated state. All calls of one machine come one at a time.
+/// A replicated state. Its methods are never called concurrently.
 pub trait Machine: Send + 'static {
-    /// The mark stored with the last batch; `None` for a state that has never applied or read
-    /// anything.
+    /// The mark stored with the last batch. `None` if the state has neither applied a batch nor
+    /// read an image.
     fn applied(&self) -> Option<Vec<u8>>;
 
     /// Applies the payloads in order and stores `mark` with them, atomically. One reply for each

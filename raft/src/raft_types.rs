@@ -1,4 +1,4 @@
-//! The consensus library's types, as chosen by this crate. The only place that names them.
+//! The consensus library's types, with this crate's type parameters.
 
 #![allow(deprecated)] // the macro names the runtime by its old path
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::limits::SUSPENSION_IGNORED;
 
-/// Tells for how long the host has been suspended since it booted.
+/// Returns the total time for which the host has been suspended since it booted.
 pub type SuspendedTime = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// The [`SuspendedTime`] of this host. A delay between the two readings only makes it smaller.
@@ -21,7 +21,7 @@ pub(crate) fn of_host() -> Duration {
     read(ClockId::CLOCK_BOOTTIME).saturating_sub(read(ClockId::CLOCK_MONOTONIC))
 }
 
-/// The suspended time that was seen last, and when it was seen to grow.
+/// The host's suspended time at the last reading, and when it last grew.
 #[derive(Default)]
 pub(crate) struct Suspensions(Mutex<(Duration, Option<Instant>)>);
 

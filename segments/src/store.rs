@@ -148,7 +148,8 @@ impl Store {
         // List first, because some servers create a missing bucket on a write. The prefix is new,
         // so a versioned bucket has no delete markers to skip.
         objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.to_error(failure))?;
-        // A key that may not delete would leave a probe behind at each start.
+        // Test the permission to delete before writing. Without it, each start would leave a probe
+        // behind.
         objects.delete(&probe).await.map_err(|failure| objects.to_error(failure))?;
         let tried = async {
             objects.put(&probe, vec![content.clone()]).await?;

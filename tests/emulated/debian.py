@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT_SUITE = "bookworm"
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
-# The suite that has each version.
+# The Debian suite that ships each kernel version.
 KERNELS = {"5.10": "bullseye", "6.1": "bookworm"}
 
 

@@ -35,12 +35,14 @@ class Guest:
         command = ["timeout", "--foreground", str(BOOT_SECONDS_MAX), *debian.qemu()]
         command += ["-accel", "tcg", "-cpu", "Westmere", "-m", "3G", "-no-reboot"]
         if virtual_clock:
-            # It counts 4 ns an instruction, so short time limits hold on a busy host too.
+            # The guest's clock advances 4 ns for each instruction, so short time limits also hold
+            # on a busy host.
             command += ["-icount", "shift=2"]
         command += ["-nodefaults", "-nic", "none", "-display", "none", "-serial", "stdio"]
         command += ["-kernel", str(next(self._kernel.glob("boot/vmlinuz-*")))]
         command += ["-initrd", str(self._initramfs(script, arguments))]
-        # The timer check fails when a busy host holds the emulator up; the others save time.
+        # The kernel's timer check fails when a busy host delays the emulator. The other options
+        # save time.
         tuning = "no_timer_check mitigations=off init_on_alloc=0 norandmaps"
         command += ["-append", f"console=ttyS0 panic=-1 quiet {tuning}"]
         for disk in ("root.disk", "payload.disk"):

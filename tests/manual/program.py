@@ -10,7 +10,7 @@ HIDDEN_VERBS = ("man-pages", "remount")
 
 @dataclass(frozen=True)
 class Flag:
-    # Each is empty if the flag has none. A default of several words counts as none.
+    # Each field is empty if the flag has no such value. A default of several words is ignored.
     variable: str
     default: str
 

@@ -34,7 +34,7 @@ COUNTERS = {
 
 
 class Worker(Protocol):
-    # Once in each interval it takes a burst of steps without a pause.
+    # Once in each interval, the worker takes `burst` steps without a pause.
     interval_seconds: float
     burst: int
 
@@ -223,7 +223,7 @@ class Incrementer:
         try:
             self._lock(file, fcntl.LOCK_EX)
             value = int(os.pread(file, 32, 0) or 0) + 1
-            # At times long enough for a fault to hit while the lock is held.
+            # Sometimes hold the lock long enough for a fault to happen meanwhile.
             time.sleep(self._random.choice([0, 0, 0, 0.1]))
             written = os.pwrite(file, str(value).encode(), 0)
             if self._random.choice([True, False]):

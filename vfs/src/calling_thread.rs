@@ -14,7 +14,7 @@ use crate::limits::POLL_INTERVAL;
 const QUICK_CHECKS: u32 = 4;
 /// The most checks of such a thread. Enough for a control group that is throttled for seconds.
 const CHECKS_MAX: u32 = 30_000;
-/// Processor time within which a thread gets from finding a cached page to reading the size.
+/// The processor time that a `read` needs from finding a cached page to checking the file's size.
 const PROGRESS_NS: u64 = 50_000;
 
 /// A thread id of the kernel that sends the requests.

@@ -200,7 +200,7 @@ impl KernelCache {
         }
     }
 
-    /// Whether there is room for more than directories.
+    /// Whether files may still be recorded. See [`FILE_RECORDS_MAX`].
     pub(crate) fn has_room_for_files(&self) -> bool {
         self.0.record_count.load(Ordering::Relaxed) < FILE_RECORDS_MAX
     }

@@ -14,7 +14,8 @@ pub(crate) const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long `stat` of the mount point waits for servers. Longer than an election or a recall.
 pub(crate) const ROOT_STAT_TIME_MAX: Duration = Duration::from_secs(4);
-/// The limit directly after such a wait has timed out, because `df` asks several times.
+/// The same limit for a `stat` that directly follows a timeout. It is short because `df` asks
+/// several times.
 pub(crate) const ROOT_STAT_AGAIN_TIME_MAX: Duration = Duration::from_millis(250);
 /// How long `statfs` waits if the client has no earlier figures to fall back on.
 pub(crate) const STATFS_TIME_MAX: Duration = Duration::from_secs(8);
@@ -28,7 +29,8 @@ pub(crate) const STREAM_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The maximum age of cached attributes of a fragmented directory, which has no lease.
 pub(crate) const DIRECTORY_ATTR_AGE_MAX: Duration = Duration::from_secs(1);
-/// How often a write checks whether the dropping of pages waits for the write itself.
+/// How often a write checks whether the thread that drops pages is blocked on a page's lock, which
+/// the write itself may hold.
 pub(crate) const PAGE_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A lookup waits this long for another program to unlock a moved directory's old parent: longer

@@ -95,7 +95,7 @@ impl LockAccount<'_> {
             let (ending, staying): (Vec<Lock>, Vec<Lock>) =
                 locks.partition(|lock| handle.is_none_or(|handle| handle == lock.owner.id));
             match ending.first() {
-                // One unlock instead of one for each range: each may cost a log entry.
+                // Unlock the whole file at once, because each separate unlock may cost a log entry.
                 Some(first) if staying.is_empty() => ranges.push(Lock { start: 0, end: LAST_BYTE, ..*first }),
                 _ => ranges.extend(ending),
             }

@@ -4,7 +4,8 @@
 //! callback. The async workflows also connect to the mount's cluster. They need root, and they make
 //! blocking system calls on the mount, so do not run them on the threads that serve that mount.
 //!
-//! Not here: parsing arguments, printing and signals (`cli`); the tree algorithms (`pando_client`).
+//! Not here: parsing arguments, printing and signals (`cli`); the tree algorithms
+//! (`pando_metaclient`).
 
 pub mod attributes;
 pub mod checkpoint;

@@ -35,8 +35,8 @@ impl<V: View> Check<'_, V> {
         let Some(directory) = self.owner(parent)?.map(|inode| inode.head).filter(Head::is_dir) else {
             return Err(Corrupt(format!("name {name} is in inode {parent}, which is not a directory")).into());
         };
-        // An inode records its directory, not the fragment with its name, so only sums are
-        // compared.
+        // An inode records its directory, but not the fragment that holds its name. So such links
+        // are compared only as sums.
         if !self.slots.has(id.slot()) || directory.is_fragmented() || directory.directory(parent) != parent {
             self.report.names_of_others.add(id, directory.directory(parent));
             return Ok(());
@@ -67,7 +67,8 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    /// Checks that the inode of an extent or xattr expects such records. `inode` has counted them.
+    /// Checks that an extent or xattr belongs to an inode that may have one. The check of that
+    /// inode has already counted the records.
     pub(super) fn owned(&mut self, kind: KeyKind, key: &[u8]) -> Result<(), EngineError> {
         let (id, _) = owner(key)?;
         let owner = self.owner(id)?;

@@ -131,7 +131,7 @@ fn replace<V: View>(
     names::remove_dentry(txn, from);
     names::put_dentry(txn, to, source.id, source.head.kind);
     names::move_link(txn, source.id, source.link, to_link)?;
-    // The new parent gains a directory with the source, and loses one with the target.
+    // The source adds a subdirectory to the new parent, unless it replaces one.
     names::touch(txn, from.parent, -1, -i32::from(moves_dir))?;
     names::touch(txn, to.parent, i64::from(!replaces), i32::from(moves_dir && !replaces))?;
     Ok(Reply::Renamed { inode: source.id, replaced: target.map(|target| target.id), held })

@@ -8,7 +8,7 @@ use crate::keys::{after, staged};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// EINVAL outside shard 0, or if the folder is empty text or too long. ENOSPC for too many
+/// EINVAL outside shard 0, or if the folder is an empty string or too long. ENOSPC for too many
 /// sessions.
 pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, folder: Option<&str>) -> Result<Reply, OpError> {
     let is_valid = folder.is_none_or(|folder| (1..=STAGED_PLACE_BYTES_MAX).contains(&folder.len()));

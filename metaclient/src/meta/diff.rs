@@ -406,7 +406,8 @@ impl TreeDiff<'_, '_> {
         if permissions(before) != permissions(after) || content(before) != content(after) {
             return Ok(true);
         }
-        // An equal ctime proves that nothing changed. A new ctime may come from a mere hard link.
+        // An equal ctime proves that no extended attribute has changed. A different ctime proves
+        // nothing, because a new hard link also sets it.
         let is_untouched = is_same && before.ctime == after.ctime || old.is_plain && new.is_plain;
         Ok(!is_untouched && self.meta.xattrs_differ(old.inode, new.inode).await?)
     }

@@ -75,7 +75,8 @@ fn ranges(before: Option<&Snapshots>, now: &Snapshots, is_due: bool) -> Vec<(Gen
         return Vec::new();
     }
     let Some(before) = before else { return vec![(Generation(0), end)] };
-    // From the next snapshot that covers the deleted one's directory, all records are still needed.
+    // The next snapshot that covers the same directory needs all later records, so the range ends
+    // there.
     let next = |deleted: &Snapshot| {
         let has_all = |next: &&Snapshot| next.directory == deleted.directory || next.directory == InodeId::ROOT;
         now.live.iter().filter(has_all).map(|next| next.generation).find(|next| *next > deleted.generation)

@@ -85,7 +85,7 @@ pub(super) async fn collect_leaked(
         leaked += delete(store, unused).await.len() as u64;
         pace.pause(begun).await;
     }
-    // To a clock that is ahead, puts in progress look old.
+    // Skip this if the clock is wrong: a clock that is ahead makes puts in progress look old.
     if root.clock.is_wall_right() {
         store.sweep_unfinished(UNFINISHED_AGE).await?;
     }

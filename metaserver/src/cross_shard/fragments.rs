@@ -2,8 +2,8 @@
 //!
 //! Runs on the leader of the directory's shard. Not here: choosing directories
 //! (`leader/hot_directories.rs`) and slots (`placement/slots.rs`), applying the steps (engine).
-//! Invariants: no name is held for moving before every fragment exists; no name is released before
-//! its fragment has stored it; an interrupted move resumes from the state.
+//! Invariants: no name is frozen for the move before every fragment exists; no name is released
+//! before its fragment has stored it; an interrupted move resumes from the state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -98,7 +98,7 @@ async fn create_fragments(node: &LocalNode, leader: &Leader, directory: InodeId)
     Ok(())
 }
 
-/// Copies the held names to their fragments, releases them, and holds the next batch.
+/// Copies the frozen names to their fragments, releases them, and freezes the next batch.
 async fn move_names(node: &LocalNode, replica: &Replica, directory: InodeId, held: Cut) -> Result<(), FsError> {
     let names =
         replica.read(|view| Ok((read::fragment_map(view, directory)?, read::names_upto(view, directory, &held)?)));

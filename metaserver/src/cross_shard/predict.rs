@@ -47,7 +47,8 @@ pub(super) async fn wants(replica: &Replica, envelope: &Envelope) -> Result<Opti
             return Ok(None);
         }
         let summary = replica.summary();
-        // The summary may be a batch apart from the view, so an error is left to the log as well.
+        // The summary may be one batch older or newer than the view. So after an error, too, the
+        // command goes to the log.
         match rehearse(view, replica.shard, (&summary.slots, &summary.locks), envelope) {
             Ok(Reply::Wants(wants)) => Ok(Some(wants)),
             _ => Ok(None),

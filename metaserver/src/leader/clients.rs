@@ -45,8 +45,8 @@ struct Client {
     last_active: Option<Instant>,
     /// `None` if the client has not polled this replica, or not for a long time.
     queue: Option<RecallQueue>,
-    /// The files whose locks the client must hand back. They belong to the session, and so must not
-    /// create a queue, which would make the client count as polling.
+    /// The files whose locks the client must hand back. They are kept outside `queue`, because
+    /// creating a queue would make the client count as polling.
     recalled_locks: BTreeSet<InodeId>,
 }
 

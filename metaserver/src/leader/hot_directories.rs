@@ -95,7 +95,7 @@ mod tests {
         assert!(hot_directories.take(start).is_empty());
         for n in 0..u64::from(DIR_CREATES_PER_SECOND_WHOLE_MAX) * 2 {
             hot_directories.count_create(SHARED, SessionId(n % 3));
-            // As busy, but used by one client only.
+            // This directory gets as many creates, but from one client only.
             hot_directories.count_create(InodeId(7), SessionId(9));
             if n % 2 == 0 {
                 hot_directories.count_create(InodeId(2000 + n), SessionId(n));

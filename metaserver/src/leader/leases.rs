@@ -66,8 +66,8 @@ struct Directory {
     holders: Vec<Holder>,
     /// The session of each change in progress.
     changing: Vec<SessionId>,
-    /// The only session that may get a lease until the instant. [`SessionId::LEADER`] means none
-    /// may.
+    /// Until the given time, only this session may get a lease. With [`SessionId::LEADER`], no
+    /// session may.
     reserved: Option<(SessionId, Instant)>,
 }
 

@@ -60,8 +60,8 @@ impl Leader {
             }
             None => Recalled { attachment: poll.attachment, ..Recalled::default() },
         };
-        // The answer renews the client's rights, so it needs a confirmed leader and an open
-        // session.
+        // The answer renews the client's leases and delegations, so it needs a confirmed leader and
+        // an open session.
         match self.replica.read(|view| is_open(view, self.replica.shard, session)).await? {
             true => Ok(Recalled { file_locks: self.clients.take_lock_recalls(session), ..recalled }),
             false => Err(FsError::stale(format!("session {session} has ended"))),

@@ -46,7 +46,7 @@ struct Survey {
     voters: BTreeSet<NodeId>,
     /// Nodes that answer, and have no failed replica of the shard.
     alive: BTreeSet<NodeId>,
-    /// Voters that are alive, and have no replica that votes.
+    /// Nodes that should vote and are alive, but have lost their voting replica.
     lost: BTreeSet<NodeId>,
 }
 
@@ -113,7 +113,8 @@ async fn step(node: &LocalNode, replica: &Replica, live: &LiveNodes) -> Result<(
     for other in next.difference(&survey.voters) {
         ids.insert(*other, start_replica(node, replica, *other).await?);
     }
-    // A node that has left the map is a voter already, and keeps its address.
+    // A node that has left the map has no address there. It is a voter already, so the group keeps
+    // its old address.
     let members = ids.iter().map(|(other, id)| (*id, map.address_of(*other).unwrap_or_default().to_owned()));
     group.change_members(members.collect()).await.map_err(unavailable)?;
     for (other, _) in ids.iter().filter(|(other, id)| before.get(other).is_some_and(|old| old != *id)) {

@@ -1,7 +1,7 @@
-//! The members of a group: who they are, how they change, and which of them leads next.
+//! The members of a group: listing them, changing them, and transferring leadership.
 //!
 //! Not here: which nodes should be members. Invariants: a replica votes only after it has caught
-//! up; a change that is cut off anywhere is taken up by the next one, on any leader.
+//! up. The next change of members, on any leader, completes an interrupted one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -74,15 +74,16 @@ impl Group {
         if known == metrics.committed_membership_config.log_id() { known.as_ref().map(|id| id.index) } else { None }
     }
 
-    /// Ends a change of the voters that was cut off between its two steps. For the leader.
+    /// Completes a change of the voters that was interrupted between its two steps. Call it on the
+    /// leader.
     pub fn finish_change(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             if self.is_joint() { self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await } else { Ok(()) }
         })
     }
 
-    /// Makes `members` the voters, and drops all other members. New ones first catch up as
-    /// learners, which goes on if the call is dropped. For the leader.
+    /// Makes `members` the voters, and drops all other members. New members first catch up as
+    /// learners, and continue to do so if the call is dropped. Call it on the leader.
     pub fn change_members(&self, members: BTreeMap<RaftId, String>) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let present = self.0.metrics.borrow_watched().membership_config.clone();
@@ -96,7 +97,8 @@ impl Group {
                 self.change(ChangeMembers::RemoveNodes(unwanted)).await?;
             }
             if !wanted.is_subset(&voters) && self.0.metrics.borrow_watched().purged.is_none() {
-                // New replicas take only an image, which is sent once the first entry is gone.
+                // A new replica must start from an image, and openraft sends one only if the first
+                // entry is purged.
                 self.forget_log_to(0).await?;
             }
             if !unknown.is_empty() {
@@ -135,7 +137,8 @@ impl Group {
             if to == self.0.id.node() {
                 return Ok(());
             }
-            // The library never takes a transfer back: without another voter nobody would lead.
+            // openraft never cancels a transfer, so a transfer to a node that is not a voter would
+            // leave the group without a leader.
             let successor = self.voter_ids().remove(&to).filter(|_| !self.voters_are_changing());
             let successor = successor.ok_or(RaftError::NoVoter { group: self.0.group, to })?;
             self.0.transfer_term.store(self.term(), Ordering::SeqCst);

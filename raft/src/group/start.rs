@@ -117,7 +117,7 @@ impl Group {
     }
 }
 
-/// Installs an image again whose installation a crash may have cut short.
+/// Repeats the installation of an image, if a crash may have interrupted it.
 fn finish_installation(images: &std::path::Path, group: ShardId, state: &SharedMachine) -> Result<(), MachineError> {
     let Some((mark, image)) = SpooledImage::pending(images, group).map_err(MachineError::new)? else { return Ok(()) };
     if state.applied_next() < mark.next_index() {
@@ -166,7 +166,7 @@ fn config(options: &RaftOptions, group: ShardId) -> Result<Config, RaftError> {
         max_in_snapshot_log_to_keep: u64::MAX,
         api_channel_size: Some(GROUP_QUEUE_MAX),
         api_batch_capacity: APPEND_ENTRIES_MAX,
-        // Switched on when the replica may elect.
+        // Elections are enabled later, when the replica may vote.
         enable_elect: false,
         enable_pre_vote: Some(true),
         // A restarted leader serves nothing before it is elected again: its machine may be behind.

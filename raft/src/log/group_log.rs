@@ -17,8 +17,8 @@ use super::{DiskBatch, LogDb, Reader};
 use crate::raft_types::{Flushed, LogId, RaftEntry, Types, Vote};
 use crate::tasks::Alive;
 
-/// Index of the first entry that the group's machine would lose in a crash; set by the machine's
-/// side.
+/// Index of the first entry that the group's machine would lose in a crash. It is raised after each
+/// flush of the machine.
 #[derive(Clone, Default)]
 pub(crate) struct Durable(Arc<AtomicU64>);
 
@@ -63,7 +63,7 @@ impl GroupLog {
         Ok(!self.has_voted()? && self.last.is_none() && self.db().identity(self.group())?.is_none())
     }
 
-    /// Whether the replica has ever voted, or followed a leader, which begins with a vote for it.
+    /// Whether the replica has ever stored a vote. Following a leader also stores one.
     pub fn has_voted(&self) -> io::Result<bool> {
         Ok(self.db().get(&self.key(Kind::Vote, 0), |_| Ok(()))?.is_some())
     }
@@ -90,7 +90,7 @@ impl GroupLog {
         self.durable.raise(applied.index + 1);
         let mut batch = DiskBatch::default();
         batch.put(self.key(Kind::Purged, 0), encode_log_id(applied));
-        // No entry may be of a later leader than the vote.
+        // Raft requires the stored vote to be at least as new as the leader of any entry.
         let vote = self.db().get(&self.key(Kind::Vote, 0), decode_vote)?;
         if applied.leader_id.term > 0 && vote.is_none_or(|vote| vote.leader_id < applied.leader_id) {
             batch.put(self.key(Kind::Vote, 0), encode_vote(&Vote { leader_id: applied.leader_id, committed: true }));
@@ -148,8 +148,8 @@ impl RaftLogStorage<Types> for GroupLog {
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let hint = self.db().get(&self.key(Kind::Committed, 0), decode_log_id)?;
-        // A hint from before a torn tail or an installed image must not promise entries that are
-        // not there.
+        // Ignore a hint beyond the last entry. It may be older than a torn tail or an installed
+        // image.
         let last = self.last.map(|id| id.index);
         Ok(hint.filter(|hint| Some(hint.index) <= last))
     }

@@ -22,26 +22,27 @@ impl LogDb {
         Ok(kept.map(|(group, _)| group).collect())
     }
 
-    /// The identity on record. A founder's log and logs of format 3 have none: incarnation 0.
+    /// The stored identity. A founder's log and logs of format 3 have none, and count as
+    /// incarnation 0.
     pub fn identity(&self, group: ShardId) -> io::Result<Option<LogIdentity>> {
         self.get(&key(group, Kind::Identity, 0), decode_identity)
     }
 
-    /// Whether it is certain that `group` has never had a log under `incarnation`: this database
-    /// holds that incarnation for another group, so it would know.
+    /// Whether it is certain that `group` has never had a log under `incarnation`. That is so if
+    /// this database has the incarnation for another group, and no record of `group`.
     pub fn may_inherit(&self, group: ShardId, incarnation: u64) -> io::Result<bool> {
         let identities = self.identities()?;
         Ok(!identities.contains_key(&group) && identities.values().any(|other| other.incarnation == incarnation))
     }
 
-    /// Begins an empty log. `None`: under a new incarnation, a random one, since a node that has
-    /// lost its disk cannot know which ones it has used.
+    /// Begins an empty log. With `None`, the incarnation is new and random, because a node that has
+    /// lost its disk cannot know which incarnations it has used.
     pub fn begin(&self, group: ShardId, incarnation: Option<u64>) -> io::Result<()> {
         let incarnation = incarnation.unwrap_or_else(|| 1 + RandomState::new().hash_one(group) % INCARNATION_MAX);
         self.clear(group, LogIdentity { incarnation, is_erased: false })
     }
 
-    /// Removes a group's log, and notes that there has been one.
+    /// Removes a group's log, but keeps a record that it existed.
     pub fn erase(&self, group: ShardId) -> io::Result<()> {
         match self.identities()?.get(&group) {
             Some(identity) => self.clear(group, LogIdentity { is_erased: true, ..*identity }),

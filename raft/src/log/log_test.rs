@@ -138,7 +138,7 @@ async fn recycled_wal_files_neither_lose_nor_revive_entries() {
         end += 1;
     }
     log.blocking_append(entries(1, end..end + 10)).await.unwrap();
-    // A clean end cuts off the old tail of the file; a crash leaves it.
+    // A clean shutdown truncates the old tail of the file. A crash leaves the tail.
     let copies = tempfile::tempdir().unwrap();
     let [crashed, flipped] = ["crashed", "flipped"].map(|name| copies.path().join(name));
     copy_running(dir.path(), &crashed);
@@ -333,7 +333,7 @@ async fn after_a_failed_fsync_nothing_is_accepted_until_it_is_opened_anew() {
     assert!(log.blocking_append(entries(1, 3..4)).await.is_err());
     broken.store(false, Ordering::Relaxed);
 
-    // The disk works again, but what it holds is unknown.
+    // The disk works again, but its content is unknown.
     durable.raise(2);
     let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: false };
     let refused = [

@@ -84,7 +84,7 @@ fn changes(batch: &DiskBatch) -> WriteBatch {
 fn options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
-    // The WAL is written and synced by `flush_wal` alone: a write costs a copy in memory, an fsync
+    // Only `flush_wal` writes and syncs the WAL. So a write is only a copy in memory, and one fsync
     // serves all groups.
     options.set_manual_wal_flush(true);
     options.set_max_write_buffer_number(4);

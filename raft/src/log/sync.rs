@@ -81,7 +81,7 @@ impl Syncer {
     /// Queues a waiter for the next fsync that begins.
     pub fn submit(&self, waiter: Synced) {
         let queue = self.queue.as_ref().expect("the queue is taken only by drop");
-        // A dead thread drops its queue and with it the waiters; the failure is already recorded.
+        // If the thread has ended, its queue is closed, and the waiter gets an error here.
         if let Err(refused) = queue.send(waiter) {
             (refused.0)(Err(io::Error::other("the raft log's sync thread has ended")));
         }

@@ -45,7 +45,7 @@ pub(crate) enum ImageMessage {
         number: u64,
         bytes: Bytes,
     },
-    /// Installs the image; repeated until the answer is no longer `Wait`.
+    /// Installs the image. The sender repeats this while the answer is `Wait`.
     Finish {
         id: TransferId,
         chunks: u64,
@@ -55,13 +55,13 @@ pub(crate) enum ImageMessage {
 /// The receiver's answer.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ImageAnswer {
-    /// Stored; go on.
+    /// The message is stored. The sender continues with the next one.
     Next,
-    /// Being installed; ask again.
+    /// The image is being installed. The sender asks again.
     Wait,
     /// The image is installed, or is refused because the receiver has this higher vote.
     Done(Vote),
-    /// This transfer is over; begin another one later.
+    /// This transfer has failed. The sender begins a new one later.
     Failed(String),
 }
 
@@ -115,7 +115,7 @@ pub(crate) enum SendError<E> {
 pub(crate) struct Receiver {
     dir: PathBuf,
     group: ShardId,
-    /// Given to installations; taken when the group closes.
+    /// Each installation holds a clone, so that the shutdown waits for it. `None` after `close`.
     alive: Mutex<Option<Alive>>,
     current: Mutex<Option<Incoming>>,
 }

@@ -54,7 +54,7 @@ async fn instance_role_works_with_an_endpoint_and_bypasses_the_proxy() {
         true => issued("key", Duration::from_secs(3600)),
         false => mock::ok("role"),
     });
-    // As the proxy, it refuses every request that is not signed.
+    // The bucket is also the proxy, and refuses every request that is not signed.
     let bucket = bucket_for("key");
     let (role, proxy) = (metadata.url(), bucket.url());
     let variables = [("AWS_METADATA_ENDPOINT", &*role), ("AWS_PROXY_URL", &*proxy), ("AWS_PROXY_EXCLUDES", "")];

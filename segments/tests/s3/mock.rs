@@ -26,7 +26,7 @@ const CLEARED: [&str; 14] = [
     "AWS_ROLE_ARN",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
     "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
-    // Its host is fixed, so no test may set it.
+    // This variable selects a fixed host outside this machine, so no test may set it.
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
 ];
 

@@ -67,7 +67,7 @@ async fn transfers_that_make_progress_outlast_their_deadline() {
         ..StoreRetryPolicy::REMOTE
     };
     let store = open(&bucket.url(), &[]).await.unwrap().with_retry(policy);
-    // Larger than the sockets' buffers, which hide progress.
+    // The upload must be larger than the socket buffers, which would hide its progress.
     let upload = store.put(id(1), vec![vec![0; 48 << 20].into()]);
     assert_eq!(tokio::join!(upload, store.list().try_collect()), (Ok(()), Ok(Vec::new())));
     assert!(store.slow_progress() > 0);

@@ -17,7 +17,7 @@ use crate::single_server::SingleServer;
 /// Runs a script in `folder`, in mount and PID namespaces that end with it. Returns its output.
 fn isolated(folder: &Path, script: &str) -> String {
     let mut command = Command::new("unshare");
-    // Copies of other tests' mounts would keep those from ending.
+    // Unmount the copies of other tests' mounts, which would keep their processes from ending.
     let release = r#"echo "$(cat /proc/mounts)" | while read -r _ point kind _; do
         case $kind in fuse|fuse.pando) umount -cil "$point" || true;; esac
     done 2>/dev/null"#;

@@ -295,7 +295,8 @@ fn git_repository_is_consistent_in_snapshots_taken_under_load() {
             let began = std::time::Instant::now();
             fs::create_dir(repo.join(format!(".snap/{}", taken.len()))).unwrap();
             taken.push(before);
-            // Paced by the machine's speed, or a slow one would get ever more snapshots to check.
+            // The pause grows with the time that the work takes. Otherwise a slow machine would get
+            // more and more snapshots to check.
             let in_this_commit = taken.iter().filter(|commits| **commits == before).count() as u32;
             sleep(Duration::from_millis(60) * in_this_commit + began.elapsed());
         }

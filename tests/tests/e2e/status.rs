@@ -98,7 +98,7 @@ fn status_of_a_cut_off_node_blames_the_network() {
     }
     let message = text(&expect(&cluster, "status --check @1", 3, "node 1 is alive, but node", SECOND));
     assert!(!message.contains("node remove 1"), "{message}");
-    // The operator is on the side of node 1.
+    // The operator's host can reach only node 1.
     for other in [1, 2] {
         net.cut(3, other);
     }

@@ -29,7 +29,7 @@ pub async fn rounds(world: &Arc<World>) {
     faults::inject(world, Duration::from_secs(4)).await;
 }
 
-/// Waits until every shard has the three voters that the map says, so that it can lose one.
+/// Waits until every shard has the three voters that the map assigns, so that it can lose one.
 async fn wait_for_three_voters(world: &World) {
     let wait = async {
         loop {

@@ -265,7 +265,8 @@ impl KernelRequest {
         let copied = self.client.copy_range(HandleId(from.0), from.1, HandleId(to.1), to.2, length).await?;
         if copied > 0 {
             if !self.fs.features().direct_io_mmap {
-                // Linux 5.10 does not raise its size after a copy, and this writer may read pages.
+                // Linux 5.10 does not raise its cached size after a copy, and this handle may also
+                // read through the page cache.
                 let since = self.client.moment();
                 self.prepare_size(&self.client.getattr(to.0).await?, since).await;
             }

@@ -19,7 +19,7 @@ use super::{KernelRequest, WriteArgs};
 /// How long a `stat` waits for the object store. Without the last byte the kernel takes the size
 /// from its next request.
 const LAST_BYTE_TIME_MAX: Duration = Duration::from_secs(2);
-/// How long a request waits for other threads that get no processor time.
+/// The longest time that a request waits for preempted threads to run.
 pub(super) const THREADS_TIME_MAX: Duration = Duration::from_millis(250);
 
 impl KernelRequest {

@@ -38,7 +38,8 @@ impl KernelRequest {
         if !into_pages {
             return self.client.read(HandleId(handle), offset, length).await;
         }
-        // The loop repeats at most twice, because a growth waits for the pages of this request.
+        // The loop repeats at most twice, because raising the file's size waits for the pages of
+        // this request.
         loop {
             let since = self.client.moment();
             let growths = self.fs.pages.with(inode, |file| file.begin_read(handle, self.thread));

@@ -116,7 +116,8 @@ impl KernelRequest {
 
     /// How long the kernel may cache a name or its absence.
     pub(super) fn name_ttl(&self, parent: InodeId, name: &FileName, since: Moment) -> Duration {
-        // The name has stopped being a directory's, so a recall must drop it from the kernel.
+        // The name does not refer to a directory any more, so a recall must drop it from the
+        // kernel.
         if let Some(directory) = self.invalidate_directory_name(parent, name) {
             self.fs.directory_names.remove(directory);
         }
@@ -206,9 +207,10 @@ impl KernelRequest {
         self.fs.kernel_cache.wait_for_drops(attr.inode).await;
     }
 
-    /// While the old parent is locked, Linux fails the lookup with ESTALE and tries once more. That
-    /// try waits here, unless its own rename may hold the lock. The first try does not wait: the
-    /// lock's holder may need the new parent, which the lookup holds.
+    /// While the old parent is locked, Linux fails the lookup with ESTALE and repeats it once. The
+    /// second lookup waits here, unless the calling thread is in a rename and so may hold the lock
+    /// itself. The first lookup must not wait: it holds the new parent, which the holder of the old
+    /// parent's lock may need.
     async fn wait_for_old_parent(&self, moved: InodeId) {
         let began = Instant::now();
         while self.fs.kernel_cache.is_forgetting(moved) {

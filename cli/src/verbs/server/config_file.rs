@@ -58,8 +58,8 @@ pub(super) fn load(path: &Path, command: &Command, words: &[OsString]) -> anyhow
     let mut server = ServerArgs::from_arg_matches(&all)?;
 
     let mut config = Config::new(server.data.clone().unwrap_or_default(), "");
-    // The file's endpoint belongs to the file's store: `apply` drops it for a store given as a
-    // flag.
+    // The file's endpoint belongs to the file's store, so `apply` drops the endpoint if a flag
+    // names the store.
     let settings = &mut server.settings;
     config.object_store = settings.object_store.take_if(|_| !is_given("object_store")).unwrap_or_default();
     config.s3_endpoint = settings.s3_endpoint.take_if(|_| !is_given("s3_endpoint"));

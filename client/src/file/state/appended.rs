@@ -99,8 +99,8 @@ impl FileState {
     pub(super) fn set_committed(&mut self, active: &PendingChange, attr: Attr) {
         let before = std::mem::replace(&mut self.attr, attr).size;
         if active.appended > 0 && self.pending.cut.is_none() {
-            // All remaining bytes from there on were appended too, and must follow the committed
-            // ones.
+            // The remaining bytes after the start of this append were appended too. They must
+            // follow the committed bytes.
             self.shift(active.size_before_append(before), self.attr.size.saturating_sub(active.appended));
         } else {
             self.follow_size(active.size_after(before));

@@ -165,7 +165,8 @@ impl FileState {
     /// Records that the server has applied the active commit.
     pub(crate) fn apply_commit(&mut self, attr: Attr, content: &CommitContent) {
         let Some(active) = self.active.take() else { return };
-        // A commit of only a size may change nothing. A newer version is then another client's.
+        // A commit that only sets the size may leave the version unchanged. A newer version then
+        // comes from another client.
         let has_bytes = !content.extents().is_empty() || !content.inline().is_empty();
         let expected = self.attr.version + u64::from(has_bytes || active.pending.rewrites());
         let seen_already = active.pending.content && self.content.version() == attr.version;
