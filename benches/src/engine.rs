@@ -10,7 +10,7 @@ use pando_engine::{Engine, Kv, read};
 use pando_types::attr::Timestamp;
 use pando_types::command::{Command, Create, Envelope, LogEntry, NewNode, Reply};
 use pando_types::epoch::Generation;
-use pando_types::{FileName, InodeId, OpId, SessionId, ShardId};
+use pando_types::{FeatureLevel, FileName, InodeId, OpId, SessionId, ShardId};
 
 use crate::options::{Options, PANDO};
 use crate::report::Results;
@@ -48,7 +48,12 @@ pub fn measure(results: &mut Results, options: &Options, work: &Path) -> Result<
 }
 
 fn entry(time: i64, commands: Vec<Envelope>) -> LogEntry {
-    LogEntry { time: Timestamp(1_000_000_000 + time), generation: Generation::FIRST, commands }
+    LogEntry {
+        time: Timestamp(1_000_000_000 + time),
+        generation: Generation::FIRST,
+        level: FeatureLevel::NEWEST,
+        commands,
+    }
 }
 
 fn open_session(engine: &mut Engine<RocksKv>) -> Result<SessionId> {

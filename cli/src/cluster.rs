@@ -6,6 +6,7 @@
 
 pub mod drain;
 pub mod lost_staging;
+pub mod store_move;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -83,6 +84,12 @@ impl ClusterArgs {
     pub fn with_directory<'a>(&'a self, word: &'a str) -> (ClusterArgs, &'a str) {
         let (cluster, [word]) =
             self.reordered([word], |first, last| servers(first).is_some() && servers(last).is_none());
+        (cluster, word)
+    }
+
+    /// Separates the URL of a store from META, which may come before or after it.
+    pub fn with_store<'a>(&'a self, word: &'a str) -> (ClusterArgs, &'a str) {
+        let (cluster, [word]) = self.reordered([word], |first, last| !first.contains("://") && last.contains("://"));
         (cluster, word)
     }
 
@@ -182,9 +189,18 @@ impl AdminConnection {
 
     /// Connects to a running cluster, or starts a temporary server on the data directory.
     pub async fn open_or_start(cluster: &ClusterArgs) -> anyhow::Result<AdminConnection> {
+        AdminConnection::reach_or_start(cluster, false).await
+    }
+
+    /// Like [`AdminConnection::open_or_start`], but the temporary server needs no object store.
+    pub async fn open_or_start_without_store(cluster: &ClusterArgs) -> anyhow::Result<AdminConnection> {
+        AdminConnection::reach_or_start(cluster, true).await
+    }
+
+    async fn reach_or_start(cluster: &ClusterArgs, store_is_optional: bool) -> anyhow::Result<AdminConnection> {
         match cluster.reach().await? {
             Some(reached) => AdminConnection::to(reached.address, reached.pool).await,
-            None => AdminConnection::start(&cluster.data()?).await,
+            None => AdminConnection::start(&cluster.data()?, store_is_optional).await,
         }
     }
 
@@ -219,10 +235,11 @@ impl AdminConnection {
     }
 
     #[cfg(feature = "server")]
-    async fn start(data: &DataDirectory) -> anyhow::Result<AdminConnection> {
+    async fn start(data: &DataDirectory, store_is_optional: bool) -> anyhow::Result<AdminConnection> {
         data.must_exist()?;
         let config = crate::server_flags::ServerFlags::default().for_data(data)?;
-        let server = pando_metaserver::MetadataServer::start(config).await?;
+        let server =
+            pando_metaserver::MetadataServer::start(pando_metaserver::Config { store_is_optional, ..config }).await?;
         match AdminConnection::to(server.address().to_string(), Pool::with_local(server.local())).await {
             Ok(connection) => Ok(AdminConnection { server: Some(server), ..connection }),
             Err(error) => {
@@ -233,7 +250,7 @@ impl AdminConnection {
     }
 
     #[cfg(not(feature = "server"))]
-    async fn start(data: &DataDirectory) -> anyhow::Result<AdminConnection> {
+    async fn start(data: &DataDirectory, _store_is_optional: bool) -> anyhow::Result<AdminConnection> {
         anyhow::bail!(
             "nothing runs on {}, and this pando is built without a server; give the address of one",
             data.path().display()

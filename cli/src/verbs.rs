@@ -6,6 +6,7 @@
 pub mod cert;
 pub mod checkpoint;
 pub mod clone;
+pub mod cluster;
 pub mod completions;
 pub mod flush;
 pub mod fsck;

@@ -10,6 +10,7 @@ mod detached;
 mod file;
 mod file_locks;
 mod folder_lock;
+mod folder_version;
 mod memory;
 mod namespace;
 pub mod path;
@@ -40,7 +41,9 @@ pub use pando_types::limits;
 pub use pando_types::pando_attributes;
 pub use pando_types::request::{NodeChange, NodeStatus, Replica, Status};
 pub use pando_types::shard_map::Shard;
-pub use pando_types::{FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Schedule, ShardId, Timestamp};
+pub use pando_types::{
+    FeatureLevel, FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Release, Schedule, ShardId, Timestamp,
+};
 pub use recalls::Keeper;
 
 /// File locks (flock, fcntl).

@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
-use pando_types::{Envelope, Generation, LogEntry, Reply, ShardId, Snapshots, Timestamp};
+use pando_types::{Envelope, FeatureLevel, Generation, LogEntry, Reply, ShardId, Snapshots, Timestamp};
 
 use crate::effect::Effect;
 use crate::error::EngineError;
 use crate::intent_locks::IntentLocks;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
-use crate::keys::snapshots;
+use crate::keys::{level, snapshots};
 use crate::kv::{Kv, View};
 use crate::ops;
 use crate::txn::{FinishedBatch, Txn};
@@ -23,6 +23,7 @@ pub struct Engine<K: Kv> {
     kv: Arc<K>,
     shard: ShardId,
     state: Option<ShardState>,
+    level: FeatureLevel,
     slots: Slots,
     locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
@@ -51,9 +52,10 @@ impl<K: Kv> Engine<K> {
         let slots = view.get(&slots::key(shard))?.map(|value| Slots::decode(&value)).transpose()?.unwrap_or_default();
         let locks = Arc::new(IntentLocks::open(&view, shard)?);
         let snapshots = view.get(&snapshots::key(shard))?.map(|value| snapshots::decode(&value)).transpose()?;
+        let level = stored_level(&view, shard)?;
         drop(view);
         let snapshots = Arc::new(snapshots.unwrap_or_default());
-        Ok(Engine { kv, shard, state, slots, locks, snapshots, applied, halted: false })
+        Ok(Engine { kv, shard, state, level, slots, locks, snapshots, applied, halted: false })
     }
 
     /// The mark stored with the last batch.
@@ -78,6 +80,11 @@ impl<K: Kv> Engine<K> {
     /// The locks that cross-shard changes hold in this shard.
     pub fn locks(&self) -> &Arc<IntentLocks> {
         &self.locks
+    }
+
+    /// The feature level of the last applied entry.
+    pub fn level(&self) -> FeatureLevel {
+        self.level
     }
 
     /// The generation that the shard is in.
@@ -109,6 +116,7 @@ impl<K: Kv> Engine<K> {
         self.kv.write(finished.batch)?;
         self.halted = false;
         self.state = finished.state;
+        self.level = finished.level;
         self.slots = finished.slots;
         self.locks = finished.locks;
         self.snapshots = finished.snapshots;
@@ -125,9 +133,10 @@ impl<K: Kv> Engine<K> {
     fn compute(&self, mark: &[u8], entries: &[LogEntry]) -> Result<(Vec<Vec<Reply>>, FinishedBatch), EngineError> {
         let view = self.kv.view();
         let txn = Txn::new(&view, self.shard, self.state, self.slots.clone(), self.locks.clone());
-        let mut txn = txn.with_snapshots(self.snapshots.clone());
+        let mut txn = txn.with_snapshots(self.snapshots.clone()).with_level(self.level);
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
+            txn.raise_level(entry.level);
             if txn.begin_entry(entry.time, entry.generation) {
                 ops::root(&mut txn)?;
             }
@@ -150,9 +159,13 @@ pub fn rehearse(
     envelope: &Envelope,
 ) -> Result<Reply, EngineError> {
     let state = view.get(&shard::state_key(shard))?.map(|value| ShardState::decode(&value)).transpose()?;
-    let mut txn = Txn::new(view, shard, state, slots.clone(), locks.clone());
+    let mut txn = Txn::new(view, shard, state, slots.clone(), locks.clone()).with_level(stored_level(view, shard)?);
     txn.begin_entry(Timestamp(i64::MIN), Generation::FIRST);
     ops::apply(&mut txn, envelope)
+}
+
+fn stored_level(view: &impl View, shard: ShardId) -> Result<FeatureLevel, EngineError> {
+    Ok(view.get(&level::key(shard))?.map(|value| level::decode(&value)).transpose()?.unwrap_or_default())
 }
 
 // Tests that apply log entries through an `Engine`.
@@ -177,7 +190,11 @@ mod harness_test;
 #[cfg(test)]
 mod intent_test;
 #[cfg(test)]
+mod level_test;
+#[cfg(test)]
 mod names_test;
+#[cfg(test)]
+mod recorded_logs_test;
 #[cfg(test)]
 mod snapshots_test;
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use pando_types::request::FsckReport;
-use pando_types::{InodeId, SegmentId, ShardId, SlotId};
+use pando_types::{FeatureLevel, InodeId, SegmentId, ShardId, SlotId};
 
 use crate::error::{Corrupt, EngineError, ReadError};
 use crate::keys::inode::Inode;
@@ -29,6 +29,10 @@ const PROBLEMS_MAX: usize = 1000;
 pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
     let mut check = Check::new(view, shard);
     check.slots = crate::read::slots(view, shard)?;
+    let level = view.get(&keys::level::key(shard))?;
+    // The pass reports a damaged level record.
+    check.level =
+        level.map_or(FeatureLevel::FIRST, |value| keys::level::decode(&value).unwrap_or(FeatureLevel::NEWEST));
     let state = view.get(&keys::shard::state_key(shard))?;
     match state.as_deref().map(ShardState::decode).transpose() {
         Ok(state) => check.state = state,
@@ -59,6 +63,7 @@ struct Check<'v, V: View> {
     slots: Slots,
     report: FsckReport,
     state: Option<ShardState>,
+    level: FeatureLevel,
     /// The current slot, its next inode sequence, and the referenced bytes of each of its segments.
     slot: u32,
     next: u64,
@@ -89,6 +94,7 @@ impl<'v, V: View> Check<'v, V> {
             slots: Slots::default(),
             report: FsckReport::default(),
             state: None,
+            level: FeatureLevel::FIRST,
             slot: 0,
             next: counter::first(SlotId(0)),
             live: BTreeMap::new(),
@@ -142,6 +148,7 @@ impl<'v, V: View> Check<'v, V> {
         if of_shard && id != u64::from(self.shard.0) {
             return Err(Corrupt(format!("it belongs to shard {id}")).into());
         }
+        self.record_level(kind, value);
         match kind {
             KeyKind::Counter => self.next = counter::decode(value)?,
             KeyKind::Usage => self.usage = SlotUsage::decode(value)?,
@@ -168,12 +175,22 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::SnapshotName => self.snapshot_name(rest, value)?,
             KeyKind::Schedule => drop(keys::schedule::decode(rest, value)?),
             KeyKind::Removed => {}
+            KeyKind::Level => drop(keys::level::decode(value)?),
             KeyKind::Divergence => drop(keys::divergence::decode(value)?),
             KeyKind::Moving => self.moving(key, value)?,
             KeyKind::Intent => drop((keys::intent::parse(key)?, keys::intent::decode(value)?)),
             KeyKind::Decided => drop((keys::intent::parse(key)?, keys::intent::decode_decided(value)?)),
         }
         Ok(())
+    }
+
+    /// A record that is newer than the shard's level would stop the programs of that level.
+    fn record_level(&mut self, kind: KeyKind, value: &[u8]) {
+        let Some(version) = value.first().and_then(|number| kind.format().version(*number).ok()) else { return };
+        let (needed, present) = (version.level, self.level);
+        self.expect(needed <= present, || {
+            format!("a {} needs feature level {needed}, and its shard is at {present}", kind.format().name())
+        });
     }
 
     fn begin_slot(&mut self, slot: u32) {

@@ -1,6 +1,7 @@
 //! The kinds of records and the layout of their keys.
 //!
-//! Key = slot (u32 BE) | kind (u8) | id (u64 BE) | rest. Values begin with a version byte.
+//! Key = slot (u32 BE) | kind (u8) | id (u64 BE) | rest. Values begin with a version byte,
+//! which each kind counts for itself (`pando_types::format`).
 //!
 //! All records of a slot's files have the slot as prefix, so a split rewrites none of them. The
 //! shard's own records use the slot number [`SHARD_SLOT`] and the shard as id. Within a slot,
@@ -9,7 +10,7 @@
 //! Invariants: kind bytes are never reused. Each record's file defines its key and value and tests
 //! their bytes.
 
-use pando_types::{InodeId, ShardId, SlotId};
+use pando_types::{Format, InodeId, ShardId, SlotId};
 
 use crate::error::Corrupt;
 
@@ -24,6 +25,7 @@ pub mod history;
 pub mod inode;
 pub mod intent;
 pub mod layout;
+pub mod level;
 pub mod moving;
 pub mod op_result;
 pub mod orphan;
@@ -113,11 +115,13 @@ pub enum KeyKind {
     Divergence = 0x58,
     /// The ordinary user who made a snapshot; only in shard 0.
     SnapshotOwner = 0x59,
+    /// The shard's feature level.
+    Level = 0x5a,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 31] = {
+    pub const ALL: [KeyKind; 32] = {
         use KeyKind::*;
         [
             Counter,
@@ -151,8 +155,47 @@ impl KeyKind {
             Schedule,
             Divergence,
             SnapshotOwner,
+            Level,
         ]
     };
+
+    /// The format of its values.
+    pub fn format(self) -> Format {
+        match self {
+            KeyKind::Counter => Format::Counter,
+            KeyKind::Usage => Format::Usage,
+            KeyKind::SnapshotUsage => Format::Usage,
+            KeyKind::History => Format::History,
+            KeyKind::HistoryIndex => Format::HistoryIndex,
+            KeyKind::Inode => Format::Inode,
+            KeyKind::Dentry => Format::Dentry,
+            KeyKind::Extent => Format::Extent,
+            KeyKind::Xattr => Format::Xattr,
+            KeyKind::Backlink => Format::Backlink,
+            KeyKind::Orphan => Format::Orphan,
+            KeyKind::Segment => Format::LiveSegment,
+            KeyKind::DeadSegment => Format::DeadSegment,
+            KeyKind::OrphanIndex => Format::OrphanIndex,
+            KeyKind::FileLock => Format::FileLock,
+            KeyKind::State => Format::ShardState,
+            KeyKind::Applied => Format::Applied,
+            KeyKind::Session => Format::Session,
+            KeyKind::OpResult => Format::OpResult,
+            KeyKind::ShardMap => Format::ShardMap,
+            KeyKind::Slots => Format::Slots,
+            KeyKind::Intent => Format::Intent,
+            KeyKind::Decided => Format::Decided,
+            KeyKind::Removed => Format::Removed,
+            KeyKind::Moving => Format::Moving,
+            KeyKind::Staged => Format::Staged,
+            KeyKind::Snapshots => Format::Snapshots,
+            KeyKind::SnapshotName => Format::SnapshotName,
+            KeyKind::Schedule => Format::Schedule,
+            KeyKind::Divergence => Format::Divergence,
+            KeyKind::SnapshotOwner => Format::SnapshotOwner,
+            KeyKind::Level => Format::ShardLevel,
+        }
+    }
 
     /// The kind with this byte.
     pub fn from_byte(byte: u8) -> Option<KeyKind> {
@@ -239,6 +282,9 @@ pub(crate) fn owner(key: &[u8]) -> Result<(InodeId, &[u8]), Corrupt> {
 }
 
 #[cfg(test)]
+mod golden_test;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -249,7 +295,7 @@ mod tests {
             bytes,
             [
                 0x10, 0x11, 0x12, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x40, 0x41,
-                0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59
+                0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a
             ],
             "byte values are never reused"
         );

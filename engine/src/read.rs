@@ -14,9 +14,9 @@ mod snapshot_view;
 mod xattr;
 
 pub use admin::{
-    dead_segments, decided, free_orphans, generation, named_snapshots, removed_shards, schedules, segments_in_use,
-    sessions, shard_map, shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals, upper_half_slots,
-    usage,
+    dead_segments, decided, free_orphans, generation, live_segments, named_snapshots, removed_shards, schedules,
+    segments_in_use, sessions, shard_map, shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals,
+    upper_half_slots, usage,
 };
 pub use changes::changed_directories;
 pub use content::{content, readlink};

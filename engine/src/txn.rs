@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use pando_types::{Generation, InodeId, SessionId, ShardId, SlotId, Snapshots, Timestamp};
+use pando_types::{FeatureLevel, Generation, InodeId, SessionId, ShardId, SlotId, Snapshots, Timestamp};
 
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
@@ -18,7 +18,7 @@ use crate::keys::inode::{self, Head, Inode};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::{self, SlotUsage};
-use crate::keys::{counter, layout};
+use crate::keys::{counter, level};
 use crate::kv::{Batch, View};
 
 mod history;
@@ -35,6 +35,7 @@ pub(crate) struct Txn<'v, V: View> {
     shard: ShardId,
     fresh: bool,
     state: ShardState,
+    level: FeatureLevel,
     now: Timestamp,
     staged: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     inodes: BTreeMap<InodeId, CachedInode>,
@@ -72,6 +73,7 @@ struct Counter {
 pub(crate) struct FinishedBatch {
     pub batch: Batch,
     pub state: Option<ShardState>,
+    pub level: FeatureLevel,
     pub slots: Slots,
     pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
@@ -92,6 +94,7 @@ impl<'v, V: View> Txn<'v, V> {
             shard,
             fresh: state.is_none(),
             state: state.unwrap_or(ShardState::EMPTY),
+            level: FeatureLevel::FIRST,
             now: Timestamp::default(),
             staged: BTreeMap::new(),
             inodes: BTreeMap::new(),
@@ -113,6 +116,24 @@ impl<'v, V: View> Txn<'v, V> {
     /// Sets the list of snapshots that the batch starts with.
     pub fn with_snapshots(self, snapshots: Arc<Snapshots>) -> Self {
         Txn { snapshots, ..self }
+    }
+
+    /// Sets the feature level that the batch starts with.
+    pub fn with_level(self, level: FeatureLevel) -> Self {
+        Txn { level, ..self }
+    }
+
+    /// The feature level by which commands are applied. A new rule must depend on it.
+    pub fn level(&self) -> FeatureLevel {
+        self.level
+    }
+
+    /// Raises the shard to an entry's level.
+    pub fn raise_level(&mut self, level: FeatureLevel) {
+        if level > self.level {
+            self.level = level;
+            self.staged.insert(level::key(self.shard), Some(level::encode(level)));
+        }
     }
 
     /// Advances time and generation to an entry's stamps. Returns whether it is the shard's first
@@ -367,7 +388,6 @@ impl<'v, V: View> Txn<'v, V> {
             staged.insert(shard::state_key(self.shard), Some(state.encode()));
         }
         staged.insert(shard::applied_key(self.shard), Some(shard::encode_applied(mark)));
-        debug_assert!(staged.values().flatten().all(|value| value.first() == Some(&layout::VERSION)));
         let mut batch = Batch::default();
         for (key, value) in staged {
             match value {
@@ -375,8 +395,8 @@ impl<'v, V: View> Txn<'v, V> {
                 None => batch.delete(key),
             }
         }
-        let Txn { slots, locks, snapshots, effects, .. } = self;
-        Ok(FinishedBatch { batch, state, slots, locks, snapshots, effects })
+        let Txn { level, slots, locks, snapshots, effects, .. } = self;
+        Ok(FinishedBatch { batch, state, level, slots, locks, snapshots, effects })
     }
 }
 

@@ -15,7 +15,7 @@ use pando_engine::keys::{self, KeyKind};
 use pando_fuzz::{seed_with, memory, samples};
 use pando_types::limits::FRAME_BYTES_MAX;
 use pando_types::shard_map::ShardMap;
-use pando_types::{
+use pando_types::{FeatureLevel, Format, 
     Command, Errno, FsError, Generation, InodeId, LogEntry, NodeId, Reply, SegmentId, SessionId, codec,
 };
 use serde::Serialize;
@@ -28,6 +28,9 @@ mod format;
 #[allow(dead_code)]
 #[path = "../../rpc/src/frame.rs"]
 mod frame;
+#[allow(dead_code)]
+#[path = "../../rpc/src/hello.rs"]
+mod hello;
 
 /// The error type that `frame` expects.
 mod error {
@@ -38,16 +41,17 @@ mod error {
 }
 
 /// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
-const DECODERS: [fn(&[u8]); 9] = [
-    message::<LogEntry>,
-    message::<Command>,
-    message::<Reply>,
-    message::<RequestMessage>,
-    message::<ResponseMessage>,
+const DECODERS: [fn(&[u8]); 10] = [
+    |bytes| message::<LogEntry>(Format::LogEntry, bytes),
+    |bytes| message::<Command>(Format::LogEntry, bytes),
+    |bytes| message::<Reply>(Format::StoredReply, bytes),
+    |bytes| message::<RequestMessage>(Format::Message, bytes),
+    |bytes| message::<ResponseMessage>(Format::Message, bytes),
     key,
     acl,
     segment,
     frames,
+    introduction,
 ];
 
 seed_with!(|| {
@@ -62,21 +66,27 @@ seed_with!(|| {
             cluster: map.cluster,
             epoch: map.epoch,
             generation: Generation::FIRST,
+            level: FeatureLevel::NEWEST,
             session,
-            user: None, request: request.into(),
+            user: None,
+            request: request.into(),
         };
         let result = if at % 2 == 0 { Ok(Response::ShardMap(map)) } else { Err(FsError::user(Errno::EIO)) };
         let response = ResponseMessage::new(result);
-        all.push(with(0, &codec::encode(&entry)));
-        all.push(with(1, &codec::encode(&command)));
-        all.push(with(2, &codec::encode(&Reply::Session(session))));
-        all.push(with(3, &codec::encode(&request)));
-        all.push(with(4, &codec::encode(&response)));
+        all.push(with(0, &codec::encode(Format::LogEntry.newest(), &entry)));
+        all.push(with(1, &codec::encode(Format::LogEntry.newest(), &command)));
+        all.push(with(2, &codec::encode(Format::StoredReply.newest(), &Reply::Session(session))));
+        all.push(with(3, &codec::encode(Format::Message.newest(), &request)));
+        all.push(with(4, &codec::encode(Format::Message.newest(), &response)));
     }
     for (key, value) in samples::records() {
         all.push(with(5, &key));
         let (_, kind, _, _) = keys::split(&key).expect("a key of the engine");
         all.push(with(kind as u8, &value));
+    }
+    all.extend(Format::LogEntry.versions().iter().map(|version| with(0, version.golden)));
+    for kind in KeyKind::ALL {
+        all.extend(kind.format().versions().iter().map(|version| with(kind as u8, version.golden)));
     }
     all.push(with(6, &[2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255]));
     all.push(with(7, &[100, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0]));
@@ -92,11 +102,11 @@ fuzz_target!(|data: &[u8]| {
     });
 });
 
-fn message<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
-    let Ok(value) = codec::decode::<T>(bytes) else { return };
-    let again = codec::encode(&value);
+fn message<T: Serialize + DeserializeOwned + PartialEq + Debug>(format: Format, bytes: &[u8]) {
+    let Ok(value) = codec::decode::<T>(format, bytes) else { return };
+    let again = codec::encode(format.version(bytes[0]).expect("it was decoded"), &value);
     assert!(again.len() <= bytes.len(), "no value has two encodings of which ours is the longer one");
-    assert_eq!(codec::decode::<T>(&again), Ok(value));
+    assert_eq!(codec::decode::<T>(format, &again), Ok(value));
 }
 
 /// Reads a value, and writes and reads it again.
@@ -135,7 +145,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Applied | KeyKind::Removed => drop(shard::decode_applied(bytes)),
         KeyKind::Session => round_trip!(bytes, session::Session::decode, session::Session::encode),
         KeyKind::OpResult => round_trip!(bytes, OpResults::decode, OpResults::encode),
-        KeyKind::ShardMap => round_trip!(bytes, shard_map::decode, shard_map::encode),
+        KeyKind::ShardMap => round_trip!(bytes, shard_map::decode, |map| shard_map::encode(map, FeatureLevel::NEWEST)),
         KeyKind::Slots => round_trip!(bytes, Slots::decode, Slots::encode),
         KeyKind::Intent => round_trip!(bytes, intent::decode, |locks: &Vec<_>| intent::encode(locks)),
         KeyKind::Decided => round_trip!(bytes, intent::decode_decided, intent::encode_decided),
@@ -145,6 +155,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Snapshots => round_trip!(bytes, snapshots::decode, snapshots::encode),
         KeyKind::History | KeyKind::HistoryIndex => drop(history::decode(bytes)),
         KeyKind::SnapshotName => drop((snapshot_name::decode(bytes, &[1; 17]), snapshot_name::decode(b"directory", bytes))),
+        KeyKind::Level => round_trip!(bytes, keys::level::decode, |level: &_| keys::level::encode(*level)),
         KeyKind::Divergence => drop(keys::divergence::decode(bytes)),
         KeyKind::SnapshotOwner => drop((snapshot_owner::parse(bytes), snapshot_owner::decode(bytes))),
         KeyKind::Schedule => drop((schedule::decode(bytes, &[1; 9]), schedule::decode(b"directory", bytes))),
@@ -201,4 +212,10 @@ fn frames(bytes: &[u8]) {
         }
     }
     assert_eq!([&output[..], &input[..]].concat(), bytes);
+}
+
+fn introduction(bytes: &[u8]) {
+    let Some(introduction) = hello::Introduction::decode(bytes) else { return };
+    assert!(bytes.starts_with(&introduction.encode()[1..]));
+    let _ = introduction.common_version();
 }

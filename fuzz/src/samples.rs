@@ -10,7 +10,7 @@ use pando_types::command::{
 };
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
-use pando_types::{
+use pando_types::{Format, FeatureLevel, 
     Command, Envelope, Extent, FileName, FileRange, Generation, InodeId, LogEntry, OpId, SegmentId, SessionId, ShardId,
     Schedule, SlotId, Snapshot, Snapshots, Timestamp, XattrName, codec,
 };
@@ -25,7 +25,7 @@ const ROOT: InodeId = InodeId::ROOT;
 /// An entry with one command of the client.
 pub fn entry(sequence: u64, command: Command) -> LogEntry {
     let envelope = Envelope { op: OpId { session: SESSION, sequence }, acked: 0, command };
-    LogEntry { time: Timestamp(1000), generation: Generation::FIRST, commands: vec![envelope] }
+    LogEntry { time: Timestamp(1000), generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands: vec![envelope] }
 }
 
 /// The entry that opens the client's session.
@@ -35,7 +35,7 @@ pub fn opening() -> LogEntry {
 
 fn leader_entry(command: Command) -> LogEntry {
     let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command };
-    LogEntry { time: Timestamp(1000), generation: Generation::FIRST, commands: vec![envelope] }
+    LogEntry { time: Timestamp(1000), generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands: vec![envelope] }
 }
 
 /// A client's commands, in an order in which most of them succeed.
@@ -144,7 +144,8 @@ pub fn records() -> Vec<(Vec<u8>, Vec<u8>)> {
 /// Bytes of 1 decode as any field: the number 1, `Some`, a list of one, an enum's second variant.
 pub fn every_command() -> Vec<Command> {
     let with_tag = |tag: u8| {
-        (0..256).find_map(|ones| codec::decode(&[vec![codec::VERSION, tag], vec![1; ones]].concat()).ok())
+        let head = vec![Format::LogEntry.newest().number, tag];
+        (0..256).find_map(|ones| codec::decode(Format::LogEntry, &[head.clone(), vec![1; ones]].concat()).ok())
     };
     (0..128).filter_map(with_tag).collect()
 }

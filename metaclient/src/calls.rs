@@ -132,7 +132,13 @@ impl Calls {
         let connection = &self.connection;
         let file = connection.session_file.lock().clone();
         let client_key = file.as_ref().map_or(0, |file| file.client_key);
-        let session = ClientSession::new(connection.call(ROOT_SLOT, OpenSession { client_key }, deadline).await?);
+        let request = OpenSession { client_key, store_moves: connection.store_moves.get().copied() };
+        let opened = connection.call(ROOT_SLOT, request, deadline).await.inspect_err(|error| {
+            if error.errno == Errno::ESTALE {
+                tracing::error!("{}", error.detail);
+            }
+        });
+        let session = ClientSession::new(opened?);
         if let Some(file) = file {
             file.write(session.id);
         }

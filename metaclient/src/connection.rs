@@ -2,12 +2,13 @@
 //!
 //! Not here: opening the session and sending changes (`calls.rs`).
 
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use pando_rpc::Pool;
 use pando_types::request::{Answer, Ask, ReadShardMap, ReadTotals, Request, RequestMessage, Response};
-use pando_types::{ErrorKind, FsError, SessionId, SlotId};
+use pando_types::{ErrorKind, FeatureLevel, FsError, SessionId, SlotId};
 use parking_lot::Mutex;
 
 use crate::cluster_choice;
@@ -30,6 +31,8 @@ pub(crate) struct ClusterConnection {
     pub(crate) policy: RetryPolicy,
     pub(crate) sessions: CurrentSession,
     pub(crate) session_file: Mutex<Option<SessionFile>>,
+    /// The number of moves of the object store when this client first asked for its location.
+    pub(crate) store_moves: OnceLock<u32>,
     pub(crate) leases: HeldLeases,
     pub(crate) recall_handler: RegisteredHandler,
     pub(crate) fragments: FragmentMaps,
@@ -44,6 +47,7 @@ impl ClusterConnection {
             policy,
             sessions: CurrentSession::default(),
             session_file: Mutex::default(),
+            store_moves: OnceLock::new(),
             leases: HeldLeases::default(),
             recall_handler: RegisteredHandler::default(),
             fragments: FragmentMaps::default(),
@@ -66,6 +70,7 @@ impl ClusterConnection {
             cluster: self.router.cluster(),
             epoch: self.router.epoch(),
             generation: self.router.generation(),
+            level: FeatureLevel::FIRST,
             session: self.sessions.live().map_or(SessionId::LEADER, |session| session.id),
             user: None,
             request: request.into(),

@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt};
 use pando_rpc::Pool;
 use pando_types::ShardId;
 use pando_types::limits::REPORT_WAIT_MS;
-pub use pando_types::report::{ClusterReport, RootFigures, ShardFigures};
+pub use pando_types::report::{ClusterReport, NodeLevels, RootFigures, ShardFigures};
 use pando_types::report::{removal_notice, silence_notice};
 use pando_types::request::{Ask, ReadClusterReport, ReadShardMap, RequestMessage};
 use pando_types::shard_map::ShardMap;
@@ -122,7 +122,9 @@ fn best(
     };
     let Some(mut best) = reports.iter().map(|(_, report)| report).max_by_key(rank).cloned() else { return Ok(None) };
     for (_, ClusterReport { reporter: node, .. }) in &reports {
-        if best.nodes.iter().any(|status| status.id == *node && status.replicas.is_none()) {
+        if best.nodes.iter().any(|status| status.id == *node && status.replicas.is_none())
+            && !best.incompatible.contains(node)
+        {
             let (other, silence) = (best.reporter, silence_notice(&best.shard_map, *node));
             best.problems.retain(|problem| !problem.starts_with(&silence));
             best.problems.insert(

@@ -183,12 +183,12 @@ impl Attempts {
         error: RpcError,
         policy: &RetryPolicy,
     ) -> NextStep {
-        self.may_be_applied |= !matches!(error, RpcError::Connect { .. } | RpcError::Untrusted { .. });
-        let untrusted = matches!(error, RpcError::Untrusted { .. });
+        self.may_be_applied |= !error.is_unsent();
+        let is_refusal = error.is_refusal();
         let error = FsError::from(error);
-        // Retrying does not fix a bad certificate. But a client that was accepted before keeps
-        // looking for a node that accepts it.
-        if untrusted && router.has_tried_all_seeds(self.failed as usize + 1) {
+        // Retrying does not fix a bad certificate or version. But a client that was accepted before
+        // keeps looking for a node that accepts it.
+        if is_refusal && router.has_tried_all_seeds(self.failed as usize + 1) {
             return NextStep::Return(Err(CallFailure::Error(error)));
         }
         if error.kind != ErrorKind::Unavailable {

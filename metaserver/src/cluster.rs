@@ -1,24 +1,33 @@
-//! The cluster as this process knows it: its identity, its time and the newest shard map seen.
+//! The cluster as this process knows it: its identity, time, feature level and object store, and
+//! the newest shard map seen.
 //!
 //! Not here: changing the map (`placement/`). Invariant: the map's epoch never decreases.
 
 use std::sync::Arc;
 
 use pando_types::request::{MountInfo, Secret};
-use pando_types::shard_map::ShardMap;
+use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{FsError, NodeId};
-use tokio::sync::{Mutex, Notify, watch};
+use tokio::sync::{Mutex, Notify, RwLock, watch};
 
 use clock::Clock;
+use level::NodeLevel;
+use store::NodeStore;
 
 pub(crate) mod clock;
+pub(crate) mod level;
+pub(crate) mod store;
 
 /// The knowledge about the cluster that all replicas of a node share.
 pub(crate) struct Cluster {
     /// The id of this node.
     pub node: NodeId,
-    /// The cluster's id and its object store.
-    pub mount: MountInfo,
+    /// Identifies the cluster in messages.
+    pub tag: ClusterTag,
+    pub level: Arc<NodeLevel>,
+    pub store: Arc<NodeStore>,
+    /// Held for writing during a move of the store, and for reading while a session is opened.
+    pub store_move_lock: RwLock<()>,
     /// The secret that a new node needs to join.
     pub token: Secret,
     /// The clock with which leaders stamp changes.
@@ -33,10 +42,13 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(node: NodeId, mount: MountInfo, token: Secret, clock: Clock) -> Cluster {
+    pub fn new(node: NodeId, level: Arc<NodeLevel>, store: Arc<NodeStore>, token: Secret, clock: Clock) -> Cluster {
         Cluster {
             node,
-            mount,
+            tag: ClusterTag::of(&store.info().cluster),
+            level,
+            store,
+            store_move_lock: RwLock::default(),
             token,
             clock,
             split_applied: Notify::new(),
@@ -46,8 +58,13 @@ impl Cluster {
         }
     }
 
-    pub fn id(&self) -> &str {
-        &self.mount.cluster
+    /// The store's location for mounts and new nodes. Fails until this node has followed a move.
+    pub fn mount_info(&self) -> Result<MountInfo, FsError> {
+        let info = self.store.info();
+        match self.map().is_ok_and(|map| map.store_moves() > info.store_moves) {
+            true => Err(FsError::unavailable("this server is changing to the new object store")),
+            false => Ok(info),
+        }
     }
 
     /// The newest map.
@@ -79,12 +96,13 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pando_types::MapEpoch;
+    use pando_types::{FeatureLevel, MapEpoch};
 
     #[test]
     fn older_map_is_ignored() {
         let mount = MountInfo { object_store: "file:///o".into(), cluster: "c".into(), ..MountInfo::default() };
-        let cluster = Cluster::new(NodeId(1), mount, Secret("t".into()), Clock::system());
+        let (level, store) = (NodeLevel::unrecorded(FeatureLevel::NEWEST), NodeStore::new(mount, Err(String::new())));
+        let cluster = Cluster::new(NodeId(1), level, store.into(), Secret("t".into()), Clock::system());
         assert!(cluster.map().is_err());
         let mut map = ShardMap::single(NodeId(1), "new:1".into());
         map.epoch = MapEpoch(2);

@@ -9,13 +9,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use pando_engine::Effect;
-use pando_segments::Store;
 use pando_types::request::Collected;
 use pando_types::{FsError, ShardId};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, Notify, mpsc};
 use tracing::{info, warn};
 
+use crate::cluster::store::NodeStore;
 use crate::leader::Leader;
 use crate::node::peers::PeerClient;
 use crate::tasks::{Pace, Tasks};
@@ -40,14 +40,14 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// The collectors of a node's replicas.
 pub(crate) struct Collectors {
     peers: Arc<PeerClient>,
-    store: Store,
+    store: Arc<NodeStore>,
     trim_rate: u32,
     /// A collector's tasks own it, so it ends with them.
     by_shard: RwLock<BTreeMap<ShardId, Weak<Collector>>>,
 }
 
 impl Collectors {
-    pub fn new(peers: Arc<PeerClient>, store: Store, trim_rate: u32) -> Collectors {
+    pub fn new(peers: Arc<PeerClient>, store: Arc<NodeStore>, trim_rate: u32) -> Collectors {
         Collectors { peers, store, trim_rate, by_shard: RwLock::default() }
     }
 
@@ -77,7 +77,7 @@ impl Collectors {
 pub(crate) struct Collector {
     leader: Arc<Leader>,
     peers: Arc<PeerClient>,
-    store: Store,
+    store: Arc<NodeStore>,
     /// Held while the store is listed, so that only one listing runs at a time.
     listing: Mutex<()>,
     /// The result of the last scan for unused history.
@@ -101,12 +101,16 @@ impl Collector {
         let orphans = orphans::collect_all(&self.leader, pace).await?;
         self.cancel_history_scan.notify_waiters();
         self.collect_history(pace).await?;
-        let dead_segments = segments::collect_dead(&self.leader.replica, &self.store, pace).await?;
+        let dead_segments = segments::collect_dead(&self.leader.replica, &self.store.opened()?, pace).await?;
         let (leaked_segments, objects) = match self.leader.replica.shard {
-            ShardId(0) => segments::collect_leaked(&self.peers, &self.leader.replica, &self.store, pace).await?,
+            ShardId(0) => self.collect_leaked(pace).await?,
             _ => (0, 0),
         };
         Ok(Collected { orphans, dead_segments, leaked_segments, objects })
+    }
+
+    async fn collect_leaked(&self, pace: Pace) -> Result<(u64, u64), FsError> {
+        segments::collect_leaked(&self.peers, &self.leader.replica, &self.store.opened()?, pace).await
     }
 
     /// Handles effects and scans periodically. Runs until it is dropped or the channel closes.
@@ -163,7 +167,10 @@ impl Collector {
         if left || closed {
             orphans::collect_all(&self.leader, Pace::Background).await?;
         }
-        segments::delete_dead(&self.leader.replica, &self.store, dead, Pace::Background).await.map(|_| ())
+        if dead.is_empty() {
+            return Ok(());
+        }
+        segments::delete_dead(&self.leader.replica, &self.store.opened()?, dead, Pace::Background).await.map(|_| ())
     }
 
     /// Reclaims the orphans that clients have closed since the last check.
@@ -174,7 +181,7 @@ impl Collector {
 
     async fn scan(&self) -> Result<(), FsError> {
         orphans::collect_all(&self.leader, Pace::Background).await?;
-        segments::collect_dead(&self.leader.replica, &self.store, Pace::Background).await.map(|_| ())
+        segments::collect_dead(&self.leader.replica, &self.store.opened()?, Pace::Background).await.map(|_| ())
     }
 
     async fn collect_history(&self, pace: Pace) -> Result<(), FsError> {
@@ -213,7 +220,7 @@ impl Collector {
         loop {
             if self.leader.replica.shard == ShardId(0) && self.leader.is_active() {
                 let _guard = self.listing.lock().await;
-                match segments::collect_leaked(&self.peers, &self.leader.replica, &self.store, Pace::Background).await {
+                match self.collect_leaked(Pace::Background).await {
                     Ok((0, _)) => {}
                     Ok((leaked, objects)) => info!(leaked, objects, "deleted segments that nothing refers to"),
                     Err(error) => warn!(%error, "collection of leaked segments failed and will be retried"),

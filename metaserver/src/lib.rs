@@ -3,6 +3,7 @@
 //! Each module uses only those listed after it:
 //! - `server`: settings, the data directory, start and shutdown.
 //! - `service`: passes each request to the module that handles it.
+//! - `upgrade`, `store_move`: raising the feature level; changing to another object store.
 //! - `status`: reports on the cluster, and compares replicas.
 //! - `cross_shard`: changes, fragments and snapshots that involve several shards.
 //! - `admission`: refuses work before it reaches the log.
@@ -11,7 +12,7 @@
 //! - `node`: the replicas of this node, and calls to other nodes.
 //! - `leader`: a shard leader's memory of its clients.
 //! - `replica`: one Raft group and its engine.
-//! - `cluster`, `tasks`: the shard map and the clock; background tasks.
+//! - `cluster`, `tasks`: the shard map, clock, feature level and store; background tasks.
 //!
 //! Invariants: a change is answered only after its log entry is durable and applied; a read sees
 //! every change answered before it; only a leader performs effects outside the state.
@@ -27,9 +28,13 @@ mod replica;
 mod server;
 mod service;
 mod status;
+mod store_move;
 mod tasks;
+mod upgrade;
 
 pub use cluster::clock::Clock;
+pub use cluster::level::NodeLevel;
+pub use cluster::store::NodeStore;
 pub use node::disk_space::DiskSpace;
 pub use node::peers::Transport;
 pub use replica::ReplicaError;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
 use pando_raft::Host;
-use pando_segments::Store;
 use pando_types::request::ListReplicas;
 use pando_types::status::Replica as ReplicaStatus;
 use pando_types::{NodeId, ShardId};
@@ -40,7 +39,6 @@ pub(crate) struct LocalNode {
     pub peers: Arc<PeerClient>,
     pub host: Host,
     pub kv: Arc<AnyKv>,
-    pub store: Store,
     pub running: RunningReplicas,
     /// The loads of all shards. Kept current while this node leads a shard.
     pub loads: watch::Sender<Arc<Loads>>,

@@ -16,7 +16,7 @@ use pando_engine::{Effect, Engine, EngineError, IntentLocks, Kv};
 use pando_raft::{Group, Host, MachineError, Peers, ProposeError, RaftError};
 use pando_types::intent::IntentId;
 use pando_types::limits::EFFECTS_QUEUED_MAX;
-use pando_types::{NodeId, ShardId, Snapshots, Timestamp};
+use pando_types::{FeatureLevel, NodeId, ShardId, Snapshots, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -94,27 +94,34 @@ impl Replica {
         let (effects_to, effects) = mpsc::channel(EFFECTS_QUEUED_MAX);
         let node = cluster.node;
         let (summary_to, summary) = watch::channel(Arc::default());
-        let clock = cluster.clock.clone();
+        let (clock, level) = (cluster.clock.clone(), cluster.level.clone());
         let (engine, digests, time) = (Engine::open(kv.clone(), shard)?, Arc::default(), Arc::default());
         let machine = StateMachine { engine, summary: summary_to, effects: effects_to, cluster, digests, time };
         let (digests, time) = (machine.digests.clone(), machine.time.clone());
+        level.raise(machine.engine.level()).map_err(MachineError::new)?;
         machine.publish();
         clock.advance_to(machine.engine.generation());
         machine.adopt_map()?;
         let group = host.start(shard, node, machine, peers).await?;
         let log = ShardLog { group: group.clone(), time };
-        let (proposer, proposing) = Proposer::start(log.clone(), clock.clone());
+        let (proposer, proposing) = Proposer::start(log.clone(), clock.clone(), level);
         let (comparing, attempts) = (ComparisonLock::default(), AtomicU64::new(0));
         let replica = Replica { shard, group, kv, proposer, clock, digests, comparing, summary, attempts, log };
         Ok(StartedReplica { replica, effects, proposing })
     }
 
     /// Makes this replica the first voter of its group, and creates the root directory. Idempotent.
-    pub async fn found(&self, node: NodeId, address: &str) -> Result<(), ReplicaError> {
+    pub async fn found(&self, node: NodeId, address: &str, level: FeatureLevel) -> Result<(), ReplicaError> {
         self.group.initialize(BTreeMap::from([(node, address.to_string())])).await?;
         self.wait_leader().await?;
-        let first = propose::propose_empty(&self.log, &self.clock).await;
+        let first = propose::propose_empty(&self.log, &self.clock, level).await;
         first.map_err(|source| ReplicaError::FirstEntry { shard: self.shard, source })
+    }
+
+    /// Commits an entry of this level, which the node must have reached.
+    pub async fn enter_level(&self, level: FeatureLevel) -> Result<(), ProposeError> {
+        self.clock.wait_checked().await;
+        propose::propose_empty(&self.log, &self.clock, level).await
     }
 
     /// Whether a membership entry at index `members_at` or later includes this replica.

@@ -10,30 +10,35 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pando_rpc::{Access, Pool, Role, Tls};
-use pando_types::NodeId;
 use pando_types::limits::SESSION_TTL_MS;
+use pando_types::{FeatureLevel, NodeId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
+use crate::cluster::level::NodeLevel;
 use crate::service::Service;
 use config::Config;
-use data_dir::DataDir;
+use data_dir::{DataDir, Identity};
 use error::ServerError;
 use join::NodeMembership;
 use reserve::Reserve;
 use storage::Storage;
+use store::StoreUse;
 
 mod availability;
 pub mod config;
 mod damage;
 pub mod data_dir;
 pub(crate) mod error;
+mod format_file;
 pub(crate) mod join;
 mod last_map;
+mod ownership;
 mod removal;
 mod reserve;
 pub(crate) mod running_node;
+mod small_file;
 mod storage;
 mod store;
 mod token_file;
@@ -71,27 +76,27 @@ impl MetadataServer {
         let service = Arc::new(Service::default());
         let rpc = pando_rpc::RpcServer::bind(&config.listen, access(&config, tls), service.clone()).await?;
         let address = config.advertise.clone().unwrap_or_else(|| rpc.address().to_string());
-        let ((store, mount), joined) = match directory.is_fresh() && !config.join.is_empty() {
-            true => {
-                // Open the store first: a node that cannot reach it must not join.
-                let opened = store::open(join::mount_info(&pool, &config).await?, false).await?;
-                (opened, Some(join::join(&pool, &config, &mut directory, &address).await?))
-            }
-            false => {
-                let recorded = store::recorded(&config.data, directory.identity())?;
-                (store::open(recorded, directory.is_founding()).await?, None)
-            }
-        };
-        let node = directory.identity().node;
-        directory.persist()?;
-        store::record(&config.data, &mount)?;
+        let (store_use, joined) = StoreUse::start(&config, &mut directory, &pool, &address).await?;
+        let (Identity { node, cluster, .. }, level) = (directory.identity(), recorded_level(&directory));
 
         let founding = directory.is_founding();
         let (labels, replicas, seeds) = (config.labels.clone(), config.replicas, config.join.clone());
         let membership = NodeMembership { address, labels, founding, replicas, seeds, joined, last_map: None };
         let (state, log, token) = (directory.state(), directory.log(), directory.token().clone());
-        let storage =
-            Arc::new(Storage { config, state, log, node, mount, token, store, pool, session_ttl, service, reserve });
+        let storage = Arc::new(Storage {
+            config,
+            state,
+            log,
+            node,
+            cluster,
+            level,
+            token,
+            store_use,
+            pool,
+            session_ttl,
+            service,
+            reserve,
+        });
         let mut running = storage.start(membership.clone(), None).await?;
         directory.founded()?;
         if let Some(notice) = removal::refusal(&running.node).await {
@@ -99,7 +104,7 @@ impl MetadataServer {
             return Err(ServerError::Removed(notice));
         }
         running.serve(&storage.service, membership.clone());
-        info!(address = %rpc.address(), cluster = storage.mount.cluster, %node, "metadata server started");
+        info!(address = %rpc.address(), cluster = storage.cluster, %node, "metadata server started");
         let stop = CancellationToken::new();
         let supervisor =
             AbortOnDropHandle::new(tokio::spawn(storage.clone().supervise(running, membership, stop.clone())));
@@ -113,7 +118,7 @@ impl MetadataServer {
 
     /// The id of its cluster.
     pub fn cluster(&self) -> &str {
-        &self.storage.mount.cluster
+        &self.storage.cluster
     }
 
     /// The id of its node.
@@ -143,6 +148,13 @@ impl MetadataServer {
             Ok(())
         })
     }
+}
+
+/// The node's feature level, which the file FORMAT records.
+fn recorded_level(directory: &DataDir) -> Arc<NodeLevel> {
+    let format = directory.format();
+    let record = move |level| format.update(|identity| identity.level = level).map_err(|error| error.to_string());
+    Arc::new(NodeLevel::new(directory.identity().level, FeatureLevel::NEWEST, Box::new(record)))
 }
 
 fn read_tls(config: &Config) -> Result<Option<Tls>, ServerError> {

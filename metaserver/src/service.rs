@@ -13,7 +13,7 @@ use pando_rpc::Handler;
 use pando_types::caller::Caller;
 use pando_types::request::{Answer, Ask, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::ClusterTag;
-use pando_types::{Errno, ErrorKind, FsError, ShardId};
+use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, ShardId};
 use parking_lot::RwLock;
 
 use crate::collect::{Collector, Collectors};
@@ -78,6 +78,11 @@ impl Service {
     async fn dispatch(&self, caller: &Caller, message: RequestMessage) -> Result<Response, FsError> {
         let (epoch, node) = (message.epoch, &*self.node()?);
         check_cluster(node, &message)?;
+        node.cluster.level.check()?;
+        // Only the nodes of this cluster may raise its level.
+        if matches!(message.request, Request::Peer(_)) && message.cluster == node.cluster.tag {
+            node.cluster.level.raise(message.level)?;
+        }
         node.cluster.clock.observe(message.generation);
         match message.request {
             Request::Read(read) => file::read_inode(node, caller, epoch, read).await,
@@ -85,7 +90,7 @@ impl Service {
             // Boxed, so that rare requests do not enlarge the future of every request.
             Request::Status(request) => Box::pin(status::dispatch(node, request)).await,
             Request::Cluster(request) => Box::pin(cluster::dispatch(self, node, request)).await,
-            Request::Peer(request) => peer::dispatch(node, request).await,
+            Request::Peer(request) => peer::dispatch(node, caller, request).await,
         }
     }
 }
@@ -93,13 +98,14 @@ impl Service {
 impl Handler for Service {
     async fn handle(&self, caller: Caller, message: RequestMessage) -> ResponseMessage {
         let (subject, node) = (scope::subject_of(&message.request), self.node().ok());
-        let carries_time = session::answer_carries_time(&message.request);
+        let (carries_time, cluster) = (session::answer_carries_time(&message.request), message.cluster);
         let result = self.dispatch_measured(&caller, message).await;
         let Some(node) = node else { return ResponseMessage::new(result) };
         let leasable = subject.and_then(|subject| scope::leasable_with(subject, &result));
         let leases = leasable.map(|directories| node.grant_leases(caller.session, directories)).unwrap_or_default();
         let time = if carries_time { node.cluster.clock.cluster_time() } else { None };
-        ResponseMessage { generation: node.cluster.clock.generation(), leases, time, result }
+        let level = if cluster == node.cluster.tag { node.cluster.level.present() } else { FeatureLevel::FIRST };
+        ResponseMessage { generation: node.cluster.clock.generation(), level, leases, time, result }
     }
 }
 
@@ -124,14 +130,13 @@ async fn read_shard<T>(
 /// Refuses a request that is meant for another cluster, whose server had this address before.
 fn check_cluster(node: &LocalNode, message: &RequestMessage) -> Result<(), FsError> {
     let cluster = message.cluster;
-    if cluster == ClusterTag::UNKNOWN || cluster == ClusterTag::of(node.cluster.id()) {
+    if cluster == ClusterTag::UNKNOWN || cluster == node.cluster.tag {
         return Ok(());
     }
     if let Request::Peer(_) = message.request {
         let detail = "this node is of another cluster; check the addresses of both".to_owned();
         return Err(FsError { kind: ErrorKind::User, errno: Errno::EPERM, detail });
     }
-    let detail =
-        "another cluster's server has this address now; unmount, and mount the cluster that is meant".to_owned();
+    let detail = "another cluster's server has this address now; unmount, and mount the right cluster".to_owned();
     Err(FsError { kind: ErrorKind::OtherCluster, errno: Errno::EIO, detail })
 }

@@ -14,7 +14,7 @@ use pando_segments::Store;
 use pando_types::limits::REPORT_WAIT_MS;
 use pando_types::report::{ClusterReport, NodeReport, RootFigures, ShardFigures, silence_notice};
 use pando_types::request::{NodeStatus, ReadNodeReport, Status, Totals};
-use pando_types::shard_map::{ClusterTag, Labels, Node, Shard, ShardMap};
+use pando_types::shard_map::{Labels, Node, Shard, ShardMap};
 use pando_types::{FsError, MapEpoch, NodeId, ShardId};
 use tokio::time::{Instant, timeout_at};
 
@@ -33,14 +33,15 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_millis(REPORT_WAIT_MS);
 enum NodeAnswer {
     Report(Box<NodeReport>),
     /// A process listens at the node's address, but refuses to report for this reason.
-    Refusal(String),
+    Refusal(FsError),
     Silence,
 }
 
 /// The full report of the cluster, including clocks and the object store.
 pub(crate) async fn report(node: &LocalNode) -> Result<ClusterReport, FsError> {
     let (report, clocks, store) =
-        join3(collect(node), clock_survey::problems(node, WAIT_MAX), store_problem(node.store.clone())).await;
+        join3(collect(node), clock_survey::problems(node, WAIT_MAX), store_problem(node.cluster.store.opened().ok()))
+            .await;
     let mut report = report?;
     report.problems.extend(clocks.into_iter().chain(store));
     Ok(report)
@@ -58,8 +59,8 @@ pub(crate) async fn at_leader(node: &LocalNode) -> Result<Status, FsError> {
 
 /// Checks that a local store's directory exists. The check runs on a blocking thread, because a
 /// network disk may hang.
-async fn store_problem(store: Store) -> Option<String> {
-    let check = tokio::task::spawn_blocking(move || store.missing_directory());
+async fn store_problem(store: Option<Store>) -> Option<String> {
+    let check = tokio::task::spawn_blocking(move || store?.missing_directory());
     match tokio::time::timeout(WAIT_MAX, check).await {
         Ok(missing) => {
             let directory = missing.ok().flatten()?;
@@ -90,18 +91,19 @@ pub(crate) async fn collect(node: &LocalNode) -> Result<ClusterReport, FsError> 
                 reports.insert(other, *report);
             }
             Some((other, NodeAnswer::Refusal(reason))) => {
-                refusals.insert(other, format!("node {other} cannot take part: {reason}"));
+                refusals.insert(other, reason);
             }
             Some((_, NodeAnswer::Silence)) => {}
             None => break,
         }
     }
-    let mut report = combine(node, map, &reports);
+    let incompatible = refusals.iter().filter(|(_, reason)| reason.is_incompatible()).map(|(other, _)| *other);
+    let mut report = combine(node, map, &reports, incompatible.collect());
     for (other, refusal) in refusals {
         // The node is running, so replace the advice to start it with the reason.
         let silence = silence_notice(&report.shard_map, other);
         if let Some(problem) = report.problems.iter_mut().find(|problem| problem.starts_with(&silence)) {
-            *problem = refusal;
+            *problem = format!("node {other} cannot take part: {}", refusal.detail);
         }
     }
     Ok(report)
@@ -115,17 +117,22 @@ async fn ask(node: &LocalNode, other: &Node, epoch: MapEpoch, deadline: Instant)
     match timeout_at(deadline, node.peers.send(&other.address, request)).await {
         Ok(Ok(answer)) => match answer.answer_to::<ReadNodeReport>() {
             Ok(report) if report.node == other.id => NodeAnswer::Report(report),
-            Ok(_) => NodeAnswer::Refusal(format!("another node listens at {}", other.address)),
-            Err(error) => NodeAnswer::Refusal(error.detail),
+            Ok(_) => NodeAnswer::Refusal(FsError::unavailable(format!("another node listens at {}", other.address))),
+            Err(error) => NodeAnswer::Refusal(error),
         },
         Err(_) | Ok(Err(RpcError::Connect { .. } | RpcError::TimedOut { .. } | RpcError::Disconnected { .. })) => {
             NodeAnswer::Silence
         }
-        Ok(Err(error)) => NodeAnswer::Refusal(error.to_string()),
+        Ok(Err(error)) => NodeAnswer::Refusal(error.into()),
     }
 }
 
-fn combine(node: &LocalNode, mut shard_map: ShardMap, reports: &BTreeMap<NodeId, NodeReport>) -> ClusterReport {
+fn combine(
+    node: &LocalNode,
+    mut shard_map: ShardMap,
+    reports: &BTreeMap<NodeId, NodeReport>,
+    incompatible: BTreeSet<NodeId>,
+) -> ClusterReport {
     let add = |a: Totals, b: Totals| Totals { inodes: a.inodes + b.inodes, bytes: a.bytes + b.bytes };
     let mut figures = ShardFigures::default();
     for shard in &mut shard_map.shards {
@@ -138,14 +145,19 @@ fn combine(node: &LocalNode, mut shard_map: ShardMap, reports: &BTreeMap<NodeId,
     }
     let status = |node: &Node| NodeStatus { id: node.id, replicas: reports.get(&node.id).map(|r| r.replicas.clone()) };
     let nodes: Vec<NodeStatus> = shard_map.nodes.iter().map(status).collect();
-    let outage = outage::no_majority(&shard_map, &nodes);
+    let outage = outage::no_majority(&shard_map, &nodes, &incompatible);
     let mut problems = Vec::from_iter(outage.clone());
     problems.extend(outage::no_leader(&shard_map, &nodes));
     problems.extend(problems::problems(&shard_map, &nodes));
     problems.extend(reports.values().flat_map(|report| report.problems.clone()));
+    problems.extend(problems::other_stores(reports));
     ClusterReport {
         reporter: node.id(),
-        mount: node.cluster.mount.clone(),
+        mount: node.cluster.store.info(),
+        level: reports.values().map(|report| report.levels.present).max().unwrap_or(node.cluster.level.present()),
+        levels: reports.values().map(|report| (report.node, report.levels)).collect(),
+        store_moves: reports.values().map(|report| (report.node, report.store_moves)).collect(),
+        incompatible,
         versions: reports.values().map(|report| (report.node, report.version.clone())).collect(),
         certificate_ends: reports.values().filter_map(|r| Some((r.node, r.certificate_end.clone()?))).collect(),
         root: reports.values().find_map(|report| report.root.clone()),
@@ -173,6 +185,7 @@ fn map_of_groups(node: &LocalNode) -> Option<ShardMap> {
         nodes: members.into_iter().map(to_node).collect(),
         // No node counts as removed by this map.
         next_node: NodeId(0),
-        cluster: ClusterTag::of(node.cluster.id()),
+        cluster: node.cluster.tag,
+        store: None,
     })
 }

@@ -32,7 +32,7 @@ pub(crate) fn report(time: Duration, line: impl FnOnce() -> String) {
     match admitted {
         None => {}
         Some(0) => tracing::warn!("{}", line()),
-        Some(skipped) => tracing::warn!("{}; {skipped} more before it had no line", line()),
+        Some(skipped) => tracing::warn!("{}; {skipped} earlier slow operations were not logged", line()),
     }
 }
 

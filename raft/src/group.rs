@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError};
 use openraft::{BasicNode, Instant as _};
-use pando_types::{NodeId, RaftId, ShardId, codec};
+use pando_types::{Format, NodeId, RaftId, ShardId, codec};
 pub(crate) use start::GroupParts;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
@@ -38,7 +38,7 @@ use crate::raft_types::{Metrics, MetricsWatch, Payload, Types};
 use crate::suspension::Suspensions;
 use crate::tasks::off_workers;
 use crate::transport::image_transfer::{ImageMessage, Receiver};
-use crate::transport::{AddressedMessage, Answer, Consensus, Message};
+use crate::transport::{AddressedMessage, Answer, Consensus, MESSAGE_VERSION, Message};
 
 /// A replica of a group on this node. Clones are the same replica.
 #[derive(Clone)]
@@ -200,15 +200,16 @@ impl Group {
     /// Handles a message from another replica. Fails if the message cannot be decoded.
     pub fn receive<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Bytes, RaftError>> {
         Box::pin(async move {
-            let envelope: AddressedMessage = codec::decode(message).map_err(|e| RaftError::Message(e.to_string()))?;
+            let envelope: AddressedMessage =
+                codec::decode(Format::RaftMessage, message).map_err(|e| RaftError::Message(e.to_string()))?;
             let answer = if envelope.to != self.0.id {
-                Answer::Refused(format!("the replica that is meant is not on node {}", self.0.id.node()))
+                Answer::Refused(format!("the addressed replica is not on node {}", self.0.id.node()))
             } else if self.predates_joining(&envelope.message) {
                 Answer::Refused("a new replica begins with an image that names it".to_owned())
             } else {
                 self.answer(envelope.message).await
             };
-            Ok(codec::encode(&answer).into())
+            Ok(codec::encode(MESSAGE_VERSION, &answer).into())
         })
     }
 
@@ -246,7 +247,7 @@ impl Group {
     }
 
     fn silent(&self) -> Answer {
-        Answer::Refused("it has just restarted and keeps the promise it may have given its leader".to_owned())
+        Answer::Refused("it has just restarted, and does not vote until its leader's lease has ended".to_owned())
     }
 
     /// Stops the replica: ends its tasks, flushes and drops the machine. Further calls are refused.

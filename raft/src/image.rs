@@ -16,13 +16,13 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use pando_types::ShardId;
+use pando_types::{Format, ShardId};
 
 use crate::limits::IMAGE_CHUNK_BYTES_MAX;
 use crate::machine::{ImageSource, MachineError};
 use crate::mark::Mark;
 
-const MAGIC: &[u8; 8] = b"PNDOIMG\x01";
+const MAGIC: &[u8; 8] = &[b'P', b'N', b'D', b'O', b'I', b'M', b'G', Format::ImageFile.only().number];
 const END: u32 = u32::MAX;
 
 /// An image as the consensus library carries it.
@@ -220,20 +220,7 @@ mod tests {
     fn golden_bytes() {
         let dir = tempfile::tempdir().unwrap();
         spool(dir.path());
-        let mark_crc = crc32c::crc32c(&[1, 0, 0, 0, 0]).to_le_bytes();
-        let golden = [
-            b"PNDOIMG\x01".as_slice(),
-            &[5, 0, 0, 0],
-            &mark_crc,
-            &[1, 0, 0, 0, 0],
-            &[2, 0, 0, 0],
-            &[0x36, 0x29, 0xa2, 0xe2], // CRC32C of "ab"
-            b"ab",
-            &[0, 0, 0, 0, 0, 0, 0, 0],
-            &[0xff, 0xff, 0xff, 0xff, 2, 0, 0, 0, 0, 0, 0, 0],
-        ]
-        .concat();
-        assert_eq!(fs::read(dir.path().join("7.image")).unwrap(), golden);
+        assert_eq!(fs::read(dir.path().join("7.image")).unwrap(), Format::ImageFile.only().golden);
     }
 
     #[test]

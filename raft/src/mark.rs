@@ -4,7 +4,7 @@
 //! Format (a promise, see the golden test): `types::codec` of [`Record`].
 
 use openraft::entry::RaftPayload as _;
-use pando_types::{NodeId, RaftId, codec};
+use pando_types::{Format, NodeId, RaftId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::log::records::MembershipRecord;
@@ -78,16 +78,19 @@ impl Mark {
 
     /// The bytes that the machine stores.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(&Record {
-            applied: self.applied.as_ref().map(Position::from),
-            membership_at: self.membership.log_id().as_ref().map(Position::from),
-            membership: MembershipRecord::from(self.membership.membership()),
-        })
+        codec::encode(
+            const { Format::RaftMark.only() },
+            &Record {
+                applied: self.applied.as_ref().map(Position::from),
+                membership_at: self.membership.log_id().as_ref().map(Position::from),
+                membership: MembershipRecord::from(self.membership.membership()),
+            },
+        )
     }
 
     /// The inverse of [`Mark::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Mark, String> {
-        let record: Record = codec::decode(bytes).map_err(|e| format!("applied mark: {e}"))?;
+        let record: Record = codec::decode(Format::RaftMark, bytes).map_err(|e| format!("applied mark: {e}"))?;
         let membership = record.membership.restore()?;
         Ok(Mark {
             applied: record.applied.map(LogId::from),
@@ -133,13 +136,9 @@ mod tests {
         let membership = Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
         let mark =
             Mark { applied: Some(at(3, 2, 300)), membership: StoredMembership::new(Some(at(1, 1, 0)), membership) };
-        let golden = [
-            1, 1, 3, 2, 0xac, 2, 1, 1, 1, 0, // version, applied, membership's entry
-            1, 1, 1, // one set of voters: {1}
-            2, 1, 3, b'a', b':', b'1', 2, 3, b'b', b':', b'2', // nodes
-        ];
+        let golden = Format::RaftMark.only().golden;
         assert_eq!(mark.encode(), golden);
-        assert_eq!(Mark::decode(&golden), Ok(mark));
+        assert_eq!(Mark::decode(golden), Ok(mark));
     }
 
     #[test]

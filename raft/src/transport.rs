@@ -15,7 +15,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, Raft};
-use pando_types::{NodeId, RaftId, ShardId, codec};
+use pando_types::{Format, FormatVersion, NodeId, RaftId, ShardId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::applier::Applier;
@@ -26,6 +26,9 @@ use crate::tasks::Alive;
 use crate::transport::image_transfer::{ImageAnswer, ImageMessage};
 
 pub(crate) mod image_transfer;
+
+/// The messages have openraft's layout, so an upgrade of openraft may need a new version.
+pub(crate) const MESSAGE_VERSION: &FormatVersion = Format::RaftMessage.only();
 
 /// The consensus library's handle of one replica.
 pub(crate) type Consensus = Raft<Types, Applier>;
@@ -125,7 +128,7 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 impl Sender {
     async fn call(&self, message: Message, action: RPCTypes, timeout: Duration) -> RpcResult<Answer> {
         let Senders { peers, group, id, .. } = &self.senders;
-        let bytes = Bytes::from(codec::encode(&AddressedMessage { to: self.to, message }));
+        let bytes = Bytes::from(codec::encode(MESSAGE_VERSION, &AddressedMessage { to: self.to, message }));
         let call = peers.call(self.to.node(), &self.address, *group, bytes, timeout);
         // The timeout is enforced here too, so that a transport that hangs cannot stop replication.
         let answer = tokio::time::timeout(timeout, call).await.unwrap_or(Err(PeerError::TimedOut));
@@ -133,7 +136,7 @@ impl Sender {
             PeerError::TimedOut => Timeout { action, id: id.node().0, target: self.to.node().0, timeout }.into(),
             PeerError::Unreachable(detail) => unreachable(detail),
         })?;
-        match codec::decode(&bytes).map_err(|e| RPCError::Network(NetworkError::new(&e)))? {
+        match codec::decode(Format::RaftMessage, &bytes).map_err(|e| RPCError::Network(NetworkError::new(&e)))? {
             Answer::Refused(reason) => Err(unreachable(reason)),
             answer => Ok(answer),
         }
@@ -218,5 +221,17 @@ impl RaftNetworkV2<Types> for Sender {
             Answer::Transfer(answer) => Ok(answer),
             _ => Err(wrong_type()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_matches_its_golden_bytes() {
+        let message: AddressedMessage = codec::decode(Format::RaftMessage, MESSAGE_VERSION.golden).unwrap();
+        assert!(matches!(message.message, Message::Vote(_)));
+        assert_eq!(codec::encode(MESSAGE_VERSION, &message), MESSAGE_VERSION.golden);
     }
 }

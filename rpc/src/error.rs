@@ -11,11 +11,9 @@ pub enum RpcError {
     /// No server listens at the address, or it refuses the connection.
     #[error("cannot connect to {address}: {source}; is the metadata server running there?")]
     Connect { address: String, source: io::Error },
-    /// The other side speaks another version.
-    #[error(
-        "{address} speaks rpc version {theirs}, this program version {ours}; run the same version of Pando on both sides"
-    )]
-    Version { address: String, theirs: u16, ours: u16 },
+    /// The two programs have no version of messages in common. Nothing was sent.
+    #[error("the server at {address} {why}")]
+    Version { address: String, why: String },
     /// The other side is some other program.
     #[error("the program at {address} is not a Pando metadata server; check the address")]
     NotPando { address: String },
@@ -44,6 +42,18 @@ pub enum RpcError {
     NotLoopback { address: String },
 }
 
+impl RpcError {
+    /// Whether the other side is alive and refuses the connection, so a retry there is useless.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, RpcError::Untrusted { .. } | RpcError::Version { .. })
+    }
+
+    /// Whether the request has certainly not reached a handler.
+    pub fn is_unsent(&self) -> bool {
+        self.is_refusal() || matches!(self, RpcError::Connect { .. })
+    }
+}
+
 impl From<RpcError> for FsError {
     fn from(error: RpcError) -> FsError {
         let detail = error.to_string();
@@ -55,10 +65,8 @@ impl From<RpcError> for FsError {
                 return FsError::unavailable(detail);
             }
             RpcError::TooLarge { .. } | RpcError::Damaged { .. } => ErrorKind::Bug,
-            RpcError::Version { .. }
-            | RpcError::NotPando { .. }
-            | RpcError::Bind { .. }
-            | RpcError::NotLoopback { .. } => ErrorKind::User,
+            RpcError::Version { .. } => return FsError::incompatible(detail),
+            RpcError::NotPando { .. } | RpcError::Bind { .. } | RpcError::NotLoopback { .. } => ErrorKind::User,
         };
         FsError { kind, errno: Errno::EIO, detail }
     }

@@ -1,10 +1,9 @@
-//! The wire format of a connection.
+//! The frames of a connection, which follow the hello (`hello.rs`).
 //!
 //! ```text
-//! hello   "PANDO\0" | version u16 BE
 //! frame   length of the rest u32 LE | id u64 LE | body
 //! ```
-//! Each side sends one hello, the client first. A body is a message encoded by `codec`. An answer
+//! A body is a message encoded by `codec`, in the version that both sides have agreed on. An answer
 //! has the id of its request. Invariant: memory grows with the bytes that have arrived, never with
 //! a length that a peer only claims.
 
@@ -13,39 +12,15 @@ use pando_types::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 
 use crate::error::RpcError;
 
-/// Version of hello, frames and messages together.
-pub(crate) const VERSION: u16 = 5;
-/// Bytes of a hello.
-pub(crate) const HELLO_BYTES: usize = 8;
-
 /// The buffer space for one read: many small frames, or a part of a large one.
 pub(crate) const READ_BYTES: usize = 16 << 10;
 
-const MAGIC: &[u8; 6] = b"PANDO\0";
 const LENGTH_BYTES: usize = 4;
 const ID_BYTES: usize = 8;
 /// This many bytes of messages count as one more request against a connection's limit.
 const BYTES_PER_UNIT: usize = 16 << 10;
 
 const _: () = assert!(cost(FRAME_BYTES_MAX) < REQUESTS_PER_CONNECTION_MAX, "the largest frame can be in progress");
-
-/// The hello that this program sends.
-pub(crate) fn hello() -> [u8; HELLO_BYTES] {
-    let mut bytes = [0; HELLO_BYTES];
-    bytes[..MAGIC.len()].copy_from_slice(MAGIC);
-    bytes[MAGIC.len()..].copy_from_slice(&VERSION.to_be_bytes());
-    bytes
-}
-
-/// The version in the other side's hello. `None` if the bytes are not a hello.
-pub(crate) fn read_hello(bytes: &[u8; HELLO_BYTES]) -> Option<u16> {
-    bytes.strip_prefix(MAGIC)?.try_into().ok().map(u16::from_be_bytes)
-}
-
-/// Whether the bytes start a TLS handshake or alert, of versions 1.0 to 1.3.
-pub(crate) fn is_tls(bytes: &[u8]) -> bool {
-    matches!(bytes, [0x15 | 0x16, 3, ..])
-}
 
 /// The share of [`REQUESTS_PER_CONNECTION_MAX`] that a message of this size uses.
 pub(crate) const fn cost(bytes: usize) -> usize {
@@ -108,12 +83,5 @@ mod tests {
         for length in [0, 7, FRAME_BYTES_MAX as u32 + 1, u32::MAX] {
             assert!(take(&mut BytesMut::from(&length.to_le_bytes()[..])).is_err(), "{length}");
         }
-    }
-
-    #[test]
-    fn hello_is_recognized_by_its_magic() {
-        assert_eq!(read_hello(&hello()), Some(VERSION));
-        assert_eq!(read_hello(b"GET / HT"), None);
-        assert!(is_tls(&[0x16, 3, 1, 0]) && !is_tls(&hello()) && !is_tls(b"GET / HT"));
     }
 }

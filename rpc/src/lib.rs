@@ -9,6 +9,7 @@ mod error;
 mod fault;
 mod frame;
 mod handler;
+mod hello;
 mod local;
 mod pool;
 mod server;

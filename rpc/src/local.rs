@@ -9,6 +9,7 @@ use std::{fmt, io};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use pando_types::Release;
 use pando_types::caller::TenantId;
 use pando_types::request::{RequestMessage, ResponseMessage};
 use tokio_util::sync::CancellationToken;
@@ -31,7 +32,7 @@ pub(crate) trait AnyHandler: Send + Sync {
 
 impl<H: Handler> AnyHandler for H {
     fn handle_boxed(self: Arc<Self>, request: RequestMessage) -> BoxFuture<'static, ResponseMessage> {
-        Box::pin(async move { self.handle(request.caller(TenantId::DEFAULT), request).await })
+        Box::pin(async move { self.handle(request.caller(TenantId::DEFAULT, Release::CURRENT), request).await })
     }
 }
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use dashmap::DashMap;
-use pando_types::codec;
 use pando_types::limits::{CONNECTIONS_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::request::{RequestMessage, ResponseMessage};
+use pando_types::{Format, FormatVersion, codec};
 use server_users::ServerUsers;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -28,6 +28,7 @@ use crate::error::RpcError;
 use crate::fault::{Fault, Faults};
 use crate::frame;
 use crate::frame::READ_BYTES;
+use crate::hello::{self, Introduction};
 use crate::local::Local;
 use crate::tls::{Tls, explain_tls_error};
 
@@ -99,7 +100,6 @@ impl Pool {
         if let Some(local) = self.local.as_ref().filter(|local| local.is_at(address)) {
             return deadline.run(local.call(request.clone())).await.unwrap_or_else(|| Err(timed_out()));
         }
-        let body = codec::encode(request);
         let fault = self.faults.as_ref().map_or(Fault::None, |f| f.draw());
         let work = async {
             match fault {
@@ -108,10 +108,11 @@ impl Pool {
                 Fault::None | Fault::LoseAnswer | Fault::Cut => {}
             }
             let connection = self.connection(address).await?;
-            connection.call(&body, fault).await
+            connection.call(&codec::encode(connection.version, request), fault).await
         };
         let frame = deadline.run(work).await.unwrap_or_else(|| Err(timed_out()))?;
-        codec::decode(&frame).map_err(|source| RpcError::Damaged { address: address.to_string(), source })
+        codec::decode(Format::Message, &frame)
+            .map_err(|source| RpcError::Damaged { address: address.to_string(), source })
     }
 
     /// The connection to `address`. Opens a new one if there is none or it has closed.
@@ -139,6 +140,8 @@ impl Pool {
 /// An open connection; its two tasks end with it.
 struct Connection {
     shared: Arc<SharedConnection>,
+    /// The version of all messages on the connection.
+    version: &'static FormatVersion,
     tasks: [AbortHandle; 2],
 }
 
@@ -191,7 +194,7 @@ impl Connection {
                 (Box::new(read), Box::new(write))
             }
         };
-        exchange_hellos(address, &mut read, &mut write).await?;
+        let version = exchange_hellos(address, &mut read, &mut write).await?;
         if tls.is_none() {
             users.check(address, local, server)?;
         }
@@ -204,7 +207,7 @@ impl Connection {
         });
         let reading = tokio::spawn(shared.clone().read_all(read)).abort_handle();
         let writing = tokio::spawn(shared.clone().write_all()).abort_handle();
-        Ok(Connection { shared, tasks: [reading, writing] })
+        Ok(Connection { shared, version, tasks: [reading, writing] })
     }
 
     /// Sends a request's body and returns the answer's body.
@@ -224,24 +227,39 @@ impl Connection {
     }
 }
 
-/// Exchanges hellos and checks the server's version.
-async fn exchange_hellos(address: &str, read: &mut ReadHalf, write: &mut WriteHalf) -> Result<(), RpcError> {
+/// Exchanges hellos and introductions. Returns the version of messages that both sides know.
+async fn exchange_hellos(
+    address: &str,
+    read: &mut ReadHalf,
+    write: &mut WriteHalf,
+) -> Result<&'static FormatVersion, RpcError> {
     let failed = |error| cannot_connect(address, error);
-    write.write_all(&frame::hello()).await.map_err(failed)?;
+    write.write_all(&hello::hello()).await.map_err(failed)?;
     write.flush().await.map_err(failed)?;
-    let mut theirs = [0; frame::HELLO_BYTES];
+    let mut theirs = [0; hello::HELLO_BYTES];
     if let Err(error) = read.read_exact(&mut theirs).await
         // A server that closes without sending a byte is stopping or has too many connections.
-        && (error.kind() != io::ErrorKind::UnexpectedEof || theirs == [0; frame::HELLO_BYTES])
+        && (error.kind() != io::ErrorKind::UnexpectedEof || theirs == [0; hello::HELLO_BYTES])
     {
         return Err(failed(error));
     }
+    check_hello(address, &theirs)?;
+    let mut fields = vec![0; read.read_u8().await.map_err(failed)?.into()];
+    read.read_exact(&mut fields).await.map_err(failed)?;
+    // Sent before the check, so that the server can log a mismatch too.
+    write.write_all(&Introduction::OWN.encode()).await.map_err(failed)?;
+    write.flush().await.map_err(failed)?;
+    let theirs = Introduction::decode(&fields).ok_or_else(|| RpcError::NotPando { address: address.into() })?;
+    theirs.common_version().map_err(|why| RpcError::Version { address: address.into(), why })
+}
+
+fn check_hello(address: &str, theirs: &[u8; hello::HELLO_BYTES]) -> Result<(), RpcError> {
     let address = address.to_string();
-    match frame::read_hello(&theirs) {
-        Some(frame::VERSION) => Ok(()),
-        Some(theirs) => Err(RpcError::Version { address, theirs, ours: frame::VERSION }),
+    match hello::read_hello(theirs) {
+        Some(hello::VERSION) => Ok(()),
+        Some(version) => Err(RpcError::Version { address, why: hello::other_version(version) }),
         // A TLS server answers a plain hello with an alert.
-        None if frame::is_tls(&theirs) => {
+        None if hello::is_tls(theirs) => {
             let why = "it speaks TLS only; connect with certificates (--tls DIR; `pando cert` makes them)".into();
             Err(RpcError::Untrusted { address, why })
         }

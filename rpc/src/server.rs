@@ -19,7 +19,9 @@ use futures::FutureExt;
 use pando_types::caller::TenantId;
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::request::{Request, RequestMessage, ResponseMessage};
-use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, Generation, SessionId, codec};
+use pando_types::{
+    Command, Envelope, Errno, ErrorKind, Format, FormatVersion, FsError, Generation, Release, SessionId, codec,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::task::{JoinHandle, JoinSet};
@@ -30,8 +32,9 @@ use crate::error::RpcError;
 use crate::frame;
 use crate::frame::READ_BYTES;
 use crate::handler::{Handler, failed};
+use crate::hello::Introduction;
 use crate::local::{AnyHandler, Local};
-use crate::server::handshake::{Acceptor, Identity, Stream};
+use crate::server::handshake::{Acceptor, Admitted, Identity, Stream};
 use crate::tls::{Role, Tls};
 
 mod handshake;
@@ -152,19 +155,34 @@ async fn serve<H: Handler>(
     handler: Arc<H>,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((stream, identity)) = stop.run_until_cancelled(acceptor.admit(stream, from)).await.flatten() else {
+    let Some(admitted) = stop.run_until_cancelled(acceptor.admit(stream, from)).await.flatten() else {
         return Ok(());
     };
+    let Admitted { stream, identity, introduction, version } = admitted;
     let (input, output) = (BytesMut::new(), BytesMut::new());
-    Connection { stream, from, identity, acceptor, handler, load: 0, tasks: JoinSet::new(), input, output }
-        .run(stop)
-        .await
+    Connection {
+        stream,
+        from,
+        identity,
+        introduction,
+        version,
+        acceptor,
+        handler,
+        load: 0,
+        tasks: JoinSet::new(),
+        input,
+        output,
+    }
+    .run(stop)
+    .await
 }
 
 struct Connection<H> {
     stream: Box<dyn Stream>,
     from: IpAddr,
     identity: Identity,
+    introduction: Introduction,
+    version: &'static FormatVersion,
     acceptor: Arc<Acceptor>,
     handler: Arc<H>,
     /// The total cost of the requests in `tasks`.
@@ -228,17 +246,18 @@ impl<H: Handler> Connection<H> {
 
     fn start(&mut self, id: u64, body: Bytes) {
         let cost = frame::cost(body.len());
-        let mut request = match codec::decode::<RequestMessage>(&body) {
+        let mut request = match codec::decode::<RequestMessage>(Format::Message, &body) {
             Ok(request) => request,
+            Err(_) if self.introduction.release > Release::CURRENT => return self.answer(id, &unknown_request()),
             Err(error) => return self.answer(id, &failed(format!("the request cannot be read: {error}"))),
         };
         drop(body);
         if let Err(why) = self.authorize(&mut request) {
             return self.refuse(id, why);
         }
-        let handler = self.handler.clone();
+        let (handler, caller) = (self.handler.clone(), request.caller(TenantId::DEFAULT, self.introduction.release));
         let mut work = Box::pin(
-            AssertUnwindSafe(async move { handler.handle(request.caller(TenantId::DEFAULT), request).await })
+            AssertUnwindSafe(async move { handler.handle(caller, request).await })
                 .catch_unwind()
                 .map(|r| r.unwrap_or_else(|_| failed("the server failed while it carried out the request"))),
         );
@@ -284,9 +303,9 @@ impl<H: Handler> Connection<H> {
     }
 
     fn answer(&mut self, id: u64, answer: &ResponseMessage) {
-        if let Err(error) = frame::put(&mut self.output, id, &codec::encode(answer)) {
+        if let Err(error) = frame::put(&mut self.output, id, &codec::encode(self.version, answer)) {
             warn!(%error, "an answer does not fit in a frame");
-            let instead = codec::encode(&failed(format!("the answer is too large: {error}")));
+            let instead = codec::encode(self.version, &failed(format!("the answer is too large: {error}")));
             frame::put(&mut self.output, id, &instead).expect("a sentence fits in a frame");
         }
     }
@@ -309,6 +328,12 @@ impl<H: Handler> Connection<H> {
         }
         Ok(())
     }
+}
+
+/// The answer to a request of a later release that this program cannot decode.
+fn unknown_request() -> ResponseMessage {
+    let detail = format!("the server runs Pando {}, which does not know this request; upgrade it", Release::CURRENT);
+    ResponseMessage::new(Err(FsError { kind: ErrorKind::User, errno: Errno::EOPNOTSUPP, detail }))
 }
 
 /// The lowest role that may send a request. Calls within this process are not checked.

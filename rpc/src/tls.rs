@@ -244,9 +244,9 @@ pub(crate) fn explain_tls_error(error: &io::Error) -> Option<String> {
         rustls::Error::InvalidCertificate(why) => explain_certificate_error(why),
         rustls::Error::AlertReceived(alert) => explain_alert(*alert),
         rustls::Error::NoCertificatesPresented => Some("it shows no certificate; give it one with --tls"),
-        rustls::Error::InvalidMessage(_) => Some(
-            "it does not speak TLS; give it certificates, or connect without ([tls] of a server, --tls of the others)",
-        ),
+        rustls::Error::InvalidMessage(_) => {
+            Some("it does not speak TLS; give it certificates, or connect without (`tls` or --tls)")
+        }
         _ => None,
     };
     Some(known.map_or_else(|| format!("TLS failed ({error}); use certificates that `pando cert` made"), str::to_owned))

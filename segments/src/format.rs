@@ -28,10 +28,10 @@
 
 use bytes::{Buf, BufMut};
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX};
-use pando_types::{InodeId, SegmentId, SessionId};
+use pando_types::{Format, InodeId, SegmentId, SessionId};
 
 /// The layout's version.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = Format::Segment.only().number as u32;
 /// The last four bytes of every segment.
 pub const MAGIC: [u8; 4] = *b"PSEG";
 /// Bytes of one entry of the owner table.

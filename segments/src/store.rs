@@ -23,6 +23,7 @@ mod metrics;
 #[path = "../tests/s3/mock.rs"]
 mod mock;
 mod objects;
+mod owner_mark;
 mod reader;
 mod retry;
 mod s3;
@@ -210,6 +211,11 @@ impl Store {
     /// The owner table and the data length of a segment, for checks and repairs.
     pub async fn owners(&self, id: SegmentId) -> Result<(Vec<SegmentOwner>, u64), SegmentError> {
         self.reader.owners(id, self.key(id)).await
+    }
+
+    /// The data length of a segment. Reads its end, which shows that the object is complete.
+    pub async fn length(&self, id: SegmentId) -> Result<u64, SegmentError> {
+        self.reader.length(id, self.key(id)).await
     }
 
     /// Deletes a segment. Succeeds if the segment does not exist.

@@ -256,6 +256,13 @@ impl Cluster {
         dir
     }
 
+    /// Stops all mounts cleanly.
+    pub fn unmount_all(&mut self) {
+        for (_, mut child) in self.mounts.drain(..) {
+            terminate(&mut child);
+        }
+    }
+
     /// The addresses of all nodes, separated by commas.
     pub fn addresses(&self) -> String {
         let addresses: Vec<&str> = self.members.iter().map(|m| m.address.as_str()).collect();

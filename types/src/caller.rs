@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::SessionId;
+use crate::level::Release;
 
 /// The sender of a request, as a server sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub struct Caller {
     pub user: Option<User>,
     /// [`SessionId::LEADER`] if the sender has no session.
     pub session: SessionId,
+    /// The version of the sender's program, as its connection states it.
+    pub release: Release,
 }
 
 impl Caller {
@@ -26,7 +29,7 @@ impl Caller {
 
     /// A client of the default tenant that acts for no particular user.
     pub const fn of_session(session: SessionId) -> Caller {
-        Caller { tenant: TenantId::DEFAULT, user: None, session }
+        Caller { tenant: TenantId::DEFAULT, user: None, session, release: Release::CURRENT }
     }
 }
 

@@ -9,12 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use self::delegation::Delivery;
 use crate::attr::Timestamp;
+use crate::codec::{self, Since};
 use crate::comparison::Comparison;
 use crate::epoch::Generation;
 use crate::file_lock::LockChange;
+use crate::format::Format;
 use crate::fragments::{Cut, MovedName};
 use crate::ids::{InodeId, OpId, SegmentId, SessionId, ShardId, SlotId};
 use crate::intent::{Fact, IntentId, Step, Want};
+use crate::level::FeatureLevel;
 use crate::name::{FileName, XattrName};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{Schedule, Snapshots};
@@ -24,6 +27,7 @@ mod commit;
 mod create;
 pub mod delegation;
 mod facts;
+mod fallback;
 mod rename;
 mod reply;
 mod size;
@@ -44,8 +48,18 @@ pub struct LogEntry {
     pub time: Timestamp,
     /// Highest generation the proposer had seen.
     pub generation: Generation,
+    /// The proposer's feature level. The shard rises to it before it applies the commands.
+    #[serde(with = "Since::<2>")]
+    pub level: FeatureLevel,
     /// Applied in order, each with its own reply.
     pub commands: Vec<Envelope>,
+}
+
+impl LogEntry {
+    /// The entry's bytes, which every program that knows its level can read.
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(Format::LogEntry.at(self.level), self)
+    }
 }
 
 /// A command with its op id.
@@ -252,8 +266,8 @@ pub enum Command {
     /// Sets or removes a snapshot schedule in shard 0. ENOSPC beyond
     /// [`crate::limits::SCHEDULES_MAX`]. Reply: [`Reply::Done`].
     SetSchedule(Schedule),
-    /// Changes nothing. As the only command of an entry it makes every replica keep a view of its
-    /// state at that entry, for a digest. Reply: [`Reply::Done`].
+    /// Changes nothing, and is never proposed. The logs of data directories with format 4 contain
+    /// it. Reply: [`Reply::Done`].
     PrepareDigest,
     /// Records that the shard's replicas differ; `None`: they agree again. Reply: [`Reply::Done`].
     SetDivergence(Option<Box<Comparison>>),
@@ -303,13 +317,20 @@ pub struct Decide {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::{self, VERSION, decode, encode};
     use crate::extent::Extent;
+
+    fn encode(value: &impl Serialize) -> Vec<u8> {
+        codec::encode(Format::LogEntry.at(FeatureLevel::FIRST), value)
+    }
+
+    fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, codec::DecodeError> {
+        codec::decode(Format::LogEntry, bytes)
+    }
 
     /// The encodings of `inner` wrapped in `outer` a million times, and once.
     fn repeated(inner: &[u8], outer: &[u8]) -> (Vec<u8>, Vec<u8>) {
         let around = outer.strip_suffix(&inner[1..]).expect("the inner value comes last")[1..].to_vec();
-        let nested = |levels: usize| [&[VERSION][..], &around.repeat(levels), &inner[1..]].concat();
+        let nested = |levels: usize| [&inner[..1], &around.repeat(levels), &inner[1..]].concat();
         (nested(1_000_000), nested(1))
     }
 
@@ -331,9 +352,10 @@ mod tests {
     /// The log is a stored format: these bytes must never change.
     #[test]
     fn a_log_entry_keeps_its_format() {
-        let entry = LogEntry {
+        let entry = |level| LogEntry {
             time: Timestamp(5),
             generation: Generation::FIRST,
+            level,
             commands: vec![Envelope {
                 op: OpId { session: SessionId(3), sequence: 9 },
                 acked: 8,
@@ -344,9 +366,10 @@ mod tests {
                 },
             }],
         };
-        let bytes = codec::encode(&entry);
-        assert_eq!(bytes, [1, 10, 1, 1, 3, 9, 8, 3, 1, 1, b'x', 0]);
-        assert_eq!(codec::decode::<LogEntry>(&bytes), Ok(entry));
+        for version in Format::LogEntry.versions() {
+            assert_eq!(entry(version.level).encode(), version.golden);
+            assert_eq!(decode(version.golden), Ok(entry(version.level)));
+        }
     }
 
     #[test]
@@ -360,8 +383,8 @@ mod tests {
             (CommitContent::AppendedInline(vec![9]), &[1, 3, 1, 9]),
         ];
         for (content, bytes) in golden {
-            assert_eq!(codec::encode(&content), bytes);
-            assert_eq!(codec::decode(bytes), Ok(content));
+            assert_eq!(encode(&content), bytes);
+            assert_eq!(decode(bytes), Ok(content));
         }
     }
 }

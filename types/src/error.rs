@@ -31,7 +31,7 @@ errnos! {
     EPERM = 1, ENOENT = 2, EINTR = 4, EIO = 5, ENXIO = 6, E2BIG = 7, EBADF = 9, EAGAIN = 11, ENOMEM = 12, EACCES = 13,
     EBUSY = 16, EEXIST = 17, EXDEV = 18, ENODEV = 19, ENOTDIR = 20, EISDIR = 21, EINVAL = 22, ENFILE = 23, ENOTTY = 25, ETXTBSY = 26,
     EFBIG = 27, ENOSPC = 28, EROFS = 30, EMLINK = 31, ERANGE = 34, EDEADLK = 35, ENAMETOOLONG = 36, ENOLCK = 37, ENOSYS = 38, ENOTEMPTY = 39,
-    ELOOP = 40, ENODATA = 61, EOVERFLOW = 75, EOPNOTSUPP = 95, ETIMEDOUT = 110, ESTALE = 116, EDQUOT = 122,
+    ELOOP = 40, ENODATA = 61, EPROTO = 71, EOVERFLOW = 75, EOPNOTSUPP = 95, ETIMEDOUT = 110, ESTALE = 116, EDQUOT = 122,
 }
 
 impl std::fmt::Display for Errno {
@@ -84,6 +84,17 @@ impl FsError {
     /// A temporary failure: the caller retries, possibly on another node.
     pub fn unavailable(detail: impl Into<String>) -> FsError {
         FsError { kind: ErrorKind::Unavailable, errno: Errno::EIO, detail: detail.into() }
+    }
+
+    /// A node's program is too old or too new for the caller or its cluster. The node is alive, and
+    /// another node may answer.
+    pub fn incompatible(detail: impl Into<String>) -> FsError {
+        FsError { kind: ErrorKind::Unavailable, errno: Errno::EPROTO, detail: detail.into() }
+    }
+
+    /// Whether this is an [`FsError::incompatible`].
+    pub fn is_incompatible(&self) -> bool {
+        self.errno == Errno::EPROTO
     }
 
     /// The client's session has ended.

@@ -206,3 +206,6 @@ const _: () = assert!(COMMANDS_PER_ENTRY_MAX as u64 <= SESSION_WINDOW_OPS);
 pub const LOCKS_PER_INTENT_MAX: usize = 4096;
 /// Most ancestors that a shard reports for one `Want::Path`.
 pub const PATH_PER_WANT_MAX: usize = 128;
+
+/// The longest URL or endpoint of a moved object store. Both travel with every shard map.
+pub const STORE_URL_BYTES_MAX: usize = 1024;

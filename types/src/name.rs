@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn decoding_refuses_an_invalid_name() {
-        let bad = codec::encode(&b"a/b".to_vec());
-        assert!(codec::decode::<FileName>(&bad).is_err());
+        let bad = codec::encode(crate::format::Format::Message.newest(), &b"a/b".to_vec());
+        assert!(codec::decode::<FileName>(crate::format::Format::Message, &bad).is_err());
     }
 }

@@ -1,13 +1,14 @@
 //! The state of a cluster as any node can report it, with or without a majority.
 //!
-//! Not here: collecting it (metaserver), choosing among several nodes' reports (client).
+//! Not here: collecting it (metaserver), choosing among several nodes' reports (metaclient).
 //! These values are sent and never stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{NodeId, ShardId};
+use crate::level::{FeatureLevel, Release};
 use crate::shard_map::ShardMap;
 use crate::status::{MountInfo, NodeStatus, Replica, Totals};
 
@@ -17,6 +18,11 @@ pub struct NodeReport {
     pub node: NodeId,
     /// Its program's version.
     pub version: String,
+    pub levels: NodeLevels,
+    /// The URL of the object store that it gives to mounts.
+    pub object_store: String,
+    /// [`MountInfo::store_moves`] of the store that it has open, if any.
+    pub store_moves: Option<u32>,
     /// The expiry of its certificate in RFC 3339, if it has one.
     pub certificate_end: Option<String>,
     /// Its shard map, if that is newer than the asker's.
@@ -53,6 +59,8 @@ pub struct RootFigures {
     pub trim_rate: u32,
     /// Staging folders with bytes that are not in the object store yet.
     pub staged: Vec<String>,
+    /// The number of sessions of each program version. A new leader knows them within a second.
+    pub client_releases: BTreeMap<Release, u64>,
 }
 
 /// One node's report on its cluster.
@@ -68,6 +76,14 @@ pub struct ClusterReport {
     pub nodes: Vec<NodeStatus>,
     /// The program versions of the nodes that answer.
     pub versions: BTreeMap<NodeId, String>,
+    /// The cluster's feature level: the highest that any node has reached.
+    pub level: FeatureLevel,
+    /// The feature levels of the nodes that answer.
+    pub levels: BTreeMap<NodeId, NodeLevels>,
+    /// [`NodeReport::store_moves`] of the nodes that answer.
+    pub store_moves: BTreeMap<NodeId, Option<u32>>,
+    /// The nodes that are alive, but whose program cannot take part.
+    pub incompatible: BTreeSet<NodeId>,
     /// The expiry of each node's certificate, in RFC 3339.
     pub certificate_ends: BTreeMap<NodeId, String>,
     /// Sums over the shards that have a leader.
@@ -80,7 +96,19 @@ pub struct ClusterReport {
     pub problems: Vec<String>,
 }
 
+/// The feature level that a node is at, and the highest that its program knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLevels {
+    pub present: FeatureLevel,
+    pub max: FeatureLevel,
+}
+
 impl ClusterReport {
+    /// The highest level that all nodes know. `None` while a node does not report.
+    pub fn level_available(&self) -> Option<FeatureLevel> {
+        self.nodes.iter().map(|node| self.levels.get(&node.id).map(|levels| levels.max)).min()?
+    }
+
     /// Whether every shard has a leader, so that the figures are complete.
     pub fn is_complete(&self) -> bool {
         self.shard_map.shards.iter().all(|shard| shard.leader.is_some())

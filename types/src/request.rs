@@ -1,8 +1,8 @@
 //! The requests that a server answers, grouped by who may send them.
 //!
 //! Each request is a struct, and [`Ask`] names the type of its answer. [`Request`] and [`Response`]
-//! carry them on the wire. Invariant: limits.rs bounds every list in an answer, so that an answer
-//! fits in a frame.
+//! carry them on the wire, where new variants go last. Invariant: limits.rs bounds every list in an
+//! answer, so that an answer fits in a frame.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,7 @@ use crate::command::Envelope;
 use crate::epoch::{Generation, MapEpoch};
 use crate::error::FsError;
 use crate::ids::{InodeId, SessionId};
+use crate::level::{FeatureLevel, Release};
 use crate::shard_map::ClusterTag;
 
 /// Declares the enum of a group of requests, and the answer of each request.
@@ -105,6 +106,8 @@ pub struct RequestMessage {
     pub epoch: MapEpoch,
     /// The highest generation that the sender has seen.
     pub generation: Generation,
+    /// The feature level that the sender knows its cluster to have. It counts only from a node.
+    pub level: FeatureLevel,
     /// See [`Caller::session`].
     pub session: SessionId,
     /// See [`Caller::user`].
@@ -119,15 +122,16 @@ impl RequestMessage {
             cluster: ClusterTag::UNKNOWN,
             epoch: MapEpoch(0),
             generation: Generation::FIRST,
+            level: FeatureLevel::FIRST,
             session: SessionId::LEADER,
             user: None,
             request: request.into(),
         }
     }
 
-    /// The sender of this message, which has arrived on a connection of `tenant`.
-    pub fn caller(&self, tenant: TenantId) -> Caller {
-        Caller { tenant, user: self.user.clone(), session: self.session }
+    /// The sender of this message, which has arrived on a connection of `tenant` and `release`.
+    pub fn caller(&self, tenant: TenantId, release: Release) -> Caller {
+        Caller { tenant, user: self.user.clone(), session: self.session, release }
     }
 }
 
@@ -136,6 +140,8 @@ impl RequestMessage {
 pub struct ResponseMessage {
     /// The highest generation that the server has seen.
     pub generation: Generation,
+    /// The cluster's feature level, if the request has named the server's cluster.
+    pub level: FeatureLevel,
     /// Directories that are leased to the client. It may cache later answers about them until the
     /// leases are recalled.
     pub leases: Vec<InodeId>,
@@ -147,11 +153,33 @@ pub struct ResponseMessage {
 impl ResponseMessage {
     /// An answer without leases.
     pub fn new(result: Result<Response, FsError>) -> ResponseMessage {
-        ResponseMessage { generation: Generation::FIRST, leases: Vec::new(), time: None, result }
+        ResponseMessage {
+            generation: Generation::FIRST,
+            level: FeatureLevel::FIRST,
+            leases: Vec::new(),
+            time: None,
+            result,
+        }
     }
 
     /// The answer to a request of type `R`.
     pub fn answer_to<R: Ask>(self) -> Result<R::Answer, FsError> {
         R::Answer::from_response(self.result?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+    use crate::format::Format;
+
+    #[test]
+    fn message_matches_its_golden_bytes() {
+        let message = RequestMessage { level: FeatureLevel(2), ..RequestMessage::unrouted(ReadShardMap) };
+        for version in Format::Message.versions() {
+            assert_eq!(codec::encode(version, &message), version.golden);
+            assert_eq!(codec::decode(Format::Message, version.golden).as_ref(), Ok(&message));
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec::Since;
 use crate::epoch::MapEpoch;
 use crate::hash::fnv1a;
 use crate::ids::{NodeId, ShardId, SlotId};
@@ -29,6 +30,18 @@ pub struct ShardMap {
     pub replicas: u8,
     /// The cluster that the map belongs to.
     pub cluster: ClusterTag,
+    /// The object store, if it has moved since the cluster was founded.
+    #[serde(with = "Since::<2>")]
+    pub store: Option<Box<MovedStore>>,
+}
+
+/// The location of an object store that has moved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedStore {
+    /// Counts the moves, from 1 on.
+    pub moves: u32,
+    pub url: String,
+    pub s3_endpoint: Option<String>,
 }
 
 /// Identifies the cluster in every message, because an address that a mount uses may be given to a
@@ -105,7 +118,13 @@ impl ShardMap {
             next_node: NodeId(node.0 + 1),
             replicas: REPLICAS_DEFAULT,
             cluster: ClusterTag::UNKNOWN,
+            store: None,
         }
+    }
+
+    /// How often the object store has moved.
+    pub fn store_moves(&self) -> u32 {
+        self.store.as_ref().map_or(0, |store| store.moves)
     }
 
     pub fn node(&self, id: NodeId) -> Option<&Node> {

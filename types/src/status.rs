@@ -75,4 +75,6 @@ pub struct MountInfo {
     pub server_endpoint: Option<String>,
     /// Whether the bucket is known to hold the cluster's identity object.
     pub has_identity: bool,
+    /// How often the cluster's store had moved when it came to this location.
+    pub store_moves: u32,
 }

@@ -130,9 +130,14 @@ impl Vfs {
         self.kernel_cache.set_notifier(notifier, self.caches_directory_names().then(|| self.directory_names.clone()));
     }
 
-    /// Makes the client take leases, so that the kernel can cache names and attributes.
+    /// Opens the session. With caches it takes leases, so that the kernel can keep names and
+    /// attributes.
     pub async fn start_caching(&self) -> Result<(), FsError> {
-        if self.config.caches { self.client.keep(Arc::new(self.kernel_cache.clone())).await } else { Ok(()) }
+        match self.config.caches {
+            true => self.client.keep(Arc::new(self.kernel_cache.clone())).await,
+            // The servers know their mounts by their sessions.
+            false => self.client.meta().join(InodeId::ROOT).await,
+        }
     }
 
     pub fn client(&self) -> &Client {

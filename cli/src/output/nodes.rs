@@ -15,7 +15,8 @@ pub fn as_values(status: &ClusterReport) -> Vec<Value> {
         json!({
             "id": node.id.0,
             "address": mapped.map(|n| &n.address),
-            "up": node.replicas.is_some(),
+            "up": node.replicas.is_some() || status.incompatible.contains(&node.id),
+            "incompatible": status.incompatible.contains(&node.id),
             "draining": mapped.is_some_and(|n| n.draining),
             "replicas": node.replicas.as_ref().map(Vec::len),
             "leads": leads(status, node.id),
@@ -23,6 +24,7 @@ pub fn as_values(status: &ClusterReport) -> Vec<Value> {
             "rack": labels.map(|l| &l.rack),
             "machine": labels.map(|l| &l.node),
             "version": status.versions.get(&node.id),
+            "level_max": status.levels.get(&node.id).map(|levels| levels.max.0),
             "certificate_valid_until": status.certificate_ends.get(&node.id),
             "node": labels.map(|l| &l.node),
         })
@@ -32,10 +34,12 @@ pub fn as_values(status: &ClusterReport) -> Vec<Value> {
 
 /// The nodes in columns.
 pub fn as_table(status: &ClusterReport) -> output::Text {
-    let mut rows = vec![["node", "address", "state", "replicas", "leads", "zone/rack/machine"].map(str::to_owned)];
+    let mut rows =
+        vec![["node", "address", "state", "replicas", "leads", "zone/rack/machine", "version"].map(str::to_owned)];
     for node in &status.nodes {
         let Some(mapped) = status.shard_map.node(node.id) else { continue };
         let state = match (&node.replicas, mapped.draining) {
+            (None, _) if status.incompatible.contains(&node.id) => "incompatible",
             (None, _) => "down",
             (Some(_), true) => "draining",
             (Some(_), false) => "up",
@@ -49,6 +53,7 @@ pub fn as_table(status: &ClusterReport) -> output::Text {
             node.replicas.as_ref().map_or_else(|| "?".to_owned(), |r| r.len().to_string()),
             leads(status, node.id).to_string(),
             labels.join("/"),
+            status.versions.get(&node.id).map_or_else(|| "?".to_owned(), String::clone),
         ]);
     }
     output::columns(&rows)

@@ -4,7 +4,8 @@
 
 use std::process::ExitCode;
 
-use pando_client::report::ClusterReport;
+use pando_client::Release;
+use pando_client::report::{ClusterReport, RootFigures};
 use serde_json::{Value, json};
 
 use crate::cluster::ClusterArgs;
@@ -46,10 +47,15 @@ fn health(report: &ClusterReport) -> &'static str {
 
 fn as_value(address: &str, report: &ClusterReport) -> Value {
     let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
+    let mount = |(release, count): (&Release, &u64)| json!({ "version": release.to_string(), "count": count });
+    let mounts = root.map(|root| root.client_releases.iter().map(mount));
     json!({
         "address": address,
         "reported_by": report.reporter.0,
         "version": report.versions.get(&report.reporter),
+        "level": report.level.0,
+        "level_available": report.level_available().map(|level| level.0),
+        "mounts": mounts.map(Iterator::collect::<Vec<_>>),
         "cluster": report.mount.cluster,
         "object_store": report.mount.object_store,
         "inodes": figures.map(|all| all.totals.inodes),
@@ -86,12 +92,14 @@ fn as_text(address: &str, report: &ClusterReport) -> output::Text {
         ("health", Some(health)),
         ("address", Some(address.to_owned())),
         ("version", report.versions.get(&report.reporter).cloned()),
+        ("feature level", Some(level(report))),
         ("cluster", Some(report.mount.cluster.clone())),
         ("object store", Some(report.mount.object_store.clone())),
         ("inodes", figures.map(|all| all.totals.inodes.to_string())),
         ("data", figures.map(|all| size::show(all.totals.bytes))),
         ("only in snapshots", snapshots_only),
         ("sessions", root.map(|root| root.sessions.to_string())),
+        ("mounts", root.and_then(mounts)),
         ("log applied", root.map(|root| root.applied.to_string())),
         ("nodes", Some(report.nodes.len().to_string())),
         ("shards", Some(report.shard_map.shards.len().to_string())),
@@ -109,4 +117,17 @@ fn as_text(address: &str, report: &ClusterReport) -> output::Text {
         text.push(&format!("! {problem}"));
     }
     text
+}
+
+fn level(report: &ClusterReport) -> String {
+    match report.level_available().filter(|available| *available > report.level) {
+        Some(available) => format!("{}; `pando cluster upgrade` raises it to {available}", report.level),
+        None => report.level.to_string(),
+    }
+}
+
+/// The number of mounts of each version, if there are any.
+fn mounts(root: &RootFigures) -> Option<String> {
+    let counts: Vec<_> = root.client_releases.iter().map(|(release, count)| format!("{count} of {release}")).collect();
+    (!counts.is_empty()).then(|| counts.join(", "))
 }

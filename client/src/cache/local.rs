@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pando_types::limits::SEGMENT_BYTES_MAX;
-use pando_types::{InodeId, SegmentId};
+use pando_types::{Format, InodeId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -126,11 +126,15 @@ impl DiskCache {
     pub(crate) fn open(config: &LocalCache, cluster: &str) -> io::Result<Arc<DiskCache>> {
         let folder = config.folder.join(cluster);
         let lock = create_and_lock(&folder)?;
+        let unknown = crate::folder_version::unknown(&folder, Format::CacheFolder)?;
+        if let Some(why) = &unknown {
+            tracing::warn!(folder = %folder.display(), "{why}; the cache is emptied");
+        }
         let mut index = CacheIndex::default();
         for entry in fs::read_dir(&folder)? {
             let entry = entry?;
             let name = entry.file_name().into_string().unwrap_or_default();
-            match parse(&name) {
+            match parse(&name).filter(|_| unknown.is_none()) {
                 Some(content) if entry.metadata()?.len() == content.size => {
                     let cached = Cached::Complete { checked: Checked::Never, open: Weak::new() };
                     index.insert(content, content.disk_bytes(), cached);
@@ -518,6 +522,20 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     const SIZE: u64 = 100_000;
+
+    #[test]
+    fn copy_of_every_version_is_found_and_a_cache_of_an_unknown_version_is_emptied() {
+        let dir = tempfile::tempdir().unwrap();
+        let (config, folder) = (LocalCache { folder: dir.path().into(), bytes_max: 1 << 20 }, dir.path().join("c"));
+        let copy = folder.join(str::from_utf8(Format::CacheFolder.only().golden).unwrap());
+        fs::create_dir(&folder).unwrap();
+        fs::write(&copy, vec![0; 0x10000]).unwrap();
+        let is_indexed =
+            || DiskCache::open(&config, "c").unwrap().lock().entries.contains_key(&Owner::File(InodeId(5)));
+        assert!(is_indexed());
+        fs::write(folder.join("VERSION"), "99\n").unwrap();
+        assert!(!is_indexed() && !copy.exists() && !folder.join("VERSION").exists());
+    }
 
     fn content(inode: u64, version: u64) -> ContentId {
         ContentId::of_file(InodeId(inode), version, SIZE)

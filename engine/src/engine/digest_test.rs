@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pando_types::command::{Create, NewNode};
 use pando_types::intent::{IntentId, Want};
-use pando_types::{Command, Envelope, Generation, LogEntry, OpId, SessionId, ShardId, SlotId, Timestamp};
+use pando_types::{Command, Envelope, FeatureLevel, Generation, LogEntry, OpId, SessionId, ShardId, SlotId, Timestamp};
 
 use super::Engine;
 use super::harness_test::{ROOT, dump, name};
@@ -32,6 +32,7 @@ fn store(entries_per_batch: usize) -> Arc<MemKv> {
     let entries = commands.map(|command| LogEntry {
         time: Timestamp(1),
         generation: Generation::FIRST,
+        level: FeatureLevel::NEWEST,
         commands: vec![Envelope { op, acked: 0, command }],
     });
     let mut engine = Engine::open(Arc::new(MemKv::new()), ShardId(0)).unwrap();

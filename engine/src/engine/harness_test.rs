@@ -11,12 +11,13 @@ use pando_types::command::{
 };
 use pando_types::request::Located;
 use pando_types::{
-    Attr, Command, Envelope, Errno, Extent, FileName, Generation, InodeId, LogEntry, OpId, Reply, SegmentId, SessionId,
-    ShardId, Timestamp, XattrName,
+    Attr, Command, Envelope, Errno, Extent, FeatureLevel, FileName, Generation, InodeId, LogEntry, OpId, Reply,
+    SegmentId, SessionId, ShardId, Timestamp, XattrName,
 };
 
 use crate::effect::Effect;
 use crate::engine::Engine;
+use crate::engine::recorded_logs_test::Recorder;
 use crate::keys::{self, KeyKind, split};
 use crate::kv::mem::MemKv;
 use crate::kv::{Kv, View};
@@ -32,6 +33,9 @@ pub(crate) struct World {
     pub session: SessionId,
     pub time: i64,
     pub effects: Vec<Effect>,
+    /// The feature level of the next entries.
+    pub level: FeatureLevel,
+    log: Recorder,
     sequence: u64,
     segments: u64,
 }
@@ -63,9 +67,21 @@ fn files(dump: &Dump) -> Dump {
 
 impl World {
     pub fn new() -> World {
+        World::at(FeatureLevel::NEWEST)
+    }
+
+    pub fn at(level: FeatureLevel) -> World {
         let engine = Engine::open(Arc::new(MemKv::new()), SHARD).unwrap();
-        let mut world =
-            World { engine, session: SessionId::LEADER, time: 0, effects: Vec::new(), sequence: 0, segments: 0 };
+        let mut world = World {
+            engine,
+            session: SessionId::LEADER,
+            time: 0,
+            effects: Vec::new(),
+            level,
+            log: Recorder::default(),
+            sequence: 0,
+            segments: 0,
+        };
         world.session = world.open_session();
         world
     }
@@ -87,7 +103,13 @@ impl World {
 
     pub fn apply(&mut self, envelope: Envelope) -> Reply {
         self.time += 1000;
-        let entry = LogEntry { time: Timestamp(self.time), generation: Generation::FIRST, commands: vec![envelope] };
+        let entry = LogEntry {
+            time: Timestamp(self.time),
+            generation: Generation::FIRST,
+            level: self.level,
+            commands: vec![envelope],
+        };
+        self.log.add(&entry);
         let mut applied = self.engine.apply(b"mark", &[entry]).unwrap();
         self.effects.extend(applied.effects);
         applied.replies.remove(0).remove(0)

@@ -1,7 +1,7 @@
 //! Checks the other records: orphans, file locks, history, snapshots, segments and sessions.
 
 use pando_types::limits::{SEGMENT_BYTES_MAX, SESSION_WINDOW_OPS};
-use pando_types::{InodeId, Reply, SessionId, codec};
+use pando_types::{Format, InodeId, Reply, SessionId, codec};
 
 use super::Check;
 use crate::error::{Corrupt, EngineError};
@@ -145,7 +145,7 @@ impl<V: View> Check<'_, V> {
         let window = op_result::record_of(acked)..=op_result::record_of(acked.saturating_add(SESSION_WINDOW_OPS));
         self.expect(window.contains(&record), || format!("session {id} keeps replies outside its window"));
         for reply in OpResults::decode(value)?.0.values() {
-            let readable = codec::decode::<Reply>(reply).is_ok();
+            let readable = codec::decode::<Reply>(Format::StoredReply, reply).is_ok();
             self.expect(readable, || format!("session {id} keeps a reply that cannot be read"));
         }
         Ok(())

@@ -4,11 +4,13 @@
 //! Key: inode, parent u64, name. Value: version, birth u64.
 //! Invariant: a linked file has `nlink - 1` back-links.
 
-use pando_types::{FileName, Generation, InodeId};
+use pando_types::{FileName, Format, FormatVersion, Generation, InodeId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_inode, owner};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Backlink.only();
 
 pub fn key(inode: InodeId, parent: InodeId, name: &FileName) -> Vec<u8> {
     let mut key = of_inode(KeyKind::Backlink, inode, 8 + name.as_bytes().len());
@@ -25,7 +27,7 @@ pub fn prefix(inode: InodeId) -> Vec<u8> {
 /// Inode, parent and name of a key.
 pub fn parse(key: &[u8]) -> Result<(InodeId, InodeId, FileName), Corrupt> {
     let (inode, rest) = owner(key)?;
-    let mut fields = Fields::key("back-link", rest);
+    let mut fields = Fields::key("back-link key", rest);
     let parent = fields.key_inode()?;
     let name = FileName::new(fields.rest())
         .map_err(|_| Corrupt(format!("inode {inode} has a back-link with an invalid name")))?;
@@ -33,7 +35,7 @@ pub fn parse(key: &[u8]) -> Result<(InodeId, InodeId, FileName), Corrupt> {
 }
 
 pub fn encode(birth: Generation) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![VERSION.number];
     value.extend_from_slice(&birth.0.to_le_bytes());
     value
 }

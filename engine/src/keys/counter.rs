@@ -3,11 +3,13 @@
 //! Key: slot, id 0. Value: version, next u64. Invariant: above every sequence that was ever given
 //! out.
 
-use pando_types::{InodeId, SlotId};
+use pando_types::{Format, FormatVersion, InodeId, SlotId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, prefix};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Counter.only();
 
 /// The first sequence of a slot. 0 is never used, and 1 in slot 0 is the root.
 pub fn first(slot: SlotId) -> u64 {
@@ -19,13 +21,13 @@ pub fn key(slot: SlotId) -> Vec<u8> {
 }
 
 pub fn encode(next: u64) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![VERSION.number];
     value.extend_from_slice(&next.to_le_bytes());
     value
 }
 
 pub fn decode(bytes: &[u8]) -> Result<u64, Corrupt> {
-    let mut fields = Fields::value("counter", bytes)?;
+    let mut fields = Fields::value(Format::Counter, bytes)?;
     let next = fields.u64()?;
     fields.end()?;
     Ok(next)

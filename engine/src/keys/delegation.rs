@@ -31,7 +31,7 @@ impl Delegation {
         if tail.is_empty() {
             return Ok(None);
         }
-        let mut fields = Fields::key("delegation", tail);
+        let mut fields = Fields::key("delegation key", tail);
         let mut delegation = Delegation::new(SessionId(fields.u64()?));
         while !fields.is_empty() {
             delegation.runs.push((fields.u64()?, fields.u64()?));

@@ -4,11 +4,13 @@
 //! a listing needs no inode.
 
 use pando_types::fragments::{Cut, MovedName};
-use pando_types::{FileKind, FileName, Generation, InodeId};
+use pando_types::{FileKind, FileName, Format, FormatVersion, Generation, InodeId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, after, of_inode, owner};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Dentry.only();
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dentry {
@@ -63,14 +65,14 @@ pub fn moved(key: &[u8], value: &[u8]) -> Result<MovedName, Corrupt> {
 impl Dentry {
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(18);
-        value.extend_from_slice(&[VERSION, self.kind as u8]);
+        value.extend_from_slice(&[VERSION.number, self.kind as u8]);
         value.extend_from_slice(&self.inode.0.to_le_bytes());
         value.extend_from_slice(&self.birth.0.to_le_bytes());
         value
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Dentry, Corrupt> {
-        let mut fields = Fields::value("dentry", bytes)?;
+        let mut fields = Fields::value(Format::Dentry, bytes)?;
         let kind = fields.u8()?;
         let kind = FileKind::from_byte(kind).ok_or_else(|| Corrupt(format!("dentry record has kind {kind}")))?;
         let dentry = Dentry { kind, inode: InodeId(fields.u64()?), birth: Generation(fields.u64()?) };

@@ -3,22 +3,25 @@
 //! Key: shard. Value: version, then `types::codec` of the comparison.
 
 use pando_types::comparison::Comparison;
-use pando_types::{ShardId, codec};
+use pando_types::{Format, FormatVersion, ShardId, codec};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Divergence.only();
 
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Divergence, shard, 0)
 }
 
 pub fn encode(comparison: &Comparison) -> Vec<u8> {
-    [vec![VERSION], codec::encode(comparison)].concat()
+    [vec![VERSION.number], codec::encode(VERSION, comparison)].concat()
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Comparison, Corrupt> {
-    codec::decode(Fields::value("divergence", bytes)?.rest()).map_err(|e| Corrupt(format!("divergence record: {e}")))
+    let rest = Fields::value(Format::Divergence, bytes)?.rest();
+    codec::decode(Format::Divergence, rest).map_err(|e| Corrupt(format!("divergence record: {e}")))
 }
 
 #[cfg(test)]

@@ -4,11 +4,13 @@
 //! in segment, birth u64.
 //! Invariants: extents of a file do not overlap and end within its size.
 
-use pando_types::{Extent, Generation, InodeId, SegmentId, SessionId};
+use pando_types::{Extent, Format, FormatVersion, Generation, InodeId, SegmentId, SessionId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_inode, owner};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Extent.only();
 
 pub fn key(inode: InodeId, offset: u64) -> Vec<u8> {
     let mut key = of_inode(KeyKind::Extent, inode, 8);
@@ -28,7 +30,7 @@ pub fn is_key(key: &[u8]) -> bool {
 
 pub fn encode(extent: &Extent, birth: Generation) -> Vec<u8> {
     let mut value = Vec::with_capacity(41);
-    value.push(VERSION);
+    value.push(VERSION.number);
     let segment = extent.segment;
     for field in [extent.length, segment.session.0, segment.sequence, extent.segment_offset, birth.0] {
         value.extend_from_slice(&field.to_le_bytes());
@@ -39,10 +41,10 @@ pub fn encode(extent: &Extent, birth: Generation) -> Vec<u8> {
 /// File, extent and birth of a record.
 pub fn decode(key: &[u8], value: &[u8]) -> Result<(InodeId, Extent, Generation), Corrupt> {
     let (inode, rest) = owner(key)?;
-    let mut key_fields = Fields::key("extent", rest);
+    let mut key_fields = Fields::key("extent key", rest);
     let offset = key_fields.key_u64()?;
     key_fields.end()?;
-    let mut fields = Fields::value("extent", value)?;
+    let mut fields = Fields::value(Format::Extent, value)?;
     let length = fields.u64()?;
     let segment = SegmentId { session: SessionId(fields.u64()?), sequence: fields.u64()? };
     let extent = Extent { offset, length, segment, segment_offset: fields.u64()? };

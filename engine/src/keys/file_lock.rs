@@ -5,11 +5,13 @@
 //! locks. Ending a session changes no record: readers ignore the locks of ended sessions.
 
 use pando_types::file_lock::{Flavour, Lock, LockTable, Owner};
-use pando_types::{InodeId, SessionId};
+use pando_types::{Format, FormatVersion, InodeId, SessionId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_inode};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::FileLock.only();
 
 const EXCLUSIVE: u8 = 1;
 const FLOCK: u8 = 2;
@@ -55,7 +57,7 @@ impl FileLocks {
             FileLocks::Home(session) => (*session, &[][..]),
             FileLocks::Shared(table) => (SessionId::LEADER, table.locks()),
         };
-        let mut value = vec![VERSION];
+        let mut value = vec![VERSION.number];
         value.extend_from_slice(&home.0.to_le_bytes());
         for Lock { owner, flavour, start, end, exclusive, pid } in locks {
             let words = [owner.session.0, owner.id, *start, *end];
@@ -68,7 +70,7 @@ impl FileLocks {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<FileLocks, Corrupt> {
-        let mut fields = Fields::value("file lock", bytes)?;
+        let mut fields = Fields::value(Format::FileLock, bytes)?;
         let home = SessionId(fields.u64()?);
         if home != SessionId::LEADER {
             fields.end()?;

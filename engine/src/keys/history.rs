@@ -9,11 +9,14 @@
 //! versions of a record are adjacent, and come before those of longer names.
 //! Invariant: each history record has exactly one index record.
 
-use pando_types::{Generation, SlotId};
+use pando_types::{Format, FormatVersion, Generation, SlotId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, PREFIX_BYTES, after, prefix, split};
 use crate::error::Corrupt;
+
+const HISTORY_VERSION: &FormatVersion = Format::History.only();
+const HISTORY_INDEX_VERSION: &FormatVersion = Format::HistoryIndex.only();
 
 /// The offset of the kind in a key.
 const KIND: usize = 4;
@@ -115,7 +118,7 @@ pub fn parse_index(key: &[u8]) -> Result<(Vec<u8>, Generation), Corrupt> {
 
 pub fn encode(record: &[u8], lost_bytes: u64) -> Vec<u8> {
     let mut value = Vec::with_capacity(9 + record.len());
-    value.push(VERSION);
+    value.push(HISTORY_VERSION.number);
     value.extend_from_slice(&lost_bytes.to_le_bytes());
     value.extend_from_slice(record);
     value
@@ -123,12 +126,12 @@ pub fn encode(record: &[u8], lost_bytes: u64) -> Vec<u8> {
 
 /// The index value.
 pub fn index_value() -> Vec<u8> {
-    vec![VERSION]
+    vec![HISTORY_INDEX_VERSION.number]
 }
 
 /// Returns the bytes that live files lost, and the old value.
 pub fn decode(bytes: &[u8]) -> Result<(u64, &[u8]), Corrupt> {
-    let mut fields = Fields::value("history", bytes)?;
+    let mut fields = Fields::value(Format::History, bytes)?;
     Ok((fields.u64()?, fields.rest()))
 }
 

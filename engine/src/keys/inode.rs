@@ -11,12 +11,14 @@
 
 use pando_types::attr::MODE_BITS;
 use pando_types::fragments::{Cut, Fragments};
-use pando_types::{Attr, FileKind, Generation, InodeId, Timestamp, codec};
+use pando_types::{Attr, FileKind, Format, FormatVersion, Generation, InodeId, Timestamp, codec};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_inode};
 use crate::error::Corrupt;
 use crate::keys::delegation::Delegation;
+
+const VERSION: &FormatVersion = Format::Inode.only();
 
 /// There is an access ACL among the xattrs.
 pub const HAS_ACCESS_ACL: u8 = 1;
@@ -108,7 +110,7 @@ impl Head {
 
     /// Reads the fixed part; the tail is the rest.
     pub fn decode(bytes: &[u8]) -> Result<(Head, &[u8]), Corrupt> {
-        let mut fields = Fields::value("inode", bytes)?;
+        let mut fields = Fields::value(Format::Inode, bytes)?;
         let kind = fields.u8()?;
         let kind = FileKind::from_byte(kind).ok_or_else(|| Corrupt(format!("inode record has kind {kind}")))?;
         let head = Head {
@@ -169,7 +171,7 @@ impl Head {
 /// Decodes the fragment map from a tail. `None` unless the inode is a fragmented directory.
 pub fn map(head: &Head, tail: &[u8]) -> Result<Option<Fragments>, Corrupt> {
     let damaged = |error| Corrupt(format!("map of a fragmented directory: {error}"));
-    head.is_fragmented().then(|| codec::decode(tail).map_err(damaged)).transpose()
+    head.is_fragmented().then(|| codec::decode(Format::FragmentMap, tail).map_err(damaged)).transpose()
 }
 
 impl Inode {
@@ -189,13 +191,14 @@ impl Inode {
 
     /// The cut up to which a fragment has received names.
     pub fn taken(&self) -> Result<Cut, Corrupt> {
-        codec::decode(&self.tail).map_err(|error| Corrupt(format!("move position of a fragment: {error}")))
+        codec::decode(Format::FragmentCut, &self.tail)
+            .map_err(|error| Corrupt(format!("move position of a fragment: {error}")))
     }
 
     pub fn encode(&self) -> Vec<u8> {
         let head = &self.head;
         let mut value = Vec::with_capacity(HEAD_BYTES + self.tail.len());
-        value.extend_from_slice(&[VERSION, head.kind as u8]);
+        value.extend_from_slice(&[VERSION.number, head.kind as u8]);
         value.extend_from_slice(&((head.mode & MODE_BITS) as u16).to_le_bytes());
         for field in [head.nlink, head.uid, head.gid, head.rdev] {
             value.extend_from_slice(&field.to_le_bytes());

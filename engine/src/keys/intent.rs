@@ -5,11 +5,14 @@
 //! Invariant: the locks of two intents never conflict.
 
 use pando_types::intent::{Decided, IntentId, IntentLock};
-use pando_types::{ShardId, codec};
+use pando_types::{Format, FormatVersion, ShardId, codec};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, PREFIX_BYTES, of_shard};
 use crate::error::Corrupt;
+
+const INTENT_VERSION: &FormatVersion = Format::Intent.only();
+const DECIDED_VERSION: &FormatVersion = Format::Decided.only();
 
 /// The key of an intent.
 pub fn key(shard: ShardId, id: IntentId) -> Vec<u8> {
@@ -41,7 +44,7 @@ pub fn decided_prefix(shard: ShardId) -> Vec<u8> {
 
 /// The intent id in either kind of key.
 pub fn parse(key: &[u8]) -> Result<IntentId, Corrupt> {
-    let mut fields = Fields::key("intent", key.get(PREFIX_BYTES..).unwrap_or_default());
+    let mut fields = Fields::key("intent key", key.get(PREFIX_BYTES..).unwrap_or_default());
     let id = IntentId { shard: ShardId(fields.key_u32()?), term: fields.key_u64()?, number: fields.key_u64()? };
     fields.end()?;
     Ok(id)
@@ -49,24 +52,24 @@ pub fn parse(key: &[u8]) -> Result<IntentId, Corrupt> {
 
 /// The value of an intent.
 pub fn encode(locks: &[IntentLock]) -> Vec<u8> {
-    [vec![VERSION], codec::encode(locks)].concat()
+    [vec![INTENT_VERSION.number], codec::encode(INTENT_VERSION, locks)].concat()
 }
 
 /// Reads an intent's value.
 pub fn decode(bytes: &[u8]) -> Result<Vec<IntentLock>, Corrupt> {
-    let rest = Fields::value("intent", bytes)?.rest();
-    codec::decode(rest).map_err(|error| Corrupt(format!("intent: {error}")))
+    let rest = Fields::value(Format::Intent, bytes)?.rest();
+    codec::decode(Format::Intent, rest).map_err(|error| Corrupt(format!("intent: {error}")))
 }
 
 /// The value of a decided change.
 pub fn encode_decided(decided: &Decided) -> Vec<u8> {
-    [vec![VERSION], codec::encode(decided)].concat()
+    [vec![DECIDED_VERSION.number], codec::encode(DECIDED_VERSION, decided)].concat()
 }
 
 /// Reads a decided change's value.
 pub fn decode_decided(bytes: &[u8]) -> Result<Decided, Corrupt> {
-    let rest = Fields::value("decided change", bytes)?.rest();
-    codec::decode(rest).map_err(|error| Corrupt(format!("decided change: {error}")))
+    let rest = Fields::value(Format::Decided, bytes)?.rest();
+    codec::decode(Format::Decided, rest).map_err(|error| Corrupt(format!("decided change: {error}")))
 }
 
 #[cfg(test)]

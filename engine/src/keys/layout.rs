@@ -1,13 +1,10 @@
 //! Fixed layouts: little-endian fields in values, read back with their lengths checked.
 //!
-//! Invariant: reading never panics; a value of another version or length is [`Corrupt`].
+//! Invariant: reading never panics; a value of an unknown version or another length is [`Corrupt`].
 
-use pando_types::InodeId;
+use pando_types::{Format, InodeId};
 
 use crate::error::Corrupt;
-
-/// Version byte of every value.
-pub const VERSION: u8 = 1;
 
 /// Takes fields from the front of a value or key.
 pub struct Fields<'a> {
@@ -17,14 +14,11 @@ pub struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     /// Starts reading a value, and checks its version byte.
-    pub fn value(record: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>, Corrupt> {
-        match bytes.split_first() {
-            Some((&VERSION, left)) => Ok(Fields { record, left }),
-            Some((other, _)) => {
-                Err(Corrupt(format!("{record} record has version {other}, this program reads {VERSION}")))
-            }
-            None => Err(Corrupt(format!("{record} record is empty"))),
-        }
+    pub fn value(format: Format, bytes: &'a [u8]) -> Result<Fields<'a>, Corrupt> {
+        let record = format.name();
+        let (number, left) = bytes.split_first().ok_or_else(|| Corrupt(format!("{record} is empty")))?;
+        format.version(*number).map_err(|error| Corrupt(error.to_string()))?;
+        Ok(Fields { record, left })
     }
 
     /// Starts reading the rest of a key, which has no version byte.
@@ -34,7 +28,7 @@ impl<'a> Fields<'a> {
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Corrupt> {
         let (field, left) =
-            self.left.split_first_chunk().ok_or_else(|| Corrupt(format!("{} record is too short", self.record)))?;
+            self.left.split_first_chunk().ok_or_else(|| Corrupt(format!("{} is too short", self.record)))?;
         self.left = left;
         Ok(*field)
     }
@@ -76,7 +70,7 @@ impl<'a> Fields<'a> {
 
     /// The next `length` bytes.
     pub fn bytes(&mut self, length: usize) -> Result<&'a [u8], Corrupt> {
-        let short = || Corrupt(format!("{} record is too short", self.record));
+        let short = || Corrupt(format!("{} is too short", self.record));
         let (field, left) = self.left.split_at_checked(length).ok_or_else(short)?;
         self.left = left;
         Ok(field)
@@ -96,7 +90,7 @@ impl<'a> Fields<'a> {
     pub fn end(self) -> Result<(), Corrupt> {
         match self.left.len() {
             0 => Ok(()),
-            n => Err(Corrupt(format!("{} record is {n} bytes too long", self.record))),
+            n => Err(Corrupt(format!("{} is {n} bytes too long", self.record))),
         }
     }
 }
@@ -107,9 +101,9 @@ mod tests {
 
     #[test]
     fn short_long_and_foreign_values_are_corrupt() {
-        assert!(Fields::value("x", &[]).is_err());
-        assert!(Fields::value("x", &[2, 0]).is_err());
-        let mut fields = Fields::value("x", &[1, 5, 6]).unwrap();
+        assert!(Fields::value(Format::Counter, &[]).is_err());
+        assert!(Fields::value(Format::Counter, &[2, 0]).is_err());
+        let mut fields = Fields::value(Format::Counter, &[1, 5, 6]).unwrap();
         assert_eq!(fields.u8().unwrap(), 5);
         assert!(fields.u16().is_err());
         assert!(fields.end().is_err());

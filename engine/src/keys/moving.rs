@@ -4,11 +4,13 @@
 //! Invariants: the shard owns the directory, which has a fragment map. Frozen names do not change.
 
 use pando_types::fragments::Cut;
-use pando_types::{InodeId, ShardId, codec};
+use pando_types::{Format, FormatVersion, InodeId, ShardId, codec};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, PREFIX_BYTES, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Moving.only();
 
 pub fn key(shard: ShardId, directory: InodeId) -> Vec<u8> {
     let mut key = of_shard(KeyKind::Moving, shard, 8);
@@ -23,19 +25,19 @@ pub fn prefix(shard: ShardId) -> Vec<u8> {
 
 /// The directory of a key.
 pub fn parse(key: &[u8]) -> Result<InodeId, Corrupt> {
-    let mut fields = Fields::key("moving names", key.get(PREFIX_BYTES..).unwrap_or_default());
+    let mut fields = Fields::key("moving names key", key.get(PREFIX_BYTES..).unwrap_or_default());
     let directory = fields.key_inode()?;
     fields.end()?;
     Ok(directory)
 }
 
 pub fn encode(held: &Cut) -> Vec<u8> {
-    [vec![VERSION], codec::encode(held)].concat()
+    [vec![VERSION.number], codec::encode(VERSION, held)].concat()
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Cut, Corrupt> {
-    let rest = Fields::value("moving names", bytes)?.rest();
-    codec::decode(rest).map_err(|error| Corrupt(format!("moving names: {error}")))
+    let rest = Fields::value(Format::Moving, bytes)?.rest();
+    codec::decode(Format::Moving, rest).map_err(|error| Corrupt(format!("moving names: {error}")))
 }
 
 #[cfg(test)]

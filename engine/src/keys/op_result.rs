@@ -5,11 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use pando_types::{SessionId, ShardId};
+use pando_types::{Format, FormatVersion, SessionId, ShardId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::OpResult.only();
 
 /// Large enough that a batch writes few records, small enough that it rewrites few bytes.
 pub const OPS_PER_RECORD: u64 = 16;
@@ -48,7 +50,7 @@ pub fn shard_prefix(shard: ShardId) -> Vec<u8> {
 
 /// Session and record number of a key's rest.
 pub fn parse(rest: &[u8]) -> Result<(SessionId, u64), Corrupt> {
-    let mut fields = Fields::key("op result", rest);
+    let mut fields = Fields::key("op result key", rest);
     let parts = (SessionId(fields.key_u64()?), fields.key_u64()?);
     fields.end()?;
     Ok(parts)
@@ -57,7 +59,7 @@ pub fn parse(rest: &[u8]) -> Result<(SessionId, u64), Corrupt> {
 impl OpResults {
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(1 + self.0.values().map(|reply| 5 + reply.len()).sum::<usize>());
-        value.push(VERSION);
+        value.push(VERSION.number);
         for (index, reply) in &self.0 {
             value.push(*index);
             value.extend_from_slice(&(reply.len() as u32).to_le_bytes());
@@ -67,7 +69,7 @@ impl OpResults {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<OpResults, Corrupt> {
-        let mut fields = Fields::value("op result", bytes)?;
+        let mut fields = Fields::value(Format::OpResult, bytes)?;
         let mut results = OpResults::default();
         while !fields.is_empty() {
             let index = fields.u8()?;

@@ -5,11 +5,14 @@
 //! An orphan is free if it has no holder or its holder has ended. Ending a session changes no
 //! orphan record.
 
-use pando_types::{Generation, InodeId, SessionId, SlotId};
+use pando_types::{Format, FormatVersion, Generation, InodeId, SessionId, SlotId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_inode, prefix, split};
 use crate::error::Corrupt;
+
+const ORPHAN_INDEX_VERSION: &FormatVersion = Format::OrphanIndex.only();
+const ORPHAN_VERSION: &FormatVersion = Format::Orphan.only();
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Orphan {
@@ -38,13 +41,13 @@ pub fn index_prefix(slot: SlotId, holder: SessionId) -> Vec<u8> {
 
 /// The index's value.
 pub fn index_value() -> Vec<u8> {
-    vec![VERSION]
+    vec![ORPHAN_INDEX_VERSION.number]
 }
 
 /// Holder and inode of an index key.
 pub fn parse_index(key: &[u8]) -> Result<(SessionId, InodeId), Corrupt> {
     let (_, _, holder, rest) = split(key)?;
-    let mut fields = Fields::key("orphan index", rest);
+    let mut fields = Fields::key("orphan index key", rest);
     let inode = fields.key_inode()?;
     fields.end()?;
     Ok((SessionId(holder), inode))
@@ -52,14 +55,14 @@ pub fn parse_index(key: &[u8]) -> Result<(SessionId, InodeId), Corrupt> {
 
 impl Orphan {
     pub fn encode(&self) -> Vec<u8> {
-        let mut value = vec![VERSION];
+        let mut value = vec![ORPHAN_VERSION.number];
         value.extend_from_slice(&self.holder.0.to_le_bytes());
         value.extend_from_slice(&self.birth.0.to_le_bytes());
         value
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Orphan, Corrupt> {
-        let mut fields = Fields::value("orphan", bytes)?;
+        let mut fields = Fields::value(Format::Orphan, bytes)?;
         let orphan = Orphan { holder: SessionId(fields.u64()?), birth: Generation(fields.u64()?) };
         fields.end()?;
         Ok(orphan)

@@ -3,17 +3,18 @@
 //!
 //! Key: shard. Value: version. It is not part of the shard's state: images and fsck skip it.
 
-use pando_types::ShardId;
+use pando_types::{Format, FormatVersion, ShardId};
 
-use super::layout::VERSION;
 use super::{KeyKind, of_shard};
+
+const VERSION: &FormatVersion = Format::Removed.only();
 
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Removed, shard, 0)
 }
 
 pub fn encode() -> Vec<u8> {
-    vec![VERSION]
+    vec![VERSION.number]
 }
 
 #[cfg(test)]

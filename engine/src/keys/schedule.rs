@@ -3,11 +3,13 @@
 //! Key: shard 0, directory u64 BE, name. Value: version, interval in seconds u32, number to keep
 //! u32. Neither number is 0.
 
-use pando_types::{FileName, InodeId, Schedule, ShardId};
+use pando_types::{FileName, Format, FormatVersion, InodeId, Schedule, ShardId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Schedule.only();
 
 /// The key prefix of all schedules.
 pub fn prefix() -> Vec<u8> {
@@ -24,7 +26,7 @@ pub fn key(directory: InodeId, name: &FileName) -> Vec<u8> {
 }
 
 pub fn encode(schedule: &Schedule) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![VERSION.number];
     value.extend_from_slice(&schedule.every.to_le_bytes());
     value.extend_from_slice(&schedule.keep.to_le_bytes());
     value
@@ -32,10 +34,10 @@ pub fn encode(schedule: &Schedule) -> Vec<u8> {
 
 /// Decodes a record. `rest` is the part of the key after the id.
 pub fn decode(rest: &[u8], value: &[u8]) -> Result<Schedule, Corrupt> {
-    let mut key_fields = Fields::key("schedule", rest);
+    let mut key_fields = Fields::key("schedule key", rest);
     let directory = key_fields.key_inode()?;
     let name = FileName::new(key_fields.rest()).map_err(|_| Corrupt("a schedule has an invalid name".into()))?;
-    let mut fields = Fields::value("schedule", value)?;
+    let mut fields = Fields::value(Format::Schedule, value)?;
     let (every, keep) = (fields.u32()?, fields.u32()?);
     fields.end()?;
     Ok(Schedule { directory, name, every, keep })

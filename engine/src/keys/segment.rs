@@ -4,11 +4,14 @@
 //! key under its own kind; value version, length u64. Invariants: live = sum of the extents in it,
 //! never 0; a segment is live or dead, not both.
 
-use pando_types::{Generation, SegmentId, SessionId};
+use pando_types::{Format, FormatVersion, Generation, SegmentId, SessionId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, prefix, split};
 use crate::error::Corrupt;
+
+const DEAD_SEGMENT_VERSION: &FormatVersion = Format::DeadSegment.only();
+const LIVE_SEGMENT_VERSION: &FormatVersion = Format::LiveSegment.only();
 
 /// The live record's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,14 +42,14 @@ pub fn dead_key(id: SegmentId) -> Vec<u8> {
 
 /// The dead record's value.
 pub fn encode_dead(length: u64) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![DEAD_SEGMENT_VERSION.number];
     value.extend_from_slice(&length.to_le_bytes());
     value
 }
 
 /// Returns the length of a dead segment.
 pub fn decode_dead(bytes: &[u8]) -> Result<u64, Corrupt> {
-    let mut fields = Fields::value("dead segment", bytes)?;
+    let mut fields = Fields::value(Format::DeadSegment, bytes)?;
     let length = fields.u64()?;
     fields.end()?;
     Ok(length)
@@ -55,7 +58,7 @@ pub fn decode_dead(bytes: &[u8]) -> Result<u64, Corrupt> {
 /// Segment of a live or dead record's key.
 pub fn parse(key: &[u8]) -> Result<SegmentId, Corrupt> {
     let (slot, _, session, rest) = split(key)?;
-    let mut fields = Fields::key("segment", rest);
+    let mut fields = Fields::key("segment key", rest);
     let id = SegmentId { session: SessionId(session), sequence: fields.key_u64()? };
     fields.end()?;
     if id.slot().0 == slot { Ok(id) } else { Err(Corrupt(format!("segment {id} is stored in the wrong slot"))) }
@@ -64,7 +67,7 @@ pub fn parse(key: &[u8]) -> Result<SegmentId, Corrupt> {
 impl Segment {
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(25);
-        value.push(VERSION);
+        value.push(LIVE_SEGMENT_VERSION.number);
         for field in [self.length, self.live, self.birth.0] {
             value.extend_from_slice(&field.to_le_bytes());
         }
@@ -72,7 +75,7 @@ impl Segment {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Segment, Corrupt> {
-        let mut fields = Fields::value("segment", bytes)?;
+        let mut fields = Fields::value(Format::LiveSegment, bytes)?;
         let segment = Segment { length: fields.u64()?, live: fields.u64()?, birth: Generation(fields.u64()?) };
         fields.end()?;
         Ok(segment)

@@ -3,11 +3,13 @@
 //! Key: shard, session u64. Value: version, acked u64, opened i64 (nanoseconds since 1970), and the
 //! mount id u64 unless it is 0.
 
-use pando_types::{SessionId, ShardId, Timestamp};
+use pando_types::{Format, FormatVersion, SessionId, ShardId, Timestamp};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Session.only();
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Session {
@@ -32,7 +34,7 @@ pub fn prefix(shard: ShardId) -> Vec<u8> {
 
 /// The session of a key's rest.
 pub fn parse(rest: &[u8]) -> Result<SessionId, Corrupt> {
-    let mut fields = Fields::key("session", rest);
+    let mut fields = Fields::key("session key", rest);
     let session = SessionId(fields.key_u64()?);
     fields.end()?;
     Ok(session)
@@ -40,7 +42,7 @@ pub fn parse(rest: &[u8]) -> Result<SessionId, Corrupt> {
 
 impl Session {
     pub fn encode(&self) -> Vec<u8> {
-        let mut value = vec![VERSION];
+        let mut value = vec![VERSION.number];
         value.extend_from_slice(&self.acked.to_le_bytes());
         value.extend_from_slice(&self.opened.0.to_le_bytes());
         if self.mount_id != 0 {
@@ -50,7 +52,7 @@ impl Session {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Session, Corrupt> {
-        let mut fields = Fields::value("session", bytes)?;
+        let mut fields = Fields::value(Format::Session, bytes)?;
         let (acked, opened) = (fields.u64()?, Timestamp(fields.i64()?));
         let mount_id = if fields.is_empty() { 0 } else { fields.u64()? };
         fields.end()?;

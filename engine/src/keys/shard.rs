@@ -4,11 +4,14 @@
 //! shard; value version, the mark's bytes (opaque here). Invariants: the generation never goes
 //! back, time only by `RewindTime`; inodes and bytes are the sums over all inodes.
 
-use pando_types::{Generation, ShardId, Timestamp};
+use pando_types::{Format, FormatVersion, Generation, ShardId, Timestamp};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const SHARD_STATE_VERSION: &FormatVersion = Format::ShardState.only();
+const APPLIED_VERSION: &FormatVersion = Format::Applied.only();
 
 /// The clocks and totals of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +35,7 @@ impl ShardState {
 
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(41);
-        value.push(VERSION);
+        value.push(SHARD_STATE_VERSION.number);
         value.extend_from_slice(&self.time.0.to_le_bytes());
         for field in [self.generation.0, self.sessions, self.inodes, self.bytes] {
             value.extend_from_slice(&field.to_le_bytes());
@@ -41,7 +44,7 @@ impl ShardState {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<ShardState, Corrupt> {
-        let mut fields = Fields::value("shard state", bytes)?;
+        let mut fields = Fields::value(Format::ShardState, bytes)?;
         let state = ShardState {
             time: Timestamp(fields.i64()?),
             generation: Generation(fields.u64()?),
@@ -67,14 +70,14 @@ pub fn applied_key(shard: ShardId) -> Vec<u8> {
 /// The mark's value.
 pub fn encode_applied(mark: &[u8]) -> Vec<u8> {
     let mut value = Vec::with_capacity(1 + mark.len());
-    value.push(VERSION);
+    value.push(APPLIED_VERSION.number);
     value.extend_from_slice(mark);
     value
 }
 
 /// The mark of a value.
 pub fn decode_applied(bytes: &[u8]) -> Result<&[u8], Corrupt> {
-    Fields::value("applied mark", bytes).map(Fields::rest)
+    Fields::value(Format::Applied, bytes).map(Fields::rest)
 }
 
 #[cfg(test)]

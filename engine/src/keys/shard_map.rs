@@ -4,9 +4,9 @@
 //! Invariant: the epoch grows by one with each change.
 
 use pando_types::shard_map::ShardMap;
-use pando_types::{ShardId, codec};
+use pando_types::{FeatureLevel, Format, ShardId, codec};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
 
@@ -14,15 +14,15 @@ pub fn key() -> Vec<u8> {
     of_shard(KeyKind::ShardMap, ShardId(0), 0)
 }
 
-pub fn encode(map: &ShardMap) -> Vec<u8> {
-    let mut value = vec![VERSION];
-    value.extend(codec::encode(map));
-    value
+pub fn encode(map: &ShardMap, level: FeatureLevel) -> Vec<u8> {
+    let version = Format::ShardMap.at(level);
+    [vec![version.number], codec::encode(version, map)].concat()
 }
 
 pub fn decode(bytes: &[u8]) -> Result<ShardMap, Corrupt> {
-    let rest = Fields::value("shard map", bytes)?.rest();
-    let map: ShardMap = codec::decode(rest).map_err(|error| Corrupt(format!("shard map: {error}")))?;
+    let rest = Fields::value(Format::ShardMap, bytes)?.rest();
+    let map: ShardMap =
+        codec::decode(Format::ShardMap, rest).map_err(|error| Corrupt(format!("shard map: {error}")))?;
     map.validate().map_err(|problem| Corrupt(format!("shard map: {problem}")))?;
     Ok(map)
 }
@@ -36,7 +36,7 @@ mod tests {
     fn golden_bytes_round_trip() {
         assert_eq!(key(), [255, 255, 255, 255, 0x47, 0, 0, 0, 0, 0, 0, 0, 0]);
         let map = ShardMap::single(NodeId(1), "h:1".into());
-        let value = encode(&map);
+        let value = encode(&map, FeatureLevel::FIRST);
         let golden: &[u8] =
             &[1, 1, 1, 1, 0, 255, 255, 63, 0, 1, 0, 1, 1, 1, 1, 1, 1, 3, b'h', b':', b'1', 0, 0, 0, 0, 2, 3, 0];
         assert_eq!(value, golden);

@@ -4,11 +4,13 @@
 //! Key: shard. Value: version, then first and last u32 of each run.
 //! Invariant: runs ascend, are not adjacent, and end below [`SlotId::COUNT`].
 
-use pando_types::{ShardId, SlotId};
+use pando_types::{Format, FormatVersion, ShardId, SlotId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Slots.only();
 
 /// Slots in ascending runs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -82,7 +84,7 @@ impl Slots {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut value = vec![VERSION];
+        let mut value = vec![VERSION.number];
         for (first, last) in &self.0 {
             value.extend_from_slice(&first.0.to_le_bytes());
             value.extend_from_slice(&last.0.to_le_bytes());
@@ -91,7 +93,7 @@ impl Slots {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Slots, Corrupt> {
-        let mut fields = Fields::value("slots", bytes)?;
+        let mut fields = Fields::value(Format::Slots, bytes)?;
         let mut runs = Vec::new();
         while !fields.is_empty() {
             runs.push((SlotId(fields.u32()?), SlotId(fields.u32()?)));

@@ -3,11 +3,13 @@
 //! Key: shard 0, directory u64 BE, name. Value: version, generation u64, creation time i64.
 //! Invariant: the snapshot is in the list of snapshots.
 
-use pando_types::{FileName, Generation, InodeId, NamedSnapshot, ShardId, Snapshot, Timestamp};
+use pando_types::{FileName, Format, FormatVersion, Generation, InodeId, NamedSnapshot, ShardId, Snapshot, Timestamp};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::SnapshotName.only();
 
 /// The key prefix of all snapshot names.
 pub fn all() -> Vec<u8> {
@@ -26,7 +28,7 @@ pub fn key(directory: InodeId, name: &FileName) -> Vec<u8> {
 }
 
 pub fn encode(generation: Generation, created: Timestamp) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![VERSION.number];
     value.extend_from_slice(&generation.0.to_le_bytes());
     value.extend_from_slice(&created.0.to_le_bytes());
     value
@@ -34,10 +36,10 @@ pub fn encode(generation: Generation, created: Timestamp) -> Vec<u8> {
 
 /// Decodes a record. `rest` is the part of the key after the id.
 pub fn decode(rest: &[u8], value: &[u8]) -> Result<NamedSnapshot, Corrupt> {
-    let mut key_fields = Fields::key("snapshot name", rest);
+    let mut key_fields = Fields::key("snapshot name key", rest);
     let directory = key_fields.key_inode()?;
     let name = FileName::new(key_fields.rest()).map_err(|_| Corrupt("a snapshot has an invalid name".into()))?;
-    let mut fields = Fields::value("snapshot name", value)?;
+    let mut fields = Fields::value(Format::SnapshotName, value)?;
     let (generation, created) = (Generation(fields.u64()?), Timestamp(fields.i64()?));
     fields.end()?;
     Ok(NamedSnapshot { snapshot: Snapshot { generation, directory }, name, created })

@@ -3,11 +3,13 @@
 //! Key: shard 0, generation u64 BE. Value: version, uid u32. Snapshots of root and of schedules
 //! have no such record. Invariant: the generation is in the list of snapshots.
 
-use pando_types::{Generation, ShardId};
+use pando_types::{Format, FormatVersion, Generation, ShardId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::SnapshotOwner.only();
 
 /// The prefix of all keys.
 pub fn prefix() -> Vec<u8> {
@@ -20,19 +22,19 @@ pub fn key(generation: Generation) -> Vec<u8> {
 
 /// The generation, from the part of a key after the id.
 pub fn parse(rest: &[u8]) -> Result<Generation, Corrupt> {
-    let mut fields = Fields::key("snapshot owner", rest);
+    let mut fields = Fields::key("snapshot owner key", rest);
     let generation = Generation(fields.key_u64()?);
     fields.end()?;
     Ok(generation)
 }
 
 pub fn encode(uid: u32) -> Vec<u8> {
-    [&[VERSION][..], &uid.to_le_bytes()].concat()
+    [&[VERSION.number][..], &uid.to_le_bytes()].concat()
 }
 
 /// The uid of a value.
 pub fn decode(value: &[u8]) -> Result<u32, Corrupt> {
-    let mut fields = Fields::value("snapshot owner", value)?;
+    let mut fields = Fields::value(Format::SnapshotOwner, value)?;
     let uid = fields.u32()?;
     fields.end()?;
     Ok(uid)

@@ -3,25 +3,27 @@
 //! Key: shard. Value: version, the list in `pando_types::codec`.
 //! Invariant: the list's version only grows.
 
-use pando_types::{ShardId, Snapshots, codec};
+use pando_types::{Format, FormatVersion, ShardId, Snapshots, codec};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Snapshots.only();
 
 pub fn key(shard: ShardId) -> Vec<u8> {
     of_shard(KeyKind::Snapshots, shard, 0)
 }
 
 pub fn encode(snapshots: &Snapshots) -> Vec<u8> {
-    let mut value = vec![VERSION];
-    value.extend(codec::encode(snapshots));
+    let mut value = vec![VERSION.number];
+    value.extend(codec::encode(VERSION, snapshots));
     value
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Snapshots, Corrupt> {
-    let rest = Fields::value("snapshots", bytes)?.rest();
-    codec::decode(rest).map_err(|error| Corrupt(format!("snapshots: {error}")))
+    let rest = Fields::value(Format::Snapshots, bytes)?.rest();
+    codec::decode(Format::Snapshots, rest).map_err(|error| Corrupt(format!("snapshots: {error}")))
 }
 
 #[cfg(test)]

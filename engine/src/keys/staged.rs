@@ -3,11 +3,13 @@
 //!
 //! Key: shard 0, session u64 BE. Value: version, the description of the staging folder in UTF-8.
 
-use pando_types::{SessionId, ShardId};
+use pando_types::{Format, FormatVersion, SessionId, ShardId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_shard};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Staged.only();
 
 /// The key prefix of all records.
 pub fn prefix() -> Vec<u8> {
@@ -22,20 +24,20 @@ pub fn key(session: SessionId) -> Vec<u8> {
 
 /// The session, from the part of a key after the id.
 pub fn parse(rest: &[u8]) -> Result<SessionId, Corrupt> {
-    let mut fields = Fields::key("staged", rest);
+    let mut fields = Fields::key("staged key", rest);
     let session = SessionId(fields.key_u64()?);
     fields.end()?;
     Ok(session)
 }
 
 pub fn encode(folder: &str) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![VERSION.number];
     value.extend_from_slice(folder.as_bytes());
     value
 }
 
 pub fn decode(bytes: &[u8]) -> Result<String, Corrupt> {
-    let folder = Fields::value("staged", bytes)?.rest();
+    let folder = Fields::value(Format::Staged, bytes)?.rest();
     String::from_utf8(folder.to_vec()).map_err(|_| Corrupt("staged record is not UTF-8".into()))
 }
 

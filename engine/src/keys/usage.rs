@@ -5,11 +5,13 @@
 //! Invariants: the first record equals the sums over the slot's inodes. The second equals the
 //! removed inodes and lost bytes in the slot's history.
 
-use pando_types::SlotId;
+use pando_types::{Format, FormatVersion, SlotId};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, prefix};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Usage.only();
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SlotUsage {
@@ -30,14 +32,14 @@ pub fn snapshot_usage_key(slot: SlotId) -> Vec<u8> {
 
 impl SlotUsage {
     pub fn encode(&self) -> Vec<u8> {
-        let mut value = vec![VERSION];
+        let mut value = vec![VERSION.number];
         value.extend_from_slice(&self.inodes.to_le_bytes());
         value.extend_from_slice(&self.bytes.to_le_bytes());
         value
     }
 
     pub fn decode(bytes: &[u8]) -> Result<SlotUsage, Corrupt> {
-        let mut fields = Fields::value("usage", bytes)?;
+        let mut fields = Fields::value(Format::Usage, bytes)?;
         let usage = SlotUsage { inodes: fields.u64()?, bytes: fields.u64()? };
         fields.end()?;
         Ok(usage)

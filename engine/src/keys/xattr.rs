@@ -2,11 +2,13 @@
 //!
 //! Key: inode, name. Value: version, birth u64, bytes.
 
-use pando_types::{Generation, InodeId, XattrName};
+use pando_types::{Format, FormatVersion, Generation, InodeId, XattrName};
 
-use super::layout::{Fields, VERSION};
+use super::layout::Fields;
 use super::{KeyKind, of_inode, owner};
 use crate::error::Corrupt;
+
+const VERSION: &FormatVersion = Format::Xattr.only();
 
 pub fn key(inode: InodeId, name: &[u8]) -> Vec<u8> {
     let mut key = of_inode(KeyKind::Xattr, inode, name.len());
@@ -28,7 +30,7 @@ pub fn parse(key: &[u8]) -> Result<(InodeId, XattrName), Corrupt> {
 
 pub fn encode(bytes: &[u8], birth: Generation) -> Vec<u8> {
     let mut value = Vec::with_capacity(9 + bytes.len());
-    value.push(VERSION);
+    value.push(VERSION.number);
     value.extend_from_slice(&birth.0.to_le_bytes());
     value.extend_from_slice(bytes);
     value
@@ -36,7 +38,7 @@ pub fn encode(bytes: &[u8], birth: Generation) -> Vec<u8> {
 
 /// Returns the attribute's bytes in the allocation of `value`.
 pub fn decode(mut value: Vec<u8>) -> Result<Vec<u8>, Corrupt> {
-    let mut fields = Fields::value("xattr", &value)?;
+    let mut fields = Fields::value(Format::Xattr, &value)?;
     fields.u64()?;
     let head = value.len() - fields.rest().len();
     value.drain(..head);

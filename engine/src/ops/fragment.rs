@@ -9,7 +9,7 @@ use pando_types::command::{AttrChange, SetTime};
 use pando_types::fragments::{Cut, Fragments, MovedName};
 use pando_types::intent::{Step, Want};
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
-use pando_types::{Errno, FileKind, InodeId, Reply, SlotId, codec};
+use pando_types::{Errno, FileKind, Format, FormatVersion, InodeId, Reply, SlotId, codec};
 
 use super::names::{self, DentryPosition};
 use super::{OpError, acl, setattr, xattr};
@@ -20,6 +20,9 @@ use crate::keys::moving;
 use crate::kv::View;
 use crate::txn::Txn;
 use pando_types::acl::DEFAULT_XATTR;
+
+const MAP_VERSION: &FormatVersion = Format::FragmentMap.only();
+const CUT_VERSION: &FormatVersion = Format::FragmentCut.only();
 
 /// ENOENT, ENOTDIR; EINVAL if `slots` is empty, or has a duplicate or invalid slot.
 pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[SlotId]) -> Result<Reply, OpError> {
@@ -58,7 +61,7 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
     }
     let inode = txn.inode_mut(id)?;
     inode.head.flags |= IS_FRAGMENTED;
-    inode.tail = codec::encode(&Fragments { parts, moved: Cut::Start });
+    inode.tail = codec::encode(MAP_VERSION, &Fragments { parts, moved: Cut::Start });
     freeze(txn, id, Some(Cut::Start));
     Ok(Reply::Done)
 }
@@ -82,7 +85,7 @@ fn refuse_delegated_ancestor<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &
 /// not change.
 fn empty_fragment(directory: InodeId, head: &Head) -> Inode {
     let head = Head { nlink: 2, xattrs: 0, flags: IS_FRAGMENT, size: 0, version: 0, parent: directory, ..*head };
-    Inode { head, tail: codec::encode(&Cut::Start) }
+    Inode { head, tail: codec::encode(CUT_VERSION, &Cut::Start) }
 }
 
 /// Freezes the names before a cut. `None` ends the move.
@@ -129,7 +132,7 @@ pub(super) fn take<V: View>(
         let fragment = txn.inode_mut(part)?;
         fragment.head.size += names.len() as u64;
         fragment.head.nlink += subdirectories as u32;
-        fragment.tail = codec::encode(upto);
+        fragment.tail = codec::encode(CUT_VERSION, upto);
     }
     Ok(Reply::Done)
 }
@@ -151,7 +154,7 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: InodeId, upto: &Cut, co
     let inode = txn.inode_mut(id)?;
     inode.head.size = inode.head.size.checked_sub(released.len() as u64).ok_or_else(wrong)?;
     inode.head.nlink = inode.head.nlink.checked_sub(subdirectories as u32).ok_or_else(wrong)?;
-    inode.tail = codec::encode(&map);
+    inode.tail = codec::encode(MAP_VERSION, &map);
     let next = if *upto == Cut::End { None } else { Some(next_batch_end(txn, id, upto, count)?) };
     freeze(txn, id, next);
     Ok(Reply::Done)

@@ -26,7 +26,7 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, map: &ShardMap) -> Result<Reply
     if map.epoch.0 != present + 1 {
         return Err(Errno::EAGAIN.into());
     }
-    txn.put(shard_map::key(), shard_map::encode(map));
+    txn.put(shard_map::key(), shard_map::encode(map, txn.level()));
     txn.effect(Effect::ShardMapChanged);
     Ok(Reply::Done)
 }

@@ -1,10 +1,10 @@
 //! Split: gives slots to a new shard without rewriting their records.
 //!
-//! The new shard gets a state, its slots, the list of snapshots, and a copy of all sessions and
-//! replies, because retries will go to it.
+//! The new shard gets a state, its slots, the feature level, the list of snapshots, and a copy of
+//! all sessions and replies, because retries will go to it.
 //! Invariant: a slot has one owner.
 
-use pando_types::{Errno, Reply, ShardId, SlotId};
+use pando_types::{Errno, FeatureLevel, Reply, ShardId, SlotId};
 
 use super::OpError;
 use crate::effect::Effect;
@@ -12,7 +12,7 @@ use crate::error::EngineError;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::SlotUsage;
-use crate::keys::{after, op_result, session, snapshots};
+use crate::keys::{after, level, op_result, session, snapshots};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -38,6 +38,9 @@ pub(super) fn split<V: View>(
     copy_sessions(txn, new)?;
     let SlotUsage { inodes, bytes } = subtract_usage(txn, &moved)?;
     txn.put(shard::state_key(new), ShardState { sessions: 0, inodes, bytes, ..txn.state() }.encode());
+    if txn.level() > FeatureLevel::FIRST {
+        txn.put(level::key(new), level::encode(txn.level()));
+    }
     txn.put(slots::key(new), moved.encode());
     txn.put(snapshots::key(new), snapshots::encode(txn.snapshots()));
     txn.put(shard::applied_key(new), shard::encode_applied(mark));

@@ -77,13 +77,40 @@ pub fn dead_segments(view: &impl View, shard: ShardId, limit: usize) -> Result<V
     Ok(dead)
 }
 
+/// Up to `limit` segments that files or snapshots refer to, with their lengths. They belong to the
+/// inclusive range of `slots`, and follow the segment `last`.
+pub fn live_segments(
+    view: &impl View,
+    slots: (SlotId, SlotId),
+    last: Option<SegmentId>,
+    limit: usize,
+) -> Result<Vec<(SegmentId, u64)>, ReadError> {
+    let mut live = Vec::new();
+    let parse = |key: &[u8], value: &[u8]| Ok((segment::parse(key)?, segment::Segment::decode(value)?.length));
+    each_slot_of(view, &[(last.map_or(slots.0, SegmentId::slot), slots.1)], |slot| {
+        let prefix = keys::slot_prefix(slot, KeyKind::Segment);
+        let from = last.filter(|last| last.slot() == slot).map_or(prefix.clone(), |last| after(&segment::key(last)));
+        live.extend(collect(view, &from, &after(&prefix), limit - live.len(), parse)?);
+        Ok(live.len() < limit)
+    })?;
+    Ok(live)
+}
+
 /// Calls `visit` for each slot of the shard that has records, until it returns false.
 pub(super) fn each_slot(
     view: &impl View,
     shard: ShardId,
+    visit: impl FnMut(SlotId) -> Result<bool, ReadError>,
+) -> Result<(), ReadError> {
+    each_slot_of(view, slots(view, shard)?.runs(), visit)
+}
+
+fn each_slot_of(
+    view: &impl View,
+    runs: &[(SlotId, SlotId)],
     mut visit: impl FnMut(SlotId) -> Result<bool, ReadError>,
 ) -> Result<(), ReadError> {
-    for (first, last) in slots(view, shard)?.runs() {
+    for (first, last) in runs {
         let end = (last.0 + 1).to_be_bytes();
         let mut next = first.0;
         while next <= last.0 {

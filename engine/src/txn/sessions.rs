@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use pando_types::limits::SESSION_WINDOW_OPS;
-use pando_types::{OpId, Reply, SessionId, codec};
+use pando_types::{Format, OpId, Reply, SessionId, codec};
 
 use super::Txn;
 use crate::error::{Corrupt, EngineError};
@@ -120,7 +120,7 @@ impl<V: View> Txn<'_, V> {
             Some(reply) => {
                 let damaged =
                     |error| Corrupt(format!("reply of session {} operation {}: {error}", op.session, op.sequence));
-                Ok(Dedup::Applied(codec::decode(reply).map_err(damaged)?))
+                Ok(Dedup::Applied(codec::decode(Format::StoredReply, reply).map_err(damaged)?))
             }
         }
     }
@@ -130,9 +130,10 @@ impl<V: View> Txn<'_, V> {
         let Some(session) = self.session(op.session)?.value else { return Ok(()) };
         let record = op_result::record_of(op.sequence);
         let first = record * op_result::OPS_PER_RECORD;
+        let stored = codec::encode(Format::StoredReply.at(self.level), reply);
         let results = self.results(op.session, record)?;
         results.value.0.retain(|index, _| first + u64::from(*index) >= session.acked);
-        results.value.0.insert(op_result::index_of(op.sequence), codec::encode(reply));
+        results.value.0.insert(op_result::index_of(op.sequence), stored);
         results.dirty = true;
         Ok(())
     }

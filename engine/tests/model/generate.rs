@@ -10,8 +10,8 @@ use pando_types::command::{
 };
 use pando_types::shard_map::ShardMap;
 use pando_types::{
-    Command, Envelope, Extent, FileKind, FileName, FileRange, Generation, InodeId, LogEntry, NodeId, OpId, SegmentId,
-    SessionId, SlotId, Timestamp, XattrName,
+    Command, Envelope, Extent, FeatureLevel, FileKind, FileName, FileRange, Generation, InodeId, LogEntry, NodeId,
+    OpId, SegmentId, SessionId, SlotId, Timestamp, XattrName,
 };
 
 use crate::random::Random;
@@ -50,7 +50,7 @@ impl Generator {
                 commands.extend(self.retry(given));
             }
         }
-        LogEntry { time: Timestamp(self.time), generation: Generation::FIRST, commands }
+        LogEntry { time: Timestamp(self.time), generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands }
     }
 
     /// An earlier command whose reply is not acknowledged yet.

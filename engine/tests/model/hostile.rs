@@ -13,8 +13,8 @@ use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
 use pando_types::shard_map::ShardMap;
 use pando_types::{
-    Command, Envelope, Extent, FileName, FileRange, Generation, InodeId, LogEntry, MapEpoch, NodeId, OpId, SegmentId,
-    SessionId, SlotId, Timestamp, XattrName,
+    Command, Envelope, Extent, FeatureLevel, FileName, FileRange, Generation, InodeId, LogEntry, MapEpoch, NodeId,
+    OpId, SegmentId, SessionId, SlotId, Timestamp, XattrName,
 };
 
 use crate::random::Random;
@@ -237,7 +237,12 @@ fn hostile_commands_do_no_harm() {
         for batch in 0..60 {
             let commands = (0..20).map(|at| hostile.envelope(batch * 20 + at)).collect();
             let (time, generation) = (hostile.number() as i64, if batch == 30 { hostile.number() } else { 1 });
-            let entry = LogEntry { time: Timestamp(time), generation: Generation(generation), commands };
+            let entry = LogEntry {
+                time: Timestamp(time),
+                generation: Generation(generation),
+                level: FeatureLevel::NEWEST,
+                commands,
+            };
             engine.apply(b"m", &[entry]).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             if batch % 20 == 19 {
                 assert_clean(&kv.view(), &format!("seed {seed}, batch {batch}"));

@@ -9,7 +9,9 @@ use pando_engine::{Effect, Engine, Kv, View, fsck, keys, rehearse};
 use pando_types::command::Decide;
 use pando_types::intent::{Fact, IntentId};
 use pando_types::request::Links;
-use pando_types::{Command, Envelope, Generation, LogEntry, OpId, Reply, SessionId, ShardId, SlotId, Timestamp};
+use pando_types::{
+    Command, Envelope, FeatureLevel, Generation, LogEntry, OpId, Reply, SessionId, ShardId, SlotId, Timestamp,
+};
 
 use crate::fragments::Moves;
 use crate::generate::Generator;
@@ -57,7 +59,8 @@ impl Shards {
     }
 
     fn apply(&mut self, at: usize, time: Timestamp, envelope: Envelope) -> Reply {
-        let entry = LogEntry { time, generation: Generation::FIRST, commands: vec![envelope] };
+        let entry =
+            LogEntry { time, generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands: vec![envelope] };
         let mut applied = self.engines[at].apply(b"mark", &[entry]).unwrap();
         self.effects[at].extend(applied.effects);
         applied.replies.remove(0).remove(0)

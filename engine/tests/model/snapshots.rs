@@ -10,8 +10,8 @@ use pando_engine::read::{self, SnapshotView};
 use pando_engine::{Engine, Kv, View};
 use pando_types::command::{CloneFiles, CloneRange};
 use pando_types::{
-    Attr, Command, Envelope, FileKind, FileName, Generation, InodeId, LogEntry, OpId, Reply, SessionId, Snapshot,
-    Snapshots, Timestamp,
+    Attr, Command, Envelope, FeatureLevel, FileKind, FileName, Generation, InodeId, LogEntry, OpId, Reply, SessionId,
+    Snapshot, Snapshots, Timestamp,
 };
 
 use crate::compare::{compare_node, compare_state};
@@ -47,7 +47,12 @@ impl Run {
     fn send(&mut self, command: Command, mark: &[u8]) -> Reply {
         let op = OpId { session: SessionId::LEADER, sequence: 0 };
         let commands = vec![Envelope { op, acked: 0, command }];
-        let entry = LogEntry { time: Timestamp(i64::MIN), generation: Generation::FIRST, commands };
+        let entry = LogEntry {
+            time: Timestamp(i64::MIN),
+            generation: Generation::FIRST,
+            level: FeatureLevel::NEWEST,
+            commands,
+        };
         let mut applied = self.engine.apply(mark, std::slice::from_ref(&entry)).unwrap();
         self.log.push(entry);
         applied.replies.remove(0).remove(0)

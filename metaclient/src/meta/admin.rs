@@ -9,11 +9,13 @@ use futures::{StreamExt, TryStreamExt};
 use pando_types::comparison::Comparison;
 use pando_types::request::{
     ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport, ListSchedules, ListStaged,
-    MountInfo, MoveReplica, NodeChange, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus, ReadTotals,
-    RunFsck, SplitShard, Status, Totals, TransferShard,
+    MountInfo, MoveReplica, MoveStore, NodeChange, RaiseLevel, ReadMountInfo, ReadShardMap, ReadSnapshotTotals,
+    ReadStatus, ReadTotals, RunFsck, SplitShard, Status, StoreCheck, Totals, TransferShard,
 };
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, Errno, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId};
+use pando_types::{
+    Command, Errno, FeatureLevel, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId,
+};
 
 use super::Meta;
 use crate::connection::ROOT_SLOT;
@@ -24,9 +26,12 @@ use crate::report::{self, ClusterReport, ReportError};
 const COMPARISONS_IN_PARALLEL: usize = 4;
 
 impl Meta {
-    /// How the cluster's data is stored.
+    /// How the cluster's data is stored. If the store moves afterwards, this connection cannot open
+    /// another session.
     pub async fn mount_info(&self) -> Result<MountInfo, FsError> {
-        self.calls.ask(ROOT_SLOT, ReadMountInfo).await
+        let info = self.calls.ask(ROOT_SLOT, ReadMountInfo).await?;
+        self.connection().store_moves.get_or_init(|| info.store_moves);
+        Ok(info)
     }
 
     /// Fetches the shard map from a server, and routes by it from then on.
@@ -70,6 +75,22 @@ impl Meta {
     /// Changes a node's membership, for example to drain it.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), FsError> {
         self.calls.ask(ROOT_SLOT, ChangeNode { node, change }).await
+    }
+
+    /// Raises the cluster's feature level to the highest that all nodes know, and returns it.
+    pub async fn raise_level(&self) -> Result<FeatureLevel, FsError> {
+        self.connection().call_long(ROOT_SLOT, RaiseLevel, self.connection().deadline()).await
+    }
+
+    /// Makes the cluster use another object store, if that store has all of its segments. Nothing
+    /// may be mounted. May take `time_max`.
+    pub async fn move_store(
+        &self,
+        url: String,
+        s3_endpoint: Option<String>,
+        time_max: Duration,
+    ) -> Result<StoreCheck, FsError> {
+        self.connection().call_long(ROOT_SLOT, MoveStore { url, s3_endpoint }, Instant::now() + time_max).await
     }
 
     /// Asks the leader of a shard to hand leadership to another node.

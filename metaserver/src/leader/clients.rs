@@ -6,13 +6,13 @@
 //!
 //! Not here: closing sessions (`sessions.rs`), the content of a poll (`recalls.rs`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
 use pando_types::limits::{DELEGATION_TTL_MS, RECALLS_PER_ANSWER_MAX};
-use pando_types::{InodeId, SessionId};
+use pando_types::{InodeId, Release, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -48,6 +48,8 @@ struct Client {
     /// The files whose locks the client must hand back. They are kept outside `queue`, because
     /// creating a queue would make the client count as polling.
     recalled_locks: BTreeSet<InodeId>,
+    /// The version of the client's program, once it has contacted this replica.
+    release: Option<Release>,
 }
 
 impl Clients {
@@ -68,6 +70,22 @@ impl Clients {
             self.set_last_active(client, None);
             client.queue.is_none()
         });
+    }
+
+    /// Notes the version of a known client's program.
+    pub fn set_release(&self, session: SessionId, release: Release) {
+        if let Some(mut client) = self.table.get_mut(&session) {
+            client.release = Some(release);
+        }
+    }
+
+    /// The number of sessions of each program version.
+    pub fn releases(&self) -> BTreeMap<Release, u64> {
+        let mut counts = BTreeMap::new();
+        for release in self.table.iter().filter_map(|client| client.last_active.and(client.release)) {
+            *counts.entry(release).or_default() += 1;
+        }
+        counts
     }
 
     pub fn session_count(&self) -> usize {

@@ -97,11 +97,11 @@ impl PeerClient {
         self.send(address, request).await?.answer_to::<R>()
     }
 
-    /// Sends a request. Both nodes advance to the later of their two generations.
+    /// Sends a request. Both nodes advance to the higher of their generations and levels.
     pub async fn send(&self, address: &str, request: impl Into<Request>) -> Result<ResponseMessage, RpcError> {
         let clock = &self.cluster.clock;
         let message = RequestMessage { generation: clock.generation(), ..self.message(request.into()) };
-        let answer = self.transport.call(address, &message, ASK_TIMEOUT).await?;
+        let answer = exchange(&self.cluster, &*self.transport, address, &message, ASK_TIMEOUT).await?;
         clock.observe(answer.generation);
         Ok(answer)
     }
@@ -126,9 +126,8 @@ impl PeerClient {
 
     /// A peer request names this node's cluster, so that a node of another cluster refuses it.
     fn message(&self, request: Request) -> RequestMessage {
-        let cluster =
-            if let Request::Peer(_) = request { ClusterTag::of(self.cluster.id()) } else { ClusterTag::UNKNOWN };
-        RequestMessage { cluster, ..RequestMessage::unrouted(request) }
+        let cluster = if let Request::Peer(_) = request { self.cluster.tag } else { ClusterTag::UNKNOWN };
+        RequestMessage { cluster, level: self.cluster.level.present(), ..RequestMessage::unrouted(request) }
     }
 
     async fn send_to_shard(&self, shard: ShardId, hint: Option<NodeId>, request: Request) -> Result<Response, FsError> {
@@ -150,13 +149,14 @@ impl PeerClient {
                     Err(FsError { kind: ErrorKind::Redirect(map), .. }) => {
                         next.extend(map.shard(shard).and_then(|shard| shard.leader));
                     }
+                    Err(error) if error.is_incompatible() => failure = error,
                     Err(error) => return Err(error),
                     Ok(answer) => {
                         self.leaders.insert(shard, node);
                         return Ok(answer);
                     }
                 },
-                Err(error @ (RpcError::Connect { .. } | RpcError::Untrusted { .. })) => failure = error.into(),
+                Err(error) if error.is_unsent() => failure = error.into(),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -176,8 +176,9 @@ impl Peers for PeerClient {
         // The map has a moved node's new address before the Raft membership does.
         let address = self.cluster.address_of(to).unwrap_or_else(|| address.to_owned());
         let (transport, message) = (self.transport.clone(), self.message(RaftMessage { shard: group, message }.into()));
+        let cluster = self.cluster.clone();
         Box::pin(async move {
-            match transport.call(&address, &message, timeout).await {
+            match exchange(&cluster, &*transport, &address, &message, timeout).await {
                 Ok(answer) => answer.answer_to::<RaftMessage>().map_err(|error| PeerError::Unreachable(error.detail)),
                 Err(RpcError::TimedOut { .. }) => Err(PeerError::TimedOut),
                 Err(error) => Err(PeerError::Unreachable(error.to_string())),
@@ -186,8 +187,24 @@ impl Peers for PeerClient {
     }
 }
 
+/// Sends a message, and raises this node to the level in the answer. A node that is too old for its
+/// cluster sends nothing, so that it neither leads nor disturbs an election.
+async fn exchange(
+    cluster: &Cluster,
+    transport: &dyn Transport,
+    address: &str,
+    message: &RequestMessage,
+    timeout: Duration,
+) -> Result<ResponseMessage, RpcError> {
+    if let Err(error) = cluster.level.check() {
+        return Ok(ResponseMessage::new(Err(error)));
+    }
+    let answer = transport.call(address, message, timeout).await?;
+    Ok(cluster.level.raise(answer.level).map_or_else(|error| ResponseMessage::new(Err(error)), |()| answer))
+}
+
 /// Sends a request to the leader of shard 0, which is found through `seeds`. Retries until
-/// `timeout`, unless authentication fails with every node.
+/// `timeout`, unless every node refuses the connection.
 pub(crate) async fn ask_leader<R: Ask>(
     transport: &dyn Transport,
     seeds: &[String],
@@ -197,7 +214,7 @@ pub(crate) async fn ask_leader<R: Ask>(
     let (message, deadline) = (RequestMessage::unrouted(request), Instant::now() + timeout);
     let mut failure = FsError::unavailable("no address to ask was given");
     loop {
-        let (mut asked, mut untrusted) = (HashSet::new(), 0);
+        let (mut asked, mut refusals) = (HashSet::new(), 0);
         let mut next: Vec<String> = seeds.iter().rev().cloned().collect();
         while let Some(address) = next.pop() {
             if Instant::now() >= deadline {
@@ -209,7 +226,7 @@ pub(crate) async fn ask_leader<R: Ask>(
             let answer = match transport.call(&address, &message, ASK_TIMEOUT).await {
                 Ok(answer) => answer.answer_to::<R>(),
                 Err(error) => {
-                    untrusted += usize::from(matches!(error, RpcError::Untrusted { .. }));
+                    refusals += usize::from(error.is_refusal());
                     Err(error.into())
                 }
             };
@@ -224,7 +241,7 @@ pub(crate) async fn ask_leader<R: Ask>(
                 Err(error) => return Err(error),
             }
         }
-        if Instant::now() >= deadline || (untrusted > 0 && untrusted == asked.len()) {
+        if Instant::now() >= deadline || (refusals > 0 && refusals == asked.len()) {
             return Err(failure);
         }
         tokio::time::sleep(ROUND_PAUSE).await;

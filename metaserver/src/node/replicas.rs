@@ -106,6 +106,7 @@ impl LocalNode {
                 let why = format!("the replica of shard {other} here has not handed the slots of shard {id} over yet");
                 return Err(FsError::unavailable(why));
             }
+            self.cluster.level.allow_new_logs()?;
             replica::erase(&self.kv, id).map_err(|e| unavailable(&e))?;
             self.host.join(id, voter).await.map_err(|e| unavailable(&e))?;
         }
@@ -129,6 +130,9 @@ impl LocalNode {
             let engine = pando_engine::Engine::open(self.kv.clone(), id)?;
             let mark = engine.applied().unwrap_or_default().to_vec();
             drop(engine);
+            if pando_raft::index_of_mark(&mark) == Some(0) {
+                self.cluster.level.allow_new_logs().map_err(MachineError::new)?;
+            }
             if self.host.seed(id, self.id(), &mark).await? {
                 self.start_replica_locked(id, Slots::default()).await?;
             } else {
@@ -142,6 +146,7 @@ impl LocalNode {
     /// Completes interrupted removals of replicas. Call it before starting any replica.
     pub async fn finish_removals(&self) -> Result<(), ReplicaError> {
         for id in read::removed_shards(&self.kv.view()).map_err(MachineError::new)? {
+            self.cluster.level.allow_new_logs().map_err(MachineError::new)?;
             self.host.erase(id).await?;
             replica::erase(&self.kv, id)?;
         }
@@ -175,6 +180,7 @@ impl LocalNode {
         if self.replica(id).is_some_and(|replica| replica.is_member(members_at)) {
             return Err(FsError::unavailable("this node is a member by a later entry of the log"));
         }
+        self.cluster.level.allow_new_logs()?;
         if self.stop_tasks(id, REMOVED_GRACE).await {
             self.host.stop(id).await.map_err(|e| unavailable(&e))?;
             replica::note_removed(&self.kv, id).map_err(|e| unavailable(&e))?;

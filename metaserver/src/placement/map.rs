@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use pando_engine::read;
 use pando_types::request::ReadShardMap;
-use pando_types::shard_map::{ClusterTag, ShardMap};
+use pando_types::shard_map::ShardMap;
 use pando_types::{Command, Errno, ErrorKind, FsError, MapEpoch, NodeId, Reply, ShardId};
 
 use crate::node::LocalNode;
@@ -24,7 +24,7 @@ const FIRST_FETCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Applies `change` to the current map and commits the result, retrying on conflicts. `change`
 /// returns whether it has changed the map.
-pub(super) async fn change_map(
+pub(crate) async fn change_map(
     node: &LocalNode,
     root: &Replica,
     mut change: impl FnMut(&mut ShardMap) -> Result<bool, FsError>,
@@ -78,7 +78,7 @@ pub(crate) async fn keep_current(node: Arc<LocalNode>, seeds: Vec<String>) {
         let Some(address) = others.get(turn % others.len().max(1)) else { continue };
         turn += 1;
         if let Ok(map) = node.peers.ask_at(address, ReadShardMap).await
-            && map.cluster == ClusterTag::of(node.cluster.id())
+            && map.cluster == node.cluster.tag
         {
             // Remove the leader hints, which would become stale here.
             let ids: Vec<ShardId> = map.shards.iter().map(|shard| shard.id).collect();

@@ -4,19 +4,26 @@
 
 use pando_types::request::{Join, Joined, NodeChange, NodeStatus};
 use pando_types::shard_map::{Node, ShardMap};
-use pando_types::{Errno, FsError, NodeId, RaftId, ShardId};
-use tracing::info;
+use pando_types::{Errno, FsError, NodeId, RaftId, Release, ShardId};
+use tracing::{info, warn};
 
 use super::map::{change_map, refused};
 use super::voters::leader_of;
+use crate::cluster::level::too_old;
 use crate::node::LocalNode;
 
 /// Adds a node to the map, or updates the address and labels of a known node.
-pub(crate) async fn join(node: &LocalNode, join: Join) -> Result<Joined, FsError> {
+pub(crate) async fn join(node: &LocalNode, release: Release, join: Join) -> Result<Joined, FsError> {
     if !join.token.is(&node.cluster.token) {
         return Err(refused(Errno::EACCES, "the token is not that of this cluster; `pando node token` prints it"));
     }
-    let store = &node.cluster.mount.object_store;
+    let (level, mount) = (node.cluster.level.present(), node.cluster.mount_info()?);
+    if join.level_max < level {
+        let why = too_old(release, join.level_max, level);
+        warn!(address = join.address, "a node cannot join: {why}");
+        return Err(refused(Errno::EPROTO, &why));
+    }
+    let store = &mount.object_store;
     if !join.object_store.is_empty() && join.object_store != *store {
         let why =
             format!("its files are stored in {store}, but {} is configured; leave object_store out", join.object_store);
@@ -32,7 +39,7 @@ pub(crate) async fn join(node: &LocalNode, join: Join) -> Result<Joined, FsError
     })
     .await?;
     info!(node = %id, address = join.address, "a node is a member");
-    Ok(Joined { node: id, mount: node.cluster.mount.clone(), map })
+    Ok(Joined { node: id, mount, map, level })
 }
 
 /// The voters of all shards, according to the nodes that answer. They are needed, and fetched, only
@@ -159,6 +166,7 @@ mod tests {
             address: address.into(),
             labels: Labels::default(),
             object_store: String::new(),
+            level_max: pando_types::FeatureLevel::NEWEST,
         }
     }
 

@@ -12,7 +12,7 @@ use pando_engine::keys::slots::Slots;
 use pando_raft::Host;
 use pando_types::shard_map::ShardMap;
 use pando_types::status::Replica as ReplicaStatus;
-use pando_types::{Command, Errno, FsError, Reply, ShardId};
+use pando_types::{Command, Errno, FeatureLevel, FsError, Reply, ShardId};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
@@ -103,7 +103,8 @@ async fn plan(node: &LocalNode, root: &Replica, live: &LiveNodes) -> Result<(), 
 /// Splits a shard if it is too large, or if there are enough nodes for one more shard.
 async fn split_if_needed(node: &LocalNode, map: &ShardMap, live: &LiveNodes) -> Result<(), FsError> {
     let alone = map.nodes.len() == 1;
-    if !alone && !is_stable(map, live) {
+    // A split at the first level would raise it, and so end the way back to the older program.
+    if node.cluster.level.present() < FeatureLevel::INCARNATIONS || (!alone && !is_stable(map, live)) {
         return Ok(());
     }
     let mut inodes = BTreeMap::new();

@@ -16,22 +16,22 @@ use pando_engine::kv::any::AnyKv;
 use pando_engine::{Kv, ReadError, View};
 use pando_types::comparison::{Comparison, DigestProgress};
 use pando_types::limits::DIGEST_STEP_BYTES;
-use pando_types::{Command, FsError, Generation, LogEntry, ShardId, Timestamp, codec};
+use pando_types::{FeatureLevel, Format, FsError, Generation, LogEntry, ShardId, Timestamp, codec};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::Replica;
-use super::propose::own_envelope;
 
 /// An unused view is dropped after this time, because it keeps deleted records on the disk.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// The log entry at which replicas take their views. It moves neither time nor generation.
+/// The log entry at which replicas take their views. It has no command, and moves neither time,
+/// generation nor level, so every release can apply it.
 static ENTRY: std::sync::LazyLock<Bytes> = std::sync::LazyLock::new(|| {
-    let commands = vec![own_envelope(Command::PrepareDigest)];
-    codec::encode(&LogEntry { time: Timestamp(i64::MIN), generation: Generation::FIRST, commands }).into()
+    let (time, generation, level) = (Timestamp(i64::MIN), Generation::FIRST, FeatureLevel::FIRST);
+    LogEntry { time, generation, level, commands: Vec::new() }.encode().into()
 });
 
 pub(super) fn is_entry(payload: &[u8]) -> bool {
@@ -86,7 +86,7 @@ impl Replica {
     /// Makes every replica take a view at one log index, and returns the index.
     pub(crate) async fn prepare_digests(&self) -> Result<u64, FsError> {
         let answer = self.group.propose(ENTRY.clone()).await.map_err(|e| FsError::unavailable(e.to_string()))?;
-        codec::decode(&answer).map_err(|error| FsError::bug(format!("the index of a digest: {error}")))
+        codec::decode(Format::Message, &answer).map_err(|error| FsError::bug(format!("the index of a digest: {error}")))
     }
 
     /// Hashes the next part of the view that was taken at `index`.

@@ -16,9 +16,9 @@ use pando_engine::keys::slots::Slots;
 use pando_engine::kv::{Batch, Kv, View};
 use pando_engine::{keys, read};
 use pando_raft::{ImageSource, MachineError};
-use pando_types::ShardId;
+use pando_types::{Format, ShardId};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = Format::ImageChunk.only().number;
 /// A chunk ends after this size. With the largest record added, it stays below Raft's 4 MiB limit.
 const CHUNK_BYTES: usize = 1 << 20;
 const HEAD_BYTES: usize = 8;
@@ -158,7 +158,9 @@ mod tests {
     use pando_engine::kv::mem::MemKv;
     use pando_engine::{Engine, fsck};
     use pando_types::command::{Create, NewNode};
-    use pando_types::{Command, Envelope, FileName, Generation, InodeId, LogEntry, OpId, SessionId, Timestamp};
+    use pando_types::{
+        Command, Envelope, FeatureLevel, FileName, Generation, InodeId, LogEntry, OpId, SessionId, Timestamp,
+    };
 
     use super::*;
 
@@ -170,7 +172,7 @@ mod tests {
         };
         let op = OpId { session: SessionId::LEADER, sequence: 0 };
         let commands = names.map(|n| Envelope { op, acked: 0, command: command(n) }).collect();
-        LogEntry { time: Timestamp(1), generation: Generation::FIRST, commands }
+        LogEntry { time: Timestamp(1), generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands }
     }
 
     fn records(kv: &MemKv) -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -181,6 +183,13 @@ mod tests {
         };
         kv.view().scan(&[], &[255; 20], visit).unwrap();
         all
+    }
+
+    #[test]
+    fn golden_chunk_is_read_and_written_again() {
+        let (kv, golden) = (Arc::new(MemKv::new()), Format::ImageChunk.only().golden);
+        read(&kv, ShardId(0), &mut std::iter::once(Ok(Bytes::from_static(golden)))).unwrap();
+        assert_eq!(write(kv, ShardId(0)).unwrap().next().unwrap().unwrap(), golden);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use pando_engine::kv::any::AnyKv;
 use pando_engine::{Applied, Effect, Engine, EngineError, Kv, read};
 use pando_raft::{Flusher, ImageSource, Machine, MachineError};
-use pando_types::{LogEntry, Reply, codec};
+use pando_types::{Format, FormatVersion, LogEntry, Reply, codec};
 use tokio::sync::{mpsc, watch};
 use tracing::{error, warn};
 
@@ -20,6 +20,8 @@ use super::{ShardSummary, image};
 use crate::cluster::Cluster;
 use crate::tasks::run_blocking;
 
+/// Answers stay within this process.
+const ANSWER_VERSION: &FormatVersion = Format::Message.newest();
 /// The first pause after a failed read of the state. It doubles with each retry.
 const READ_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The last pause before the replica halts.
@@ -85,10 +87,14 @@ impl Machine for StateMachine {
     }
 
     fn apply(&mut self, mark: &[u8], payloads: &[Bytes]) -> Result<Vec<Bytes>, MachineError> {
-        let entries = payloads.iter().map(|p| codec::decode(p)).collect::<Result<Vec<LogEntry>, _>>();
+        let entries = payloads.iter().map(|p| codec::decode(Format::LogEntry, p)).collect::<Result<Vec<LogEntry>, _>>();
         let applied = entries
             .map_err(MachineError::new)
             .and_then(|entries| {
+                entries
+                    .iter()
+                    .try_for_each(|entry| self.cluster.level.raise(entry.level))
+                    .map_err(MachineError::new)?;
                 // Advance first, so that an answer that shows the change also carries its
                 // generation.
                 entries.iter().for_each(|entry| self.cluster.clock.advance_to(entry.generation));
@@ -109,12 +115,12 @@ impl Machine for StateMachine {
             }
         }
         let mut answers: Vec<Bytes> =
-            applied.replies.iter().map(|replies: &Vec<Reply>| codec::encode(replies).into()).collect();
+            applied.replies.iter().map(|replies: &Vec<Reply>| codec::encode(ANSWER_VERSION, replies).into()).collect();
         if payloads.last().is_some_and(|last| digest::is_entry(last))
             && let (Some(index), Some(answer)) = (pando_raft::index_of_mark(mark), answers.last_mut())
         {
             self.digests.take_view(self.engine.kv().clone(), self.engine.shard(), index);
-            *answer = codec::encode(&index).into();
+            *answer = codec::encode(ANSWER_VERSION, &index).into();
         }
         Ok(answers)
     }

@@ -1,11 +1,12 @@
 //! Batches commands into log entries, proposes them, and returns each command's reply.
 //!
-//! Time and generation are stamped here and nowhere else. Commands that arrive during an fsync
-//! share the next entry, so fsyncs per second do not limit throughput. If the shard's time is far
-//! ahead of the clock, an extra command at the start of the entry sets it back.
+//! Time, generation and feature level are stamped here and nowhere else. Commands that arrive
+//! during an fsync share the next entry, so fsyncs per second do not limit throughput. If the
+//! shard's time is far ahead of the clock, an extra command at the start of the entry sets it back.
 //!
 //! Invariants: an entry holds at most [`COMMANDS_PER_ENTRY_MAX`] commands and [`ENTRY_BYTES_MAX`]
-//! bytes, but always at least one command; every command gets exactly one answer.
+//! bytes, but always at least one command; every command gets exactly one answer; no command is
+//! newer than its entry's level.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -18,15 +19,18 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use pando_metrics::{SERVER, Wait};
 use pando_raft::{Group, ProposeError};
 use pando_rpc::Deadline;
+use pando_types::command::CommandFacts;
 use pando_types::limits::{COMMANDS_PER_ENTRY_MAX, ENTRY_BYTES_MAX, PROPOSAL_BYTES_QUEUED_MAX, PROPOSALS_QUEUED_MAX};
 use pando_types::{
-    Command, Envelope, Errno, ErrorKind, FsError, Generation, LogEntry, OpId, Reply, SessionId, Timestamp, codec,
+    Command, Envelope, Errno, ErrorKind, FeatureLevel, Format, FsError, LogEntry, OpId, Reply, SessionId, Timestamp,
+    codec,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tracing::{error, warn};
 
 use crate::cluster::clock::Clock;
+use crate::cluster::level::NodeLevel;
 
 /// The most entries that are proposed and not yet applied.
 const ENTRIES_IN_FLIGHT: usize = 4;
@@ -71,6 +75,7 @@ pub(crate) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     /// The queue's free capacity, in units of [`BUDGET_UNIT_BYTES`].
     budget: Arc<Semaphore>,
+    level: Arc<NodeLevel>,
 }
 
 /// A queued command and the channel for its reply.
@@ -84,10 +89,10 @@ struct QueuedCommand {
 impl Proposer {
     /// Creates a queue for `log` and spawns its task, which ends after the queue is closed and
     /// empty.
-    pub fn start(log: impl Log, clock: Clock) -> (Proposer, JoinHandle<()>) {
+    pub fn start(log: impl Log, clock: Clock, level: Arc<NodeLevel>) -> (Proposer, JoinHandle<()>) {
         let (queue, arrivals) = mpsc::channel(PROPOSALS_QUEUED_MAX);
         let budget = Arc::new(Semaphore::new(PROPOSAL_BYTES_QUEUED_MAX / BUDGET_UNIT_BYTES));
-        (Proposer { queue, budget }, tokio::spawn(serve(log, clock, arrivals)))
+        (Proposer { queue, budget, level: level.clone() }, tokio::spawn(serve(log, clock, level, arrivals)))
     }
 
     /// Whether a command of `bytes` bytes fits in the queue at this moment.
@@ -95,10 +100,19 @@ impl Proposer {
         self.queue.capacity() > 0 && self.budget.available_permits() >= bytes / BUDGET_UNIT_BYTES
     }
 
+    /// Whether the cluster's feature level allows a command.
+    pub fn allows(&self, command: &Command) -> bool {
+        command.facts().level <= self.level.present()
+    }
+
     /// Commits and applies a command. Fails as `Throttled` if the queue is full, and as
     /// `Unavailable` if the command may or may not take effect.
     pub async fn propose(&self, envelope: Envelope) -> Result<Reply, FsError> {
-        let bytes = envelope.command.facts().encoded_bytes_max;
+        let CommandFacts { level, encoded_bytes_max: bytes, .. } = envelope.command.facts();
+        if level > self.level.present() {
+            let detail = level.needed_for("this change", self.level.present());
+            return Err(FsError { kind: ErrorKind::User, errno: Errno::EOPNOTSUPP, detail });
+        }
         let units = (bytes / BUDGET_UNIT_BYTES) as u32;
         let budget = self.budget.clone().try_acquire_many_owned(units).map_err(|_| queue_full())?;
         let (reply_to, reply) = oneshot::channel();
@@ -124,11 +138,14 @@ pub(crate) fn own_envelope(command: Command) -> Envelope {
     Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command }
 }
 
-/// Proposes an entry without commands. It sets the state's time, and creates the root directory in
-/// an empty state.
-pub(crate) async fn propose_empty(log: &impl Log, clock: &Clock) -> Result<(), ProposeError> {
-    let entry = LogEntry { time: clock.now(), generation: clock.generation(), commands: Vec::new() };
-    log.append(codec::encode(&entry).into()).await.map(|_| ())
+/// Proposes an entry without commands. It sets the state's time and feature level, and creates the
+/// root directory in an empty state.
+pub(crate) async fn propose_empty(log: &impl Log, clock: &Clock, level: FeatureLevel) -> Result<(), ProposeError> {
+    log.append(empty_entry(clock, level).encode().into()).await.map(|_| ())
+}
+
+fn empty_entry(clock: &Clock, level: FeatureLevel) -> LogEntry {
+    LogEntry { time: clock.now(), generation: clock.generation(), level, commands: Vec::new() }
 }
 
 /// The error for a command that does not fit in the queue.
@@ -137,7 +154,7 @@ pub(crate) fn queue_full() -> FsError {
     FsError { kind: ErrorKind::Throttled(THROTTLE_MS), errno: Errno::EAGAIN, detail }
 }
 
-async fn serve(log: impl Log, clock: Clock, mut arrivals: mpsc::Receiver<QueuedCommand>) {
+async fn serve(log: impl Log, clock: Clock, level: Arc<NodeLevel>, mut arrivals: mpsc::Receiver<QueuedCommand>) {
     let mut queue = VecDeque::new();
     let mut in_flight = FuturesUnordered::new();
     loop {
@@ -160,7 +177,7 @@ async fn serve(log: impl Log, clock: Clock, mut arrivals: mpsc::Receiver<QueuedC
             queue.push_back(next);
         }
         let batch = take_batch(&mut queue);
-        in_flight.push(propose_batch(log.clone(), (clock.now(), clock.generation()), batch));
+        in_flight.push(propose_batch(log.clone(), empty_entry(&clock, level.present()), batch));
     }
     while in_flight.next().await.is_some() {}
 }
@@ -183,18 +200,19 @@ fn take_batch(queue: &mut VecDeque<QueuedCommand>) -> Vec<QueuedCommand> {
     batch
 }
 
-async fn propose_batch(log: impl Log, (time, generation): (Timestamp, Generation), batch: Vec<QueuedCommand>) {
+/// Proposes the commands in an entry with the stamps of `stamped`.
+async fn propose_batch(log: impl Log, stamped: LogEntry, batch: Vec<QueuedCommand>) {
     if batch.is_empty() {
         return;
     }
     let (mut commands, reply_to): (Vec<_>, Vec<_>) = batch.into_iter().map(|w| (w.envelope, w.reply_to)).unzip();
-    let shard_time = log.time();
-    if shard_time.is_far_after(time) {
+    let (time, shard_time) = (stamped.time, log.time());
+    if shard_time.is_far_after(time) && Command::RewindTime(time).facts().level <= stamped.level {
         warn!(seconds = shard_time.distance(time).as_secs(), "a shard's time is ahead of the clock and is set back");
         commands.insert(0, own_envelope(Command::RewindTime(time)));
     }
     let (count, added) = (commands.len(), commands.len() - reply_to.len());
-    let payload = codec::encode(&LogEntry { time, generation, commands });
+    let payload = LogEntry { commands, ..stamped }.encode();
     let proposed = Instant::now();
     let replies = match log.append(payload.into()).await {
         Ok(answer) => decode_replies(&answer, count),
@@ -212,7 +230,8 @@ async fn propose_batch(log: impl Log, (time, generation): (Timestamp, Generation
 }
 
 fn decode_replies(answer: &[u8], expected: usize) -> Result<Vec<Reply>, FsError> {
-    let replies: Vec<Reply> = codec::decode(answer).map_err(|e| FsError::bug(format!("a machine's answer: {e}")))?;
+    let replies: Vec<Reply> =
+        codec::decode(Format::Message, answer).map_err(|e| FsError::bug(format!("a machine's answer: {e}")))?;
     if replies.len() != expected {
         return Err(FsError::bug(format!("{expected} commands got {} replies", replies.len())));
     }

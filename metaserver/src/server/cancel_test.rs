@@ -2,6 +2,7 @@
 
 use futures::poll;
 use pando_rpc::Handler;
+use pando_types::FeatureLevel;
 use pando_types::caller::Caller;
 use pando_types::request::{ApplyChange, ListSnapshots, Response};
 
@@ -20,6 +21,7 @@ async fn begin_and_drop(server: &MetadataServer, client: &Client, command: Comma
     let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
     let request = ApplyChange::first_try(client.envelope(command));
     let message = RequestMessage {
+        level: FeatureLevel::FIRST,
         cluster,
         epoch: client.epoch,
         generation,

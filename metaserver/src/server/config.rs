@@ -52,6 +52,8 @@ pub struct Config {
     pub replicas: u8,
     /// Ask a majority for every read, for virtual machines that are paused or moved.
     pub confirm_reads: bool,
+    /// Start even if the object store cannot be opened, so that the server can be told of a move.
+    pub store_is_optional: bool,
 }
 
 /// Settings that cannot be used.
@@ -85,6 +87,7 @@ impl Config {
             trim_rate: DEFAULT_TRIM_RATE,
             replicas: REPLICAS_DEFAULT,
             confirm_reads: false,
+            store_is_optional: false,
         }
     }
 

@@ -20,9 +20,9 @@ use tracing::{error, info, warn};
 use super::data_dir::io_error;
 use super::error::ServerError;
 use super::join::NodeMembership;
-use super::last_map;
 use super::running_node::RunningNode;
 use super::storage::Storage;
+use super::{last_map, small_file};
 use crate::node::LocalNode;
 use crate::node::peers::{ASK_TIMEOUT, ask_leader};
 use crate::replica::ReplicaError;
@@ -47,8 +47,7 @@ impl Storage {
     ) -> Result<RunningNode, ServerError> {
         let (data, consent) = (&self.config.data, self.config.data.join(ACCEPT_LOSS));
         if consent.exists() {
-            let removed = fs::remove_file(&consent).and_then(|()| File::open(data)?.sync_all());
-            removed.map_err(|e| io_error("remove", &consent, e))?;
+            small_file::remove(&consent).map_err(|e| io_error("remove", &consent, e))?;
             self.accept_loss().await.map_err(|error| self.lost(error))?;
             return self.start_without_repair(membership).await.map_err(|error| self.lost(error));
         }
@@ -80,7 +79,7 @@ impl Storage {
         }
         if !membership.seeds.is_empty()
             && let Ok(map) = ask_leader(&*self.pool, &membership.seeds, ReadShardMap, ASK_TIMEOUT).await
-            && map.cluster == ClusterTag::of(&self.mount.cluster)
+            && map.cluster == ClusterTag::of(&self.cluster)
         {
             return Some(map);
         }
@@ -99,7 +98,7 @@ impl Storage {
         error!(?shards, "{cause}; this node has lost its replicas, and has no vote until the others have rebuilt them");
         // Write the map first: after a crash, the next start finds a map and no log, and resumes
         // here.
-        last_map::write(data, &map).map_err(|e| io_error("write to", data, e))?;
+        last_map::write(data, &map, self.level.present()).map_err(|e| io_error("write to", data, e))?;
         for folder in [&self.log, &self.state] {
             set_aside(folder).map_err(|e| io_error("move the files of", folder, e))?;
         }
@@ -120,6 +119,7 @@ impl Storage {
             }
             Some(opened) => opened?,
         };
+        self.level.allow_new_logs()?;
         for shard in shards {
             let engine = Engine::open(kv.clone(), shard).map_err(ReplicaError::from)?;
             host.accept_lost_log(shard, self.node, engine.applied().unwrap_or_default()).await?;

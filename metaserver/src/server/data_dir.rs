@@ -1,40 +1,38 @@
-//! A server's data directory: its identity, its format version, and its lock.
+//! A server's data directory: its lock, its token and its first start.
 //!
 //! ```text
-//! FORMAT   TOML: format (version), cluster (32 hex digits), node, object_store, s3_endpoint
+//! FORMAT   versions, feature level, ids and object store (`server/format_file.rs`)
 //! TOKEN    the secret that a new node needs to join; readable only by its owner
 //! FOUNDING empty; exists until the cluster that this directory founds has its first map
 //! LOCK     empty; held by flock while a server runs
 //! MAP      the last shard map that this node knew (`server/last_map.rs`)
 //! BUCKET   the S3 endpoint at which the cluster's bucket was last found (`server/store.rs`)
+//! OWNER    the last mark that this directory has put into the store (`server/ownership.rs`)
 //! RESERVE  empty, with disk space for a start on a full disk (`server/reserve.rs`)
 //! state/   the state database      log/   the Raft log
 //! ```
-//! Invariants: FORMAT is replaced atomically; a refused directory is unchanged; a directory without
-//! FORMAT holds no data.
+//! Invariants: a refused directory is unchanged; a directory without FORMAT holds no data.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use pando_types::request::Secret;
-use pando_types::{NodeId, input};
-use serde::Deserialize;
+use pando_types::{NodeId, Release, input};
 
-use super::token_file;
+use super::format_file::{FormatFile, store_name};
+pub use super::format_file::{Identity, recorded};
+use super::{last_map, small_file, token_file};
 
-/// The format version of the data directory.
-pub const FORMAT_VERSION: u32 = 4;
-/// The oldest supported version. It only lacks some records, so opening it just raises the number.
-/// That locks out programs of version 3, which would run a rebuilt replica under its old id.
-const FORMAT_VERSION_MIN: u32 = 3;
-
-const FORMAT: &str = "FORMAT";
 const FORMAT_PART: &str = "FORMAT.part";
 const LOCK: &str = "LOCK";
 const TOKEN: &str = "TOKEN";
 const FOUNDING: &str = "FOUNDING";
+/// `pando up` keeps the data directory and the object store side by side, under these names.
+const META: &str = "meta";
+const OBJECTS: &str = "objects";
 /// The files that an interrupted first start may leave behind.
 const BEFORE_FORMAT: [&str; 4] = [LOCK, FORMAT_PART, TOKEN, FOUNDING];
 
@@ -52,13 +50,13 @@ pub enum DataDirError {
         source: io::Error,
     },
     /// The path, or one of its ancestors, is not a directory.
-    #[error("{path} is not in a directory; name a directory for the data, or a new name for one")]
+    #[error("a part of the path {path} is not a directory; name a directory for the data, or a new name for one")]
     NoDirectory {
         /// The path that was accessed.
         path: PathBuf,
     },
     /// A token file does not contain a token.
-    #[error("{path} is no token ({why}); put into it what `pando node token` prints on a node of the cluster")]
+    #[error("{path} holds no token ({why}); put into it what `pando node token` prints on a node of the cluster")]
     NoToken {
         /// The file.
         path: PathBuf,
@@ -71,15 +69,21 @@ pub enum DataDirError {
         /// The data directory.
         path: PathBuf,
     },
-    /// The directory has an unsupported format version.
-    #[error(
-        "the data directory {path} has format version {found}, this program reads versions {FORMAT_VERSION_MIN} to {FORMAT_VERSION}; use the Pando that made it"
-    )]
-    Version {
+    /// A later program has raised the directory's format or feature level.
+    #[error("the data directory {path} needs {needs}, and this is Pando {}; upgrade Pando", Release::CURRENT)]
+    TooNew {
+        /// The data directory.
+        path: PathBuf,
+        /// The program that can open it.
+        needs: String,
+    },
+    /// The directory is older than the first release.
+    #[error("the data directory {path} has format {format}, which no release reads; use the Pando that made it")]
+    TooOld {
         /// The data directory.
         path: PathBuf,
         /// Its version.
-        found: i64,
+        format: i64,
     },
     /// FORMAT is damaged.
     #[error("{path} is damaged ({why}); restore it from a backup")]
@@ -97,7 +101,8 @@ pub enum DataDirError {
     },
     /// The configured object store differs from the recorded one.
     #[error(
-        "the files of {path} are stored in {recorded}, but {configured} is configured; go back to the first, or use a new data directory"
+        "the files of {path} are stored in {recorded}, but {configured} is configured; go back to the first, and \
+         run `pando cluster move-store` if the store has moved"
     )]
     OtherStore {
         /// The data directory.
@@ -109,25 +114,12 @@ pub enum DataDirError {
     },
 }
 
-/// The content of the file FORMAT.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
-    /// The cluster's permanent random id.
-    pub cluster: String,
-    /// The id of this node.
-    pub node: NodeId,
-    /// The URL of the object store.
-    pub object_store: String,
-    /// Endpoint of an S3-compatible store.
-    pub s3_endpoint: Option<String>,
-}
-
 /// A locked data directory. Dropping it releases the lock, and removes a new directory on which
 /// [`DataDir::persist`] was not called.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    identity: Identity,
+    format: Arc<FormatFile>,
     token: Secret,
     /// This node founds a cluster that has no map yet.
     founding: bool,
@@ -151,23 +143,22 @@ impl DataDir {
         }
         let lock = lock(path)?;
         // Read again: another process may have written FORMAT before the lock was taken.
-        let found = read_format(path)?;
+        let found = recorded(path)?;
         let is_fresh = found.is_none();
-        let identity = match found {
+        let mut identity = match found {
             Some(identity) => identity,
-            None => Identity {
-                cluster: random_id()?,
-                node: NodeId(1),
-                object_store: object_store.into(),
-                s3_endpoint: s3_endpoint.map(Into::into),
-            },
+            None => Identity::new(random_id()?, NodeId(1), object_store.into(), s3_endpoint.map(Into::into)),
         };
+        if let Some(url) = moved_store(path, &identity) {
+            identity.set_store(url, None);
+        }
         let token = match read_token_file(&path.join(TOKEN))? {
             Some(token) => token,
             None => Secret(random_id()?),
         };
         let founding = is_fresh || path.join(FOUNDING).exists();
-        let dir = DataDir { path: path.to_path_buf(), identity, token, founding, is_fresh, created, _lock: lock };
+        let format = Arc::new(FormatFile::new(path, identity));
+        let dir = DataDir { path: path.to_path_buf(), format, token, founding, is_fresh, created, _lock: lock };
         dir.check_store(object_store, s3_endpoint)?;
         Ok(dir)
     }
@@ -179,7 +170,7 @@ impl DataDir {
 
     /// Gives a new directory the identity and token of a node that has joined a cluster.
     pub fn join(&mut self, identity: Identity, token: Secret) {
-        (self.identity, self.token, self.founding) = (identity, token, false);
+        (self.format, self.token, self.founding) = (Arc::new(FormatFile::new(&self.path, identity)), token, false);
     }
 
     /// Whether this node founds a cluster that has no map yet. Once false, it stays false.
@@ -197,13 +188,7 @@ impl DataDir {
 
     fn remove_founding(&self) -> Result<(), DataDirError> {
         let name = self.path.join(FOUNDING);
-        match fs::remove_file(&name) {
-            Ok(()) => {
-                File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(|e| io_error("sync", &self.path, e))
-            }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(e) => Err(io_error("remove", &name, e)),
-        }
+        small_file::remove(&name).map_err(|e| io_error("remove", &name, e))
     }
 
     /// The secret that a new node needs to join.
@@ -212,8 +197,13 @@ impl DataDir {
     }
 
     /// The cluster and node that the directory belongs to.
-    pub fn identity(&self) -> &Identity {
-        &self.identity
+    pub fn identity(&self) -> Identity {
+        self.format.identity()
+    }
+
+    /// The file FORMAT. It may be changed only after [`DataDir::persist`].
+    pub(super) fn format(&self) -> Arc<FormatFile> {
+        self.format.clone()
     }
 
     /// The state database's directory.
@@ -248,29 +238,19 @@ impl DataDir {
             self.write_token()?;
         }
         if !self.is_fresh {
-            if fs::read_to_string(self.path.join(FORMAT)).ok() != Some(self.identity.to_toml()) {
-                self.write_format()?;
-            }
+            self.format.update(|_| ())?;
             return self.make_private();
         }
         match self.founding {
             true => drop(File::create(self.path.join(FOUNDING)).map_err(|e| io_error("create", &self.path, e))?),
             false => self.remove_founding()?,
         }
-        self.write_format()?;
+        self.format.update(|_| ())?;
+        // The directory's own name must be durable too.
+        let synced = self.path.canonicalize().and_then(|path| small_file::sync_parent(&path));
+        synced.map_err(|e| io_error("sync", &self.path, e))?;
         self.is_fresh = false;
         self.make_private()
-    }
-
-    fn write_format(&self) -> Result<(), DataDirError> {
-        let part = self.path.join(FORMAT_PART);
-        let written = File::create(&part)
-            .and_then(|mut file| file.write_all(self.identity.to_toml().as_bytes()).and_then(|()| file.sync_all()))
-            .and_then(|()| fs::rename(&part, self.path.join(FORMAT)))
-            .and_then(|()| File::open(&self.path)?.sync_all())
-            // The directory's own name must be durable too.
-            .and_then(|()| self.path.canonicalize()?.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()));
-        written.map_err(|e| io_error("write", &part, e))
     }
 
     fn write_token(&self) -> Result<(), DataDirError> {
@@ -284,17 +264,17 @@ impl DataDir {
     }
 
     fn check_store(&self, object_store: &str, s3_endpoint: Option<&str>) -> Result<(), DataDirError> {
-        let name = |url: &str, endpoint: Option<&str>| match endpoint {
-            Some(endpoint) => format!("{url} at {endpoint}"),
-            None => url.to_string(),
-        };
         // Without a configured store, the recorded one or that of the joined cluster applies.
         if object_store.is_empty() {
             return Ok(());
         }
-        let recorded = name(&self.identity.object_store, self.identity.s3_endpoint.as_deref());
-        let configured = name(object_store, s3_endpoint);
+        let (identity, configured) = (self.identity(), store_name(object_store, s3_endpoint));
+        let recorded = identity.store_name();
         if recorded == configured {
+            return Ok(());
+        }
+        if identity.former_stores.contains(&configured) {
+            tracing::warn!(from = configured, to = recorded, "the object store has moved; the new one is used");
             return Ok(());
         }
         Err(DataDirError::OtherStore { path: self.path.clone(), recorded, configured })
@@ -314,9 +294,21 @@ impl Drop for DataDir {
     }
 }
 
-/// Reads a directory's identity without locking it. Returns `None` before the first start.
-pub fn recorded(path: &Path) -> Result<Option<Identity>, DataDirError> {
-    read_format(path)
+/// The URL of the folder `objects` beside a data directory, if `pando up` would use that folder.
+pub(super) fn own_store(path: &Path) -> Option<String> {
+    let path = path.canonicalize().ok().filter(|path| path.ends_with(META))?;
+    Some(format!("file://{}", path.with_file_name(OBJECTS).to_str()?))
+}
+
+/// The new URL of a store that has moved together with the data directory. A store that other
+/// nodes use too can only be moved for all of them.
+fn moved_store(path: &Path, identity: &Identity) -> Option<String> {
+    let was_beside =
+        identity.object_store.starts_with("file://") && Path::new(&identity.object_store).ends_with(OBJECTS);
+    let own =
+        own_store(path).filter(|_| was_beside && !identity.store_is_outside && !last_map::has_other_nodes(path))?;
+    let has_cluster = Path::new(own.strip_prefix("file://")?).join(&identity.cluster).is_dir();
+    (has_cluster && own != identity.object_store).then_some(own)
 }
 
 enum DirContent {
@@ -332,7 +324,7 @@ fn inspect(path: &Path) -> Result<DirContent, DataDirError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(DirContent::Nothing),
         Err(error) => return Err(io_error("read", path, error)),
     };
-    if read_format(path)?.is_some() {
+    if recorded(path)?.is_some() {
         return Ok(DirContent::Format);
     }
     for entry in entries {
@@ -359,24 +351,6 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
     }
 }
 
-fn read_format(path: &Path) -> Result<Option<Identity>, DataDirError> {
-    let name = path.join(FORMAT);
-    let text = match fs::read_to_string(&name) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io_error("read", &name, error)),
-    };
-    let damaged = |why: String| DataDirError::Damaged { path: name.clone(), why };
-    // Check the version first: other versions may have other keys.
-    let table: toml::Table = text.parse().map_err(|e: toml::de::Error| damaged(e.message().into()))?;
-    match table.get("format").and_then(toml::Value::as_integer) {
-        Some(version) if (i64::from(FORMAT_VERSION_MIN)..=i64::from(FORMAT_VERSION)).contains(&version) => {}
-        Some(found) => return Err(DataDirError::Version { path: path.to_path_buf(), found }),
-        None => return Err(damaged("no format version".into())),
-    }
-    Format::deserialize(table).map(|f| Some(f.into())).map_err(|e| damaged(e.message().into()))
-}
-
 /// Reads a token file. Warns if other users have access to it.
 pub fn read_token_file(name: &Path) -> Result<Option<Secret>, DataDirError> {
     let token = token_file::read(name).map_err(|error| token_error(name, error))?;
@@ -396,42 +370,8 @@ fn token_error(name: &Path, error: io::Error) -> DataDirError {
     }
 }
 
-/// The keys of the file FORMAT.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Format {
-    #[serde(rename = "format")]
-    _format: u32,
-    cluster: String,
-    node: u64,
-    object_store: String,
-    s3_endpoint: Option<String>,
-}
-
-impl From<Format> for Identity {
-    fn from(f: Format) -> Identity {
-        Identity { cluster: f.cluster, node: NodeId(f.node), object_store: f.object_store, s3_endpoint: f.s3_endpoint }
-    }
-}
-
-impl Identity {
-    fn to_toml(&self) -> String {
-        let quoted = |text: &str| toml::Value::String(text.into()).to_string();
-        let mut text = format!(
-            "format = {FORMAT_VERSION}\ncluster = {}\nnode = {}\nobject_store = {}\n",
-            quoted(&self.cluster),
-            self.node,
-            quoted(&self.object_store)
-        );
-        if let Some(endpoint) = &self.s3_endpoint {
-            text.push_str(&format!("s3_endpoint = {}\n", quoted(endpoint)));
-        }
-        text
-    }
-}
-
 /// 128 random bits in hexadecimal.
-fn random_id() -> Result<String, DataDirError> {
+pub(super) fn random_id() -> Result<String, DataDirError> {
     let mut bytes = [0; 16];
     let source = Path::new("/dev/urandom");
     File::open(source).and_then(|mut f| f.read_exact(&mut bytes)).map_err(|e| io_error("read", source, e))?;
@@ -450,6 +390,7 @@ pub(crate) fn io_error(action: &'static str, path: &Path, source: io::Error) -> 
 mod tests {
     use super::*;
 
+    const FORMAT: &str = super::super::format_file::NAME;
     const STORE: &str = "file:///objects";
 
     fn open(path: &Path) -> Result<DataDir, DataDirError> {
@@ -470,11 +411,11 @@ mod tests {
         let path = dir.path().join("a/b");
         let mut first = open(&path).unwrap();
         first.persist().unwrap();
-        let identity = first.identity().clone();
+        let identity = first.identity();
         assert_eq!(identity.cluster.len(), 32);
         assert!(matches!(open(&path), Err(DataDirError::InUse { .. })));
         drop(first);
-        assert_eq!(open(&path).unwrap().identity(), &identity);
+        assert_eq!(open(&path).unwrap().identity(), identity);
         let mut other = open(&dir.path().join("c")).unwrap();
         other.persist().unwrap();
         assert_ne!(other.identity().cluster, identity.cluster);
@@ -518,7 +459,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let text = |format: &str| format!("format = {format}\ncluster = \"c\"\nnode = 1\nobject_store = \"{STORE}\"\n");
         for (file, content, expected) in [
-            (FORMAT, text("1"), "has format version 1, this program reads versions 3 to 4"),
+            (FORMAT, text("1"), "has format 1, which no release reads"),
+            (FORMAT, text("99"), "needs a later Pando"),
+            (FORMAT, text("5"), "is damaged (its level does not fit"),
             (FORMAT, text("3") + "more = 1\n", "is damaged (unknown field"),
             (FORMAT, text("3").replace("node = 1\n", ""), "is damaged (missing field"),
             (FORMAT, String::new(), "is damaged (no format version"),
@@ -551,20 +494,22 @@ mod tests {
         DataDir::open(dir.path(), "s3://b", Some("http://h:1")).unwrap();
     }
 
-    /// The text is a stored format and must not change.
     #[test]
-    fn format_file_matches_golden_text() {
-        let identity = Identity {
-            cluster: "00ff".into(),
-            node: NodeId(1),
-            object_store: "s3://b/p".into(),
-            s3_endpoint: Some("http://h".into()),
-        };
-        let golden =
-            "format = 4\ncluster = \"00ff\"\nnode = 1\nobject_store = \"s3://b/p\"\ns3_endpoint = \"http://h\"\n";
-        assert_eq!(identity.to_toml(), golden);
+    fn directory_that_has_separate_store_with_its_store_uses_the_store_beside_it() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FORMAT), golden).unwrap();
-        assert_eq!(read_format(dir.path()).unwrap(), Some(identity));
+        let [old, new] = ["old", "new"].map(|name| dir.path().canonicalize().unwrap().join(name));
+        let url = |top: &Path| format!("file://{}/objects", top.display());
+        let mut first = DataDir::open(&old.join(META), &url(&old), None).unwrap();
+        first.persist().unwrap();
+        let cluster = first.identity().cluster;
+        drop(first);
+        fs::rename(&old, &new).unwrap();
+        let store = || DataDir::open(&new.join(META), &url(&old), None).unwrap().identity().object_store;
+        assert_eq!(store(), url(&old), "the store has not come along");
+        fs::create_dir_all(new.join(OBJECTS).join(cluster)).unwrap();
+        assert_eq!(store(), url(&new));
+        let format = FormatFile::new(&new.join(META), recorded(&new.join(META)).unwrap().unwrap());
+        format.update(|identity| identity.store_is_outside = true).unwrap();
+        assert_eq!(store(), url(&old), "the folder beside it is an outdated copy");
     }
 }

@@ -6,7 +6,7 @@ use pando_engine::KvError;
 use pando_raft::RaftError;
 use pando_rpc::{RpcError, TlsError};
 use pando_segments::SegmentError;
-use pando_types::FsError;
+use pando_types::{FsError, NodeId};
 
 use super::config::ConfigError;
 use super::data_dir::DataDirError;
@@ -75,6 +75,30 @@ pub enum ServerError {
         data: PathBuf,
         /// The space that a start may need.
         mebibytes: u64,
+    },
+    /// Another copy of the data directory has used the object store since this one last did.
+    #[error(
+        "{data} is an outdated copy: another data directory of node {node} has used the object store since; start \
+         that one, or, if it is lost, create the file {data}/TAKE_OVER and start again"
+    )]
+    OutdatedCopy {
+        /// The data directory.
+        data: PathBuf,
+        /// Its node.
+        node: NodeId,
+    },
+    /// Another copy of the data directory is in use.
+    #[error(
+        "{data} is a copy: node {node} already runs at {address} with the same object store; stop that server, \
+         and copy its directory again"
+    )]
+    OriginalRuns {
+        /// The data directory.
+        data: PathBuf,
+        /// Its node.
+        node: NodeId,
+        /// The address of the running server.
+        address: String,
     },
     /// The cluster refused this node, or could not be reached.
     #[error("cannot join the cluster: {0}")]

@@ -43,7 +43,7 @@ impl Client {
         let request = FindBlocker { inode, wanted: lock, wait: true, detect: true };
         let (cluster, epoch, generation) = (ClusterTag::UNKNOWN, self.epoch, Generation::FIRST);
         let message =
-            RequestMessage { cluster, epoch, generation, session: self.session, user: None, request: request.into() };
+            RequestMessage { cluster, epoch, generation, session: self.session, ..RequestMessage::unrouted(request) };
         match self.pool.call(&self.address, &message, Duration::from_secs(20)).await.unwrap().result {
             Ok(Response::Blocker(blocker)) => Ok(blocker),
             Err(error) => Err(error.errno),

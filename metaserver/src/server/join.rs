@@ -10,8 +10,8 @@ use std::time::Duration;
 use pando_engine::read;
 use pando_rpc::Pool;
 use pando_types::request::{Join, MountInfo, ReadMountInfo, ReadShardMap};
-use pando_types::shard_map::{ClusterTag, Labels, ShardMap};
-use pando_types::{ErrorKind, FsError, NodeId, ShardId};
+use pando_types::shard_map::{Labels, ShardMap};
+use pando_types::{ErrorKind, FeatureLevel, FsError, NodeId, Release, ShardId};
 use tracing::{error, warn};
 
 use super::config::Config;
@@ -55,28 +55,27 @@ pub(crate) async fn mount_info(pool: &Pool, config: &Config) -> Result<MountInfo
     answer.map_err(|e| ServerError::Join(e.detail))
 }
 
-/// Joins the cluster, and gives `directory` the identity that the cluster assigns.
+/// Joins the cluster, and gives `directory` the identity that the cluster assigns, with the store
+/// that this node has opened.
 pub(crate) async fn join(
     pool: &Pool,
     config: &Config,
     directory: &mut DataDir,
     address: &str,
+    store: &MountInfo,
 ) -> Result<ShardMap, ServerError> {
     let file = config.token_file.as_deref().ok_or_else(|| ServerError::Join("no token file is given".into()))?;
     let token = read_token_file(file)?
         .ok_or_else(|| ServerError::Join(format!("{} holds no token; `pando node token` prints it", file.display())))?;
     let (labels, object_store) = (config.labels.clone(), config.object_store.clone());
     let address = address.to_owned();
-    let request = Join { token: token.clone(), node: None, address, labels, object_store };
+    let request =
+        Join { token: token.clone(), node: None, address, labels, object_store, level_max: FeatureLevel::NEWEST };
     let answer = ask_leader(pool, &config.join, request, JOIN_TIMEOUT).await;
     let joined = answer.map_err(|e| ServerError::Join(e.detail))?;
-    let identity = Identity {
-        cluster: joined.mount.cluster,
-        node: joined.node,
-        object_store: joined.mount.object_store,
-        s3_endpoint: joined.mount.s3_endpoint,
-    };
-    directory.join(identity, token);
+    let MountInfo { object_store, s3_endpoint, store_moves, .. } = store.clone();
+    let identity = Identity::new(joined.mount.cluster, joined.node, object_store, s3_endpoint);
+    directory.join(Identity { level: joined.level, store_moves, ..identity }, token);
     Ok(joined.map)
 }
 
@@ -90,7 +89,7 @@ pub(super) async fn start_replicas(node: &LocalNode, membership: &NodeMembership
     }
     node.start_split_shards().await?;
     if held.is_empty() && membership.founding {
-        node.start_replica(ShardId(0)).await?.found(FOUNDER, &membership.address).await?;
+        node.start_replica(ShardId(0)).await?.found(FOUNDER, &membership.address, cluster.level.present()).await?;
     }
     if let Some(root) = node.replica(ShardId(0)).filter(|root| root.is_alone()) {
         return register_alone(node, &root, membership).await;
@@ -116,12 +115,12 @@ async fn register_alone(node: &LocalNode, root: &Replica, membership: &NodeMembe
     root.wait_leader().await?;
     // The map is also missing in an old data directory, and after an interrupted founding.
     if root.read(|view| read::shard_map(view)).await?.is_some() {
-        membership::join(node, rejoin_request(node, &membership.address, &membership.labels)).await?;
+        membership::join(node, Release::CURRENT, rejoin_request(node, &membership.address, &membership.labels)).await?;
         return Ok(());
     }
     let mut map = ShardMap::single(FOUNDER, membership.address.clone());
     map.replicas = membership.replicas;
-    map.cluster = ClusterTag::of(node.cluster.id());
+    map.cluster = node.cluster.tag;
     map.nodes[0].labels = membership.labels.clone();
     match set_map(root, map).await? {
         true => Ok(()),
@@ -132,7 +131,14 @@ async fn register_alone(node: &LocalNode, root: &Replica, membership: &NodeMembe
 fn rejoin_request(node: &LocalNode, address: &str, labels: &Labels) -> Join {
     let cluster = &node.cluster;
     let (token, node) = (cluster.token.clone(), Some(cluster.node));
-    Join { token, node, address: address.to_owned(), labels: labels.clone(), object_store: String::new() }
+    Join {
+        token,
+        node,
+        address: address.to_owned(),
+        labels: labels.clone(),
+        object_store: String::new(),
+        level_max: cluster.level.max(),
+    }
 }
 
 /// Keeps this node's address and labels current in the map. Runs until it is dropped.

@@ -7,17 +7,17 @@
 //! FNV-1a of the rest u64 BE | `types::codec` of the map
 //! ```
 
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
-use pando_types::codec;
 use pando_types::hash::fnv1a;
 use pando_types::shard_map::ShardMap;
+use pando_types::{FeatureLevel, Format, codec};
 use tracing::warn;
 
+use super::small_file;
 use crate::cluster::Cluster;
 use crate::tasks::run_blocking;
 
@@ -29,26 +29,27 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) fn read(data: &Path) -> Option<ShardMap> {
     let bytes = fs::read(data.join(NAME)).ok()?;
     let (checksum, map) = bytes.split_first_chunk()?;
-    (*checksum == fnv1a(map).to_be_bytes()).then(|| codec::decode(map).ok()).flatten()
+    (*checksum == fnv1a(map).to_be_bytes()).then(|| codec::decode(Format::MapFile, map).ok()).flatten()
+}
+
+/// Whether the cluster is known to have several nodes.
+pub(super) fn has_other_nodes(data: &Path) -> bool {
+    read(data).is_some_and(|map| map.nodes.len() > 1)
 }
 
 /// Replaces the file atomically and durably.
-pub(super) fn write(data: &Path, map: &ShardMap) -> io::Result<()> {
+pub(super) fn write(data: &Path, map: &ShardMap, level: FeatureLevel) -> io::Result<()> {
     if read(data).as_ref() == Some(map) {
         return Ok(());
     }
-    let (bytes, part) = (codec::encode(map), data.join(NAME).with_extension("part"));
-    let mut file = File::create(&part)?;
-    file.write_all(&[&fnv1a(&bytes).to_be_bytes()[..], &bytes].concat())?;
-    file.sync_all()?;
-    fs::rename(part, data.join(NAME))?;
-    File::open(data)?.sync_all()
+    let bytes = codec::encode(Format::MapFile.at(level), map);
+    small_file::replace(&data.join(NAME), &[&fnv1a(&bytes).to_be_bytes()[..], &bytes].concat())
 }
 
 /// Writes the node's map, if it has one. Returns false if the write failed.
 pub(super) fn save(data: &Path, cluster: &Cluster) -> bool {
     let Ok(map) = cluster.map() else { return true };
-    let written = run_blocking(|| write(data, &map));
+    let written = run_blocking(|| write(data, &map, cluster.level.present()));
     written.inspect_err(|error| warn!(%error, "the shard map cannot be saved in the data directory")).is_ok()
 }
 
@@ -71,9 +72,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn every_version_is_read_and_written_again() {
+        for version in Format::MapFile.versions() {
+            let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            fs::write(from.path().join(NAME), version.golden).unwrap();
+            write(to.path(), &read(from.path()).unwrap(), version.level).unwrap();
+            assert_eq!(fs::read(to.path().join(NAME)).unwrap(), version.golden);
+        }
+    }
+
+    #[test]
     fn damaged_map_file_is_ignored() {
         let (dir, map) = (tempfile::tempdir().unwrap(), ShardMap::single(NodeId(1), "h:1".into()));
-        write(dir.path(), &map).unwrap();
+        write(dir.path(), &map, FeatureLevel::NEWEST).unwrap();
         assert_eq!(read(dir.path()), Some(map));
         let whole = fs::read(dir.path().join(NAME)).unwrap();
         for at in 0..whole.len() {

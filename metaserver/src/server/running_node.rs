@@ -10,9 +10,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pando_engine::kv::any::AnyKv;
 use pando_raft::Host;
-use pando_segments::Store;
 use pando_types::NodeId;
-use pando_types::request::{MountInfo, Secret};
+use pando_types::request::Secret;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
@@ -21,6 +20,8 @@ use super::error::ServerError;
 use super::join::{self, NodeMembership};
 use crate::cluster::Cluster;
 use crate::cluster::clock::Clock;
+use crate::cluster::level::NodeLevel;
+use crate::cluster::store::NodeStore;
 use crate::collect::Collectors;
 use crate::cross_shard::{fragments, outcome, schedules, snapshots};
 use crate::node::disk_space::DiskSpace;
@@ -41,16 +42,16 @@ const FAILURE_POLL: Duration = Duration::from_millis(500);
 pub struct NodeParts {
     /// The node's id.
     pub node: NodeId,
-    /// The cluster's id and the location of its object store.
-    pub mount: MountInfo,
+    /// The cluster's feature level.
+    pub level: Arc<NodeLevel>,
     /// The secret that a new node needs to join.
     pub token: Secret,
     /// The state database.
     pub kv: Arc<AnyKv>,
     /// The Raft log and groups.
     pub host: Host,
-    /// The object store.
-    pub store: Store,
+    /// The object store, with the cluster's id.
+    pub store: Arc<NodeStore>,
     /// The connection to the other nodes.
     pub transport: Arc<dyn Transport>,
     /// The clock with which changes are stamped.
@@ -74,14 +75,14 @@ impl RunningNode {
     /// Starts the node's replicas. Requests are answered only after [`RunningNode::serve`].
     pub fn start(parts: NodeParts, membership: NodeMembership) -> BoxFuture<'static, Result<RunningNode, ServerError>> {
         Box::pin(async move {
-            let NodeParts { node, mount, token, kv, host, store, transport, clock, session_ttl, trim_rate, disk_space } =
+            let NodeParts { node, level, token, kv, host, store, transport, clock, session_ttl, trim_rate, disk_space } =
                 parts;
-            let cluster = Arc::new(Cluster::new(node, mount, token, clock));
+            let cluster = Arc::new(Cluster::new(node, level, store.clone(), token, clock));
             if let Some(map) = membership.joined.clone() {
                 cluster.adopt(map);
             }
             let peers = Arc::new(PeerClient::new(cluster.clone(), transport));
-            let collectors = Arc::new(Collectors::new(peers.clone(), store.clone(), trim_rate));
+            let collectors = Arc::new(Collectors::new(peers.clone(), store, trim_rate));
             let running = RunningReplicas::new(replica_tasks(collectors.clone(), session_ttl));
             let (loads, nodes_low_on_space) = (watch::Sender::default(), watch::Sender::default());
             let node = Arc::new(LocalNode {
@@ -89,7 +90,6 @@ impl RunningNode {
                 peers,
                 host,
                 kv,
-                store,
                 running,
                 loads,
                 nodes_low_on_space,

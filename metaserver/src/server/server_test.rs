@@ -16,8 +16,8 @@ use pando_types::request::{
 };
 use pando_types::shard_map::ClusterTag;
 use pando_types::{
-    Attr, Command, Envelope, Errno, ErrorKind, Extent, FileName, FsError, Generation, InodeId, MapEpoch, OpId, Reply,
-    SegmentId, SessionId, ShardId, SlotId,
+    Attr, Command, Envelope, Errno, ErrorKind, Extent, FeatureLevel, FileName, FsError, Generation, InodeId, MapEpoch,
+    OpId, Reply, SegmentId, SessionId, ShardId, SlotId,
 };
 
 use super::*;
@@ -79,7 +79,7 @@ impl Client {
             Ok(Response::ShardMap(map)) => client.epoch = map.epoch,
             other => panic!("{other:?}"),
         }
-        match client.ask(OpenSession { client_key: 0 }).await {
+        match client.ask(OpenSession { client_key: 0, store_moves: None }).await {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
@@ -93,6 +93,7 @@ impl Client {
     async fn ask_by(&self, epoch: MapEpoch, request: impl Into<Request>) -> Result<Response, FsError> {
         let cluster = ClusterTag::UNKNOWN;
         let message = RequestMessage {
+            level: FeatureLevel::FIRST,
             cluster,
             epoch,
             generation: Generation::FIRST,
@@ -159,7 +160,7 @@ impl Client {
     /// The store as a mount opens it.
     async fn store(&self) -> Store {
         let Ok(Response::Mount(mount)) = self.ask(ReadMountInfo).await else { panic!("no mount info") };
-        store::open(mount, false).await.unwrap().0
+        crate::cluster::store::open(mount, false).await.unwrap().0
     }
 
     async fn put_segment(&self, store: &Store, sequence: u64) -> SegmentId {

@@ -11,9 +11,9 @@ use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::rocks::{MEMTABLE_BYTES_MAX, RocksKv};
 use pando_raft::{Host, RaftError, RaftOptions};
 use pando_rpc::Pool;
-use pando_segments::{Disk, Store};
+use pando_segments::Disk;
 use pando_types::NodeId;
-use pando_types::request::{MountInfo, Secret};
+use pando_types::request::Secret;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -23,8 +23,10 @@ use super::error::ServerError;
 use super::join::NodeMembership;
 use super::reserve::Reserve;
 use super::running_node::{NodeParts, RunningNode};
+use super::store::StoreUse;
 use super::{availability, damage, last_map, removal};
 use crate::cluster::clock::Clock;
+use crate::cluster::level::NodeLevel;
 use crate::node::disk_space::DiskSpace;
 use crate::service::Service;
 use crate::tasks::{Tasks, run_blocking};
@@ -48,9 +50,10 @@ pub(super) struct Storage {
     pub(super) state: PathBuf,
     pub(super) log: PathBuf,
     pub(super) node: NodeId,
-    pub(super) mount: MountInfo,
+    pub(super) cluster: String,
+    pub(super) level: Arc<NodeLevel>,
     pub(super) token: Secret,
-    pub(super) store: Store,
+    pub(super) store_use: StoreUse,
     pub(super) pool: Arc<Pool>,
     pub(super) session_ttl: Duration,
     pub(super) service: Arc<Service>,
@@ -84,11 +87,11 @@ impl Storage {
         let (kv, host) = (self.open_state()?, self.open_log(false)?);
         let parts = NodeParts {
             node: self.node,
-            mount: self.mount.clone(),
+            level: self.level.clone(),
             token: self.token.clone(),
             kv,
             host,
-            store: self.store.clone(),
+            store: self.store_use.store.clone(),
             transport: self.pool.clone(),
             clock: Clock::system(),
             session_ttl: self.session_ttl,
@@ -127,7 +130,16 @@ impl Storage {
         loop {
             let started = Instant::now();
             let failure = tokio::select! {
-                () = stop.cancelled() => return running.shutdown().await,
+                () = stop.cancelled() => {
+                    running.shutdown().await?;
+                    self.store_use.release().await;
+                    return Ok(());
+                }
+                why = self.store_use.until_taken(&running.node) => {
+                    error!("this node stops serving: {why}");
+                    self.service.refuse(why);
+                    return running.shutdown().await;
+                }
                 failure = self.until_failed(&running) => failure,
             };
             error!(

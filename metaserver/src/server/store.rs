@@ -1,65 +1,185 @@
-//! Opens the object store at a server's start, and makes sure that it is the cluster's.
+//! Opens the cluster's object store at a server's start, and follows the store when it moves.
 //!
 //! The file BUCKET in the data directory says that the bucket has its identity object, and holds
 //! the endpoint at which it was last found. Without the file, the configured bucket is trusted.
+//! Invariant: a node uses the store only while its directory owns it (`ownership.rs`).
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::File;
+use std::io;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
-use pando_segments::{Environment, SegmentError, Store, StoreConfig};
+use pando_rpc::Pool;
+use pando_segments::SegmentError;
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use pando_types::request::MountInfo;
-use tracing::warn;
+use pando_types::shard_map::{ClusterTag, MovedStore, ShardMap};
+use tokio::time::{Instant, timeout};
+use tracing::{error, warn};
 
-use super::data_dir::{DataDirError, Identity, io_error};
+use super::config::Config;
+use super::data_dir::{self, DataDir, DataDirError, Identity, io_error};
+use super::error::ServerError;
+use super::format_file::FormatFile;
+use super::ownership::Ownership;
+use super::{join, last_map, small_file};
+use crate::cluster::store::{NodeStore, open};
+use crate::node::LocalNode;
+use crate::tasks::run_blocking;
 
 const NAME: &str = "BUCKET";
+/// The pause between two attempts to open a missing store.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the mark of ownership is renewed while the state changes.
+const RENEW_INTERVAL: Duration = Duration::from_secs(60);
+/// A store that does not answer delays a shutdown by this time at most.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A server's use of the object store.
+pub(super) struct StoreUse {
+    pub store: Arc<NodeStore>,
+    format: Arc<FormatFile>,
+    ownership: Ownership,
+}
+
+impl StoreUse {
+    /// Opens the store, lets a new node join, and persists the directory. Returns the map of a node
+    /// that has joined.
+    pub async fn start(
+        config: &Config,
+        directory: &mut DataDir,
+        pool: &Pool,
+        address: &str,
+    ) -> Result<(StoreUse, Option<ShardMap>), ServerError> {
+        let (data, is_fresh) = (&config.data, directory.is_fresh());
+        let (info, opened, joined) = if is_fresh && !config.join.is_empty() {
+            // Open the store first: a node that cannot reach it must not join.
+            let (store, info) = open(join::mount_info(pool, config).await?, false).await?;
+            let joined = join::join(pool, config, directory, address, &info).await?;
+            (info, Ok(store), Some(joined))
+        } else {
+            let recorded = recorded(data, directory.identity())?;
+            match open(recorded.clone(), directory.is_founding()).await {
+                Ok((store, info)) => (info, Ok(store), None),
+                Err(error) if may_start_without(config, &error) => (recorded, Err(error.to_string()), None),
+                Err(error) => return Err(error.into()),
+            }
+        };
+        let (node, cluster) = (directory.identity().node, ClusterTag::of(&info.cluster));
+        let ownership = Ownership { data: data.clone(), node, cluster, address: address.to_owned() };
+        // A new directory gets FORMAT before any other file. An old one stays as it is if refused.
+        if is_fresh {
+            directory.persist()?;
+        }
+        match &opened {
+            Ok(store) if is_fresh => ownership.take(store).await?,
+            Ok(store) => {
+                ownership.refuse_running_original(store, &info.object_store, pool).await?;
+                ownership.claim(store).await?;
+            }
+            Err(why) => error!("{why}; the server starts without the store, so that it can be told of a move"),
+        }
+        directory.persist()?;
+        record(data, &info)?;
+        Ok((StoreUse { store: Arc::new(NodeStore::new(info, opened)), format: directory.format(), ownership }, joined))
+    }
+
+    /// Follows moves, opens a missing store, and renews the mark. Returns a sentence when a copy of
+    /// the data directory has taken the store.
+    pub async fn until_taken(&self, node: &LocalNode) -> String {
+        let applied = || node.replicas().iter().map(|replica| replica.group.applied_index()).sum::<u64>();
+        let (mut changes, mut renewed) = (node.cluster.changes(), (Instant::now(), applied()));
+        loop {
+            let moved = node.cluster.map().ok().and_then(|map| map.store.clone());
+            if let Err(error) = moved.map_or(Ok(()), |moved| run_blocking(|| self.follow(*moved))) {
+                warn!(%error, "cannot record the new object store yet");
+            }
+            let result = match self.store.opened() {
+                Err(_) => self.reopen().await,
+                Ok(store) if renewed.0.elapsed() >= RENEW_INTERVAL && renewed.1 != applied() => {
+                    renewed = (Instant::now(), applied());
+                    self.ownership.renew(&store, true).await
+                }
+                Ok(_) => Ok(()),
+            };
+            match result {
+                Err(error @ ServerError::OutdatedCopy { .. }) => {
+                    self.store.replace(self.store.info(), Err(error.to_string()));
+                    return error.to_string();
+                }
+                Err(error) if self.store.opened().is_err() => {
+                    self.store.replace(self.store.info(), Err(error.to_string()))
+                }
+                Err(error) => warn!(%error, "cannot renew this node's mark in the object store"),
+                Ok(()) => {}
+            }
+            let _ = timeout(RETRY_INTERVAL, changes.changed()).await;
+        }
+    }
+
+    /// Renews the mark after the node has stopped, so that copies of the running node are outdated.
+    pub async fn release(&self) {
+        let Ok(store) = self.store.opened() else { return };
+        if !matches!(timeout(RELEASE_TIME_MAX, self.ownership.renew(&store, false)).await, Ok(Ok(()))) {
+            warn!("cannot renew this node's mark in the object store");
+        }
+    }
+
+    /// Records the store that the map names, if it is newer than the recorded one.
+    fn follow(&self, moved: MovedStore) -> Result<(), DataDirError> {
+        if moved.moves <= self.store.info().store_moves {
+            return Ok(());
+        }
+        let (data, name) = (&self.ownership.data, self.ownership.data.join(NAME));
+        small_file::remove(&name).map_err(|error| io_error("remove", &name, error))?;
+        self.format.update(|identity| {
+            identity.store_is_outside = data_dir::own_store(data).as_ref() != Some(&moved.url);
+            identity.store_moves = moved.moves;
+            identity.set_store(moved.url, moved.s3_endpoint);
+        })?;
+        self.store.replace(recorded(data, self.format.identity())?, Err("it is being opened after a move".into()));
+        Ok(())
+    }
+
+    async fn reopen(&self) -> Result<(), ServerError> {
+        let (store, info) = open(self.store.info(), false).await?;
+        self.ownership.renew(&store, true).await?;
+        run_blocking(|| record(&self.ownership.data, &info))?;
+        warn!(store = info.object_store, "the object store is in use");
+        self.store.replace(info, Ok(store));
+        Ok(())
+    }
+}
+
+/// A store that cannot be found may have moved. The nodes of a cluster must run to agree on the new
+/// one; a single node is started for that purpose.
+fn may_start_without(config: &Config, error: &SegmentError) -> bool {
+    use SegmentError::{NoBucket, NoDirectory, OtherBucket, OtherDirectory, Unreachable};
+    let is_absent = matches!(
+        error,
+        NoDirectory { .. } | OtherDirectory { .. } | NoBucket { .. } | OtherBucket { .. } | Unreachable { .. }
+    );
+    config.store_is_optional || (is_absent && last_map::has_other_nodes(&config.data))
+}
 
 /// Reads the description of the store from the data directory.
-pub(super) fn recorded(data: &Path, identity: &Identity) -> Result<MountInfo, DataDirError> {
-    let Identity { object_store, s3_endpoint, cluster, .. } = identity.clone();
+fn recorded(data: &Path, identity: Identity) -> Result<MountInfo, DataDirError> {
+    let Identity { object_store, s3_endpoint, cluster, store_moves, .. } = identity;
     let endpoint = read(data)?;
     let has_identity = endpoint.is_some();
     let server_endpoint = endpoint.filter(|endpoint| !endpoint.is_empty());
-    Ok(MountInfo { object_store, s3_endpoint, cluster, server_endpoint, has_identity })
+    Ok(MountInfo { object_store, s3_endpoint, cluster, server_endpoint, has_identity, store_moves })
 }
 
-/// Opens and checks the store; returns it with the description that mounts get.
-pub(super) async fn open(mut mount: MountInfo, is_founding: bool) -> Result<(Store, MountInfo), SegmentError> {
-    let config = StoreConfig::from(&mount);
-    let environment = Environment::of_process().with_default_endpoint(mount.server_endpoint.take());
-    // Only the founder creates folders. Later, a missing folder may mean an unmounted disk.
-    let store = match is_founding {
-        true => Store::open_in(&config, environment).await?,
-        false => Store::find_in(&config, environment).await?,
-    };
-    let is_written = |result: Result<(), SegmentError>| match result {
-        Err(error @ SegmentError::Full { .. }) if !is_founding => {
-            warn!(%error, "files can only be read and deleted");
-            Ok(false)
-        }
-        result => result.map(|()| true),
-    };
-    is_written(store.check().await)?;
-    mount.has_identity = store.is_bucket() && is_written(store.claim(mount.has_identity).await)?;
-    mount.server_endpoint = store.endpoint().map(Into::into);
-    Ok((store, mount))
-}
-
-/// Records the endpoint at which [`open`] found the bucket.
-pub(super) fn record(data: &Path, mount: &MountInfo) -> Result<(), DataDirError> {
-    let endpoint = mount.server_endpoint.as_deref().unwrap_or_default();
-    if !mount.has_identity || read(data)?.as_deref() == Some(endpoint) {
+/// Records the endpoint at which the bucket was found.
+fn record(data: &Path, info: &MountInfo) -> Result<(), DataDirError> {
+    let (name, endpoint) = (data.join(NAME), info.server_endpoint.as_deref().unwrap_or_default());
+    if !info.has_identity || read(data)?.as_deref() == Some(endpoint) {
         return Ok(());
     }
-    let part = data.join(NAME).with_extension("part");
-    File::create(&part)
-        .and_then(|mut file| writeln!(file, "{endpoint}").and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&part, data.join(NAME)))
-        .and_then(|()| File::open(data)?.sync_all())
-        .map_err(|error| io_error("write", &part, error))
+    small_file::replace(&name, format!("{endpoint}\n").as_bytes()).map_err(|error| io_error("write", &name, error))
 }
 
 fn read(data: &Path) -> Result<Option<String>, DataDirError> {

@@ -1,4 +1,4 @@
-//! The requests of administrators: checks, garbage collection, and changes of nodes and shards.
+//! The requests of administrators: checks, garbage collection, and changes of the cluster.
 
 use std::future::ready;
 
@@ -10,6 +10,7 @@ use crate::cross_shard::fragments;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::status::compare;
+use crate::{store_move, upgrade};
 
 /// How long a client should wait while the same long operation runs for another client.
 const BUSY_WAIT_MS: u64 = 500;
@@ -31,6 +32,8 @@ pub(super) async fn dispatch(
         ClusterRequest::MoveReplica(request) => {
             answer(request, |r| shards::move_replica(node, r.shard, r.from, r.to)).await
         }
+        ClusterRequest::RaiseLevel(request) => answer(request, |_| upgrade::raise_level(node)).await,
+        ClusterRequest::MoveStore(request) => answer(request, |r| store_move::run(node, r)).await,
         ClusterRequest::FragmentDirectory(request) => {
             answer(request, |r| ready(fragments::request(node, r.directory))).await
         }

@@ -37,7 +37,7 @@ pub(super) async fn dispatch(
         FileRequest::JoinSession(request) => answer(request, |r| session::join(node, caller, r)).await,
         FileRequest::KeepAlive(request) => answer(request, |r| session::keep_alive(node, epoch, r)).await,
         FileRequest::CloseSession(request) => answer(request, |r| session::close(node, r)).await,
-        FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, epoch, r)).await,
+        FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, caller, epoch, r)).await,
 
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
         FileRequest::ReadTotals(request) => {
@@ -61,6 +61,7 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     let (leader, may_cross) = (node.route_all(epoch, facts.home.iter())?, facts.may_cross);
     leader.clients.renew(envelope.op.session);
     admission::admit_change(node, &leader, caller, &facts, is_retry)?;
+    envelope.command = envelope.command.at_level(node.cluster.level.present());
     if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {
         leader.hot_directories.count_create(create.parent, envelope.op.session);
         if !is_retry && leader.is_name_taken(envelope.op, create).await? {

@@ -45,6 +45,7 @@ impl Service {
         let node = self.node();
         page.number("server_serving", "1 if log and state are open", node.is_ok().into());
         let Ok(node) = node else { return };
+        page.number("server_feature_level", "The cluster's feature level", node.cluster.level.present().0.into());
         let replicas = node.replica_statuses();
         let count = |is: &dyn Fn(&ReplicaStatus) -> bool| replicas.iter().filter(|replica| is(replica)).count() as u64;
         page.number("server_replicas", "Replicas on this node", replicas.len() as u64);
@@ -70,6 +71,7 @@ impl Service {
     pub fn check_ready(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move {
             let node = self.node()?;
+            node.cluster.level.check()?;
             let (map, own_id) = (node.cluster.map()?, node.id());
             if map.node(own_id).is_none() {
                 return Err(FsError::unavailable("this node is not a member of the cluster"));

@@ -5,6 +5,7 @@ use std::future::ready;
 use bytes::Bytes;
 use pando_engine::keys::slots::Slots;
 use pando_raft::PeerError;
+use pando_types::caller::Caller;
 use pando_types::command::SentBy;
 use pando_types::comparison::DigestProgress;
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
@@ -17,11 +18,12 @@ use crate::cross_shard::outcome;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::status::node_report;
+use crate::store_move;
 
-pub(super) async fn dispatch(node: &LocalNode, request: PeerRequest) -> Result<Response, FsError> {
+pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerRequest) -> Result<Response, FsError> {
     match request {
         PeerRequest::RaftMessage(request) => answer(request, |r| raft(node, r.shard, r.message)).await,
-        PeerRequest::Join(request) => answer(request, |r| membership::join(node, r)).await,
+        PeerRequest::Join(request) => answer(request, |r| membership::join(node, caller.release, r)).await,
         PeerRequest::StartReplica(request) => {
             answer(request, |r| node.add_replica(r.shard, Slots::of(r.slots), r.voter)).await
         }
@@ -36,6 +38,7 @@ pub(super) async fn dispatch(node: &LocalNode, request: PeerRequest) -> Result<R
         PeerRequest::ReadNodeReport(request) => {
             answer(request, |r| async move { Ok(Box::new(node_report::collect(node, r.epoch).await)) }).await
         }
+        PeerRequest::ListSegments(request) => answer(request, |r| store_move::list_segments(node, r)).await,
         PeerRequest::ReadClocks(request) => {
             let clock = &node.cluster.clock;
             answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await

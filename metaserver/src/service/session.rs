@@ -6,14 +6,17 @@ use pando_types::request::{
 };
 use pando_types::{FsError, MapEpoch, SessionId, ShardId};
 
-use crate::admission;
 use crate::node::LocalNode;
 use crate::node::routing::redirect;
+use crate::{admission, store_move};
 
 pub(super) async fn open(node: &LocalNode, caller: &Caller, request: OpenSession) -> Result<SessionId, FsError> {
     let leader = node.leader(ShardId(0))?;
     admission::admit_session(&leader, caller)?;
-    leader.open_session(request.client_key).await
+    let _guard = store_move::admit_session(node, &leader.replica, request.store_moves).await?;
+    let session = leader.open_session(request.client_key).await?;
+    leader.clients.set_release(session, caller.release);
+    Ok(session)
 }
 
 pub(super) async fn join(node: &LocalNode, caller: &Caller, request: JoinSession) -> Result<(), FsError> {
@@ -32,11 +35,17 @@ pub(super) async fn close(node: &LocalNode, request: CloseSession) -> Result<(),
     node.leader(request.shard)?.close_session(request.session).await.map(drop)
 }
 
-pub(super) async fn poll_recalls(node: &LocalNode, epoch: MapEpoch, request: PollRecalls) -> Result<Recalled, FsError> {
+pub(super) async fn poll_recalls(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: PollRecalls,
+) -> Result<Recalled, FsError> {
     let PollRecalls { shard, session, listener, open } = request;
     let mut map = node.cluster.changes();
     node.check_epoch(epoch)?;
     let leader = node.leader(shard)?;
+    leader.clients.set_release(session, caller.release);
     tokio::select! {
         recalled = leader.poll_recalls(session, listener, open) => recalled,
         // A new shard delays changes until its clients have polled it, so tell them at once.

@@ -14,7 +14,7 @@ use crate::status;
 pub(super) async fn dispatch(node: &LocalNode, request: StatusRequest) -> Result<Response, FsError> {
     match request {
         StatusRequest::ReadShardMap(request) => answer(request, |_| ready(node.hinted_map())).await,
-        StatusRequest::ReadMountInfo(request) => answer(request, |_| ready(Ok(node.cluster.mount.clone()))).await,
+        StatusRequest::ReadMountInfo(request) => answer(request, |_| ready(node.cluster.mount_info())).await,
         StatusRequest::ReadStatus(request) => answer(request, |_| status::at_leader(node)).await,
         StatusRequest::ReadClusterReport(request) => answer(request, |_| status::report(node).map_ok(Box::new)).await,
         StatusRequest::ListReplicas(request) => answer(request, |_| ready(Ok(node.replica_statuses()))).await,

@@ -117,7 +117,10 @@ fn only_replica(view: &impl View, shard: ShardId, node: NodeId) -> Result<Compar
 async fn record(replica: &Replica, comparison: &Comparison) -> Result<(), FsError> {
     if let Some(problem) = comparison.problem() {
         error!("{problem}");
-        replica.proposer.propose_own(Command::SetDivergence(Some(Box::new(comparison.clone())))).await?;
+        let command = Command::SetDivergence(Some(Box::new(comparison.clone())));
+        if replica.proposer.allows(&command) {
+            replica.proposer.propose_own(command).await?;
+        }
     } else if replica.divergence().await?.is_some() && comparison.skipped.is_empty() {
         replica.proposer.propose_own(Command::SetDivergence(None)).await?;
         info!(shard = %replica.shard, "the replicas agree again");

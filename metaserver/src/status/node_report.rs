@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use pando_engine::read;
-use pando_types::report::{NodeReport, RootFigures, ShardFigures};
+use pando_types::report::{NodeLevels, NodeReport, RootFigures, ShardFigures};
 use pando_types::shard_map::ShardMap;
 use pando_types::{ErrorKind, FsError, MapEpoch, ShardId};
 use tokio::time::timeout;
@@ -22,9 +22,13 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
         led.map(|replica| async move { (replica.shard, timeout(WAIT_MAX / 2, read_led(node, &replica)).await) }),
     );
     let reads = reads.await;
+    let (store, opened) = (node.cluster.store.info(), node.cluster.store.opened());
     let mut report = NodeReport {
         node: node.id(),
         version: env!("CARGO_PKG_VERSION").into(),
+        levels: NodeLevels { present: node.cluster.level.present(), max: node.cluster.level.max() },
+        object_store: store.object_store,
+        store_moves: opened.is_ok().then_some(store.store_moves),
         newer_map: node.cluster.map().ok().filter(|map| map.epoch > epoch).map(|map| ShardMap::clone(&map)),
         replicas: node.replica_statuses(),
         led: BTreeMap::new(),
@@ -33,6 +37,9 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
         certificate_end: None,
     };
     add_certificate(node, &mut report);
+    if let Err(error) = opened {
+        report.problems.push(format!("node {} cannot use the object store: {}", report.node, error.detail));
+    }
     for (shard, read) in reads {
         match read {
             Ok(Ok((figures, root, problems))) => {
@@ -67,6 +74,7 @@ async fn read_led(
             applied: replica.group.applied_index(),
             trim_rate: node.trim_rate,
             staged: staged.into_iter().collect(),
+            client_releases: node.leader(replica.shard).map(|leader| leader.clients.releases()).unwrap_or_default(),
         });
     }
     let figures = replica.read(|view| {

@@ -46,8 +46,9 @@ impl Votes {
     }
 }
 
-/// One sentence on all shards that lack a majority, if there are any.
-pub(super) fn no_majority(map: &ShardMap, nodes: &[NodeStatus]) -> Option<String> {
+/// One sentence on all shards that lack a majority, if there are any. The `incompatible` nodes have
+/// not reported, but are alive.
+pub(super) fn no_majority(map: &ShardMap, nodes: &[NodeStatus], incompatible: &BTreeSet<NodeId>) -> Option<String> {
     let all = map.shards.iter().map(|shard| (shard.id, Votes::of(shard, nodes)));
     let (shards, votes): (Vec<_>, Vec<_>) = all.filter(|(_, votes)| votes.lacking > 0).unzip();
     let lacking = votes.iter().map(|votes| votes.lacking).max()?;
@@ -57,7 +58,8 @@ pub(super) fn no_majority(map: &ShardMap, nodes: &[NodeStatus]) -> Option<String
     let facts = [
         clause("node", alive, "is alive", "are alive"),
         clause("node", &damaged, "has no working replica", "have no working replica"),
-        clause("node", &silent, "does not answer", "do not answer"),
+        clause("node", silent.intersection(incompatible), "runs another version", "run another version"),
+        clause("node", silent.difference(incompatible), "does not answer", "do not answer"),
     ];
     let facts = facts.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let any_will_do = lacking < silent.len() && votes.iter().all(|votes| votes.silent == silent);
@@ -68,6 +70,7 @@ pub(super) fn no_majority(map: &ShardMap, nodes: &[NodeStatus]) -> Option<String
         (false, _) => "them".to_owned(),
     };
     let advice = match votes.iter().all(|votes| votes.lacking <= votes.silent.len()) {
+        true if !silent.is_disjoint(incompatible) => "run the newest Pando on all nodes".to_owned(),
         true => format!("start {which}, or repair the network between the nodes"),
         false => "read the logs of these nodes, then docs/recovery.md".to_owned(),
     };
@@ -83,7 +86,7 @@ pub(super) fn no_leader(map: &ShardMap, nodes: &[NodeStatus]) -> Option<String> 
 
 /// A message for each node that does not answer. Removal is suggested only with a majority.
 pub(crate) fn silent_nodes(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
-    let has_majority = no_majority(map, nodes).is_none();
+    let has_majority = no_majority(map, nodes, &BTreeSet::new()).is_none();
     let sentence = |id: NodeId| {
         let fact = silence_notice(map, id);
         match has_majority {
@@ -121,7 +124,8 @@ mod tests {
 
     use super::*;
 
-    /// One letter per voter: `u` up, `d` down, `f` failed, `l` without its log, `r` removed.
+    /// One letter per voter: `u` up, `d` down, `f` failed, `l` without its log, `r` removed, `i`
+    /// incompatible.
     fn outage(states: &str) -> String {
         let voters: Vec<NodeId> = (1..=states.len() as u64).map(NodeId).collect();
         let node = |(id, state): (&NodeId, char)| {
@@ -136,10 +140,14 @@ mod tests {
                 load: None,
                 short_of_room: false,
             };
-            NodeStatus { id: *id, replicas: (state != 'd').then(|| Vec::from_iter((state != 'l').then_some(replica))) }
+            NodeStatus {
+                id: *id,
+                replicas: (!"di".contains(state)).then(|| Vec::from_iter((state != 'l').then_some(replica))),
+            }
         };
         let nodes: Vec<_> = voters.iter().zip(states.chars()).filter(|(_, state)| *state != 'r').map(node).collect();
-        no_majority(&ShardMap::single(NodeId(1), "a:1".into()), &nodes).unwrap_or_default()
+        let incompatible = voters.iter().zip(states.chars()).filter(|(_, state)| *state == 'i').map(|(id, _)| *id);
+        no_majority(&ShardMap::single(NodeId(1), "a:1".into()), &nodes, &incompatible.collect()).unwrap_or_default()
     }
 
     #[test]
@@ -153,6 +161,7 @@ mod tests {
             ("uuddd", "start one of them,"),
             ("udddd", "start 2 of them,"),
             ("uld", "node 2 has no working replica, node 3 does not answer"),
+            ("uii", "node 1 is alive, nodes 2 and 3 run another version, so shard 0 has no majority; run the newest"),
             ("ufl", "docs/recovery.md"),
         ] {
             assert!(outage(states).contains(expected), "{states}: {}", outage(states));

@@ -1,6 +1,9 @@
 //! Describes the problems of nodes and shards, each with its remedy. Pure.
 
+use std::collections::BTreeMap;
+
 use pando_types::NodeId;
+use pando_types::report::NodeReport;
 use pando_types::request::NodeStatus;
 use pando_types::shard_map::ShardMap;
 use pando_types::status::Replica as ReplicaStatus;
@@ -70,6 +73,17 @@ pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
         });
     }
     problems
+}
+
+/// A message if two nodes send mounts to different object stores.
+pub(super) fn other_stores(reports: &BTreeMap<NodeId, NodeReport>) -> Option<String> {
+    let first = reports.values().next()?;
+    let other = reports.values().find(|other| other.object_store != first.object_store)?;
+    Some(format!(
+        "node {} uses the object store {}, and node {} uses {}; if that lasts, name the right one with \
+         `pando cluster move-store`",
+        first.node, first.object_store, other.node, other.object_store
+    ))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pando_types::{NodeId, codec};
+use pando_types::{Format, NodeId, codec};
 use tokio::time::Instant;
 
 use super::testing_test::*;
@@ -15,7 +15,7 @@ use crate::error::ProposeError;
 use crate::host::Host;
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::raft_types::{LeaderId, Vote};
-use crate::transport::{AddressedMessage, Answer, Message, Solo};
+use crate::transport::{AddressedMessage, Answer, MESSAGE_VERSION, Message, Solo};
 
 const ONE: NodeId = NodeId(1);
 
@@ -318,12 +318,15 @@ async fn restarted_replica_refuses_votes_during_the_leader_lease() {
         .or(Some(crate::raft_types::LogId { leader_id: LeaderId { term: 98, node_id: 77 }, index: 1_000_000 }));
     let request = openraft::raft::VoteRequest::new(vote, last);
     for message in [Message::Vote(request.clone()), Message::PreVote(request.clone())] {
-        let message = codec::encode(&AddressedMessage { to: group.raft_id(), message });
-        let answer: Answer = codec::decode(&group.receive(&message).await.unwrap()).unwrap();
+        let message = codec::encode(MESSAGE_VERSION, &AddressedMessage { to: group.raft_id(), message });
+        let answer: Answer = codec::decode(Format::RaftMessage, &group.receive(&message).await.unwrap()).unwrap();
         assert!(matches!(answer, Answer::Refused(_)));
     }
-    let elsewhere = codec::encode(&AddressedMessage { to: RaftId::new(leader, 0), message: Message::Vote(request) });
-    let answer: Answer = codec::decode(&group.receive(&elsewhere).await.unwrap()).unwrap();
+    let elsewhere = codec::encode(
+        MESSAGE_VERSION,
+        &AddressedMessage { to: RaftId::new(leader, 0), message: Message::Vote(request) },
+    );
+    let answer: Answer = codec::decode(Format::RaftMessage, &group.receive(&elsewhere).await.unwrap()).unwrap();
     assert!(matches!(answer, Answer::Refused(_)), "a message for another node");
     assert!(group.receive(b"noise").await.is_err());
 }

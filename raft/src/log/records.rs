@@ -16,12 +16,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use openraft::BasicNode;
-use pando_types::ShardId;
+use pando_types::{Format, FormatVersion, ShardId};
 use serde::{Deserialize, Serialize};
 
 use crate::raft_types::{EntryPayload, LeaderId, LogId, Membership, Payload, RaftEntry, Vote};
 
-const VERSION: u8 = 1;
+const VOTE_VERSION: &FormatVersion = Format::RaftVote.only();
+const IDENTITY_VERSION: &FormatVersion = Format::RaftIdentity.only();
+const LOG_ID_VERSION: &FormatVersion = Format::RaftLogId.only();
+const ENTRY_VERSION: &FormatVersion = Format::RaftEntry.only();
+
 const BLANK: u8 = 0;
 const PROPOSAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
@@ -120,11 +124,8 @@ impl Fields<'_> {
         }
     }
 
-    fn version(&mut self) -> Result<(), String> {
-        match self.byte()? {
-            VERSION => Ok(()),
-            found => Err(format!("record has format version {found}, this program reads {VERSION}")),
-        }
+    fn version(&mut self, format: Format) -> Result<(), String> {
+        format.version(self.byte()?).map(drop).map_err(|error| error.to_string())
     }
 
     fn end(&self) -> Result<(), String> {
@@ -134,7 +135,7 @@ impl Fields<'_> {
 
 /// Value of a vote.
 pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![VOTE_VERSION.number];
     value.extend(vote.leader_id.term.to_be_bytes());
     value.extend(vote.leader_id.node_id.to_be_bytes());
     value.push(u8::from(vote.committed));
@@ -144,7 +145,7 @@ pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {
 /// The inverse of [`encode_vote`].
 pub(crate) fn decode_vote(value: &[u8]) -> Result<Vote, String> {
     let mut fields = Fields(value);
-    fields.version()?;
+    fields.version(Format::RaftVote)?;
     let leader_id = LeaderId { term: fields.word()?, node_id: fields.word()? };
     let committed = fields.flag()?;
     fields.end()?;
@@ -161,13 +162,13 @@ pub(crate) struct LogIdentity {
 
 /// Value of an identity.
 pub(crate) fn encode_identity(identity: LogIdentity) -> Vec<u8> {
-    [&[VERSION][..], &identity.incarnation.to_be_bytes(), &[u8::from(identity.is_erased)]].concat()
+    [&[IDENTITY_VERSION.number][..], &identity.incarnation.to_be_bytes(), &[u8::from(identity.is_erased)]].concat()
 }
 
 /// The inverse of [`encode_identity`].
 pub(crate) fn decode_identity(value: &[u8]) -> Result<LogIdentity, String> {
     let mut fields = Fields(value);
-    fields.version()?;
+    fields.version(Format::RaftIdentity)?;
     let identity = LogIdentity { incarnation: fields.word()?, is_erased: fields.flag()? };
     fields.end()?;
     Ok(identity)
@@ -175,7 +176,7 @@ pub(crate) fn decode_identity(value: &[u8]) -> Result<LogIdentity, String> {
 
 /// Value of a log id.
 pub(crate) fn encode_log_id(id: &LogId) -> Vec<u8> {
-    let mut value = vec![VERSION];
+    let mut value = vec![LOG_ID_VERSION.number];
     value.extend(id.leader_id.term.to_be_bytes());
     value.extend(id.leader_id.node_id.to_be_bytes());
     value.extend(id.index.to_be_bytes());
@@ -185,7 +186,7 @@ pub(crate) fn encode_log_id(id: &LogId) -> Vec<u8> {
 /// The inverse of [`encode_log_id`].
 pub(crate) fn decode_log_id(value: &[u8]) -> Result<LogId, String> {
     let mut fields = Fields(value);
-    fields.version()?;
+    fields.version(Format::RaftLogId)?;
     let leader_id = LeaderId { term: fields.word()?, node_id: fields.word()? };
     let index = fields.word()?;
     fields.end()?;
@@ -200,7 +201,7 @@ pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
         EntryPayload::Membership(_) => (MEMBERSHIP, 64),
     };
     let mut value = Vec::with_capacity(18 + length);
-    value.extend([VERSION, kind]);
+    value.extend([ENTRY_VERSION.number, kind]);
     value.extend(entry.log_id.leader_id.term.to_be_bytes());
     value.extend(entry.log_id.leader_id.node_id.to_be_bytes());
     match &entry.payload {
@@ -219,7 +220,7 @@ pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
 /// The inverse of [`encode_entry`].
 pub(crate) fn decode_entry(index: u64, value: &[u8]) -> Result<RaftEntry, String> {
     let mut fields = Fields(value);
-    fields.version()?;
+    fields.version(Format::RaftEntry)?;
     let kind = fields.byte()?;
     let leader_id = LeaderId { term: fields.word()?, node_id: fields.word()? };
     let payload = match kind {
@@ -253,6 +254,17 @@ mod tests {
 
     fn golden(prefix: &[u8], rest: &[u8]) -> Vec<u8> {
         [prefix, &LEADER, rest].concat()
+    }
+
+    #[test]
+    fn every_version_of_every_record_is_read_and_written_again() {
+        let check = |format: Format, rewrite: fn(&[u8]) -> Vec<u8>| {
+            format.versions().iter().for_each(|version| assert_eq!(rewrite(version.golden), version.golden));
+        };
+        check(Format::RaftVote, |bytes| encode_vote(&decode_vote(bytes).unwrap()));
+        check(Format::RaftIdentity, |bytes| encode_identity(decode_identity(bytes).unwrap()));
+        check(Format::RaftLogId, |bytes| encode_log_id(&decode_log_id(bytes).unwrap()));
+        check(Format::RaftEntry, |bytes| encode_entry(&decode_entry(1, bytes).unwrap()));
     }
 
     #[test]

@@ -15,10 +15,12 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use pando_types::Format;
+
 use crate::limits::SYNCED_MARK_DELAY_MAX;
 
 const NAME: &str = "SYNCED";
-const VERSION: u8 = 1;
+const VERSION: u8 = Format::SyncedMark.only().number;
 const BYTES: usize = 13;
 
 /// The open file.
@@ -86,7 +88,7 @@ mod tests {
         SyncedMark::open(dir.path(), 7).unwrap().set(258).unwrap();
         assert_eq!(SyncedMark::read(dir.path()).unwrap(), Some(258));
         let whole = std::fs::read(dir.path().join(NAME)).unwrap();
-        assert_eq!(whole[..9], [1, 0, 0, 0, 0, 0, 0, 1, 2], "golden");
+        assert_eq!(whole, Format::SyncedMark.only().golden);
         for at in 0..BYTES {
             let mut flipped = whole.clone();
             flipped[at] ^= 4;

@@ -73,7 +73,7 @@ where
     F: Future<Output = Result<ImageAnswer, E>>,
 {
     let ImageData::Source(mut source) = image.snapshot else {
-        return Err(SendError::Image("it is not one to be sent".to_owned()));
+        return Err(SendError::Image("a received image cannot be sent on".to_owned()));
     };
     let number = TRANSFERS.fetch_add(1, Ordering::Relaxed);
     let id = TransferId { term: vote.leader_id.term, node: vote.leader_id.node_id, number };

@@ -8,7 +8,7 @@ use pando_types::limits::FRAME_BYTES_MAX;
 use pando_types::request::{
     FileRequest, FindSegmentsInUse, GetAttr, InodeQuery, InodeRead, KeepAlive, Query, Request, Response,
 };
-use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, Release, SessionId, ShardId};
 
 use super::*;
 use crate::fault::Rates;
@@ -194,6 +194,32 @@ async fn calls_above_the_connection_limit_wait() {
     }
 }
 
+fn greeting(introduction: Introduction) -> Vec<u8> {
+    [&hello::hello()[..], &introduction.encode()].concat()
+}
+
+#[tokio::test]
+async fn later_release_is_served_in_the_common_version_and_told_of_unknown_requests() {
+    let (_server, _, address) = start().await;
+    let mut stream = TcpStream::connect(&address).await.unwrap();
+    let later = Introduction { newest: 200, release: Release(7, 0, 0), ..Introduction::OWN };
+    let (mut out, version) = (BytesMut::from(&greeting(later)[..]), Format::Message.newest());
+    frame::put(&mut out, 1, &codec::encode(version, &ask(1))).unwrap();
+    frame::put(&mut out, 2, &[version.number, 0, 0, 1, 1, 0, 0, 99]).unwrap();
+    stream.write_all(&out).await.unwrap();
+    stream.read_exact(&mut greeting(Introduction::OWN)).await.unwrap();
+    let (mut input, mut results) = (BytesMut::new(), std::collections::BTreeMap::new());
+    while results.len() < 2 {
+        assert_ne!(stream.read_buf(&mut input).await.unwrap(), 0);
+        while let Some((id, body)) = frame::take(&mut input).unwrap() {
+            assert_eq!(body[0], version.number);
+            results.insert(id, codec::decode::<ResponseMessage>(Format::Message, &body).unwrap().result);
+        }
+    }
+    assert_eq!(results[&1], Ok(Response::Done));
+    assert!(results[&2].as_ref().unwrap_err().detail.contains("does not know this request; upgrade it"));
+}
+
 #[tokio::test]
 async fn version_mismatch_is_reported_on_both_sides() {
     let (_server, _, address) = start().await;
@@ -201,11 +227,19 @@ async fn version_mismatch_is_reported_on_both_sides() {
     stream.write_all(b"PANDO\0\x00\x63").await.unwrap();
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.unwrap();
-    assert_eq!(answer, frame::hello(), "the server tells its version, then closes");
+    assert_eq!(answer, hello::hello(), "the server tells its version, then closes");
 
-    let versions = format!("speaks rpc version 99, this program version {}; run the same version", frame::VERSION);
+    let later = greeting(Introduction { oldest: 200, newest: 201, release: Release(7, 0, 0) });
+    let mut stream = TcpStream::connect(&address).await.unwrap();
+    stream.write_all(&later).await.unwrap();
+    answer.clear();
+    stream.read_to_end(&mut answer).await.unwrap();
+    assert_eq!(answer, greeting(Introduction::OWN), "the server introduces itself, then closes");
+
     for (theirs, expected) in [
-        (&b"PANDO\0\x00\x63"[..], versions.as_str()),
+        (&b"PANDO\0\x00\x63"[..], "runs a Pando with rpc version 99, which cannot work with Pando"),
+        (b"PANDO\0\x00\x03", "runs Pando 0.1.0, which cannot work with Pando"),
+        (&later, "runs Pando 7.0.0, which cannot work with Pando"),
         (b"HTTP/1.1 400", "is not a Pando metadata server"),
         (b"x", "is not a Pando metadata server"),
     ] {
@@ -250,7 +284,7 @@ async fn random_bytes_affect_only_their_own_connection() {
     let before = resident_bytes();
     for round in 0..200 {
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        let mut bytes = if round % 2 == 0 { frame::hello().to_vec() } else { Vec::new() };
+        let mut bytes = if round % 2 == 0 { greeting(Introduction::OWN) } else { Vec::new() };
         if round % 4 == 0 {
             bytes.extend_from_slice(&(FRAME_BYTES_MAX as u32).to_le_bytes());
         }
@@ -276,11 +310,10 @@ fn resident_bytes() -> u64 {
 async fn an_undecodable_body_is_answered_and_an_oversize_frame_ends_the_connection() {
     let (_server, _, address) = start().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
-    let mut out = BytesMut::from(&frame::hello()[..]);
+    let mut out = BytesMut::from(&greeting(Introduction::OWN)[..]);
     frame::put(&mut out, 9, b"\x01\xff\xff").unwrap();
     stream.write_all(&out).await.unwrap();
-    let mut hello = [0; frame::HELLO_BYTES];
-    stream.read_exact(&mut hello).await.unwrap();
+    stream.read_exact(&mut greeting(Introduction::OWN)).await.unwrap();
     let mut input = BytesMut::new();
     let (id, body) = loop {
         stream.read_buf(&mut input).await.unwrap();
@@ -288,7 +321,7 @@ async fn an_undecodable_body_is_answered_and_an_oversize_frame_ends_the_connecti
             break frame;
         }
     };
-    let answer: ResponseMessage = codec::decode(&body).unwrap();
+    let answer: ResponseMessage = codec::decode(Format::Message, &body).unwrap();
     assert_eq!(id, 9);
     assert!(answer.result.unwrap_err().detail.contains("cannot be read"));
     stream.write_all(&u32::MAX.to_le_bytes()).await.unwrap();

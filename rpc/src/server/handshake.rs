@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pando_types::FormatVersion;
 use pando_types::limits::{GUEST_CONNECTIONS_MAX, HANDSHAKES_MAX};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -18,9 +19,10 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{debug, warn};
 
+use crate::hello::{self, Introduction};
 use crate::server::Access;
+use crate::socket_owner;
 use crate::tls::{Role, explain_tls_error};
-use crate::{frame, socket_owner};
 
 /// The time in which a new peer must identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,6 +54,15 @@ pub(super) enum Identity {
     Guest { _slot: OwnedSemaphorePermit },
 }
 
+/// A connection after its handshake.
+pub(super) struct Admitted {
+    pub stream: Box<dyn Stream>,
+    pub identity: Identity,
+    pub introduction: Introduction,
+    /// The version of all messages on the connection.
+    pub version: &'static FormatVersion,
+}
+
 /// The reason why a handshake failed.
 enum Refusal {
     /// The peer closed the connection, as a port probe does.
@@ -78,8 +89,8 @@ impl Acceptor {
         }
     }
 
-    /// Runs the handshake. Returns the stream and the peer's identity, or `None` if it is refused.
-    pub async fn admit(&self, stream: TcpStream, from: IpAddr) -> Option<(Box<dyn Stream>, Identity)> {
+    /// Runs the handshake. Returns `None` if the peer is refused.
+    pub async fn admit(&self, stream: TcpStream, from: IpAddr) -> Option<Admitted> {
         match tokio::time::timeout(self.timeout, self.handshake(stream)).await {
             Ok(Ok(admitted)) => return Some(admitted),
             Ok(Err(Refusal::Misconfigured(why))) => self.log_refusal(from, why),
@@ -104,7 +115,7 @@ impl Acceptor {
         }
     }
 
-    async fn handshake(&self, stream: TcpStream) -> Result<(Box<dyn Stream>, Identity), Refusal> {
+    async fn handshake(&self, stream: TcpStream) -> Result<Admitted, Refusal> {
         let guest = self.guest(&stream)?;
         let _permit = self.handshakes.acquire().await.expect("the semaphore is never closed");
         stream.set_nodelay(true)?;
@@ -115,25 +126,9 @@ impl Acceptor {
                 (Box::new(stream), Identity::Role(role))
             }
         };
-        let mut theirs = [0; frame::HELLO_BYTES];
-        stream.read_exact(&mut theirs).await?;
-        let version = frame::read_hello(&theirs);
-        let speaks_tls = frame::is_tls(&theirs);
-        // A peer of another version or with TLS gets this server's hello, so that it can explain
-        // the problem to its user. Other programs get nothing.
-        if version.is_some() || speaks_tls {
-            stream.write_all(&frame::hello()).await?;
-            stream.flush().await?;
-        }
-        Err(Refusal::Misconfigured(match version {
-            Some(frame::VERSION) => return Ok((stream, identity)),
-            Some(version) => format!(
-                "it speaks rpc version {version}, this server {}; run the same version of Pando on both sides",
-                frame::VERSION
-            ),
-            None if speaks_tls => "it speaks TLS, and this server has no certificates; give it some ([tls])".into(),
-            None => "it is not a Pando client".into(),
-        }))
+        let introduction = exchange_hellos(&mut stream).await?;
+        let version = introduction.common_version().map_err(|why| Refusal::Misconfigured(format!("it {why}")))?;
+        Ok(Admitted { stream, identity, introduction, version })
     }
 
     /// Logs a refusal, unless the same one was logged recently.
@@ -150,6 +145,31 @@ impl Acceptor {
         warn!(%from, why = entry.key().1, "refused a connection or a request");
         entry.insert_entry(now);
     }
+}
+
+async fn exchange_hellos(stream: &mut Box<dyn Stream>) -> Result<Introduction, Refusal> {
+    let not_pando = || Refusal::Misconfigured("it is not a Pando client".into());
+    let mut theirs = [0; hello::HELLO_BYTES];
+    stream.read_exact(&mut theirs).await?;
+    // A peer of another version or with TLS gets this server's hello, so that it can explain the
+    // problem to its user. Other programs get nothing.
+    let refusal = match hello::read_hello(&theirs) {
+        Some(hello::VERSION) => None,
+        Some(version) => Some(format!("it {}", hello::other_version(version))),
+        None if hello::is_tls(&theirs) => {
+            Some("it speaks TLS, and this server has no certificates; give it some (`tls` or --tls)".into())
+        }
+        None => return Err(not_pando()),
+    };
+    let introduction = if refusal.is_none() { Introduction::OWN.encode() } else { Vec::new() };
+    stream.write_all(&[&hello::hello()[..], &introduction].concat()).await?;
+    stream.flush().await?;
+    if let Some(why) = refusal {
+        return Err(Refusal::Misconfigured(why));
+    }
+    let mut fields = vec![0; stream.read_u8().await?.into()];
+    stream.read_exact(&mut fields).await?;
+    Introduction::decode(&fields).ok_or_else(not_pando)
 }
 
 #[cfg(test)]

@@ -80,6 +80,11 @@ impl Reader {
         (at < data_length).then(|| start..data_length.min(start + CHECKSUM_BLOCK_BYTES as u64))
     }
 
+    /// The length of the data.
+    pub(crate) async fn length(self: &Arc<Self>, id: SegmentId, key: Path) -> Result<u64, SegmentError> {
+        Ok(self.checks(id, &key).await?.data_length)
+    }
+
     /// The owner table and the length of the data.
     pub(crate) async fn owners(
         self: &Arc<Self>,

@@ -33,18 +33,10 @@ fn small() -> Vec<u8> {
     sealed(writer, ID).0
 }
 
-/// A released format must stay readable, so never edit these bytes. An independent program produced
-/// them.
+/// An independent program produced the golden bytes.
 #[test]
 fn golden_bytes_of_version_1() {
-    let golden = "68656c6c6f20776f726c6421\
-        12110000000000002221000000000000000000000b000000\
-        310000000000000000000000000000000b00000001000000\
-        7757cb49\
-        0c000000000000000200000001000000afceacbaca0159930000000009f5bf5f\
-        0201000000000000040300000000000000000000d1cbc0120100000050534547";
-    let hex: String = small().iter().map(|b| format!("{b:02x}")).collect();
-    assert_eq!(hex, golden);
+    assert_eq!(small(), pando_types::Format::Segment.only().golden);
 }
 
 #[test]

@@ -209,7 +209,14 @@ async fn web_identity_signs_requests_and_its_refusal_shows_no_token() {
 async fn bucket_unreachable_at_mount_is_checked_before_first_use() {
     let mut server = Server::start();
     let (object_store, s3_endpoint) = ("s3://grove/prefix".to_owned(), Some(server.endpoint()));
-    let info = MountInfo { object_store, s3_endpoint, cluster: "c1".into(), server_endpoint: None, has_identity: true };
+    let info = MountInfo {
+        object_store,
+        s3_endpoint,
+        cluster: "c1".into(),
+        server_endpoint: None,
+        has_identity: true,
+        store_moves: 0,
+    };
     server.kill();
     let store = Store::connect(&info, keys(KEY, SECRET)).await.unwrap();
     server.restart();

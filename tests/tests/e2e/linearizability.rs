@@ -20,7 +20,9 @@ use pando_tests::pando::{DEADLINE, plain_dir, wait_for};
 use pando_types::command::{Create, NewNode, Rename, RenameMode};
 use pando_types::request::{InodeQuery, InodeRef, Located, Lookup, RequestMessage, Response};
 use pando_types::shard_map::ClusterTag;
-use pando_types::{Errno, ErrorKind, FileName, FsError, Generation, InodeId, MapEpoch, SessionId, SlotId};
+use pando_types::{
+    Errno, ErrorKind, FeatureLevel, FileName, FsError, Generation, InodeId, MapEpoch, SessionId, SlotId,
+};
 
 use crate::shards::split;
 
@@ -192,6 +194,7 @@ async fn read_from_one_node(shared: Round, address: String) -> (Vec<Event>, Vec<
         let (parent, name) = shared.at(number);
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
         let message = RequestMessage {
+            level: FeatureLevel::FIRST,
             cluster,
             epoch,
             generation,

@@ -37,6 +37,7 @@ mod memory;
 mod monitoring;
 mod mount_limits;
 mod mounting;
+mod moves;
 mod old_kernels;
 mod path_api;
 mod posix_attrs;

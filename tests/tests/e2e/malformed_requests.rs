@@ -13,18 +13,19 @@ use pando_types::command::Decide;
 use pando_types::intent::IntentId;
 use pando_types::request::{ApplyChange, RequestMessage};
 use pando_types::shard_map::ClusterTag;
-use pando_types::{Command, Envelope, Generation, MapEpoch, OpId, SessionId, ShardId, codec};
+use pando_types::{Command, Envelope, FeatureLevel, Format, Generation, MapEpoch, OpId, SessionId, ShardId, codec};
 
-/// The hello bytes of this protocol version.
-fn hello(cluster: &Cluster) -> [u8; 8] {
+/// The bytes with which a client starts a connection.
+fn hello(cluster: &Cluster) -> &'static [u8] {
     let mut hello = [0; 8];
     let mut stream = TcpStream::connect(cluster.address(0)).unwrap();
     // The server answers an unknown version with its own hello.
     stream.write_all(b"PANDO\0\xff\xff").unwrap();
     stream.read_exact(&mut hello).unwrap();
-    assert_eq!(&hello[..6], b"PANDO\0");
+    let golden = Format::Hello.only().golden;
+    assert_eq!(hello, golden[..8]);
     assert_eq!(stream.read(&mut [0; 1]).unwrap(), 0, "the server closes the connection");
-    hello
+    golden
 }
 
 /// A request with nested commands, deep enough to overflow the stack of an unbounded decoder.
@@ -33,14 +34,18 @@ fn nested(levels: usize) -> Vec<u8> {
         let op = OpId { session: SessionId(1), sequence: 1 };
         let request = ApplyChange::first_try(Envelope { op, acked: 0, command });
         let (cluster, epoch, generation) = (ClusterTag(0), MapEpoch(0), Generation::FIRST);
-        codec::encode(&RequestMessage {
-            cluster,
-            epoch,
-            generation,
-            session: op.session,
-            user: None,
-            request: request.into(),
-        })
+        codec::encode(
+            Format::Message.newest(),
+            &RequestMessage {
+                level: FeatureLevel::FIRST,
+                cluster,
+                epoch,
+                generation,
+                session: op.session,
+                user: None,
+                request: request.into(),
+            },
+        )
     };
     let intent = IntentId { shard: ShardId(0), term: 1, number: 1 };
     let decide = Decide { intent, facts: Vec::new(), command: Command::OpenSession };
@@ -84,17 +89,17 @@ fn random_bytes_to_the_port_of_a_server_do_no_harm() {
                     // Three cases: no hello, a random frame length, and a frame with a random
                     // message.
                     send(address, &[&noise]);
-                    send(address, &[&hello, &noise]);
+                    send(address, &[hello, &noise]);
                     let length = (noise.len() as u32 + 9).to_le_bytes();
-                    send(address, &[&hello, &length, &round.to_le_bytes(), &[1], &noise]);
+                    send(address, &[hello, &length, &round.to_le_bytes(), &[Format::Message.newest().number], &noise]);
                     // Announce a frame of the maximum size, and send only its start.
-                    send(address, &[&hello, &(8u32 << 20).to_le_bytes(), &noise]);
+                    send(address, &[hello, &(8u32 << 20).to_le_bytes(), &noise]);
                 }
             });
         }
     });
     let deep = nested(500_000);
-    send(&address, &[&hello, &(deep.len() as u32 + 8).to_le_bytes(), &[0; 8], &deep]);
+    send(&address, &[hello, &(deep.len() as u32 + 8).to_le_bytes(), &[0; 8], &deep]);
     assert_eq!(cluster.pid(0), Some(pid));
     fs::write(mount.join("after"), "y").unwrap();
     assert_eq!(fs::read(mount.join("before")).unwrap(), b"x");

@@ -72,7 +72,7 @@ impl S3Server {
     }
 
     /// The options of a `pando up` that uses this server.
-    fn options(&self, secret: &str) -> Options {
+    pub fn options(&self, secret: &str) -> Options {
         let endpoint = self.endpoint();
         let args = ["--object-store", "s3://bucket", "--s3-endpoint", &endpoint].map(Into::into).to_vec();
         Options { args, envs: S3Server::envs(secret), ..Options::default() }

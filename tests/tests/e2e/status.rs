@@ -157,3 +157,25 @@ fn wrong_addresses_and_ids_are_refused_at_once() {
     expect(&cluster, "status @1", 0, " 1 problem\n", SECOND);
     expect(&cluster, "fsck @1", 0, " 1 inode checked", DEADLINE);
 }
+
+#[test]
+fn status_shows_the_level_and_the_versions_of_nodes_and_mounts() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let (mut cluster, version) = (Cluster::start(3), env!("CARGO_PKG_VERSION"));
+    (0..2).for_each(|_| fs::write(cluster.mount().join("file"), "x").unwrap());
+    // A new leader learns the versions from the mounts.
+    let leader = cluster.leader();
+    cluster.kill(leader);
+    let mounts = json!([{ "version": version, "count": 2 }]);
+    let status = wait_for("both mounts", DEADLINE, || cluster.status().filter(|status| status["mounts"] == mounts));
+    let (level, alive) = (pando_client::FeatureLevel::NEWEST.0, &status["nodes"][(leader + 1) % 3]);
+    assert!(status["level"] == level && alive["level_max"] == level && alive["version"] == version, "{status}");
+    assert!(text(&cluster.verb(&["status"])).contains(&format!("2 of {version}")));
+    let refusal = text(&cluster.verb(&["cluster", "upgrade"]));
+    assert!(refusal.contains(&format!("because node {} does not report its version", leader + 1)), "{refusal}");
+    cluster.start_node(leader);
+    cluster.wait_healthy();
+    assert!(text(&cluster.verb(&["cluster", "upgrade"])).contains(&format!("level is {level} already")));
+}

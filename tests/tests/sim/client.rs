@@ -16,8 +16,8 @@ use pando_types::request::{
 };
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{
-    Command, Envelope, Errno, ErrorKind, FileName, Fragments, FsError, Generation, InodeId, MapEpoch, NodeId, OpId,
-    Reply, SessionId, ShardId,
+    Command, Envelope, Errno, ErrorKind, FeatureLevel, FileName, Fragments, FsError, Generation, InodeId, MapEpoch,
+    NodeId, OpId, Reply, SessionId, ShardId,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -75,7 +75,7 @@ impl Client {
             sequence: 0,
             answered: VecDeque::new(),
         };
-        match client.ask(ShardId(0), None, &mut OpenSession { client_key: 0 }.into()).await {
+        match client.ask(ShardId(0), None, &mut OpenSession { client_key: 0, store_moves: None }.into()).await {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
@@ -280,6 +280,7 @@ impl Client {
         };
         let (cluster, epoch, generation) = (self.map.cluster, self.map.epoch, self.generation);
         let message = RequestMessage {
+            level: FeatureLevel::FIRST,
             cluster,
             epoch,
             generation,
@@ -297,7 +298,8 @@ impl Client {
 async fn listen(world: Arc<World>, transport: SimTransport, session: SessionId) {
     let ask = async |node: NodeId, epoch, request| {
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
-        let message = RequestMessage { cluster, epoch, generation, session, user: None, request };
+        let message =
+            RequestMessage { cluster, epoch, generation, level: FeatureLevel::FIRST, session, user: None, request };
         transport.call(&address(node), &message, TRY_TIMEOUT).await?.result
     };
     let mut listeners: BTreeMap<ShardId, Listener> = BTreeMap::new();

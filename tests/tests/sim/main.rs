@@ -29,6 +29,7 @@ mod runs;
 mod scenarios;
 mod shared_names;
 mod snapshots;
+mod upgrade;
 mod world;
 
 use runs::{Run, run_seeds};
@@ -58,6 +59,16 @@ fn faults_of_all_kinds_lose_nothing() {
 #[test]
 fn drains_returning_replicas_and_lost_disks_lose_nothing() {
     run_seeds("maintenance", 24);
+}
+
+#[test]
+fn replicas_of_two_programs_stay_identical_through_a_rolling_upgrade() {
+    run_seeds("rolling_upgrade", 24);
+}
+
+#[test]
+fn old_node_in_a_raised_cluster_takes_no_part_and_does_not_count_as_dead() {
+    run_seeds("node_goes_back_too_late", 6);
 }
 
 #[test]

@@ -14,8 +14,8 @@ use futures::future::BoxFuture;
 use pando_metaserver::{Service, Transport};
 use pando_rpc::{Handler, RpcError};
 use pando_types::caller::TenantId;
-use pando_types::codec;
 use pando_types::request::{PeerRequest, Request, RequestMessage, ResponseMessage, StatusRequest};
+use pando_types::{FeatureLevel, Format, FormatVersion, Release, codec};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -45,6 +45,8 @@ struct NetState {
     /// The pairs (from, to) of addresses whose messages are dropped.
     cut: BTreeSet<(String, String)>,
     rates: Rates,
+    /// The highest feature level of each node's program. It decides the version of messages.
+    programs: BTreeMap<String, FeatureLevel>,
 }
 
 type Answer = Result<ResponseMessage, RpcError>;
@@ -80,6 +82,16 @@ impl Net {
 
     pub fn transport(self: &Arc<Net>, from: &str, alive: watch::Receiver<bool>) -> SimTransport {
         SimTransport { net: self.clone(), from: from.to_owned(), alive }
+    }
+
+    pub fn set_program(&self, address: &str, level_max: FeatureLevel) {
+        self.lock().programs.insert(address.to_owned(), level_max);
+    }
+
+    /// The newest version of messages that both programs know. Clients have the oldest program.
+    fn common_version(&self, from: &str, to: &str) -> &'static FormatVersion {
+        let programs = &self.lock().programs;
+        Format::Message.at(programs.get(from).min(programs.get(to)).copied().unwrap_or_default())
     }
 
     pub fn set(&self, rates: Rates) {
@@ -135,33 +147,39 @@ impl Net {
         let Some(endpoint) = self.lock().up.get(&to).cloned() else {
             return Some(Err(RpcError::Connect { address: to, source: io::ErrorKind::ConnectionRefused.into() }));
         };
-        let message: RequestMessage = codec::decode(&body).expect("it was encoded here");
+        let version = Format::Message.version(body[0]).expect("it was encoded here");
+        let message: RequestMessage = codec::decode(Format::Message, &body).expect("it was encoded here");
         if repeated && let Request::Peer(PeerRequest::RaftMessage(_)) = message.request {
             let (net, endpoint, message) = (self.clone(), endpoint.clone(), message.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_micros(net.random.below(3_000_000))).await;
-                let _ = endpoint.answer(message).await;
+                let _ = endpoint.answer(version, message).await;
             });
         }
         self.trace(&from, &to, "asks", &message.request);
         let request = message.request.clone();
-        let Some(answer) = endpoint.answer(message).await else {
+        let Some(answer) = endpoint.answer(version, message).await else {
             return Some(Err(RpcError::Disconnected { address: to }));
         };
-        self.trace(&to, &from, &format!("answers {:?}", codec::decode::<ResponseMessage>(&answer).ok()), &request);
+        self.trace(
+            &to,
+            &from,
+            &format!("answers {:?}", codec::decode::<ResponseMessage>(Format::Message, &answer).ok()),
+            &request,
+        );
         let arrives = self.transmit(&to, &from).await;
-        arrives.then(|| codec::decode(&answer).map_err(|source| RpcError::Damaged { address: to, source }))
+        arrives.then(|| {
+            codec::decode(Format::Message, &answer).map_err(|source| RpcError::Damaged { address: to, source })
+        })
     }
 }
 
 impl Endpoint {
     /// The encoded answer, unless the node crashes before it is given.
-    async fn answer(mut self, message: RequestMessage) -> Option<Vec<u8>> {
+    async fn answer(mut self, version: &'static FormatVersion, message: RequestMessage) -> Option<Vec<u8>> {
         let service = self.service.clone();
-        let answering =
-            tokio::spawn(
-                async move { codec::encode(&service.handle(message.caller(TenantId::DEFAULT), message).await) },
-            );
+        let caller = message.caller(TenantId::DEFAULT, Release::CURRENT);
+        let answering = tokio::spawn(async move { codec::encode(version, &service.handle(caller, message).await) });
         let abort = answering.abort_handle();
         tokio::select! {
             biased;
@@ -181,7 +199,7 @@ impl Transport for SimTransport {
         request: &'a RequestMessage,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>> {
-        let body = codec::encode(request);
+        let body = codec::encode(self.net.common_version(&self.from, address), request);
         let (net, from, to) = (self.net.clone(), self.from.clone(), address.to_owned());
         Box::pin(async move {
             // Use a separate task, so that a timeout of the caller does not cancel the message.

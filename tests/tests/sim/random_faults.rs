@@ -28,7 +28,7 @@ pub async fn maintenance(world: Arc<World>) {
 }
 
 /// Runs the clients during `trouble`, with a `pause` between steps, then runs the final checks.
-async fn work_during(world: &Arc<World>, pause: Duration, trouble: impl Future<Output = ()>) {
+pub async fn work_during(world: &Arc<World>, pause: Duration, trouble: impl Future<Output = ()>) {
     let ledger = Arc::new(Ledger::default());
     let mut clients = Vec::new();
     for number in 0..CLIENTS {

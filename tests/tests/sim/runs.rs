@@ -9,7 +9,7 @@ use pando_segments::{Store, StoreConfig};
 
 use crate::random::seed_system;
 use crate::world::World;
-use crate::{log_entries, maintenance, random_faults, retries, scenarios, snapshots};
+use crate::{log_entries, maintenance, random_faults, retries, scenarios, snapshots, upgrade};
 
 const SCENARIO: &str = "PANDO_SIM";
 const SEED: &str = "PANDO_SEED";
@@ -114,6 +114,8 @@ async fn run_scenario(scenario: &str, world: Arc<World>) {
     match scenario {
         "storm" => random_faults::storm(world).await,
         "maintenance" => random_faults::maintenance(world).await,
+        "rolling_upgrade" => upgrade::rolling(world).await,
+        "node_goes_back_too_late" => upgrade::node_goes_back_too_late(world).await,
         "voter_without_log" => maintenance::voter_without_log(world).await,
         "renames_into_each_other" => scenarios::renames_into_each_other(world).await,
         "rmdir_against_create" => scenarios::rmdir_against_create(world).await,

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::mem::MemKv;
-use pando_metaserver::{Clock, DiskSpace, NodeMembership, NodeParts, RunningNode, ServerError, Service, Transport};
+use pando_metaserver::{
+    Clock, DiskSpace, NodeLevel, NodeMembership, NodeParts, NodeStore, RunningNode, ServerError, Service, Transport,
+};
 use pando_raft::{Host, RaftOptions};
 use pando_segments::Store;
 use pando_types::hash::fnv1a;
@@ -19,7 +21,7 @@ use pando_types::request::{
     Join, ListReplicas, MountInfo, ReadShardMap, Replica, Request, RequestMessage, Response, Secret, SplitShard,
 };
 use pando_types::shard_map::{Labels, ShardMap};
-use pando_types::{ErrorKind, FsError, NodeId, ShardId, Timestamp};
+use pando_types::{ErrorKind, FeatureLevel, FsError, NodeId, ShardId, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -40,6 +42,8 @@ pub struct World {
     dir: PathBuf,
     store: Store,
     began: Instant,
+    /// The highest feature level of the program that new nodes run.
+    pub program: Mutex<FeatureLevel>,
     machines: Mutex<BTreeMap<NodeId, Machine>>,
     events: Mutex<EventDigest>,
     operator: SimTransport,
@@ -52,8 +56,22 @@ struct Machine {
     disk: Arc<SimDisk>,
     /// The offset of its wall clock, in milliseconds.
     skew: i64,
+    /// The highest feature level of its program.
+    program: FeatureLevel,
+    /// The feature level in its file FORMAT.
+    level: Arc<Mutex<FeatureLevel>>,
     starts: u32,
     up: Option<Up>,
+}
+
+impl Machine {
+    fn node_level(&self) -> NodeLevel {
+        let (file, disk) = (self.level.clone(), self.disk.clone());
+        let record = move |level| {
+            disk.is_writable().then(|| *file.lock().unwrap() = level).ok_or("the disk cannot be written".to_owned())
+        };
+        NodeLevel::new(*self.level.lock().unwrap(), self.program, Box::new(record))
+    }
 }
 
 struct Up {
@@ -95,6 +113,7 @@ impl World {
             dir: dir.to_owned(),
             store,
             began: Instant::now(),
+            program: Mutex::new(FeatureLevel::NEWEST),
             machines: Mutex::default(),
             events: Mutex::default(),
             _operator_alive: alive,
@@ -154,7 +173,8 @@ impl World {
     pub async fn join(self: &Arc<World>) -> NodeId {
         let (labels, object_store) = (Labels::default(), String::new());
         let next = NodeId(self.nodes().len() as u64 + 1);
-        let join = Join { token: token(), node: None, address: address(next), labels, object_store };
+        let level_max = *self.program.lock().unwrap();
+        let join = Join { token: token(), node: None, address: address(next), labels, object_store, level_max };
         match self.ask_leader(ShardId(0), join).await {
             Response::Joined(joined) => {
                 assert_eq!(joined.node, next);
@@ -175,7 +195,8 @@ impl World {
     fn add(&self, node: NodeId) {
         let disk = SimDisk::new(Arc::new(Random::new(self.seed, &format!("disk of {node}"))));
         let skew = self.random.between(0, 4000) as i64 - 2000;
-        let machine = Machine { kv: Arc::new(AnyKv::Mem(MemKv::new())), disk, skew, starts: 0, up: None };
+        let (kv, program) = (Arc::new(AnyKv::Mem(MemKv::new())), *self.program.lock().unwrap());
+        let machine = Machine { kv, disk, skew, program, level: Arc::new(program.into()), starts: 0, up: None };
         self.machines().insert(node, machine);
     }
 
@@ -213,13 +234,16 @@ impl World {
             copy_files(&self.images(node, machine.starts - 1), &images);
         }
         let (began, skew, disk) = (self.began, machine.skew * 1_000_000, machine.disk.clone());
+        assert!(*machine.level.lock().unwrap() <= machine.program, "the program refuses the data directory");
+        self.net.set_program(&address(node), machine.program);
+        let info = MountInfo { object_store: "file:///nowhere".into(), cluster: "sim".into(), ..MountInfo::default() };
         NodeParts {
             node,
-            mount: MountInfo { object_store: "file:///nowhere".into(), cluster: "sim".into(), ..MountInfo::default() },
+            level: machine.node_level().into(),
             token: token(),
             kv: machine.kv.clone(),
             host: Host::open_on(machine.disk.clone(), &images, self.options.clone()).unwrap(),
-            store: self.store.clone(),
+            store: NodeStore::new(info, Ok(self.store.clone())).into(),
             transport: Arc::new(self.net.transport(&address(node), is_alive)),
             clock: Clock::new(move || Timestamp(1_800_000_000_000_000_000 + skew + began.elapsed().as_nanos() as i64)),
             session_ttl: Duration::from_secs(3600),
@@ -271,6 +295,22 @@ impl World {
                 self.crash(node);
             }
         }
+    }
+
+    /// Installs the program that a node runs from its next start on.
+    pub fn install(&self, node: NodeId, level_max: FeatureLevel) {
+        self.record(&"install", &(node, level_max));
+        self.machines().get_mut(&node).unwrap().program = level_max;
+    }
+
+    /// The feature level that a node has recorded.
+    pub fn level(&self, node: NodeId) -> FeatureLevel {
+        *self.machines()[&node].level.lock().unwrap()
+    }
+
+    /// The disk of a node's log.
+    pub fn disk(&self, node: NodeId) -> Arc<SimDisk> {
+        self.machines()[&node].disk.clone()
     }
 
     /// Breaks or repairs a node's disk.

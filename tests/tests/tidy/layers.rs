@@ -71,7 +71,7 @@ pub const LAYERS: &[Layer] = &[
             "namespace",
             "file",
             "cache",
-            "checkpoint detached folder_lock memory permission range_set",
+            "checkpoint detached folder_lock folder_version memory permission range_set",
         ],
     },
     Layer {
@@ -93,18 +93,20 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "server",
             "service",
+            "store_move upgrade",
             "cross_shard status",
             "admission collect placement",
             "node",
             "leader",
             "replica",
-            "cluster tasks",
+            "cluster",
+            "tasks",
         ],
     },
     Layer {
         folder: "rpc",
         imports: "types",
-        floors: &["pool", "server", "frame local", "deadline error fault handler socket_owner tls"],
+        floors: &["pool", "server", "frame local", "deadline error fault handler hello socket_owner tls"],
     },
     Layer {
         folder: "raft",
@@ -139,7 +141,9 @@ pub const LAYERS: &[Layer] = &[
             "acl name report",
             "error pando_attributes status",
             "attr caller comparison extent file_lock shard_map",
-            "codec epoch hash ids input limits",
+            "codec",
+            "format",
+            "epoch hash ids input level limits",
         ],
     },
     Layer {

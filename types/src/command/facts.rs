@@ -13,6 +13,7 @@ use crate::error::Errno;
 use crate::file_lock::LockChange;
 use crate::ids::{InodeId, SessionId, SlotId};
 use crate::intent::Want;
+use crate::level::FeatureLevel;
 use crate::limits::{
     FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
     STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
@@ -23,6 +24,8 @@ use crate::name::FileName;
 #[derive(Debug, Clone, Copy)]
 pub struct CommandFacts<'a> {
     pub sender: SentBy,
+    /// The lowest feature level at which the command may enter a log.
+    pub level: FeatureLevel,
     /// No file permission covers the command, so an ordinary user may not send it.
     pub needs_root: bool,
     pub home: HomeInodes<'a>,
@@ -134,8 +137,9 @@ impl Command {
             Deliver(delivery) => deliver(delivery),
             ReleaseOrphans { inodes } => release_orphans(inodes),
             Stage { place, .. } => staging(place.as_deref().unwrap_or_default()).root_only(),
-            ReportStaged { place, .. } => staging(place),
-            CreateSnapshot { .. } | CreateUserSnapshot { .. } => change(Client, Nothing).growing(),
+            ReportStaged { place, .. } => staging(place).since(2),
+            CreateSnapshot { .. } => change(Client, Nothing).growing(),
+            CreateUserSnapshot { .. } => change(Client, Nothing).growing().since(2),
             DeleteSnapshot { .. } => change(Client, Nothing),
             SetSchedule(_) => change(Client, Nothing).root_only(),
 
@@ -156,8 +160,11 @@ impl Command {
             DropHistory { records } => bookkeeping(Leader).plus_bytes(records.iter().map(size::bytes).sum()),
             SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
             Split { slots, mark, .. } => bookkeeping(Leader).plus_numbers(2 * slots.len()).plus_bytes(mark.len()),
-            SetDivergence(result) => bookkeeping(Leader).plus_bytes(result.as_deref().map_or(0, size::comparison)),
-            Revoke { .. } | PrepareDigest | RewindTime(_) => bookkeeping(Leader),
+            SetDivergence(result) => {
+                bookkeeping(Leader).plus_bytes(result.as_deref().map_or(0, size::comparison)).since(2)
+            }
+            Revoke { .. } => bookkeeping(Leader),
+            PrepareDigest | RewindTime(_) => bookkeeping(Leader).since(2),
         }
     }
 
@@ -195,6 +202,7 @@ fn bookkeeping<'a>(sender: SentBy) -> CommandFacts<'a> {
 fn change(sender: SentBy, touches: Touches<'_>) -> CommandFacts<'_> {
     CommandFacts {
         sender,
+        level: FeatureLevel::FIRST,
         needs_root: false,
         home: HomeInodes::None,
         other_inode: None,
@@ -316,7 +324,7 @@ fn staging(folder: &str) -> CommandFacts<'_> {
 /// The coordinator has already recalled the leases for the inner command.
 fn decide(decide: &Decide) -> CommandFacts<'_> {
     let inner = decide.command.facts();
-    CommandFacts { home: inner.home, ..change(SentBy::Coordinator, Touches::Nothing) }
+    CommandFacts { home: inner.home, level: inner.level, ..change(SentBy::Coordinator, Touches::Nothing) }
         .plus_bytes(inner.encoded_bytes_max + size::reported_facts(&decide.facts))
 }
 
@@ -331,6 +339,10 @@ impl<'a> CommandFacts<'a> {
             }),
             None => false,
         }
+    }
+
+    fn since(self, level: u16) -> Self {
+        Self { level: FeatureLevel(level), ..self }
     }
 
     fn at(self, inode: InodeId) -> Self {

@@ -99,7 +99,8 @@ pub(super) fn shard_map(map: &ShardMap) -> usize {
         2 * NUMBER_BYTES + bytes(address) + bytes(zone) + bytes(rack) + bytes(node)
     };
     let numbers = 3 * map.ranges.len() + map.shards.iter().map(|shard| 3 + shard.replicas.len()).sum::<usize>();
-    numbers * NUMBER_BYTES + map.nodes.iter().map(node).sum::<usize>()
+    let store = map.store.as_ref().map_or(0, |store| bytes(&store.url) + store.s3_endpoint.as_ref().map_or(0, bytes));
+    numbers * NUMBER_BYTES + map.nodes.iter().map(node).sum::<usize>() + store
 }
 
 pub(super) fn comparison(comparison: &Comparison) -> usize {

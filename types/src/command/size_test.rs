@@ -79,7 +79,10 @@ impl<'de> Deserializer<'de> for Largest<'_> {
 const NO_SUCH_COMMAND: &str = "no such command";
 
 fn assert_bounded(envelope: &Envelope) {
-    let (bytes, bound) = (codec::encode(envelope).len(), envelope.command.facts().encoded_bytes_max);
+    let (bytes, bound) = (
+        codec::encode(crate::format::Format::LogEntry.newest(), envelope).len(),
+        envelope.command.facts().encoded_bytes_max,
+    );
     assert!(bytes <= bound, "{bytes} > {bound}: {:.300}", format!("{:?}", envelope.command));
 }
 

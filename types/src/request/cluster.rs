@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::comparison::Comparison;
 use crate::ids::{InodeId, NodeId, ShardId};
+use crate::level::FeatureLevel;
 use crate::shard_map::ShardMap;
 
 request_group! {
@@ -17,6 +18,8 @@ request_group! {
         SplitShard => ShardMap,
         MoveReplica => (),
         FragmentDirectory => (),
+        RaiseLevel => FeatureLevel,
+        MoveStore => StoreCheck,
     }
 }
 
@@ -70,6 +73,26 @@ pub struct MoveReplica {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FragmentDirectory {
     pub directory: InodeId,
+}
+
+/// Raises the cluster's feature level to the highest that all nodes know. The answer is that level.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaiseLevel;
+
+/// Makes the cluster use another object store, if that store has all of its segments.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveStore {
+    /// `file:///DIRECTORY` or `s3://BUCKET[/PREFIX]`.
+    pub url: String,
+    pub s3_endpoint: Option<String>,
+}
+
+/// The segments that a [`MoveStore`] has found in the new store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct StoreCheck {
+    pub segments: u64,
+    /// The sum of their data lengths.
+    pub bytes: u64,
 }
 
 /// The action of a [`ChangeNode`].

@@ -40,6 +40,8 @@ pub struct ApplyChange {
 pub struct OpenSession {
     /// Ends the session that was opened with the same key before. 0 ends none.
     pub client_key: u64,
+    /// [`crate::status::MountInfo::store_moves`] of the store that the client uses, if it uses one.
+    pub store_moves: Option<u32>,
 }
 
 /// Registers an open session at a further shard. The session must not have ended at any shard.

@@ -11,6 +11,7 @@ use crate::comparison::DigestProgress;
 use crate::epoch::MapEpoch;
 use crate::ids::{NodeId, RaftId, SegmentId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
+use crate::level::FeatureLevel;
 use crate::report::NodeReport;
 use crate::shard_map::{Labels, ShardMap};
 use crate::status::MountInfo;
@@ -29,6 +30,7 @@ request_group! {
         ContinueDigest => DigestProgress,
         ReadNodeReport => Box<NodeReport>,
         ReadClocks => NodeClocks,
+        ListSegments => Vec<(SegmentId, u64)>,
     }
 }
 
@@ -51,6 +53,8 @@ pub struct Join {
     pub labels: Labels,
     /// The object store in the node's configuration. Empty if it names none.
     pub object_store: String,
+    /// The highest feature level that the node's program knows.
+    pub level_max: FeatureLevel,
 }
 
 /// Starts a replica on the receiver. The answer is the id under which it runs.
@@ -107,7 +111,7 @@ pub struct FindSegmentsInUse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContinueDigest {
     pub shard: ShardId,
-    /// The log index of a [`Command::PrepareDigest`].
+    /// The log index of the entry at which the replicas have taken their views.
     pub index: u64,
 }
 
@@ -121,6 +125,17 @@ pub struct ReadNodeReport {
 /// Reads the receiver's clocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadClocks;
+
+/// Lists the segments that files or snapshots of a range of slots refer to, with their lengths. The
+/// answer has at most [`crate::limits::SEGMENTS_PER_REQUEST_MAX`], and is empty at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListSegments {
+    pub shard: ShardId,
+    /// The first and the last slot. The shard must own the whole range.
+    pub slots: (SlotId, SlotId),
+    /// The last segment of the previous answer.
+    pub after: Option<SegmentId>,
+}
 
 /// The answer to [`ReadClocks`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,6 +154,7 @@ pub struct Joined {
     pub mount: MountInfo,
     /// The map, with the new node in it.
     pub map: ShardMap,
+    pub level: FeatureLevel,
 }
 
 /// Text that is never printed.

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{Collected, FsckReport};
+use super::cluster::{Collected, FsckReport, StoreCheck};
 use super::file::{ChangesPage, Recalled};
 use super::peer::{Joined, NodeClocks};
 use super::read::{Content, DirectoryPage, InodeRef, Located, Partial};
@@ -16,6 +16,7 @@ use crate::error::FsError;
 use crate::file_lock::Lock;
 use crate::ids::{RaftId, SegmentId, SessionId, SlotId};
 use crate::intent::Step;
+use crate::level::FeatureLevel;
 use crate::name::XattrName;
 use crate::report::{ClusterReport, NodeReport};
 use crate::shard_map::ShardMap;
@@ -89,6 +90,9 @@ responses! {
     Digest(DigestProgress),
     NodeReport(Box<NodeReport>),
     Clocks(NodeClocks),
+    Level(FeatureLevel),
+    StoreCheck(StoreCheck),
+    SegmentLengths(Vec<(SegmentId, u64)>),
 }
 
 impl Answer for () {

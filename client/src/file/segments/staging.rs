@@ -26,7 +26,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store, StoreConfig};
 use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX};
-use pando_types::{FsError, SegmentId, SessionId};
+use pando_types::{Format, FsError, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
@@ -62,7 +62,7 @@ pub(crate) struct StagingDisk {
     staged: Store,
     spilled: Store,
     /// The segments that an earlier process has staged, with their sizes.
-    left: Vec<(SegmentId, u64)>,
+    pub(super) left: Vec<(SegmentId, u64)>,
     /// The folder of this cluster's staged segments.
     folder: PathBuf,
     /// `HOST:FOLDER#ID`: identifies this disk to the servers and in messages.
@@ -162,6 +162,10 @@ fn id(path: &Path) -> io::Result<String> {
 fn lock(config: &Staging, spilled: &str) -> io::Result<File> {
     fs::create_dir_all(&config.folder)?;
     let lock = crate::folder_lock::acquire(&config.folder)?;
+    // Staged bytes exist nowhere else, so an unknown folder is left as it is.
+    if let Some(why) = crate::folder_version::unknown(&config.folder, Format::StagingFolder)? {
+        return Err(io::Error::other(format!("{why}; mount it once with the Pando that wrote it, or name another")));
+    }
     match fs::remove_dir_all(config.folder.join(spilled)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(lock),

@@ -250,3 +250,16 @@ async fn segment_that_a_shared_directory_shows_late_is_not_lost() {
     setup.faults.inject(StoreOperation::Get, Fault::Forget, u32::MAX);
     assert!(read(&setup.client(None, 0).await).await.unwrap_err().detail.contains("is missing"));
 }
+
+#[tokio::test]
+async fn segment_of_every_version_is_found_and_a_folder_of_an_unknown_version_is_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Staging { folder: dir.path().into(), bytes_max: 1 << 20 };
+    let segment = dir.path().join(str::from_utf8(pando_types::Format::StagingFolder.only().golden).unwrap());
+    std::fs::create_dir_all(segment.parent().unwrap()).unwrap();
+    std::fs::write(&segment, "bytes").unwrap();
+    assert_eq!(StagingDisk::open(&config, "c").await.unwrap().left.len(), 1);
+    std::fs::write(dir.path().join("VERSION"), "99\r\n").unwrap();
+    let refusal = StagingDisk::open(&config, "c").await.err().unwrap().detail;
+    assert!(refusal.contains("has format version 99") && segment.exists(), "{refusal}");
+}

@@ -41,11 +41,11 @@ impl Log for GatedLog {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
-        let entry: LogEntry = codec::decode(&payload).unwrap();
+        let entry: LogEntry = codec::decode(Format::LogEntry, &payload).unwrap();
         // The reply contains the command's sequence number, so that swapped replies are detected.
         let replies: Vec<Reply> = entry.commands.iter().map(|e| Reply::Session(SessionId(e.op.sequence))).collect();
         self.entries.lock().unwrap().push(entry);
-        Ok(codec::encode(&replies).into())
+        Ok(codec::encode(Format::Message.newest(), &replies).into())
     }
 }
 
@@ -83,7 +83,7 @@ async fn until(what: impl Fn() -> bool) {
 #[tokio::test]
 async fn commands_that_arrive_during_an_fsync_share_entries() {
     let log = GatedLog::new(0);
-    let (proposer, _task) = Proposer::start(log.clone(), Clock::system());
+    let (proposer, _task) = Proposer::start(log.clone(), Clock::system(), NodeLevel::unrecorded(FeatureLevel::NEWEST));
     let mut calls = Vec::new();
     for sequence in 0..1000 {
         let proposer = proposer.clone();
@@ -118,7 +118,7 @@ async fn commands_that_arrive_during_an_fsync_share_entries() {
 #[tokio::test]
 async fn entry_respects_the_byte_limit_but_holds_at_least_one_command() {
     let log = GatedLog::new(0);
-    let (proposer, _task) = Proposer::start(log.clone(), Clock::system());
+    let (proposer, _task) = Proposer::start(log.clone(), Clock::system(), NodeLevel::unrecorded(FeatureLevel::NEWEST));
     let mut calls = Vec::new();
     for (sequence, bytes) in [(0, 10), (1, 10), (2, 3 << 20), (3, 3 << 20), (4, 5 << 20), (5, 100)] {
         let proposer = proposer.clone();
@@ -138,7 +138,7 @@ async fn entry_respects_the_byte_limit_but_holds_at_least_one_command() {
 #[tokio::test]
 async fn a_full_queue_throttles_instead_of_growing() {
     let log = GatedLog::new(0);
-    let (proposer, _task) = Proposer::start(log.clone(), Clock::system());
+    let (proposer, _task) = Proposer::start(log.clone(), Clock::system(), NodeLevel::unrecorded(FeatureLevel::NEWEST));
     let mut calls = Vec::new();
     for sequence in 0..(PROPOSALS_QUEUED_MAX + 3 * COMMANDS_PER_ENTRY_MAX) as u64 {
         let proposer = proposer.clone();
@@ -158,7 +158,7 @@ async fn a_full_queue_throttles_instead_of_growing() {
     assert!(throttled > 0);
     // The byte limit applies independently of the count limit.
     let log = GatedLog::new(0);
-    let (proposer, _task) = Proposer::start(log, Clock::system());
+    let (proposer, _task) = Proposer::start(log, Clock::system(), NodeLevel::unrecorded(FeatureLevel::NEWEST));
     let large = PROPOSAL_BYTES_QUEUED_MAX / (4 << 20) + 4;
     let calls = (0..large as u64).map(|sequence| {
         let proposer = proposer.clone();
@@ -172,7 +172,7 @@ async fn a_full_queue_throttles_instead_of_growing() {
 async fn a_failed_entry_fails_each_of_its_commands() {
     let mut log = GatedLog::new(0);
     log.failure = Some(ProposeError::Unavailable("no majority".into()));
-    let (proposer, task) = Proposer::start(log.clone(), Clock::system());
+    let (proposer, task) = Proposer::start(log.clone(), Clock::system(), NodeLevel::unrecorded(FeatureLevel::NEWEST));
     let calls: Vec<_> = (0..5)
         .map(|n| {
             let proposer = proposer.clone();
@@ -218,6 +218,21 @@ fn size_bound_covers_the_encoded_command() {
     for command in [rename, commit, Command::ReleaseOrphans { inodes: vec![InodeId(u64::MAX); 4096] }] {
         let envelope =
             Envelope { op: OpId { session: SessionId(u64::MAX), sequence: u64::MAX }, acked: u64::MAX, command };
-        assert!(codec::encode(&envelope).len() <= envelope.command.facts().encoded_bytes_max);
+        assert!(
+            codec::encode(Format::LogEntry.newest(), &envelope).len() <= envelope.command.facts().encoded_bytes_max
+        );
     }
+}
+
+#[tokio::test]
+async fn command_enters_the_log_only_from_its_level_on() {
+    let (log, level) = (GatedLog::new(10), NodeLevel::unrecorded(FeatureLevel::FIRST));
+    let (proposer, _task) = Proposer::start(log.clone(), Clock::system(), level.clone());
+    let refusal = proposer.propose_own(Command::SetDivergence(None)).await.unwrap_err();
+    assert!(refusal.errno == Errno::EOPNOTSUPP && refusal.detail.contains("pando cluster upgrade"), "{refusal}");
+    proposer.propose(unlink(1)).await.unwrap();
+    level.raise(FeatureLevel(2)).unwrap();
+    proposer.propose_own(Command::SetDivergence(None)).await.unwrap();
+    let levels: Vec<_> = log.entries.lock().unwrap().iter().map(|entry| entry.level.0).collect();
+    assert_eq!(levels, [1, 2]);
 }

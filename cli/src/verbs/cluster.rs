@@ -1,0 +1,88 @@
+//! `pando cluster upgrade|move-store`: changes that concern all nodes of a cluster at once.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::cluster::store_move::until_followed;
+use crate::cluster::{AdminConnection, ClusterArgs};
+use crate::output::human::count;
+use crate::output::{self, size};
+
+/// Finish an upgrade, or change to another object store
+#[derive(Debug, clap::Args)]
+pub struct ClusterVerbArgs {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Raise the feature level after all nodes are upgraded; older servers cannot run afterwards
+    Upgrade(ClusterArgs),
+    /// Use another object store, after checking that it has all of the cluster's objects
+    ///
+    /// Unmount everywhere and copy the objects first. This command copies and deletes nothing.
+    MoveStore(MoveStore),
+}
+
+#[derive(Debug, clap::Args)]
+struct MoveStore {
+    /// The new store: s3://BUCKET[/PREFIX] or file:///DIRECTORY; META may also come before it
+    #[arg(value_name = "URL")]
+    url: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Endpoint of the new store, if it is S3-compatible
+    #[arg(long, value_name = "URL", env = "PANDO_MOVE_STORE_S3_ENDPOINT")]
+    s3_endpoint: Option<String>,
+    /// Time limit in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 86_400, env = "PANDO_MOVE_STORE_TIMEOUT")]
+    timeout: u32,
+}
+
+pub async fn run(args: &ClusterVerbArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    match &args.verb {
+        Verb::Upgrade(cluster) => upgrade(cluster, as_json).await,
+        Verb::MoveStore(args) => move_store(args, as_json).await,
+    }
+}
+
+async fn upgrade(cluster: &ClusterArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let connection = AdminConnection::open_or_start_without_store(cluster).await?;
+    let raised = async {
+        let previous = connection.meta.report().await?.level;
+        anyhow::Ok((previous, connection.watch(connection.meta.raise_level()).await?))
+    };
+    let raised = raised.await;
+    connection.close().await?;
+    let (previous, level) = raised?;
+    let text = match level > previous {
+        true => format!("the feature level is raised from {previous} to {level}"),
+        false => format!("the feature level is {level} already, the highest that the nodes know"),
+    };
+    output::print(as_json, &json!({ "level": level.0, "previous_level": previous.0 }), &text)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn move_store(args: &MoveStore, as_json: bool) -> anyhow::Result<ExitCode> {
+    let (cluster, url) = args.cluster.with_store(&args.url);
+    let connection = AdminConnection::open_or_start_without_store(&cluster).await?;
+    let moved = async {
+        let time_max = Duration::from_secs(args.timeout.into());
+        let found =
+            connection.watch(connection.meta.move_store(url.into(), args.s3_endpoint.clone(), time_max)).await?;
+        anyhow::Ok((found, until_followed(&connection).await?))
+    };
+    let moved = moved.await;
+    connection.close().await?;
+    let (found, problems) = moved?;
+    let (segments, bytes) = (count(found.segments, "segment"), size::show(found.bytes));
+    let done = format!("the object store is {url}; {segments} with {bytes} checked, and the old store is not needed");
+    let mut text = output::Text::from_iter([done]);
+    problems.iter().for_each(|problem| text.push(&format!("! {problem}")));
+    let json = json!({ "object_store": url, "segments": found.segments, "bytes": found.bytes, "problems": problems });
+    output::print(as_json, &json, text)?;
+    Ok(ExitCode::SUCCESS)
+}

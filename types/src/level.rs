@@ -1,0 +1,90 @@
+//! The feature level of a cluster, and the releases of the program.
+//!
+//! The level decides which commands, fields and records a cluster uses, and what each command does.
+//! Not here: the version of each format at a level (`format.rs`).
+//! Invariants: a cluster's level never goes down. A released level never changes its meaning.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A set of formats and rules that all nodes of a cluster share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct FeatureLevel(pub u16);
+
+/// The release that introduces each level, from level 1 on.
+const FIRST_RELEASES: &[Release] = &[Release(0, 1, 0), Release(0, 2, 0)];
+
+impl FeatureLevel {
+    /// The level of release 0.1.0.
+    pub const FIRST: FeatureLevel = FeatureLevel(1);
+    /// The highest level that this program knows. A new cluster starts with it.
+    pub const NEWEST: FeatureLevel = FeatureLevel(FIRST_RELEASES.len() as u16);
+
+    /// A replica's log has an incarnation, so replicas can be added, moved, rebuilt and split.
+    pub const INCARNATIONS: FeatureLevel = FeatureLevel(2);
+    /// The shard map can name another object store.
+    pub const STORE_MOVES: FeatureLevel = FeatureLevel(2);
+
+    /// The oldest release that can run at this level, if this program knows the level.
+    pub fn first_release(self) -> Option<Release> {
+        FIRST_RELEASES.get(usize::from(self.0).checked_sub(1)?).copied()
+    }
+
+    /// The sentence for an action that needs this level, in a cluster that is at `present`.
+    pub fn needed_for(self, action: &str, present: FeatureLevel) -> String {
+        format!("{action} needs feature level {self}, and the cluster is at {present}; run `pando cluster upgrade`")
+    }
+}
+
+impl Default for FeatureLevel {
+    fn default() -> FeatureLevel {
+        FeatureLevel::FIRST
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The version of a program: major, minor and patch number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Release(pub u16, pub u16, pub u16);
+
+impl Release {
+    /// The version of this program.
+    pub const CURRENT: Release = Release(
+        number(env!("CARGO_PKG_VERSION_MAJOR")),
+        number(env!("CARGO_PKG_VERSION_MINOR")),
+        number(env!("CARGO_PKG_VERSION_PATCH")),
+    );
+}
+
+const fn number(text: &str) -> u16 {
+    match u16::from_str_radix(text, 10) {
+        Ok(number) => number,
+        Err(_) => panic!("a part of the package's version is too large"),
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.0, self.1, self.2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_level_has_a_later_release_and_none_is_after_this_program() {
+        assert!(FIRST_RELEASES.is_sorted_by(|a, b| a < b));
+        assert!(FeatureLevel::NEWEST.first_release() <= Some(Release::CURRENT));
+        assert_eq!(Release::CURRENT.to_string(), env!("CARGO_PKG_VERSION"));
+        assert_eq!(FeatureLevel(0).first_release(), None);
+        assert_eq!(FeatureLevel(FeatureLevel::NEWEST.0 + 1).first_release(), None);
+    }
+}
