@@ -174,6 +174,8 @@ mod access_test;
 #[cfg(test)]
 mod append_test;
 #[cfg(test)]
+mod clone_test;
+#[cfg(test)]
 mod data_test;
 #[cfg(test)]
 mod delegation_test;

@@ -208,7 +208,8 @@ impl World {
 
     /// Commits whole new segments at these offsets.
     pub fn write(&mut self, inode: InodeId, ranges: &[(u64, u64)]) -> Attr {
-        let segments: Vec<NewSegment> = ranges.iter().map(|(_, length)| self.segment(*length)).collect();
+        let mut segments: Vec<NewSegment> = ranges.iter().map(|(_, length)| self.segment(*length)).collect();
+        segments.iter_mut().for_each(|new| new.id = SegmentId::new(new.id.session, inode.slot(), new.id.sequence));
         let extents =
             ranges.iter().zip(&segments).map(|(range, segment)| extent(range.0, range.1, segment.id, 0)).collect();
         match self.commit(vec![FileCommit { content: CommitContent::Extents(extents), ..no_change(inode) }], segments) {

@@ -1,11 +1,12 @@
 //! A shard's feature level follows its entries, and never goes down.
 
-use pando_types::{Command, FeatureLevel, Reply, ShardId, SlotId};
+use pando_types::shard_map::ShardMap;
+use pando_types::{Command, FeatureLevel, Format, NodeId, Reply, ShardId, SlotId};
 
 use super::Engine;
 use super::harness_test::{ROOT, SHARD, World, name};
 use crate::fsck;
-use crate::keys::level;
+use crate::keys::{level, shard_map};
 use crate::kv::View;
 
 #[test]
@@ -37,4 +38,14 @@ fn fsck_reports_a_record_that_is_newer_than_its_shard() {
     world.run(Command::CreateUserSnapshot { directory: ROOT, name: name("s"), uid: 7 });
     let problems = fsck(&world.view(), SHARD).unwrap().problems;
     assert_eq!(problems, ["a snapshot owner record needs feature level 2, and its shard is at 1"]);
+}
+
+#[test]
+fn record_is_written_in_the_version_of_the_shards_level() {
+    for level in (1..=FeatureLevel::NEWEST.0).map(FeatureLevel) {
+        let mut world = World::at(level);
+        let map = ShardMap::single(NodeId(1), "h:1".into());
+        assert_eq!(world.lead(Command::SetShardMap(map.into())), Reply::Done);
+        assert_eq!(world.view().get(&shard_map::key()).unwrap().unwrap()[0], Format::ShardMap.at(level).number);
+    }
 }
