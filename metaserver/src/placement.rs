@@ -7,6 +7,7 @@ pub(crate) mod map;
 pub(crate) mod membership;
 pub(crate) mod mover;
 pub(crate) mod planner;
+pub(crate) mod resign;
 pub(crate) mod shards;
 pub(crate) mod slots;
 pub(crate) mod voters;

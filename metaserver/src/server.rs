@@ -17,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use crate::cluster::level::NodeLevel;
+use crate::placement::resign::resign;
 use crate::service::Service;
 use config::Config;
 use data_dir::{DataDir, Identity};
@@ -136,10 +137,13 @@ impl MetadataServer {
         self.rpc.local()
     }
 
-    /// Stops accepting requests, ends the running ones, and makes the state durable. Each step has
-    /// a deadline.
+    /// Hands its shards to other nodes, stops accepting requests, ends the running ones, and makes
+    /// the state durable. Each step has a deadline.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), ServerError>> {
         Box::pin(async move {
+            if let Ok(node) = self.storage.service.node() {
+                resign(&node).await;
+            }
             let MetadataServer { rpc, stop, supervisor, directory, .. } = self;
             rpc.shutdown().await;
             stop.cancel();

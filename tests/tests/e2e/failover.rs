@@ -139,6 +139,27 @@ fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
 }
 
 #[test]
+fn stopping_leader_hands_over_its_shard() {
+    if plain_dir().is_some() {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let program = NameLoad::start(cluster.mount().join("program"));
+    // On a busy machine, the successor can miss the deadline.
+    let handed_over = (0..3).any(|_| {
+        let leader = cluster.leader();
+        cluster.stop(leader);
+        let log = cluster.log(leader);
+        assert_ne!(cluster.leader(), leader);
+        cluster.start_node(leader);
+        cluster.wait_healthy();
+        log.contains("leadership is transferred before the stop")
+    });
+    assert!(handed_over, "each stop left the shard to an election");
+    program.finish();
+}
+
+#[test]
 fn join_needs_the_token_and_a_matching_configuration() {
     if plain_dir().is_some() {
         return;
