@@ -460,7 +460,7 @@ mod tests {
         let text = |format: &str| format!("format = {format}\ncluster = \"c\"\nnode = 1\nobject_store = \"{STORE}\"\n");
         for (file, content, expected) in [
             (FORMAT, text("1"), "has format 1, which no release reads"),
-            (FORMAT, text("99"), "needs a later Pando"),
+            (FORMAT, text("99"), "needs a later version"),
             (FORMAT, text("5"), "is damaged (its level does not fit"),
             (FORMAT, text("3") + "more = 1\n", "is damaged (unknown field"),
             (FORMAT, text("3").replace("node = 1\n", ""), "is damaged (missing field"),

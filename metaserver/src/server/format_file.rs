@@ -191,9 +191,13 @@ fn level_of(data: &Path, format: i64, table: &toml::Table) -> Result<FeatureLeve
     match version.filter(|_| level <= FeatureLevel::NEWEST.0.into()) {
         Some(version) => Ok(version.level.max(FeatureLevel(level.max(0) as u16))),
         None => {
-            let text = table.get("readable_from").and_then(toml::Value::as_str);
-            let needs =
-                text.map_or("a later Pando".into(), |release| format!("Pando {} or later", release.escape_debug()));
+            // A build between two releases can name this program's own version.
+            let needs = match table.get("readable_from").and_then(toml::Value::as_str) {
+                Some(release) if release != Release::CURRENT.to_string() => {
+                    format!("Pando {} or later", release.escape_debug())
+                }
+                _ => "a later version".into(),
+            };
             Err(DataDirError::TooNew { path, needs })
         }
     }

@@ -84,7 +84,7 @@ fn token_file_is_bounded_may_come_from_windows_and_should_be_private() {
     let join = format!("server --config config --join {} --token-file token", address(&pando));
     for content in [vec![b'a'; 1 << 20], b"\xff\xfea\0".to_vec()] {
         fs::write(&file, content).unwrap();
-        assert_refused(command(folder, &join), "token is no token");
+        assert_refused(command(folder, &join), "token holds no token");
     }
 
     let token = fs::read_to_string(pando.data().join("meta/TOKEN")).unwrap();

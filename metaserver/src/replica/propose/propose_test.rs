@@ -92,6 +92,8 @@ async fn commands_that_arrive_during_an_fsync_share_entries() {
             until(|| log.started() == sequence as usize + 1).await;
         }
     }
+    // Tasks start in order, so all calls are queued when this one has run.
+    tokio::spawn(async {}).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(log.started(), ENTRIES_IN_FLIGHT, "the entries in flight are limited");
     log.gate.add_permits(1000);
