@@ -82,7 +82,7 @@ pub(crate) fn call<'a>(
 ) -> BoxFuture<'a, Result<Response, CallFailure>> {
     Box::pin(Wait::Metadata.during(async move {
         note_op_id(&message.request);
-        let mut attempts = Attempts { may_be_applied: false, failed: 0, redirects: 0, foreign_servers: BTreeSet::new() };
+        let mut attempts = Attempts::default();
         loop {
             let address = router.address(slot);
             message.cluster = router.cluster();
@@ -123,8 +123,11 @@ pub(crate) fn call<'a>(
 }
 
 /// The history of one call's attempts.
+#[derive(Default)]
 struct Attempts {
     may_be_applied: bool,
+    /// A server has accepted this client and asked it to try again.
+    accepted: bool,
     failed: u32,
     redirects: u32,
     /// Addresses of servers that turned out to belong to another cluster.
@@ -159,6 +162,7 @@ impl Attempts {
             ErrorKind::Throttled(after_ms) => NextStep::After(Duration::from_millis(after_ms.max(1)), error.detail),
             ErrorKind::Redirect(map) => {
                 router.adopt(*map);
+                self.accepted = true;
                 self.redirects += 1;
                 if self.redirects <= REDIRECTS_AT_ONCE && router.address(slot) != address {
                     return NextStep::Again;
@@ -169,6 +173,7 @@ impl Attempts {
             }
             ErrorKind::Unavailable => {
                 self.may_be_applied = true;
+                self.accepted |= !error.is_incompatible();
                 router.try_next_server(slot, address);
                 NextStep::After(self.backoff(policy), error.detail)
             }
@@ -188,7 +193,7 @@ impl Attempts {
         let error = FsError::from(error);
         // Retrying does not fix a bad certificate or version. But a client that was accepted before
         // keeps looking for a node that accepts it.
-        if is_refusal && router.has_tried_all_seeds(self.failed as usize + 1) {
+        if is_refusal && !self.accepted && router.has_tried_all_seeds(self.failed as usize + 1) {
             return NextStep::Return(Err(CallFailure::Error(error)));
         }
         if error.kind != ErrorKind::Unavailable {
@@ -210,5 +215,28 @@ impl Attempts {
         self.failed += 1;
         let random = RandomState::new().build_hasher().finish() % 512;
         full * (512 + random as u32) / 1024
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pando_rpc::Pool;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn old_server_ends_a_call_only_if_no_other_server_accepts_the_client() {
+        let (router, policy) = (Router::new(["new:1", "old:1"], Pool::default()), RetryPolicy::default());
+        let refuse = |attempts: &mut Attempts| {
+            let error = RpcError::Version { address: "old:1".into(), why: "is too old".into() };
+            attempts.after_rpc_error(&router, SlotId(0), "old:1", error, &policy)
+        };
+        let mut refused = Attempts::default();
+        refuse(&mut refused);
+        assert!(matches!(refuse(&mut refused), NextStep::Return(Err(_))));
+
+        let mut electing = Attempts::default();
+        electing.after_answer(&router, SlotId(0), "new:1", Err(FsError::unavailable("no leader yet")), &policy);
+        assert!(matches!(refuse(&mut electing), NextStep::After(..)));
     }
 }
