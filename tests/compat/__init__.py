@@ -1,0 +1,1 @@
+"""The data and the interface of each release, and upgrades from one program to another."""
