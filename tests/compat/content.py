@@ -5,6 +5,7 @@ import zlib
 from pathlib import Path
 
 from soak.sandbox import tool
+from soak.waiting import NotYetError, retry
 
 from .program import Program
 
@@ -36,6 +37,17 @@ def sync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     os.fsync(descriptor)
     os.close(descriptor)
+
+
+def make_snapshot(directory: Path, name: str) -> None:
+    def attempt() -> None:
+        try:
+            (directory / ".snap" / name).mkdir()
+        except BlockingIOError as error:
+            # A snapshot does not wait for a shard that answers late.
+            raise NotYetError(error) from error
+
+    retry(f"the snapshot {name}", attempt)
 
 
 def write_every_kind(root: Path) -> None:
@@ -86,7 +98,7 @@ def write_across_shards(root: Path) -> None:
 def write_history(root: Path, program: Program) -> None:
     """Makes both snapshots with changes between them, a clone, a trash and a schedule."""
     proj = root / "proj"
-    (proj / ".snap" / SNAPSHOTS[0]).mkdir()
+    make_snapshot(proj, SNAPSHOTS[0])
     for number in range(0, SMALL_FILES, 3):
         (proj / f"a/small-{number}").unlink()
         (proj / f"a/small-{number + 1}").rename(proj / f"a/b/moved-{number + 1}")
@@ -95,7 +107,7 @@ def write_history(root: Path, program: Program) -> None:
     os.truncate(proj / "size-5000001", 2_000_000)
     write(proj / f"from-{SPREAD[0]}/file", 30_000, "second")
     (proj / "a/b/c").rename(proj / "c-moved")
-    (proj / ".snap" / SNAPSHOTS[1]).mkdir()
+    make_snapshot(proj, SNAPSHOTS[1])
     program.run("clone", proj / "a", root / "clone-of-a")
     program.run("trash", "keep", root / "clone-of-a", "7d")
     program.run("snapshot", "schedule", proj, "--every", "1h", "--keep", 24)

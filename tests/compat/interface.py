@@ -12,6 +12,7 @@ import http.client
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 TIMEOUT_SECONDS = 60
-GROUPS_OF_VERBS = {"cert", "checkpoint", "node", "shard", "snapshot", "trash"}
+GROUPS_OF_VERBS = {"cert", "checkpoint", "cluster", "node", "shard", "snapshot", "trash"}
 ATTRIBUTES = """pando.staged pando.staging pando.metrics pando.created pando.origin pando.root_uid
     system.pando.metrics system.pando.origin"""
 CONFIG_KEYS = """advertise="127.0.0.1:1" allow_remote=true cache_bytes=268435456 cache_memory="256M"
@@ -230,6 +231,15 @@ def cluster_verbs(recorder: Recorder, address: str) -> None:
     recorder.verbs(f"node undrain 2 {address}\nnode drain 2 {address}")
     wait_for_status("node 2 is drained")
     recorder.verbs(f"node remove 2 {address}\nshard transfer 1 1 {address}")
+    recorder.verb(f"cluster upgrade {address}")
+
+
+def move_store(recorder: Recorder, address: str) -> None:
+    """A store moves only while no mount uses it."""
+    recorder.run("umount mnt").check_returncode()
+    wait_for(lambda: not json.loads(recorder.run(f"status {address} --json").stdout)["sessions"])
+    shutil.copytree("objects", "moved")
+    recorder.verb(f"cluster move-store file://{Path.cwd()}/moved {address}")
 
 
 def single_machine(recorder: Recorder) -> None:
@@ -258,6 +268,7 @@ def record(recorder: Recorder) -> None:
     attributes(recorder)
     mount_options(recorder, address, MOUNT_OPTIONS)
     cluster_verbs(recorder, address)
+    move_store(recorder, address)
     single_machine(recorder)
 
 

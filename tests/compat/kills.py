@@ -1,12 +1,13 @@
 """Kills the servers during their first start on stored data, and during `pando cluster upgrade`.
 
 A round begins with a new copy of the data and has one kill of each kind. Its moments are shares of
-the time that the step takes undisturbed, so they are spread over the step on any machine.
+the shortest time that the step has taken, so they are spread over the step on any machine.
 """
 
 import subprocess
 import time
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
@@ -18,84 +19,97 @@ from .program import Program
 from .stored import StoredData
 
 ROUNDS = 10
-POLL_SECONDS = 0.002
-# A node also works after it has answered: it replays its log, or rewrites its FORMAT file.
-OVERRUN = 1.3
+POLL_SECONDS = 0.001
 
 
 def plan(seed: str) -> list[str]:
-    """The two shares of each round, as `START,UPGRADE`. Each tenth of a step gets one kill."""
+    """The two shares of each round, as `START,UPGRADE`."""
     random = Random(seed)
-    starts, upgrades = (
-        [(part + random.random()) / ROUNDS for part in random.sample(range(ROUNDS), ROUNDS)]
-        for _ in range(2)
-    )
-    return [f"{start:.3f},{upgrade:.3f}" for start, upgrade in zip(starts, upgrades, strict=True)]
+
+    def one_in_each_part() -> list[float]:
+        return [(part + random.random()) / ROUNDS for part in random.sample(range(ROUNDS), ROUNDS)]
+
+    # A start opens its files first and then waits for an election, so early moments are denser.
+    pairs = zip(one_in_each_part(), one_in_each_part(), strict=True)
+    return [f"{start**2:.4f},{upgrade:.4f}" for start, upgrade in pairs]
 
 
 def run(path: str, folder: str, *rounds: str) -> None:
-    data, program = StoredData(Path(folder)), Program(path)
-    start_seconds, upgrade_seconds = measure(data.unpack(program))
-    outcomes: Counter[str] = Counter()
+    killer = Killer(StoredData(Path(folder)), Program(path))
     for shares in rounds:
-        start_share, upgrade_share = (OVERRUN * float(share) for share in shares.split(","))
+        killer.run_round(*map(float, shares.split(",")))
+    say(killer.summary())
+
+
+def seconds_until(ended: Callable[[], bool], limit_seconds: float) -> float | None:
+    """The time until a step has ended. None if it has not ended at the limit."""
+    begun = time.monotonic()
+    while not ended():
+        if time.monotonic() - begun >= limit_seconds:
+            return None
+        time.sleep(POLL_SECONDS)
+    return time.monotonic() - begun
+
+
+class Killer:
+    def __init__(self, data: StoredData, program: Program) -> None:
+        self._data, self._program = data, program
+        self._start_seconds = self._upgrade_seconds = float(TIMEOUT_SECONDS)
+        self._outcomes: Counter[str] = Counter()
         deployment = data.unpack(program)
-        outcomes[kill_during_start(deployment, start_share * start_seconds)] += 1
-        outcomes[kill_during_upgrade(deployment, data, upgrade_share * upgrade_seconds)] += 1
-        deployment.upgrade()
-        data.compare(deployment.point)
+        require(self._start(deployment, 1), "the servers do not start")
+        deployment.wait_healthy()
+        require(self._upgrade_and_kill(deployment, 1), "the upgrade does not end")
+
+    def run_round(self, start_share: float, upgrade_share: float) -> None:
+        # A start that ends before its kill shortens the estimate, and is repeated on a new copy.
+        while self._start(deployment := self._data.unpack(self._program), start_share):
+            deployment.kill()
+        deployment.kill()
+        self._outcomes["in the start"] += 1
+
+        deployment.launch()
+        deployment.wait_ready()
+        deployment.wait_healthy()
+        first_level = deployment.level()
+        acknowledged = self._upgrade_and_kill(deployment, upgrade_share)
+
+        self._data.start(deployment)
+        previous, level = deployment.upgrade()
+        require(previous == level or not acknowledged, "an acknowledged upgrade is lost")
+        raised = "before it raised the level" if previous == first_level else "after it raised it"
+        self._outcomes[
+            "at the upgrade's answer" if acknowledged else f"in the upgrade {raised}"
+        ] += 1
+        self._data.compare(deployment.point)
         deployment.fsck()
         deployment.kill()
-    say(
-        f"whole after {outcomes.total()} kills in a start of {start_seconds * 1000:.0f} ms and an "
-        f"upgrade of {upgrade_seconds * 1000:.0f} ms: "
-        + ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
-    )
 
+    def _start(self, deployment: Deployment, share: float) -> bool:
+        """Lets a start run for a share of its time, and says whether it has ended."""
+        deployment.launch()
+        servers = deployment.servers.values()
+        limit = share * self._start_seconds
+        seconds = seconds_until(lambda: all(server.is_ready() for server in servers), limit)
+        self._start_seconds = min(self._start_seconds, seconds or self._start_seconds)
+        return seconds is not None
 
-def is_ready(deployment: Deployment) -> bool:
-    return all(server.is_ready() for server in deployment.servers.values())
+    def _upgrade_and_kill(self, deployment: Deployment, share: float) -> bool:
+        """Kills after a share of the upgrade's time, or at its answer. Says if it was answered."""
+        command = self._program.command("cluster", "upgrade", *deployment.meta)
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as verb:
+            seconds = seconds_until(lambda: verb.poll() is not None, share * self._upgrade_seconds)
+            deployment.kill()
+            verb.kill()
+            output = verb.communicate()[0].decode()
+        if seconds is not None:
+            require(verb.returncode == 0, f"`pando cluster upgrade`: {output}")
+            self._upgrade_seconds = min(self._upgrade_seconds, seconds)
+        return verb.returncode == 0
 
-
-def measure(deployment: Deployment) -> tuple[float, float]:
-    """The seconds of an undisturbed first start, and of an upgrade."""
-    begun = time.monotonic()
-    deployment.launch()
-    while not is_ready(deployment):
-        require(time.monotonic() < begun + TIMEOUT_SECONDS, "the servers do not start")
-        time.sleep(POLL_SECONDS)
-    start_seconds = time.monotonic() - begun
-    deployment.wait_healthy()
-    begun = time.monotonic()
-    deployment.program.run("cluster", "upgrade", *deployment.meta)
-    upgrade_seconds = time.monotonic() - begun
-    deployment.kill()
-    return start_seconds, upgrade_seconds
-
-
-def kill_during_start(deployment: Deployment, seconds: float) -> str:
-    deployment.launch()
-    time.sleep(seconds)
-    outcome = "after the start" if is_ready(deployment) else "in the start"
-    deployment.kill()
-    return outcome
-
-
-def kill_during_upgrade(deployment: Deployment, data: StoredData, seconds: float) -> str:
-    """Starts the servers before the kill, and the servers and a mount after it."""
-    deployment.launch()
-    deployment.wait_ready()
-    deployment.wait_healthy()
-    before = deployment.level()
-    command = deployment.program.command("cluster", "upgrade", *deployment.meta)
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as verb:
-        time.sleep(seconds)
-        deployment.kill()
-        verb.kill()
-    data.start(deployment)
-    deployment.wait_healthy()
-    if verb.returncode == 0:
-        previous, level = deployment.upgrade()
-        require(previous == level, f"an acknowledged upgrade to level {level} is lost")
-        return "after the upgrade"
-    return f"in the upgrade ({'not ' if deployment.level() == before else ''}raised)"
+    def summary(self) -> str:
+        kinds = ", ".join(f"{count} {kind}" for kind, count in sorted(self._outcomes.items()))
+        return (
+            f"whole after {self._outcomes.total()} kills: {kinds}; a start takes "
+            f"{self._start_seconds * 1000:.0f} ms, an upgrade {self._upgrade_seconds * 1000:.0f} ms"
+        )

@@ -4,7 +4,7 @@ import re
 
 from soak.waiting import expect, retry
 
-from . import manifest
+from . import content, manifest
 from .deployment import NODES, Deployment, OneNode, ThreeNodes
 from .jobs import ROOT, say
 from .program import Program
@@ -12,6 +12,8 @@ from .traffic import Traffic
 
 # What the status says about a node that it takes for dead.
 DEAD_NODE = re.compile(r"\bdo(es)? not answer|node remove|\bdown\b")
+# The sentences of either program about a peer of the other.
+OTHER_VERSION = r"speaks rpc version|runs Pando \d"
 
 
 def one_node(old: str, new: str, seed: str) -> None:
@@ -52,7 +54,7 @@ def require_directories_refused(deployment: Deployment, old: Program) -> None:
     """The old program refuses each stopped node's directory, and changes nothing."""
     before = manifest.scan(deployment.folder)
     sentences = [
-        old.refusal(str(directory), *arguments)
+        old.refusal(f"{directory}.* format version", *arguments)
         for directory, arguments in deployment.server_arguments().items()
     ]
     manifest.require_equal("the refused directories", before, manifest.scan(deployment.folder))
@@ -64,19 +66,23 @@ def refusals(old_path: str, new_path: str) -> None:
     old, new = Program(old_path), Program(new_path)
     cluster = ThreeNodes(ROOT / "three", old)
     cluster.create()
-    say(f"a new mount says: {new.refusal('version', 'mount', *cluster.meta, ROOT / 'other')}")
+    mount = ["mount", *cluster.meta, ROOT / "other"]
+    say(f"a new mount says: {new.refusal(OTHER_VERSION, *mount)}")
     say(f"an old server logs: {wait_for_sentence(cluster)}")
     cluster.stop()
 
     cluster.program = new
     cluster.start()
-    say(f"an old mount says: {old.refusal('version', 'mount', *cluster.meta, ROOT / 'other')}")
+    say(f"an old mount says: {old.refusal(OTHER_VERSION, *mount)}")
     say(f"a new server logs: {wait_for_sentence(cluster)}")
     cluster.stop()
 
     for old_nodes in ([3], [2, 3]):
         for node in NODES:
             cluster.launch_node(node, old if node in old_nodes else new)
+        if len(old_nodes) == 1:
+            # The new nodes are a majority. Their leader's advice comes only after an election.
+            content.write(cluster.mount(cluster.point).point / "file", 100)
         problems = wait_until_named(cluster, old_nodes)
         say(f"with the old nodes {old_nodes} the status says: {problems}")
         new.refusal("node", "cluster", "upgrade", cluster.addresses[1])
@@ -91,7 +97,9 @@ def wait_for_sentence(cluster: ThreeNodes) -> str:
         outputs = (
             server.output().partition("is ready at")[2] for server in cluster.servers.values()
         )
-        lines = [line for text in outputs for line in text.splitlines() if "version" in line]
+        lines = [
+            line for text in outputs for line in text.splitlines() if re.search(OTHER_VERSION, line)
+        ]
         expect(lines, "no server has logged it")
         return lines[0]
 
@@ -106,7 +114,7 @@ def wait_until_named(cluster: ThreeNodes, old_nodes: list[int]) -> str:
             server.check_alive()
         text = cluster.program.attempt("status", cluster.addresses[1]).stdout
         problems = [line for line in text.splitlines() if line.startswith("!")]
-        named = [line for line in problems if "version" in line]
+        named = [line for line in problems if re.search(OTHER_VERSION, line)]
         expect(all(any(str(node) in line for line in named) for node in old_nodes), text)
         expect(not DEAD_NODE.search(text), text)
         return " ".join(problems)

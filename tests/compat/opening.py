@@ -30,6 +30,7 @@ def one_node(path: str, folder: str) -> None:
     data.start(node)
     say(f"{data.compare(node.point)} names are equal")
     tree, third = change_and_upgrade(node, data)
+    node.stop()
     require(not recorded.exists(), f"the recorded place of the store was made: {recorded}")
 
     moved = OneNode(node.folder.rename(ROOT / "moved"), node.program)
@@ -57,8 +58,9 @@ def three_nodes(path: str, folder: str) -> None:
     cluster.mount(cluster.point)
     data.compare(cluster.point)
     say("the staged files are in the store")
-    retry("the end of the dead mounts' locks", lambda: take_locks(cluster.point))
     tree, third = change_and_upgrade(cluster, data)
+    retry("the end of the dead mounts' locks", lambda: take_locks(cluster.point))
+    cluster.stop()
     cluster.start()
     compare_again(cluster, data, tree, third)
     cluster.stop()
@@ -105,19 +107,17 @@ def check_cache(cluster: ThreeNodes) -> None:
 
 
 def change_and_upgrade(deployment: Deployment, data: StoredData) -> tuple[Manifest, Manifest]:
-    """Writes at both levels and stops. Returns the tree and the new snapshot `third`."""
+    """Writes at both levels. Returns the tree and the new snapshot `third`."""
     root = deployment.point
     stored.require_schedules(deployment.program, root)
     change(root, "before", data.is_cluster)
     proj = manifest.scan(root / "proj")
-    (root / "proj/.snap/third").mkdir()
+    content.make_snapshot(root / "proj", "third")
     third = manifest.scan(root / "proj/.snap/third")
     manifest.require_equal("the snapshot third", third, proj)
     say("raised from level {} to {}".format(*deployment.upgrade()))
     change(root, "after", data.is_cluster)
-    tree = manifest.scan(root)
-    deployment.stop()
-    return tree, third
+    return manifest.scan(root), third
 
 
 def change(root: Path, label: str, is_cluster: bool) -> None:

@@ -1,6 +1,7 @@
 """One `pando` program: its verbs, and the processes that it keeps running."""
 
 import json
+import re
 import subprocess
 from functools import cached_property
 from pathlib import Path
@@ -91,11 +92,11 @@ class Program:
         return retry(f"`{' '.join(self.command(*words))}`", lambda: self.ask(*words))
 
     def refusal(self, about: str, *words: object) -> str:
-        """Requires that a verb fails with one line that has the word `about`, and returns it."""
+        """Requires that a verb fails with one line that matches a pattern, and returns it."""
         done = self.attempt(*words)
         lines = done.stderr.splitlines()
         require(
-            done.returncode == 1 and len(lines) == 1 and about in lines[0],
+            done.returncode == 1 and len(lines) == 1 and re.search(about, lines[0]),
             f"`{' '.join(done.args)}` must refuse in one sentence with '{about}'; "
             f"it exited with {done.returncode}: {done.stderr or done.stdout}",
         )

@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import os
+import re
 import shutil
 import struct
 import sys
@@ -24,8 +25,8 @@ SEQUENCE_BITS = 44
 CACHED_BYTES = 300_000
 STAGED_SIZES = (20_000, 300_000, 3_000_000)
 STORMS_MAX = 20
-# A leader logs this for a change that it finds decided, but not completed, in its state.
-HALF_DONE_LINE = "finished by another leader"
+# A leader logs one of these for a change that it finds decided, but not completed, in its state.
+HALF_DONE_LINE = re.compile("had lost its coordinator|finished by another leader")
 HALF_DONE_MIN = 2
 # The space that a server reserves for a full disk. It makes the file again.
 NOT_STORED = "RESERVE"
@@ -216,7 +217,7 @@ def count_half_done(data: StoredData, program: Program) -> int:
     servers = list(cluster.servers.values())
     cluster.stop()
     del os.environ["PANDO_LOG"]
-    return sum(server.output().count(HALF_DONE_LINE) for server in servers)
+    return sum(len(HALF_DONE_LINE.findall(server.output())) for server in servers)
 
 
 def publish(result: Path, folder: Path) -> None:
