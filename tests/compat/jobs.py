@@ -87,7 +87,7 @@ def main(folder: str, target: str, *arguments: str) -> int:
         getattr(importlib.import_module(module), function)(*arguments)
         require_no_panic()
     except (SoakError, OSError) as error:
-        say(f"FAILED: {error}")
+        say(f"FAILED: {str(error).strip()}")
         return 1
     say(f"passed in {time.monotonic() - begun:.0f} s")
     return 0

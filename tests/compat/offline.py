@@ -114,9 +114,9 @@ def wait_until_named(cluster: ThreeNodes, old_nodes: list[int]) -> str:
             server.check_alive()
         text = cluster.program.attempt("status", cluster.addresses[1]).stdout
         problems = [line for line in text.splitlines() if line.startswith("!")]
-        named = [line for line in problems if re.search(OTHER_VERSION, line)]
-        expect(all(any(str(node) in line for line in named) for node in old_nodes), text)
-        expect(not DEAD_NODE.search(text), text)
+        named = "\n".join(line for line in problems if re.search(OTHER_VERSION, line))
+        expect(all(f"node {node} " in named for node in old_nodes), text)
+        expect("electing" not in text and not DEAD_NODE.search(text), text)
         return " ".join(problems)
 
     return retry("a status that names the other version and no dead node", attempt)
