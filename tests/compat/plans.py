@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 from . import kills, offline, opening, rolling, store
@@ -26,15 +27,22 @@ def check(program: Program, versions: list[str], seed: int) -> list[Job]:
         # The folder of the coming release has only the lists.
         if not any((one / name).exists() for name in ("VERSION", ARCHIVE)):
             continue
-        rounds = kills.plan(f"{seed} {version} three")
         jobs.append(Job(f"{version} three nodes", opening.three_nodes, [program.path, str(three)]))
-        for part in range(CLUSTER_KILL_JOBS):
-            arguments = [program.path, str(three), *rounds[part::CLUSTER_KILL_JOBS]]
-            jobs.append(Job(f"{version} three nodes killed {part + 1}", kills.run, arguments))
-        arguments = [program.path, str(one), *kills.plan(f"{seed} {version} one")]
-        jobs.append(Job(f"{version} one node killed", kills.run, arguments))
+        # A program migrates nothing in the data of its own version.
+        if version != program.version:
+            jobs += kill_jobs(program, version, seed)
         jobs.append(Job(f"{version} one node", opening.one_node, [program.path, str(one)]))
     return [*jobs, Job("interface", check_lists, [program.path, *versions])]
+
+
+def kill_jobs(program: Program, version: str, seed: int) -> Iterator[Job]:
+    one, three = HERE / version, HERE / version / CLUSTER_FOLDER
+    rounds = kills.plan(f"{seed} {version} three")
+    for part in range(CLUSTER_KILL_JOBS):
+        arguments = [program.path, str(three), *rounds[part::CLUSTER_KILL_JOBS]]
+        yield Job(f"{version} three nodes killed {part + 1}", kills.run, arguments)
+    arguments = [program.path, str(one), *kills.plan(f"{seed} {version} one")]
+    yield Job(f"{version} one node killed", kills.run, arguments)
 
 
 def check_lists(path: str, *versions: str) -> None:
