@@ -4,7 +4,7 @@ import re
 
 from soak.waiting import expect, retry
 
-from . import content, manifest
+from . import manifest
 from .deployment import NODES, Deployment, OneNode, ThreeNodes
 from .jobs import ROOT, say
 from .program import Program
@@ -54,7 +54,7 @@ def require_directories_refused(deployment: Deployment, old: Program) -> None:
     """The old program refuses each stopped node's directory, and changes nothing."""
     before = manifest.scan(deployment.folder)
     sentences = [
-        old.refusal(f"{directory}.* format version", *arguments)
+        old.refusal(f"{directory}.* (format version|needs Pando)", *arguments)
         for directory, arguments in deployment.server_arguments().items()
     ]
     manifest.require_equal("the refused directories", before, manifest.scan(deployment.folder))
@@ -80,9 +80,6 @@ def refusals(old_path: str, new_path: str) -> None:
     for old_nodes in ([3], [2, 3]):
         for node in NODES:
             cluster.launch_node(node, old if node in old_nodes else new)
-        if len(old_nodes) == 1:
-            # The new nodes are a majority. Their leader's advice comes only after an election.
-            content.write(cluster.mount(cluster.point).point / "file", 100)
         problems = wait_until_named(cluster, old_nodes)
         say(f"with the old nodes {old_nodes} the status says: {problems}")
         new.refusal("node", "cluster", "upgrade", cluster.addresses[1])
@@ -116,6 +113,7 @@ def wait_until_named(cluster: ThreeNodes, old_nodes: list[int]) -> str:
         problems = [line for line in text.splitlines() if line.startswith("!")]
         named = "\n".join(line for line in problems if re.search(OTHER_VERSION, line))
         expect(all(f"node {node} " in named for node in old_nodes), text)
+        # A leader gives the advice to remove a node, so the election must have ended.
         expect("electing" not in text and not DEAD_NODE.search(text), text)
         return " ".join(problems)
 
