@@ -226,7 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn old_server_ends_a_call_only_if_no_other_server_accepts_the_client() {
-        let (router, policy) = (Router::new(["new:1", "old:1"], Pool::default()), RetryPolicy::default());
+        let (router, policy) = (Router::new(["new:1", "old:1"], Pool::new()), RetryPolicy::default());
         let refuse = |attempts: &mut Attempts| {
             let error = RpcError::Version { address: "old:1".into(), why: "is too old".into() };
             attempts.after_rpc_error(&router, SlotId(0), "old:1", error, &policy)
