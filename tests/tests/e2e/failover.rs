@@ -144,6 +144,12 @@ fn stopping_leader_hands_over_its_shard() {
         return;
     }
     let mut cluster = Cluster::start(3);
+    cluster.envs = vec![("PANDO_LOG", "info".into())];
+    for node in 0..3 {
+        cluster.stop(node);
+        cluster.start_node(node);
+    }
+    cluster.wait_healthy();
     let program = NameLoad::start(cluster.mount().join("program"));
     // On a busy machine, the successor can miss the deadline.
     let handed_over = (0..3).any(|_| {
