@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use pando_client::report::{self, ClusterReport, ReportError};
+use pando_client::report::{self, FullReport, ReportError};
 use pando_client::{FsError, Meta, Pool, RetryPolicy};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -58,12 +58,12 @@ pub struct ClusterArgs {
 struct ReachedCluster {
     address: String,
     pool: Pool,
-    report: Result<ClusterReport, ReportError>,
+    report: Result<FullReport, ReportError>,
 }
 
 impl ClusterArgs {
     /// Returns the address that was asked and the state of the cluster. Needs no majority.
-    pub async fn report(&self) -> anyhow::Result<(String, ClusterReport)> {
+    pub async fn report(&self) -> anyhow::Result<(String, FullReport)> {
         let reached = self.must_reach().await?;
         Ok((reached.address, reached.report?))
     }
@@ -129,7 +129,7 @@ impl ClusterArgs {
             }
         };
         let pool = Pool::new().with_tls(self.certificates.read()?);
-        match (report::ask(&pool, &address).await, cluster) {
+        match (report::ask_full(&pool, &address).await, cluster) {
             (Err(error @ ReportError::Unreachable(_)), _) | (Err(error), Some(_)) => Err(error.into()),
             (Ok(report), Some(cluster)) if report.mount.cluster != cluster => Ok(None),
             (report, _) => Ok(Some(ReachedCluster { address, pool, report })),
@@ -269,6 +269,6 @@ impl AdminConnection {
 }
 
 /// Fails with the cause of the outage, if a shard has no majority.
-pub fn must_be_available(report: ClusterReport) -> anyhow::Result<()> {
-    report.outage.map_or(Ok(()), |cause| Err(anyhow!(cause)))
+pub fn must_be_available(report: FullReport) -> anyhow::Result<()> {
+    report.cluster.outage.map_or(Ok(()), |cause| Err(anyhow!(cause)))
 }

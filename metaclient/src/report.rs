@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt};
 use pando_rpc::Pool;
 use pando_types::ShardId;
 use pando_types::limits::REPORT_WAIT_MS;
-pub use pando_types::report::{ClusterReport, NodeLevels, RootFigures, ShardFigures};
+pub use pando_types::report::{ClusterReport, FullReport, NodeLevels, RootFigures, ShardFigures};
 use pando_types::report::{removal_notice, silence_notice};
 use pando_types::request::{Ask, ReadClusterReport, ReadShardMap, RequestMessage};
 use pando_types::shard_map::ShardMap;
@@ -38,6 +38,12 @@ pub enum ReportError {
 /// The best report on the cluster of `addresses` (comma-separated `host:port`). Takes less than a
 /// second if one of them is alive.
 pub async fn ask(pool: &Pool, addresses: &str) -> Result<ClusterReport, ReportError> {
+    ask_full(pool, addresses).await.map(|report| report.cluster)
+}
+
+/// Like [`ask`], with figures that may change from version to version.
+#[doc(hidden)]
+pub async fn ask_full(pool: &Pool, addresses: &str) -> Result<FullReport, ReportError> {
     let begun = Instant::now();
     let named: BTreeSet<String> = addresses.split(',').map(|address| address.trim().to_owned()).collect();
     let (mut asked, mut pending) = (named.clone(), FuturesUnordered::new());
@@ -78,7 +84,7 @@ pub async fn ask(pool: &Pool, addresses: &str) -> Result<ClusterReport, ReportEr
 
 enum NodeAnswer {
     Map(ShardMap),
-    Report(Box<ClusterReport>),
+    Report(Box<FullReport>),
 }
 
 async fn call<R: Ask>(
@@ -105,10 +111,7 @@ async fn call<R: Ask>(
 }
 
 /// Chooses a report, and adds the problems that only the comparison of several shows.
-fn best(
-    mut reports: Vec<(String, ClusterReport)>,
-    named: &BTreeSet<String>,
-) -> Result<Option<ClusterReport>, ReportError> {
+fn best(mut reports: Vec<(String, FullReport)>, named: &BTreeSet<String>) -> Result<Option<FullReport>, ReportError> {
     let of_named = reports.iter().filter(|(address, _)| named.contains(address));
     let maps: Vec<_> = of_named.map(|(address, report)| (address.as_str(), report.shard_map.clone())).collect();
     let Some((_, first)) = maps.first() else { return Ok(None) };
@@ -116,23 +119,23 @@ fn best(
     reports.retain(|(_, report)| report.shard_map.cluster == cluster);
     reports.sort_by_key(|(_, report)| report.reporter);
     reports.dedup_by_key(|(_, report)| report.reporter);
-    let rank = |report: &&ClusterReport| {
+    let rank = |report: &&FullReport| {
         let leads = report.root.as_ref().map(|root| root.leader == report.reporter);
         (report.outage.is_none(), leads, report.shard_map.epoch, report.versions.len())
     };
     let Some(mut best) = reports.iter().map(|(_, report)| report).max_by_key(rank).cloned() else { return Ok(None) };
-    for (_, ClusterReport { reporter: node, .. }) in &reports {
+    for node in reports.iter().map(|(_, report)| &report.reporter) {
         if best.nodes.iter().any(|status| status.id == *node && status.replicas.is_none())
             && !best.incompatible.contains(node)
         {
             let (other, silence) = (best.reporter, silence_notice(&best.shard_map, *node));
-            best.problems.retain(|problem| !problem.starts_with(&silence));
-            best.problems.insert(
+            best.cluster.problems.retain(|problem| !problem.starts_with(&silence));
+            best.cluster.problems.insert(
                 0,
                 format!("node {node} is alive, but node {other} cannot reach it; repair the network between them"),
             );
         } else if let Some(notice) = removal_notice(&best.shard_map, *node) {
-            best.problems.insert(0, notice);
+            best.cluster.problems.insert(0, notice);
         }
     }
     Ok(Some(best))

@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use pando_rpc::RpcError;
 use pando_segments::Store;
 use pando_types::limits::REPORT_WAIT_MS;
-use pando_types::report::{ClusterReport, NodeReport, RootFigures, ShardFigures, silence_notice};
+use pando_types::report::{ClusterReport, FullReport, NodeReport, RootFigures, ShardFigures, silence_notice};
 use pando_types::request::{NodeStatus, ReadNodeReport, Status, Totals};
 use pando_types::shard_map::{Labels, Node, Shard, ShardMap};
 use pando_types::{FsError, MapEpoch, NodeId, ShardId};
@@ -38,19 +38,19 @@ enum NodeAnswer {
 }
 
 /// The full report of the cluster, including clocks and the object store.
-pub(crate) async fn report(node: &LocalNode) -> Result<ClusterReport, FsError> {
+pub(crate) async fn report(node: &LocalNode) -> Result<FullReport, FsError> {
     let (report, clocks, store) =
         join3(collect(node), clock_survey::problems(node, WAIT_MAX), store_problem(node.cluster.store.opened().ok()))
             .await;
     let mut report = report?;
-    report.problems.extend(clocks.into_iter().chain(store));
+    report.cluster.problems.extend(clocks.into_iter().chain(store));
     Ok(report)
 }
 
 /// The status according to the leader of shard 0. Other nodes redirect.
 pub(crate) async fn at_leader(node: &LocalNode) -> Result<Status, FsError> {
     node.leading_replica(ShardId(0))?;
-    let ClusterReport { shard_map, nodes, figures, root, problems, .. } = report(node).await?;
+    let ClusterReport { shard_map, nodes, figures, root, problems, .. } = report(node).await?.cluster;
     let RootFigures { leader, sessions, applied, trim_rate, .. } =
         root.ok_or_else(|| FsError::unavailable(problems.join("; ")))?;
     let version = env!("CARGO_PKG_VERSION").into();
@@ -71,7 +71,7 @@ async fn store_problem(store: Option<Store>) -> Option<String> {
 }
 
 /// Combines the reports of all nodes. Fails only if this node has neither a map nor a replica.
-pub(crate) async fn collect(node: &LocalNode) -> Result<ClusterReport, FsError> {
+pub(crate) async fn collect(node: &LocalNode) -> Result<FullReport, FsError> {
     let deadline = Instant::now() + WAIT_MAX;
     let mut map = match node.cluster.map() {
         Ok(map) => ShardMap::clone(&map),
@@ -102,7 +102,7 @@ pub(crate) async fn collect(node: &LocalNode) -> Result<ClusterReport, FsError> 
     for (other, refusal) in refusals {
         // The node is running, so replace the advice to start it with the reason.
         let silence = silence_notice(&report.shard_map, other);
-        if let Some(problem) = report.problems.iter_mut().find(|problem| problem.starts_with(&silence)) {
+        if let Some(problem) = report.cluster.problems.iter_mut().find(|problem| problem.starts_with(&silence)) {
             *problem = format!("node {other} cannot take part: {}", refusal.detail);
         }
     }
@@ -132,7 +132,7 @@ fn combine(
     mut shard_map: ShardMap,
     reports: &BTreeMap<NodeId, NodeReport>,
     incompatible: BTreeSet<NodeId>,
-) -> ClusterReport {
+) -> FullReport {
     let add = |a: Totals, b: Totals| Totals { inodes: a.inodes + b.inodes, bytes: a.bytes + b.bytes };
     let mut figures = ShardFigures::default();
     for shard in &mut shard_map.shards {
@@ -151,13 +151,9 @@ fn combine(
     problems.extend(problems::problems(&shard_map, &nodes));
     problems.extend(reports.values().flat_map(|report| report.problems.clone()));
     problems.extend(problems::other_stores(reports));
-    ClusterReport {
+    let cluster = ClusterReport {
         reporter: node.id(),
         mount: node.cluster.store.info(),
-        level: reports.values().map(|report| report.levels.present).max().unwrap_or(node.cluster.level.present()),
-        levels: reports.values().map(|report| (report.node, report.levels)).collect(),
-        store_moves: reports.values().map(|report| (report.node, report.store_moves)).collect(),
-        incompatible,
         versions: reports.values().map(|report| (report.node, report.version.clone())).collect(),
         certificate_ends: reports.values().filter_map(|r| Some((r.node, r.certificate_end.clone()?))).collect(),
         root: reports.values().find_map(|report| report.root.clone()),
@@ -166,6 +162,14 @@ fn combine(
         figures,
         outage,
         problems,
+    };
+    FullReport {
+        cluster,
+        level: reports.values().map(|report| report.levels.present).max().unwrap_or(node.cluster.level.present()),
+        levels: reports.values().map(|report| (report.node, report.levels)).collect(),
+        store_moves: reports.values().map(|report| (report.node, report.store_moves)).collect(),
+        incompatible,
+        client_releases: reports.values().flat_map(|report| report.client_releases.clone()).collect(),
     }
 }
 

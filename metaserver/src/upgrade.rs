@@ -4,7 +4,7 @@
 //! Invariants: a refusal changes nothing. After the check, an interrupted raise still reaches all
 //! nodes, and may be repeated.
 
-use pando_types::report::ClusterReport;
+use pando_types::report::FullReport;
 use pando_types::{Errno, FeatureLevel, FsError, ShardId};
 
 use crate::node::LocalNode;
@@ -28,7 +28,7 @@ pub(crate) async fn raise_level(node: &LocalNode) -> Result<FeatureLevel, FsErro
 }
 
 /// The highest level that all nodes know, or a sentence that names the node that is in the way.
-fn next_level(report: &ClusterReport) -> Result<FeatureLevel, String> {
+fn next_level(report: &FullReport) -> Result<FeatureLevel, String> {
     let present = report.level;
     if let Some(other) = report.nodes.iter().find(|other| !report.levels.contains_key(&other.id)) {
         let id = other.id;

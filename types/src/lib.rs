@@ -24,6 +24,7 @@ pub mod level;
 pub mod limits;
 pub mod name;
 pub mod pando_attributes;
+pub mod project;
 pub mod report;
 pub mod request;
 pub mod shard_map;
@@ -40,6 +41,7 @@ pub use fragments::Fragments;
 pub use ids::{InodeId, NodeId, OpId, RaftId, SegmentId, SessionId, ShardId, SlotId};
 pub use level::{FeatureLevel, Release};
 pub use name::{FileName, XattrName};
+pub use project::{ProjectId, Projects};
 pub use snapshot::{NamedSnapshot, Schedule, Snapshot, Snapshots};
 
 /// The path under which version 0.1.0 exports [`file_lock`].

@@ -135,6 +135,16 @@ pub const CACHED_SNAPSHOT_NAMES_MAX: usize = 1024;
 pub const SCHEDULES_MAX: usize = 1024;
 /// Longest name of a schedule, in bytes. Its snapshots' names add up to 20 for the time.
 pub const SCHEDULE_NAME_BYTES_MAX: usize = 200;
+/// Most projects in a cluster. Every shard rewrites the table, about 50 bytes each, when it changes.
+pub const PROJECTS_MAX: usize = 4096;
+/// The last free projects, which only moves of trees between projects can take.
+pub const PROJECTS_RESERVED: usize = 256;
+/// Deepest nesting of projects. Each level adds a check to every create and commit.
+pub const PROJECT_DEPTH_MAX: usize = 32;
+/// Longest name of a tenant, in bytes: one label of a DNS name.
+pub const TENANT_NAME_BYTES_MAX: usize = 63;
+/// Highest weight of a QoS policy.
+pub const QOS_WEIGHT_MAX: u32 = 1000;
 /// Most files in one clone command: one page of a directory.
 pub const FILES_PER_CLONE_MAX: usize = DIR_ENTRIES_PER_PAGE_MAX;
 /// Most history records that are read for one page of changed directories.

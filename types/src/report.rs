@@ -4,6 +4,7 @@
 //! These values are sent and never stored.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,8 @@ pub struct NodeReport {
     pub led: BTreeMap<ShardId, ShardFigures>,
     /// Present if the node leads shard 0.
     pub root: Option<RootFigures>,
+    /// If it leads shard 0: the number of sessions of each program version.
+    pub client_releases: BTreeMap<Release, u64>,
     /// Problems that only this node can know, a sentence each.
     pub problems: Vec<String>,
 }
@@ -59,8 +62,6 @@ pub struct RootFigures {
     pub trim_rate: u32,
     /// Staging folders with bytes that are not in the object store yet.
     pub staged: Vec<String>,
-    /// The number of sessions of each program version. A new leader knows them within a second.
-    pub client_releases: BTreeMap<Release, u64>,
 }
 
 /// One node's report on its cluster.
@@ -76,14 +77,6 @@ pub struct ClusterReport {
     pub nodes: Vec<NodeStatus>,
     /// The program versions of the nodes that answer.
     pub versions: BTreeMap<NodeId, String>,
-    /// The cluster's feature level: the highest that any node has reached.
-    pub level: FeatureLevel,
-    /// The feature levels of the nodes that answer.
-    pub levels: BTreeMap<NodeId, NodeLevels>,
-    /// [`NodeReport::store_moves`] of the nodes that answer.
-    pub store_moves: BTreeMap<NodeId, Option<u32>>,
-    /// The nodes that are alive, but whose program cannot take part.
-    pub incompatible: BTreeSet<NodeId>,
     /// The expiry of each node's certificate, in RFC 3339.
     pub certificate_ends: BTreeMap<NodeId, String>,
     /// Sums over the shards that have a leader.
@@ -96,6 +89,31 @@ pub struct ClusterReport {
     pub problems: Vec<String>,
 }
 
+/// A [`ClusterReport`] with the figures that later versions have added. Programs may build or
+/// destructure a `ClusterReport`, so that type cannot gain fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FullReport {
+    pub cluster: ClusterReport,
+    /// The cluster's feature level: the highest that any node has reached.
+    pub level: FeatureLevel,
+    /// The feature levels of the nodes that answer.
+    pub levels: BTreeMap<NodeId, NodeLevels>,
+    /// [`NodeReport::store_moves`] of the nodes that answer.
+    pub store_moves: BTreeMap<NodeId, Option<u32>>,
+    /// The nodes that are alive, but whose program cannot take part.
+    pub incompatible: BTreeSet<NodeId>,
+    /// The number of sessions of each program version. A new leader knows them within a second.
+    pub client_releases: BTreeMap<Release, u64>,
+}
+
+impl Deref for FullReport {
+    type Target = ClusterReport;
+
+    fn deref(&self) -> &ClusterReport {
+        &self.cluster
+    }
+}
+
 /// The feature level that a node is at, and the highest that its program knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLevels {
@@ -103,12 +121,14 @@ pub struct NodeLevels {
     pub max: FeatureLevel,
 }
 
-impl ClusterReport {
+impl FullReport {
     /// The highest level that all nodes know. `None` while a node does not report.
     pub fn level_available(&self) -> Option<FeatureLevel> {
         self.nodes.iter().map(|node| self.levels.get(&node.id).map(|levels| levels.max)).min()?
     }
+}
 
+impl ClusterReport {
     /// Whether every shard has a leader, so that the figures are complete.
     pub fn is_complete(&self) -> bool {
         self.shard_map.shards.iter().all(|shard| shard.leader.is_some())

@@ -12,10 +12,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub async fn until_followed(connection: &AdminConnection) -> anyhow::Result<Vec<String>> {
     let begun = Instant::now();
     loop {
-        let report = connection.meta.report().await?;
+        let report = connection.meta.full_report().await?;
         let moves = report.shard_map.store_moves();
         if report.store_moves.values().all(|opened| *opened == Some(moves)) || begun.elapsed() > WAIT_MAX {
-            return Ok(report.problems);
+            return Ok(report.cluster.problems);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

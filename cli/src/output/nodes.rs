@@ -1,13 +1,13 @@
 //! The nodes of a cluster as a table and as JSON, for `status` and `node list`.
 
 use pando_client::NodeId;
-use pando_client::report::ClusterReport;
+use pando_client::report::FullReport;
 use serde_json::{Value, json};
 
 use crate::output;
 
 /// Each node as JSON.
-pub fn as_values(status: &ClusterReport) -> Vec<Value> {
+pub fn as_values(status: &FullReport) -> Vec<Value> {
     let map = &status.shard_map;
     let value = |node: &pando_client::NodeStatus| {
         let mapped = map.node(node.id);
@@ -33,7 +33,7 @@ pub fn as_values(status: &ClusterReport) -> Vec<Value> {
 }
 
 /// The nodes in columns.
-pub fn as_table(status: &ClusterReport) -> output::Text {
+pub fn as_table(status: &FullReport) -> output::Text {
     let mut rows =
         vec![["node", "address", "state", "replicas", "leads", "zone/rack/machine", "version"].map(str::to_owned)];
     for node in &status.nodes {
@@ -59,6 +59,6 @@ pub fn as_table(status: &ClusterReport) -> output::Text {
     output::columns(&rows)
 }
 
-fn leads(status: &ClusterReport, node: NodeId) -> usize {
+fn leads(status: &FullReport, node: NodeId) -> usize {
     status.shard_map.shards.iter().filter(|shard| shard.leader == Some(node)).count()
 }

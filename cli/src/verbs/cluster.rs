@@ -52,7 +52,7 @@ pub async fn run(args: &ClusterVerbArgs, as_json: bool) -> anyhow::Result<ExitCo
 async fn upgrade(cluster: &ClusterArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = AdminConnection::open_or_start_without_store(cluster).await?;
     let raised = async {
-        let previous = connection.meta.report().await?.level;
+        let previous = connection.meta.full_report().await?.level;
         anyhow::Ok((previous, connection.watch(connection.meta.raise_level()).await?))
     };
     let raised = raised.await;

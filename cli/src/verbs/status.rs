@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 
 use pando_client::Release;
-use pando_client::report::{ClusterReport, RootFigures};
+use pando_client::report::FullReport;
 use serde_json::{Value, json};
 
 use crate::cluster::ClusterArgs;
@@ -35,7 +35,7 @@ pub async fn run(args: &StatusArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     })
 }
 
-fn health(report: &ClusterReport) -> &'static str {
+fn health(report: &FullReport) -> &'static str {
     if report.outage.is_some() || report.root.is_none() {
         "unavailable"
     } else if report.problems.is_empty() {
@@ -45,10 +45,10 @@ fn health(report: &ClusterReport) -> &'static str {
     }
 }
 
-fn as_value(address: &str, report: &ClusterReport) -> Value {
+fn as_value(address: &str, report: &FullReport) -> Value {
     let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
     let mount = |(release, count): (&Release, &u64)| json!({ "version": release.to_string(), "count": count });
-    let mounts = root.map(|root| root.client_releases.iter().map(mount));
+    let mounts = root.map(|_| report.client_releases.iter().map(mount));
     json!({
         "address": address,
         "reported_by": report.reporter.0,
@@ -77,7 +77,7 @@ fn as_value(address: &str, report: &ClusterReport) -> Value {
     })
 }
 
-fn as_text(address: &str, report: &ClusterReport) -> output::Text {
+fn as_text(address: &str, report: &FullReport) -> output::Text {
     let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
     let health = match health(report) {
         "problems" => count(report.problems.len() as u64, "problem"),
@@ -99,7 +99,7 @@ fn as_text(address: &str, report: &ClusterReport) -> output::Text {
         ("data", figures.map(|all| size::show(all.totals.bytes))),
         ("only in snapshots", snapshots_only),
         ("sessions", root.map(|root| root.sessions.to_string())),
-        ("mounts", root.and_then(mounts)),
+        ("mounts", mounts(report)),
         ("log applied", root.map(|root| root.applied.to_string())),
         ("nodes", Some(report.nodes.len().to_string())),
         ("shards", Some(report.shard_map.shards.len().to_string())),
@@ -119,7 +119,7 @@ fn as_text(address: &str, report: &ClusterReport) -> output::Text {
     text
 }
 
-fn level(report: &ClusterReport) -> String {
+fn level(report: &FullReport) -> String {
     match report.level_available().filter(|available| *available > report.level) {
         Some(available) => format!("{}; `pando cluster upgrade` raises it to {available}", report.level),
         None => report.level.to_string(),
@@ -127,7 +127,8 @@ fn level(report: &ClusterReport) -> String {
 }
 
 /// The number of mounts of each version, if there are any.
-fn mounts(root: &RootFigures) -> Option<String> {
-    let counts: Vec<_> = root.client_releases.iter().map(|(release, count)| format!("{count} of {release}")).collect();
+fn mounts(report: &FullReport) -> Option<String> {
+    let counts: Vec<_> =
+        report.client_releases.iter().map(|(release, count)| format!("{count} of {release}")).collect();
     (!counts.is_empty()).then(|| counts.join(", "))
 }

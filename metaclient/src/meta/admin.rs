@@ -20,7 +20,7 @@ use pando_types::{
 use super::Meta;
 use crate::connection::ROOT_SLOT;
 use crate::link_rounds::{LinkRounds, LinkVerdict, ROUND_PAUSE};
-use crate::report::{self, ClusterReport, ReportError};
+use crate::report::{self, ClusterReport, FullReport, ReportError};
 
 /// Shards that are compared at once: each keeps one core of its nodes busy.
 const COMPARISONS_IN_PARALLEL: usize = 4;
@@ -48,10 +48,16 @@ impl Meta {
 
     /// See [`report::ask`].
     pub async fn report(&self) -> Result<ClusterReport, ReportError> {
+        self.full_report().await.map(|report| report.cluster)
+    }
+
+    /// See [`report::ask_full`].
+    #[doc(hidden)]
+    pub async fn full_report(&self) -> Result<FullReport, ReportError> {
         let router = &self.connection().router;
-        match report::ask(router.pool(), &router.seeds().join(",")).await {
+        match report::ask_full(router.pool(), &router.seeds().join(",")).await {
             Ok(report) => Ok(report),
-            Err(_) => report::ask(router.pool(), &router.addresses()).await,
+            Err(_) => report::ask_full(router.pool(), &router.addresses()).await,
         }
     }
 

@@ -33,6 +33,7 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
         replicas: node.replica_statuses(),
         led: BTreeMap::new(),
         root: None,
+        client_releases: node.leader(ShardId(0)).map(|leader| leader.clients.releases()).unwrap_or_default(),
         problems: Vec::new(),
         certificate_end: None,
     };
@@ -74,7 +75,6 @@ async fn read_led(
             applied: replica.group.applied_index(),
             trim_rate: node.trim_rate,
             staged: staged.into_iter().collect(),
-            client_releases: node.leader(replica.shard).map(|leader| leader.clients.releases()).unwrap_or_default(),
         });
     }
     let figures = replica.read(|view| {

@@ -56,6 +56,16 @@ fn paths(directory: &Path) -> Vec<PathBuf> {
     all
 }
 
+/// The size of the complete segments in a store. Their names are hexadecimal numbers and hyphens.
+fn segment_bytes(directory: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.file_name().to_str().unwrap() {
+        _ if entry.file_type().unwrap().is_dir() => segment_bytes(&entry.path()),
+        name if pando_types::SegmentId::parse(name).is_some() => entry.metadata().map_or(0, |meta| meta.len()),
+        _ => 0,
+    };
+    fs::read_dir(directory).unwrap().map(|entry| size(entry.unwrap())).sum()
+}
+
 /// Creates `tree` with files of all sizes, links, attributes, and files moved in from `other`.
 fn make_tree(root: &Path) {
     fs::create_dir_all(root.join("tree/sub/deep")).unwrap();
@@ -92,12 +102,14 @@ fn clone_equals_its_source_and_is_independent_of_it() {
     let (cluster, root) = tree_on_four_shards(1);
     let (tree, copy) = (root.join("tree"), root.join("copy"));
     let (source, target) = (tree.to_str().unwrap(), copy.to_str().unwrap());
-    let stored = || tree::read(&cluster.data(0).join("../objects"), tree::Detail::Content).len();
+    let stored = || segment_bytes(&cluster.data(0).join("../objects"));
     let before = read_tree(&tree);
     let objects = stored();
+    assert!(objects >= 19 << 20, "the store has only {objects} bytes");
     verb_ok(&["clone", source, target]);
     tree::assert_same(&read_tree(&copy), &before);
-    assert!(stored() <= objects + 1, "no byte is stored again");
+    // Meanwhile the 1.6 MB of the source's small files may move from their inodes to segments.
+    assert!(stored() < objects + (2 << 20), "no large file is stored again");
     assert_eq!(
         fs::metadata(copy.join("large")).unwrap().ino(),
         fs::metadata(copy.join("sub/deep/link")).unwrap().ino()

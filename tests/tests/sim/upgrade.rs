@@ -69,7 +69,7 @@ pub async fn node_goes_back_too_late(world: Arc<World>) {
         let Ok(Response::ClusterReport(report)) = world.ask(&address(leader), ReadClusterReport).await else {
             panic!()
         };
-        assert_eq!((Vec::from_iter(report.incompatible), world.level(late)), (vec![late], OLD));
+        assert_eq!((Vec::from_iter(report.incompatible.clone()), world.level(late)), (vec![late], OLD));
         let problems = report.problems.join("\n");
         assert!(problems.contains("cannot take part") && !problems.contains("does not answer"), "{problems}");
         replace(&world, late, NEW).await;

@@ -138,7 +138,7 @@ pub const LAYERS: &[Layer] = &[
             "request",
             "command",
             "fragments intent snapshot",
-            "acl name report",
+            "acl name project report",
             "error pando_attributes status",
             "attr caller comparison extent file_lock shard_map",
             "codec",

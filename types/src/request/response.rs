@@ -18,7 +18,7 @@ use crate::ids::{RaftId, SegmentId, SessionId, SlotId};
 use crate::intent::Step;
 use crate::level::FeatureLevel;
 use crate::name::XattrName;
-use crate::report::{ClusterReport, NodeReport};
+use crate::report::{FullReport, NodeReport};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::{MountInfo, Replica, Status, Totals};
@@ -75,7 +75,7 @@ responses! {
     ShardMap(ShardMap),
     Mount(MountInfo),
     Status(Status),
-    ClusterReport(Box<ClusterReport>),
+    ClusterReport(Box<FullReport>),
     Replicas(Vec<Replica>),
     Staged(Vec<(SessionId, String)>),
     Fsck(FsckReport),

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{SessionId, ShardId};
-use crate::report::ClusterReport;
+use crate::report::FullReport;
 use crate::shard_map::ShardMap;
 use crate::status::{MountInfo, Replica, Status, Totals};
 
@@ -13,7 +13,7 @@ request_group! {
         ReadShardMap => ShardMap,
         ReadMountInfo => MountInfo,
         ReadStatus => Status,
-        ReadClusterReport => Box<ClusterReport>,
+        ReadClusterReport => Box<FullReport>,
         ListReplicas => Vec<Replica>,
         ListStaged => Vec<(SessionId, String)>,
         ReadSnapshotTotals => Totals,

@@ -153,14 +153,14 @@ functions! { Timestamp:
 traits!(ClusterReport: Debug, Clone, Eq);
 fields!(ClusterReport: reporter: NodeId, mount: MountInfo, shard_map: ShardMap, nodes: Vec<NodeStatus>,
     versions: BTreeMap<NodeId, String>, certificate_ends: BTreeMap<NodeId, String>, figures: ShardFigures,
-    root: Option<RootFigures>, outage: Option<String>, problems: Vec<String>, ..);
+    root: Option<RootFigures>, outage: Option<String>, problems: Vec<String>);
 functions! { ClusterReport:
     fn is_complete(&self) -> bool;
     fn shards_needing(&self, node: NodeId) -> usize;
 }
 
 traits!(RootFigures: Debug, Clone, Eq);
-fields!(RootFigures: leader: NodeId, sessions: u64, applied: u64, trim_rate: u32, staged: Vec<String>, ..);
+fields!(RootFigures: leader: NodeId, sessions: u64, applied: u64, trim_rate: u32, staged: Vec<String>);
 
 traits!(ShardFigures: Debug, Copy, Eq, Default);
 fields!(ShardFigures: totals: Totals, snapshots_only: Totals);
