@@ -18,7 +18,7 @@ use crate::previous_session::SessionFile;
 use crate::recall_loop::{self, keep_alive};
 use crate::reply::FromReply;
 use crate::retry::CallFailure;
-use crate::session::ClientSession;
+use crate::session::{ClientSession, PendingOp};
 use crate::snapshot_inodes::changes_snapshot;
 
 /// The time allowed for closing a session. A shard that misses the request lets the session expire.
@@ -57,13 +57,14 @@ impl Calls {
         Box::pin(self.apply(slot, command))
     }
 
-    /// Sends a change with retries. Every attempt has the same op id. The change is sent again in
-    /// a new session only if it is repeatable or cannot have been applied.
+    /// Sends a change with retries. It keeps its op id once an attempt may have been applied. It is
+    /// sent again in a new session only if it is repeatable or cannot have been applied.
     async fn apply(&self, slot: SlotId, command: Command) -> Result<Reply, FsError> {
         if changes_snapshot(&command) {
             return Err(FsError::user(Errno::EROFS));
         }
-        let deadline = self.connection.deadline();
+        let begun = Instant::now();
+        let mut deadline = begun + self.connection.policy.deadline;
         let mut message = self.message(ApplyChange::first_try(Envelope {
             op: OpId { session: SessionId::LEADER, sequence: 0 },
             acked: 0,
@@ -71,7 +72,7 @@ impl Calls {
         }));
         loop {
             let session = self.session(slot, deadline).await?;
-            let op = session.begin(deadline).await?;
+            let op = self.begin(&session, &mut deadline).await?;
             message.session = session.id;
             let envelope = &mut message.request.change_mut().expect("the message was made of a change").envelope;
             let facts = envelope.command.facts();
@@ -85,8 +86,16 @@ impl Calls {
                 Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),
                 Ok(response) => return Reply::from_response(response),
                 Err(CallFailure::Error(error)) => return Err(error),
+                Err(CallFailure::HeldBack { wait, error }) => {
+                    drop(op);
+                    message.request.change_mut().expect("the message was made of a change").is_retry = false;
+                    self.connection.held_back.record(begun, &error.detail);
+                    tokio::time::sleep(wait).await;
+                    deadline = self.connection.deadline();
+                }
                 Err(CallFailure::Stale { may_be_applied, error }) => {
                     session.end();
+                    deadline = self.connection.held_back.extend(deadline, self.connection.policy.deadline);
                     if may_be_applied && !repeatable {
                         return Err(FsError::unavailable(format!("a change may or may not have been made: {error}")));
                     }
@@ -94,6 +103,20 @@ impl Calls {
                         return Err(error);
                     }
                 }
+            }
+        }
+    }
+
+    /// Takes an op id. The deadline moves while the changes that fill the window are held back.
+    async fn begin(&self, session: &Arc<ClientSession>, deadline: &mut Instant) -> Result<PendingOp, FsError> {
+        if let Some(op) = session.try_begin() {
+            return Ok(op);
+        }
+        loop {
+            let (result, before) = (session.begin(*deadline).await, *deadline);
+            *deadline = self.connection.held_back.extend(before, self.connection.policy.deadline);
+            if result.is_ok() || *deadline == before {
+                return result;
             }
         }
     }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use crate::cluster_choice;
 use crate::fragments::FragmentMaps;
+use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
 use crate::previous_session::SessionFile;
 use crate::recall_handler::RegisteredHandler;
@@ -34,6 +35,7 @@ pub(crate) struct ClusterConnection {
     /// The number of moves of the object store when this client first asked for its location.
     pub(crate) store_moves: OnceLock<u32>,
     pub(crate) leases: HeldLeases,
+    pub(crate) held_back: HeldBackCalls,
     pub(crate) recall_handler: RegisteredHandler,
     pub(crate) fragments: FragmentMaps,
     pub(crate) snapshots: SnapshotInodes,
@@ -49,6 +51,7 @@ impl ClusterConnection {
             session_file: Mutex::default(),
             store_moves: OnceLock::new(),
             leases: HeldLeases::default(),
+            held_back: HeldBackCalls::default(),
             recall_handler: RegisteredHandler::default(),
             fragments: FragmentMaps::default(),
             snapshots: SnapshotInodes::default(),
@@ -84,7 +87,7 @@ impl ClusterConnection {
         message: &'a mut RequestMessage,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Response, CallFailure>> {
-        retry::call((&self.router, &self.leases), slot, message, &self.policy, deadline)
+        retry::call((&self.router, &self.leases, &self.held_back), slot, message, &self.policy, deadline)
     }
 
     /// Sends a request for no particular user, and returns its typed answer.
@@ -111,7 +114,7 @@ impl ClusterConnection {
         let policy = RetryPolicy { attempt: left, deadline: left, ..self.policy };
         let mut message = self.message(request);
         R::Answer::from_response(
-            retry::call((&self.router, &self.leases), slot, &mut message, &policy, deadline).await?,
+            retry::call((&self.router, &self.leases, &self.held_back), slot, &mut message, &policy, deadline).await?,
         )
     }
 }

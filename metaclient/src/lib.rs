@@ -8,6 +8,7 @@ pub mod clock;
 mod cluster_choice;
 mod connection;
 mod fragments;
+mod held_back;
 mod leases;
 mod link_rounds;
 pub mod meta;

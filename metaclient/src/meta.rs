@@ -3,7 +3,8 @@
 //! Not here: open files, uncommitted bytes and caches (the crate `client`).
 //!
 //! Invariants: a change takes effect once, however often it is sent. A read sees every change that
-//! was acknowledged before. Every call ends within the policy's deadline.
+//! was acknowledged before. Every call ends within the policy's deadline, unless a server holds it
+//! back.
 
 mod admin;
 pub mod clone;

@@ -2,8 +2,9 @@
 //!
 //! Not here: op ids (`session.rs`), choosing the server (`router.rs`).
 //!
-//! Invariants: a change keeps its op id in every attempt. No call outlives its deadline. A stale
-//! session is reported together with whether an earlier attempt may have been applied.
+//! Invariants: a change keeps its op id in every attempt. No call outlives its deadline, which
+//! starts again whenever a server holds the call back. A stale session is reported together with
+//! whether an earlier attempt may have been applied.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::RandomState;
@@ -16,13 +17,14 @@ use pando_rpc::RpcError;
 use pando_types::request::{RequestMessage, Response};
 use pando_types::{ErrorKind, FsError, Reply, SlotId};
 
+use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
 use crate::router::Router;
 
 /// How long and how often to try.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// A call gives up after this long, with EIO.
+    /// A call gives up after this long, with EIO. Waiting for a limit does not count.
     pub deadline: Duration,
     /// An attempt times out after this long and is repeated.
     pub attempt: Duration,
@@ -47,12 +49,17 @@ impl Default for RetryPolicy {
 
 /// Redirects that are followed without a wait. More of them mean that the servers disagree.
 const REDIRECTS_AT_ONCE: u32 = 3;
+/// The longest wait that a server can ask of a held-back call. The call waits up to twice that.
+const HELD_BACK_WAIT_MS_MAX: u64 = 1000;
 
 /// Why a call has no answer.
 #[derive(Debug)]
 pub(crate) enum CallFailure {
     /// The session has ended. `may_be_applied`: an earlier attempt may have taken effect.
     Stale { may_be_applied: bool, error: FsError },
+    /// A change is held back and no attempt was applied. The caller sends it again after `wait`
+    /// with a new op id, so that it does not block the session's window meanwhile.
+    HeldBack { wait: Duration, error: FsError },
     /// Any other error. The caller must not retry.
     Error(FsError),
 }
@@ -60,7 +67,7 @@ pub(crate) enum CallFailure {
 impl From<CallFailure> for FsError {
     fn from(failure: CallFailure) -> FsError {
         match failure {
-            CallFailure::Stale { error, .. } | CallFailure::Error(error) => error,
+            CallFailure::Stale { error, .. } | CallFailure::HeldBack { error, .. } | CallFailure::Error(error) => error,
         }
     }
 }
@@ -70,25 +77,27 @@ enum NextStep {
     Return(Result<Response, CallFailure>),
     Again,
     After(Duration, String),
+    HeldBack(Duration, FsError),
 }
 
 /// Sends a request to the leader of the slot's shard until it is answered or `deadline` has passed.
 pub(crate) fn call<'a>(
-    (router, leases): (&'a Router, &'a HeldLeases),
+    (router, leases, held_back): (&'a Router, &'a HeldLeases, &'a HeldBackCalls),
     slot: SlotId,
     message: &'a mut RequestMessage,
     policy: &'a RetryPolicy,
-    deadline: Instant,
+    mut deadline: Instant,
 ) -> BoxFuture<'a, Result<Response, CallFailure>> {
     Box::pin(Wait::Metadata.during(async move {
         note_op_id(&message.request);
-        let mut attempts = Attempts::default();
+        let (mut attempts, mut first_sent) = (Attempts::default(), None);
         loop {
             let address = router.address(slot);
             message.cluster = router.cluster();
             message.epoch = router.epoch();
             message.generation = router.generation();
             let sent = Instant::now();
+            let begun = *first_sent.get_or_insert(sent);
             let left = deadline.saturating_duration_since(sent);
             let recall_count = leases.recall_count();
             let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
@@ -109,6 +118,14 @@ pub(crate) fn call<'a>(
             match next {
                 NextStep::Return(result) => return result,
                 NextStep::Again => {}
+                NextStep::HeldBack(wait, error) if message.request.envelope().is_some() && attempts.had_no_effect() => {
+                    return Err(CallFailure::HeldBack { wait, error });
+                }
+                NextStep::HeldBack(wait, error) => {
+                    held_back.record(begun, &error.detail);
+                    tokio::time::sleep(wait).await;
+                    deadline = deadline.max(Instant::now() + policy.deadline);
+                }
                 NextStep::After(wait, reason) => {
                     if Instant::now() + wait >= deadline {
                         return Err(CallFailure::Error(FsError::unavailable(format!(
@@ -126,6 +143,8 @@ pub(crate) fn call<'a>(
 #[derive(Default)]
 struct Attempts {
     may_be_applied: bool,
+    /// A server was too busy for an attempt, possibly after it had applied a part of it.
+    met_busy_server: bool,
     /// A server has accepted this client and asked it to try again.
     accepted: bool,
     failed: u32,
@@ -135,6 +154,10 @@ struct Attempts {
 }
 
 impl Attempts {
+    fn had_no_effect(&self) -> bool {
+        !self.may_be_applied && !self.met_busy_server
+    }
+
     fn after_answer(
         &mut self,
         router: &Router,
@@ -159,7 +182,14 @@ impl Attempts {
             ErrorKind::Stale => {
                 NextStep::Return(Err(CallFailure::Stale { may_be_applied: self.may_be_applied, error }))
             }
-            ErrorKind::Throttled(after_ms) => NextStep::After(Duration::from_millis(after_ms.max(1)), error.detail),
+            ErrorKind::Throttled(after_ms) if error.is_held_back() => {
+                (self.accepted, self.failed, self.redirects) = (true, 0, 0);
+                NextStep::HeldBack(2 * jittered(Duration::from_millis(after_ms.clamp(1, HELD_BACK_WAIT_MS_MAX))), error)
+            }
+            ErrorKind::Throttled(after_ms) => {
+                self.met_busy_server = true;
+                NextStep::After(Duration::from_millis(after_ms.max(1)), error.detail)
+            }
             ErrorKind::Redirect(map) => {
                 router.adopt(*map);
                 self.accepted = true;
@@ -209,13 +239,18 @@ impl Attempts {
         self.foreign_servers.len() < router.server_count()
     }
 
-    /// Exponential backoff, scaled to a random 50 to 100 %, so that clients do not retry together.
+    /// Exponential backoff.
     fn backoff(&mut self, policy: &RetryPolicy) -> Duration {
         let full = policy.backoff_first.saturating_mul(1 << self.failed.min(16)).min(policy.backoff_max);
         self.failed += 1;
-        let random = RandomState::new().build_hasher().finish() % 512;
-        full * (512 + random as u32) / 1024
+        jittered(full)
     }
+}
+
+/// A random 50 to 100 % of a wait, so that clients do not retry together.
+fn jittered(full: Duration) -> Duration {
+    let random = RandomState::new().build_hasher().finish() % 512;
+    full * (512 + random as u32) / 1024
 }
 
 #[cfg(test)]

@@ -74,7 +74,8 @@ impl ClientSession {
         }
     }
 
-    fn try_begin(self: &Arc<Self>) -> Option<PendingOp> {
+    /// Takes the next op id, unless the window is full.
+    pub(crate) fn try_begin(self: &Arc<Self>) -> Option<PendingOp> {
         let mut window = self.lock();
         let sequence = window.next;
         if sequence - window.acked() >= SESSION_WINDOW_OPS {

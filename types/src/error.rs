@@ -97,6 +97,17 @@ impl FsError {
         self.errno == Errno::EPROTO
     }
 
+    /// A limit or a long preparation delays the request, and this attempt has had no effect. The
+    /// client repeats it after `retry_after_ms`, without a deadline, and logs `detail` meanwhile.
+    pub fn held_back(retry_after_ms: u64, detail: impl Into<String>) -> FsError {
+        FsError { kind: ErrorKind::Throttled(retry_after_ms), errno: Errno::EAGAIN, detail: detail.into() }
+    }
+
+    /// Whether this is an [`FsError::held_back`]. Other throttled calls end at their deadline.
+    pub fn is_held_back(&self) -> bool {
+        matches!(self.kind, ErrorKind::Throttled(_)) && self.errno == Errno::EAGAIN
+    }
+
     /// The client's session has ended.
     pub fn stale(detail: impl Into<String>) -> FsError {
         FsError { kind: ErrorKind::Stale, errno: Errno::ESTALE, detail: detail.into() }

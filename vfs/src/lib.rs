@@ -6,7 +6,7 @@
 //! content, commits and retries (pando-client).
 //!
 //! Invariants:
-//! - No request waits for a server longer than the client's retry deadline.
+//! - No request waits for a server longer than the client's retry deadline, except for a limit.
 //! - The crate reads nothing about this host, so the kernel may be that of a virtual machine.
 
 mod calling_thread;

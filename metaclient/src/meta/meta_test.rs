@@ -31,6 +31,8 @@ enum Action {
     LoseAnswer,
     /// Answers with this error.
     Fail(ErrorKind),
+    /// Holds the change back for this many milliseconds.
+    HoldBack(u64),
     /// Ends all sessions and does not apply the change.
     EndSessions,
 }
@@ -66,6 +68,9 @@ impl MockServer {
         }
         if let Action::Fail(kind) = action {
             return Some(Err(FsError { kind, errno: Errno::EIO, detail: "as scripted".into() }));
+        }
+        if let Action::HoldBack(wait_ms) = action {
+            return Some(Err(FsError::held_back(wait_ms, "as scripted")));
         }
         if !state.live.contains(&envelope.op.session) {
             return Some(Ok(Response::Reply(Reply::Stale)));
@@ -189,6 +194,27 @@ async fn transient_failures_are_retried_with_the_same_op_id() {
 }
 
 #[tokio::test]
+async fn held_back_changes_outlast_the_deadline_and_are_applied_once() {
+    let waits = vec![Action::HoldBack(200); 16];
+    let (unsent, lost) = tokio::join!(setup(&waits), setup(&waits));
+    lost.mock.script.lock().unwrap().insert(0, Action::LoseAnswer);
+    tokio::try_join!(unsent.meta.create(create("x")), lost.meta.create(create("x"))).unwrap();
+
+    let (unsent, lost) = (unsent.mock.state.lock().unwrap(), lost.mock.state.lock().unwrap());
+    assert_eq!((unsent.effects, lost.effects), (1, 1));
+    assert!(lost.seen.iter().all(|op| *op == lost.seen[0]), "a change that may be applied keeps its op id");
+}
+
+#[tokio::test]
+async fn a_held_back_change_gives_up_its_op_id() {
+    let (mock, server) = serve(&[Action::HoldBack(1)]).await;
+    let meta = Meta::connect(&server.address().to_string(), RetryPolicy::default()).await.unwrap();
+    meta.create(create("x")).await.unwrap();
+    let state = mock.state.lock().unwrap();
+    assert!(state.seen[0].sequence < state.seen[1].sequence, "{:?}", state.seen);
+}
+
+#[tokio::test]
 async fn a_refusal_is_not_retried() {
     let s = setup(&[Action::Fail(ErrorKind::Corrupt)]).await;
     assert_eq!(s.meta.create(create("x")).await.unwrap_err().kind, ErrorKind::Corrupt);
@@ -262,11 +288,16 @@ async fn an_outage_ends_in_eio_within_the_deadline() {
     let began = Instant::now();
     let mut message = connection.message(GetAttr.of(InodeId(3)));
     let deadline = Instant::now() + policy.deadline;
-    let error: FsError =
-        retry::call((&connection.router, &connection.leases), SlotId(0), &mut message, &policy, deadline)
-            .await
-            .unwrap_err()
-            .into();
+    let error: FsError = retry::call(
+        (&connection.router, &connection.leases, &connection.held_back),
+        SlotId(0),
+        &mut message,
+        &policy,
+        deadline,
+    )
+    .await
+    .unwrap_err()
+    .into();
     assert_eq!(error.errno, Errno::EIO);
     assert!(began.elapsed() < Duration::from_secs(2));
 }

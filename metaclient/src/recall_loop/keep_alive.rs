@@ -52,6 +52,8 @@ async fn renew(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>
             session.end();
         }
         Err(CallFailure::Stale { .. }) => {}
-        Err(CallFailure::Error(error)) => tracing::debug!(%error, %shard, "keep-alive failed"),
+        Err(CallFailure::Error(error) | CallFailure::HeldBack { error, .. }) => {
+            tracing::debug!(%error, %shard, "keep-alive failed")
+        }
     }
 }

@@ -14,5 +14,5 @@ pub(super) fn check(leader: &Leader) -> Result<(), FsError> {
         return Ok(());
     }
     let detail = format!("{SESSIONS_MAX} sessions are open already");
-    Err(FsError { kind: ErrorKind::Throttled(RETRY_AFTER_MS), errno: Errno::EAGAIN, detail })
+    Err(FsError { kind: ErrorKind::Throttled(RETRY_AFTER_MS), errno: Errno::EBUSY, detail })
 }

@@ -148,10 +148,11 @@ fn empty_entry(clock: &Clock, level: FeatureLevel) -> LogEntry {
     LogEntry { time: clock.now(), generation: clock.generation(), level, commands: Vec::new() }
 }
 
-/// The error for a command that does not fit in the queue.
+/// The error for a command that does not fit in the queue. The log may be stuck, so the client's
+/// deadline applies.
 pub(crate) fn queue_full() -> FsError {
     let detail = "too many changes wait for the log".into();
-    FsError { kind: ErrorKind::Throttled(THROTTLE_MS), errno: Errno::EAGAIN, detail }
+    FsError { kind: ErrorKind::Throttled(THROTTLE_MS), errno: Errno::EBUSY, detail }
 }
 
 async fn serve(log: impl Log, clock: Clock, level: Arc<NodeLevel>, mut arrivals: mpsc::Receiver<QueuedCommand>) {

@@ -84,7 +84,7 @@ pub const LAYERS: &[Layer] = &[
             "connection",
             "report retry",
             "cluster_choice leases recall_handler snapshot_inodes",
-            "boot_clock clock fragments link_rounds previous_session reply router session snapshot_access",
+            "boot_clock clock fragments held_back link_rounds previous_session reply router session snapshot_access",
         ],
     },
     Layer {

@@ -23,7 +23,8 @@ use crate::interrupts::{InterruptListener, RequestEffect};
 use crate::limits::SIGNAL_POLL_INTERVAL;
 use crate::open_reply::OpenReply;
 
-/// The abandoned requests that are still running. Each ends by the client's retry deadline.
+/// The abandoned requests that are still running. Each ends by the client's retry deadline, unless
+/// a server holds it back.
 #[derive(Default)]
 pub(super) struct AbandonedRequests {
     effects: DashMap<u64, RequestEffect>,
