@@ -21,6 +21,7 @@ mod mount_attribute;
 mod mounting;
 mod output;
 mod process;
+mod project_flags;
 mod runtime;
 #[cfg(feature = "server")]
 mod server_flags;

@@ -39,6 +39,7 @@ pub use pando_types::comparison::Comparison;
 pub use pando_types::input;
 pub use pando_types::limits;
 pub use pando_types::pando_attributes;
+pub use pando_types::project;
 pub use pando_types::request::{NodeChange, NodeStatus, Replica, Status};
 pub use pando_types::shard_map::Shard;
 pub use pando_types::{

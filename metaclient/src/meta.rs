@@ -12,6 +12,7 @@ pub mod diff;
 mod file_locks;
 mod fragments;
 mod leases;
+mod paths;
 mod remove;
 mod snapshots;
 

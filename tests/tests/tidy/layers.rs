@@ -19,7 +19,7 @@ pub const LAYERS: &[Layer] = &[
             "command_line",
             "verbs",
             "cluster",
-            "mounting server_flags",
+            "mounting project_flags server_flags",
             "signals tls",
             "certificates log systemd",
             "monitor output",
