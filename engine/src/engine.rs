@@ -6,7 +6,8 @@
 
 use std::sync::Arc;
 
-use pando_types::{Envelope, FeatureLevel, Generation, LogEntry, Reply, ShardId, Snapshots, Timestamp};
+use crate::keys::projects;
+use pando_types::{Envelope, FeatureLevel, Generation, LogEntry, Projects, Reply, ShardId, Snapshots, Timestamp};
 
 use crate::effect::Effect;
 use crate::error::EngineError;
@@ -27,6 +28,7 @@ pub struct Engine<K: Kv> {
     slots: Slots,
     locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
+    projects: Arc<Projects>,
     applied: Option<Vec<u8>>,
     halted: bool,
 }
@@ -53,9 +55,11 @@ impl<K: Kv> Engine<K> {
         let locks = Arc::new(IntentLocks::open(&view, shard)?);
         let snapshots = view.get(&snapshots::key(shard))?.map(|value| snapshots::decode(&value)).transpose()?;
         let level = stored_level(&view, shard)?;
+        let projects = view.get(&projects::key(shard))?.map(|value| projects::decode(&value)).transpose()?;
+        let projects = Arc::new(projects.unwrap_or_default());
         drop(view);
         let snapshots = Arc::new(snapshots.unwrap_or_default());
-        Ok(Engine { kv, shard, state, level, slots, locks, snapshots, applied, halted: false })
+        Ok(Engine { kv, shard, state, level, slots, locks, snapshots, projects, applied, halted: false })
     }
 
     /// The mark stored with the last batch.
@@ -102,6 +106,11 @@ impl<K: Kv> Engine<K> {
         &self.snapshots
     }
 
+    /// The shard's copy of the table of projects.
+    pub fn projects(&self) -> &Arc<Projects> {
+        &self.projects
+    }
+
     /// Applies entries in order and writes their changes and the mark as one batch.
     ///
     /// After a failed read nothing has changed, and the call may be repeated. After any other error
@@ -120,6 +129,7 @@ impl<K: Kv> Engine<K> {
         self.slots = finished.slots;
         self.locks = finished.locks;
         self.snapshots = finished.snapshots;
+        self.projects = finished.projects;
         self.applied = Some(mark.to_vec());
         Ok(Applied { replies, effects: finished.effects })
     }
@@ -133,7 +143,8 @@ impl<K: Kv> Engine<K> {
     fn compute(&self, mark: &[u8], entries: &[LogEntry]) -> Result<(Vec<Vec<Reply>>, FinishedBatch), EngineError> {
         let view = self.kv.view();
         let txn = Txn::new(&view, self.shard, self.state, self.slots.clone(), self.locks.clone());
-        let mut txn = txn.with_snapshots(self.snapshots.clone()).with_level(self.level);
+        let mut txn =
+            txn.with_snapshots(self.snapshots.clone()).with_projects(self.projects.clone()).with_level(self.level);
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
             txn.raise_level(entry.level);
@@ -150,16 +161,18 @@ impl<K: Kv> Engine<K> {
     }
 }
 
-/// A dry run: the reply that a command would get on this view, with these slots and locks. It does
-/// not consider snapshots, and nothing is written.
+/// A dry run: the reply that a command would get on this view, with these slots, locks and
+/// projects. It does not consider snapshots, and nothing is written.
 pub fn rehearse(
     view: &impl View,
     shard: ShardId,
-    (slots, locks): (&Slots, &Arc<IntentLocks>),
+    (slots, locks, projects): (&Slots, &Arc<IntentLocks>, &Arc<Projects>),
     envelope: &Envelope,
 ) -> Result<Reply, EngineError> {
     let state = view.get(&shard::state_key(shard))?.map(|value| ShardState::decode(&value)).transpose()?;
-    let mut txn = Txn::new(view, shard, state, slots.clone(), locks.clone()).with_level(stored_level(view, shard)?);
+    let mut txn = Txn::new(view, shard, state, slots.clone(), locks.clone())
+        .with_projects(projects.clone())
+        .with_level(stored_level(view, shard)?);
     txn.begin_entry(Timestamp(i64::MIN), Generation::FIRST);
     ops::apply(&mut txn, envelope)
 }

@@ -20,6 +20,7 @@ use crate::kv::{KvError, View};
 mod bits;
 mod inodes;
 mod names;
+mod projects;
 mod records;
 
 /// Most problems that a report lists.
@@ -174,6 +175,10 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::SnapshotOwner => self.snapshot_owner(rest, value)?,
             KeyKind::SnapshotName => self.snapshot_name(rest, value)?,
             KeyKind::Schedule => drop(keys::schedule::decode(rest, value)?),
+            KeyKind::Projects => drop(keys::projects::decode(value)?),
+            KeyKind::Account => drop((keys::account::parse(key)?, keys::account::Account::decode(value)?)),
+            KeyKind::Reservation => self.reservation(InodeId(id), value)?,
+            KeyKind::Retag => self.retag(InodeId(id), value)?,
             KeyKind::Removed => {}
             KeyKind::Level => drop(keys::level::decode(value)?),
             KeyKind::Divergence => drop(keys::divergence::decode(value)?),

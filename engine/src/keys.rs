@@ -14,6 +14,7 @@ use pando_types::{Format, InodeId, ShardId, SlotId};
 
 use crate::error::Corrupt;
 
+pub mod account;
 pub mod backlink;
 pub mod counter;
 pub mod delegation;
@@ -29,7 +30,10 @@ pub mod level;
 pub mod moving;
 pub mod op_result;
 pub mod orphan;
+pub mod projects;
 pub mod removed;
+pub mod reservation;
+pub mod retag;
 pub mod schedule;
 pub mod segment;
 pub mod session;
@@ -83,6 +87,10 @@ pub enum KeyKind {
     OrphanIndex = 0x28,
     /// The locks of a file, or the session that manages them.
     FileLock = 0x29,
+    /// The charged inode ids of a delegated directory.
+    Reservation = 0x2a,
+    /// A directory whose entries must still get its project.
+    Retag = 0x2b,
     /// Clock, generation, session counter and totals of a shard.
     State = 0x40,
     /// The mark of the last applied batch.
@@ -117,11 +125,15 @@ pub enum KeyKind {
     SnapshotOwner = 0x59,
     /// The shard's feature level.
     Level = 0x5a,
+    /// The table of projects.
+    Projects = 0x5b,
+    /// The usage and the allowance of a project.
+    Account = 0x5c,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 32] = {
+    pub const ALL: [KeyKind; 36] = {
         use KeyKind::*;
         [
             Counter,
@@ -139,6 +151,8 @@ impl KeyKind {
             DeadSegment,
             OrphanIndex,
             FileLock,
+            Reservation,
+            Retag,
             State,
             Applied,
             Session,
@@ -156,6 +170,8 @@ impl KeyKind {
             Divergence,
             SnapshotOwner,
             Level,
+            Projects,
+            Account,
         ]
     };
 
@@ -194,6 +210,10 @@ impl KeyKind {
             KeyKind::Divergence => Format::Divergence,
             KeyKind::SnapshotOwner => Format::SnapshotOwner,
             KeyKind::Level => Format::ShardLevel,
+            KeyKind::Projects => Format::Projects,
+            KeyKind::Account => Format::Account,
+            KeyKind::Reservation => Format::Reservation,
+            KeyKind::Retag => Format::Retag,
         }
     }
 

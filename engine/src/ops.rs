@@ -5,7 +5,8 @@
 //! command and the transaction.
 
 use pando_types::intent::Want;
-use pando_types::{Command, Envelope, Errno, FileKind, Fragments, InodeId, OpId, Reply, SessionId, ShardId};
+use pando_types::project::Shortage;
+use pando_types::{Command, Envelope, Errno, FileKind, Fragments, InodeId, OpId, ProjectId, Reply, SessionId, ShardId};
 
 use crate::error::{Corrupt, EngineError};
 use crate::keys::inode::{Head, Inode};
@@ -14,6 +15,7 @@ use crate::kv::View;
 use crate::txn::{Dedup, Txn};
 
 mod acl;
+mod border;
 mod clone;
 mod commit;
 mod create;
@@ -26,8 +28,12 @@ mod intent;
 mod link;
 mod names;
 mod orphan;
+mod projects;
+mod quota;
 mod reclaim;
 mod rename;
+mod reservation;
+mod retag;
 mod segments;
 mod session;
 mod setattr;
@@ -51,6 +57,10 @@ pub(crate) enum OpError {
     Held { directory: InodeId, holder: SessionId },
     /// The name belongs to a fragment of this directory.
     Fragmented(InodeId, Fragments),
+    /// The shard's allowance of a quota is too small.
+    Short(Shortage),
+    /// The tree must be counted before it enters the project.
+    NeedsMove { directory: InodeId, to: ProjectId },
     /// The store failed or is damaged, so the whole batch fails.
     Engine(EngineError),
 }
@@ -176,6 +186,17 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
         Command::ReportStaged { session, place, is_stored } => staged::report(txn, *session, place, *is_stored),
         Command::DeleteSnapshot { directory, name } => snapshots::delete(txn, *directory, name),
         Command::SetSchedule(schedule) => snapshots::schedule(txn, schedule),
+        Command::SetProjects(table) => projects::set(txn, table),
+        Command::MarkProject { directory } => retag::mark(txn, *directory),
+        Command::Retag { directory } => retag::retag(txn, *directory),
+        Command::RecallAllowance { project, round } => projects::recall(txn, *project, *round),
+        Command::GrantAllowance { project, round, allowance } => projects::grant(txn, *project, *round, *allowance),
+        Command::NearQuota(near) => {
+            txn.quotas_left.clone_from(&near.left);
+            let reply = execute(txn, op, &near.command);
+            txn.quotas_left.clear();
+            return reply;
+        }
     };
     match result {
         Ok(reply) => Ok(reply),
@@ -184,6 +205,8 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
         Err(OpError::Wants(wants)) => Ok(Reply::Wants(wants)),
         Err(OpError::Held { directory, holder }) => Ok(Reply::Held { directory, holder }),
         Err(OpError::Fragmented(directory, map)) => Ok(Reply::Fragmented(directory, map)),
+        Err(OpError::Short(shortage)) => Ok(Reply::Short(shortage)),
+        Err(OpError::NeedsMove { directory, to }) => Ok(Reply::NeedsMove { directory, to }),
         Err(OpError::Engine(error)) => Err(error),
     }
 }

@@ -10,6 +10,7 @@ mod directory;
 mod file_lock;
 mod history;
 mod inode;
+mod projects;
 mod snapshot_view;
 mod xattr;
 
@@ -27,5 +28,6 @@ pub use inode::{
     covering_directory, fragment_map, getattr, getattr_and_map, is_delegated_to, is_leasable,
     is_unfragmented_directory, refuse_delegated,
 };
+pub use projects::{parent_id, project, projects, recount, reservations, retags, tallies};
 pub use snapshot_view::SnapshotView;
 pub use xattr::{getxattr, listxattr};

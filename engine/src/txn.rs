@@ -9,11 +9,15 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use pando_types::{FeatureLevel, Generation, InodeId, SessionId, ShardId, SlotId, Snapshots, Timestamp};
+use pando_types::project::{Amount, Balance, QuotaLeft};
+use pando_types::{
+    FeatureLevel, Generation, InodeId, ProjectId, Projects, SessionId, ShardId, SlotId, Snapshots, Timestamp,
+};
 
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
 use crate::intent_locks::IntentLocks;
+use crate::keys::account::Account;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
@@ -21,6 +25,7 @@ use crate::keys::usage::{self, SlotUsage};
 use crate::keys::{counter, level};
 use crate::kv::{Batch, View};
 
+mod accounts;
 mod history;
 mod remote_facts;
 mod sessions;
@@ -47,6 +52,10 @@ pub(crate) struct Txn<'v, V: View> {
     locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
     changed: Vec<history::PendingVersion>,
+    projects: Arc<Projects>,
+    accounts: BTreeMap<ProjectId, Account>,
+    /// What the current command knows about quotas that are too small for it.
+    pub quotas_left: Vec<QuotaLeft>,
     /// The entry has a newer generation than the shard. The shard cannot enter it while a
     /// cross-shard change is prepared here.
     pub is_behind: bool,
@@ -77,6 +86,7 @@ pub(crate) struct FinishedBatch {
     pub slots: Slots,
     pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
+    pub projects: Arc<Projects>,
     pub effects: Vec<Effect>,
 }
 
@@ -105,6 +115,9 @@ impl<'v, V: View> Txn<'v, V> {
             locks,
             snapshots: Arc::default(),
             changed: Vec::new(),
+            projects: Arc::default(),
+            accounts: BTreeMap::new(),
+            quotas_left: Vec::new(),
             is_behind: false,
             remote: RemoteFacts::default(),
             client: SessionId::LEADER,
@@ -269,6 +282,9 @@ impl<'v, V: View> Txn<'v, V> {
         let wrong = || Corrupt(format!("inode {id} occupies less than the extents it loses"));
         let head = &mut self.inode_mut(id)?.head;
         head.allocated = (head.allocated + more).checked_sub(less).ok_or_else(wrong)?;
+        let project = head.project;
+        self.book(project, Amount::bytes(more).into())?;
+        self.book(project, -Balance::from(Amount::bytes(less)))?;
         self.state.bytes = (self.state.bytes + more).checked_sub(less).ok_or_else(wrong)?;
         let usage = self.usage(id.slot())?;
         usage.bytes = (usage.bytes + more).checked_sub(less).ok_or_else(wrong)?;
@@ -277,6 +293,7 @@ impl<'v, V: View> Txn<'v, V> {
 
     /// Adds a new inode, which occupies nothing yet.
     pub fn insert(&mut self, id: InodeId, inode: Inode) -> Result<(), EngineError> {
+        self.book(inode.head.project, inode.head.charge().into())?;
         self.state.inodes += 1;
         self.usage(id.slot())?.inodes += 1;
         self.inodes.insert(id, CachedInode { inode: Some(inode), dirty: true });
@@ -285,8 +302,9 @@ impl<'v, V: View> Txn<'v, V> {
 
     /// Removes an inode, whose extents, xattrs and names are gone.
     pub fn remove(&mut self, id: InodeId) -> Result<(), EngineError> {
-        let allocated = self.inode_mut(id)?.head.allocated;
-        self.allocate(id, 0, allocated)?;
+        let head = self.inode_mut(id)?.head;
+        self.allocate(id, 0, head.allocated)?;
+        self.book(head.project, -Balance::from(Amount::inodes(head.charge().inodes)))?;
         self.count_removed_inode(id)?;
         let wrong = || Corrupt("there are more inodes than the total".into());
         self.state.inodes = self.state.inodes.checked_sub(1).ok_or_else(wrong)?;
@@ -369,6 +387,7 @@ impl<'v, V: View> Txn<'v, V> {
     /// Everything staged as one batch in key order, with the applied mark.
     pub fn finish(mut self, mark: &[u8]) -> Result<FinishedBatch, EngineError> {
         self.stage_sessions();
+        self.stage_accounts();
         self.save_pending_versions()?;
         let mut staged = std::mem::take(&mut self.staged);
         for (id, cached) in std::mem::take(&mut self.inodes).into_iter().filter(|(_, cached)| cached.dirty) {
@@ -395,8 +414,8 @@ impl<'v, V: View> Txn<'v, V> {
                 None => batch.delete(key),
             }
         }
-        let Txn { level, slots, locks, snapshots, effects, .. } = self;
-        Ok(FinishedBatch { batch, state, level, slots, locks, snapshots, effects })
+        let Txn { level, slots, locks, snapshots, projects, effects, .. } = self;
+        Ok(FinishedBatch { batch, state, level, slots, locks, snapshots, projects, effects })
     }
 }
 

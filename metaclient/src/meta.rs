@@ -13,6 +13,7 @@ mod file_locks;
 mod fragments;
 mod leases;
 mod paths;
+mod projects;
 mod remove;
 mod snapshots;
 

@@ -21,7 +21,7 @@ use crate::node::peers::PeerClient;
 use crate::tasks::{Pace, Tasks};
 
 mod history;
-mod orphans;
+pub(crate) mod orphans;
 pub(crate) mod segments;
 
 /// How often the state is scanned for missed work.

@@ -4,6 +4,7 @@
 //! - `server`: settings, the data directory, start and shutdown.
 //! - `service`: passes each request to the module that handles it.
 //! - `upgrade`, `store_move`: raising the feature level; changing to another object store.
+//! - `projects`: the table of projects, quotas over all shards, and moves between projects.
 //! - `status`: reports on the cluster, and compares replicas.
 //! - `cross_shard`: changes, fragments and snapshots that involve several shards.
 //! - `admission`: refuses work before it reaches the log.
@@ -24,6 +25,7 @@ mod cross_shard;
 mod leader;
 mod node;
 mod placement;
+mod projects;
 mod replica;
 mod server;
 mod service;

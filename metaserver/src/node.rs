@@ -24,6 +24,7 @@ use replicas::RunningReplicas;
 pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
 pub(crate) mod peers;
+pub(crate) mod project_memory;
 pub(crate) mod replicas;
 pub(crate) mod routing;
 
@@ -40,6 +41,7 @@ pub(crate) struct LocalNode {
     pub host: Host,
     pub kv: Arc<AnyKv>,
     pub running: RunningReplicas,
+    pub projects: project_memory::ProjectMemory,
     /// The loads of all shards. Kept current while this node leads a shard.
     pub loads: watch::Sender<Arc<Loads>>,
     /// The nodes whose disks are nearly full. Kept current while this node leads a shard.

@@ -16,7 +16,7 @@ use pando_engine::{Effect, Engine, EngineError, IntentLocks, Kv};
 use pando_raft::{Group, Host, MachineError, Peers, ProposeError, RaftError};
 use pando_types::intent::IntentId;
 use pando_types::limits::EFFECTS_QUEUED_MAX;
-use pando_types::{FeatureLevel, NodeId, ShardId, Snapshots, Timestamp};
+use pando_types::{FeatureLevel, NodeId, Projects, ShardId, Snapshots, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -182,10 +182,11 @@ pub(crate) fn note_removed(kv: &Arc<AnyKv>, id: ShardId) -> Result<(), MachineEr
     kv.write(batch).and_then(|()| kv.flush()).map_err(MachineError::new)
 }
 
-/// The part of a shard's state that readers need in memory: slots, intent locks and snapshots.
+/// The part of a shard's state that readers need in memory.
 #[derive(Debug, Default)]
 pub(crate) struct ShardSummary {
     pub slots: Slots,
     pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
+    pub projects: Arc<Projects>,
 }

@@ -24,6 +24,7 @@ pub(crate) mod compare;
 pub(crate) mod node_report;
 mod outage;
 mod problems;
+pub(crate) mod quotas;
 mod snapshot_usage;
 
 /// A node that takes longer is reported as not answering.

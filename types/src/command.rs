@@ -19,6 +19,7 @@ use crate::ids::{InodeId, OpId, SegmentId, SessionId, ShardId, SlotId};
 use crate::intent::{Fact, IntentId, Step, Want};
 use crate::level::FeatureLevel;
 use crate::name::{FileName, XattrName};
+use crate::project::{Amount, ProjectId, Projects, QuotaLeft, Round};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{Schedule, Snapshots};
 
@@ -291,6 +292,21 @@ pub enum Command {
         /// All of the session's segments have reached the store.
         is_stored: bool,
     },
+    /// Gives a shard the table of projects. Does nothing if the shard has a newer table. In shard 0,
+    /// EAGAIN unless it is the next version. Reply: [`Reply::Done`].
+    SetProjects(Box<Projects>),
+    /// Makes a directory the root of its project, or of none if the shard's table says that the
+    /// project ends. The inodes below follow by `Retag`. Reply: [`Reply::Done`].
+    MarkProject { directory: InodeId },
+    /// Gives a directory's project to its next entries. Does nothing if all of them have it. Reply:
+    /// [`Reply::Done`].
+    Retag { directory: InodeId },
+    /// Ends the shard's allowance of a quota. EAGAIN for an outdated round. Reply: [`Reply::Tally`].
+    RecallAllowance { project: ProjectId, round: Round },
+    /// Sets the allowance, once, if no later round has recalled it. Reply: [`Reply::Done`].
+    GrantAllowance { project: ProjectId, round: Round, allowance: Amount },
+    /// Repeats a command after [`Reply::Short`]. Reply: that of the inner command.
+    NearQuota(Box<NearQuota>),
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.
@@ -387,4 +403,13 @@ mod tests {
             assert_eq!(decode(bytes), Ok(content));
         }
     }
+}
+
+/// See [`Command::NearQuota`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NearQuota {
+    /// The quotas that are too small for the whole command. Growth beyond them gets EDQUOT.
+    pub left: Vec<QuotaLeft>,
+    #[serde(deserialize_with = "crate::codec::nested")]
+    pub command: Command,
 }

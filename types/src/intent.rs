@@ -7,6 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectId;
 use crate::attr::{AttrChange, FileKind};
 use crate::epoch::Generation;
 use crate::ids::{InodeId, NodeId, OpId, SessionId, ShardId, SlotId};
@@ -137,6 +138,15 @@ pub enum Step {
         /// The new default ACL in xattr form. Empty removes it; `None` keeps it.
         default_acl: Option<Vec<u8>>,
     },
+    /// Gives an inode to another project. The coordinator has already moved the charge.
+    SetProject {
+        inode: InodeId,
+        project: ProjectId,
+        /// The project that waits for this step and for a directory's entries, if any.
+        cause: ProjectId,
+        /// The bytes in the charge that was moved.
+        booked_bytes: u64,
+    },
 }
 
 impl Step {
@@ -150,6 +160,7 @@ impl Step {
             | Step::MoveLink { inode, .. }
             | Step::DropLink { inode, .. }
             | Step::RemoveDirectory { inode }
+            | Step::SetProject { inode, .. }
             | Step::InsertDirectory { inode, .. }
             | Step::UpdateFragment { fragment: inode, .. } => inode.slot(),
         }

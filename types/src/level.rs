@@ -26,6 +26,9 @@ impl FeatureLevel {
     /// The shard map can name another object store.
     pub const STORE_MOVES: FeatureLevel = FeatureLevel(2);
 
+    /// Inodes belong to projects, which have quotas, QoS policies and tenants.
+    pub const PROJECTS: FeatureLevel = FeatureLevel(2);
+
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {
         FIRST_RELEASES.get(usize::from(self.0).checked_sub(1)?).copied()

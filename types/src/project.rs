@@ -6,6 +6,7 @@
 //! an inode or a snapshot may name it.
 
 mod amount;
+mod escrow;
 mod policy;
 mod table;
 
@@ -14,6 +15,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::amount::{Amount, Balance};
+pub use self::escrow::{QuotaLeft, Recount, Round, Shortage, Tally};
 pub use self::policy::{Limit, QosPolicy, Quota, SoftExcess, TenantName};
 pub use self::table::Projects;
 use crate::{Generation, InodeId};

@@ -39,6 +39,7 @@ macro_rules! request_group {
 mod cluster;
 mod file;
 mod peer;
+mod projects;
 mod read;
 mod response;
 mod status;
@@ -46,6 +47,7 @@ mod status;
 pub use cluster::*;
 pub use file::*;
 pub use peer::*;
+pub use projects::*;
 pub use read::*;
 pub use response::{Answer, Response};
 pub use status::*;

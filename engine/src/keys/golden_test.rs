@@ -46,6 +46,10 @@ fn rewrite(kind: KeyKind, level: FeatureLevel, bytes: &[u8]) -> Result<Vec<u8>, 
         KeyKind::Schedule => schedule::encode(&schedule::decode(NAMED, bytes)?),
         KeyKind::Divergence => divergence::encode(&divergence::decode(bytes)?),
         KeyKind::SnapshotOwner => snapshot_owner::encode(snapshot_owner::decode(bytes)?),
+        KeyKind::Projects => projects::encode(&projects::decode(bytes)?),
+        KeyKind::Account => account::Account::decode(bytes)?.encode(),
+        KeyKind::Reservation => reservation::Reservation::decode(bytes)?.encode(),
+        KeyKind::Retag => retag::Retag::decode(bytes)?.encode(),
         KeyKind::Level => level::encode(level::decode(bytes)?),
     })
 }

@@ -2,6 +2,7 @@
 //!
 //! Key: inode. Value: version, kind, mode u16, nlink, uid, gid, rdev u32, xattrs u16, flags, 0,
 //! size, allocated, atime, mtime, ctime, content version, parent, birth u64, tail.
+//! An inode of a project has version 2, with the project u64 before the tail.
 //!
 //! `parent` is the directory of the first dentry, never one of its fragments; further dentries have
 //! back-links. An orphan's parent is 0, and a fragment's parent is its directory.
@@ -11,14 +12,18 @@
 
 use pando_types::attr::MODE_BITS;
 use pando_types::fragments::{Cut, Fragments};
-use pando_types::{Attr, FileKind, Format, FormatVersion, Generation, InodeId, Timestamp, codec};
+use pando_types::project::Amount;
+use pando_types::{
+    Attr, FeatureLevel, FileKind, Format, FormatVersion, Generation, InodeId, ProjectId, Timestamp, codec,
+};
 
 use super::layout::Fields;
 use super::{KeyKind, of_inode};
 use crate::error::Corrupt;
 use crate::keys::delegation::Delegation;
 
-const VERSION: &FormatVersion = Format::Inode.only();
+const PLAIN_VERSION: &FormatVersion = Format::Inode.at(FeatureLevel::FIRST);
+const PROJECT_VERSION: &FormatVersion = Format::Inode.at(FeatureLevel::PROJECTS);
 
 /// There is an access ACL among the xattrs.
 pub const HAS_ACCESS_ACL: u8 = 1;
@@ -65,6 +70,8 @@ pub struct Head {
     pub parent: InodeId,
     /// Generation of the last write.
     pub birth: Generation,
+    /// The project that pays for the inode.
+    pub project: ProjectId,
 }
 
 /// The whole record.
@@ -105,6 +112,7 @@ impl Head {
             version: 1,
             parent: InodeId(0),
             birth,
+            project: ProjectId::NONE,
         }
     }
 
@@ -130,6 +138,7 @@ impl Head {
             version: fields.u64()?,
             parent: InodeId(fields.u64()?),
             birth: Generation(fields.u64()?),
+            project: ProjectId(if bytes[0] == PLAIN_VERSION.number { 0 } else { fields.u64()? }),
         };
         Ok((head, fields.rest()))
     }
@@ -151,6 +160,11 @@ impl Head {
             ctime: self.ctime,
             version: self.version,
         }
+    }
+
+    /// What its project pays. A fragment is free, because users do not see it.
+    pub fn charge(&self) -> Amount {
+        Amount { inodes: u64::from(self.flags & IS_FRAGMENT == 0), bytes: self.allocated }
     }
 
     pub fn is_dir(&self) -> bool {
@@ -197,8 +211,9 @@ impl Inode {
 
     pub fn encode(&self) -> Vec<u8> {
         let head = &self.head;
-        let mut value = Vec::with_capacity(HEAD_BYTES + self.tail.len());
-        value.extend_from_slice(&[VERSION.number, head.kind as u8]);
+        let mut value = Vec::with_capacity(HEAD_BYTES + 8 + self.tail.len());
+        let version = if head.project == ProjectId::NONE { PLAIN_VERSION } else { PROJECT_VERSION };
+        value.extend_from_slice(&[version.number, head.kind as u8]);
         value.extend_from_slice(&((head.mode & MODE_BITS) as u16).to_le_bytes());
         for field in [head.nlink, head.uid, head.gid, head.rdev] {
             value.extend_from_slice(&field.to_le_bytes());
@@ -214,6 +229,9 @@ impl Inode {
         value.extend_from_slice(&head.parent.0.to_le_bytes());
         value.extend_from_slice(&head.birth.0.to_le_bytes());
         debug_assert_eq!(value.len(), HEAD_BYTES);
+        if head.project != ProjectId::NONE {
+            value.extend_from_slice(&head.project.0.to_le_bytes());
+        }
         value.extend_from_slice(&self.tail);
         value
     }
@@ -258,6 +276,7 @@ mod tests {
                 version: 11,
                 parent: InodeId(12),
                 birth: Generation(13),
+                project: ProjectId::NONE,
             },
             tail: b"hi".to_vec(),
         }
@@ -285,6 +304,7 @@ mod tests {
                 kind: FileKind::from_byte(kind).unwrap(), mode, nlink: words[0], uid: words[1], gid: words[2], rdev: words[3],
                 xattrs, flags, size: longs[0], allocated: longs[1], atime: Timestamp(longs[2] as i64), mtime: Timestamp(longs[3] as i64),
                 ctime: Timestamp(longs[4] as i64), version: longs[5], parent: InodeId(longs[6]), birth: Generation(longs[7]),
+                project: ProjectId(longs[7] % 3),
             };
             let inode = Inode { head, tail };
             prop_assert_eq!(Inode::decode(&inode.encode()).unwrap(), inode);

@@ -6,10 +6,12 @@
 
 use pando_types::command::{AttrChange, CloneFiles, CloneRange, SetTime};
 use pando_types::limits::{ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_BYTES_MAX};
-use pando_types::{Errno, Extent, FileKind, Generation, InodeId, Reply};
+use pando_types::project::Amount;
+use pando_types::{Errno, Extent, FileKind, Generation, InodeId, ProjectId, Reply};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, extents, segments, setattr, xattr};
+use super::quota::Growth;
+use super::{OpError, commit, extents, segments, setattr, xattr};
 use crate::error::EngineError;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::{after, xattr as xattrs};
@@ -39,6 +41,10 @@ pub(super) fn clone_range<V: View>(
         Some(generation) => stored(&snapshot_view(txn, generation)?, from, (from_offset, from_end))?,
         None => stored(txn, from, (from_offset, from_end))?,
     };
+    let bytes = shared.iter().filter_map(|extent| extent.clip(from_offset, from_end)).map(|part| part.length).sum();
+    let growth = range_growth(txn, (to, &target), (to_offset, to_end), bytes)?;
+    growth.require(txn)?;
+    growth.spend(txn)?;
     extents::clear(txn, to, to_offset, to_end)?;
     for part in shared.iter().filter_map(|extent| extent.clip(from_offset, from_end)) {
         segments::share(txn, part.segment, part.length)?;
@@ -52,6 +58,23 @@ pub(super) fn clone_range<V: View>(
     setattr::content_changed(txn, to)?;
     setattr::change(txn, to, &AttrChange { mtime: Some(SetTime::Now), ..AttrChange::default() })?;
     Ok(Reply::Inode(names::existing_head(txn, to)?.attr(to)))
+}
+
+/// The growth of a file when `bytes` stored bytes replace one of its ranges.
+fn range_growth<V: View>(
+    txn: &mut Txn<'_, V>,
+    (id, head): (InodeId, &Head),
+    (from, to): (u64, u64),
+    bytes: u64,
+) -> Result<Growth, OpError> {
+    commit::refuse_moving(txn, id)?;
+    let mut freed = 0;
+    if head.project != ProjectId::NONE && from < head.size {
+        let mut trial = txn.trial();
+        extents::clear(&mut trial, id, from, to)?;
+        freed = head.allocated - names::existing_head(&mut trial, id)?.allocated;
+    }
+    Ok(Growth::new(head.project, Amount::bytes(bytes.saturating_sub(freed))))
 }
 
 /// The extents of a range of a file.
@@ -119,11 +142,16 @@ impl SourceFile {
         self.inode.tail.len() + self.xattrs.iter().map(|(_, value)| value.len()).sum::<usize>()
     }
 
-    fn make<V: View>(self, txn: &mut Txn<'_, V>, id: InodeId, parent: InodeId) -> Result<(), EngineError> {
+    fn make<V: View>(
+        self,
+        txn: &mut Txn<'_, V>,
+        id: InodeId,
+        (parent, project): (InodeId, ProjectId),
+    ) -> Result<(), EngineError> {
         let Inode { head: Head { kind, mode, uid, gid, rdev, size, atime, mtime, .. }, tail } = self.inode;
         let inline = if kind == FileKind::File { tail.len() as u64 } else { 0 };
         let new = Head::new(kind, txn.now(), txn.generation());
-        let head = Head { mode, uid, gid, rdev, size, atime, mtime, parent, ..new };
+        let head = Head { mode, uid, gid, rdev, size, atime, mtime, parent, project, ..new };
         txn.insert(id, Inode { head, tail })?;
         txn.allocate(id, inline, 0)?;
         self.xattrs.iter().try_for_each(|(name, value)| xattr::put(txn, id, name, value))?;
@@ -134,7 +162,7 @@ impl SourceFile {
 /// EINVAL unless the names ascend. The argument's type lists the other errors.
 pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> Result<Reply, OpError> {
     let CloneFiles { parent, generation, files } = clone;
-    let directory = names::directory(txn, *parent)?.directory(*parent);
+    let head = names::directory(txn, *parent)?;
     if files.is_empty() || !files.is_sorted_by(|(one, _), (next, _)| one < next) {
         return Err(Errno::EINVAL.into());
     }
@@ -156,10 +184,14 @@ pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> 
         }
         originals.push(original);
     }
+    let charge = originals.iter().fold(Amount::ZERO, |sum, original| sum + original.inode.head.charge());
+    let growth = Growth::new(head.project, charge);
+    growth.require(txn)?;
     let first = txn.next_inodes(parent.slot(), files.len() as u32)?.ok_or(Errno::ENOSPC)?;
+    growth.spend(txn)?;
     for (id, (original, (name, _))) in (first.0..).map(InodeId).zip(originals.into_iter().zip(files)) {
         let kind = original.inode.head.kind;
-        original.make(txn, id, directory)?;
+        original.make(txn, id, (head.directory(*parent), head.project))?;
         names::put_dentry(txn, DentryPosition { parent: *parent, name }, id, kind);
     }
     names::touch(txn, *parent, files.len() as i64, 0)?;

@@ -10,19 +10,30 @@ use pando_types::command::{AttrChange, Commit, CommitContent, FileCommit, SetTim
 use pando_types::limits::{
     EXTENTS_PER_COMMIT_MAX, FILE_BYTES_MAX, FILES_PER_COMMIT_MAX, INLINE_BYTES_MAX, SEGMENT_BYTES_MAX,
 };
-use pando_types::{Attr, Errno, Extent, FileKind, InodeId, Reply, SegmentId};
+use pando_types::project::Amount;
+use pando_types::{Attr, Errno, Extent, FileKind, InodeId, ProjectId, Reply, SegmentId};
 
+use self::growth::Part;
+use super::quota::Growth;
 use super::{OpError, extents, names, segments, setattr};
 use crate::error::EngineError;
 use crate::kv::View;
 use crate::txn::Txn;
 
+pub(super) mod growth;
+
 /// Bytes that this commit makes live, per segment.
 type LiveBytes = BTreeMap<SegmentId, u64>;
 
 /// EINVAL, EFBIG; ESTALE for segments of a session that has ended, since they may be collected any
-/// moment. Per file: ENOENT, EISDIR, EINVAL, EAGAIN.
+/// moment. Per file: ENOENT, EISDIR, EINVAL, EAGAIN, EDQUOT.
 pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<Reply, OpError> {
+    growth::require(txn, [Part::Commit(commit)].into_iter())?;
+    commit_within_allowance(txn, commit)
+}
+
+/// Like [`commit`], after [`growth::require`]. A file that exceeds an allowance gets EDQUOT.
+pub(super) fn commit_within_allowance<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<Reply, OpError> {
     check(commit)?;
     for new in &commit.segments {
         if !txn.session_alive(new.id.session)? {
@@ -36,7 +47,7 @@ pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<R
     let mut live = LiveBytes::new();
     let mut results = Vec::with_capacity(commit.files.len());
     for file in &commit.files {
-        results.push(match commit_file(txn, file, &mut live) {
+        results.push(match charge_and_commit(txn, file, &mut live) {
             Ok(attr) => Ok(attr),
             Err(OpError::Refused(errno)) => Err(errno),
             Err(other) => return Err(other),
@@ -46,6 +57,25 @@ pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<R
         segments::add(txn, new.id, new.length, live.remove(&new.id).unwrap_or(0));
     }
     Ok(Reply::Committed(results))
+}
+
+fn charge_and_commit<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut LiveBytes) -> Result<Attr, OpError> {
+    let Some(old) = txn.head(file.inode)?.filter(|head| head.project != ProjectId::NONE) else {
+        return commit_file(txn, file, live);
+    };
+    let most = Growth::new(old.project, Amount::bytes(growth::bytes_max(file)));
+    let allowance = most.allowance(txn)?;
+    if !most.amount.fits_in(allowance) && growth::bytes(txn, file)? > allowance.bytes {
+        return Err(Errno::EDQUOT.into());
+    }
+    let attr = commit_file(txn, file, live)?;
+    Growth::new(old.project, Amount::bytes(attr.allocated.saturating_sub(old.allocated))).spend(txn)?;
+    Ok(attr)
+}
+
+/// Busy while a cross-shard change may be charging the file's present size to another project.
+pub(super) fn refuse_moving<V: View>(txn: &Txn<'_, V>, id: InodeId) -> Result<(), OpError> {
+    if !txn.projects().is_empty() && txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(()) }
 }
 
 /// The checks that need no state.

@@ -4,9 +4,11 @@ use pando_types::attr::{MODE_BITS, MODE_SETGID};
 use pando_types::command::{Create, NewNode};
 use pando_types::intent::{Step, Want};
 use pando_types::limits::{SUBDIRECTORIES_MAX, SYMLINK_BYTES_MAX};
-use pando_types::{Errno, FileKind, InodeId, Reply, SessionId, SlotId};
+use pando_types::project::Amount;
+use pando_types::{Errno, FileKind, InodeId, ProjectId, Reply, SessionId, SlotId};
 
 use super::names::{self, DentryPosition};
+use super::quota::Growth;
 use super::{OpError, acl};
 use crate::keys::delegation::Delegation;
 use crate::keys::inode::{DELEGATED, Head, Inode};
@@ -22,10 +24,14 @@ pub(super) enum Identity {
     /// is not delegated, because the client would have to apply them.
     Delegated(SessionId),
     /// A reserved id that the client has assigned.
-    Given(InodeId),
+    Given {
+        id: InodeId,
+        /// The project that has paid for the id, if any.
+        payer: ProjectId,
+    },
 }
 
-/// ENOENT, ENOTDIR, EEXIST, EMLINK, ENOSPC; EINVAL for invalid arguments.
+/// ENOENT, ENOTDIR, EEXIST, EMLINK, ENOSPC, EDQUOT; EINVAL for invalid arguments.
 pub(super) fn create<V: View>(txn: &mut Txn<'_, V>, create: &Create) -> Result<Reply, OpError> {
     create_as(txn, create, Identity::Next)
 }
@@ -39,12 +45,16 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
     }
     let slot = check(create, &parent)?;
     let inherited = acl::inherit(txn, create, &parent)?;
+    let from = if let Identity::Given { payer, .. } = identity { payer } else { ProjectId::NONE };
+    let growth = Growth { from, to: parent.project, amount: Amount::inodes(1) };
+    growth.require(txn)?;
     let id = match identity {
-        Identity::Given(id) => id,
+        Identity::Given { id, .. } => id,
         _ if txn.owns(slot) => txn.next_inode(slot)?.ok_or(Errno::ENOSPC)?,
         _ => txn.remote.new_directory(slot).ok_or_else(|| OpError::Wants(vec![Want::NewDirectory(slot)]))?,
     };
 
+    growth.spend(txn)?;
     let is_dir = create.node.kind() == FileKind::Directory;
     let mut inode = new_inode(txn, create, &parent);
     let mut delegated = false;
@@ -64,6 +74,8 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
         names::existing_head(txn, id)?
     } else {
         let head = inode.head;
+        // The shard that spends the allowance also books the inode, so that no round can miss it.
+        txn.book(head.project, head.charge().into())?;
         txn.remote.step(Step::InsertDirectory { inode: id, record: inode.encode(), xattrs: inherited.xattrs() });
         head
     };
@@ -90,6 +102,7 @@ fn check(create: &Create, parent: &Head) -> Result<SlotId, Errno> {
 fn new_inode<V: View>(txn: &Txn<'_, V>, create: &Create, parent: &Head) -> Inode {
     let kind = create.node.kind();
     let mut head = Head::new(kind, txn.now(), txn.generation());
+    head.project = parent.project;
     head.uid = create.uid;
     head.gid = create.gid;
     head.parent = parent.directory(create.parent);

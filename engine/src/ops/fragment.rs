@@ -67,8 +67,12 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
 }
 
 /// A delegation covers all descendants in its slot, so it must be recalled before one is
-/// fragmented.
-fn refuse_delegated_ancestor<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Result<(), OpError> {
+/// fragmented or becomes a project.
+pub(super) fn refuse_delegated_ancestor<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    head: &Head,
+) -> Result<(), OpError> {
     let mut above = head.parent;
     for _ in 0..ANCESTORS_PER_RENAME_MAX {
         if above.slot() != id.slot() || above == InodeId::ROOT {

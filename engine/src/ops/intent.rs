@@ -9,10 +9,11 @@
 use pando_types::command::Decide;
 use pando_types::intent::{Decided, Fact, IntentId, IntentLock, Step, Want};
 use pando_types::limits::{LOCKS_PER_INTENT_MAX, PATH_PER_WANT_MAX};
+use pando_types::project::Balance;
 use pando_types::{Errno, InodeId, OpId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, execute, fragment, session, unlink, xattr};
+use super::{OpError, execute, fragment, retag, session, unlink, xattr};
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::Inode;
@@ -168,6 +169,9 @@ fn apply_step<V: View>(txn: &mut Txn<'_, V>, step: &Step) -> Result<(), OpError>
         }
         Step::RemoveDirectory { inode } => unlink::remove_directory(txn, *inode),
         Step::InsertDirectory { inode, record, xattrs } => insert_directory(txn, *inode, record, xattrs),
+        Step::SetProject { inode, project, cause, booked_bytes } => {
+            retag::finish_step(txn, *inode, (*project, *cause), *booked_bytes)
+        }
         Step::UpdateFragment { fragment, change, default_acl } => {
             return fragment::update_local_fragment(txn, *fragment, change, default_acl.as_deref());
         }
@@ -183,6 +187,8 @@ fn insert_directory<V: View>(
 ) -> Result<(), EngineError> {
     let mut new = Inode::decode(record)?;
     new.head.birth = txn.generation();
+    // The coordinator has booked the directory already.
+    txn.book(new.head.project, -Balance::from(new.head.charge()))?;
     txn.insert(inode, new)?;
     xattrs.iter().try_for_each(|(name, value)| xattr::put(txn, inode, name, value))
 }

@@ -3,12 +3,12 @@
 use pando_types::limits::LINKS_MAX;
 use pando_types::{Errno, FileName, InodeId, Reply};
 
-use super::OpError;
 use super::names::{self, DentryPosition};
+use super::{OpError, border};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// ENOENT (also for an orphan), ENOTDIR, EEXIST, EPERM (a directory), EMLINK.
+/// ENOENT (also for an orphan), ENOTDIR, EEXIST, EPERM (a directory), EMLINK, EXDEV.
 pub(super) fn link<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -27,6 +27,7 @@ pub(super) fn link<V: View>(
         n if n >= LINKS_MAX => return Err(Errno::EMLINK.into()),
         _ => {}
     }
+    border::check_link(txn.projects(), &head, directory.project)?.apply(txn, id, &head)?;
     names::put_dentry(txn, position, id, head.kind);
     names::touch(txn, parent, 1, 0)?;
     names::add_link(txn, id, position.as_link(&directory))?;

@@ -3,10 +3,10 @@
 
 use pando_types::command::{Rename, RenameMode};
 use pando_types::limits::SUBDIRECTORIES_MAX;
-use pando_types::{Errno, InodeId, Reply, SessionId};
+use pando_types::{Errno, InodeId, ProjectId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, unlink};
+use super::{OpError, border, unlink};
 use crate::keys::inode::Head;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -20,33 +20,41 @@ struct RenameSide<'a> {
     link: DentryPosition<'a>,
     id: InodeId,
     head: Head,
+    /// The project of the dentry's directory.
+    around: ProjectId,
 }
 
-/// ENOENT, ENOTDIR, EISDIR, EEXIST, ENOTEMPTY, EINVAL (into its own subtree), EMLINK, ELOOP.
+/// ENOENT, ENOTDIR, EISDIR, EEXIST, ENOTEMPTY, EINVAL (into its own subtree), EMLINK, ELOOP;
+/// between projects also EDQUOT and EXDEV.
 pub(super) fn rename<V: View>(txn: &mut Txn<'_, V>, session: SessionId, rename: &Rename) -> Result<Reply, OpError> {
     let from = DentryPosition { parent: rename.parent, name: &rename.name };
     let to = DentryPosition { parent: rename.new_parent, name: &rename.new_name };
     names::require_reported(txn, to)?;
-    let from_link = from.as_link(&names::directory(txn, from.parent)?);
-    let to_link = to.as_link(&names::directory(txn, to.parent)?);
+    let (from_head, to_head) = (names::directory(txn, from.parent)?, names::directory(txn, to.parent)?);
     let (id, _) = names::entry(txn, from)?.ok_or(Errno::ENOENT)?;
-    let source = side(txn, from, from_link, id)?;
-    let target = names::entry(txn, to)?.map(|(id, _)| side(txn, to, to_link, id)).transpose()?;
+    let source = side(txn, from, &from_head, id)?;
+    let target = names::entry(txn, to)?.map(|(id, _)| side(txn, to, &to_head, id)).transpose()?;
     match (rename.mode, target) {
         (RenameMode::NoReplace, Some(_)) => Err(Errno::EEXIST.into()),
         (RenameMode::Exchange, None) => Err(Errno::ENOENT.into()),
         (RenameMode::Exchange, Some(target)) => exchange(txn, source, target),
-        (_, target) => replace(txn, session, rename.unheld, source, (to, to_link), target),
+        (_, target) => replace(txn, session, rename.unheld, source, (to, &to_head), target),
     }
 }
 
 fn side<'a, V: View>(
     txn: &mut Txn<'_, V>,
     position: DentryPosition<'a>,
-    link: DentryPosition<'a>,
+    directory: &Head,
     id: InodeId,
 ) -> Result<RenameSide<'a>, OpError> {
-    Ok(RenameSide { position, link, id, head: names::linked(txn, id)? })
+    Ok(RenameSide {
+        position,
+        link: position.as_link(directory),
+        id,
+        head: names::linked(txn, id)?,
+        around: directory.project,
+    })
 }
 
 /// Fails with `errno` if a directory would move into its own subtree.
@@ -74,6 +82,10 @@ fn exchange<V: View>(txn: &mut Txn<'_, V>, source: RenameSide<'_>, target: Renam
         let gainer = if gain > 0 { to.parent } else { from.parent };
         refuse_full(txn, gainer)?;
     }
+    let there = border::check_rename(txn, (source.id, &source.head), source.around, target.around)?;
+    let back = border::check_rename(txn, (target.id, &target.head), target.around, source.around)?;
+    there.apply(txn, source.id, &source.head)?;
+    back.apply(txn, target.id, &target.head)?;
     names::put_dentry(txn, from, target.id, target.head.kind);
     names::put_dentry(txn, to, source.id, source.head.kind);
     names::move_link(txn, source.id, source.link, target.link)?;
@@ -96,10 +108,10 @@ fn replace<V: View>(
     session: SessionId,
     unheld: Option<InodeId>,
     source: RenameSide<'_>,
-    (to, to_link): (DentryPosition<'_>, DentryPosition<'_>),
+    (to, to_head): (DentryPosition<'_>, &Head),
     target: Option<RenameSide<'_>>,
 ) -> Result<Reply, OpError> {
-    let from = source.position;
+    let (from, to_link) = (source.position, to.as_link(to_head));
     refuse_cycle(txn, source, to_link.parent, Errno::EINVAL)?;
     let mut emptied = Vec::new();
     if let Some(target) = target {
@@ -121,6 +133,8 @@ fn replace<V: View>(
         refuse_full(txn, to.parent)?;
     }
 
+    let crossing = border::check_rename(txn, (source.id, &source.head), source.around, to_head.project)?;
+    crossing.apply(txn, source.id, &source.head)?;
     let mut held = false;
     if let Some(target) = target {
         emptied.into_iter().try_for_each(|directory| unlink::remove_directory(txn, directory))?;

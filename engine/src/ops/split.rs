@@ -2,8 +2,10 @@
 //!
 //! The new shard gets a state, its slots, the feature level, the list of snapshots, and a copy of
 //! all sessions and replies, because retries will go to it.
+//! It gets the table of projects, but no account and no allowance: only their sums matter.
 //! Invariant: a slot has one owner.
 
+use crate::keys::projects;
 use pando_types::{Errno, FeatureLevel, Reply, ShardId, SlotId};
 
 use super::OpError;
@@ -43,6 +45,9 @@ pub(super) fn split<V: View>(
     }
     txn.put(slots::key(new), moved.encode());
     txn.put(snapshots::key(new), snapshots::encode(txn.snapshots()));
+    if txn.projects().version > 0 {
+        txn.put(projects::key(new), projects::encode(txn.projects()));
+    }
     txn.put(shard::applied_key(new), shard::encode_applied(mark));
     let left = txn.slots().without(&moved);
     txn.set_slots(left);

@@ -4,7 +4,7 @@ use pando_types::intent::Step;
 use pando_types::{Errno, FileName, InodeId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, fragment, xattr};
+use super::{OpError, fragment, reservation, retag, xattr};
 use crate::error::EngineError;
 use crate::keys::inode::Head;
 use crate::kv::View;
@@ -46,12 +46,13 @@ pub(super) fn rmdir<V: View>(txn: &mut Txn<'_, V>, parent: InodeId, name: &FileN
     Ok(Reply::Done)
 }
 
-/// Returns a directory and its fragments if they can be removed; otherwise ENOTEMPTY.
+/// Returns a directory and its fragments if they can be removed; otherwise ENOTEMPTY or EBUSY.
 pub(super) fn removable_directories<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
     head: &Head,
 ) -> Result<Vec<InodeId>, OpError> {
+    retag::refuse_tenant_root(txn, id)?;
     if head.size > 0 {
         return Err(Errno::ENOTEMPTY.into());
     }
@@ -71,6 +72,8 @@ pub(super) fn remove_directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Re
         return Ok(());
     }
     fragment::forget(txn, id);
+    retag::forget(txn, id)?;
+    reservation::end(txn, id)?;
     xattr::drop_all(txn, id)?;
     txn.remove(id)
 }

@@ -251,7 +251,7 @@ pub fn segments_in_use(view: &impl View, shard: ShardId, segments: &[SegmentId])
 }
 
 /// Up to `limit` records of a range, parsed from key and value.
-fn collect<T>(
+pub(super) fn collect<T>(
     view: &impl View,
     from: &[u8],
     to: &[u8],

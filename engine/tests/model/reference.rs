@@ -248,6 +248,12 @@ impl Model {
             | Command::PrepareDigest
             | Command::SetDivergence(_)
             | Command::RewindTime(_)
+            | Command::SetProjects(_)
+            | Command::MarkProject { .. }
+            | Command::Retag { .. }
+            | Command::RecallAllowance { .. }
+            | Command::GrantAllowance { .. }
+            | Command::NearQuota(_)
             | Command::Fragment { .. }
             | Command::TakeNames { .. }
             | Command::ReleaseNames { .. }

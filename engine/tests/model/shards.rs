@@ -143,7 +143,9 @@ impl Shards {
                 let decide = self.envelope(envelope, intent, &facts);
                 let engine = &self.engines[at];
                 let view = self.kv.view();
-                match rehearse(&view, engine.shard(), (engine.slots(), engine.locks()), &decide).unwrap() {
+                match rehearse(&view, engine.shard(), (engine.slots(), engine.locks(), engine.projects()), &decide)
+                    .unwrap()
+                {
                     Reply::Wants(wants) => {
                         for want in wants {
                             let other = self.owner(want.slot());

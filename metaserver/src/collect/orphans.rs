@@ -13,7 +13,7 @@ const ORPHANS_PER_SCAN: usize = 64 << 10;
 
 /// Removes the given orphans that no client has open. Returns whether another round is needed, as
 /// it is for very large files.
-pub(super) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
+pub(crate) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
     let closed = leader.closed_orphans(inodes).await?;
     reclaim_closed(leader, &closed, pace).await.map(|removed| removed < closed.len() as u64)
 }

@@ -63,7 +63,7 @@ impl<'a> Attempt<'a> {
             }
             _ => {
                 self.abort().await;
-                if reply.is_final() { Ok(Some(reply)) } else { Ok(None) }
+                if reply.is_final() || reply.is_about_projects() { Ok(Some(reply)) } else { Ok(None) }
             }
         }
     }
@@ -76,7 +76,12 @@ impl<'a> Attempt<'a> {
             }
             let summary = self.replica.summary();
             let view = self.replica.kv.view();
-            let rehearsed = rehearse(&view, self.replica.shard, (&summary.slots, &summary.locks), &self.decide());
+            let rehearsed = rehearse(
+                &view,
+                self.replica.shard,
+                (&summary.slots, &summary.locks, &summary.projects),
+                &self.decide(),
+            );
             wants = match rehearsed.map_err(|error| FsError::unavailable(error.to_string()))? {
                 Reply::Wants(wants) => wants,
                 Reply::Busy | Reply::Elsewhere => return Ok(false),

@@ -49,7 +49,7 @@ pub(super) async fn wants(replica: &Replica, envelope: &Envelope) -> Result<Opti
         let summary = replica.summary();
         // The summary may be one batch older or newer than the view. So after an error, too, the
         // command goes to the log.
-        match rehearse(view, replica.shard, (&summary.slots, &summary.locks), envelope) {
+        match rehearse(view, replica.shard, (&summary.slots, &summary.locks, &summary.projects), envelope) {
             Ok(Reply::Wants(wants)) => Ok(Some(wants)),
             _ => Ok(None),
         }

@@ -22,6 +22,8 @@ const ASKED_MAX: usize = 64 << 10;
 pub(crate) struct OpenFiles {
     /// For each orphan, the sessions that have not reported it closed.
     orphans: Mutex<HashMap<InodeId, Vec<SessionId>>>,
+    /// The orphans that a client has reported open since [`OpenFiles::forget_reports`].
+    reported_open: Mutex<HashSet<InodeId>>,
     /// Notified when the last client reports an orphan closed.
     pub(crate) closed: Notify,
 }
@@ -65,6 +67,24 @@ impl OpenFiles {
         }
     }
 
+    /// Records that a client has these orphans open.
+    pub(crate) fn report_open(&self, open: &HashSet<InodeId>) {
+        if !open.is_empty() {
+            let orphans = self.lock();
+            self.reported_open.lock().extend(open.iter().filter(|inode| orphans.contains_key(inode)));
+        }
+    }
+
+    pub(crate) fn is_reported_open(&self, inode: InodeId) -> bool {
+        self.reported_open.lock().contains(&inode)
+    }
+
+    /// Forgets that these orphans were open, because their clients may have closed them since.
+    pub(crate) fn forget_reports(&self, inodes: &[InodeId]) {
+        let mut reported = self.reported_open.lock();
+        inodes.iter().for_each(|inode| _ = reported.remove(inode));
+    }
+
     /// All tracked orphans.
     pub(crate) fn waiting(&self) -> Vec<InodeId> {
         self.lock().keys().copied().collect()
@@ -76,11 +96,13 @@ impl OpenFiles {
         for inode in inodes {
             orphans.remove(inode);
         }
+        self.forget_reports(inodes);
     }
 
     /// Forgets all orphans. Called when the replica does not lead.
     pub(crate) fn clear(&self) {
         self.lock().clear();
+        self.reported_open.lock().clear();
     }
 }
 

@@ -51,6 +51,7 @@ impl Leader {
         let open: HashSet<InodeId> = open.into_iter().collect();
         let closed: Vec<InodeId> = poll.orphans.into_iter().filter(|file| !open.contains(file)).collect();
         self.open_files.report_closed(session, &closed);
+        self.open_files.report_open(&open);
         let recalled = match poll.wake {
             Some(wake) => {
                 if !poll.has_recalls && !self.clients.has_lock_recalls(session) {

@@ -71,10 +71,12 @@ impl StateMachine {
         self.summary.send_if_modified(|published| {
             let changed = published.slots != *slots
                 || !Arc::ptr_eq(&published.locks, locks)
-                || !Arc::ptr_eq(&published.snapshots, snapshots);
+                || !Arc::ptr_eq(&published.snapshots, snapshots)
+                || !Arc::ptr_eq(&published.projects, self.engine.projects());
             if changed {
                 let (slots, locks, snapshots) = (slots.clone(), locks.clone(), snapshots.clone());
-                *published = Arc::new(ShardSummary { slots, locks, snapshots });
+                *published =
+                    Arc::new(ShardSummary { slots, locks, snapshots, projects: self.engine.projects().clone() });
             }
             changed
         });

@@ -29,6 +29,7 @@ use crate::node::peers::{PeerClient, Transport};
 use crate::node::replicas::{self, RunningReplicas, SpawnTasks};
 use crate::node::{LocalNode, clock_survey};
 use crate::placement::{map, mover};
+use crate::projects::{lifecycle, retag};
 use crate::service::Service;
 use crate::status::compare;
 use crate::tasks::Tasks;
@@ -91,6 +92,7 @@ impl RunningNode {
                 host,
                 kv,
                 running,
+                projects: Default::default(),
                 loads,
                 nodes_low_on_space,
                 disk_space,
@@ -119,6 +121,8 @@ impl RunningNode {
         tasks.spawn(fragments::run(node.clone()));
         tasks.spawn(snapshots::run(node.clone()));
         tasks.spawn(schedules::run(node.clone()));
+        tasks.spawn(lifecycle::run(node.clone()));
+        tasks.spawn(retag::run(node.clone()));
         tasks.spawn(map::keep_current(node.clone(), membership.seeds.clone()));
         tasks.spawn(join::announce(node.clone(), membership));
     }

@@ -9,6 +9,7 @@ use super::{Service, answer};
 use crate::cross_shard::fragments;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
+use crate::projects::{settings, usage};
 use crate::status::compare;
 use crate::{store_move, upgrade};
 
@@ -33,6 +34,8 @@ pub(super) async fn dispatch(
             answer(request, |r| shards::move_replica(node, r.shard, r.from, r.to)).await
         }
         ClusterRequest::RaiseLevel(request) => answer(request, |_| upgrade::raise_level(node)).await,
+        ClusterRequest::ChangeProject(request) => answer(request, |r| settings::change(node, r)).await,
+        ClusterRequest::RecountProjects(request) => answer(request, |r| usage::recount(node, r.shard)).await,
         ClusterRequest::MoveStore(request) => answer(request, |r| store_move::run(node, r)).await,
         ClusterRequest::FragmentDirectory(request) => {
             answer(request, |r| ready(fragments::request(node, r.directory))).await

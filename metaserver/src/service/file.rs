@@ -10,6 +10,7 @@ use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Rep
 use super::{answer, read_shard, session};
 use crate::node::LocalNode;
 use crate::placement::slots;
+use crate::projects::{charge, usage};
 use crate::{admission, cross_shard};
 
 pub(super) async fn read_inode(
@@ -47,6 +48,10 @@ pub(super) async fn dispatch(
         FileRequest::ListSchedules(request) => {
             answer(request, |_| read_shard(node, ShardId(0), |view| read::schedules(view))).await
         }
+        FileRequest::ReadProjects(request) => {
+            Box::pin(answer(request, |r| usage::of_inode(node, epoch, r.inode))).await
+        }
+        FileRequest::ListProjects(request) => Box::pin(answer(request, |_| usage::list(node))).await,
         FileRequest::ListChanges(request) => {
             answer(request, |r| async move { node.leader(r.shard)?.list_changes(r).await }).await
         }
@@ -74,8 +79,7 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
             cross_shard::snapshots::create(node, &leader.replica, envelope).await
         }
         Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
-        _ if may_cross => cross_shard::change::run(node, &leader, envelope).await,
-        _ => leader.change(envelope).await,
+        _ => charge::run(node, &leader, envelope, may_cross).await,
     }
 }
 

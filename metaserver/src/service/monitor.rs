@@ -13,6 +13,7 @@ use pando_types::{ErrorKind, FsError, ShardId};
 
 use super::{Service, detached};
 use crate::node::LocalNode;
+use crate::status::quotas;
 
 impl Service {
     /// Answers a request, and times it if it is about files.
@@ -56,6 +57,13 @@ impl Service {
         page.number("server_failed_replicas", "Replicas stopped by an error", count(&|r| !r.working));
         let terms = replicas.iter().map(|replica| replica.term).sum();
         page.number("server_terms", "Sum of the replicas' Raft terms; grows with each election", terms);
+        let table = node.leading_replica(ShardId(0)).map(|root| root.summary().projects.clone()).unwrap_or_default();
+        let exceeded = quotas::above_soft_limit(&table).count() as u64;
+        page.number(
+            "server_soft_quotas_exceeded",
+            "Directories above a soft limit; 0 unless this node leads shard 0",
+            exceeded,
+        );
         let sessions = node.leader(ShardId(0)).map_or(0, |leader| leader.clients.session_count());
         page.number("server_sessions", "Sessions of clients; 0 unless this node leads shard 0", sessions as u64);
 

@@ -3,6 +3,7 @@
 use std::future::ready;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use pando_engine::keys::slots::Slots;
 use pando_raft::PeerError;
 use pando_types::caller::Caller;
@@ -17,6 +18,7 @@ use crate::collect::segments;
 use crate::cross_shard::outcome;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
+use crate::projects::{escrow, moves, nesting, retag, unused, usage};
 use crate::status::node_report;
 use crate::store_move;
 
@@ -39,6 +41,14 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
             answer(request, |r| async move { Ok(Box::new(node_report::collect(node, r.epoch).await)) }).await
         }
         PeerRequest::ListSegments(request) => answer(request, |r| store_move::list_segments(node, r)).await,
+        PeerRequest::ReadTallies(request) => answer(request, |r| usage::of_shard(node, r)).await,
+        PeerRequest::LocateDirectory(request) => answer(request, |r| nesting::parent(node, r.directory)).await,
+        PeerRequest::StartRetag(request) => answer(request, |r| retag::mark(node, r.directory).boxed()).await,
+        PeerRequest::AskAllowance(request) => answer(request, |r| escrow::ask(node, r).boxed()).await,
+        PeerRequest::ChangeAllowance(request) => answer(request, |r| escrow::change(node, r)).await,
+        PeerRequest::FreeUnused(request) => answer(request, |r| unused::free(node, r).boxed()).await,
+        PeerRequest::PrepareMove(request) => answer(request, |r| moves::prepare(node, r).boxed()).await,
+        PeerRequest::FinishMove(request) => answer(request, |r| moves::finish(node, r.directory).boxed()).await,
         PeerRequest::ReadClocks(request) => {
             let clock = &node.cluster.clock;
             answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await

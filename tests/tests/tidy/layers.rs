@@ -94,6 +94,7 @@ pub const LAYERS: &[Layer] = &[
             "server",
             "service",
             "store_move upgrade",
+            "projects",
             "cross_shard status",
             "admission collect placement",
             "node",

@@ -64,7 +64,7 @@ pub enum SentBy {
     LeaderFor(SessionId),
     /// The leader of any shard, through the leader of this shard.
     AnyLeader,
-    /// The shard's leader as the coordinator of a cross-shard change, with that change's op id.
+    /// The shard's leader, around a client's change and with that change's op id.
     Coordinator,
 }
 
@@ -165,6 +165,15 @@ impl Command {
             }
             Revoke { .. } => bookkeeping(Leader),
             PrepareDigest | RewindTime(_) => bookkeeping(Leader).since(2),
+
+            SetProjects(projects) => bookkeeping(AnyLeader).plus_bytes(size::projects(projects)).since(2),
+            MarkProject { directory } | Retag { directory } => {
+                change(Leader, Nothing).at(*directory).crossing().since(2)
+            }
+            RecallAllowance { .. } | GrantAllowance { .. } => bookkeeping(Leader).since(2),
+            NearQuota(near) => CommandFacts { sender: SentBy::Coordinator, ..near.command.facts() }
+                .plus_numbers(1 + 3 * near.left.len())
+                .since(2),
         }
     }
 
@@ -188,7 +197,8 @@ impl Command {
             | Fragment { .. } | TakeNames { .. } | ReleaseNames { .. } | SetSnapshots(_) | OpenSession
             | ReopenSession { .. } | JoinSession { .. } | CloseSession { .. } | Reclaim { .. } | ForgetSegments { .. }
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
-            | RewindTime(_) => {}
+            | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
+            | GrantAllowance { .. } | NearQuota(_) => {}
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::file_lock::LockReply;
 use crate::fragments::Fragments;
 use crate::ids::{InodeId, SessionId};
 use crate::intent::{Fact, Want};
+use crate::project::{ProjectId, Shortage, Tally};
 
 /// The result of a command. A final reply is stored with the session, for retries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,9 +76,21 @@ pub enum Reply {
     Snapshot(Generation),
     /// The inode id of the first copy. The other copies have consecutive ids.
     Cloned(InodeId),
+    /// Nothing changed: the shard's allowance of a quota is too small. Not final.
+    Short(Shortage),
+    /// Nothing changed: the tree below this directory must be counted before it enters the project.
+    /// Not final.
+    NeedsMove { directory: InodeId, to: ProjectId },
+    /// The shard's usage of a project and of those that it pays for.
+    Tally(Tally),
 }
 
 impl Reply {
+    /// Whether the leader must get an allowance or prepare a move, and then repeat the command.
+    pub fn is_about_projects(&self) -> bool {
+        matches!(self, Reply::Short(_) | Reply::NeedsMove { .. })
+    }
+
     /// Whether the reply is stored, so that a retry gets the same reply.
     pub fn is_final(&self) -> bool {
         !matches!(
@@ -88,6 +101,8 @@ impl Reply {
                 | Reply::Elsewhere
                 | Reply::Fragmented(..)
                 | Reply::Stale
+                | Reply::Short(_)
+                | Reply::NeedsMove { .. }
                 | Reply::Held { .. }
                 | Reply::Lock(LockReply::Blocked(_) | LockReply::Held(_))
         )

@@ -5,11 +5,13 @@
 
 use super::delegation::{Delivered, LocalChange};
 use super::{Commit, Create, FileCommit, NewNode};
+use crate::Projects;
 use crate::comparison::Comparison;
 use crate::fragments::MovedName;
 use crate::ids::{InodeId, ShardId};
 use crate::intent::{Fact, Step, Want};
 use crate::limits::NAME_BYTES_MAX;
+use crate::limits::TENANT_NAME_BYTES_MAX;
 use crate::shard_map::{Labels, Node, ShardMap};
 
 /// An envelope with the fields of any command, except for its lists and byte strings.
@@ -85,7 +87,8 @@ pub(super) fn step(step: &Step) -> usize {
         | Step::AddLink { .. }
         | Step::MoveLink { .. }
         | Step::DropLink { .. }
-        | Step::RemoveDirectory { .. } => 0,
+        | Step::RemoveDirectory { .. }
+        | Step::SetProject { .. } => 0,
     };
     2 * DENTRY_BYTES + variable
 }
@@ -101,6 +104,10 @@ pub(super) fn shard_map(map: &ShardMap) -> usize {
     let numbers = 3 * map.ranges.len() + map.shards.iter().map(|shard| 3 + shard.replicas.len()).sum::<usize>();
     let store = map.store.as_ref().map_or(0, |store| bytes(&store.url) + store.s3_endpoint.as_ref().map_or(0, bytes));
     numbers * NUMBER_BYTES + map.nodes.iter().map(node).sum::<usize>() + store
+}
+
+pub(super) fn projects(projects: &Projects) -> usize {
+    projects.rows.len() * (32 * NUMBER_BYTES + TENANT_NAME_BYTES_MAX)
 }
 
 pub(super) fn comparison(comparison: &Comparison) -> usize {

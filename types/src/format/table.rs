@@ -103,6 +103,10 @@ formats! {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x01\xed\x09\x01\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\x05\0\
             \x01\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\
             \xff\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x0c\0\0\0\0\0\0\0\x0d\0\0\0\0\0\0\0\x68\x69";
+        2, level 2, since (0, 2, 0), ALWAYS, b"\x02\x01\xed\x09\x01\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\
+            \x05\0\x01\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\
+            \xff\xff\xff\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x0c\0\0\0\0\0\0\0\x0d\0\0\0\0\0\0\0\x0e\
+            \0\0\0\0\0\0\0\x68\x69";
     }
     Dentry "dentry record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x02\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
@@ -187,6 +191,22 @@ formats! {
     }
     ShardLevel "level record" {
         1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x02\0";
+    }
+    Projects "table of projects" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x03\x01\x05\0\x02\x01\x06\x01\x01\x01\x61\x01\x09\
+            \x01\x08\x01\x0e\x01\0\0\0\x04\x01\x02\0\0\0\0\x01\x03";
+    }
+    Account "account record" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\xfe\xff\xff\xff\xff\xff\xff\xff\x03\0\0\0\0\0\0\0\
+            \x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\
+            \0\x09\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x01\x0c\0\0\0\0\0\0\0\x0d\0\0\0\
+            \0\0\0\0";
+    }
+    Reservation "reservation record" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
+    }
+    Retag "retag record" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x02\0\0\0\0\0\0\0\x78";
     }
 
     // Values inside records.

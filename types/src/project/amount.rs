@@ -13,6 +13,7 @@ pub struct Amount {
 
 impl Amount {
     pub const ZERO: Amount = Amount { inodes: 0, bytes: 0 };
+    pub const MAX: Amount = Amount { inodes: u64::MAX, bytes: u64::MAX };
 
     pub const fn inodes(inodes: u64) -> Amount {
         Amount { inodes, bytes: 0 }

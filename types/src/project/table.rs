@@ -65,6 +65,11 @@ impl Projects {
         one != other && innermost(one) != innermost(other)
     }
 
+    /// Whether a file of project `id` is given to `to` when it is found to have a name there too.
+    pub fn yields_to(&self, id: ProjectId, to: ProjectId) -> bool {
+        self.get(id).is_none_or(|project| project.state.is_ending()) || self.chain(to).any(|(above, _)| above == id)
+    }
+
     /// Begins the next version of the table, in which `change` has changed or added one project.
     /// The allowances of the project and of its payers end, unless only the QoS policy changes.
     pub fn edit(&mut self, id: ProjectId, change: impl FnOnce(&mut Project)) {

@@ -1,10 +1,14 @@
 //! An administrator's requests: checks, garbage collection, and changes of nodes and shards.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use super::{ChangeProject, RecountProjects};
 use crate::comparison::Comparison;
 use crate::ids::{InodeId, NodeId, ShardId};
 use crate::level::FeatureLevel;
+use crate::project::{ProjectId, Recount};
 use crate::shard_map::ShardMap;
 
 request_group! {
@@ -20,6 +24,8 @@ request_group! {
         FragmentDirectory => (),
         RaiseLevel => FeatureLevel,
         MoveStore => StoreCheck,
+        ChangeProject => (),
+        RecountProjects => BTreeMap<ProjectId, Recount>,
     }
 }
 

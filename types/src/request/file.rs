@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::{ListProjects, ReadProjects};
 use crate::command::{Envelope, Reply};
 use crate::epoch::Generation;
 use crate::file_lock::Lock;
 use crate::ids::{InodeId, SessionId, ShardId};
+use crate::project::ProjectReport;
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::Totals;
 
@@ -23,6 +25,8 @@ request_group! {
         ListSnapshots => Vec<NamedSnapshot>,
         ListSchedules => Vec<Schedule>,
         ListChanges => ChangesPage,
+        ReadProjects => Vec<ProjectReport>,
+        ListProjects => Vec<ProjectReport>,
     }
 }
 

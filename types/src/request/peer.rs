@@ -1,10 +1,15 @@
 //! The requests that nodes send to each other.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::{
+    AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, StartRetag,
+};
+use crate::InodeId;
 use crate::attr::Timestamp;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
@@ -12,6 +17,7 @@ use crate::epoch::MapEpoch;
 use crate::ids::{NodeId, RaftId, SegmentId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
+use crate::project::{Amount, ProjectId, Tally};
 use crate::report::NodeReport;
 use crate::shard_map::{Labels, ShardMap};
 use crate::status::MountInfo;
@@ -31,6 +37,14 @@ request_group! {
         ReadNodeReport => Box<NodeReport>,
         ReadClocks => NodeClocks,
         ListSegments => Vec<(SegmentId, u64)>,
+        ReadTallies => BTreeMap<ProjectId, Tally>,
+        LocateDirectory => InodeId,
+        StartRetag => (),
+        AskAllowance => Option<Amount>,
+        ChangeAllowance => Reply,
+        FreeUnused => bool,
+        PrepareMove => Option<u64>,
+        FinishMove => (),
     }
 }
 

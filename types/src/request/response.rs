@@ -2,6 +2,8 @@
 //!
 //! Only this file handles an answer of the wrong type, which a faulty server could send.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +11,7 @@ use super::cluster::{Collected, FsckReport, StoreCheck};
 use super::file::{ChangesPage, Recalled};
 use super::peer::{Joined, NodeClocks};
 use super::read::{Content, DirectoryPage, InodeRef, Located, Partial};
+use crate::InodeId;
 use crate::attr::Attr;
 use crate::command::Reply;
 use crate::comparison::{Comparison, DigestProgress};
@@ -18,6 +21,7 @@ use crate::ids::{RaftId, SegmentId, SessionId, SlotId};
 use crate::intent::Step;
 use crate::level::FeatureLevel;
 use crate::name::XattrName;
+use crate::project::{Amount, ProjectId, ProjectReport, Recount, Tally};
 use crate::report::{FullReport, NodeReport};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{NamedSnapshot, Schedule};
@@ -93,6 +97,13 @@ responses! {
     Level(FeatureLevel),
     StoreCheck(StoreCheck),
     SegmentLengths(Vec<(SegmentId, u64)>),
+    Projects(Vec<ProjectReport>),
+    Recounts(BTreeMap<ProjectId, Recount>),
+    Tallies(BTreeMap<ProjectId, Tally>),
+    InodeId(InodeId),
+    QuotaLeft(Option<Amount>),
+    Flag(bool),
+    Progress(Option<u64>),
 }
 
 impl Answer for () {

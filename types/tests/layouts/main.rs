@@ -16,7 +16,7 @@ use pando_types::fragments::{Cut, Fragments};
 use pando_types::intent::{Decided, IntentLock};
 use pando_types::request::{RequestMessage, ResponseMessage};
 use pando_types::shard_map::ShardMap;
-use pando_types::{FeatureLevel, Format, LogEntry, Reply, Snapshots};
+use pando_types::{FeatureLevel, Format, LogEntry, Projects, Reply, Snapshots};
 
 use trace::layout;
 
@@ -31,6 +31,7 @@ const FORMATS: &[(Format, Trace)] = &[
     (Format::Decided, layout::<Decided>),
     (Format::Moving, layout::<Cut>),
     (Format::Snapshots, layout::<Snapshots>),
+    (Format::Projects, layout::<Projects>),
     (Format::Divergence, layout::<Comparison>),
     (Format::StoredReply, layout::<Reply>),
     (Format::FragmentMap, layout::<Fragments>),

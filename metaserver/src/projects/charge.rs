@@ -1,0 +1,127 @@
+//! Runs a client's change, and gets it the allowance or the prepared move that it turns out to need.
+//!
+//! Invariant: EDQUOT from a quota is decided in the log, so a retry gets the same answer.
+
+use std::time::Duration;
+
+use pando_types::command::NearQuota;
+use pando_types::project::{Amount, QuotaLeft, Shortage};
+use pando_types::request::{AskAllowance, FinishMove, PrepareMove};
+use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, InodeId, ProjectId, Reply, ShardId};
+use tokio::time::Instant;
+use tracing::debug;
+
+use super::{escrow, moves};
+use crate::cross_shard;
+use crate::leader::Leader;
+use crate::node::LocalNode;
+
+/// After this the client is told to ask again. It repeats an unanswered request after 3 s.
+const TIME_MAX: Duration = Duration::from_secs(1);
+/// The pause when the change is short again, as when shards compete for the end of a quota.
+const PAUSE: Duration = Duration::from_millis(2);
+const RETRY_AFTER_MS: u64 = 10;
+
+/// Applies a change in its home shard, and in others if `may_cross`.
+pub(crate) async fn run(
+    node: &LocalNode,
+    leader: &Leader,
+    envelope: Envelope,
+    may_cross: bool,
+) -> Result<Reply, FsError> {
+    if !leader.replica.summary().projects.is_empty() {
+        return Box::pin(run_with_projects(node, leader, envelope, may_cross)).await;
+    }
+    match apply(node, leader, envelope, may_cross).await? {
+        reply if reply.is_about_projects() => Err(FsError::unavailable("the first quota is being set")),
+        reply => Ok(reply),
+    }
+}
+
+async fn apply(node: &LocalNode, leader: &Leader, envelope: Envelope, may_cross: bool) -> Result<Reply, FsError> {
+    match may_cross {
+        true => cross_shard::change::run(node, leader, envelope).await,
+        false => leader.change(envelope).await,
+    }
+}
+
+async fn run_with_projects(
+    node: &LocalNode,
+    leader: &Leader,
+    envelope: Envelope,
+    may_cross: bool,
+) -> Result<Reply, FsError> {
+    let (deadline, shard) = (Instant::now() + TIME_MAX, leader.replica.shard);
+    let (mut left, mut moved): (Vec<QuotaLeft>, Vec<InodeId>) = (Vec::new(), Vec::new());
+    for turn in 0.. {
+        let mut next = envelope.clone();
+        if !left.is_empty() {
+            next.command = Command::NearQuota(Box::new(NearQuota { left: left.clone(), command: next.command }));
+        }
+        let reply = apply(node, leader, next, may_cross).await?;
+        if reply.is_about_projects() && turn > 0 {
+            if Instant::now() >= deadline && turn > left.len() {
+                break;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+        match reply {
+            Reply::Short(shortage) => {
+                let free = ask_allowance(node, shard, shortage).await?;
+                left.retain(|known| known.project != shortage.project);
+                left.extend(free.map(|free| QuotaLeft { project: shortage.project, free }));
+            }
+            Reply::NeedsMove { directory, to } => {
+                prepare_move(node, directory, to).await?;
+                moved.push(directory);
+            }
+            reply => {
+                finish_moves(node, moved).await;
+                return Ok(reply);
+            }
+        }
+    }
+    Err(later("the change waits for its share of a quota".into()))
+}
+
+fn later(detail: String) -> FsError {
+    FsError { kind: ErrorKind::Throttled(RETRY_AFTER_MS), errno: Errno::EAGAIN, detail }
+}
+
+async fn ask_allowance(node: &LocalNode, shard: ShardId, shortage: Shortage) -> Result<Option<Amount>, FsError> {
+    let request = AskAllowance { shard, shortage };
+    match node.leader(ShardId(0)) {
+        Ok(_) => escrow::ask(node, request).await.map_err(not_a_redirect),
+        Err(_) => node.ask_shard(ShardId(0), request).await,
+    }
+}
+
+/// Fails as `Throttled` while the tree is being counted.
+async fn prepare_move(node: &LocalNode, directory: InodeId, to: ProjectId) -> Result<(), FsError> {
+    let request = PrepareMove { directory, to };
+    let progress = match node.leader(ShardId(0)) {
+        Ok(_) => moves::prepare(node, request).await.map_err(not_a_redirect)?,
+        Err(_) => node.ask_shard(ShardId(0), request).await?,
+    };
+    progress.map_or(Ok(()), |inodes| {
+        Err(later(format!("a directory is moving to another quota or tenant; {inodes} inodes are counted so far")))
+    })
+}
+
+/// Moves the usage before the rename is answered. After a failure shard 0 does it by itself.
+async fn finish_moves(node: &LocalNode, directories: Vec<InodeId>) {
+    for directory in directories {
+        let finished = match node.leader(ShardId(0)) {
+            Ok(_) => moves::finish(node, directory).await,
+            Err(_) => node.ask_shard(ShardId(0), FinishMove { directory }).await,
+        };
+        if let Err(error) = finished {
+            debug!(%directory, %error, "a move between projects is not finished yet");
+        }
+    }
+}
+
+/// The client has reached the right leader, even if this node has just lost shard 0.
+fn not_a_redirect(error: FsError) -> FsError {
+    if matches!(error.kind, ErrorKind::Redirect(_)) { FsError::unavailable(error.detail) } else { error }
+}

@@ -1,0 +1,75 @@
+//! Frees what a project pays for without using it, before its quota refuses anything.
+//!
+//! That is the files that are deleted and closed, and the inode ids that delegations hold.
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use pando_engine::{Kv, read};
+use pando_types::request::FreeUnused;
+use pando_types::{FsError, InodeId, ProjectId};
+use tokio::time::Instant;
+
+use crate::collect::orphans;
+use crate::leader::Leader;
+use crate::node::LocalNode;
+use crate::tasks::Pace;
+
+/// How long clients may take to answer. A request between nodes times out after twice as long.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const PAUSE: Duration = Duration::from_millis(3);
+/// The most orphans and delegations that one request handles.
+const ORPHANS_MAX: usize = 64 << 10;
+const DELEGATIONS_MAX: usize = 1024;
+
+/// Returns whether every shard has finished.
+pub(super) async fn free_everywhere(node: &LocalNode, project: ProjectId, reservations: bool) -> Result<bool, FsError> {
+    let map = node.cluster.map()?;
+    let asked = map.shards.iter().map(|shard| async {
+        let request = FreeUnused { shard: shard.id, project, reservations };
+        match node.leader(shard.id) {
+            Ok(_) => free(node, request).await,
+            Err(_) => node.ask_shard(shard.id, request).await,
+        }
+    });
+    Ok(try_join_all(asked).await?.into_iter().all(|is_done| is_done))
+}
+
+/// Answers a [`FreeUnused`] at the shard's leader.
+pub(crate) async fn free(node: &LocalNode, request: FreeUnused) -> Result<bool, FsError> {
+    let FreeUnused { shard, project, reservations } = request;
+    let (leader, deadline) = (node.leader(shard)?, Instant::now() + WAIT_MAX);
+    let table = leader.replica.summary().projects.clone();
+    let is_paid = |inner: ProjectId| table.payers(inner).contains(&project);
+    let (delegations, mut orphans) = leader
+        .replica
+        .read(|view| {
+            let limit = if reservations { DELEGATIONS_MAX } else { 0 };
+            Ok((read::reservations(view, shard, is_paid, limit)?, read::free_orphans(view, shard, ORPHANS_MAX)?))
+        })
+        .await?;
+    {
+        let view = leader.replica.kv.view();
+        orphans.retain(|orphan| read::project(&view, *orphan).is_ok_and(is_paid));
+    }
+    let recalls = join_all(delegations.iter().map(|(directory, holder)| leader.recall_delegation(*directory, *holder)));
+    // The next round shows whether ids are still reserved.
+    let (_, is_done) = tokio::join!(tokio::time::timeout_at(deadline, recalls), reclaim(&leader, orphans, deadline));
+    is_done
+}
+
+/// Reclaims orphans until the rest is reported open. A client that is silent may have them open.
+async fn reclaim(leader: &Leader, mut inodes: Vec<InodeId>, deadline: Instant) -> Result<bool, FsError> {
+    leader.open_files.forget_reports(&inodes);
+    loop {
+        let is_incomplete = orphans::reclaim(leader, inodes.clone(), Pace::Now).await?;
+        {
+            let view = leader.replica.kv.view();
+            inodes.retain(|inode| !leader.open_files.is_reported_open(*inode) && read::project(&view, *inode).is_ok());
+        }
+        if inodes.is_empty() || Instant::now() >= deadline {
+            return Ok(inodes.is_empty() || !is_incomplete);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}

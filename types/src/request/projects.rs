@@ -1,0 +1,91 @@
+//! The requests about projects: those of clients and administrators, and those between leaders.
+
+use serde::{Deserialize, Serialize};
+
+use crate::project::{Amount, ProjectChange, Round, Shortage};
+use crate::{InodeId, ProjectId, ShardId};
+
+/// Sets or clears the quota, the QoS policy or the tenant of a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeProject {
+    pub directory: InodeId,
+    pub change: ProjectChange,
+}
+
+/// Counts the inodes of every project in one shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecountProjects {
+    pub shard: ShardId,
+}
+
+/// Reads the project of an inode and the projects that contain it, from the inside out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadProjects {
+    pub inode: InodeId,
+}
+
+/// Lists all projects, at most [`crate::limits::PROJECTS_MAX`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListProjects;
+
+/// Reads one shard's figures of projects. Usage includes the projects below each.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadTallies {
+    pub shard: ShardId,
+    /// Empty means all.
+    pub projects: Vec<ProjectId>,
+}
+
+/// Reads the parent of a directory, once no cross-shard change is moving it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocateDirectory {
+    pub directory: InodeId,
+}
+
+/// Applies [`crate::Command::MarkProject`] in the directory's shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartRetag {
+    pub directory: InodeId,
+}
+
+/// Asks the leader of shard 0 for a larger allowance. The answer is what was left of the quota, if
+/// that is less than the shard needs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AskAllowance {
+    pub shard: ShardId,
+    pub shortage: Shortage,
+}
+
+/// Applies [`crate::Command::RecallAllowance`] or [`crate::Command::GrantAllowance`]. Unlike
+/// [`super::TakePart`], it does not wait for client leases.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeAllowance {
+    pub shard: ShardId,
+    pub project: ProjectId,
+    pub round: Round,
+    /// `None` recalls the allowance.
+    pub grant: Option<Amount>,
+}
+
+/// Reclaims a project's closed orphans in one shard. The answer is whether all are gone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FreeUnused {
+    pub shard: ShardId,
+    pub project: ProjectId,
+    /// Also recall the delegations that have reserved inode ids.
+    pub reservations: bool,
+}
+
+/// Asks the leader of shard 0 to allow the rename of a directory into another project. The answer
+/// is `None` if it is allowed, and otherwise the number of inodes counted so far.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrepareMove {
+    pub directory: InodeId,
+    pub to: ProjectId,
+}
+
+/// Tells the leader of shard 0 that the rename of a [`PrepareMove`] has its answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinishMove {
+    pub directory: InodeId,
+}
