@@ -36,6 +36,8 @@ pub(crate) struct Cluster {
     pub split_applied: Notify,
     /// Notified when a request shows that a newer map exists.
     pub map_outdated: Notify,
+    /// Notified when a scheduler has a request that waits, or needs operations from shard 0.
+    pub schedulers_need_ticks: Arc<Notify>,
     /// Held while a snapshot is created, so that only one is created at a time.
     pub snapshot_lock: Mutex<()>,
     map: watch::Sender<Option<Arc<ShardMap>>>,
@@ -53,6 +55,7 @@ impl Cluster {
             clock,
             split_applied: Notify::new(),
             map_outdated: Notify::new(),
+            schedulers_need_ticks: Arc::default(),
             snapshot_lock: Mutex::default(),
             map: watch::Sender::new(None),
         }

@@ -7,12 +7,14 @@
 //! - `projects`: the table of projects, quotas over all shards, and moves between projects.
 //! - `status`: reports on the cluster, and compares replicas.
 //! - `cross_shard`: changes, fragments and snapshots that involve several shards.
-//! - `admission`: refuses work before it reaches the log.
+//! - `qos`: fetches the operations of limits from shard 0, and reports who is busy.
+//! - `admission`: queues or refuses work before it reaches the log.
 //! - `placement`: where directories, replicas and leaders go.
 //! - `collect`: garbage collection.
 //! - `node`: the replicas of this node, and calls to other nodes.
 //! - `leader`: a shard leader's memory of its clients.
 //! - `replica`: one Raft group and its engine.
+//! - `scheduler`: the order in which one shard's requests start.
 //! - `cluster`, `tasks`: the shard map, clock, feature level and store; background tasks.
 //!
 //! Invariants: a change is answered only after its log entry is durable and applied; a read sees
@@ -26,7 +28,9 @@ mod leader;
 mod node;
 mod placement;
 mod projects;
+mod qos;
 mod replica;
+mod scheduler;
 mod server;
 mod service;
 mod status;

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::leader::Leader;
 use crate::replica::Replica;
+use crate::scheduler::ledger::Ledger;
 use disk_space::DiskSpace;
 use peers::PeerClient;
 use replicas::RunningReplicas;
@@ -50,6 +51,10 @@ pub(crate) struct LocalNode {
     pub disk_space: Option<DiskSpace>,
     /// The configured rate of history collection, for the status.
     pub trim_rate: u32,
+    /// The operations handed out to shards. Used while this node leads shard 0.
+    pub operations_ledger: parking_lot::Mutex<Ledger>,
+    /// Bounds the samples of activity that are taken at the same time.
+    pub activity_samples: tokio::sync::Semaphore,
 }
 
 impl LocalNode {

@@ -16,12 +16,13 @@ use pando_engine::{Effect, Engine, EngineError, IntentLocks, Kv};
 use pando_raft::{Group, Host, MachineError, Peers, ProposeError, RaftError};
 use pando_types::intent::IntentId;
 use pando_types::limits::EFFECTS_QUEUED_MAX;
-use pando_types::{FeatureLevel, NodeId, Projects, ShardId, Snapshots, Timestamp};
+use pando_types::{Command, FeatureLevel, FsError, NodeId, Projects, Reply, ShardId, Snapshots, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;
 use crate::cluster::clock::Clock;
+use crate::scheduler::{Scheduler, Turn, Work};
 use digest::{ComparisonLock, DigestSlot};
 use machine::StateMachine;
 use propose::{Proposer, ShardLog};
@@ -63,6 +64,7 @@ pub(crate) struct Replica {
     pub group: Group,
     pub kv: Arc<AnyKv>,
     pub proposer: Proposer,
+    pub scheduler: Arc<Scheduler>,
     pub clock: Clock,
     pub digests: Arc<DigestSlot>,
     pub comparing: ComparisonLock,
@@ -96,8 +98,10 @@ impl Replica {
         let (summary_to, summary) = watch::channel(Arc::default());
         let (clock, level) = (cluster.clock.clone(), cluster.level.clone());
         let (engine, digests, time) = (Engine::open(kv.clone(), shard)?, Arc::default(), Arc::default());
-        let machine = StateMachine { engine, summary: summary_to, effects: effects_to, cluster, digests, time };
-        let (digests, time) = (machine.digests.clone(), machine.time.clone());
+        let scheduler = Arc::new(Scheduler::new(cluster.schedulers_need_ticks.clone()));
+        let machine =
+            StateMachine { engine, summary: summary_to, effects: effects_to, cluster, digests, time, scheduler };
+        let (digests, time, scheduler) = (machine.digests.clone(), machine.time.clone(), machine.scheduler.clone());
         level.raise(machine.engine.level()).map_err(MachineError::new)?;
         machine.publish();
         clock.advance_to(machine.engine.generation());
@@ -106,7 +110,8 @@ impl Replica {
         let log = ShardLog { group: group.clone(), time };
         let (proposer, proposing) = Proposer::start(log.clone(), clock.clone(), level);
         let (comparing, attempts) = (ComparisonLock::default(), AtomicU64::new(0));
-        let replica = Replica { shard, group, kv, proposer, clock, digests, comparing, summary, attempts, log };
+        let replica =
+            Replica { shard, group, kv, proposer, scheduler, clock, digests, comparing, summary, attempts, log };
         Ok(StartedReplica { replica, effects, proposing })
     }
 
@@ -132,6 +137,22 @@ impl Replica {
     /// The shard's slots, intent locks and snapshots after the last applied entry.
     pub fn summary(&self) -> Arc<ShardSummary> {
         self.summary.borrow().clone()
+    }
+
+    /// The table of projects, unless it is empty.
+    pub fn projects_if_any(&self) -> Option<Arc<Projects>> {
+        Some(&self.summary.borrow().projects).filter(|table| !table.is_empty()).cloned()
+    }
+
+    /// Waits until the clients leave room for a step of background work. Hold the turn during it.
+    pub async fn background_turn(&self, work: Work<'_>) -> Option<Turn<'_>> {
+        self.scheduler.background_turn(&self.projects_if_any()?, work).await
+    }
+
+    /// Proposes a command of the leader that nobody waits for, in its turn.
+    pub async fn propose_in_background(&self, command: Command) -> Result<Reply, FsError> {
+        let _turn = self.background_turn(Work::Change(&command)).await;
+        self.proposer.propose_own(command).await
     }
 
     /// Waits at most `timeout` until the summary differs from `before`.

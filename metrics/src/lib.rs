@@ -1,8 +1,8 @@
 //! Counts and times the operations of this process, and logs the slow ones.
 //!
 //! Not here: HTTP (cli), and gauges, which their owners read at each scrape.
-//! Invariants: nothing measured here changes what an operation does; label values are constants,
-//! so the number of series does not depend on the data.
+//! Invariants: nothing measured here changes what an operation does; the number of series has a
+//! bound that does not depend on the data.
 
 mod operation;
 mod page;

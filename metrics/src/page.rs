@@ -1,13 +1,19 @@
 //! One scrape's text, in the Prometheus format.
 
+use std::sync::atomic::AtomicU64;
+
 pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use prometheus_client::encoding::prometheus_text::encode;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
 use crate::timings::Timings;
+
+/// The names and values of a series' labels.
+type Labels = Vec<(&'static str, String)>;
 
 /// Collects metrics for one scrape. Every name gets the prefix `pando_`.
 pub struct Page(Registry);
@@ -30,6 +36,16 @@ impl Page {
     /// Adds a gauge in seconds.
     pub fn seconds(&mut self, name: &str, help: &str, value: std::time::Duration) {
         self.0.register(name, help, ConstGauge::new(value.as_secs_f64()));
+    }
+
+    /// Adds a counter with one series for each row. The caller bounds the rows, and the labels'
+    /// values need no escaping. The name gets the suffix `_total`.
+    pub fn labelled_counters(&mut self, name: &str, help: &str, rows: impl Iterator<Item = (Labels, f64)>) {
+        let family = Family::<Labels, Counter<f64, AtomicU64>>::default();
+        for (labels, value) in rows {
+            family.get_or_create(&labels).inc_by(value);
+        }
+        self.0.register(name, help, family);
     }
 
     /// Adds `pando_build_info`.

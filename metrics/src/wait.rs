@@ -34,6 +34,8 @@ pub enum Wait {
     Recall,
     /// The leader of another shard, or the end of a cross-shard change.
     OtherShard,
+    /// The request's turn in a shard's scheduler, or a limit on operations.
+    Turn,
     /// Anything that has no mark.
     Other,
 }
@@ -50,6 +52,7 @@ pub(crate) const NAMES: [&str; Wait::Other as usize + 1] = [
     "majority",
     "recall",
     "other shard",
+    "turn",
     "other",
 ];
 

@@ -145,6 +145,19 @@ pub const PROJECT_DEPTH_MAX: usize = 32;
 pub const TENANT_NAME_BYTES_MAX: usize = 63;
 /// Highest weight of a QoS policy.
 pub const QOS_WEIGHT_MAX: u32 = 1000;
+/// Most requests that wait in one queue of a shard's scheduler; further ones are held back. It is
+/// below [`REQUESTS_PER_CONNECTION_MAX`], so that a limited client's polls are still read.
+pub const REQUESTS_PER_QUEUE_MAX: usize = 512;
+/// Most batches of operations that a node asks for at once. The others are asked for next.
+pub const OPERATIONS_WANTS_MAX: usize = 16 << 10;
+/// The length of one sample of `pando top --cluster`: half of a node's wait for another node.
+pub const ACTIVITY_SAMPLE_MS: u64 = 1000;
+/// Most samples that a node takes at the same time. Each costs every request a microsecond.
+pub const ACTIVITY_SAMPLES_MAX: usize = 8;
+/// Most clients, and most directories, in a sample.
+pub const BUSIEST_MAX: usize = 100;
+/// Most tenants and directories with series of their own in a server's metrics.
+pub const PROJECTS_IN_METRICS_MAX: usize = 256;
 /// Most files in one clone command: one page of a directory.
 pub const FILES_PER_CLONE_MAX: usize = DIR_ENTRIES_PER_PAGE_MAX;
 /// Most history records that are read for one page of changed directories.

@@ -5,6 +5,7 @@
 //! Invariant: a project is in every shard's table before an inode names it, and stays there while
 //! an inode or a snapshot may name it.
 
+mod activity;
 mod amount;
 mod escrow;
 mod policy;
@@ -14,6 +15,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::activity::{Activity, ActivitySample, ClusterActivity, Traffic, busiest};
 pub use self::amount::{Amount, Balance};
 pub use self::escrow::{QuotaLeft, Recount, Round, Shortage, Tally};
 pub use self::policy::{Limit, QosPolicy, Quota, SoftExcess, TenantName};

@@ -9,8 +9,8 @@ use futures::{StreamExt, TryStreamExt};
 use pando_types::comparison::Comparison;
 use pando_types::request::{
     ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport, ListSchedules, ListStaged,
-    MountInfo, MoveReplica, MoveStore, NodeChange, RaiseLevel, ReadMountInfo, ReadShardMap, ReadSnapshotTotals,
-    ReadStatus, ReadTotals, RunFsck, SplitShard, Status, StoreCheck, Totals, TransferShard,
+    MountInfo, MoveReplica, MoveStore, NodeChange, RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap,
+    ReadSnapshotTotals, ReadStatus, ReadTotals, RunFsck, SplitShard, Status, StoreCheck, Totals, TransferShard,
 };
 use pando_types::shard_map::ShardMap;
 use pando_types::{
@@ -76,6 +76,12 @@ impl Meta {
     #[doc(hidden)]
     pub async fn report_staged(&self, session: SessionId, place: String, is_stored: bool) -> Result<(), FsError> {
         self.calls.change(ROOT_SLOT, Command::ReportStaged { session, place, is_stored }).await
+    }
+
+    /// Counts the work of all shards for a second.
+    #[doc(hidden)]
+    pub async fn activity(&self) -> Result<pando_types::project::ClusterActivity, FsError> {
+        self.connection().call_long(ROOT_SLOT, ReadActivity, self.connection().deadline()).await.map(|boxed| *boxed)
     }
 
     /// Changes a node's membership, for example to drain it.

@@ -48,7 +48,7 @@ pub(super) async fn collect(
             took += begun.elapsed();
             let duration_min = Duration::from_secs(1).mul_f64(records.len() as f64 / f64::from(rate));
             if !records.is_empty() {
-                replica.proposer.propose_own(Command::DropHistory { records }).await?;
+                replica.propose_in_background(Command::DropHistory { records }).await?;
             }
             cursor = next_cursor;
             if cursor.is_none() {

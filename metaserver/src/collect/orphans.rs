@@ -10,6 +10,8 @@ use crate::tasks::Pace;
 
 /// The most orphans that one scan returns. Each takes 8 bytes.
 const ORPHANS_PER_SCAN: usize = 64 << 10;
+/// The most orphans in one command while tenants compete for the shard. They all wait behind it.
+const SHARED_BATCH_MAX: usize = 64;
 
 /// Removes the given orphans that no client has open. Returns whether another round is needed, as
 /// it is for very large files.
@@ -33,7 +35,8 @@ pub(super) async fn collect_all(leader: &Leader, pace: Pace) -> Result<u64, FsEr
 
 async fn reclaim_closed(leader: &Leader, inodes: &[InodeId], pace: Pace) -> Result<u64, FsError> {
     let mut removed = 0;
-    for batch in inodes.chunks(INODES_PER_RECLAIM_MAX) {
+    let batch_size = if leader.replica.scheduler.is_shared() { SHARED_BATCH_MAX } else { INODES_PER_RECLAIM_MAX };
+    for batch in inodes.chunks(batch_size) {
         removed += reclaim_batch(leader, batch.to_vec(), pace).await?;
         leader.open_files.removed(batch);
     }
@@ -42,7 +45,7 @@ async fn reclaim_closed(leader: &Leader, inodes: &[InodeId], pace: Pace) -> Resu
 
 async fn reclaim_batch(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<u64, FsError> {
     let begun = Instant::now();
-    let reply = leader.replica.proposer.propose_own(Command::Reclaim { inodes }).await?;
+    let reply = leader.replica.propose_in_background(Command::Reclaim { inodes }).await?;
     pace.pause(begun).await;
     match reply {
         Reply::Reclaimed { inodes } => Ok(inodes),

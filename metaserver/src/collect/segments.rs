@@ -41,7 +41,7 @@ pub(super) async fn delete_dead(
         let segments: Vec<_> = batch.iter().filter(|id| gone.contains(id)).copied().collect();
         deleted += segments.len() as u64;
         if !segments.is_empty() {
-            replica.proposer.propose_own(Command::ForgetSegments { segments }).await?;
+            replica.propose_in_background(Command::ForgetSegments { segments }).await?;
         }
         pace.pause(begun).await;
     }

@@ -23,6 +23,7 @@ use crate::node::LocalNode;
 use crate::placement::map::refused;
 use crate::placement::slots;
 use crate::replica::Replica;
+use crate::scheduler::Work;
 
 /// How often a leader looks for hot directories and unfinished moves.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -66,6 +67,7 @@ async fn run_round(node: &LocalNode, leader: Arc<Leader>) {
         while let Some(held) =
             leader.replica.summary().locks.frozen_upto(directory).cloned().filter(|_| Instant::now() < turn)
         {
+            let _place = leader.replica.background_turn(Work::Other(4 * NAMES_PER_MOVE as u32)).await;
             if let Err(error) = with_timeout(move_names(node, &leader.replica, directory, held)).await {
                 debug!(%directory, %error, "cannot move names to a fragment yet");
                 tokio::time::sleep(PAUSE).await;

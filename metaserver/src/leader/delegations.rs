@@ -5,6 +5,7 @@
 //! directory, and a silent one [`POLL_TTL`].
 
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::time::Duration;
 
 use pando_engine::{Kv, ReadError, read};
@@ -30,16 +31,28 @@ const RETURN_TIME_MAX: Duration = Duration::from_secs(20);
 /// After a gap of this length between waiting requests, the waiting time starts again from zero.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
-/// For each recalled directory, when requests first and last waited for it.
+/// The recalled directories, and the clients that hold them.
 #[derive(Default)]
-pub(super) struct DelegationWaits(Mutex<HashMap<InodeId, (Instant, Instant)>>);
+pub(super) struct DelegationWaits {
+    directories: WaitTimes<InodeId>,
+    holders: WaitTimes<SessionId>,
+}
 
-impl DelegationWaits {
-    /// Records a waiting request. Returns how long requests have waited for the directory so far.
-    fn record(&self, directory: InodeId, now: Instant) -> Duration {
+/// For each key, when requests first and last waited for it.
+struct WaitTimes<K>(Mutex<HashMap<K, (Instant, Instant)>>);
+
+impl<K> Default for WaitTimes<K> {
+    fn default() -> WaitTimes<K> {
+        WaitTimes(Mutex::default())
+    }
+}
+
+impl<K: Hash + Eq> WaitTimes<K> {
+    /// Records a waiting request. Returns how long requests have waited for the key so far.
+    fn record(&self, key: K, now: Instant) -> Duration {
         let mut waits = self.0.lock();
         sweep::before_insert(&mut waits, |(_, last)| now.saturating_duration_since(*last) < GAP_MAX);
-        let (first, last) = waits.entry(directory).or_insert((now, now));
+        let (first, last) = waits.entry(key).or_insert((now, now));
         if now.saturating_duration_since(*last) >= GAP_MAX {
             *first = now;
         }
@@ -49,6 +62,22 @@ impl DelegationWaits {
 }
 
 impl Leader {
+    /// Whether another client waits for a directory that this session holds.
+    pub fn is_returning(&self, holder: SessionId) -> bool {
+        self.delegation_waits.holders.0.lock().get(&holder).is_some_and(|(_, last)| last.elapsed() < GAP_MAX)
+    }
+
+    /// Recalls a directory without waiting for it. Returns false if `holder` does not hold it, or
+    /// has ignored the recall for [`RETURN_TIME_MAX`].
+    pub fn ask_to_return(&self, directory: InodeId, holder: SessionId) -> bool {
+        let held = read::refuse_delegated(&self.replica.kv.view(), directory, &Caller::LEADER);
+        if !matches!(held, Err(ReadError::Held { holder: found, .. }) if found == holder) {
+            return false;
+        }
+        self.clients.recall_delegation(holder, directory);
+        self.delegation_waits.directories.record(directory, Instant::now()) <= RETURN_TIME_MAX
+    }
+
     /// Waits until `holder` has returned the directory. Revokes the delegation if that takes too
     /// long or the session has ended.
     pub async fn recall_delegation(&self, directory: InodeId, holder: SessionId) -> Result<(), FsError> {
@@ -66,13 +95,14 @@ impl Leader {
             }
             let now = Instant::now();
             let allowed = if self.clients.is_polling(holder, now) { RETURN_TIME_MAX } else { POLL_TTL };
-            if !has_session || self.delegation_waits.record(directory, now) > allowed {
+            if !has_session || self.delegation_waits.directories.record(directory, now) > allowed {
                 info!(shard = %replica.shard, %directory, session = %holder, "took back a directory that its client did not give back in time");
                 return replica.proposer.propose_own(Command::Revoke { directory, holder }).await.map(|_| ());
             }
             if begun.elapsed() > REQUEST_TIMEOUT {
                 return Err(FsError::unavailable("the directory is being recalled from another client"));
             }
+            self.delegation_waits.holders.record(holder, now);
             self.clients.recall_delegation(holder, directory);
             Wait::Recall.during(tokio::time::sleep(pause)).await;
             pause = (pause * 2).min(PAUSE_MAX);
@@ -86,7 +116,7 @@ mod tests {
 
     #[test]
     fn waiting_time_adds_up_over_requests_and_restarts_after_a_gap() {
-        let waits = DelegationWaits::default();
+        let waits = WaitTimes::default();
         let (begin, step) = (Instant::now(), GAP_MAX / 2);
         assert_eq!(waits.record(InodeId(5), begin), Duration::ZERO);
         assert_eq!(waits.record(InodeId(5), begin + step), step);

@@ -18,6 +18,7 @@ use tracing::{error, warn};
 use super::digest::{self, DigestSlot};
 use super::{ShardSummary, image};
 use crate::cluster::Cluster;
+use crate::scheduler::Scheduler;
 use crate::tasks::run_blocking;
 
 /// Answers stay within this process.
@@ -36,6 +37,7 @@ pub(super) struct StateMachine {
     pub digests: Arc<DigestSlot>,
     /// The shard's time, shared with the proposer.
     pub time: Arc<AtomicI64>,
+    pub scheduler: Arc<Scheduler>,
 }
 
 impl StateMachine {
@@ -100,7 +102,10 @@ impl Machine for StateMachine {
                 // Advance first, so that an answer that shows the change also carries its
                 // generation.
                 entries.iter().for_each(|entry| self.cluster.clock.advance_to(entry.generation));
-                self.apply_with_retries(mark, &entries).map_err(MachineError::new)
+                let begun = tokio::time::Instant::now();
+                let applied = self.apply_with_retries(mark, &entries).map_err(MachineError::new)?;
+                self.scheduler.observe_apply(&entries, begun.elapsed());
+                Ok(applied)
             })
             .inspect_err(|error| error!(shard = %self.engine.shard(), %error, "this shard's replica halts"))?;
         self.cluster.clock.advance_to(self.engine.generation());

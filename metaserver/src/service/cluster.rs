@@ -10,6 +10,7 @@ use crate::cross_shard::fragments;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{settings, usage};
+use crate::qos;
 use crate::status::compare;
 use crate::{store_move, upgrade};
 
@@ -33,6 +34,7 @@ pub(super) async fn dispatch(
         ClusterRequest::MoveReplica(request) => {
             answer(request, |r| shards::move_replica(node, r.shard, r.from, r.to)).await
         }
+        ClusterRequest::ReadActivity(request) => answer(request, |_| qos::activity::sample_cluster(node)).await,
         ClusterRequest::RaiseLevel(request) => answer(request, |_| upgrade::raise_level(node)).await,
         ClusterRequest::ChangeProject(request) => answer(request, |r| settings::change(node, r)).await,
         ClusterRequest::RecountProjects(request) => answer(request, |r| usage::recount(node, r.shard)).await,

@@ -4,10 +4,11 @@ use pando_engine::read;
 use pando_types::caller::Caller;
 use pando_types::file_lock::Lock;
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
-use pando_types::request::{ApplyChange, FileRequest, FindBlocker, InodeRead, Response};
+use pando_types::request::{ApplyChange, ChangesPage, FileRequest, FindBlocker, InodeRead, ListChanges, Response};
 use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, ShardId};
 
 use super::{answer, read_shard, session};
+use crate::admission::turn;
 use crate::node::LocalNode;
 use crate::placement::slots;
 use crate::projects::{charge, usage};
@@ -20,9 +21,16 @@ pub(super) async fn read_inode(
     read: InodeRead,
 ) -> Result<Response, FsError> {
     let leader = node.route(epoch, read.inode)?;
-    match read.snapshot {
-        None => leader.read_live(caller, read.inode, &read.query).await,
-        Some(generation) => leader.read_snapshot(generation, read.inode, &read.query).await,
+    let turn = turn::of_read(&leader, caller, &read).await?;
+    let answer = std::pin::pin!(async {
+        match read.snapshot {
+            None => leader.read_live(caller, read.inode, &read.query).await,
+            Some(generation) => leader.read_snapshot(generation, read.inode, &read.query).await,
+        }
+    });
+    match &turn {
+        Some(turn) => turn.measure(answer).await,
+        None => answer.await,
     }
 }
 
@@ -52,9 +60,7 @@ pub(super) async fn dispatch(
             Box::pin(answer(request, |r| usage::of_inode(node, epoch, r.inode))).await
         }
         FileRequest::ListProjects(request) => Box::pin(answer(request, |_| usage::list(node))).await,
-        FileRequest::ListChanges(request) => {
-            answer(request, |r| async move { node.leader(r.shard)?.list_changes(r).await }).await
-        }
+        FileRequest::ListChanges(request) => answer(request, |r| list_changes(node, caller, r)).await,
     }
 }
 
@@ -65,8 +71,10 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     let facts = envelope.command.facts();
     let (leader, may_cross) = (node.route_all(epoch, facts.home.iter())?, facts.may_cross);
     leader.clients.renew(envelope.op.session);
+    let turn = turn::of_change(&leader, caller, &envelope.command).await?;
     admission::admit_change(node, &leader, caller, &facts, is_retry)?;
     envelope.command = envelope.command.at_level(node.cluster.level.present());
+    envelope.command = turn::restrict_delegations(turn.as_ref(), envelope.command)?;
     if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {
         leader.hot_directories.count_create(create.parent, envelope.op.session);
         if !is_retry && leader.is_name_taken(envelope.op, create).await? {
@@ -90,7 +98,15 @@ async fn find_blocker(
     request: FindBlocker,
 ) -> Result<Option<Lock>, FsError> {
     let FindBlocker { inode, wanted, wait, detect } = request;
-    node.route(epoch, inode)?.find_blocker(inode, wanted.of(caller.session), wait, detect).await
+    let leader = node.route(epoch, inode)?;
+    turn::before_lock_search(&leader, caller, inode).await?;
+    leader.find_blocker(inode, wanted.of(caller.session), wait, detect).await
+}
+
+async fn list_changes(node: &LocalNode, caller: &Caller, request: ListChanges) -> Result<ChangesPage, FsError> {
+    let leader = node.leader(request.shard)?;
+    let _turn = turn::of_changes_page(&leader, caller).await?;
+    leader.list_changes(request).await
 }
 
 async fn list_snapshots(node: &LocalNode, directories: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {

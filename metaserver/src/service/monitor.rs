@@ -33,6 +33,7 @@ impl Service {
         let Some(kind) = kind else { return answer.await };
         let result = Operation::begin(&SERVER.requests, kind, ("session", session.0)).run(answer).await;
         if let Err(error) = &result
+            && !error.is_held_back()
             && !matches!(error.kind, ErrorKind::User | ErrorKind::Redirect(_) | ErrorKind::Stale)
         {
             SERVER.failed_requests.inc();
@@ -47,6 +48,7 @@ impl Service {
         page.number("server_serving", "1 if log and state are open", node.is_ok().into());
         let Ok(node) = node else { return };
         page.number("server_feature_level", "The cluster's feature level", node.cluster.level.present().0.into());
+        crate::qos::activity::add_metrics(&node, page);
         let replicas = node.replica_statuses();
         let count = |is: &dyn Fn(&ReplicaStatus) -> bool| replicas.iter().filter(|replica| is(replica)).count() as u64;
         page.number("server_replicas", "Replicas on this node", replicas.len() as u64);

@@ -19,6 +19,7 @@ use crate::cross_shard::outcome;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
+use crate::qos;
 use crate::status::node_report;
 use crate::store_move;
 
@@ -40,6 +41,8 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::ReadNodeReport(request) => {
             answer(request, |r| async move { Ok(Box::new(node_report::collect(node, r.epoch).await)) }).await
         }
+        PeerRequest::FetchOperations(request) => answer(request, |r| ready(qos::grants::answer(node, &r.wants))).await,
+        PeerRequest::SampleActivity(request) => answer(request, |_| qos::activity::sample_node(node)).await,
         PeerRequest::ListSegments(request) => answer(request, |r| store_move::list_segments(node, r)).await,
         PeerRequest::ReadTallies(request) => answer(request, |r| usage::of_shard(node, r)).await,
         PeerRequest::LocateDirectory(request) => answer(request, |r| nesting::parent(node, r.directory)).await,

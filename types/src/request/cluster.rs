@@ -8,7 +8,7 @@ use super::{ChangeProject, RecountProjects};
 use crate::comparison::Comparison;
 use crate::ids::{InodeId, NodeId, ShardId};
 use crate::level::FeatureLevel;
-use crate::project::{ProjectId, Recount};
+use crate::project::{ClusterActivity, ProjectId, Recount};
 use crate::shard_map::ShardMap;
 
 request_group! {
@@ -26,6 +26,7 @@ request_group! {
         MoveStore => StoreCheck,
         ChangeProject => (),
         RecountProjects => BTreeMap<ProjectId, Recount>,
+        ReadActivity => Box<ClusterActivity>,
     }
 }
 
@@ -92,6 +93,10 @@ pub struct MoveStore {
     pub url: String,
     pub s3_endpoint: Option<String>,
 }
+
+/// Counts the work of all shards for [`crate::limits::ACTIVITY_SAMPLE_MS`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadActivity;
 
 /// The segments that a [`MoveStore`] has found in the new store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use crate::epoch::MapEpoch;
 use crate::ids::{NodeId, RaftId, SegmentId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
-use crate::project::{Amount, ProjectId, Tally};
+use crate::project::{ActivitySample, Amount, ProjectId, Tally};
 use crate::report::NodeReport;
 use crate::shard_map::{Labels, ShardMap};
 use crate::status::MountInfo;
@@ -45,6 +45,8 @@ request_group! {
         FreeUnused => bool,
         PrepareMove => Option<u64>,
         FinishMove => (),
+        FetchOperations => Vec<OperationsGrant>,
+        SampleActivity => Box<ActivitySample>,
     }
 }
 
@@ -150,6 +152,36 @@ pub struct ListSegments {
     /// The last segment of the previous answer.
     pub after: Option<SegmentId>,
 }
+
+/// Asks the leader of shard 0 for batches of operations under limits. Each want gets one grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchOperations {
+    /// At most [`crate::limits::OPERATIONS_WANTS_MAX`].
+    pub wants: Vec<OperationsWant>,
+}
+
+/// A shard's request for a batch of operations under one project's limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationsWant {
+    pub project: ProjectId,
+    /// The limit in the shard's table, in operations per second.
+    pub limit: u32,
+    pub operations: u32,
+}
+
+/// The answer to an [`OperationsWant`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationsGrant {
+    /// The limit of the want.
+    pub limit: u32,
+    pub operations: u32,
+    /// The batch may be used this long after it has arrived.
+    pub delay_us: u32,
+}
+
+/// Counts the work of the receiver's shards for [`crate::limits::ACTIVITY_SAMPLE_MS`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SampleActivity;
 
 /// The answer to [`ReadClocks`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -104,6 +104,9 @@ responses! {
     QuotaLeft(Option<Amount>),
     Flag(bool),
     Progress(Option<u64>),
+    OperationsGrants(Vec<super::OperationsGrant>),
+    ActivitySample(Box<crate::project::ActivitySample>),
+    ClusterActivity(Box<crate::project::ClusterActivity>),
 }
 
 impl Answer for () {

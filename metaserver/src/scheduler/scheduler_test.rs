@@ -1,0 +1,43 @@
+//! Tests of waiting for turns, in virtual time.
+
+use pando_types::project::{Project, QosPolicy};
+
+use super::*;
+
+const OWNER: ProjectId = ProjectId(7);
+const WORK: Work<'_> = Work::Other(20);
+
+fn limited_table() -> Arc<Projects> {
+    let project = Project { qos: QosPolicy { ops: Some(10), ..QosPolicy::default() }, ..Project::default() };
+    Arc::new(Projects { version: 1, rows: BTreeMap::from([(OWNER, project)]) })
+}
+
+fn enter(scheduler: &Scheduler, may_wait: bool) -> Turn<'_> {
+    let class = Class { owner: OWNER, urgency: Urgency::Foreground };
+    scheduler.enter(&limited_table(), class, WORK, may_wait, Instant::now())
+}
+
+fn grant_one(scheduler: &Scheduler) {
+    scheduler.accept(OWNER, &OperationsGrant { limit: 10, operations: 1, delay_us: 0 });
+    scheduler.tick(&limited_table());
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_above_its_limit_is_held_back_after_a_second_and_counted() {
+    let (scheduler, begun) = (Scheduler::new(Arc::default()), Instant::now());
+    let error = enter(&scheduler, true).wait().await.unwrap_err();
+    assert!(error.is_held_back() && error.detail.contains("limited to 10 operations/s"), "{error:?}");
+    assert_eq!(begun.elapsed(), WAIT_MAX);
+    assert_eq!(scheduler.totals()[&OWNER], Activity { operations: 0, waited_us: 1_000_000, held_back: 1 });
+    assert!(enter(&scheduler, false).has_started(), "work that others need does not wait");
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_request_gives_its_place_to_the_next() {
+    let scheduler = Scheduler::new(Arc::default());
+    let (first, mut second) = (enter(&scheduler, true), enter(&scheduler, true));
+    drop(first);
+    grant_one(&scheduler);
+    second.wait().await.unwrap();
+    assert_eq!(scheduler.totals()[&OWNER].operations, 1);
+}
