@@ -62,6 +62,11 @@ struct ReachedCluster {
 }
 
 impl ClusterArgs {
+    /// For a verb that declares these arguments itself.
+    pub fn new(meta: Option<String>, data: Option<PathBuf>, certificates: TlsFlag) -> ClusterArgs {
+        ClusterArgs { meta, data, certificates }
+    }
+
     /// Returns the address that was asked and the state of the cluster. Needs no majority.
     pub async fn report(&self) -> anyhow::Result<(String, FullReport)> {
         let reached = self.must_reach().await?;

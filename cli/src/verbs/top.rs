@@ -1,37 +1,59 @@
 //! `pando top DIR`: the activity of a mount and the memory pressure on its host.
 //!
-//! The numbers come from the attribute `pando.metrics`, in the Prometheus text format.
+//! The numbers come from the attribute `pando.metrics`, in the Prometheus text format. Not here:
+//! `pando top --cluster` (`top/cluster.rs`).
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use serde_json::{Number, json};
 
+use crate::cluster::ClusterArgs;
 use crate::mount_attribute::{MetricSample, metrics};
 use crate::output::{self, size};
+use crate::runtime::block_on;
+use crate::tls::TlsFlag;
 
-/// Show the activity of a mount; refreshes continuously on a terminal
+mod cluster;
+
+/// Show the activity of a mount or a cluster; refreshes continuously on a terminal
 #[derive(Debug, clap::Args)]
 pub struct TopArgs {
-    /// A mount point, or any path in a mount
-    #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT")]
-    path: PathBuf,
+    /// A mount point, or any path in a mount; with --cluster also HOST:PORT of metadata servers
+    #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT", required_unless_present = "cluster")]
+    path: Option<PathBuf>,
+    /// Show who uses the whole cluster: tenants, limited directories, the busiest clients
+    #[arg(long, env = "PANDO_TOP_CLUSTER")]
+    cluster: bool,
+    /// With --cluster and no DIR: the data directory [default: ~/.local/share/pando]
+    #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    certificates: TlsFlag,
     /// Seconds between samples
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..), env = "PANDO_TOP_INTERVAL")]
     interval: u32,
 }
 
 pub fn run(args: &TopArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let (mut before, mut sampled_at) = (metrics(&args.path)?, Instant::now());
+    if args.cluster {
+        let meta = args.path.as_ref().map(|meta| meta.to_string_lossy().into_owned());
+        let meta = meta.or_else(|| std::env::var("PANDO_META").ok());
+        let selected = ClusterArgs::new(meta, args.data.clone(), args.certificates.clone());
+        return block_on(cluster::run(&selected, args.interval, as_json));
+    }
+    let path = args.path.as_ref().context("give a directory in a mount, or --cluster")?;
+    let (mut before, mut sampled_at) = (metrics(path)?, Instant::now());
     if as_json {
         output::print(true, &json!(before), "")?;
         return Ok(ExitCode::SUCCESS);
     }
     loop {
         std::thread::sleep(Duration::from_secs(args.interval.into()));
-        let (now, at) = (metrics(&args.path)?, Instant::now());
+        let (now, at) = (metrics(path)?, Instant::now());
         let text = show(&before, &now, at - sampled_at);
         if !io::stdout().is_terminal() {
             output::print(false, &json!(null), text)?;
