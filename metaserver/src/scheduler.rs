@@ -15,7 +15,7 @@ use std::time::Duration;
 use pando_metrics::Wait;
 use pando_types::project::{Activity, ProjectId, Projects};
 use pando_types::request::{OperationsGrant, OperationsWant, Query, Response};
-use pando_types::{Command, FsError, LogEntry};
+use pando_types::{Command, FsError, LogEntry, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -33,6 +33,7 @@ pub(crate) mod ledger;
 mod project_cache;
 pub(crate) mod samples;
 mod stock;
+mod waiters;
 
 /// A request is held back after this. It is well below the 3 s after which clients repeat it.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -103,6 +104,7 @@ impl Queues {
 pub(crate) struct Turn<'a> {
     scheduler: &'a Scheduler,
     class: Class,
+    client: SessionId,
     charge: Charge,
     place: TurnPlace,
     /// What the request adds to the figures.
@@ -130,7 +132,14 @@ impl Scheduler {
 
     /// Takes a place for a request, which may start after [`Turn::wait`]. Work that others depend
     /// on has no `may_wait`: it is only charged.
-    pub fn enter(&self, table: &Arc<Projects>, class: Class, work: Work<'_>, may_wait: bool, now: Instant) -> Turn<'_> {
+    pub fn enter(
+        &self,
+        table: &Arc<Projects>,
+        (class, client): (Class, SessionId),
+        work: Work<'_>,
+        may_wait: bool,
+        now: Instant,
+    ) -> Turn<'_> {
         let mut charge = Charge { cost: self.cost_of(work), operations: work.operations() };
         let mut queues = self.queues.lock();
         queues.adopt(table, now);
@@ -140,7 +149,7 @@ impl Scheduler {
         }
         let place = if may_wait {
             let mut receiver = None;
-            let arrival = queues.fair.arrive(class, charge, now, || {
+            let arrival = queues.fair.arrive((class, client), charge, now, || {
                 let (sender, created) = oneshot::channel();
                 receiver = Some(created);
                 sender
@@ -166,12 +175,12 @@ impl Scheduler {
         if limit == Some(true) || matches!(&place, TurnPlace::Queued(_, receiver) if receiver.is_empty()) {
             self.needs_ticks.notify_one();
         }
-        Turn { scheduler: self, class, charge, place, activity, is_limited: limit.is_some(), is_shared }
+        Turn { scheduler: self, class, client, charge, place, activity, is_limited: limit.is_some(), is_shared }
     }
 
     /// Waits for a turn for the shard's own work, but at most [`WAIT_MAX`]. Hold it for one step.
     pub async fn background_turn(&self, table: &Arc<Projects>, work: Work<'_>) -> Option<Turn<'_>> {
-        let mut turn = self.enter(table, Class::BACKGROUND, work, true, Instant::now());
+        let mut turn = self.enter(table, (Class::BACKGROUND, SessionId::LEADER), work, true, Instant::now());
         turn.wait().await.ok().map(|()| turn)
     }
 
@@ -256,7 +265,7 @@ impl Turn<'_> {
         let limit = queues.fair.empty_limit(self.class);
         let (mut met_limit, mut retry_after_ms) = (limit.is_some(), RETRY_AFTER_FULL_MS);
         if let (None, TurnPlace::Queued(number, receiver)) = (start, &mut self.place) {
-            met_limit = queues.fair.cancel(self.class, *number).unwrap_or_default();
+            met_limit = queues.fair.cancel((self.class, self.client), *number).unwrap_or_default();
             (start, retry_after_ms) = (receiver.try_recv().ok(), RETRY_AFTER_WAIT_MS);
         }
         self.place = start.map_or(TurnPlace::None, |start| TurnPlace::Running(start.number));
@@ -306,7 +315,7 @@ impl Drop for Turn<'_> {
         let mut queues = self.scheduler.queues.lock();
         match &mut self.place {
             TurnPlace::Queued(number, receiver) => {
-                queues.fair.cancel(self.class, *number);
+                queues.fair.cancel((self.class, self.client), *number);
                 if let Ok(start) = receiver.try_recv() {
                     queues.fair.finish(start.number);
                 }

@@ -131,7 +131,7 @@ async fn take<'a, 'w>(
     let (demand, now) = (demand(), Instant::now());
     let class = Class::of(&table, project_of(leader, &table, &demand, now), demand.urgency);
     let may_wait = demand.may_wait && !recall_if_limited(leader, caller, &table, class, demand.work);
-    let mut turn = scheduler.enter(&table, class, demand.work, may_wait, now);
+    let mut turn = scheduler.enter(&table, (class, caller.session), demand.work, may_wait, now);
     // Boxed, so that the timer does not enlarge the future of every request.
     let waited = if turn.has_started() { Ok(()) } else { Box::pin(turn.wait()).await };
     if scheduler.samples.is_watched() {

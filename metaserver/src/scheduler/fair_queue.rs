@@ -6,17 +6,18 @@
 //! waits while the window has room and its limits allow it. Reservations take at most four fifths
 //! of a busy shard. A full queue refuses only its own class.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pando_types::limits::REQUESTS_PER_QUEUE_MAX;
+use pando_types::SessionId;
 use pando_types::project::{ProjectId, Projects};
 use pando_types::request::{OperationsGrant, OperationsWant};
 use tokio::time::Instant;
 
 use super::class::{Class, ClassPolicy, Urgency};
 use super::stock::Stock;
+use super::waiters::Waiters;
 
 /// The cost that may be in flight while several classes share the shard. A newcomer waits for it.
 pub(super) const WINDOW: Duration = Duration::from_millis(1);
@@ -64,15 +65,9 @@ pub(super) struct Start {
     pub met_limit: bool,
 }
 
-struct Waiter<T> {
-    number: u64,
-    charge: Charge,
-    payload: T,
-}
-
 struct Queue<T> {
     policy: ClassPolicy,
-    waiters: VecDeque<Waiter<T>>,
+    waiters: Waiters<(Charge, T)>,
     /// The start time of the next request.
     tag: VirtualTime,
     /// The number of its last start. Of two queues with the same tag, the earlier one is first.
@@ -172,7 +167,13 @@ impl<T> FairQueue<T> {
     }
 
     /// Starts, queues or refuses a request. After `Queued`, call [`FairQueue::next`].
-    pub fn arrive(&mut self, class: Class, charge: Charge, now: Instant, payload: impl FnOnce() -> T) -> Arrival {
+    pub fn arrive(
+        &mut self,
+        (class, client): (Class, SessionId),
+        charge: Charge,
+        now: Instant,
+        payload: impl FnOnce() -> T,
+    ) -> Arrival {
         self.note_arrival(class, now);
         let queue = &self.queues[&class];
         if queue.waiters.is_empty() && !self.is_shared(now) && self.empty_limit(class).is_none() {
@@ -180,13 +181,13 @@ impl<T> FairQueue<T> {
             self.clock = self.clock.max(self.queues[&class].tag);
             return Arrival::Started;
         }
-        if queue.waiters.len() >= REQUESTS_PER_QUEUE_MAX {
+        if !queue.waiters.has_room(client) {
             return Arrival::Full;
         }
         self.numbers += 1;
-        let waiter = Waiter { number: self.numbers, charge, payload: payload() };
-        self.update(class, |queue| queue.waiters.push_back(waiter));
-        Arrival::Queued(self.numbers)
+        let number = self.numbers;
+        self.update(class, |queue| queue.waiters.push(client, number, (charge, payload())));
+        Arrival::Queued(number)
     }
 
     /// Charges work that must not wait. Later requests of its class make up for it.
@@ -196,9 +197,8 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes a waiter. Returns whether a limit has delayed it, or `None` if it has started.
-    pub fn cancel(&mut self, class: Class, number: u64) -> Option<bool> {
-        let at = self.queues.get(&class)?.waiters.binary_search_by_key(&number, |waiter| waiter.number).ok()?;
-        self.update(class, |queue| queue.waiters.remove(at).map(|_| number <= queue.limited_upto))?
+    pub fn cancel(&mut self, (class, client): (Class, SessionId), number: u64) -> Option<bool> {
+        self.update(class, |queue| queue.waiters.remove(client, number).map(|_| number <= queue.limited_upto))?
     }
 
     /// Starts the request whose turn it is, if one may start.
@@ -283,7 +283,7 @@ impl<T> FairQueue<T> {
 
     fn note_arrival(&mut self, class: Class, now: Instant) {
         if !self.queues.contains_key(&class) {
-            let (policy, waiters, tag) = (self.policy(class, now), VecDeque::new(), VirtualTime::MIN);
+            let (policy, waiters, tag) = (self.policy(class, now), Waiters::default(), VirtualTime::MIN);
             let queue = Queue { policy, waiters, tag, last_start: 0, limited_upto: 0, reserved_until: now, running: 0 };
             self.queues.insert(class, queue);
         }
@@ -308,9 +308,11 @@ impl<T> FairQueue<T> {
         }
         self.reserving.remove(&class);
         let result = change(queue);
-        let Some(last) = queue.waiters.back() else { return Some(result) };
+        if queue.waiters.is_empty() {
+            return Some(result);
+        }
         if queue.policy.limits.iter().any(|id| self.stocks[id].is_empty()) {
-            queue.limited_upto = last.number;
+            queue.limited_upto = self.numbers;
             self.limited.insert(class);
         } else {
             self.ready.insert((queue.tag, queue.last_start, class));
@@ -349,7 +351,7 @@ impl<T> FairQueue<T> {
 
     fn start(&mut self, class: Class, is_reserved: bool, now: Instant) -> Option<(T, Start)> {
         let queue = &self.queues[&class];
-        let Charge { cost, operations } = queue.waiters.front()?.charge;
+        let Charge { cost, operations } = queue.waiters.peek()?.0;
         if is_reserved {
             self.reserved_cost += cost;
         } else {
@@ -370,8 +372,8 @@ impl<T> FairQueue<T> {
                 None => queue.tag += queue.virtual_time(cost),
             }
             (queue.last_start, queue.running) = (number, queue.running + 1);
-            let waiter = queue.waiters.pop_front()?;
-            Some((waiter.payload, Start { number, met_limit: waiter.number <= queue.limited_upto }))
+            let (arrival, (_, payload)) = queue.waiters.pop()?;
+            Some((payload, Start { number, met_limit: arrival <= queue.limited_upto }))
         })?
     }
 }

@@ -1,5 +1,8 @@
 //! Tests of the fair queue, with stocks and the ledger, on a model of shards in virtual time.
 
+use std::collections::VecDeque;
+
+use pando_types::limits::REQUESTS_PER_QUEUE_MAX;
 use pando_types::project::{Project, QosPolicy};
 
 use super::*;
@@ -62,7 +65,8 @@ impl Shard {
     }
 
     fn submit(&mut self, class: Class, cost_us: u64) {
-        let arrival = self.queue.arrive(class, charge(cost_us), self.now, || (class, charge(cost_us).cost));
+        let arrival =
+            self.queue.arrive((class, SessionId(1)), charge(cost_us), self.now, || (class, charge(cost_us).cost));
         assert!(matches!(arrival, Arrival::Queued(_)), "{arrival:?}");
     }
 
@@ -166,7 +170,7 @@ fn reservation_is_served_beside_a_much_heavier_class() {
 fn full_queue_refuses_only_its_own_class() {
     let mut shard = Shard::new(&table(1, &[(0, weight(1)), (0, weight(1))]));
     (0..REQUESTS_PER_QUEUE_MAX).for_each(|_| shard.submit(class(1), 20));
-    assert_eq!(shard.queue.arrive(class(1), charge(20), shard.now, || (class(1), MS)), Arrival::Full);
+    assert_eq!(shard.queue.arrive((class(1), SessionId(1)), charge(20), shard.now, || (class(1), MS)), Arrival::Full);
     shard.submit(class(2), 20);
 }
 
@@ -183,7 +187,7 @@ fn single_class_without_a_limit_is_never_queued() {
     let (mut queue, now) = (FairQueue::default(), Instant::now());
     queue.adopt(&table(1, &[(0, weight(1))]), now);
     for class in [class(1), Class::BACKGROUND].into_iter().cycle().take(10_000) {
-        assert_eq!(queue.arrive(class, charge(20), now, || ()), Arrival::Started);
+        assert_eq!(queue.arrive((class, SessionId(1)), charge(20), now, || ()), Arrival::Started);
     }
 }
 
@@ -222,7 +226,7 @@ impl Limited {
                 let wants = queue.wants(count);
                 let grants = match &mut self.ledger {
                     Some(ledger) => ledger.grant(&self.table, &wants, now),
-                    None => wants.iter().map(|want| even_share(want, count, 5 * MS)).collect(),
+                    None => wants.iter().map(|want| even_share(want, count, Duration::ZERO)).collect(),
                 };
                 for (want, grant) in wants.iter().zip(&grants) {
                     if self.random.between(1, 100) > self.lost_percent {
@@ -246,7 +250,7 @@ fn serve(queue: &mut FairQueue<Class>, owners: &[u64], now: Instant) -> Vec<u64>
         let before = served.len();
         for class in owners.iter().map(|owner| class(*owner)) {
             let is_waiting = queue.queues.get(&class).is_some_and(|queue| !queue.waiters.is_empty());
-            if !is_waiting && queue.arrive(class, charge(20), now, || class) == Arrival::Started {
+            if !is_waiting && queue.arrive((class, SessionId(1)), charge(20), now, || class) == Arrival::Started {
                 served.push(class.owner.0);
             }
         }

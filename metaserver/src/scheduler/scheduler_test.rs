@@ -14,7 +14,7 @@ fn limited_table() -> Arc<Projects> {
 
 fn enter(scheduler: &Scheduler, may_wait: bool) -> Turn<'_> {
     let class = Class { owner: OWNER, urgency: Urgency::Foreground };
-    scheduler.enter(&limited_table(), class, WORK, may_wait, Instant::now())
+    scheduler.enter(&limited_table(), (class, SessionId(1)), WORK, may_wait, Instant::now())
 }
 
 fn grant_one(scheduler: &Scheduler) {
