@@ -63,11 +63,12 @@ pub fn check(results: &Results) -> Vec<Floor> {
         least: results.median(metric, JUICEFS).map(|theirs| theirs * factor),
         got: results.median(metric, PANDO),
     });
-    let absolute = ABSOLUTE.map(|(metric, least)| Floor {
-        metric: metric.into(),
+    let figures = ABSOLUTE.map(|(metric, least)| (metric.to_owned(), least)).into_iter().chain(crate::qos::floors());
+    let absolute = figures.map(|(metric, least)| Floor {
         wanted: format!("{least}"),
         least: Some(least),
-        got: results.median(metric, PANDO),
+        got: results.median(&metric, PANDO),
+        metric,
     });
     let replicated = cluster::loads().map(|(writers, together)| {
         let alone = cluster::raft_metric(cluster::NODES, writers, together);

@@ -4,6 +4,9 @@
 //! Invariants: targets alternate within each repetition, so that a slow minute affects them all.
 //! Every process is ended and every mount is freed, also after Ctrl-C or a panic.
 
+// The QoS benchmark wraps the future of the whole server.
+#![recursion_limit = "256"]
+
 mod cluster;
 mod compare;
 mod data;
@@ -13,6 +16,7 @@ mod growth;
 mod load;
 mod machine;
 mod options;
+mod qos;
 mod report;
 mod snapshots;
 mod targets;
@@ -78,6 +82,9 @@ fn main() -> Result<()> {
         for _ in 0..options.repetitions {
             snapshots::measure(&mut results, &options, work.path())?;
         }
+    }
+    if options.wants("qos") {
+        qos::measure(&mut results, &options, work.path())?;
     }
     if options.wants("memory") {
         growth::memory(&mut results, &options)?;

@@ -25,8 +25,9 @@ pub const HELP: &str = "usage: ./dev bench [options]
   --reps N      repetitions of each measurement; the median counts (default: 3)
   --scale N     divide all counts and sizes by N, for a short look (default: 1)
   --against DIR compare with the `pando` and `pando-benches` in DIR, in --reps alternating pairs
-  --only LIST   some of: engine,cluster,shared,data,snapshots,memory,names,tar,fsync,stream (default: all)
+  --only LIST   some of: engine,cluster,shared,data,snapshots,qos,memory,names,tar,fsync,stream (default: all)
   --on LIST     some of: pando,local,juicefs (default: all that are there)
+  --plot FILE   where qos draws its latencies, as SVG
   --json FILE   where the results go (default: ~/.cache/pando/bench/TIME.json)
 JuiceFS over Redis is measured too where `juicefs` (PATH, JUICEFS, or a virtual environment in the cache folder) and
 `redis-server` are installed. Cold figures need root, to drop the page cache.";
@@ -40,6 +41,7 @@ pub struct Options {
     pub on: Vec<String>,
     pub against: Option<PathBuf>,
     pub json: Option<PathBuf>,
+    pub plot: Option<PathBuf>,
 }
 
 impl Options {
@@ -53,6 +55,7 @@ impl Options {
             on: Vec::new(),
             against: None,
             json: None,
+            plot: None,
         };
         while let Some(arg) = args.next() {
             let mut value = || args.next().with_context(|| format!("{arg} needs a value"));
@@ -60,6 +63,7 @@ impl Options {
                 "-h" | "--help" => return Ok(None),
                 "--dir" => options.dir = value()?.into(),
                 "--json" => options.json = Some(value()?.into()),
+                "--plot" => options.plot = Some(value()?.into()),
                 "--against" => options.against = Some(value()?.into()),
                 "--reps" => options.repetitions = value()?.parse().context("--reps needs a number")?,
                 "--scale" => options.scale = value()?.parse().context("--scale needs a number")?,
@@ -68,7 +72,8 @@ impl Options {
                 _ => bail!("unknown option {arg}"),
             }
         }
-        let phases = ["engine", "cluster", "shared", "data", "snapshots", "memory", "names", "tar", "fsync", "stream"];
+        let phases =
+            ["engine", "cluster", "shared", "data", "snapshots", "qos", "memory", "names", "tar", "fsync", "stream"];
         let known = [("--only", &options.only, &phases[..]), ("--on", &options.on, &[PANDO, LOCAL, JUICEFS])];
         for (option, given, known) in known {
             if let Some(unknown) = given.iter().find(|name| !known.contains(&name.as_str())) {

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use pando_engine::{Kv, SnapshotView, read};
+use pando_engine::read::SnapshotView;
+use pando_engine::{Kv, read};
 use pando_types::caller::Caller;
 use pando_types::command::delegation::{Delivery, LocalChange};
 use pando_types::file_lock::LockChange;

@@ -153,7 +153,7 @@ pub const LAYERS: &[Layer] = &[
         imports: "all",
         floors: &[
             "floors",
-            "data growth snapshots",
+            "data growth qos snapshots",
             "cluster compare engine load",
             "report targets",
             "machine options",
