@@ -46,6 +46,7 @@ mod posix_locks;
 mod posix_names;
 mod posix_range;
 mod programs;
+mod qos;
 mod rebuilds;
 mod remount;
 mod replica_comparison;
