@@ -45,7 +45,11 @@ async fn reclaim_closed(leader: &Leader, inodes: &[InodeId], pace: Pace) -> Resu
 
 async fn reclaim_batch(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<u64, FsError> {
     let begun = Instant::now();
-    let reply = leader.replica.propose_in_background(Command::Reclaim { inodes }).await?;
+    let reply = match pace {
+        Pace::Background => leader.replica.propose_in_background(Command::Reclaim { inodes }).await?,
+        // A client may be waiting for room in its quota.
+        Pace::Now => leader.replica.proposer.propose_own(Command::Reclaim { inodes }).await?,
+    };
     pace.pause(begun).await;
     match reply {
         Reply::Reclaimed { inodes } => Ok(inodes),

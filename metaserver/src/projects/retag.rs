@@ -18,6 +18,7 @@ use super::nesting::shard_of;
 use crate::cross_shard::change;
 use crate::leader::Leader;
 use crate::node::LocalNode;
+use crate::scheduler::Work;
 use crate::tasks::Pace;
 
 /// The pause while a project is being counted and this node has no work, and the pause otherwise.
@@ -89,7 +90,9 @@ async fn run_round(node: &LocalNode, leader: &Leader) -> bool {
         return false;
     };
     let steps = stream::iter(directories).map(|directory| async move {
-        let result = step(node, leader, directory, Command::Retag { directory }).await;
+        let command = Command::Retag { directory };
+        let _turn = leader.replica.background_turn(Work::Change(&command)).await;
+        let result = step(node, leader, directory, command).await;
         result.inspect_err(|error| debug!(%directory, %error, "a directory is not retagged yet")).is_ok()
     });
     let has_worked = steps.buffer_unordered(DIRECTORIES_AT_ONCE).fold(false, |any, ok| async move { any || ok }).await;

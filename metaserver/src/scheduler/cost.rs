@@ -15,6 +15,8 @@ use pando_types::{Command, LogEntry};
 pub(super) const REQUEST_SIZE: u32 = 5;
 /// The size of applying a change of one name or inode.
 const CHANGE_SIZE: u32 = 12;
+/// The size of a step of counting a tree: a directory with about a hundred entries.
+const RETAG_SIZE: u32 = 400;
 /// The range of a price, in nanoseconds per unit of size.
 const PRICE_MIN: u64 = 200;
 const PRICE_MAX: u64 = 20_000;
@@ -58,6 +60,8 @@ pub(super) fn size_of_command(command: &Command) -> u32 {
         Command::ForgetSegments { segments } => each(segments.len(), 2),
         Command::TakeNames { parts, .. } => parts.iter().map(|(_, names)| each(names.len(), 4)).sum(),
         Command::ReleaseNames { hold, .. } => hold.saturating_mul(4),
+        Command::Retag { .. } => RETAG_SIZE,
+        Command::NearQuota(near) => return size_of_command(&near.command),
         _ => 0,
     };
     (CHANGE_SIZE + bytes).saturating_add(items)
