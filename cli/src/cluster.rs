@@ -6,6 +6,7 @@
 
 pub mod drain;
 pub mod lost_staging;
+pub mod project_target;
 pub mod store_move;
 
 use std::fmt;
@@ -33,7 +34,7 @@ const OUTAGES_MAX: u32 = 3;
 
 /// A command line error that clap cannot detect. It ends the program with exit code 2.
 #[derive(Debug)]
-pub struct UsageError(String);
+pub struct UsageError(pub String);
 
 impl fmt::Display for UsageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -9,6 +9,7 @@ pub mod file_walk;
 pub mod human;
 pub mod nodes;
 pub mod progress;
+pub mod projects;
 pub mod size;
 
 use std::ffi::OsStr;

@@ -8,6 +8,7 @@ pub mod checkpoint;
 pub mod clone;
 pub mod cluster;
 pub mod completions;
+pub mod du;
 pub mod flush;
 pub mod fsck;
 pub mod gc;
@@ -15,6 +16,8 @@ pub mod man_pages;
 #[cfg(feature = "mount")]
 pub mod mount;
 pub mod node;
+pub mod qos;
+pub mod quota;
 #[cfg(feature = "mount")]
 pub mod remount;
 #[cfg(feature = "server")]

@@ -361,9 +361,9 @@ impl Filesystem for Adapter {
         self.serve(req, "fsync", RequestEffect::Sync, work, |result| reply::empty(reply, result));
     }
 
-    fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        let request = self.request(req);
-        let work = async move { request.statfs().await };
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let (request, inode) = (self.request(req), self.fs.inode(ino.0));
+        let work = async move { request.statfs(inode).await };
         self.serve(req, "getattr", RequestEffect::Query, work, |result| reply::space(reply, result));
     }
 

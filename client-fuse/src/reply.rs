@@ -6,7 +6,7 @@ use fuser::{
     FileHandle, Generation, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry, ReplyLock, ReplyStatfs,
     ReplyWrite, ReplyXattr,
 };
-use pando_client::Space;
+use pando_client::DirectorySpace;
 use pando_types::file_lock::Lock;
 use pando_types::{Attr, FsError};
 use pando_vfs::{EntryReply, OpenReply, XattrReply};
@@ -14,7 +14,7 @@ use pando_vfs::{EntryReply, OpenReply, XattrReply};
 use crate::convert::{entry_attr, errno, file_attr, lock_kind, open_flags};
 
 const BLOCK_BYTES: u64 = 4096;
-/// Only disk space limits the number of inodes. `df -i` shows this many as free.
+/// Without a quota, only disk space limits the number of inodes. `df -i` shows this many as free.
 const INODES_FREE: u64 = 1 << 40;
 
 pub(crate) fn created(reply: ReplyCreate, result: Result<(EntryReply, OpenReply), FsError>) {
@@ -27,12 +27,13 @@ pub(crate) fn created(reply: ReplyCreate, result: Result<(EntryReply, OpenReply)
     }
 }
 
-pub(crate) fn space(reply: ReplyStatfs, result: Result<Space, FsError>) {
+pub(crate) fn space(reply: ReplyStatfs, result: Result<DirectorySpace, FsError>) {
     match result {
-        Ok(space) => {
-            let (total, free) = (space.total_bytes / BLOCK_BYTES, space.free_bytes / BLOCK_BYTES);
+        Ok(DirectorySpace { space, free_inodes, .. }) => {
+            let (total, free) = ((space.total_bytes / BLOCK_BYTES).max(1), space.free_bytes / BLOCK_BYTES);
             let (block, name) = (BLOCK_BYTES as u32, pando_types::limits::NAME_BYTES_MAX as u32);
-            reply.statfs(total, free, free, space.inodes + INODES_FREE, INODES_FREE, block, name, block);
+            let free_inodes = free_inodes.unwrap_or(INODES_FREE);
+            reply.statfs(total, free, free, space.inodes + free_inodes, free_inodes, block, name, block);
         }
         Err(error) => reply.error(errno(error)),
     }

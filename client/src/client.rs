@@ -9,6 +9,7 @@
 
 mod config;
 mod handles;
+mod projects;
 mod snapshots;
 
 use std::path::Path;
@@ -25,6 +26,7 @@ use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::cache::recent::Recent;
 pub use crate::file::Usage;
 use crate::file::handle::{HandleId, OpenMode, Opened};
 use crate::file::segments::Unstored;
@@ -36,6 +38,7 @@ use crate::namespace::Namespace;
 use crate::recalls::{ClientRecalls, Keeper};
 pub use config::ClientConfig;
 use config::{buffers, open_cache};
+pub use projects::DirectorySpace;
 
 /// The capacity and usage of the file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +80,7 @@ struct SharedClient {
     locks: Arc<Locks>,
     /// The totals that the servers last reported.
     totals: Mutex<Option<Totals>>,
+    project_spaces: Recent<InodeId, projects::ProjectSpace>,
 }
 
 /// Calls fail with the errno that the system call should report.
@@ -115,7 +119,8 @@ impl Client {
         let locks = Locks::new(meta.clone(), namespace.clone(), files.clone());
         let recalls = Arc::new(ClientRecalls::new(namespace.clone(), files.clone(), locks.clone()));
         let _registration = meta.handle_recalls(recalls.clone());
-        let shared = SharedClient { store, files, recalls, _registration, locks, totals: Mutex::default() };
+        let (totals, project_spaces) = (Mutex::default(), Recent::new(projects::DIRECTORIES_MAX));
+        let shared = SharedClient { store, files, recalls, _registration, locks, totals, project_spaces };
         Client { namespace, shared: Arc::new(shared) }
     }
 
@@ -256,7 +261,7 @@ impl Client {
         if snapshots::is_virtual(parent, &name) {
             return self.create_virtual(create).await;
         }
-        let attr = self.namespace.create(create).await?;
+        let attr = self.with_room(|| self.namespace.create(create.clone())).await?;
         self.namespace.hints().record(parent, &name, &attr);
         Ok(attr)
     }
@@ -307,8 +312,10 @@ impl Client {
         self.namespace.hints().forget(new_parent, new_name);
         let (old, new) = (name.clone(), new_name.clone());
         let rename = Rename { parent, name: old, new_parent, new_name: new, mode, unheld: None };
-        let renamed =
-            self.namespace.rename(rename).await.inspect_err(|_| self.namespace.hints().forget(parent, name))?;
+        let renamed = self
+            .with_room(|| self.namespace.rename(rename.clone()))
+            .await
+            .inspect_err(|_| self.namespace.hints().forget(parent, name))?;
         match mode {
             RenameMode::Exchange => self.namespace.hints().forget(parent, name),
             _ => self.namespace.hints().rename((parent, name), (new_parent, new_name)),

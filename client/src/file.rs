@@ -5,7 +5,7 @@
 //! - `write.rs` buffers and uploads bytes, `commit.rs` makes them part of the file, and `read.rs`
 //!   reads them.
 //! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
-//! - `reclaim.rs` frees memory.
+//! - `reclaim.rs` frees memory, and `projects.rs` keeps to byte limits.
 //!
 //! Not here: names and directories (`namespace.rs`).
 //!
@@ -21,6 +21,7 @@ mod open_file;
 mod open_files;
 mod open_table;
 mod orphans;
+mod projects;
 mod read;
 mod reclaim;
 pub(crate) mod segments;

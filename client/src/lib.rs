@@ -19,7 +19,7 @@ mod range_set;
 mod recalls;
 
 pub use cache::local::{LocalCache, LocalCopy};
-pub use client::{Client, ClientConfig, Space, Usage};
+pub use client::{Client, ClientConfig, DirectorySpace, Space, Usage};
 pub use file::BUFFER_BYTES_MIN;
 pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
 pub use file::segments::Unstored;

@@ -8,6 +8,7 @@
 
 pub(crate) mod delegation;
 mod name_hints;
+mod projects;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,9 +17,9 @@ use futures::future::BoxFuture;
 use pando_metaclient::{BootInstant, Meta, Moment, Renamed, Unlinked};
 use pando_types::caller::User;
 use pando_types::command::{AttrChange, CloneRange, Commit, Create, Rename, RenameMode, XattrMode};
-use pando_types::request::{Content, DirectoryPage, ReadDir};
+use pando_types::request::{BandwidthGrant, Content, DirectoryPage, ReadDir, TakeBandwidth};
 use pando_types::{
-    Attr, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, SegmentId, SessionId, ShardId, XattrName,
+    Attr, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId, XattrName,
 };
 
 use crate::file::{Committed, Metadata};
@@ -50,6 +51,11 @@ impl Namespace {
     /// The same namespace, with requests that carry `user`.
     pub(crate) fn as_user(&self, user: User) -> Namespace {
         Namespace { meta: self.meta.as_user(user), shared: self.shared.clone() }
+    }
+
+    /// See [`Meta::until`].
+    pub(crate) fn until(&self, is_given_up: Arc<dyn Fn() -> bool + Send + Sync>) -> Namespace {
+        Namespace { meta: self.meta.until(is_given_up), shared: self.shared.clone() }
     }
 
     pub(crate) fn meta(&self) -> &Meta {
@@ -509,6 +515,30 @@ impl Metadata for Namespace {
 
     fn delegated_attr(&self, inode: InodeId) -> Option<Attr> {
         self.delegations().of(inode)?.attr(inode)
+    }
+
+    fn has_projects(&self) -> bool {
+        self.meta.has_projects()
+    }
+
+    fn note_projects(&self) {
+        self.meta.note_projects();
+    }
+
+    fn project_source(&self, inode: InodeId) -> InodeId {
+        self.shared_project_source(inode)
+    }
+
+    fn project_id(&self, inode: InodeId) -> BoxFuture<'_, Result<ProjectId, FsError>> {
+        Box::pin(self.meta.project_id(inode))
+    }
+
+    fn room(&self, inode: InodeId, wanted: u64) -> BoxFuture<'_, Result<Option<u64>, FsError>> {
+        Box::pin(self.quota_room(inode, wanted))
+    }
+
+    fn take_bandwidth(&self, request: TakeBandwidth) -> BoxFuture<'_, Result<BandwidthGrant, FsError>> {
+        Box::pin(self.meta.take_bandwidth(request))
     }
 
     fn path(&self, inode: InodeId) -> String {

@@ -29,6 +29,8 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Calls {
     pub(crate) connection: Arc<ClusterConnection>,
     pub(crate) user: Option<User>,
+    /// Whether the caller has stopped waiting, so that a held-back change is not sent again.
+    pub(crate) is_given_up: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl Calls {
@@ -91,6 +93,9 @@ impl Calls {
                     message.request.change_mut().expect("the message was made of a change").is_retry = false;
                     self.connection.held_back.record(begun, &error.detail);
                     tokio::time::sleep(wait).await;
+                    if self.is_given_up.as_ref().is_some_and(|is_given_up| is_given_up()) {
+                        return Err(FsError::user(Errno::EINTR));
+                    }
                     deadline = self.connection.deadline();
                 }
                 Err(CallFailure::Stale { may_be_applied, error }) => {

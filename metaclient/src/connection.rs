@@ -16,6 +16,7 @@ use crate::fragments::FragmentMaps;
 use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
 use crate::previous_session::SessionFile;
+use crate::project_presence::ProjectPresence;
 use crate::recall_handler::RegisteredHandler;
 use crate::retry::{self, CallFailure, RetryPolicy};
 use crate::router::Router;
@@ -37,6 +38,7 @@ pub(crate) struct ClusterConnection {
     pub(crate) leases: HeldLeases,
     pub(crate) held_back: HeldBackCalls,
     pub(crate) recall_handler: RegisteredHandler,
+    pub(crate) projects: ProjectPresence,
     pub(crate) fragments: FragmentMaps,
     pub(crate) snapshots: SnapshotInodes,
 }
@@ -53,6 +55,7 @@ impl ClusterConnection {
             leases: HeldLeases::default(),
             held_back: HeldBackCalls::default(),
             recall_handler: RegisteredHandler::default(),
+            projects: ProjectPresence::default(),
             fragments: FragmentMaps::default(),
             snapshots: SnapshotInodes::default(),
         };

@@ -13,6 +13,7 @@ mod leases;
 mod link_rounds;
 pub mod meta;
 mod previous_session;
+mod project_presence;
 mod recall_handler;
 mod recall_loop;
 mod reply;

@@ -7,6 +7,7 @@
 //! back.
 
 mod admin;
+mod bandwidth;
 pub mod clone;
 pub mod diff;
 mod file_locks;
@@ -66,14 +67,21 @@ impl Meta {
     pub fn connect_by(pool: Pool, address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
         Box::pin(async move {
             let connection = Arc::new(ClusterConnection::open(pool, address, policy).await?);
-            Ok(Meta { calls: Calls { connection, user: None } })
+            Ok(Meta { calls: Calls { connection, user: None, is_given_up: None } })
         })
     }
 
     /// The same connection, whose reads and changes tell the servers that `user` asks. This does
     /// not check file permissions.
     pub fn as_user(&self, user: User) -> Meta {
-        Meta { calls: Calls { connection: self.calls.connection.clone(), user: Some(user) } }
+        Meta { calls: Calls { connection: self.calls.connection.clone(), user: Some(user), is_given_up: None } }
+    }
+
+    /// The same handle, whose changes fail with EINTR and without effect if a server holds them
+    /// back and `is_given_up` returns true.
+    #[doc(hidden)]
+    pub fn until(&self, is_given_up: Arc<dyn Fn() -> bool + Send + Sync>) -> Meta {
+        Meta { calls: Calls { is_given_up: Some(is_given_up), ..self.calls.clone() } }
     }
 
     /// The attributes of a name's inode. ENOENT, ENOTDIR.

@@ -108,6 +108,7 @@ impl RecallLoop {
             self.listener.dropped = recalled.number;
         }
         connection.leases.confirm(self.shard, sent);
+        connection.projects.observe(recalled.has_projects);
         self.open.clear();
         if let Some(handler) = connection.recall_handler.current() {
             handler.shard_answered(self.session.id, self.shard, sent);

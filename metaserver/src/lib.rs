@@ -9,18 +9,22 @@
 //! - `cross_shard`: changes, fragments and snapshots that involve several shards.
 //! - `qos`: fetches the operations of limits from shard 0, and reports who is busy.
 //! - `admission`: queues or refuses work before it reaches the log.
+//! - `bandwidth`: grants the bytes of byte limits to clients.
 //! - `placement`: where directories, replicas and leaders go.
 //! - `collect`: garbage collection.
 //! - `node`: the replicas of this node, and calls to other nodes.
 //! - `leader`: a shard leader's memory of its clients.
 //! - `replica`: one Raft group and its engine.
 //! - `scheduler`: the order in which one shard's requests start.
+//! - `bandwidth_ledger`: the arithmetic of byte limits.
 //! - `cluster`, `tasks`: the shard map, clock, feature level and store; background tasks.
 //!
 //! Invariants: a change is answered only after its log entry is durable and applied; a read sees
 //! every change answered before it; only a leader performs effects outside the state.
 
 mod admission;
+mod bandwidth;
+mod bandwidth_ledger;
 mod cluster;
 mod collect;
 mod cross_shard;

@@ -55,6 +55,7 @@ pub(crate) struct LocalNode {
     pub operations_ledger: parking_lot::Mutex<Ledger>,
     /// Bounds the samples of activity that are taken at the same time.
     pub activity_samples: tokio::sync::Semaphore,
+    pub bandwidth: crate::bandwidth_ledger::NodeBandwidth,
 }
 
 impl LocalNode {

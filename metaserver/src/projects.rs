@@ -10,6 +10,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod moves;
 pub(crate) mod nesting;
 pub(crate) mod retag;
+pub(crate) mod room;
 pub(crate) mod settings;
 mod soft_limits;
 mod table;

@@ -77,7 +77,7 @@ impl StoreSeries {
 pub fn request_kind(request: &Request) -> Option<&'static str> {
     let Request::Read(read) = request else { return request.envelope().map(|_| "change") };
     Some(match read.query {
-        Query::Lookup(_) | Query::GetAttr(_) | Query::ReadParent(_) => "lookup",
+        Query::Lookup(_) | Query::GetAttr(_) | Query::ReadParent(_) | Query::ReadProjectId(_) => "lookup",
         Query::ReadDir(_) => "readdir",
         Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => "read",
     })

@@ -36,6 +36,8 @@ pub enum Wait {
     OtherShard,
     /// The request's turn in a shard's scheduler, or a limit on operations.
     Turn,
+    /// The byte limit of a project.
+    ByteLimit,
     /// Anything that has no mark.
     Other,
 }
@@ -53,6 +55,7 @@ pub(crate) const NAMES: [&str; Wait::Other as usize + 1] = [
     "recall",
     "other shard",
     "turn",
+    "byte limit",
     "other",
 ];
 

@@ -158,6 +158,8 @@ pub const ACTIVITY_SAMPLES_MAX: usize = 8;
 pub const BUSIEST_MAX: usize = 100;
 /// Most tenants and directories with series of their own in a server's metrics.
 pub const PROJECTS_IN_METRICS_MAX: usize = 256;
+/// A client gets its share of a byte limit for this long at a time: four requests a second.
+pub const BANDWIDTH_GRANT_MS: u64 = 250;
 /// Most files in one clone command: one page of a directory.
 pub const FILES_PER_CLONE_MAX: usize = DIR_ENTRIES_PER_PAGE_MAX;
 /// Most history records that are read for one page of changed directories.

@@ -7,6 +7,7 @@
 
 mod activity;
 mod amount;
+mod attribute;
 mod escrow;
 mod policy;
 mod table;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::activity::{Activity, ActivitySample, ClusterActivity, Traffic, busiest};
 pub use self::amount::{Amount, Balance};
+pub use self::attribute::{ProjectAttribute, ProjectPage};
 pub use self::escrow::{QuotaLeft, Recount, Round, Shortage, Tally};
 pub use self::policy::{Limit, QosPolicy, Quota, SoftExcess, TenantName};
 pub use self::table::Projects;

@@ -36,6 +36,7 @@ macro_rules! request_group {
     };
 }
 
+mod bandwidth;
 mod cluster;
 mod file;
 mod peer;
@@ -44,6 +45,7 @@ mod read;
 mod response;
 mod status;
 
+pub use bandwidth::*;
 pub use cluster::*;
 pub use file::*;
 pub use peer::*;

@@ -34,6 +34,7 @@ mod locks;
 mod names;
 mod pages;
 mod probe;
+mod projects;
 mod read;
 mod recent_attrs;
 mod request;
@@ -82,6 +83,8 @@ pub struct Vfs {
     /// When a query about the root last timed out.
     root_timed_out: Mutex<Option<Instant>>,
     read_ahead_bytes: AtomicU64,
+    /// One permit for each read-ahead that may wait for a byte limit.
+    limited_read_aheads: tokio::sync::Semaphore,
 }
 
 impl Vfs {
@@ -105,6 +108,7 @@ impl Vfs {
             abandoned: serve::AbandonedRequests::default(),
             root_timed_out: Mutex::default(),
             read_ahead_bytes: AtomicU64::new(0),
+            limited_read_aheads: tokio::sync::Semaphore::new(crate::limits::LIMITED_READ_AHEADS_MAX),
             config,
         })
     }

@@ -44,3 +44,6 @@ pub(crate) const OLD_PARENT_BLIND_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(crate) const RELEASE_TIME_MAX: Duration = Duration::from_millis(200);
 /// The pause between checks in short waits that have no event: the resolution of tokio's timer.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Read-aheads that may wait for byte limits. The kernel runs 64 requests in the background, and
+/// other programs need the rest.
+pub(crate) const LIMITED_READ_AHEADS_MAX: usize = 32;

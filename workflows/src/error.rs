@@ -102,6 +102,11 @@ pub enum WorkflowError {
     NotInTrash(PathBuf),
     #[error("this retention time needs more than {TRASH_SNAPSHOTS_MAX} snapshots")]
     RetentionTooLong,
+
+    #[error("{0} is inside a snapshot, which has no quota or limit; give the live directory")]
+    QuotaInSnapshot(PathBuf),
+    #[error("the mount of {0} is older than quotas and limits; mount it again with this pando")]
+    MountWithoutQuotas(PathBuf),
 }
 
 /// Adds the action and the path to the error of a system call or of a call to the servers.

@@ -14,3 +14,5 @@ pub const LIST_LINE_BYTES_MAX: usize = 4096;
 pub const TRASH_SNAPSHOTS_MAX: u32 = 1024;
 /// How long a snapshot is retried while a shard has no leader: several elections.
 pub const SNAPSHOT_RETRY_TIME_MAX: Duration = Duration::from_secs(20);
+/// Projects whose paths are looked for in parallel, to hide the latency of the servers.
+pub const PATHS_PARALLEL_MAX: usize = 16;

@@ -1,6 +1,6 @@
 //! Maps a path in a mount to its inode, and connects to the cluster of that mount.
 //!
-//! Invariants: only root gets a connection, because it bypasses the mount's permission checks.
+//! Invariants: only root gets a connection for files, because it bypasses permission checks.
 //! Paths are resolved through the servers from the mount's root. This recalls delegated
 //! directories, whose new entries only the mount may know.
 
@@ -50,6 +50,13 @@ impl MountPath {
         if uid != 0 {
             return Err(WorkflowError::RootSquashed { mount, uid });
         }
+        MountPath::connect_as_anybody(path, tls).await
+    }
+
+    /// Connects for an absolute path without symbolic links. The caller must not bypass the
+    /// permissions of files.
+    pub async fn connect_as_anybody(path: PathBuf, tls: Option<&Tls>) -> Result<MountPath> {
+        let mount = mount_of(&path)?;
         let origin = from_mount(File::open(&mount).and_then(|root| attributes::origin(&root)), &path)?;
         let pool = Pool::new().with_tls(tls.cloned());
         let meta = Meta::connect_by(pool, &origin.addresses, RetryPolicy::default());
@@ -105,7 +112,7 @@ pub fn must_be_writable(path: &Path) -> Result<()> {
 }
 
 /// Translates the result of reading an attribute that every Pando mount has.
-fn from_mount<T>(attribute: io::Result<T>, path: &Path) -> Result<T> {
+pub fn from_mount<T>(attribute: io::Result<T>, path: &Path) -> Result<T> {
     match attribute {
         Err(error) if attributes::is_absent(&error) => Err(WorkflowError::NotInMount(path.into())),
         result => result.context("query the mount of", path),

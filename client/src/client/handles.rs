@@ -120,7 +120,7 @@ impl Client {
     }
 
     /// Copies up to `length` bytes between open files. Returns the number copied, which is smaller
-    /// only at the end of the source.
+    /// only at the end of the source or of a quota.
     pub async fn copy_range(
         &self,
         from: HandleId,
@@ -141,7 +141,11 @@ impl Client {
             if data.is_empty() {
                 break;
             }
-            let written = self.write(to, to_offset + copied, &data, false).await?;
+            let written = match self.write(to, to_offset + copied, &data, false).await {
+                // The next call meets the full quota again.
+                Err(error) if copied > 0 && error.errno == Errno::EDQUOT => break,
+                written => written?,
+            };
             copied += written as u64;
             if written < data.len() {
                 break;

@@ -86,7 +86,7 @@ impl Files {
     fn close_later(self: &Arc<Self>, file: &Arc<OpenFile>) -> bool {
         let inode = file.inode;
         let is_private = self.async_close && !file.is_failing() && self.metadata.delegated_attr(inode).is_some();
-        if !is_private || !file.with(|state| !state.lost && is_small(state)) {
+        if !is_private || !file.with(|state| !state.lost && is_small(state)) || self.may_be_refused(file) {
             return false;
         }
         let Ok(permit) = self.closed.clone().try_acquire_owned() else { return false };
@@ -188,7 +188,11 @@ impl Files {
                 );
             }
         }
-        self.orphans.flush(&*self.metadata).await;
+        // A release that is waiting for a server would double the wait. The session's end follows.
+        if !self.orphans.is_releasing() {
+            self.orphans.flush(&*self.metadata).await;
+        }
+        self.report_transfers().await;
         result
     }
 
@@ -205,6 +209,7 @@ impl Files {
         detached(async move {
             let _commit_lock = commit_lock;
             let (mut attempt, append_deadline) = (0, Instant::now() + APPEND_TIME_MAX);
+            let (mut releases, mut refusal) = (Some(files.orphan_releases()), Ok(()));
             while attempt < ATTEMPTS_MAX {
                 let inline_max = files.inline_mover.inline_max();
                 files.resolve_unknown_commit(&file).await?;
@@ -223,8 +228,13 @@ impl Files {
                     Step::Small(prepared, queue) => files.submit(&file, prepared, queue).await,
                     Step::Large(blocks, scope) => files.commit_large(&file, blocks, scope).await,
                 };
-                if !done.as_ref().is_err_and(|error| error.errno == Errno::EAGAIN) {
-                    return done;
+                match done.as_ref().map_err(|error| error.errno) {
+                    Err(Errno::EAGAIN) => {}
+                    // After the content is dropped, the next round commits a new owner or mode.
+                    Err(Errno::EDQUOT) => {
+                        refusal = refusal.and(Box::pin(files.after_refusal(&file, releases.take())).await);
+                    }
+                    _ => return refusal.and(done),
                 }
                 attempt += 1;
             }
@@ -290,6 +300,7 @@ impl Files {
         if !all_stored {
             return Err(file.last_failure()); // The upload has recorded the error.
         }
+        self.make_room(file).await;
         loop {
             let Some(prepared) = file.with(|state| state.prepare_commit(&scope, None)) else { return Ok(()) };
             let last = prepared.blocks.last().map_or(u64::MAX, |b| b.sequence);
@@ -332,6 +343,10 @@ impl Files {
                     state.forget_content();
                 });
                 return Err(FsError::user(Errno::EAGAIN));
+            }
+            // The commit stays active until the caller has retried or dropped it.
+            CommitOutcome::Refused(Errno::EDQUOT) | CommitOutcome::Failed(FsError { errno: Errno::EDQUOT, .. }) => {
+                return Err(FsError::user(Errno::EDQUOT));
             }
             CommitOutcome::Refused(errno) => FsError::user(errno),
             CommitOutcome::Unstored(error) | CommitOutcome::Failed(error) => error,

@@ -4,8 +4,8 @@
 
 use futures::future::BoxFuture;
 use pando_types::command::Commit;
-use pando_types::request::Content;
-use pando_types::{Attr, Errno, FsError, InodeId, SegmentId, SessionId, ShardId};
+use pando_types::request::{BandwidthGrant, Content, TakeBandwidth};
+use pando_types::{Attr, Errno, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 /// The answers of a commit, one per file.
 pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
@@ -43,5 +43,34 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     /// While the returned guard lives, commits of the inode are sent without a delay for batching.
     fn expedite(&self, _inode: InodeId) -> Option<Box<dyn Send>> {
         None
+    }
+
+    /// Whether the cluster has projects. The calls below are made only if it has.
+    fn has_projects(&self) -> bool {
+        false
+    }
+
+    /// Records that an answer has shown a project.
+    fn note_projects(&self) {}
+
+    /// An inode of the same project as a file, which other files share if possible.
+    fn project_source(&self, inode: InodeId) -> InodeId {
+        inode
+    }
+
+    /// The innermost project of an inode.
+    fn project_id(&self, _inode: InodeId) -> BoxFuture<'_, Result<ProjectId, FsError>> {
+        Box::pin(async { Ok(ProjectId::NONE) })
+    }
+
+    /// The bytes that the quotas of a file leave, if it has any. If they are fewer than `wanted`,
+    /// the servers first free the files that are deleted and closed.
+    fn room(&self, _inode: InodeId, _wanted: u64) -> BoxFuture<'_, Result<Option<u64>, FsError>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Asks for bytes under the limits of a project.
+    fn take_bandwidth(&self, _request: TakeBandwidth) -> BoxFuture<'_, Result<BandwidthGrant, FsError>> {
+        Box::pin(async { Ok(BandwidthGrant::default()) })
     }
 }

@@ -25,6 +25,7 @@ use crate::file::metadata::Metadata;
 use crate::file::open_file::OpenFile;
 use crate::file::open_table::{AfterClose, OpenTable, UnlinkGuard};
 use crate::file::orphans::ClosedOrphans;
+use crate::file::projects::{self, ProjectAccounts};
 use crate::file::read::chunks::ChunkCache;
 use crate::file::read::prefetch;
 use crate::file::segments::Segments;
@@ -104,6 +105,7 @@ pub(crate) struct Files {
     kernel_versions: Recent<InodeId, u64>,
     unused: mpsc::Sender<SegmentId>,
     pub(super) orphans: ClosedOrphans,
+    pub(super) projects: ProjectAccounts,
     pub(super) uncommitted: Arc<AtomicUsize>,
     /// When reads stopped waiting for the staged segments of each session.
     pub(super) overdue: DashMap<SessionId, Instant>,
@@ -147,6 +149,7 @@ impl Files {
             kernel_versions: Recent::new(KERNEL_VERSIONS_MAX),
             unused,
             orphans: ClosedOrphans::default(),
+            projects: ProjectAccounts::default(),
             uncommitted: Arc::default(),
             overdue: DashMap::new(),
         });
@@ -154,6 +157,7 @@ impl Files {
         tokio::spawn(reclaim::run(Arc::downgrade(&files)));
         tokio::spawn(writeback::run(Arc::downgrade(&files)));
         tokio::spawn(segments::delete_unused(Arc::downgrade(&files), unused_queue));
+        tokio::spawn(projects::run(Arc::downgrade(&files)));
         tokio::spawn(orphans::run(Arc::downgrade(&files)));
         files
     }
@@ -322,10 +326,16 @@ impl Files {
     /// Like [`Self::lost_name`], after a rename has replaced the inode. The release is delayed, or
     /// a program that has just looked the name up would get ENOENT.
     pub(crate) fn replaced(self: &Arc<Self>, inode: InodeId, held: bool) {
+        if !held {
+            return;
+        }
+        self.orphans.replaced.lock().insert(inode);
         let files = Arc::downgrade(self);
         tokio::spawn(async move {
             tokio::time::sleep(REPLACED_TIME_MIN).await;
-            files.upgrade().iter().for_each(|files| files.lost_name(inode, held));
+            if let Some(files) = files.upgrade() {
+                files.end_delay(|replaced| replaced.take(&inode));
+            }
         });
     }
 
@@ -352,6 +362,11 @@ impl Files {
     /// See [`crate::Client::handle_attr`].
     pub(crate) fn attr(&self, id: HandleId) -> Result<Attr, FsError> {
         self.handle(id).map(|handle| handle.file.with(|state| state.attr()))
+    }
+
+    /// The id of the newest handle.
+    pub(super) fn last_handle(&self) -> HandleId {
+        HandleId(self.last_handle.load(Ordering::Relaxed))
     }
 
     pub(crate) fn inode(&self, id: HandleId) -> Result<InodeId, FsError> {

@@ -1,6 +1,8 @@
 //! Releases orphans in batches. An orphan is an inode without a name that the server keeps until
 //! this client has closed it.
 
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,6 +24,12 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct ClosedOrphans {
     waiting: Mutex<Vec<InodeId>>,
     added: Arc<Notify>,
+    /// The files that renames have replaced, and that are kept for a moment.
+    pub(super) replaced: Mutex<HashSet<InodeId>>,
+    /// Held while orphans are being released.
+    releasing: tokio::sync::Mutex<()>,
+    /// The number of releases so far.
+    releases: AtomicU64,
 }
 
 impl ClosedOrphans {
@@ -36,7 +44,9 @@ impl ClosedOrphans {
 
     /// Releases all queued orphans. Returns false if some could not be released.
     pub(crate) async fn flush(&self, metadata: &dyn Metadata) -> bool {
-        let mut all = std::mem::take(&mut *self.lock());
+        let _releasing = self.releasing.lock().await;
+        // The queue keeps them until the end, because the caller may be cancelled.
+        let mut all = self.lock().clone();
         all.sort_by_key(|inode| metadata.shard(*inode));
         let mut left = Vec::new();
         for shard in all.chunk_by(|a, b| metadata.shard(*a) == metadata.shard(*b)) {
@@ -47,13 +57,51 @@ impl ClosedOrphans {
                 }
             }
         }
+        self.releases.fetch_add(u64::from(left.len() < all.len()), Ordering::Relaxed);
         let done = left.is_empty();
-        self.lock().extend(left);
+        self.lock().splice(..all.len(), left);
         done
+    }
+
+    pub(crate) fn is_releasing(&self) -> bool {
+        self.releasing.try_lock().is_err()
+    }
+
+    /// Whether the servers keep any file for this client that it may have closed.
+    pub(crate) fn is_holding(&self) -> bool {
+        let is_replacing = !self.replaced.lock().is_empty();
+        is_replacing || !self.lock().is_empty()
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<InodeId>> {
         self.waiting.lock()
+    }
+}
+
+impl Files {
+    /// Stops keeping the replaced files that `take` removes from the set.
+    pub(super) fn end_delay<I: IntoIterator<Item = InodeId>>(&self, take: impl FnOnce(&mut HashSet<InodeId>) -> I) {
+        // The set stays locked, so that an orphan is always in the set or in the queue.
+        let mut replaced = self.orphans.replaced.lock();
+        take(&mut replaced).into_iter().for_each(|inode| self.lost_name(inode, true));
+    }
+
+    /// Releases all orphans that are not open, without the usual delays, because a quota is full.
+    pub(super) async fn release_held_orphans(&self) {
+        self.end_delay(std::mem::take);
+        self.orphans.flush(&*self.metadata).await;
+    }
+
+    /// A count that rises whenever orphans have been released.
+    pub(crate) fn orphan_releases(&self) -> u64 {
+        self.orphans.releases.load(Ordering::Relaxed)
+    }
+
+    /// Releases all orphans that are not open. Returns whether any was released after
+    /// [`Files::orphan_releases`] returned `releases`.
+    pub(crate) async fn has_released_since(&self, releases: u64) -> bool {
+        self.release_held_orphans().await;
+        self.orphan_releases() != releases
     }
 }
 

@@ -19,7 +19,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_metrics::{CLIENT, Wait};
 use pando_segments::SegmentError;
-use pando_types::{Errno, Extent, FsError, SegmentId};
+use pando_types::{Errno, Extent, FsError, InodeId, SegmentId};
 
 use crate::cache::local::PartialCopy;
 use crate::cache::pages::ChecksummedFile;
@@ -87,6 +87,7 @@ impl Files {
         offset: u64,
         length: usize,
     ) -> Result<Bytes, FsError> {
+        let _admitted = self.admit_read(file.inode, length).await;
         let _memory = match self.budget.try_take(Purpose::Read, length as u64) {
             Some(grant) => grant,
             None => {
@@ -130,7 +131,9 @@ impl Files {
             match self.fetch_parts(file, parts, since).await {
                 Ok(bytes) => return Ok(bytes),
                 // Another client may have overwritten the file, even repeatedly.
-                Err(ReadError::Missing(error)) if failed != Some(version) && begun.elapsed() < CHANGING_TIME_MAX => {
+                Err(ReadError::Missing(error))
+                    if failed.is_none_or(|old| old != version && begun.elapsed() < CHANGING_TIME_MAX) =>
+                {
                     if !self.wait_if_staged(&error, begun).await? {
                         failed = Some(version);
                     }
@@ -252,7 +255,11 @@ impl Files {
             }
             let to = self.chunks.next_start(segment, at).map_or(end, |start| start.min(end));
             let copy = if since.is_none() { self.shared_copy(file, segment) } else { None };
-            pieces.push(self.fetch_part(segment, at..to, copy).await.map_err(|error| self.read_error(file, error))?);
+            pieces.push(
+                self.fetch_part(file.inode, segment, at..to, copy)
+                    .await
+                    .map_err(|error| self.read_error(file, error))?,
+            );
             at = to;
         }
         Ok(match pieces.len() {
@@ -264,6 +271,7 @@ impl Files {
     /// Reads a range of a segment from `copy`. On a miss, fetches the range and adds it to `copy`.
     async fn fetch_part(
         &self,
+        inode: InodeId,
         segment: SegmentId,
         range: Range<u64>,
         copy: Option<Arc<PartialCopy>>,
@@ -274,7 +282,9 @@ impl Files {
             CLIENT.local_cache_hits.inc();
             return Ok(bytes);
         }
+        let account = self.pay_read(inode, segment, range.end - range.start).await;
         let (start, bytes) = self.fetch_blocks(segment, range.clone()).await?;
+        self.pay_surplus(account, (bytes.len() as u64).saturating_sub(range.end - range.start)).await;
         if let Some(copy) = copy {
             CLIENT.local_cache_misses.inc();
             self.cache_shared(copy, start, &bytes).await;
@@ -309,6 +319,7 @@ impl Files {
         if self.is_cached_by_segment(size) {
             return;
         }
+        let window_max = window_max.min(self.prefetch_bytes_max(file.inode));
         let ahead = {
             let mut streams = file.streams.lock();
             streams.read(offset, length, size, window_max)
@@ -323,16 +334,17 @@ impl Files {
             let mut at = extent.segment_offset;
             while at < end {
                 let to = end.min(at / FETCH_BYTES * FETCH_BYTES + FETCH_BYTES);
-                self.prefetch_chunk(extent.segment, at, to);
+                self.prefetch_chunk(file.inode, extent.segment, at, to);
                 at = to;
             }
         }
     }
 
-    fn prefetch_chunk(self: &Arc<Self>, segment: SegmentId, at: u64, to: u64) {
+    fn prefetch_chunk(self: &Arc<Self>, inode: InodeId, segment: SegmentId, at: u64, to: u64) {
         let Some(fetching) = self.chunks.begin(segment, at, to - at) else { return };
         let files = self.clone();
         tokio::spawn(async move {
+            files.pay_read(inode, segment, to - at).await;
             let _permit = files.fetches.acquire().await;
             fetching.finish(files.segments.read(segment, at..to).await);
         });

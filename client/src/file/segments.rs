@@ -167,7 +167,8 @@ impl Segments {
         Ok(false)
     }
 
-    fn disk(&self, id: SegmentId) -> Option<&Store> {
+    /// The staging disk, if it has the segment.
+    pub(super) fn disk(&self, id: SegmentId) -> Option<&Store> {
         self.staging.as_ref()?.find(id)
     }
 }

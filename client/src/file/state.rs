@@ -18,6 +18,7 @@ mod content;
 pub(super) mod dirty;
 mod in_doubt;
 pub(super) mod pending;
+mod quota;
 pub(super) mod sealed;
 
 use std::sync::Arc;
@@ -86,6 +87,8 @@ pub(crate) struct FileState {
     deferred: Option<Attr>,
     /// The last append, if more parts of the same write may follow.
     unfinished: Option<UnfinishedAppend>,
+    /// Set after a quota has refused changes, until the writer starts anew.
+    refusal: Option<quota::Refusal>,
     sequence: u64,
     unused: Option<mpsc::Sender<SegmentId>>,
     /// When the oldest and newest uncommitted changes were made.
@@ -116,6 +119,7 @@ impl FileState {
             active: None,
             deferred: None,
             unfinished: None,
+            refusal: None,
             sequence: 0,
             unused,
             changed: None,
@@ -251,6 +255,7 @@ impl FileState {
     /// Sets the size. A size of zero makes a file usable again after it has lost bytes.
     pub(crate) fn truncate(&mut self, size: u64, now: Timestamp, kill_privileges: bool) {
         self.lost &= size != 0;
+        self.refusal = None;
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);
         }

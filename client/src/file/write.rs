@@ -3,10 +3,11 @@
 //! Not here: uploading (`write/upload.rs`), committing (`commit.rs`).
 //!
 //! Invariants:
-//! - A write returns after one copy, and does not wait while there is memory.
+//! - A write returns after one copy. It waits only for memory or for its project.
 //! - Memory is taken from the budget before it is used.
 
 mod fallocate;
+mod quota;
 mod set_attr;
 mod upload;
 
@@ -75,18 +76,20 @@ impl Files {
             return None;
         }
         let part = WritePart { offset, data, kill_privileges, is_first: true, is_last: true };
-        let result = self.writable(id).and_then(|handle| {
-            let result = self.try_step(&handle, part, MemoryGrant::none(&self.budget))?;
-            Ok((handle, result))
-        });
-        match result {
-            Ok((handle, StepResult::Done(sealed))) => {
-                self.store_blocks(&handle.file, sealed);
-                Some(Ok(data.len()))
+        let handle = match self.writable(id) {
+            Ok(handle) => handle,
+            Err(error) => return Some(Err(error)),
+        };
+        self.try_admit(&handle, (offset, data.len() as u64), || {
+            match self.try_step(&handle, part, MemoryGrant::none(&self.budget)) {
+                Ok(StepResult::Done(sealed)) => {
+                    self.store_blocks(&handle.file, sealed);
+                    Some(Ok(data.len()))
+                }
+                Ok(_) => None,
+                Err(error) => Some(Err(error)),
             }
-            Ok(_) => None,
-            Err(error) => Some(Err(error)),
-        }
+        })
     }
 
     /// See [`crate::Client::write`].
@@ -98,6 +101,7 @@ impl Files {
         kill_privileges: bool,
     ) -> Result<usize, FsError> {
         let handle = self.writable(id)?;
+        self.admit(&handle, offset, data.len() as u64).await?;
         let _appending = (handle.mode.append && data.len() > STEP_BYTES).then(|| AppendGuard(&handle));
         let mut done = 0;
         while done < data.len() {
@@ -152,6 +156,9 @@ impl Files {
         handle.file.with(|state| {
             if state.lost {
                 return Err(handle.file.last_failure());
+            }
+            if !append && state.continues_refused(handle.id, part.offset) {
+                return Err(quota::exceeded());
             }
             if append && state.is_appended_by_another(handle.id) {
                 return Ok(StepResult::OtherAppend);

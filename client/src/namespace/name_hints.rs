@@ -82,6 +82,11 @@ impl NameHints {
         (kind != FileKind::Directory).then_some(inode)
     }
 
+    /// A directory in which an inode last had a name.
+    pub(crate) fn parent(&self, inode: InodeId) -> Option<InodeId> {
+        self.lock().iter().find_map(|table| table.parents(inode).next())
+    }
+
     /// Removes the hint for a name that is about to change.
     pub(crate) fn forget(&self, parent: InodeId, name: &FileName) {
         self.remove(&(parent, name.clone()));

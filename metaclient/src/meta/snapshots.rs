@@ -128,6 +128,7 @@ impl Meta {
                 Ok(query.respond(self.getxattr(directory, &query.name).await?))
             }
             Query::GetXattr(_) => Err(FsError::user(Errno::ENODATA)),
+            Query::ReadProjectId(query) => Ok(query.respond(self.project_id(directory).await?)),
             Query::ReadContent(_) | Query::ReadLink(_) => {
                 Err(FsError::bug(format!("the .snap directory {number} was read as a file")))
             }

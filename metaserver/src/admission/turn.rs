@@ -11,7 +11,7 @@ use pando_types::caller::Caller;
 use pando_types::command::delegation::{Delivery, LocalChange};
 use pando_types::file_lock::LockChange;
 use pando_types::project::{Activity, ProjectId, Projects};
-use pando_types::request::InodeRead;
+use pando_types::request::{InodeRead, Query};
 use pando_types::{Command, Errno, FsError, Generation, InodeId};
 use tokio::time::Instant;
 
@@ -47,7 +47,10 @@ pub(crate) async fn of_read<'a>(
     caller: &Caller,
     read: &InodeRead,
 ) -> Result<Option<Turn<'a>>, FsError> {
-    let demand = || Demand { snapshot: read.snapshot, ..Demand::new(Some(read.inode), Work::Read(&read.query)) };
+    // A client that cannot learn a file's project in time could not keep to its byte limit.
+    let may_wait = !matches!(read.query, Query::ReadProjectId(_));
+    let demand =
+        || Demand { snapshot: read.snapshot, may_wait, ..Demand::new(Some(read.inode), Work::Read(&read.query)) };
     take(leader, caller, demand).await
 }
 

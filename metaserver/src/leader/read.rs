@@ -22,6 +22,7 @@ impl Leader {
             Query::ReadDir(_) => locks.has_names_in(inode),
             // No cross-shard change affects these answers.
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
+            Query::ReadProjectId(_) => false,
         };
         let read = |view: &AnyView<'_>, slots: &Slots| {
             run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller))
@@ -79,6 +80,7 @@ pub(super) fn run_query(
         Query::GetXattr(query) => query.respond(read::getxattr(view, inode, &query.name)?),
         Query::ListXattr(query) => query.respond(read::listxattr(view, inode)?),
         Query::ReadParent(query) => query.respond(read::parent(view, slots, inode)?),
+        Query::ReadProjectId(query) => query.respond(read::project(view, inode)?),
     })
 }
 

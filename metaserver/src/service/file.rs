@@ -9,9 +9,10 @@ use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Rep
 
 use super::{answer, read_shard, session};
 use crate::admission::turn;
+use crate::bandwidth;
 use crate::node::LocalNode;
 use crate::placement::slots;
-use crate::projects::{charge, usage};
+use crate::projects::{charge, room, usage};
 use crate::{admission, cross_shard};
 
 pub(super) async fn read_inode(
@@ -48,6 +49,8 @@ pub(super) async fn dispatch(
         FileRequest::CloseSession(request) => answer(request, |r| session::close(node, r)).await,
         FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, caller, epoch, r)).await,
 
+        FileRequest::TakeBandwidth(request) => answer(request, |r| bandwidth::take(node, caller.session, r)).await,
+        FileRequest::ReadRoom(request) => Box::pin(answer(request, |r| room::read(node, epoch, r))).await,
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
         FileRequest::ReadTotals(request) => {
             answer(request, |r| read_shard(node, r.shard, move |view| read::totals(view, r.shard))).await
@@ -73,6 +76,9 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     leader.clients.renew(envelope.op.session);
     let turn = turn::of_change(&leader, caller, &envelope.command).await?;
     admission::admit_change(node, &leader, caller, &facts, is_retry)?;
+    if !is_retry {
+        bandwidth::count_commit(node, &envelope.command);
+    }
     envelope.command = envelope.command.at_level(node.cluster.level.present());
     envelope.command = turn::restrict_delegations(turn.as_ref(), envelope.command)?;
     if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {

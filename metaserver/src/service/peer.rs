@@ -14,6 +14,7 @@ use pando_types::request::{NodeClocks, PeerRequest, Response};
 use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
 
 use super::answer;
+use crate::bandwidth;
 use crate::collect::segments;
 use crate::cross_shard::outcome;
 use crate::node::LocalNode;
@@ -43,6 +44,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         }
         PeerRequest::FetchOperations(request) => answer(request, |r| ready(qos::grants::answer(node, &r.wants))).await,
         PeerRequest::SampleActivity(request) => answer(request, |_| qos::activity::sample_node(node)).await,
+        PeerRequest::ReportCommitted(request) => answer(request, |r| bandwidth::record_committed(node, r)).await,
         PeerRequest::ListSegments(request) => answer(request, |r| store_move::list_segments(node, r)).await,
         PeerRequest::ReadTallies(request) => answer(request, |r| usage::of_shard(node, r)).await,
         PeerRequest::LocateDirectory(request) => answer(request, |r| nesting::parent(node, r.directory)).await,

@@ -47,7 +47,9 @@ pub(super) async fn poll_recalls(
     let leader = node.leader(shard)?;
     leader.clients.set_release(session, caller.release);
     tokio::select! {
-        recalled = leader.poll_recalls(session, listener, open) => recalled,
+        recalled = leader.poll_recalls(session, listener, open) => {
+            Ok(Recalled { has_projects: !leader.replica.summary().projects.is_empty(), ..recalled? })
+        }
         // A new shard delays changes until its clients have polled it, so tell them at once.
         _ = map.changed() => Err(redirect(node.hinted_map()?)),
     }

@@ -9,6 +9,7 @@
 mod access_roles;
 mod access_snapshots;
 mod appends;
+mod bandwidth;
 mod certificates;
 mod checkpoints;
 mod client_library;
@@ -47,6 +48,7 @@ mod posix_names;
 mod posix_range;
 mod programs;
 mod qos;
+mod quotas;
 mod rebuilds;
 mod remount;
 mod replica_comparison;

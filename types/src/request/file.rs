@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
 use super::{ListProjects, ReadProjects};
+use crate::codec::Since;
 use crate::command::{Envelope, Reply};
 use crate::epoch::Generation;
 use crate::file_lock::Lock;
@@ -27,6 +29,8 @@ request_group! {
         ListChanges => ChangesPage,
         ReadProjects => Vec<ProjectReport>,
         ListProjects => Vec<ProjectReport>,
+        TakeBandwidth => BandwidthGrant,
+        ReadRoom => QuotaRoom,
     }
 }
 
@@ -168,4 +172,7 @@ pub struct Recalled {
     /// Files whose locks the client manages and another client wants. At most
     /// [`crate::limits::RECALLS_PER_ANSWER_MAX`].
     pub file_locks: Vec<InodeId>,
+    /// Whether any directory has a quota, a QoS policy or a tenant.
+    #[serde(with = "Since::<2>")]
+    pub has_projects: bool,
 }

@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::bandwidth::ReportCommitted;
 use super::{
     AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, StartRetag,
 };
@@ -47,6 +48,7 @@ request_group! {
         FinishMove => (),
         FetchOperations => Vec<OperationsGrant>,
         SampleActivity => Box<ActivitySample>,
+        ReportCommitted => (),
     }
 }
 

@@ -81,6 +81,7 @@ queries! {
     GetXattr => Vec<u8>,
     ListXattr => Vec<XattrName>,
     ReadParent => InodeRef,
+    ReadProjectId => crate::ProjectId,
 }
 
 /// Looks a name up in a directory.
@@ -128,6 +129,10 @@ pub struct ListXattr;
 /// Reads the parent (`..`) of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadParent;
+
+/// Reads the id of the innermost project that contains an inode.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadProjectId;
 
 /// The answer to [`Lookup`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

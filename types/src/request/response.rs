@@ -107,6 +107,9 @@ responses! {
     OperationsGrants(Vec<super::OperationsGrant>),
     ActivitySample(Box<crate::project::ActivitySample>),
     ClusterActivity(Box<crate::project::ClusterActivity>),
+    ProjectId(crate::ProjectId),
+    Bandwidth(super::BandwidthGrant),
+    Room(super::QuotaRoom),
 }
 
 impl Answer for () {

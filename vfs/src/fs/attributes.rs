@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use pando_client::{HandleId, Space};
+use pando_client::{DirectorySpace, HandleId};
 use pando_types::command::{AttrChange, SetTime};
 use pando_types::{Attr, Errno, FsError, InodeId};
 
@@ -82,8 +82,9 @@ impl KernelRequest {
         if error.errno == Errno::ENOENT && has_name { Errno::ESTALE.into() } else { error }
     }
 
-    pub async fn statfs(&self) -> Result<Space, FsError> {
-        let space = tokio::time::timeout(STATFS_TIME_MAX, self.client.statfs()).await;
+    /// The size and the free space within the quotas that apply to an inode.
+    pub async fn statfs(&self, inode: InodeId) -> Result<DirectorySpace, FsError> {
+        let space = tokio::time::timeout(STATFS_TIME_MAX, self.client.space_at(inode)).await;
         space.map_err(|_| FsError::unavailable("the free space is unknown; see `pando status`"))?
     }
 }

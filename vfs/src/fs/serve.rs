@@ -8,12 +8,13 @@
 //! - Lookups and handles that the kernel never received are released.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use pando_client::{Keeper, Space};
+use pando_client::{Client, DirectorySpace, Keeper};
 use pando_types::file_lock::Lock;
 use pando_types::{Attr, Errno, FsError, InodeId};
 
@@ -62,7 +63,7 @@ impl KernelReply for u32 {}
 impl KernelReply for i64 {}
 impl KernelReply for Vec<u8> {}
 impl KernelReply for Bytes {}
-impl KernelReply for Space {}
+impl KernelReply for DirectorySpace {}
 impl KernelReply for Option<Lock> {}
 impl KernelReply for super::XattrReply {}
 impl KernelReply for (Attr, Duration) {}
@@ -170,6 +171,12 @@ impl Vfs {
 }
 
 impl KernelRequest {
+    /// A client that stops asking for a held-back change once this request is abandoned.
+    pub(super) fn client_until_abandoned(&self) -> Client {
+        let (fs, id) = (self.fs.clone(), self.id);
+        self.client.until(Arc::new(move || fs.abandoned.effects.contains_key(&id)))
+    }
+
     /// Runs a query that is safe to drop at any await. A signal can end it with EINTR.
     pub async fn cancellable<T>(&self, query: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
         let mut listener = self.fs.interrupts.listener(self.id);

@@ -82,7 +82,7 @@ impl KernelRequest {
         Ok(permission::check_access(&self.user, attr, acl.as_ref(), wanted)?)
     }
 
-    async fn acl(&self, inode: InodeId) -> Result<Option<Acl>, FsError> {
+    pub(super) async fn acl(&self, inode: InodeId) -> Result<Option<Acl>, FsError> {
         match self.client.getxattr(inode, &XattrName::new(ACCESS_XATTR)?).await {
             Ok(value) => Ok(Acl::decode(&value)?),
             Err(error) if matches!(error.errno, Errno::ENODATA | Errno::EOPNOTSUPP) => Ok(None),

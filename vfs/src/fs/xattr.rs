@@ -5,6 +5,7 @@
 use pando_client::permission;
 use pando_types::command::XattrMode;
 use pando_types::pando_attributes::{PandoAttribute, VALUE_BYTES_MAX};
+use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
 
 use super::KernelRequest;
@@ -37,6 +38,9 @@ impl KernelRequest {
                 return Ok(XattrReply::Size(VALUE_BYTES_MAX as u32));
             }
             return reply_for_buffer(self.fs.report(&self.client).attribute(attribute, inode).await?, size);
+        }
+        if let Some(attribute) = ProjectAttribute::from_name(name) {
+            return reply_for_buffer(Box::pin(self.project_attribute(inode, attribute)).await?, size);
         }
         let name = supported_name(name)?;
         if let Some(since) = self.fs.inodes.xattr_absent_since(inode, &name)

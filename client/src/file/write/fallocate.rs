@@ -38,6 +38,7 @@ impl Files {
         }
         if mode & PUNCH_HOLE != PUNCH_HOLE {
             self.check_space(end.saturating_sub(offset.max(handle.file.with(|state| state.size())))).await?;
+            self.check_quota(&handle.file, offset, length).await?;
         }
         loop {
             let done = handle.file.with(|state| match state.lost {
