@@ -209,6 +209,8 @@ mod level_test;
 #[cfg(test)]
 mod names_test;
 #[cfg(test)]
+mod project_test;
+#[cfg(test)]
 mod recorded_logs_test;
 #[cfg(test)]
 mod snapshots_test;

@@ -195,7 +195,10 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
             txn.quotas_left.clone_from(&near.left);
             let reply = execute(txn, op, &near.command);
             txn.quotas_left.clear();
-            return reply;
+            return Ok(match (reply?, near.move_refusal) {
+                (Reply::NeedsMove { .. }, Some(errno)) => Reply::Refused(errno),
+                (reply, _) => reply,
+            });
         }
     };
     match result {

@@ -7,6 +7,8 @@
 
 #[path = "model/compare.rs"]
 mod compare;
+#[path = "model/escrow.rs"]
+mod escrow;
 #[path = "model/fragments.rs"]
 mod fragments;
 #[path = "model/generate.rs"]

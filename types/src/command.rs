@@ -8,6 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use self::delegation::Delivery;
+use crate::Errno;
 use crate::attr::Timestamp;
 use crate::codec::{self, Since};
 use crate::comparison::Comparison;
@@ -305,7 +306,8 @@ pub enum Command {
     RecallAllowance { project: ProjectId, round: Round },
     /// Sets the allowance, once, if no later round has recalled it. Reply: [`Reply::Done`].
     GrantAllowance { project: ProjectId, round: Round, allowance: Amount },
-    /// Repeats a command after [`Reply::Short`]. Reply: that of the inner command.
+    /// Repeats a command after [`Reply::Short`] or [`Reply::NeedsMove`], so that a refusal is
+    /// stored. Reply: that of the inner command.
     NearQuota(Box<NearQuota>),
 }
 
@@ -410,6 +412,8 @@ mod tests {
 pub struct NearQuota {
     /// The quotas that are too small for the whole command. Growth beyond them gets EDQUOT.
     pub left: Vec<QuotaLeft>,
+    /// Why the move that the command needs is refused, if it is.
+    pub move_refusal: Option<Errno>,
     #[serde(deserialize_with = "crate::codec::nested")]
     pub command: Command,
 }

@@ -33,7 +33,7 @@ pub struct Shards {
 }
 
 impl Shards {
-    fn new(seed: u64) -> Shards {
+    pub fn new(seed: u64) -> Shards {
         let kv = Arc::new(MemKv::new());
         let engines = vec![Engine::open(kv.clone(), ShardId(0)).unwrap()];
         let random = Random::new(seed ^ 0x5e7e);
@@ -71,7 +71,7 @@ impl Shards {
         self.apply(at, time, Envelope { op, acked: 0, command })
     }
 
-    fn split(&mut self, time: Timestamp, from: usize, slots: (u32, u32)) {
+    pub fn split(&mut self, time: Timestamp, from: usize, slots: (u32, u32)) {
         self.move_all(time);
         let shard = ShardId(self.engines.len() as u32);
         let command =

@@ -53,10 +53,12 @@ async fn run_with_projects(
 ) -> Result<Reply, FsError> {
     let (deadline, shard) = (Instant::now() + TIME_MAX, leader.replica.shard);
     let (mut left, mut moved): (Vec<QuotaLeft>, Vec<InodeId>) = (Vec::new(), Vec::new());
+    let mut move_refusal = None;
     for turn in 0.. {
         let mut next = envelope.clone();
-        if !left.is_empty() {
-            next.command = Command::NearQuota(Box::new(NearQuota { left: left.clone(), command: next.command }));
+        if !left.is_empty() || move_refusal.is_some() {
+            next.command =
+                Command::NearQuota(Box::new(NearQuota { left: left.clone(), move_refusal, command: next.command }));
         }
         let reply = apply(node, leader, next, may_cross).await?;
         if reply.is_about_projects() && turn > 0 {
@@ -71,10 +73,11 @@ async fn run_with_projects(
                 left.retain(|known| known.project != shortage.project);
                 left.extend(free.map(|free| QuotaLeft { project: shortage.project, free }));
             }
-            Reply::NeedsMove { directory, to } => {
-                prepare_move(node, directory, to).await?;
-                moved.push(directory);
-            }
+            Reply::NeedsMove { directory, to } => match prepare_move(node, directory, to).await {
+                Ok(()) => moved.push(directory),
+                Err(error) if error.kind == ErrorKind::User => move_refusal = Some(error.errno),
+                Err(error) => return Err(error),
+            },
             reply => {
                 finish_moves(node, moved).await;
                 return Ok(reply);

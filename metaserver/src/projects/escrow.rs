@@ -14,7 +14,7 @@ use pando_types::request::{AskAllowance, ChangeAllowance};
 use pando_types::{Command, FsError, ProjectId, Reply, ShardId};
 use tokio::time::Instant;
 
-use super::{table, unused};
+use super::{moves, table, unused};
 use crate::node::LocalNode;
 use crate::node::peers::ASK_TIMEOUT;
 use crate::node::project_memory::RoundResult;
@@ -28,7 +28,9 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
         return Ok(None);
     }
     let lacks_inodes = |round: &RoundResult| most.inodes > round.free.inodes && round.reserved > 0;
-    if !unused::free_everywhere(node, project, lacks_inodes(&first)).await? {
+    if !moves::settle_others(node, project, ProjectId::NONE).await?
+        || !unused::free_everywhere(node, project, lacks_inodes(&first)).await?
+    {
         return Ok(None);
     }
     let second = share_out(node, &request).await?;

@@ -108,6 +108,7 @@ async fn fits(
                 }
                 (false, false) => {}
             }
+            settle_others(node, payer, id).await?;
             for project in [payer, id] {
                 if !unused::free_everywhere(node, project, has_reserved).await? {
                     return Ok(false);
@@ -127,6 +128,20 @@ pub(crate) async fn finish(node: &LocalNode, directory: InodeId) -> Result<(), F
     node.projects.move_requests.lock().remove(&id);
     node.projects.table_changed.notify_one();
     Ok(())
+}
+
+/// Ends the moves, except that of `own`, for which `payer` pays although their renames are done.
+/// Returns false while it pays for a move that may yet be refused.
+pub(super) async fn settle_others(node: &LocalNode, payer: ProjectId, own: ProjectId) -> Result<bool, FsError> {
+    let (table, mut is_settled) = (table::current(node).await?.0, true);
+    for (id, row) in table.rows.iter().filter(|(id, _)| ![own, payer].contains(id)) {
+        match row.moving.filter(|_| table.payers(*id).contains(&payer)) {
+            Some(moving) if moving.is_allowed => settle(node, (*id, row), false).await?,
+            Some(_) => is_settled = false,
+            None => {}
+        }
+    }
+    Ok(is_settled)
 }
 
 /// Whether a rename has asked for this move lately. A new leader assumes so at first.

@@ -40,7 +40,7 @@ pub async fn check(world: &Arc<World>, ledger: &Ledger, clients: Vec<(Client, Op
 }
 
 /// Waits until no cross-shard change is in progress.
-async fn wait_for_unfinished_work(world: &Arc<World>, replicas: usize) {
+pub async fn wait_for_unfinished_work(world: &Arc<World>, replicas: usize) {
     let begun = Instant::now();
     loop {
         let map = world.wait_until_stable(replicas).await;
@@ -79,7 +79,7 @@ fn count_unfinished_work(world: &World, shard: ShardId, node: pando_types::NodeI
 }
 
 /// Checks each shard and the links between shards. Returns the number of named inodes.
-async fn check_shards(world: &Arc<World>, replicas: usize) -> u64 {
+pub async fn check_shards(world: &Arc<World>, replicas: usize) -> u64 {
     let map = world.wait_until_stable(replicas).await;
     let (mut names, mut links, mut inodes) = (Links::default(), Links::default(), 0);
     let mut owned = BTreeSet::new();

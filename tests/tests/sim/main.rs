@@ -22,6 +22,8 @@ mod log_entries;
 mod maintenance;
 mod net;
 mod private_names;
+mod projects;
+mod quotas;
 mod random;
 mod random_faults;
 mod retries;
@@ -164,4 +166,14 @@ fn snapshot_fails_cleanly_while_a_shard_is_unreachable() {
 #[test]
 fn partitioned_leader_serves_no_stale_read() {
     run_seeds("reads_at_a_leader_that_is_cut_off", 8);
+}
+
+#[test]
+fn quota_is_never_passed_and_refuses_nothing_that_fits() {
+    run_seeds("quota_under_faults", 16);
+}
+
+#[test]
+fn usage_of_changing_projects_equals_a_walk_of_their_trees() {
+    run_seeds("projects_under_faults", 12);
 }

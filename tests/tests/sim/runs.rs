@@ -9,7 +9,7 @@ use pando_segments::{Store, StoreConfig};
 
 use crate::random::seed_system;
 use crate::world::World;
-use crate::{log_entries, maintenance, random_faults, retries, scenarios, snapshots, upgrade};
+use crate::{log_entries, maintenance, projects, quotas, random_faults, retries, scenarios, snapshots, upgrade};
 
 const SCENARIO: &str = "PANDO_SIM";
 const SEED: &str = "PANDO_SEED";
@@ -133,6 +133,8 @@ async fn run_scenario(scenario: &str, world: Arc<World>) {
         "full_disks_that_are_freed" => scenarios::full_disks_that_are_freed(world).await,
         "snapshots_during_a_chain" => snapshots::snapshots_during_a_chain(world).await,
         "snapshot_with_unreachable_shard" => snapshots::snapshot_with_unreachable_shard(world).await,
+        "quota_under_faults" => quotas::under_faults(world).await,
+        "projects_under_faults" => projects::under_faults(world).await,
         "entries_per_change" => log_entries::entries_per_change(world).await,
         "retried_after_failover" => retries::retried_after_failover(world).await,
         other => panic!("there is no scenario {other}"),

@@ -172,7 +172,7 @@ impl Command {
             }
             RecallAllowance { .. } | GrantAllowance { .. } => bookkeeping(Leader).since(2),
             NearQuota(near) => CommandFacts { sender: SentBy::Coordinator, ..near.command.facts() }
-                .plus_numbers(1 + 3 * near.left.len())
+                .plus_numbers(2 + 3 * near.left.len())
                 .since(2),
         }
     }

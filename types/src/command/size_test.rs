@@ -60,8 +60,11 @@ impl<'de> Deserializer<'de> for Largest<'_> {
         deserialize_newtype_struct(_: &str) => visitor.visit_newtype_struct(self),
         deserialize_tuple(count: usize) => visitor.visit_seq(SeqDeserializer::new(std::iter::repeat_n(self, count))),
         deserialize_struct(_: &str, fields: &[&str]) => self.deserialize_tuple(fields.len(), visitor),
-        // The fields of a struct variant: the visitor takes as many as it needs.
-        deserialize_map() => self.deserialize_tuple(usize::MAX, visitor),
+        deserialize_map() => match (&visitor as &dyn serde::de::Expected).to_string().as_str() {
+            "a map" => visitor.visit_map(MapDeserializer::new(std::iter::once((self, self)))),
+            // The fields of a struct variant: the visitor takes as many as it needs.
+            _ => self.deserialize_tuple(usize::MAX, visitor),
+        },
         deserialize_seq() => {
             let element = Largest { lengths: self.lengths.get(1..).unwrap_or_default(), ..self };
             element.deserialize_tuple(self.length(), visitor)
@@ -111,4 +114,16 @@ fn commit_with_appends_and_explicit_times_is_within_its_bound() {
     commit.files.iter_mut().for_each(|file| file.change = Deserialize::deserialize(largest(1)).unwrap());
     assert!(commit.files[0].content.appends());
     assert_bounded(&Envelope { command: Command::Commit(commit), ..Envelope::deserialize(largest(0)).unwrap() });
+}
+
+/// The generator gives a map only one entry.
+#[test]
+fn full_table_of_projects_is_within_its_bound_and_fits_in_an_entry() {
+    let largest = Largest { command: None, variant: 4, lengths: &[crate::limits::TENANT_NAME_BYTES_MAX] };
+    let row = crate::project::Project::deserialize(largest).unwrap();
+    let mut table = crate::Projects::deserialize(largest).unwrap();
+    table.rows.extend((0..crate::limits::PROJECTS_MAX as u64).map(|n| (crate::ProjectId(u64::MAX - n), row.clone())));
+    let command = Command::SetProjects(Box::new(table));
+    assert!(command.facts().encoded_bytes_max <= crate::limits::ENTRY_BYTES_MAX);
+    assert_bounded(&Envelope { op: Deserialize::deserialize(largest).unwrap(), acked: 0, command });
 }
