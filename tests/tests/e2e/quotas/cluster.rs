@@ -67,8 +67,9 @@ fn mounts_fill_a_quota_exactly_over_four_shards_while_a_leader_dies() {
 
 #[test]
 fn killed_mv_into_another_quota_moves_nothing() {
-    /// A delegation ends three seconds after its mount's last poll, which is at most a second old.
-    const DELEGATION_LEFT_MIN: Duration = Duration::from_millis(1800);
+    /// The count waits at least two seconds for the delegation, and a request that is under way
+    /// waits less than one for the count.
+    const KILL_TIME_MAX: Duration = Duration::from_secs(1);
     let pando = up(&[]);
     let target = limit(pando.path("target"), "--inodes 100");
     fs::create_dir_all(pando.path("tree/below")).unwrap();
@@ -86,9 +87,9 @@ fn killed_mv_into_another_quota_moves_nothing() {
     wait_for("the move", DEADLINE, || (is_moving() || mv.try_wait().unwrap().is_some()).then_some(()));
     mv.kill().unwrap();
     mv.wait().unwrap();
+    let was_in_time = stopped.elapsed() < KILL_TIME_MAX;
     // A change of the directory waits until the mount has ended the abandoned rename.
     fs::create_dir(target.join("after")).unwrap();
-    let was_in_time = stopped.elapsed() < DELEGATION_LEFT_MIN;
     sys::signal(holder.id(), libc::SIGCONT).unwrap();
     sys::signal(holder.id(), libc::SIGTERM).unwrap();
     wait_exit(&mut holder, "the other mount", DEADLINE);
