@@ -98,9 +98,9 @@ impl Client {
         Ok(self.namespace.projects_of(directory).await?.into_iter().find(|report| report.id == id))
     }
 
-    /// Whether reads of a file have lately been under a byte limit. Asks no server.
-    pub fn has_read_limit(&self, inode: InodeId) -> bool {
-        self.shared.files.has_read_limit(inode)
+    /// Whether a read of this many bytes of a file may have to wait for a byte limit.
+    pub async fn has_read_limit(&self, inode: InodeId, bytes: usize) -> bool {
+        self.shared.files.has_read_limit(inode, bytes).await
     }
 
     /// The same client, whose changes of names fail with EINTR and without effect if a server holds

@@ -15,6 +15,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
+use pando_metrics::Wait;
+use pando_types::limits::CHECKSUM_BLOCK_BYTES;
 use pando_types::request::Direction;
 use pando_types::{ErrorKind, InodeId, ProjectId, SegmentId};
 use parking_lot::Mutex;
@@ -179,16 +181,26 @@ impl Files {
     }
 
     /// See [`crate::Client::has_read_limit`].
-    pub(crate) fn has_read_limit(&self, inode: InodeId) -> bool {
-        self.last_account(inode).is_some_and(|account| account.reads.share().is_some())
+    pub(crate) async fn has_read_limit(&self, inode: InodeId, bytes: usize) -> bool {
+        self.limited_account(inode, bytes).await.is_some()
+    }
+
+    /// The account of a file whose reads have a limit. A small read may be served from the inode or
+    /// a cache and holds little, so it goes by old knowledge.
+    async fn limited_account(&self, inode: InodeId, bytes: usize) -> Option<Arc<ProjectAccount>> {
+        if bytes <= CHECKSUM_BLOCK_BYTES {
+            return self.last_account(inode).filter(|account| account.reads.share().is_some());
+        }
+        let account = self.account(inode).await?;
+        account.reads.is_limited(&*self.metadata).await.then_some(account)
     }
 
     /// Waits until a read of a limited file may take memory, which it holds while it waits for the
     /// limit. The rest of the memory stays free for other reads.
     pub(super) async fn admit_read(&self, inode: InodeId, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let account = self.last_account(inode).filter(|account| account.reads.share().is_some())?;
+        let account = self.limited_account(inode, bytes).await?;
         let permits = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX).min(account.read_memory_kb);
-        account.read_memory.clone().acquire_many_owned(permits).await.ok()
+        Wait::ByteLimit.during(account.read_memory.clone().acquire_many_owned(permits)).await.ok()
     }
 
     /// How far a limited file may be prefetched: no further than its share covers in half a second.

@@ -39,7 +39,7 @@ impl KernelRequest {
             return self.client.read(HandleId(handle), offset, length).await;
         }
         // After an error in a read-ahead, the kernel asks in the foreground for the page it needs.
-        let is_limited = length > page_bytes && self.client.has_read_limit(inode);
+        let is_limited = length > page_bytes && self.client.has_read_limit(inode, length).await;
         let _permit =
             is_limited.then(|| self.fs.limited_read_aheads.try_acquire()).transpose().map_err(|_| Errno::ESTALE)?;
         // The loop repeats at most twice, because raising the file's size waits for the pages of

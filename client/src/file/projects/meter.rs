@@ -152,13 +152,7 @@ impl Meter {
 
     /// Asks for bytes and waits until they may be used. Returns whether there was a wait.
     async fn refill(&self, metadata: &dyn Metadata, wanted: u64) -> bool {
-        let (begun, is_known) = (Instant::now(), self.state.lock().valid_until.is_some());
-        let request = metadata.take_bandwidth(self.request(wanted));
-        let answer = if is_known { timeout(ANSWER_TIME_MAX, request).await.ok() } else { Some(request.await) };
-        let (grant, valid_time) = match answer.and_then(Result::ok) {
-            Some(grant) => (grant, VALID_TIME),
-            None => (own_grant(self.share(), begun.elapsed()), VALID_TIME_UNANSWERED),
-        };
+        let (grant, valid_time) = self.ask(metadata, wanted).await;
         if grant.after_us > 0 {
             sleep(Duration::from_micros(grant.after_us)).await;
         }
@@ -168,6 +162,30 @@ impl Meter {
         (state.share, state.credit) = (grant.share, kept.saturating_add(grant.bytes));
         (state.valid_until, state.last_grant) = (Some(now + valid_time), Some((grant.bytes, now)));
         grant.after_us > 0 || valid_time != VALID_TIME
+    }
+
+    /// Whether there is a limit. Asks unless a limit, or a recent answer, is known.
+    pub(crate) async fn is_limited(&self, metadata: &dyn Metadata) -> bool {
+        let is_known = |state: &MeterState| state.share.is_some() || state.is_valid();
+        if !is_known(&self.state.lock()) {
+            let (grant, valid_time) = Box::pin(self.ask(metadata, 0)).await;
+            let mut state = self.state.lock();
+            if !is_known(&state) {
+                (state.share, state.valid_until) = (grant.share, Some(Instant::now() + valid_time));
+            }
+        }
+        self.share().is_some()
+    }
+
+    /// Returns a grant, and how long its share is valid.
+    async fn ask(&self, metadata: &dyn Metadata, wanted: u64) -> (BandwidthGrant, Duration) {
+        let (begun, is_known) = (Instant::now(), self.state.lock().valid_until.is_some());
+        let request = metadata.take_bandwidth(self.request(wanted));
+        let answer = if is_known { timeout(ANSWER_TIME_MAX, request).await.ok() } else { Some(request.await) };
+        match answer.and_then(Result::ok) {
+            Some(grant) => (grant, VALID_TIME),
+            None => (own_grant(self.share(), begun.elapsed()), VALID_TIME_UNANSWERED),
+        }
     }
 
     /// Tells shard 0 the transfers since the last request. A report that is lost is not repeated.
