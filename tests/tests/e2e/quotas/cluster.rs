@@ -1,13 +1,37 @@
 //! Quotas with several mounts, shards and servers.
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Instant;
 
+use pando_client::{InodeId, Meta, RetryPolicy};
 use pando_tests::cluster::{Cluster, number};
 use pando_tests::pando::{start_ready, wait_exit};
 
 use super::*;
+
+const SHARDS: usize = 4;
+
+/// Creates `team`, and in it directories that are named by their shards.
+fn create_a_directory_in_each_shard(cluster: &Cluster, team: &Path) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let meta = runtime.block_on(Meta::connect(&cluster.addresses(), RetryPolicy::default())).unwrap();
+    fs::create_dir(team).unwrap();
+    // Only top-level directories are spread over the shards, by their names.
+    for name in 0..200 {
+        let directory = team.with_file_name(format!("spread-{name}"));
+        fs::create_dir(&directory).unwrap();
+        let target = team.join(meta.shard(InodeId(fs::metadata(&directory).unwrap().ino())).to_string());
+        if !target.exists() {
+            fs::rename(directory, target).unwrap();
+        }
+        if fs::read_dir(team).unwrap().count() == SHARDS {
+            return;
+        }
+    }
+    panic!("a shard gets no directories");
+}
 
 /// Writes files until one is refused. Returns the bytes and inodes that it has added.
 fn fill(directory: &Path, bytes: usize, progress: &AtomicUsize) -> (usize, usize) {
@@ -45,9 +69,13 @@ fn mounts_fill_a_quota_exactly_over_four_shards_while_a_leader_dies() {
         cluster.wait_healthy();
     }
     let mounts: Vec<PathBuf> = (0..mounts).map(|_| cluster.mount().join("team")).collect();
+    create_a_directory_in_each_shard(&cluster, &mounts[0]);
     let team = limit(mounts[0].clone(), &format!("--bytes {bytes} --inodes {inodes}"));
-    let directories: Vec<PathBuf> =
-        (0..3 * mounts.len()).map(|at| mounts[at % mounts.len()].join(at.to_string())).collect();
+    // Each writer has a new directory, which is delegated to its mount.
+    let own = |(at, mount): (usize, &PathBuf)| {
+        [at % SHARDS, (at + 1) % SHARDS].map(|shard| mount.join(format!("{shard}/{at}")))
+    };
+    let directories: Vec<PathBuf> = mounts.iter().enumerate().flat_map(own).collect();
     directories.iter().for_each(|directory| fs::create_dir(directory).unwrap());
 
     let (progress, leader) = (AtomicUsize::new(0), cluster.leader());
@@ -58,7 +86,7 @@ fn mounts_fill_a_quota_exactly_over_four_shards_while_a_leader_dies() {
         cluster.kill(leader);
         writers.into_iter().map(|writer| writer.join().unwrap()).collect()
     });
-    let added = sums.iter().fold((0, 1 + directories.len()), |all, sum| (all.0 + sum.0, all.1 + sum.1));
+    let added = sums.iter().fold((0, 1 + SHARDS + directories.len()), |all, sum| (all.0 + sum.0, all.1 + sum.1));
     assert_eq!(added, (bytes, inodes), "{sums:?}");
     assert_usage(&team, bytes, inodes);
     let checked = json("quota check", &team);
