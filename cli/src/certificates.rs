@@ -47,10 +47,10 @@ fn ca_params() -> CertificateParams {
     params
 }
 
-/// Creates a certificate in `directory`. Returns its expiry time in RFC 3339 format.
-pub fn sign(ca_directory: &Path, directory: &Path, role: Role, valid: Duration) -> anyhow::Result<String> {
+/// Creates a certificate for a DNS name in `directory`. Returns its expiry time in RFC 3339 format.
+pub fn sign(ca_directory: &Path, directory: &Path, role: Role, name: &str, valid: Duration) -> anyhow::Result<String> {
     let (ca, ca_key) = open_ca(ca_directory)?;
-    let mut params = CertificateParams::new([role.name().to_owned()])?;
+    let mut params = CertificateParams::new([name.to_owned()])?;
     params.distinguished_name.push(DnType::CommonName, role.name());
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -145,7 +145,8 @@ mod tests {
     fn certificates_have_their_role_and_are_never_overwritten() {
         let dir = tempfile::tempdir().expect("a directory");
         let ca = dir.path().join("ca");
-        let sign_as = |name: &str, role| sign(&ca, &dir.path().join(name), role, Duration::from_secs(60));
+        let sign_as =
+            |name: &str, role| sign(&ca, &dir.path().join(name), role, Role::name(role), Duration::from_secs(60));
         let refused = sign_as("early", Role::Node).expect_err("no CA").to_string();
         assert!(refused.contains("there is no CA in") && !dir.path().join("early").exists(), "{refused}");
         create_ca(&ca).expect("a CA");
@@ -176,7 +177,8 @@ mod tests {
             let certificate = params.self_signed(&key).unwrap().pem();
             write_new(&ca, &[(ca.join(CA_KEY), 0o600, key.serialize_pem()), (ca.join(CA_CERT), 0o644, certificate)])?;
             let out = ca.join("out");
-            sign(&ca, &out, Role::Node, Duration::from_secs(DAY_SECONDS)).map(|_| TlsFiles::in_folder(&out))
+            sign(&ca, &out, Role::Node, Role::Node.name(), Duration::from_secs(DAY_SECONDS))
+                .map(|_| TlsFiles::in_folder(&out))
         };
         let files = signed_by_ca_of(3600).unwrap();
         let end = |file| CertificateInfo::of_chain(file).unwrap().valid_until;

@@ -8,6 +8,7 @@ pub mod drain;
 pub mod lost_staging;
 pub mod project_target;
 pub mod store_move;
+pub mod tenants;
 
 use std::fmt;
 use std::path::{Path, PathBuf};

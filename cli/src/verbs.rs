@@ -22,9 +22,11 @@ pub mod quota;
 pub mod remount;
 #[cfg(feature = "server")]
 pub mod server;
+pub mod session;
 pub mod shard;
 pub mod snapshot;
 pub mod status;
+pub mod tenant;
 pub mod top;
 pub mod trash;
 #[cfg(feature = "mount")]

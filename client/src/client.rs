@@ -21,6 +21,7 @@ use pando_metaclient::{Meta, Moment, Pool, RecallRegistration, Renamed};
 use pando_segments::{Environment, Store};
 use pando_types::caller::User;
 use pando_types::command::{AttrChange, Create, NewNode, Rename, RenameMode, XattrMode};
+use pando_types::project::TenantName;
 use pando_types::request::{DirectoryPage, ReadDir, Totals};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
 use parking_lot::Mutex;
@@ -87,11 +88,21 @@ struct SharedClient {
 impl Client {
     /// Connects to a cluster and to its object store. `meta_addr` is as for [`Meta::connect`].
     pub fn connect(meta_addr: &str, config: ClientConfig) -> BoxFuture<'_, Result<Client, FsError>> {
+        Client::connect_as(meta_addr, config, None)
+    }
+
+    /// Like [`Client::connect`], confined to a tenant's tree. A tenant's certificate has the same
+    /// effect, and wins. [`Meta::root`] is the top of the tree.
+    pub fn connect_as(
+        meta_addr: &str,
+        config: ClientConfig,
+        tenant: Option<TenantName>,
+    ) -> BoxFuture<'_, Result<Client, FsError>> {
         Box::pin(async move {
             let pool = config.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.tls.clone());
-            let meta = Meta::connect_by(pool, meta_addr, config.retry).await?;
+            let meta = Meta::connect_by(pool.with_tenant(tenant), meta_addr, config.retry).await?;
             // A user who may not use the cluster is refused before any local folder is touched.
-            meta.getattr(InodeId::ROOT).await?;
+            meta.getattr(meta.root()).await?;
             if let Some(file) = &config.session_file {
                 meta.use_session_file(file).await;
             }
@@ -462,7 +473,9 @@ impl Client {
         }
         let attr = self.namespace.lookup(parent, name).await?;
         match attr.kind {
-            FileKind::Directory => self.shared.files.commit_all(self.namespace.hints().may_be_below(attr.inode)).await,
+            FileKind::Directory => {
+                self.shared.files.commit_all(self.namespace.hints().may_be_below(attr.inode, self.meta().root())).await
+            }
             _ => self.shared.files.commit_inode(attr.inode).await,
         }
     }

@@ -31,10 +31,13 @@ pub use memory::pressure::Level;
 pub use meta::clone::{CloneProgress, Others};
 pub use meta::diff::{Change, Detail, Difference};
 pub use meta::{Meta, Renamed, Unlinked};
-pub use pando_metaclient::{CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
+pub use pando_metaclient::{
+    CertificateHolder, CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning,
+};
 pub use pando_metaclient::{Moment, RetryPolicy, SnapshotAncestor, meta, report};
 pub use pando_types::ErrorKind;
 pub use pando_types::command::AttrChange;
+pub use pando_types::command::{Create, NewNode};
 pub use pando_types::comparison::Comparison;
 pub use pando_types::input;
 pub use pando_types::limits;
@@ -42,6 +45,8 @@ pub use pando_types::pando_attributes;
 pub use pando_types::project;
 pub use pando_types::request::{NodeChange, NodeStatus, Replica, Status};
 pub use pando_types::shard_map::Shard;
+pub use pando_types::withdrawn::CertificateId;
+pub use pando_types::{Errno, SessionId, project::TenantName, request::SessionReport};
 pub use pando_types::{
     FeatureLevel, FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Release, Schedule, ShardId, Timestamp,
 };

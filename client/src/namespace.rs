@@ -542,7 +542,7 @@ impl Metadata for Namespace {
     }
 
     fn path(&self, inode: InodeId) -> String {
-        self.hints().path(inode)
+        self.hints().path(inode, self.meta.root())
     }
 
     fn expedite(&self, inode: InodeId) -> Option<Box<dyn Send>> {

@@ -48,11 +48,12 @@ pub struct PathClient {
 }
 
 impl PathClient {
-    /// Acts as `user`. Both absolute and relative paths start at the directory `root`.
+    /// Acts as `user`. Both absolute and relative paths start at the directory `root`. For a
+    /// tenant's client, [`InodeId::ROOT`] stands for the tenant's root.
     pub fn new(client: &Client, root: InodeId, user: User) -> PathClient {
         PathClient {
             client: client.as_user(user.clone()),
-            root,
+            root: if root == InodeId::ROOT { client.meta().root() } else { root },
             user,
             umask: DEFAULT_UMASK,
             protections: *HOST_PROTECTIONS,

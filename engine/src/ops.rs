@@ -4,6 +4,7 @@
 //! Invariants: a refusal comes before the first staged change. Execution depends only on the
 //! command and the transaction.
 
+use pando_types::caller::TenantId;
 use pando_types::intent::Want;
 use pando_types::project::Shortage;
 use pando_types::{Command, Envelope, Errno, FileKind, Fragments, InodeId, OpId, ProjectId, Reply, SessionId, ShardId};
@@ -138,7 +139,8 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
     let session = op.session;
     txn.client = session;
     let result = match command {
-        Command::OpenSession => session::open(txn, 0),
+        Command::OpenSession => session::open(txn, TenantId::DEFAULT, 0),
+        Command::OpenTenantSession { tenant, place } => session::open(txn, *tenant, *place),
         Command::ReopenSession { place } => session::reopen(txn, *place),
         Command::CloseSession { session } => session::close(txn, *session),
         Command::Create(create) | Command::CreateNear(create) => create::create(txn, create),

@@ -16,8 +16,8 @@ mod xattr;
 
 pub use admin::{
     dead_segments, decided, free_orphans, generation, live_segments, named_snapshots, removed_shards, schedules,
-    segments_in_use, sessions, shard_map, shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals,
-    upper_half_slots, usage,
+    segments_in_use, session_times, sessions, shard_map, shards, slots, snapshot_owners, snapshot_usage, snapshots,
+    staged, totals, upper_half_slots, usage,
 };
 pub use changes::changed_directories;
 pub use content::{content, readlink};
@@ -25,7 +25,7 @@ pub use directory::{dentry, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
 pub use history::unneeded_history;
 pub use inode::{
-    covering_directory, fragment_map, getattr, getattr_and_map, is_delegated_to, is_leasable,
+    covering_directory, delegation, fragment_map, getattr, getattr_and_map, is_delegated_to, is_leasable,
     is_unfragmented_directory, refuse_delegated,
 };
 pub use projects::{parent_id, project, projects, recount, reservations, retags, tallies};

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use pando_rpc::Pool;
-use pando_types::request::{Answer, Ask, ReadShardMap, ReadTotals, Request, RequestMessage, Response};
-use pando_types::{ErrorKind, FeatureLevel, FsError, SessionId, SlotId};
+use pando_types::request::{Answer, Ask, ReadRoot, ReadShardMap, ReadTotals, Request, RequestMessage, Response};
+use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, InodeId, SessionId, SlotId};
 use parking_lot::Mutex;
 
 use crate::cluster_choice;
@@ -27,10 +27,14 @@ use crate::snapshot_inodes::SnapshotInodes;
 pub(crate) const ROOT_SLOT: SlotId = SlotId(0);
 /// Connecting fails sooner than a later call, so that a wrong address is reported quickly.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+/// The pause between two questions whether a new tenant is ready.
+const COUNTING_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) struct ClusterConnection {
     pub(crate) router: Router,
     pub(crate) policy: RetryPolicy,
+    /// The directory that this client sees as `/`.
+    pub(crate) root: InodeId,
     pub(crate) sessions: CurrentSession,
     pub(crate) session_file: Mutex<Option<SessionFile>>,
     /// The number of moves of the object store when this client first asked for its location.
@@ -46,9 +50,10 @@ pub(crate) struct ClusterConnection {
 impl ClusterConnection {
     /// Fetches the shard map from the comma-separated `addresses`.
     pub(crate) async fn open(pool: Pool, addresses: &str, policy: RetryPolicy) -> Result<ClusterConnection, FsError> {
-        let connection = ClusterConnection {
+        let mut connection = ClusterConnection {
             router: Router::new(addresses.split(','), pool),
             policy,
+            root: InodeId::ROOT,
             sessions: CurrentSession::default(),
             session_file: Mutex::default(),
             store_moves: OnceLock::new(),
@@ -62,7 +67,22 @@ impl ClusterConnection {
         let deadline = Instant::now() + policy.deadline.min(CONNECT_TIME_MAX);
         let map = connection.call(ROOT_SLOT, ReadShardMap, deadline).await?;
         connection.router.adopt(cluster_choice::ask_seeds(&connection.router, map).await?);
+        if connection.router.pool().tenant().is_some() {
+            connection.root = connection.tenant_root(deadline).await?;
+        }
         Ok(connection)
+    }
+
+    /// Asks for the root of this client's tenant, and waits while a new tenant's tree is counted.
+    async fn tenant_root(&self, deadline: Instant) -> Result<InodeId, FsError> {
+        loop {
+            match self.call(ROOT_SLOT, ReadRoot, Instant::now() + self.policy.deadline.min(CONNECT_TIME_MAX)).await {
+                Err(error) if error.errno != Errno::EAGAIN => return Err(error),
+                Err(error) if Instant::now() >= deadline => return Err(FsError::unavailable(error.detail)),
+                Err(_) => tokio::time::sleep(COUNTING_PAUSE).await,
+                Ok(root) => return Ok(root),
+            }
+        }
     }
 
     /// The deadline of a call that starts now.

@@ -6,6 +6,7 @@
 //! was acknowledged before. Every call ends within the policy's deadline, unless a server holds it
 //! back.
 
+mod access;
 mod admin;
 mod bandwidth;
 pub mod clone;

@@ -51,6 +51,9 @@ impl RecallLoop {
         Box::pin(async move {
             let (mut confirmed, mut has_leases) = (BootInstant::now(), true);
             while let Some(connection) = connection.upgrade() {
+                if connection.router.shut_out.get().is_some() {
+                    self.session.end();
+                }
                 if self.session.has_ended() {
                     return self.drop_leases(&connection);
                 }

@@ -15,7 +15,8 @@ use futures::future::BoxFuture;
 use pando_metrics::{CLIENT, Wait, note_op_id, request_kind};
 use pando_rpc::RpcError;
 use pando_types::request::{RequestMessage, Response};
-use pando_types::{ErrorKind, FsError, Reply, SlotId};
+use pando_types::withdrawn::Withdrawn;
+use pando_types::{ErrorKind, FsError, MapEpoch, Reply, SlotId};
 
 use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
@@ -92,6 +93,9 @@ pub(crate) fn call<'a>(
         note_op_id(&message.request);
         let (mut attempts, mut first_sent) = (Attempts::default(), None);
         loop {
+            if let Some(error) = router.shut_out.get() {
+                return Err(CallFailure::Error(error.clone()));
+            }
             let address = router.address(slot);
             message.cluster = router.cluster();
             message.epoch = router.epoch();
@@ -171,6 +175,7 @@ impl Attempts {
             Ok(response) => return NextStep::Return(Ok(response)),
             Err(error) => error,
         };
+        note_shut_out(router, &error);
         match error.kind {
             ErrorKind::OtherCluster if self.note_foreign_server(router, address) => {
                 router.mark_unreachable(slot, address, &error.detail);
@@ -251,6 +256,15 @@ impl Attempts {
 fn jittered(full: Duration) -> Duration {
     let random = RandomState::new().build_hasher().finish() % 512;
     full * (512 + random as u32) / 1024
+}
+
+/// Makes all further calls fail if the error says that an administrator has shut this client out.
+/// A new session would hide the loss of its locks and unstored changes.
+fn note_shut_out(router: &Router, error: &FsError) {
+    let is_connected = router.epoch() != MapEpoch(0);
+    if Withdrawn::has_caused(error) && router.shut_out.set(error.clone()).is_ok() && is_connected {
+        tracing::error!("all further calls of this client fail, because {}", error.detail);
+    }
 }
 
 #[cfg(test)]

@@ -4,13 +4,14 @@
 //! and never causes a wrong answer.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use dashmap::DashSet;
 use pando_rpc::Pool;
 use pando_types::epoch::{Generation, MapEpoch};
 use pando_types::shard_map::{ClusterTag, ShardMap};
-use pando_types::{NodeId, ShardId, SlotId};
+use pando_types::{FsError, NodeId, ShardId, SlotId};
 use parking_lot::RwLock;
 
 /// The routing state of a client.
@@ -24,6 +25,8 @@ pub(crate) struct Router {
     generation: AtomicU64,
     /// The servers whose last attempt failed, so that each outage of a server is logged once.
     unreachable: DashSet<String>,
+    /// Set once a server has said that this client is evicted or its certificate is revoked.
+    pub(crate) shut_out: OnceLock<FsError>,
 }
 
 #[derive(Default)]
@@ -52,6 +55,7 @@ impl Router {
             table: RwLock::default(),
             generation: AtomicU64::new(Generation::FIRST.0),
             unreachable: DashSet::new(),
+            shut_out: OnceLock::new(),
         }
     }
 

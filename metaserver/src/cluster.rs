@@ -11,10 +11,12 @@ use pando_types::{FsError, NodeId};
 use tokio::sync::{Mutex, Notify, RwLock, watch};
 
 use clock::Clock;
+use known_tenants::KnownTenants;
 use level::NodeLevel;
 use store::NodeStore;
 
 pub(crate) mod clock;
+pub(crate) mod known_tenants;
 pub(crate) mod level;
 pub(crate) mod store;
 
@@ -40,6 +42,7 @@ pub(crate) struct Cluster {
     pub schedulers_need_ticks: Arc<Notify>,
     /// Held while a snapshot is created, so that only one is created at a time.
     pub snapshot_lock: Mutex<()>,
+    pub tenants: KnownTenants,
     map: watch::Sender<Option<Arc<ShardMap>>>,
 }
 
@@ -57,6 +60,7 @@ impl Cluster {
             map_outdated: Notify::new(),
             schedulers_need_ticks: Arc::default(),
             snapshot_lock: Mutex::default(),
+            tenants: KnownTenants::default(),
             map: watch::Sender::new(None),
         }
     }

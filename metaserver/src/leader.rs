@@ -7,6 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pando_engine::{Kv, read::project};
+use pando_types::InodeId;
+use pando_types::caller::TenantId;
+
 use crate::replica::Replica;
 use crate::tasks::Tasks;
 use clients::Clients;
@@ -63,6 +67,12 @@ impl Leader {
     /// Whether the replica believes that it leads. Only a read fence or a log entry confirms it.
     pub fn is_active(&self) -> bool {
         self.replica.group.is_leader()
+    }
+
+    /// The tenant of an inode of this shard. A missing inode has none.
+    fn tenant_of(&self, inode: InodeId) -> TenantId {
+        let project = project(&self.replica.kv.view(), inode).unwrap_or_default();
+        self.replica.summary().projects.tenant_id_of(project)
     }
 
     /// Spawns the tasks that expire sessions and unblock leases.

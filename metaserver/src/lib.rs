@@ -3,6 +3,7 @@
 //! Each module uses only those listed after it:
 //! - `server`: settings, the data directory, start and shutdown.
 //! - `service`: passes each request to the module that handles it.
+//! - `tenants`: confines tenants to their trees; evicts sessions and revokes certificates.
 //! - `upgrade`, `store_move`: raising the feature level; changing to another object store.
 //! - `projects`: the table of projects, quotas over all shards, and moves between projects.
 //! - `status`: reports on the cluster, and compares replicas.
@@ -40,6 +41,7 @@ mod service;
 mod status;
 mod store_move;
 mod tasks;
+mod tenants;
 mod upgrade;
 
 pub use cluster::clock::Clock;

@@ -6,14 +6,14 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 
-use futures::TryFutureExt;
+use futures::{FutureExt, TryFutureExt};
 use pando_engine::ReadError;
 use pando_engine::kv::any::AnyView;
 use pando_rpc::Handler;
 use pando_types::caller::Caller;
 use pando_types::request::{Answer, Ask, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::ClusterTag;
-use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, ShardId};
+use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, SessionId, ShardId};
 use parking_lot::RwLock;
 
 use crate::collect::{Collector, Collectors};
@@ -27,6 +27,7 @@ mod monitor;
 mod peer;
 mod session;
 mod status;
+mod tenant;
 
 /// Answers the requests to one node. Clones share their state.
 #[derive(Default, Clone)]
@@ -84,14 +85,19 @@ impl Service {
             node.cluster.level.raise(message.level)?;
         }
         node.cluster.clock.observe(message.generation);
-        match message.request {
-            Request::Read(read) => file::read_inode(node, caller, epoch, read).await,
-            Request::File(request) => file::dispatch(node, caller, epoch, request).await,
+        let session = session::of_request(&message.request).unwrap_or(caller.session);
+        check_withdrawn(node, caller, session)?;
+        let result = match (caller.tenant_name(), message.request) {
+            (None, Request::Read(read)) => file::read_inode(node, caller, epoch, read).await,
+            (None, Request::File(request)) => file::dispatch(node, caller, epoch, request).await,
             // Boxed, so that rare requests do not enlarge the future of every request.
-            Request::Status(request) => Box::pin(status::dispatch(node, request)).await,
-            Request::Cluster(request) => Box::pin(cluster::dispatch(self, node, request)).await,
-            Request::Peer(request) => peer::dispatch(node, caller, request).await,
-        }
+            (None, Request::Status(request)) => Box::pin(status::dispatch(node, request)).await,
+            (None, Request::Cluster(request)) => Box::pin(cluster::dispatch(self, node, caller, request)).await,
+            (None, Request::Peer(request)) => peer::dispatch(node, caller, request).await,
+            (Some(name), request) => tenant::dispatch(node, caller, name, epoch, request).boxed().await,
+        };
+        // Checked again, so that a client does not take an eviction for the expiry of its session.
+        check_withdrawn(node, caller, session).and(result)
     }
 }
 
@@ -125,6 +131,11 @@ async fn read_shard<T>(
     read: impl FnOnce(&AnyView<'_>) -> Result<T, ReadError>,
 ) -> Result<T, FsError> {
     node.leading_replica(shard)?.read(read).await
+}
+
+/// Refuses a revoked certificate and an evicted session.
+fn check_withdrawn(node: &LocalNode, caller: &Caller, session: SessionId) -> Result<(), FsError> {
+    node.cluster.tenants.with_table(|table| table.withdrawn.check(caller.certificate(), session))
 }
 
 /// Refuses a request that is meant for another cluster, whose server had this address before.

@@ -3,17 +3,23 @@
 //! ```text
 //! hello          "PANDO\0" | version u16 BE
 //! introduction   length of the rest u8 | oldest, newest message version u8 | release 3 x u16 BE
+//!                and from a client: length u8 | tenant | length u8 | host name
 //! ```
 //! The client sends its hello, the server its hello and introduction, the client its introduction.
 //! A program of another hello version thus leaves no byte unread, and gets the other's hello.
 //! Invariant: a later release may only add bytes at the end of the introduction, which are ignored.
 
+use pando_types::caller::Peer;
+use pando_types::limits::HOST_NAME_BYTES_MAX;
+use pando_types::project::TenantName;
 use pando_types::{Format, FormatVersion, Release};
 
 pub(crate) const HELLO_BYTES: usize = 8;
 pub(crate) const VERSION: u16 = Format::Hello.only().number as u16;
 /// The hello version of release 0.1.0.
 const VERSION_OF_FIRST_RELEASE: u16 = 3;
+/// The versions and the release in an introduction.
+const VERSIONS_BYTES: usize = 8;
 const MAGIC: &[u8; 6] = b"PANDO\0";
 
 /// The hello that this program sends.
@@ -87,6 +93,39 @@ impl Introduction {
     }
 }
 
+/// This process as a peer that states `tenant`.
+pub(crate) fn own_peer(tenant: Option<TenantName>) -> Peer {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    Peer { host: short_host_name(host.trim()), tenant, ..Peer::default() }
+}
+
+fn short_host_name(host: &str) -> String {
+    host[..host.floor_char_boundary(HOST_NAME_BYTES_MAX)].to_owned()
+}
+
+/// The introduction of this program as a client, with its length.
+pub(crate) fn client_introduction(peer: &Peer) -> Vec<u8> {
+    let mut bytes = Introduction::OWN.encode();
+    for text in [peer.tenant.as_ref().map_or("", TenantName::as_str), &peer.host] {
+        bytes.push(text.len() as u8);
+        bytes.extend_from_slice(text.as_bytes());
+    }
+    bytes[0] = (bytes.len() - 1) as u8;
+    bytes
+}
+
+/// The tenant and the host in a client's introduction. `None` if they are malformed.
+pub(crate) fn read_peer(introduction: &[u8]) -> Option<Peer> {
+    let mut rest = introduction.get(VERSIONS_BYTES..)?;
+    let mut text = || {
+        let length = rest.split_off_first().copied().unwrap_or(0);
+        str::from_utf8(rest.split_off(..usize::from(length))?).ok()
+    };
+    let (tenant, host) = (text()?, text()?);
+    let tenant = if tenant.is_empty() { None } else { Some(tenant.parse().ok()?) };
+    Some(Peer { host: short_host_name(host), tenant, ..Peer::default() })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,5 +155,17 @@ mod tests {
         assert_eq!(common(0, oldest).unwrap().number, oldest);
         assert!(common(newest + 1, u8::MAX).unwrap_err().ends_with("upgrade Pando here"));
         assert!(common(0, oldest - 1).unwrap_err().ends_with("upgrade Pando there"));
+    }
+
+    #[test]
+    fn client_states_its_tenant_and_a_malformed_one_is_not_ignored() {
+        let peer = Peer { host: "h".into(), tenant: "red".parse().ok(), ..Peer::default() };
+        let bytes = client_introduction(&peer);
+        assert_eq!(bytes[1 + VERSIONS_BYTES..], *b"\x03red\x01h");
+        assert_eq!(read_peer(&[&bytes[1..], b"later"].concat()), Some(peer));
+        assert_eq!(read_peer(&[0; VERSIONS_BYTES]), Some(Peer::default()));
+        for rest in [&b"\x03re"[..], b"\x03Red"] {
+            assert_eq!(read_peer(&[&[0; VERSIONS_BYTES], rest].concat()), None);
+        }
     }
 }

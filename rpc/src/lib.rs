@@ -23,5 +23,6 @@ pub use handler::Handler;
 pub use local::Local;
 pub use pool::Pool;
 pub use server::{Access, RpcServer};
+pub use tls::holder::CertificateHolder;
 pub use tls::validity::{CertificateInfo, expiry_warning};
 pub use tls::{Role, Tls, TlsError, TlsFiles};

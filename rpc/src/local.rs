@@ -10,7 +10,7 @@ use std::{fmt, io};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use pando_types::Release;
-use pando_types::caller::TenantId;
+use pando_types::caller::{Caller, Peer, TenantId};
 use pando_types::request::{RequestMessage, ResponseMessage};
 use tokio_util::sync::CancellationToken;
 
@@ -27,12 +27,13 @@ pub struct Local {
 
 /// A [`Handler`] as a trait object.
 pub(crate) trait AnyHandler: Send + Sync {
-    fn handle_boxed(self: Arc<Self>, request: RequestMessage) -> BoxFuture<'static, ResponseMessage>;
+    fn handle_boxed(self: Arc<Self>, peer: Arc<Peer>, request: RequestMessage) -> BoxFuture<'static, ResponseMessage>;
 }
 
 impl<H: Handler> AnyHandler for H {
-    fn handle_boxed(self: Arc<Self>, request: RequestMessage) -> BoxFuture<'static, ResponseMessage> {
-        Box::pin(async move { self.handle(request.caller(TenantId::DEFAULT, Release::CURRENT), request).await })
+    fn handle_boxed(self: Arc<Self>, peer: Arc<Peer>, request: RequestMessage) -> BoxFuture<'static, ResponseMessage> {
+        let caller = Caller { peer: Some(peer), ..request.caller(TenantId::DEFAULT, Release::CURRENT) };
+        Box::pin(async move { self.handle(caller, request).await })
     }
 }
 
@@ -47,12 +48,12 @@ impl Local {
     }
 
     /// Carries the request out on the caller's own task.
-    pub(crate) async fn call(&self, request: RequestMessage) -> Result<ResponseMessage, RpcError> {
+    pub(crate) async fn call(&self, peer: Arc<Peer>, request: RequestMessage) -> Result<ResponseMessage, RpcError> {
         let Some(handler) = self.handler.upgrade().filter(|_| !self.stop.is_cancelled()) else {
             let source = io::Error::from(io::ErrorKind::ConnectionRefused);
             return Err(RpcError::Connect { address: self.address.to_string(), source });
         };
-        let answer = AssertUnwindSafe(handler.handle_boxed(request)).catch_unwind().await;
+        let answer = AssertUnwindSafe(handler.handle_boxed(peer, request)).catch_unwind().await;
         Ok(answer.unwrap_or_else(|_| failed("the server failed while it carried out the request")))
     }
 }

@@ -7,15 +7,18 @@
 use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use dashmap::DashMap;
+use pando_types::caller::Peer;
 use pando_types::limits::{CONNECTIONS_MAX, REQUESTS_PER_CONNECTION_MAX};
+use pando_types::project::TenantName;
 use pando_types::request::{RequestMessage, ResponseMessage};
-use pando_types::{Format, FormatVersion, codec};
+use pando_types::withdrawn::CertificateId;
+use pando_types::{Errno, Format, FormatVersion, codec};
 use server_users::ServerUsers;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -54,6 +57,8 @@ pub struct Pool {
     local: Option<Local>,
     tls: Option<Tls>,
     server_users: ServerUsers,
+    /// The host and the tenant that each connection states.
+    peer: OnceLock<Arc<Peer>>,
 }
 
 impl Pool {
@@ -77,6 +82,26 @@ impl Pool {
         Pool { tls, ..self }
     }
 
+    /// The same pool, whose connections ask to be confined to a tenant. The tenant in a certificate
+    /// wins over this one.
+    pub fn with_tenant(self, tenant: Option<TenantName>) -> Pool {
+        Pool { peer: OnceLock::from(Arc::new(hello::own_peer(tenant))), ..self }
+    }
+
+    /// The tenant that servers confine this pool to.
+    pub fn tenant(&self) -> Option<TenantName> {
+        self.tls().and_then(|tls| tls.holder()?.tenant).or_else(|| self.peer().tenant.clone())
+    }
+
+    fn peer(&self) -> &Arc<Peer> {
+        self.peer.get_or_init(|| Arc::new(hello::own_peer(None)))
+    }
+
+    /// The id of the certificate that a new connection would show.
+    fn certificate(&self) -> Option<CertificateId> {
+        Some(self.tls()?.holder()?.id)
+    }
+
     /// The certificates that the pool connects with.
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
@@ -98,7 +123,10 @@ impl Pool {
         let deadline = Deadline::after(timeout);
         let timed_out = || RpcError::TimedOut { address: address.to_string(), waited_ms: deadline.waited_ms() };
         if let Some(local) = self.local.as_ref().filter(|local| local.is_at(address)) {
-            return deadline.run(local.call(request.clone())).await.unwrap_or_else(|| Err(timed_out()));
+            return deadline
+                .run(local.call(self.peer().clone(), request.clone()))
+                .await
+                .unwrap_or_else(|| Err(timed_out()));
         }
         let fault = self.faults.as_ref().map_or(Fault::None, |f| f.draw());
         let work = async {
@@ -108,11 +136,22 @@ impl Pool {
                 Fault::None | Fault::LoseAnswer | Fault::Cut => {}
             }
             let connection = self.connection(address).await?;
-            connection.call(&codec::encode(connection.version, request), fault).await
+            let frame = connection.call(&codec::encode(connection.version, request), fault).await?;
+            self.decode(&connection, &frame)
         };
-        let frame = deadline.run(work).await.unwrap_or_else(|| Err(timed_out()))?;
-        codec::decode(Format::Message, &frame)
-            .map_err(|source| RpcError::Damaged { address: address.to_string(), source })
+        deadline.run(work).await.unwrap_or_else(|| Err(timed_out()))
+    }
+
+    /// Decodes an answer. Closes a connection whose certificate is revoked and was renewed.
+    fn decode(&self, connection: &Connection, frame: &[u8]) -> Result<ResponseMessage, RpcError> {
+        let answer: ResponseMessage = codec::decode(Format::Message, frame)
+            .map_err(|source| RpcError::Damaged { address: connection.shared.address.clone(), source })?;
+        let is_revoked = answer.result.as_ref().is_err_and(|error| error.errno == Errno::EKEYREVOKED);
+        if is_revoked && connection.certificate != self.certificate() {
+            connection.shared.close();
+            return Err(connection.shared.disconnected());
+        }
+        Ok(answer)
     }
 
     /// The connection to `address`. Opens a new one if there is none or it has closed.
@@ -131,7 +170,7 @@ impl Pool {
         if let Some(connection) = slot.as_ref().filter(|c| !c.shared.is_closed()) {
             return Ok(connection.clone());
         }
-        let connection = Arc::new(Connection::open(address, self.tls.as_ref(), &self.server_users).await?);
+        let connection = Arc::new(Connection::open(address, self).await?);
         *slot = Some(connection.clone());
         Ok(connection)
     }
@@ -142,6 +181,8 @@ struct Connection {
     shared: Arc<SharedConnection>,
     /// The version of all messages on the connection.
     version: &'static FormatVersion,
+    /// The certificate that this side has shown.
+    certificate: Option<CertificateId>,
     tasks: [AbortHandle; 2],
 }
 
@@ -179,7 +220,8 @@ struct ConnectionState {
 }
 
 impl Connection {
-    async fn open(address: &str, tls: Option<&Tls>, users: &ServerUsers) -> Result<Connection, RpcError> {
+    async fn open(address: &str, pool: &Pool) -> Result<Connection, RpcError> {
+        let (tls, certificate) = (pool.tls(), pool.certificate());
         let failed = |error| cannot_connect(address, error);
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
@@ -194,9 +236,9 @@ impl Connection {
                 (Box::new(read), Box::new(write))
             }
         };
-        let version = exchange_hellos(address, &mut read, &mut write).await?;
+        let version = exchange_hellos(address, pool.peer(), &mut read, &mut write).await?;
         if tls.is_none() {
-            users.check(address, local, server)?;
+            pool.server_users.check(address, local, server)?;
         }
         let shared = Arc::new(SharedConnection {
             address: address.to_string(),
@@ -207,7 +249,7 @@ impl Connection {
         });
         let reading = tokio::spawn(shared.clone().read_all(read)).abort_handle();
         let writing = tokio::spawn(shared.clone().write_all()).abort_handle();
-        Ok(Connection { shared, version, tasks: [reading, writing] })
+        Ok(Connection { shared, version, certificate, tasks: [reading, writing] })
     }
 
     /// Sends a request's body and returns the answer's body.
@@ -230,6 +272,7 @@ impl Connection {
 /// Exchanges hellos and introductions. Returns the version of messages that both sides know.
 async fn exchange_hellos(
     address: &str,
+    peer: &Peer,
     read: &mut ReadHalf,
     write: &mut WriteHalf,
 ) -> Result<&'static FormatVersion, RpcError> {
@@ -247,7 +290,7 @@ async fn exchange_hellos(
     let mut fields = vec![0; read.read_u8().await.map_err(failed)?.into()];
     read.read_exact(&mut fields).await.map_err(failed)?;
     // Sent before the check, so that the server can log a mismatch too.
-    write.write_all(&Introduction::OWN.encode()).await.map_err(failed)?;
+    write.write_all(&hello::client_introduction(peer)).await.map_err(failed)?;
     write.flush().await.map_err(failed)?;
     let theirs = Introduction::decode(&fields).ok_or_else(|| RpcError::NotPando { address: address.into() })?;
     theirs.common_version().map_err(|why| RpcError::Version { address: address.into(), why })

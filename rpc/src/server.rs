@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
-use pando_types::caller::TenantId;
+use pando_types::caller::{Caller, Peer, TenantId};
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::request::{Request, RequestMessage, ResponseMessage};
 use pando_types::{
@@ -35,6 +35,7 @@ use crate::handler::{Handler, failed};
 use crate::hello::Introduction;
 use crate::local::{AnyHandler, Local};
 use crate::server::handshake::{Acceptor, Admitted, Identity, Stream};
+use crate::tls::holder::CertificateHolder;
 use crate::tls::{Role, Tls};
 
 mod handshake;
@@ -158,12 +159,13 @@ async fn serve<H: Handler>(
     let Some(admitted) = stop.run_until_cancelled(acceptor.admit(stream, from)).await.flatten() else {
         return Ok(());
     };
-    let Admitted { stream, identity, introduction, version } = admitted;
+    let Admitted { stream, identity, peer, introduction, version } = admitted;
     let (input, output) = (BytesMut::new(), BytesMut::new());
     Connection {
         stream,
         from,
         identity,
+        peer,
         introduction,
         version,
         acceptor,
@@ -181,6 +183,7 @@ struct Connection<H> {
     stream: Box<dyn Stream>,
     from: IpAddr,
     identity: Identity,
+    peer: Arc<Peer>,
     introduction: Introduction,
     version: &'static FormatVersion,
     acceptor: Arc<Acceptor>,
@@ -256,6 +259,7 @@ impl<H: Handler> Connection<H> {
             return self.refuse(id, why);
         }
         let (handler, caller) = (self.handler.clone(), request.caller(TenantId::DEFAULT, self.introduction.release));
+        let caller = Caller { peer: Some(self.peer.clone()), ..caller };
         let mut work = Box::pin(
             AssertUnwindSafe(async move { handler.handle(caller, request).await })
                 .catch_unwind()
@@ -276,7 +280,8 @@ impl<H: Handler> Connection<H> {
         match self.identity {
             Identity::Role(own) if own >= needed => Ok(()),
             Identity::Role(own) => {
-                let (needed, own) = (needed.name(), own.name());
+                let tenant = self.peer.tenant.as_ref().map(CertificateHolder::name_of_tenant);
+                let (needed, own) = (needed.name(), tenant.as_deref().unwrap_or(own.name()));
                 Err(format!("this needs a certificate for {needed} (`pando cert`), and the one shown is for {own}"))
             }
             Identity::Guest { .. } if matches!(request.request, Request::Status(_)) => {

@@ -7,6 +7,7 @@
 //! Invariants: only TLS 1.3 is used. No session is resumed, so every connection is checked. No
 //! error or log line contains a part of a key.
 
+pub(crate) mod holder;
 pub(crate) mod validity;
 
 use std::fs::File;
@@ -21,15 +22,17 @@ use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::net::TcpStream;
-use tokio_rustls::rustls::client::{Resumption, verify_server_name};
+use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tracing::{info, warn};
+
+use self::holder::CertificateHolder;
 
 /// The rights of a certificate's holder. Each role includes the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,9 +60,7 @@ impl Role {
 
     /// The highest role that a certificate names.
     fn of(certificate: &CertificateDer<'_>) -> Role {
-        let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return Role::Nobody };
-        let names = |role: &Role| verify_server_name(&certificate, &server_name(*role)).is_ok();
-        [Role::Node, Role::Admin, Role::Client].into_iter().find(names).unwrap_or(Role::Nobody)
+        CertificateHolder::of(certificate).map_or(Role::Nobody, |holder| holder.role)
     }
 }
 
@@ -139,7 +140,7 @@ struct Loaded {
 struct RustlsConfig {
     connect: TlsConnector,
     accept: TlsAcceptor,
-    role: Role,
+    holder: Option<CertificateHolder>,
     valid_until: Option<SystemTime>,
 }
 
@@ -152,7 +153,12 @@ impl Tls {
 
     /// The role that this side's own certificate names.
     pub fn role(&self) -> Role {
-        self.config().role
+        self.holder().map_or(Role::Nobody, |holder| holder.role)
+    }
+
+    /// The holder of the certificate that the next handshake would show.
+    pub fn holder(&self) -> Option<CertificateHolder> {
+        self.config().holder
     }
 
     /// The client side of a handshake. It accepts only a node of the same CA.
@@ -161,12 +167,15 @@ impl Tls {
     }
 
     /// The server side of a handshake. It accepts any certificate of the same CA, and returns its
-    /// role.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<(server::TlsStream<TcpStream>, Role)> {
+    /// holder.
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(server::TlsStream<TcpStream>, Option<CertificateHolder>)> {
         let stream = self.config().accept.accept(stream).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let role = certificate.map_or(Role::Nobody, Role::of);
-        Ok((stream, role))
+        let holder = certificate.and_then(CertificateHolder::of);
+        Ok((stream, holder))
     }
 
     fn config(&self) -> RustlsConfig {
@@ -193,7 +202,7 @@ fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
         roots.add(certificate).map_err(|e| unusable(&files.ca, e.to_string()))?;
     }
     let (roots, chain, key) = (Arc::new(roots), certificates(&files.cert)?, private_key(&files.key)?);
-    let role = chain.first().map_or(Role::Nobody, Role::of);
+    let holder = chain.first().and_then(CertificateHolder::of);
     let valid_until = validity::of_chain(&chain).map(|info| info.valid_until);
     let provider = Arc::new(ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
@@ -212,7 +221,7 @@ fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
     let mut connect = connect.with_client_auth_cert(chain, key).map_err(not_ours)?;
     connect.resumption = Resumption::disabled();
     connect.enable_sni = false;
-    Ok(RustlsConfig { connect: Arc::new(connect).into(), accept: Arc::new(accept).into(), role, valid_until })
+    Ok(RustlsConfig { connect: Arc::new(connect).into(), accept: Arc::new(accept).into(), holder, valid_until })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -246,14 +246,20 @@ impl Cluster {
 
     /// Starts a mount that knows the addresses of all nodes, and returns its mount point.
     pub fn mount(&mut self) -> PathBuf {
+        self.try_mount(self.tls.then_some("client"), &[]).unwrap_or_else(|problem| panic!("mount: {problem}"))
+    }
+
+    /// Like [`Cluster::mount`], with the certificates of a folder and further flags. If the mount
+    /// exits before it is ready, the error contains its output.
+    pub fn try_mount(&mut self, certificates: Option<&str>, flags: &[&str]) -> Result<PathBuf, String> {
         let at = self.mounts.len();
         let dir = self.root.join(format!("mnt-{at}"));
-        let mut command = self.command(self.tls.then_some("client"));
-        command.arg("mount").arg(self.addresses()).arg(&dir);
+        let mut command = self.command(certificates);
+        command.arg("mount").arg(self.addresses()).arg(&dir).args(flags);
         let log = |stream: &str| self.root.join(format!("mount-{at}.{stream}"));
-        let child = start_ready(command, &log("out"), &log("err")).unwrap_or_else(|problem| panic!("mount: {problem}"));
+        let child = start_ready(command, &log("out"), &log("err"))?;
         self.mounts.push((dir.clone(), child));
-        dir
+        Ok(dir)
     }
 
     /// Stops all mounts cleanly.

@@ -10,11 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::SessionId;
 use crate::level::Release;
+use crate::project::TenantName;
+use crate::withdrawn::CertificateId;
 
 /// The sender of a request, as a server sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
+    /// Set by the service, once it has found the tenant that `peer` names.
     pub tenant: TenantId,
+    /// `None` for a leader's own work, and in the simulation.
+    pub peer: Option<Arc<Peer>>,
     /// `None` for the client's own work, such as a commit of several users' files.
     pub user: Option<User>,
     /// [`SessionId::LEADER`] if the sender has no session.
@@ -29,17 +34,48 @@ impl Caller {
 
     /// A client of the default tenant that acts for no particular user.
     pub const fn of_session(session: SessionId) -> Caller {
-        Caller { tenant: TenantId::DEFAULT, user: None, session, release: Release::CURRENT }
+        Caller { tenant: TenantId::DEFAULT, peer: None, user: None, session, release: Release::CURRENT }
+    }
+
+    /// The name of the tenant that the sender is confined to.
+    pub fn tenant_name(&self) -> Option<&TenantName> {
+        self.peer.as_ref()?.tenant.as_ref()
+    }
+
+    /// See [`Peer::certificate`].
+    pub fn certificate(&self) -> Option<CertificateId> {
+        self.peer.as_ref()?.certificate
     }
 }
 
-/// The team that a connection belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// The other end of a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Peer {
+    /// The name of its machine, as it states it.
+    pub host: String,
+    /// Its IP address. `None` in the server's own process.
+    pub address: Option<String>,
+    /// The tenant in its certificate, or else the one that it states.
+    pub tenant: Option<TenantName>,
+    /// `None` without TLS, and for a node, whose certificate cannot be revoked.
+    pub certificate: Option<CertificateId>,
+}
+
+/// The number of a tenant. It is never reused, and is the upper half of the tenant's session ids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct TenantId(pub u32);
 
 impl TenantId {
-    /// The tenant that owns the whole tree. Every connection belongs to it.
+    /// Stands for the clients that are not confined, and see the whole tree.
     pub const DEFAULT: TenantId = TenantId(0);
+    /// The first tenant. Other session ids have a shard id in this place, which is lower.
+    pub const FIRST: TenantId = TenantId(1 << 16);
+
+    /// The tenant that has opened a session. This holds in every shard, and after its end.
+    pub fn of(session: SessionId) -> TenantId {
+        let upper = (session.0 >> 32) as u32;
+        if upper >= TenantId::FIRST.0 { TenantId(upper) } else { TenantId::DEFAULT }
+    }
 }
 
 /// A user with groups. Cloning does not allocate.

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use self::delegation::Delivery;
 use crate::Errno;
 use crate::attr::Timestamp;
+use crate::caller::TenantId;
 use crate::codec::{self, Since};
 use crate::comparison::Comparison;
 use crate::epoch::Generation;
@@ -309,6 +310,13 @@ pub enum Command {
     /// Repeats a command after [`Reply::Short`] or [`Reply::NeedsMove`], so that a refusal is
     /// stored. Reply: that of the inner command.
     NearQuota(Box<NearQuota>),
+    /// Like `ReopenSession`, for a tenant's client. Reply: [`Reply::Session`].
+    OpenTenantSession {
+        /// Becomes the upper half of the session's id.
+        tenant: TenantId,
+        /// Identifies the mount across restarts, among the tenant's. 0 ends no session.
+        place: u64,
+    },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

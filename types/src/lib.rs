@@ -30,6 +30,7 @@ pub mod request;
 pub mod shard_map;
 pub mod snapshot;
 pub mod status;
+pub mod withdrawn;
 
 pub use attr::{Attr, FileKind, Timestamp};
 pub use command::{Command, Envelope, LogEntry, Reply, delegation};

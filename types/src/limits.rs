@@ -104,6 +104,16 @@ pub const SESSION_WINDOW_OPS: u64 = 1024;
 /// Most open sessions of a shard: clients are mounts, and each may keep a dedup record of
 /// [`SESSION_WINDOW_OPS`] replies.
 pub const SESSIONS_MAX: usize = 16 << 10;
+/// Most open sessions of one tenant in a shard, so that it cannot keep the others from mounting.
+pub const SESSIONS_PER_TENANT_MAX: usize = SESSIONS_MAX / 4;
+/// Most revoked certificates. They are part of the table of projects, at 26 bytes each.
+pub const REVOKED_CERTIFICATES_MAX: usize = 4096;
+/// Evicted sessions that are remembered. The client of an older one only sees its session expire.
+pub const EVICTED_SESSIONS_MAX: usize = 256;
+/// Longest host name that a client states, in bytes (HOST_NAME_MAX of Linux).
+pub const HOST_NAME_BYTES_MAX: usize = 64;
+/// Unfinished comparisons of snapshots whose position a node remembers, for each tenant.
+pub const CHANGE_CURSORS_PER_TENANT_MAX: usize = 64;
 /// Most sessions that have staged segments at the same time.
 pub const STAGED_SESSIONS_MAX: usize = 4096;
 /// Longest description of a staging folder, in bytes.

@@ -22,6 +22,7 @@ pub use self::attribute::{ProjectAttribute, ProjectPage};
 pub use self::escrow::{QuotaLeft, Recount, Round, Shortage, Tally};
 pub use self::policy::{Limit, QosPolicy, Quota, SoftExcess, TenantName};
 pub use self::table::Projects;
+use crate::caller::TenantId;
 use crate::{Generation, InodeId};
 
 /// Identifies a project by the inode id of its root directory.
@@ -58,6 +59,8 @@ pub struct Project {
     pub moving: Option<ProjectMove>,
     /// The tenant whose root this is.
     pub tenant: Option<TenantName>,
+    /// The number of that tenant. [`Projects::edit`] sets it.
+    pub tenant_id: TenantId,
     pub quota: Quota,
     pub qos: QosPolicy,
     /// The generation in which the project was made. Older snapshots do not name it.

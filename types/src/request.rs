@@ -36,6 +36,7 @@ macro_rules! request_group {
     };
 }
 
+mod access;
 mod bandwidth;
 mod cluster;
 mod file;
@@ -45,6 +46,7 @@ mod read;
 mod response;
 mod status;
 
+pub use access::*;
 pub use bandwidth::*;
 pub use cluster::*;
 pub use file::*;
@@ -135,7 +137,7 @@ impl RequestMessage {
 
     /// The sender of this message, which has arrived on a connection of `tenant` and `release`.
     pub fn caller(&self, tenant: TenantId, release: Release) -> Caller {
-        Caller { tenant, user: self.user.clone(), session: self.session, release }
+        Caller { tenant, peer: None, user: self.user.clone(), session: self.session, release }
     }
 }
 

@@ -139,7 +139,7 @@ impl Restore<'_> {
         }
         for named in self.top.meta.snapshots_of_directories(Vec::new()).await.context(ACTION, &self.top.path)? {
             let mut ancestor = named.snapshot.directory;
-            while ancestor != InodeId::ROOT && ancestor != self.top.inode {
+            while ancestor != self.top.meta.root() && ancestor != self.top.inode {
                 if to_remove.contains(&ancestor) {
                     return Err(WorkflowError::RestoreBlocked(named.name));
                 }

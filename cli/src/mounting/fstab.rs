@@ -71,6 +71,7 @@ const FLAGS: &[&str] = &[
     "http_allow_remote",
     "slow_operation",
     "tls",
+    "tenant",
     "log",
 ];
 /// The default log. mount(8) may run before home directories are available.

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use pando_client::{Client, ClientConfig, ErrorKind};
+use pando_client::{Client, ClientConfig, ErrorKind, TenantName};
 use serde_json::json;
 
 use crate::limits::{
@@ -48,12 +48,18 @@ impl RetryFlags {
     }
 
     /// Connects to the cluster and its object store.
-    pub async fn connect(&self, address: &str, config: ClientConfig, ready: &ReadyMessage) -> anyhow::Result<Client> {
+    pub async fn connect(
+        &self,
+        address: &str,
+        config: ClientConfig,
+        tenant: Option<TenantName>,
+        ready: &ReadyMessage,
+    ) -> anyhow::Result<Client> {
         let start = Instant::now();
         let mut reported: Option<Instant> = None;
         loop {
             let attempt = Instant::now();
-            let error = match Client::connect(address, config.clone()).await {
+            let error = match Client::connect_as(address, config.clone(), tenant.clone()).await {
                 Ok(client) => return Ok(client),
                 Err(error) => error,
             };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use pando_client::{AttrChange, Client, ClientConfig, FsError, InodeId, Local, Tls};
+use pando_client::{AttrChange, Client, ClientConfig, FsError, InodeId, Local, TenantName, Tls};
 use pando_client_fuse::MountOptions;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -42,6 +42,8 @@ pub struct MountSource {
     pub local: Option<Local>,
     /// Certificates, if the cluster uses TLS.
     pub tls: Option<Tls>,
+    /// The tenant that the mount asks to be confined to.
+    pub tenant: Option<TenantName>,
     /// The file that records the session id for the next start.
     pub session_file: Option<PathBuf>,
 }
@@ -55,14 +57,14 @@ pub async fn serve(
     stop: &mut StopSignal,
     monitor: &mut Monitor,
 ) -> anyhow::Result<()> {
-    let MountSource { source, retry, address, directory, local, tls, session_file } = mount_source;
+    let MountSource { source, retry, address, directory, local, tls, tenant, session_file } = mount_source;
     let is_remote = local.is_none();
     crate::tls::announce_expiry(tls.clone());
     let config = ClientConfig { local, tls, session_file, ..flags.client_config()? };
     let mut made = point.create()?;
     let reservation = (!retry.limit().is_zero()).then(|| MountReservation::new(point.path())).transpose()?;
     let client = tokio::select! {
-        connected = retry.connect(&address, config, ready) => connected?,
+        connected = retry.connect(&address, config, tenant, ready) => connected?,
         // A server in this process answers immediately. The signal is handled after mounting.
         () = stop.wait(), if is_remote => bail!("stopped before {} was mounted", point.path().display()),
     };

@@ -35,6 +35,11 @@ pub fn date(time: SystemTime) -> String {
     }
 }
 
+/// Like [`date`], for a time of the cluster.
+pub fn timestamp(time: pando_client::Timestamp) -> String {
+    date(SystemTime::UNIX_EPOCH + std::time::Duration::from_nanos(time.0.max(0).unsigned_abs()))
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};

@@ -1,18 +1,21 @@
-//! `pando cert ca|node|admin|client|show`: creates and shows certificates.
+//! `pando cert ca|node|admin|client|show|revoke|revoked`: creates, shows and revokes certificates.
 
+mod revoke;
 mod show;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use pando_client::Role;
+use pando_client::{CertificateHolder, Role, TenantName, TlsFiles};
 use serde_json::json;
 
 use crate::certificates::{self, CA_KEY, parse_lifetime};
+use crate::cluster::ClusterArgs;
 use crate::output::{self, escape};
+use crate::runtime::block_on;
 
-/// Create and show the TLS certificates of a cluster
+/// Create, show and revoke the TLS certificates of a cluster
 #[derive(Debug, clap::Args)]
 pub struct CertArgs {
     #[command(subcommand)]
@@ -28,7 +31,17 @@ enum Verb {
     /// Create a certificate for an administrator, who may change nodes and shards
     Admin(NewCertificate),
     /// Create a certificate for mounts
-    Client(NewCertificate),
+    Client {
+        #[command(flatten)]
+        new: NewCertificate,
+        /// Confine its holder to the tree of this tenant
+        #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
+        tenant: Option<TenantName>,
+    },
+    /// Withdraw the certificate of a client or an administrator; its mounts stop working
+    Revoke(revoke::Revoke),
+    /// List the revoked certificates
+    Revoked(ClusterArgs),
     /// Show the role and the validity period of a certificate
     Show {
         /// Directory of a certificate or a CA
@@ -60,9 +73,11 @@ struct NewCertificate {
 pub fn run(args: &CertArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
         Verb::Ca(ca) => create_ca(&ca.directory, as_json),
-        Verb::Node(new) => sign(new, Role::Node, as_json),
-        Verb::Admin(new) => sign(new, Role::Admin, as_json),
-        Verb::Client(new) => sign(new, Role::Client, as_json),
+        Verb::Node(new) => sign(new, Role::Node, None, as_json),
+        Verb::Admin(new) => sign(new, Role::Admin, None, as_json),
+        Verb::Client { new, tenant } => sign(new, Role::Client, tenant.as_ref(), as_json),
+        Verb::Revoke(args) => block_on(revoke::run(args, as_json)),
+        Verb::Revoked(cluster) => block_on(revoke::list(cluster, as_json)),
         Verb::Show { directory } => show::run(directory, as_json),
     }?;
     Ok(ExitCode::SUCCESS)
@@ -77,10 +92,13 @@ fn create_ca(directory: &Path, as_json: bool) -> anyhow::Result<()> {
     output::print(as_json, &output::with_name(json!({ "valid_until": until }), "folder", directory), text)
 }
 
-fn sign(args: &NewCertificate, role: Role, as_json: bool) -> anyhow::Result<()> {
-    let until = certificates::sign(&args.ca, &args.directory, role, args.valid)?;
-    let (shown, name) = (escape::shell(&args.directory), role.name());
+fn sign(args: &NewCertificate, role: Role, tenant: Option<&TenantName>, as_json: bool) -> anyhow::Result<()> {
+    let name = tenant.map_or_else(|| role.name().to_owned(), CertificateHolder::name_of_tenant);
+    let until = certificates::sign(&args.ca, &args.directory, role, &name, args.valid)?;
+    let id = CertificateHolder::read(&TlsFiles::in_folder(&args.directory).cert)?.id.to_string();
+    let shown = escape::shell(&args.directory);
     let text = format!("created a certificate for {name} in {shown}, valid until {until}; use it with --tls {shown}");
-    let json = output::with_name(json!({ "role": name, "valid_until": until }), "folder", &args.directory);
+    let json = json!({ "role": role.name(), "tenant": tenant, "id": id, "valid_until": until });
+    let json = output::with_name(json, "folder", &args.directory);
     output::print(as_json, &json, &text)
 }

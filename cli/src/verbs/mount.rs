@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use pando_client::{TenantName, Tls};
 use serde_json::json;
 
 use crate::data_directory;
@@ -34,6 +35,9 @@ pub struct MountArgs {
     mount: MountFlags,
     #[command(flatten)]
     certificates: TlsFlag,
+    /// Show only this tenant's tree, as the whole file system; a tenant's certificate implies it
+    #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
+    tenant: Option<TenantName>,
     /// Log file for --daemon [default: ~/.local/share/pando/mount.log]
     #[arg(long, value_name = "FILE", env = "PANDO_LOG_FILE")]
     log: Option<PathBuf>,
@@ -50,6 +54,20 @@ fn with_ports(meta: &str) -> Result<String, String> {
     match addresses.split(',').find(|address| !has_port(address)) {
         Some(address) => Err(format!("\"{address}\" is not HOST:PORT; `pando status` shows where a server listens")),
         None => Ok(meta.to_owned()),
+    }
+}
+
+impl MountArgs {
+    /// The tenant of the flag. A certificate of another tenant would win, so it is refused.
+    fn tenant(&self, tls: Option<&Tls>) -> anyhow::Result<Option<TenantName>> {
+        match (&self.tenant, tls.and_then(|tls| tls.holder()?.tenant)) {
+            (Some(stated), Some(proven)) if *stated != proven => {
+                anyhow::bail!(
+                    "the certificate is for tenant {proven}, not {stated}; use another, or leave --tenant out"
+                )
+            }
+            _ => Ok(self.tenant.clone()),
+        }
     }
 }
 
@@ -77,6 +95,7 @@ pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         address: address.into(),
         directory: directory.into(),
         local: None,
+        tenant: args.tenant(tls.as_ref())?,
         tls,
         session_file,
     };

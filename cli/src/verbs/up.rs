@@ -81,6 +81,7 @@ async fn start_and_serve(
             source,
             retry,
             address,
+            tenant: None,
             directory: String::new(),
             local: Some(server.local()),
             tls,

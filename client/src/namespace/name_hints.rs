@@ -101,7 +101,7 @@ impl NameHints {
 
     /// Returns a test of whether an inode may be below a directory. The test is false only if all
     /// known paths of the inode reach the root without passing that directory.
-    pub(crate) fn may_be_below(&self, directory: InodeId) -> impl Fn(InodeId) -> bool {
+    pub(crate) fn may_be_below(&self, directory: InodeId, root: InodeId) -> impl Fn(InodeId) -> bool {
         // An inode can have several parents: hard links, or the old parent of a directory that
         // another client has moved.
         move |inode| {
@@ -112,7 +112,7 @@ impl NameHints {
                 }
                 let before = next.len();
                 next.extend(self.lock().iter().flat_map(|table| table.parents(at)));
-                if at == directory || next.len() == before && at != InodeId::ROOT {
+                if at == directory || next.len() == before && at != root {
                     return true;
                 }
             }
@@ -122,10 +122,10 @@ impl NameHints {
 
     /// The last known path of an inode, possibly partial. Scans all hints, so use it only for
     /// errors.
-    pub(crate) fn path(&self, inode: InodeId) -> String {
+    pub(crate) fn path(&self, inode: InodeId, root: InodeId) -> String {
         let (mut path, mut at) = (String::new(), inode);
         for _ in 0..DEPTH_MAX {
-            if at == InodeId::ROOT {
+            if at == root {
                 return path;
             }
             let tables = self.lock();
@@ -151,12 +151,12 @@ mod tests {
         {
             names.record(parent, name, &attr(inode));
         }
-        let below = || [one, two].map(|directory| names.may_be_below(directory)(file));
+        let below = || [one, two].map(|directory| names.may_be_below(directory, InodeId::ROOT)(file));
         assert_eq!(below(), [true, false]);
         names.rename((one, &a), (two, &a));
         assert_eq!(below(), [true, true]);
         names.forget(one, &b);
-        assert_eq!((below(), names.path(file)), ([false, true], "/b/a".into()));
+        assert_eq!((below(), names.path(file, InodeId::ROOT)), ([false, true], "/b/a".into()));
         for other in 100..100 + 2 * NAMES_MAX as u64 {
             names.record(InodeId(other), &a, &attr(InodeId(99)));
         }

@@ -60,6 +60,11 @@ impl Delegation {
         true
     }
 
+    /// Whether an id is reserved and not used yet.
+    pub fn has_reserved(&self, inode: InodeId) -> bool {
+        self.runs.iter().any(|(next, end)| (*next..*end).contains(&inode.0))
+    }
+
     /// Uses an id and drops all lower ids. Returns false if the id is not reserved.
     pub fn take(&mut self, inode: InodeId) -> bool {
         let Some(at) = self.runs.iter().position(|(next, end)| (*next..*end).contains(&inode.0)) else { return false };

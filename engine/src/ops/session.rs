@@ -1,5 +1,6 @@
 //! Sessions: opened and closed by the leader.
 
+use pando_types::caller::TenantId;
 use pando_types::{Errno, Reply, SessionId};
 
 use super::OpError;
@@ -7,9 +8,15 @@ use crate::effect::Effect;
 use crate::kv::View;
 use crate::txn::Txn;
 
+/// Opens a session, and ends the tenant's previous one with the same mount id, unless that is 0.
 /// ENOSPC when the shard has given out all session ids.
-pub(super) fn open<V: View>(txn: &mut Txn<'_, V>, mount_id: u64) -> Result<Reply, OpError> {
-    let id = txn.open_session(mount_id).ok_or(Errno::ENOSPC)?;
+pub(super) fn open<V: View>(txn: &mut Txn<'_, V>, tenant: TenantId, mount_id: u64) -> Result<Reply, OpError> {
+    if mount_id != 0
+        && let Some(earlier) = txn.session_of_mount(tenant, mount_id)?
+    {
+        close(txn, earlier)?;
+    }
+    let id = txn.open_session(tenant, mount_id).ok_or(Errno::ENOSPC)?;
     txn.effect(Effect::SessionOpened(id));
     Ok(Reply::Session(id))
 }
@@ -19,10 +26,7 @@ pub(super) fn reopen<V: View>(txn: &mut Txn<'_, V>, mount_id: u64) -> Result<Rep
     if mount_id == 0 {
         return Err(Errno::EINVAL.into());
     }
-    if let Some(earlier) = txn.session_of_mount(mount_id)? {
-        close(txn, earlier)?;
-    }
-    open(txn, mount_id)
+    open(txn, TenantId::DEFAULT, mount_id)
 }
 
 /// Registers a session that another shard has opened.

@@ -7,7 +7,9 @@ use pando_types::intent::{Decided, IntentId};
 use pando_types::limits::{SCHEDULES_MAX, SNAPSHOTS_MAX, STAGED_SESSIONS_MAX};
 use pando_types::request::Totals;
 use pando_types::shard_map::ShardMap;
-use pando_types::{Generation, InodeId, NamedSnapshot, Schedule, SegmentId, SessionId, ShardId, SlotId, Snapshots};
+use pando_types::{
+    Generation, InodeId, NamedSnapshot, Schedule, SegmentId, SessionId, ShardId, SlotId, Snapshots, Timestamp,
+};
 
 use crate::error::{Corrupt, ReadError};
 use crate::keys::shard::{self, ShardState};
@@ -42,6 +44,14 @@ pub fn staged(view: &impl View) -> Result<Vec<(SessionId, String)>, ReadError> {
 pub fn sessions(view: &impl View, shard: ShardId) -> Result<Vec<SessionId>, ReadError> {
     let prefix = session::prefix(shard);
     collect(view, &prefix, &after(&prefix), usize::MAX, |key, _| session::parse(&key[PREFIX_BYTES..]))
+}
+
+/// The open sessions, each with the time at which it came to the shard.
+pub fn session_times(view: &impl View, shard: ShardId) -> Result<Vec<(SessionId, Timestamp)>, ReadError> {
+    let prefix = session::prefix(shard);
+    collect(view, &prefix, &after(&prefix), usize::MAX, |key, value| {
+        Ok((session::parse(&key[PREFIX_BYTES..])?, session::Session::decode(value)?.opened))
+    })
 }
 
 /// Up to `limit` orphans that have no holder or whose session has ended, in slot order.

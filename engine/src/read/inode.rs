@@ -27,6 +27,12 @@ pub fn refuse_delegated(view: &impl View, inode: InodeId, caller: &Caller) -> Re
     }
 }
 
+/// The last delegation of a directory, also if it is revoked. `None` for a missing inode too.
+pub fn delegation(view: &impl View, inode: InodeId) -> Result<Option<Delegation>, ReadError> {
+    let Some(value) = view.get(&inode::key(inode))? else { return Ok(None) };
+    Ok(inode::Inode::decode(&value)?.delegation()?)
+}
+
 /// Whether a directory is delegated to this session.
 pub fn is_delegated_to(view: &impl View, inode: InodeId, session: SessionId) -> bool {
     matches!(refuse_delegated(view, inode, &Caller::LEADER), Err(ReadError::Held { holder, .. }) if holder == session)

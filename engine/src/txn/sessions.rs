@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use pando_types::caller::TenantId;
 use pando_types::limits::SESSION_WINDOW_OPS;
 use pando_types::{Format, OpId, Reply, SessionId, codec};
 
@@ -15,7 +16,7 @@ use crate::keys::session::{self, Session};
 use crate::keys::{PREFIX_BYTES, after};
 use crate::kv::View;
 
-/// A session id has 32 bits for its number, below the shard.
+/// A session id has 32 bits for its number, below the shard or the tenant.
 const SESSIONS_MAX: u64 = 1 << 32;
 
 #[derive(Default)]
@@ -41,12 +42,13 @@ pub(crate) enum Dedup {
 
 impl<V: View> Txn<'_, V> {
     /// Opens a session; `None` when the shard has given out all ids.
-    pub fn open_session(&mut self, mount_id: u64) -> Option<SessionId> {
+    pub fn open_session(&mut self, tenant: TenantId, mount_id: u64) -> Option<SessionId> {
         if self.state.sessions + 1 >= SESSIONS_MAX {
             return None;
         }
         self.state.sessions += 1;
-        let id = SessionId((u64::from(self.shard.0) << 32) | self.state.sessions);
+        let upper = if tenant >= TenantId::FIRST { tenant.0 } else { self.shard.0 };
+        let id = SessionId((u64::from(upper) << 32) | self.state.sessions);
         let value = Some(Session { acked: 0, opened: self.now, mount_id });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
         Some(id)
@@ -63,17 +65,18 @@ impl<V: View> Txn<'_, V> {
         Ok(self.session(id)?.value.is_some())
     }
 
-    /// The open session with this mount id.
-    pub fn session_of_mount(&self, mount_id: u64) -> Result<Option<SessionId>, EngineError> {
+    /// The tenant's open session with this mount id.
+    pub fn session_of_mount(&self, tenant: TenantId, mount_id: u64) -> Result<Option<SessionId>, EngineError> {
         let (cached, prefix) = (&self.sessions.sessions, session::prefix(self.shard));
-        let found = cached.iter().find(|(_, known)| known.value.is_some_and(|session| session.mount_id == mount_id));
+        let is_wanted = |id: SessionId, mount: u64| mount == mount_id && TenantId::of(id) == tenant;
+        let found = cached.iter().find(|(id, known)| known.value.is_some_and(|open| is_wanted(**id, open.mount_id)));
         if let Some((id, _)) = found {
             return Ok(Some(*id));
         }
         let parse =
             |key: &[u8], value: &[u8]| Ok((session::parse(&key[PREFIX_BYTES..])?, Session::decode(value)?.mount_id));
         let stored = self.scan(&prefix, &after(&prefix), usize::MAX, parse)?;
-        Ok(stored.into_iter().find(|(id, mount)| *mount == mount_id && !cached.contains_key(id)).map(|(id, _)| id))
+        Ok(stored.into_iter().find(|(id, mount)| is_wanted(*id, *mount) && !cached.contains_key(id)).map(|(id, _)| id))
     }
 
     /// Whether more than one session is open.

@@ -259,6 +259,7 @@ impl Model {
             | Command::ReleaseNames { .. }
             | Command::Lock { .. }
             | Command::ReopenSession { .. }
+            | Command::OpenTenantSession { .. }
             | Command::Stage { .. }
             | Command::SetSnapshots(_)
             | Command::DropHistory { .. }

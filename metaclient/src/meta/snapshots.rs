@@ -168,8 +168,12 @@ impl Meta {
         wanted: impl Fn(&NamedSnapshot) -> bool + Send,
     ) -> Result<Vec<NamedSnapshot>, FsError> {
         let mut directories = vec![directory];
-        while let Some(last) = directories.last().copied().filter(|last| *last != InodeId::ROOT) {
-            directories.push(self.parent(last).await?.inode);
+        while let Some(last) = directories.last().copied().filter(|last| *last != self.root()) {
+            match self.parent(last).await?.inode {
+                // The directory is moving into or out of this client's tenant.
+                parent if parent == last => break,
+                parent => directories.push(parent),
+            }
         }
         let all = self.snapshots_of_directories(directories).await?;
         let mut visible: Vec<NamedSnapshot> = Vec::new();
@@ -219,10 +223,11 @@ impl Meta {
     async fn was_in(&self, directory: InodeId, snapshot: &NamedSnapshot) -> Result<bool, FsError> {
         let (top, generation, mut at) = (snapshot.snapshot.directory, snapshot.snapshot.generation, directory);
         while at != top {
-            if at == InodeId::ROOT {
+            if at == self.root() {
                 return Ok(false);
             }
             at = match self.calls.ask(at.slot(), ReadParent.in_snapshot(generation, at)).await {
+                Ok(parent) if parent.id() == at => return Ok(false),
                 Ok(parent) => parent.id(),
                 Err(error) if matches!(error.errno, Errno::ENOENT | Errno::ESTALE) => return Ok(false),
                 Err(error) => return Err(error),
@@ -253,8 +258,11 @@ impl Meta {
     async fn read_ancestors(&self, mut at: InodeId, top: InodeId) -> Result<Vec<SnapshotAncestor>, FsError> {
         let live = |number| self.decode_snapshot_inode(number).map(|(_, inode)| inode).ok_or(Errno::ESTALE);
         let mut ancestors = Vec::new();
-        while ![top, InodeId::ROOT].contains(&live(at)?) {
+        while ![top, self.root()].contains(&live(at)?) {
             let attr = self.parent(at).await?;
+            if attr.inode == at {
+                return Err(FsError::user(Errno::ENOENT));
+            }
             at = attr.inode;
             let acl = match self.getxattr(at, &XattrName::new(ACCESS_XATTR)?).await {
                 Err(error) if error.errno == Errno::ENODATA => None,

@@ -133,7 +133,12 @@ async fn take<'a, 'w>(
         return Ok(None);
     };
     let (demand, now) = (demand(), Instant::now());
-    let class = Class::of(&table, project_of(leader, &table, &demand, now), demand.urgency);
+    // A tenant pays for requests about nothing too, so that they cannot fill the queue of others.
+    let project = match (project_of(leader, &table, &demand, now), caller.tenant_name()) {
+        (ProjectId::NONE, Some(name)) => table.find_tenant(name).unwrap_or_default(),
+        (project, _) => project,
+    };
+    let class = Class::of(&table, project, demand.urgency);
     let may_wait = demand.may_wait && !recall_if_limited(leader, caller, &table, class, demand.work);
     let mut turn = scheduler.enter(&table, (class, caller.session), demand.work, may_wait, now);
     // Boxed, so that the timer does not enlarge the future of every request.

@@ -7,10 +7,12 @@
 //! Not here: closing sessions (`sessions.rs`), the content of a poll (`recalls.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
+use pando_types::caller::{Caller, Peer, TenantId};
 use pando_types::limits::{DELEGATION_TTL_MS, RECALLS_PER_ANSWER_MAX};
 use pando_types::{InodeId, Release, SessionId};
 use parking_lot::Mutex;
@@ -50,6 +52,8 @@ struct Client {
     recalled_locks: BTreeSet<InodeId>,
     /// The version of the client's program, once it has contacted this replica.
     release: Option<Release>,
+    /// The connection of its latest poll.
+    peer: Option<Arc<Peer>>,
 }
 
 impl Clients {
@@ -72,11 +76,25 @@ impl Clients {
         });
     }
 
-    /// Notes the version of a known client's program.
-    pub fn set_release(&self, session: SessionId, release: Release) {
+    /// Notes the version and the connection of a known client.
+    pub fn note_contact(&self, session: SessionId, caller: &Caller) {
         if let Some(mut client) = self.table.get_mut(&session) {
-            client.release = Some(release);
+            (client.release, client.peer) = (Some(caller.release), caller.peer.clone());
         }
+    }
+
+    /// The version and the connection of a client, once it has contacted this replica.
+    pub fn contact_of(&self, session: SessionId) -> (Option<Release>, Option<Peer>) {
+        self.table.get(&session).map_or((None, None), |client| (client.release, client.peer.as_deref().cloned()))
+    }
+
+    /// The number of a tenant's sessions. Its cost grows with the table.
+    pub fn session_count_of(&self, tenant: TenantId) -> usize {
+        self.table.iter().filter(|client| client.last_active.is_some() && TenantId::of(*client.key()) == tenant).count()
+    }
+
+    pub(super) fn has_session(&self, session: SessionId) -> bool {
+        self.table.get(&session).is_some_and(|client| client.last_active.is_some())
     }
 
     /// The number of sessions of each program version.

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use pando_engine::{Kv, read};
 use pando_metrics::Wait;
+use pando_types::caller::TenantId;
 use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX, SESSION_TTL_MS};
 use pando_types::{Command, FsError, InodeId, Reply, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -331,7 +332,9 @@ impl Leader {
         let is_leasable = || {
             let locks = &self.replica.summary().locks;
             let whole = || read::is_leasable(&self.replica.kv.view(), directory).unwrap_or(false);
-            !locks.has_names_in(directory) && !locks.is_inode_locked(directory) && whole()
+            let may_see =
+                || TenantId::of(client) == TenantId::DEFAULT || TenantId::of(client) == self.tenant_of(directory);
+            !locks.has_names_in(directory) && !locks.is_inode_locked(directory) && whole() && may_see()
         };
         self.clients.accepts_leases(client, now) && self.leases.grant(client, directory, now, is_leasable)
     }

@@ -5,9 +5,10 @@
 //! leader asks again about every orphan. Invariant: an inode is removed only after every polling
 //! client has reported it closed or has lost its session.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use pando_engine::read;
+use pando_types::caller::TenantId;
 use pando_types::{FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -116,7 +117,20 @@ impl Leader {
         self.wait_for_old_leases(SessionId::LEADER).await?;
         let sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
         let clients = self.clients.pollers(sessions, self.is_new_leader());
-        Ok(self.open_files.closed(inodes, &clients, |session, inode| self.clients.ask_if_open(session, inode)))
+        let ask = |session, inode| self.clients.ask_if_open(session, inode);
+        if clients.iter().all(|session| TenantId::of(*session) == TenantId::DEFAULT) {
+            return Ok(self.open_files.closed(inodes, &clients, ask));
+        }
+        // A tenant's client must neither hear of the orphans of others, nor be able to keep them.
+        let mut by_tenant: BTreeMap<TenantId, Vec<InodeId>> = BTreeMap::new();
+        inodes.into_iter().for_each(|inode| by_tenant.entry(self.tenant_of(inode)).or_default().push(inode));
+        let mut closed = Vec::new();
+        for (tenant, inodes) in by_tenant {
+            let mut clients = clients.clone();
+            clients.retain(|session| [TenantId::DEFAULT, tenant].contains(&TenantId::of(*session)));
+            closed.extend(self.open_files.closed(inodes, &clients, ask));
+        }
+        Ok(closed)
     }
 }
 #[cfg(test)]

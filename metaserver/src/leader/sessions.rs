@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pando_engine::keys::session;
 use pando_engine::{ReadError, View, read};
+use pando_types::caller::TenantId;
 use pando_types::limits::SESSION_TTL_MS;
 use pando_types::{Command, FsError, Reply, SessionId, ShardId};
 use tokio::time::Instant;
@@ -25,8 +26,12 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Leader {
     /// Opens a session. If `client_key` is not 0, it replaces the previous session with that key.
-    pub(crate) async fn open_session(&self, client_key: u64) -> Result<SessionId, FsError> {
-        let open = if client_key == 0 { Command::OpenSession } else { Command::ReopenSession { place: client_key } };
+    pub(crate) async fn open_session(&self, tenant: TenantId, client_key: u64) -> Result<SessionId, FsError> {
+        let open = match (tenant, client_key) {
+            (TenantId::DEFAULT, 0) => Command::OpenSession,
+            (TenantId::DEFAULT, place) => Command::ReopenSession { place },
+            (tenant, place) => Command::OpenTenantSession { tenant, place },
+        };
         match self.replica.proposer.propose_own(open).await? {
             Reply::Session(session) => {
                 self.clients.add_session(session);
@@ -66,6 +71,16 @@ impl Leader {
         Ok(closed)
     }
 
+    /// Ends the evicted sessions that are still open in this shard.
+    async fn close_evicted(&self) {
+        let projects = self.replica.summary().projects.clone();
+        for session in projects.withdrawn.sessions.iter().filter(|session| self.clients.has_session(**session)) {
+            if let Err(error) = self.close_session(*session).await {
+                warn!(shard = %self.replica.shard, %session, %error, "cannot end an evicted session yet");
+            }
+        }
+    }
+
     async fn reload_sessions(&self) -> Result<(), FsError> {
         let open_sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
         self.clients.set_sessions(&open_sessions);
@@ -99,6 +114,7 @@ pub(crate) async fn expire(leader: Arc<Leader>, ttl: Duration) {
                 }
             }
         }
+        leader.close_evicted().await;
         while let Some(session) = leader.clients.expired(Instant::now(), ttl).first().copied() {
             match leader.close_session(session).await {
                 Ok(_) => info!(shard = %leader.replica.shard, %session, "ended a silent session"),

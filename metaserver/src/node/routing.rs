@@ -40,9 +40,14 @@ impl LocalNode {
 
     /// The leader of an inode's shard. Counts the request towards that shard's load.
     pub fn route(&self, epoch: MapEpoch, inode: InodeId) -> Result<Arc<Leader>, FsError> {
+        self.leader_of(epoch, inode).inspect(|leader| leader.load.add())
+    }
+
+    /// Like [`LocalNode::route`], without counting a request.
+    pub fn leader_of(&self, epoch: MapEpoch, inode: InodeId) -> Result<Arc<Leader>, FsError> {
         let map = self.check_epoch(epoch)?;
         let shard = map.shard_of(inode.slot()).ok_or_else(|| FsError::bug("the shard map has a gap"))?;
-        self.leader(shard.id).inspect(|leader| leader.load.add())
+        self.leader(shard.id)
     }
 
     /// The leader of the shard that owns all `inodes`, or of shard 0 if there are none. Fails with

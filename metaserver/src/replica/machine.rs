@@ -69,6 +69,7 @@ impl StateMachine {
     /// reader that finds no lock sees the new state.
     pub fn publish(&self) {
         self.time.store(self.engine.time().0, Ordering::Relaxed);
+        self.cluster.tenants.adopt(self.engine.projects());
         let (slots, locks, snapshots) = (self.engine.slots(), self.engine.locks(), self.engine.snapshots());
         self.summary.send_if_modified(|published| {
             let changed = published.slots != *slots

@@ -43,7 +43,11 @@ fn ops(limit: u32) -> QosPolicy {
 fn table(version: u64, rows: &[(u64, QosPolicy)]) -> Arc<Projects> {
     let row =
         |(parent, qos): &(u64, QosPolicy)| Project { parent: ProjectId(*parent), qos: *qos, ..Project::default() };
-    Arc::new(Projects { version, rows: (1..).map(ProjectId).zip(rows.iter().map(row)).collect() })
+    Arc::new(Projects {
+        version,
+        rows: (1..).map(ProjectId).zip(rows.iter().map(row)).collect(),
+        ..Projects::default()
+    })
 }
 
 /// A shard that works on one request at a time, in the order in which they start.

@@ -9,7 +9,7 @@ const WORK: Work<'_> = Work::Other(20);
 
 fn limited_table() -> Arc<Projects> {
     let project = Project { qos: QosPolicy { ops: Some(10), ..QosPolicy::default() }, ..Project::default() };
-    Arc::new(Projects { version: 1, rows: BTreeMap::from([(OWNER, project)]) })
+    Arc::new(Projects { version: 1, rows: BTreeMap::from([(OWNER, project)]), ..Projects::default() })
 }
 
 fn enter(scheduler: &Scheduler, may_wait: bool) -> Turn<'_> {

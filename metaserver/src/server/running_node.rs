@@ -33,6 +33,7 @@ use crate::projects::{lifecycle, retag};
 use crate::service::Service;
 use crate::status::compare;
 use crate::tasks::Tasks;
+use crate::tenants;
 
 /// How long a shutdown waits for cancelled tasks to end.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -128,6 +129,7 @@ impl RunningNode {
         tasks.spawn(schedules::run(node.clone()));
         tasks.spawn(lifecycle::run(node.clone()));
         tasks.spawn(retag::run(node.clone()));
+        tasks.spawn(tenants::follow_table(node.clone()));
         tasks.spawn(map::keep_current(node.clone(), membership.seeds.clone()));
         tasks.spawn(join::announce(node.clone(), membership));
     }

@@ -2,6 +2,7 @@
 
 use std::future::ready;
 
+use pando_types::caller::Caller;
 use pando_types::request::{ClusterRequest, Collected, FsckReport, Response};
 use pando_types::{Errno, ErrorKind, FsError, ShardId};
 
@@ -12,6 +13,7 @@ use crate::placement::{membership, shards};
 use crate::projects::{settings, usage};
 use crate::qos;
 use crate::status::compare;
+use crate::tenants::withdraw;
 use crate::{store_move, upgrade};
 
 /// How long a client should wait while the same long operation runs for another client.
@@ -20,6 +22,7 @@ const BUSY_WAIT_MS: u64 = 500;
 pub(super) async fn dispatch(
     service: &Service,
     node: &LocalNode,
+    caller: &Caller,
     request: ClusterRequest,
 ) -> Result<Response, FsError> {
     match request {
@@ -35,6 +38,10 @@ pub(super) async fn dispatch(
             answer(request, |r| shards::move_replica(node, r.shard, r.from, r.to)).await
         }
         ClusterRequest::ReadActivity(request) => answer(request, |_| qos::activity::sample_cluster(node)).await,
+        ClusterRequest::ListSessions(request) => answer(request, |_| withdraw::list_sessions(node)).await,
+        ClusterRequest::EvictSession(request) => answer(request, |r| withdraw::evict(node, r.session)).await,
+        ClusterRequest::SetRevoked(request) => answer(request, |r| withdraw::set_revoked(node, caller, r)).await,
+        ClusterRequest::ListRevoked(request) => answer(request, |_| withdraw::list_revoked(node)).await,
         ClusterRequest::RaiseLevel(request) => answer(request, |_| upgrade::raise_level(node)).await,
         ClusterRequest::ChangeProject(request) => answer(request, |r| settings::change(node, r)).await,
         ClusterRequest::RecountProjects(request) => answer(request, |r| usage::recount(node, r.shard)).await,

@@ -52,6 +52,7 @@ pub(super) async fn dispatch(
         FileRequest::TakeBandwidth(request) => answer(request, |r| bandwidth::take(node, caller.session, r)).await,
         FileRequest::ReadRoom(request) => Box::pin(answer(request, |r| room::read(node, epoch, r))).await,
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
+        FileRequest::ReadRoot(request) => answer(request, |_| std::future::ready(Ok(InodeId::ROOT))).await,
         FileRequest::ReadTotals(request) => {
             answer(request, |r| read_shard(node, r.shard, move |view| read::totals(view, r.shard))).await
         }

@@ -23,6 +23,7 @@ use crate::projects::{escrow, moves, nesting, retag, unused, usage};
 use crate::qos;
 use crate::status::node_report;
 use crate::store_move;
+use crate::tenants;
 
 pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerRequest) -> Result<Response, FsError> {
     match request {
@@ -54,6 +55,9 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::FreeUnused(request) => answer(request, |r| unused::free(node, r).boxed()).await,
         PeerRequest::PrepareMove(request) => answer(request, |r| moves::prepare(node, r).boxed()).await,
         PeerRequest::FinishMove(request) => answer(request, |r| moves::finish(node, r.directory).boxed()).await,
+        PeerRequest::ReadInodeProjects(request) => answer(request, |r| tenants::inodes::read_projects(node, r)).await,
+        PeerRequest::ReadNewerProjects(request) => answer(request, |r| tenants::newer_table(node, r.version)).await,
+        PeerRequest::CountTenantSessions(request) => answer(request, |r| tenants::count_sessions(node, r.tenant)).await,
         PeerRequest::ReadClocks(request) => {
             let clock = &node.cluster.clock;
             answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await

@@ -14,8 +14,8 @@ pub(super) async fn open(node: &LocalNode, caller: &Caller, request: OpenSession
     let leader = node.leader(ShardId(0))?;
     admission::admit_session(&leader, caller)?;
     let _guard = store_move::admit_session(node, &leader.replica, request.store_moves).await?;
-    let session = leader.open_session(request.client_key).await?;
-    leader.clients.set_release(session, caller.release);
+    let session = leader.open_session(caller.tenant, request.client_key).await?;
+    leader.clients.note_contact(session, caller);
     Ok(session)
 }
 
@@ -45,13 +45,25 @@ pub(super) async fn poll_recalls(
     let mut map = node.cluster.changes();
     node.check_epoch(epoch)?;
     let leader = node.leader(shard)?;
-    leader.clients.set_release(session, caller.release);
+    leader.clients.note_contact(session, caller);
     tokio::select! {
         recalled = leader.poll_recalls(session, listener, open) => {
             Ok(Recalled { has_projects: !leader.replica.summary().projects.is_empty(), ..recalled? })
         }
         // A new shard delays changes until its clients have polled it, so tell them at once.
         _ = map.changed() => Err(redirect(node.hinted_map()?)),
+    }
+}
+
+/// The session that a request acts in, if the request itself names it.
+pub(super) fn of_request(request: &Request) -> Option<SessionId> {
+    match request {
+        Request::File(
+            FileRequest::JoinSession(JoinSession { session, .. })
+            | FileRequest::KeepAlive(KeepAlive { session, .. })
+            | FileRequest::PollRecalls(PollRecalls { session, .. }),
+        ) => Some(*session),
+        _ => request.envelope().map(|envelope| envelope.op.session),
     }
 }
 

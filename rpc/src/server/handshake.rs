@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pando_types::FormatVersion;
+use pando_types::caller::Peer;
 use pando_types::limits::{GUEST_CONNECTIONS_MAX, HANDSHAKES_MAX};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -58,6 +59,7 @@ pub(super) enum Identity {
 pub(super) struct Admitted {
     pub stream: Box<dyn Stream>,
     pub identity: Identity,
+    pub peer: Arc<Peer>,
     pub introduction: Introduction,
     /// The version of all messages on the connection.
     pub version: &'static FormatVersion,
@@ -119,16 +121,24 @@ impl Acceptor {
         let guest = self.guest(&stream)?;
         let _permit = self.handshakes.acquire().await.expect("the semaphore is never closed");
         stream.set_nodelay(true)?;
-        let (mut stream, identity): (Box<dyn Stream>, Identity) = match &self.access {
-            Access::Loopback | Access::Anybody => (Box::new(stream), guest.unwrap_or(Identity::Role(Role::Node))),
+        let address = Some(stream.peer_addr()?.ip().to_canonical().to_string());
+        let (mut stream, mut role, holder): (Box<dyn Stream>, _, _) = match &self.access {
+            Access::Loopback | Access::Anybody => (Box::new(stream), Role::Node, None),
             Access::Tls(tls) => {
-                let (stream, role) = tls.accept(stream).await?;
-                (Box::new(stream), Identity::Role(role))
+                let (stream, holder) = tls.accept(stream).await?;
+                (Box::new(stream), holder.as_ref().map_or(Role::Nobody, |holder| holder.role), holder)
             }
         };
-        let introduction = exchange_hellos(&mut stream).await?;
+        let (introduction, stated) = exchange_hellos(&mut stream).await?;
+        let certificate = holder.as_ref().map(|holder| holder.id).filter(|_| role != Role::Node);
+        let tenant = holder.and_then(|holder| holder.tenant).or(stated.tenant);
+        if tenant.is_some() {
+            role = role.min(Role::Client);
+        }
+        let peer = Arc::new(Peer { host: stated.host, address, tenant, certificate });
+        let identity = guest.unwrap_or(Identity::Role(role));
         let version = introduction.common_version().map_err(|why| Refusal::Misconfigured(format!("it {why}")))?;
-        Ok(Admitted { stream, identity, introduction, version })
+        Ok(Admitted { stream, identity, peer, introduction, version })
     }
 
     /// Logs a refusal, unless the same one was logged recently.
@@ -147,7 +157,7 @@ impl Acceptor {
     }
 }
 
-async fn exchange_hellos(stream: &mut Box<dyn Stream>) -> Result<Introduction, Refusal> {
+async fn exchange_hellos(stream: &mut Box<dyn Stream>) -> Result<(Introduction, Peer), Refusal> {
     let not_pando = || Refusal::Misconfigured("it is not a Pando client".into());
     let mut theirs = [0; hello::HELLO_BYTES];
     stream.read_exact(&mut theirs).await?;
@@ -169,7 +179,7 @@ async fn exchange_hellos(stream: &mut Box<dyn Stream>) -> Result<Introduction, R
     }
     let mut fields = vec![0; stream.read_u8().await?.into()];
     stream.read_exact(&mut fields).await?;
-    Introduction::decode(&fields).ok_or_else(not_pando)
+    Introduction::decode(&fields).zip(hello::read_peer(&fields)).ok_or_else(not_pando)
 }
 
 #[cfg(test)]

@@ -62,6 +62,8 @@ mod snapshots;
 mod squash;
 mod staging;
 mod status;
+mod tenant_requests;
+mod tenants;
 mod tls;
 mod verb_output;
 mod workflows;

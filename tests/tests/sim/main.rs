@@ -10,6 +10,8 @@
 //! PANDO_SEED=7 PANDO_SIM_TRACE=1 cargo nextest run -E 'binary(sim)' --no-capture one_run
 //! ```
 
+// The future of a request to a node is nested deeply.
+#![recursion_limit = "256"]
 #![allow(clippy::unwrap_used)]
 
 mod client;

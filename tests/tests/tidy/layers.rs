@@ -93,7 +93,7 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "server",
             "service",
-            "store_move upgrade",
+            "store_move tenants upgrade",
             "projects",
             "cross_shard qos status",
             "admission bandwidth collect placement",

@@ -154,6 +154,7 @@ impl Command {
             SetSnapshots(snapshots) => change(AnyLeader, Nothing).plus_numbers(2 * snapshots.live.len()),
 
             OpenSession | ReopenSession { .. } | JoinSession { .. } => bookkeeping(Leader),
+            OpenTenantSession { .. } => bookkeeping(Leader).since(2),
             CloseSession { session } => bookkeeping(LeaderFor(*session)),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()),
@@ -195,6 +196,7 @@ impl Command {
             | ReportStaged { .. } | CreateSnapshot { .. } | CreateUserSnapshot { .. } | DeleteSnapshot { .. }
             | SetSchedule(_) | Prepare { .. } | Decide(_) | Finish { .. } | Abort { .. } | Forget { .. }
             | Fragment { .. } | TakeNames { .. } | ReleaseNames { .. } | SetSnapshots(_) | OpenSession
+            | OpenTenantSession { .. }
             | ReopenSession { .. } | JoinSession { .. } | CloseSession { .. } | Reclaim { .. } | ForgetSegments { .. }
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }

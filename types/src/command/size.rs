@@ -107,7 +107,8 @@ pub(super) fn shard_map(map: &ShardMap) -> usize {
 }
 
 pub(super) fn projects(projects: &Projects) -> usize {
-    projects.rows.len() * (32 * NUMBER_BYTES + TENANT_NAME_BYTES_MAX)
+    let withdrawn = 3 * projects.withdrawn.certificates.len() + projects.withdrawn.sessions.len();
+    projects.rows.len() * (32 * NUMBER_BYTES + TENANT_NAME_BYTES_MAX) + withdrawn * NUMBER_BYTES
 }
 
 pub(super) fn comparison(comparison: &Comparison) -> usize {

@@ -193,8 +193,8 @@ formats! {
         1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x02\0";
     }
     Projects "table of projects" {
-        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x03\x01\x05\0\x02\x01\x06\x01\x01\x01\x61\x01\x09\
-            \x01\x08\x01\x0e\x01\0\0\0\x04\x01\x02\0\0\0\0\x01\x03";
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x03\x01\x05\0\x02\x01\x06\x01\x01\x01\x61\x80\x80\x04\
+            \x01\x09\x01\x08\x01\x0e\x01\0\0\0\x04\x01\x02\0\0\0\0\x01\x03\x01\0\x01\x07";
     }
     Account "account record" {
         1, level 2, since (0, 2, 0), ALWAYS, b"\x01\xfe\xff\xff\xff\xff\xff\xff\xff\x03\0\0\0\0\0\0\0\

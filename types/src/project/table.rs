@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Project, ProjectId, ProjectState, TenantName};
+use crate::caller::TenantId;
 use crate::limits::PROJECT_DEPTH_MAX;
+use crate::withdrawn::Withdrawn;
 
 /// All projects of the cluster, at most [`crate::limits::PROJECTS_MAX`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -15,6 +17,9 @@ pub struct Projects {
     /// A table with a higher version replaces this one.
     pub version: u64,
     pub rows: BTreeMap<ProjectId, Project>,
+    /// The number of tenants that were ever made.
+    pub tenants_made: u32,
+    pub withdrawn: Withdrawn,
 }
 
 impl Projects {
@@ -52,6 +57,12 @@ impl Projects {
         self.chain(id).find_map(|(id, project)| Some((id, project.tenant.as_ref()?)))
     }
 
+    /// The number of the tenant that an inode of this project belongs to.
+    pub fn tenant_id_of(&self, id: ProjectId) -> TenantId {
+        let root = self.chain(id).find(|(_, project)| project.tenant.is_some());
+        root.map_or(TenantId::DEFAULT, |(_, project)| project.tenant_id)
+    }
+
     /// The project of a tenant's root. Its cost grows with the table.
     pub fn find_tenant(&self, name: &TenantName) -> Option<ProjectId> {
         self.rows.iter().find(|(_, project)| project.tenant.as_ref() == Some(name)).map(|(id, _)| *id)
@@ -77,6 +88,11 @@ impl Projects {
         self.version += 1;
         let project = self.rows.entry(id).or_default();
         change(project);
+        if project.tenant.as_ref() != before.as_ref().and_then(|before| before.tenant.as_ref()) {
+            let next = TenantId(TenantId::FIRST.0.saturating_add(self.tenants_made));
+            project.tenant_id = if project.tenant.is_some() { next } else { TenantId::DEFAULT };
+            self.tenants_made = self.tenants_made.saturating_add(project.tenant.is_some().into());
+        }
         if before.is_some_and(|before| Project { qos: project.qos, ..before } == *project) {
             return;
         }

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::access::{EvictSession, ListRevoked, ListSessions, SessionReport, SetRevoked};
 use super::{ChangeProject, RecountProjects};
+use crate::Timestamp;
 use crate::comparison::Comparison;
 use crate::ids::{InodeId, NodeId, ShardId};
 use crate::level::FeatureLevel;
 use crate::project::{ClusterActivity, ProjectId, Recount};
 use crate::shard_map::ShardMap;
+use crate::withdrawn::CertificateId;
 
 request_group! {
     /// A request that needs the role of an administrator.
@@ -27,6 +30,10 @@ request_group! {
         ChangeProject => (),
         RecountProjects => BTreeMap<ProjectId, Recount>,
         ReadActivity => Box<ClusterActivity>,
+        ListSessions => Vec<SessionReport>,
+        EvictSession => (),
+        SetRevoked => (),
+        ListRevoked => Vec<(CertificateId, Timestamp)>,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::access::ReadRoot;
 use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
 use super::{ListProjects, ReadProjects};
 use crate::codec::Since;
@@ -31,6 +32,7 @@ request_group! {
         ListProjects => Vec<ProjectReport>,
         TakeBandwidth => BandwidthGrant,
         ReadRoom => QuotaRoom,
+        ReadRoot => InodeId,
     }
 }
 

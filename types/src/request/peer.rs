@@ -6,11 +6,13 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::access::{CountTenantSessions, ReadInodeProjects, ReadNewerProjects, TenantSessions};
 use super::bandwidth::ReportCommitted;
 use super::{
     AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, StartRetag,
 };
 use crate::InodeId;
+use crate::Projects;
 use crate::attr::Timestamp;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
@@ -49,6 +51,9 @@ request_group! {
         FetchOperations => Vec<OperationsGrant>,
         SampleActivity => Box<ActivitySample>,
         ReportCommitted => (),
+        ReadInodeProjects => Vec<Option<ProjectId>>,
+        ReadNewerProjects => Option<Projects>,
+        CountTenantSessions => TenantSessions,
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::access::{SessionReport, TenantSessions};
 use super::cluster::{Collected, FsckReport, StoreCheck};
 use super::file::{ChangesPage, Recalled};
 use super::peer::{Joined, NodeClocks};
@@ -26,6 +27,8 @@ use crate::report::{FullReport, NodeReport};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::{MountInfo, Replica, Status, Totals};
+use crate::withdrawn::CertificateId;
+use crate::{Projects, Timestamp};
 
 /// A type that answers requests.
 pub trait Answer: Sized + Send {
@@ -110,6 +113,11 @@ responses! {
     ProjectId(crate::ProjectId),
     Bandwidth(super::BandwidthGrant),
     Room(super::QuotaRoom),
+    Sessions(Vec<SessionReport>),
+    Revoked(Vec<(CertificateId, Timestamp)>),
+    InodeProjects(Vec<Option<ProjectId>>),
+    NewerProjects(Option<Projects>),
+    TenantSessions(TenantSessions),
 }
 
 impl Answer for () {

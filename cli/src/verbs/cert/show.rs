@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::bail;
-use pando_client::{CertificateInfo, TlsFiles, expiry_warning};
+use pando_client::{CertificateHolder, CertificateInfo, TlsFiles, expiry_warning};
 use serde_json::json;
 
 use crate::output;
@@ -25,8 +25,15 @@ pub(super) fn run(directory: &Path, as_json: bool) -> anyhow::Result<()> {
         false => expiry_warning(info.valid_until, now).map(|end| format!("it {end}; make a new one with `pando cert`")),
     };
     let [from, until] = [info.valid_from, info.valid_until].map(|at| humantime::format_rfc3339_seconds(at).to_string());
-    let json = json!({ "role": role, "valid_from": from, "valid_until": until, "problems": problem.as_slice() });
-    let mut text = output::table(&[("role", role.to_owned()), ("valid from", from), ("valid until", until)]);
+    let holder = (!is_absent(&files.cert)).then(|| CertificateHolder::read(&files.cert)).transpose()?;
+    let id = holder.as_ref().map(|holder| holder.id.to_string());
+    let tenant = holder.and_then(|holder| holder.tenant).map(|tenant| tenant.to_string());
+    let json = json!({
+        "role": role, "tenant": tenant, "id": id, "valid_from": from, "valid_until": until, "problems": problem.as_slice(),
+    });
+    let mut rows = vec![("role", role.to_owned()), ("valid from", from), ("valid until", until)];
+    rows.extend(tenant.map(|tenant| ("tenant", tenant)).into_iter().chain(id.map(|id| ("id", id))));
+    let mut text = output::table(&rows);
     if let Some(problem) = problem {
         text.push(&format!("! {problem}"));
     }

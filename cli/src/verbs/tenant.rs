@@ -1,0 +1,184 @@
+//! `pando tenant create|list|show|set|delete`: teams that each see one tree as the file system.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use pando_client::TenantName;
+use pando_client::project::{Limit, ProjectReport};
+use serde_json::{Value, json};
+
+use crate::cluster::{AdminConnection, ClusterArgs, tenants};
+use crate::output::{self, Text, escape, size};
+use crate::project_flags::{QosFlags, QuotaFlags};
+
+/// Give teams trees of their own, each of which looks like the whole file system
+#[derive(Debug, clap::Args)]
+pub struct TenantArgs {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Create a tenant on a new or an existing directory
+    Create {
+        #[command(flatten)]
+        one: OneTenant,
+        /// Its root directory, as a path in the cluster; it is made if missing [default: /NAME]
+        #[arg(long, value_name = "PATH", env = "PANDO_TENANT_ROOT")]
+        root: Option<PathBuf>,
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
+    /// List the tenants with their roots and usage
+    List(ClusterArgs),
+    /// Show the root, usage, quota and limits of a tenant
+    Show(OneTenant),
+    /// Change the quota, limits or weight of a tenant
+    Set {
+        #[command(flatten)]
+        one: OneTenant,
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
+    /// Delete an empty tenant that is not mounted, and its root directory
+    Delete {
+        #[command(flatten)]
+        one: OneTenant,
+        /// Keep the root and its files as an ordinary directory, without quota and limits
+        #[arg(long, env = "PANDO_TENANT_KEEP_ROOT")]
+        keep_root: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct OneTenant {
+    /// Name of the tenant: lower-case letters, digits and hyphens
+    #[arg(value_name = "NAME")]
+    name: TenantName,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct Settings {
+    #[command(flatten)]
+    quota: QuotaFlags,
+    #[command(flatten)]
+    qos: QosFlags,
+}
+
+pub async fn run(args: &TenantArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let cluster = match &args.verb {
+        Verb::List(cluster) => cluster,
+        Verb::Create { one, .. } | Verb::Show(one) | Verb::Set { one, .. } | Verb::Delete { one, .. } => &one.cluster,
+    };
+    let connection = AdminConnection::open(cluster).await?;
+    let result = perform(&connection, &args.verb).await;
+    connection.close().await?;
+    let (json, text) = result?;
+    output::print(as_json, &json, text)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn perform(connection: &AdminConnection, verb: &Verb) -> anyhow::Result<(Value, Text)> {
+    match verb {
+        Verb::Create { one: OneTenant { name, .. }, root, settings } => {
+            let root = root.clone().unwrap_or_else(|| Path::new("/").join(name.as_str()));
+            let apply = |quota, qos| Ok((settings.quota.apply(quota)?, settings.qos.apply(qos)?));
+            tenants::create(connection, name, &root, apply).await?;
+            let (json, mut text) = show(connection, name).await?;
+            text.push(&format!(
+                "try next: `pando cert client CA OUT --tenant {name}`, or `pando mount --tenant {name}`"
+            ));
+            Ok((json, text))
+        }
+        Verb::List(_) => list(connection).await,
+        Verb::Show(one) => show(connection, &one.name).await,
+        Verb::Set { one, settings } => {
+            let has_flag = !settings.quota.is_empty() || !settings.qos.is_empty();
+            ensure!(has_flag, "nothing to set; give a flag like --bytes 10T or --ops 5000");
+            let ProjectReport { id, project, .. } = tenants::find(connection, &one.name).await?;
+            let new = (settings.quota.apply(project.quota)?, settings.qos.apply(project.qos)?);
+            tenants::change(connection, id.directory(), (project.quota, project.qos), new).await?;
+            show(connection, &one.name).await
+        }
+        Verb::Delete { one: OneTenant { name, .. }, keep_root } => {
+            tenants::delete(connection, name, *keep_root).await?;
+            let text = format!("the tenant {name} is deleted; revoke its certificates before you use the name again");
+            Ok((json!({ "name": name, "deleted": true }), Text::from(&text)))
+        }
+    }
+}
+
+async fn list(connection: &AdminConnection) -> anyhow::Result<(Value, Text)> {
+    let mut rows = vec![["name", "state", "bytes", "inodes", "root"].map(str::to_owned)];
+    let mut values = Vec::new();
+    for report in tenants::list(connection).await? {
+        let root = connection.watch(connection.meta.path_of(report.id.directory())).await?;
+        let [bytes, inodes] = usage(&report);
+        rows.push([name(&report), state(&report).into(), bytes, inodes, escape::name(&root)]);
+        values.push(as_value(&report, &root));
+    }
+    Ok((values.into(), output::columns(&rows)))
+}
+
+async fn show(connection: &AdminConnection, tenant: &TenantName) -> anyhow::Result<(Value, Text)> {
+    let report = tenants::find(connection, tenant).await?;
+    let root = connection.watch(connection.meta.path_of(report.id.directory())).await?;
+    let (qos, [bytes, inodes]) = (report.project.qos, usage(&report));
+    let rows = [
+        ("name", Some(name(&report))),
+        ("root", Some(escape::name(&root))),
+        ("state", Some(state(&report).into())),
+        ("bytes", Some(bytes)),
+        ("inodes", Some(inodes)),
+        ("operations", qos.ops.map(|ops| format!("{ops}/s at most"))),
+        ("reserved", qos.reserve.map(|ops| format!("{ops} operations/s"))),
+        ("read", qos.read_bytes.map(|bytes| format!("{}/s at most", size::show(bytes)))),
+        ("write", qos.write_bytes.map(|bytes| format!("{}/s at most", size::show(bytes)))),
+        ("weight", qos.weight.map(|weight| weight.to_string())),
+    ];
+    let known: Vec<_> = rows.into_iter().filter_map(|(label, value)| Some((label, value?))).collect();
+    Ok((as_value(&report, &root), output::table(&known)))
+}
+
+fn name(report: &ProjectReport) -> String {
+    report.project.tenant.as_ref().map(TenantName::to_string).unwrap_or_default()
+}
+
+fn state(report: &ProjectReport) -> &'static str {
+    if report.project.state.is_counting() { "counting" } else { "ready" }
+}
+
+/// The used bytes and inodes, each with its limits: `7 of 100 (soft 80)`.
+fn usage(ProjectReport { project, used, .. }: &ProjectReport) -> [String; 2] {
+    let describe = |used: u64, limit: Limit, show: fn(u64) -> String| {
+        let hard = limit.hard.map(|hard| format!(" of {}", show(hard))).unwrap_or_default();
+        let soft = limit.soft.map(|soft| format!(" (soft {})", show(soft))).unwrap_or_default();
+        format!("{}{hard}{soft}", show(used))
+    };
+    [
+        describe(used.bytes, project.quota.bytes, size::show),
+        describe(used.inodes, project.quota.inodes, |count| count.to_string()),
+    ]
+}
+
+fn as_value(report: &ProjectReport, root: &Path) -> Value {
+    let ProjectReport { project, used, .. } = report;
+    let amount = |used: u64, limit: Limit| json!({ "used": used, "hard": limit.hard, "soft": limit.soft });
+    let value = json!({
+        "name": project.tenant,
+        "state": state(report),
+        "bytes": amount(used.bytes, project.quota.bytes),
+        "inodes": amount(used.inodes, project.quota.inodes),
+        "grace_seconds": project.quota.is_set().then_some(project.quota.grace_seconds),
+        "ops": project.qos.ops,
+        "read": project.qos.read_bytes,
+        "write": project.qos.write_bytes,
+        "weight": project.qos.weight,
+        "reserve": project.qos.reserve,
+    });
+    output::with_name(value, "root", root)
+}
