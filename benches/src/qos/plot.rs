@@ -1,4 +1,4 @@
-//! Draws distributions of latency as an SVG picture: percentiles across, a logarithmic time upwards.
+//! Draws latencies as an SVG picture: percentiles across, a logarithmic time upwards.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Who uses the metadata servers, and who waits for them: the figures of `pando top --cluster`.
 //!
-//! Invariant: a sample has at most one row per project, and [`BUSIEST_MAX`] clients and directories.
+//! Invariant: a sample has at most a row per project, and [`BUSIEST_MAX`] clients and directories.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -8,8 +8,8 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 use super::{ProjectId, Projects};
+use crate::ids::{InodeId, NodeId, SessionId};
 use crate::limits::BUSIEST_MAX;
-use crate::{InodeId, NodeId, SessionId};
 
 /// The work of one project, client or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
