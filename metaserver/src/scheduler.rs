@@ -107,6 +107,7 @@ pub(crate) struct Turn<'a> {
     client: SessionId,
     charge: Charge,
     place: TurnPlace,
+    is_change: bool,
     /// What the request adds to the figures.
     pub activity: Activity,
     /// Whether a limit on operations applies to the request.
@@ -175,7 +176,18 @@ impl Scheduler {
         if limit == Some(true) || matches!(&place, TurnPlace::Queued(_, receiver) if receiver.is_empty()) {
             self.needs_ticks.notify_one();
         }
-        Turn { scheduler: self, class, client, charge, place, activity, is_limited: limit.is_some(), is_shared }
+        let is_change = matches!(work, Work::Change(_));
+        Turn {
+            scheduler: self,
+            is_change,
+            class,
+            client,
+            charge,
+            place,
+            activity,
+            is_limited: limit.is_some(),
+            is_shared,
+        }
     }
 
     /// Waits for a turn for the shard's own work, but at most [`WAIT_MAX`]. Hold it for one step.
@@ -312,7 +324,7 @@ impl Drop for Turn<'_> {
         if let TurnPlace::None | TurnPlace::Refused = self.place {
             return;
         }
-        let mut queues = self.scheduler.queues.lock();
+        let (mut queues, now) = (self.scheduler.queues.lock(), Instant::now());
         match &mut self.place {
             TurnPlace::Queued(number, receiver) => {
                 queues.fair.cancel((self.class, self.client), *number);
@@ -320,10 +332,11 @@ impl Drop for Turn<'_> {
                     queues.fair.finish(start.number);
                 }
             }
+            TurnPlace::Running(number) if self.is_change => queues.fair.finish_change(*number, now),
             TurnPlace::Running(number) => queues.fair.finish(*number),
             TurnPlace::None | TurnPlace::Refused => {}
         }
-        queues.start_due(Instant::now());
+        queues.start_due(now);
     }
 }
 

@@ -21,7 +21,8 @@ use crate::report::Results;
 const OPERATIONS: u32 = 500;
 const BYTES: u64 = 100_000_000;
 const FILE_BYTES: usize = 4 << 20;
-const CALLERS: usize = 8;
+const CREATORS: usize = 32;
+const TRANSFERS: usize = 8;
 /// The load is spread over this many directories, and so over all shards.
 const DIRECTORIES: usize = 16;
 const KINDS: [&str; 3] = ["500 ops/s", "write 100 MB/s", "read 100 MB/s"];
@@ -31,7 +32,7 @@ fn metric(kind: &str, clients: usize, shards: usize) -> String {
 }
 
 fn accuracy_metric(kind: &str, clients: usize, shards: usize) -> String {
-    metric(kind, clients, shards) + ", accuracy"
+    format!("{kind}, {clients} x {shards}, accuracy")
 }
 
 pub fn accuracy_metrics() -> impl Iterator<Item = String> {
@@ -59,9 +60,10 @@ async fn with_shards(results: &mut Results, running: &Running, shards: usize, ti
             tree(admin, &format!("names-{clients}-{shards}"), QosPolicy { ops: Some(OPERATIONS), ..none }).await?;
         let policy = QosPolicy { read_bytes: Some(BYTES), write_bytes: Some(BYTES), ..none };
         let data = tree(admin, &format!("data-{clients}-{shards}"), policy).await?;
+        let (written, files) = writes(running, clients, data, time).await?;
+        // Not beside the writes, which make the fsync of the log slow.
         let creating = creates(running.clients[..clients].to_vec(), names, time);
-        let (created, (written, files)) = tokio::try_join!(creating, writes(running, clients, data, time))?;
-        let read = reads(running, clients, files, time).await?;
+        let (created, read) = tokio::try_join!(creating, reads(running, clients, files, time))?;
         let megabytes = |bytes: f64| (bytes / 1e6, BYTES as f64 / 1e6, "MB/s");
         let figures = [(created, OPERATIONS.into(), "ops/s"), megabytes(written), megabytes(read)];
         for (kind, (got, wanted, unit)) in KINDS.into_iter().zip(figures) {
@@ -83,20 +85,20 @@ async fn tree(meta: &Meta, name: &str, policy: QosPolicy) -> Result<Vec<InodeId>
 }
 
 /// Calls per second after a warm-up. `call` gets each number once.
-async fn warm_rate<F>(time: Duration, call: impl Fn(usize) -> F + Send + Sync + 'static) -> Result<f64>
+async fn warm_rate<F>(callers: usize, time: Duration, call: impl Fn(usize) -> F + Send + Sync + 'static) -> Result<f64>
 where
     F: Future<Output = Result<()>> + Send + 'static,
 {
     let (call, mut last) = (Arc::new(call), 0.0);
     for (time, first) in [(WARM_UP, 0), (time, 1 << 24)] {
         let call = call.clone();
-        last = rate(CALLERS, time, move |n| call(first + n as usize)).await?;
+        last = rate(callers, time, move |n| call(first + n as usize)).await?;
     }
     Ok(last)
 }
 
 async fn creates(clients: Vec<Meta>, directories: Vec<InodeId>, time: Duration) -> Result<f64> {
-    warm_rate(time, move |n| {
+    warm_rate(CREATORS, time, move |n| {
         let (meta, parent) = (clients[n % clients.len()].clone(), directories[n / 4 % DIRECTORIES]);
         async move { create(&meta, parent, &n.to_string(), NewNode::File).await.map(drop) }
     })
@@ -141,7 +143,7 @@ async fn writes(
             Ok(())
         }
     };
-    let per_second = warm_rate(time, write).await? * FILE_BYTES as f64;
+    let per_second = warm_rate(TRANSFERS, time, write).await? * FILE_BYTES as f64;
     close(clients).await?;
     let files = files.lock().expect("no holder panics").clone();
     Ok((per_second, files))
@@ -161,7 +163,7 @@ async fn reads(running: &Running, count: usize, files: Vec<InodeId>, time: Durat
             Ok(())
         }
     };
-    let per_second = warm_rate(time, read).await? * FILE_BYTES as f64;
+    let per_second = warm_rate(TRANSFERS, time, read).await? * FILE_BYTES as f64;
     close(clients).await?;
     Ok(per_second)
 }

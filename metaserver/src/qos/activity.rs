@@ -13,6 +13,7 @@ use pando_types::project::{Activity, ActivitySample, ClusterActivity, ProjectId,
 use pando_types::request::SampleActivity;
 use pando_types::{Errno, ErrorKind, FsError, NodeId, ShardId};
 
+use crate::bandwidth::{self, BandwidthFigures};
 use crate::node::LocalNode;
 use crate::scheduler::samples::OpenSample;
 
@@ -51,8 +52,11 @@ pub(crate) async fn sample_cluster(node: &LocalNode) -> Result<Box<ClusterActivi
     Ok(Box::new(activity))
 }
 
-fn traffic(_node: &LocalNode) -> BTreeMap<ProjectId, Traffic> {
-    BTreeMap::new()
+fn traffic(node: &LocalNode) -> BTreeMap<ProjectId, Traffic> {
+    let convert = |(id, BandwidthFigures { read_bytes, written_bytes, waited, held_back, .. })| {
+        (id, Traffic { read_bytes, written_bytes, waited_us: waited.as_micros() as u64, held_back })
+    };
+    bandwidth::figures(node).into_iter().map(convert).collect()
 }
 
 /// Adds the totals of this node's shards for each tenant and each directory with a QoS policy.
@@ -72,6 +76,20 @@ pub(crate) fn add_metrics(node: &LocalNode, page: &mut Page) {
     counter("server_qos_operations", "Metadata operations", |sum| sum.operations as f64);
     counter("server_qos_waited_seconds", "Time that requests waited for a turn", |sum| sum.waited_us as f64 / 1e6);
     counter("server_qos_held_back", "Requests that waited for a limit on operations", |sum| sum.held_back as f64);
+    if node.leader(ShardId(0)).is_ok() {
+        add_traffic_metrics(&table, &traffic(node), page);
+    }
+}
+
+fn add_traffic_metrics(table: &Projects, traffic: &BTreeMap<ProjectId, Traffic>, page: &mut Page) {
+    let mut counter = |name: &str, help: &str, value: fn(&Traffic) -> f64| {
+        let row = |(id, labels)| Some((labels, value(traffic.get(&id)?)));
+        page.labelled_counters(name, help, labelled(table).filter_map(row));
+    };
+    counter("server_qos_read_bytes", "Bytes that clients read from the store", |sum| sum.read_bytes as f64);
+    counter("server_qos_written_bytes", "Bytes that clients wrote to the store", |sum| sum.written_bytes as f64);
+    counter("server_qos_transfer_waited_seconds", "Time that transfers waited", |sum| sum.waited_us as f64 / 1e6);
+    counter("server_qos_transfers_held_back", "Transfers that waited for a limit", |sum| sum.held_back as f64);
 }
 
 /// The projects that have series, tenants first, each with its labels.

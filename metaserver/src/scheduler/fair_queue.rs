@@ -20,7 +20,11 @@ use super::stock::Stock;
 use super::waiters::Waiters;
 
 /// The cost that may be in flight while several classes share the shard. A newcomer waits for it.
-pub(super) const WINDOW: Duration = Duration::from_millis(1);
+const WINDOW_MIN: Duration = Duration::from_millis(1);
+/// With a slow log, the window is the time of a change divided by this, or the shard would idle.
+const LATENCY_PER_WINDOW: u32 = 4;
+/// The time of a change is a mean over about this many.
+const LATENCY_MEAN_OVER: u32 = 256;
 /// A request leaves the window after this, because it probably waits for a client or another shard.
 pub(super) const RUNNING_TIME_MAX: Duration = Duration::from_millis(25);
 /// The shard counts as shared for this long after a request of a second class.
@@ -76,7 +80,7 @@ struct Queue<T> {
     limited_upto: u64,
     /// The time up to which the reservation is used.
     reserved_until: Instant,
-    running: usize,
+    running_cost: Duration,
 }
 
 impl<T> Queue<T> {
@@ -93,7 +97,7 @@ impl<T> Queue<T> {
 struct Running {
     class: Class,
     since: Instant,
-    /// At most [`WINDOW`], so that one large request leaves room for a newcomer.
+    /// At most one window, so that one large request leaves room for a newcomer.
     cost: Duration,
 }
 
@@ -113,6 +117,8 @@ pub(super) struct FairQueue<T> {
     numbers: u64,
     running: BTreeMap<u64, Running>,
     running_cost: Duration,
+    /// The mean time from the start of a change to its end.
+    change_latency: Duration,
     /// The cost of reserved starts that the fair order has not had its part of.
     reserved_cost: Duration,
     last_arrival: Option<(Class, Instant)>,
@@ -132,6 +138,7 @@ impl<T> Default for FairQueue<T> {
             numbers: 0,
             running: BTreeMap::new(),
             running_cost: Duration::ZERO,
+            change_latency: Duration::ZERO,
             reserved_cost: Duration::ZERO,
             last_arrival: None,
             shared_until: None,
@@ -148,7 +155,8 @@ impl<T> FairQueue<T> {
         self.table = table.clone();
         self.stocks.retain(|id, stock| table.get(*id).and_then(|project| project.qos.ops) == Some(stock.limit()));
         let is_needed = |class: &Class| class.owner == ProjectId::NONE || table.get(class.owner).is_some();
-        self.queues.retain(|class, queue| is_needed(class) || !queue.waiters.is_empty() || queue.running > 0);
+        self.queues
+            .retain(|class, queue| is_needed(class) || !queue.waiters.is_empty() || !queue.running_cost.is_zero());
         for class in self.queues.keys().copied().collect::<Vec<_>>() {
             let (policy, clock) = (self.policy(class, now), self.clock);
             self.update(class, |queue| {
@@ -226,7 +234,15 @@ impl<T> FairQueue<T> {
     pub fn finish(&mut self, number: u64) {
         let Some(Running { class, cost, .. }) = self.running.remove(&number) else { return };
         self.running_cost -= cost;
-        self.queues.entry(class).and_modify(|queue| queue.running -= 1);
+        self.queues.entry(class).and_modify(|queue| queue.running_cost = queue.running_cost.saturating_sub(cost));
+    }
+
+    /// Like [`FairQueue::finish`], for a request that went through the log.
+    pub fn finish_change(&mut self, number: u64, now: Instant) {
+        let took = self.running.get(&number).map_or(RUNNING_TIME_MAX, |running| now - running.since);
+        self.change_latency =
+            (self.change_latency * (LATENCY_MEAN_OVER - 1) + took.min(RUNNING_TIME_MAX)) / LATENCY_MEAN_OVER;
+        self.finish(number);
     }
 
     /// Replaces the cost that a request was charged by the cost that it turned out to have.
@@ -284,7 +300,15 @@ impl<T> FairQueue<T> {
     fn note_arrival(&mut self, class: Class, now: Instant) {
         if !self.queues.contains_key(&class) {
             let (policy, waiters, tag) = (self.policy(class, now), Waiters::default(), VirtualTime::MIN);
-            let queue = Queue { policy, waiters, tag, last_start: 0, limited_upto: 0, reserved_until: now, running: 0 };
+            let queue = Queue {
+                policy,
+                waiters,
+                tag,
+                last_start: 0,
+                limited_upto: 0,
+                reserved_until: now,
+                running_cost: Duration::ZERO,
+            };
             self.queues.insert(class, queue);
         }
         for id in &self.queues[&class].policy.limits {
@@ -339,14 +363,20 @@ impl<T> FairQueue<T> {
     /// The queue whose reservation is due and was served longest ago.
     fn due_reservation(&self, now: Instant) -> Option<Class> {
         let due = self.reserving.iter().filter(|class| self.queues[class].reserved_until <= now);
-        due.min_by_key(|class| self.queues[class].last_start).copied().filter(|_| self.reserved_cost < WINDOW)
+        due.min_by_key(|class| self.queues[class].last_start).copied().filter(|_| self.reserved_cost < self.window())
     }
 
-    /// A reservation may overdraw the window. So may a class with nothing in flight, so that a
+    /// A reservation may overdraw the window. So may a class with little in flight, so that a
     /// quiet class hardly ever waits.
     fn has_room(&self, class: Class, is_reserved: bool, now: Instant) -> bool {
-        let may_overdraw = (is_reserved || self.queues[&class].running == 0) && class.urgency == Urgency::Foreground;
-        self.running_cost < if may_overdraw { 3 * WINDOW } else { WINDOW } || !self.is_shared(now)
+        let window = self.window();
+        let is_quiet = self.queues[&class].running_cost < window / 8;
+        let may_overdraw = (is_reserved || is_quiet) && class.urgency == Urgency::Foreground;
+        self.running_cost < if may_overdraw { 3 * window } else { window } || !self.is_shared(now)
+    }
+
+    fn window(&self) -> Duration {
+        WINDOW_MIN.max(self.change_latency / LATENCY_PER_WINDOW)
     }
 
     fn start(&mut self, class: Class, is_reserved: bool, now: Instant) -> Option<(T, Start)> {
@@ -360,9 +390,9 @@ impl<T> FairQueue<T> {
         }
         self.take_operations(class, operations);
         self.numbers += 1;
-        let number = self.numbers;
-        self.running.insert(number, Running { class, since: now, cost: cost.min(WINDOW) });
-        self.running_cost += cost.min(WINDOW);
+        let (number, in_window) = (self.numbers, cost.min(self.window()));
+        self.running.insert(number, Running { class, since: now, cost: in_window });
+        self.running_cost += in_window;
         self.update(class, |queue| {
             match queue.policy.reserve.filter(|_| is_reserved) {
                 Some(rate) => {
@@ -371,7 +401,7 @@ impl<T> FairQueue<T> {
                 }
                 None => queue.tag += queue.virtual_time(cost),
             }
-            (queue.last_start, queue.running) = (number, queue.running + 1);
+            (queue.last_start, queue.running_cost) = (number, queue.running_cost + in_window);
             let (arrival, (_, payload)) = queue.waiters.pop()?;
             Some((payload, Start { number, met_limit: arrival <= queue.limited_upto }))
         })?

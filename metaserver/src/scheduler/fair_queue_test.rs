@@ -80,7 +80,7 @@ impl Shard {
             self.started.push_back((class, cost, start.number));
         }
         let is_waiting = self.queue.queues.values().any(|queue| !queue.waiters.is_empty());
-        assert!(!is_waiting || self.queue.running_cost >= WINDOW, "a request waits although the window has room");
+        assert!(!is_waiting || self.queue.running_cost >= WINDOW_MIN, "a request waits although the window has room");
         let (class, cost, number) = self.started.pop_front()?;
         self.now += cost;
         self.queue.finish(number);
@@ -153,7 +153,7 @@ fn quiet_class_waits_for_one_window_of_a_storm() {
         while shard.step() != Some(class(2)) {
             shard.submit(class(1), 20);
         }
-        assert!(shard.now - arrived <= WINDOW + MS / 10, "{:?}", shard.now - arrived);
+        assert!(shard.now - arrived <= WINDOW_MIN + MS / 10, "{:?}", shard.now - arrived);
         for _ in 0..500 {
             shard.step();
             shard.submit(class(1), 20);
@@ -184,6 +184,20 @@ fn stalled_requests_leave_the_window() {
     (0..2).for_each(|_| shard.submit(class(1), 1000));
     assert!(shard.queue.next(shard.now).is_some() && shard.queue.next(shard.now).is_none());
     assert!(shard.queue.next(shard.now + RUNNING_TIME_MAX).is_some());
+}
+
+#[test]
+fn window_grows_with_a_slow_log() {
+    let mut shard = Shard::new(&table(1, &[(0, weight(1))]));
+    let mut batch = vec![0; 400];
+    for _ in 0..40 {
+        shard.queue.pass(class(2), charge(0), shard.now);
+        batch.iter().for_each(|_| shard.submit(class(1), 20));
+        batch = std::iter::from_fn(|| shard.queue.next(shard.now)).map(|(_, start)| start.number).collect();
+        shard.now += 16 * MS;
+        batch.iter().for_each(|number| shard.queue.finish_change(*number, shard.now));
+    }
+    assert_near(batch.len() as u64, 200);
 }
 
 #[test]
