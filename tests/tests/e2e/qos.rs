@@ -75,6 +75,13 @@ fn top_names_the_busy_directory_and_then_its_limit() {
     let is_held = |top: &Value| top["projects"][0]["slowed_by"] == "limit on operations";
     let top = top_during_load(&cluster, &busy, |top| is_held(top) && top["projects"][0]["path"] == "/bu\nsy");
     assert_eq!(top["projects"][0]["ops_limit"], 10);
+    let is_written = |top: &Value| top["projects"][0]["written_bytes"].as_u64() > Some(0);
+    std::thread::scope(|scope| {
+        let top = scope.spawn(|| top_during_load(&cluster, &busy, is_written));
+        while !top.is_finished() {
+            fs::write(busy.join("data"), vec![1; 2 << 20]).unwrap();
+        }
+    });
     assert!(text(&cluster.verb(&["top", "--cluster"])).contains(r"/bu\nsy"));
 
     let (mut stream, mut metrics) = (TcpStream::connect(port.address()).unwrap(), String::new());

@@ -23,6 +23,7 @@ mod ledger;
 mod log_entries;
 mod maintenance;
 mod net;
+mod operation_limits;
 mod private_names;
 mod projects;
 mod quotas;
@@ -118,6 +119,11 @@ fn cross_shard_change_writes_no_entry_before_it_prepares() {
 #[test]
 fn inode_ids_are_not_reused_after_an_image_is_installed() {
     run_seeds("inode_counter_after_an_image", 4);
+}
+
+#[test]
+fn limit_on_operations_is_exact_over_shards_and_through_a_failover() {
+    run_seeds("operation_limits", 3);
 }
 
 #[test]

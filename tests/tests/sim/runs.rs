@@ -128,6 +128,7 @@ async fn run_scenario(scenario: &str, world: Arc<World>) {
         "replicas_that_come_back" => scenarios::replicas_that_come_back_after_a_split(world).await,
         "create_against_rename" => scenarios::create_against_rename(world).await,
         "reads_at_a_leader_that_is_cut_off" => scenarios::reads_at_a_leader_that_is_cut_off(world).await,
+        "operation_limits" => crate::operation_limits::over_shards_and_failover(world).await,
         "transient_read_errors" => scenarios::transient_read_errors(world).await,
         "nearly_full_disks" => scenarios::nearly_full_disks(world).await,
         "full_disks_that_are_freed" => scenarios::full_disks_that_are_freed(world).await,

@@ -1,0 +1,76 @@
+//! The exact rate of a limit on operations: over shards, after a change, and through a fail-over.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use pando_types::project::{ProjectChange, QosPolicy};
+use pando_types::request::{ChangeProject, GetAttr, InodeQuery};
+use pando_types::{InodeId, ShardId};
+use tokio::time::Instant;
+
+use crate::client::Client;
+use crate::private_names::{directory, inode_of};
+use crate::scenarios::Scenario;
+use crate::world::World;
+
+const SECOND: Duration = Duration::from_secs(1);
+const LIMIT: usize = 200;
+
+pub async fn over_shards_and_failover(world: Arc<World>) {
+    let mut scenario = Scenario::new(&world, 4, 8).await;
+    let (root, _) = scenario.directory_of(ShardId(0), "limited").await;
+    set_limit(&world, root, 10 * LIMIT).await;
+    let (map, mut by_shard) = (world.map().await, BTreeMap::new());
+    for number in 0..24 {
+        let inode = inode_of(&scenario.clients[0].change(directory(root, &number.to_string())).await);
+        scenario.ledger.record_new_inode(inode);
+        by_shard.insert(map.shard_of(inode.slot()).unwrap().id, inode);
+    }
+    let spread: Vec<InodeId> = by_shard.into_values().collect();
+    assert!(spread.len() > 1, "the tree is in one shard");
+
+    let clients = &mut scenario.clients;
+    read(clients, &spread, SECOND).await;
+    set_limit(&world, root, LIMIT).await;
+    read(clients, &spread, SECOND).await;
+    assert_rate(&read(clients, &spread, 10 * SECOND).await, "all shards");
+    assert_rate(&read(clients, &spread[spread.len() - 1..], 10 * SECOND).await, "one shard");
+
+    let leader = world.leader(ShardId(0)).await;
+    world.crash(leader);
+    let answers = read(clients, &spread, 20 * SECOND).await;
+    let in_a_second = |(at, from): (usize, &Duration)| answers[at..].partition_point(|time| *time < *from + SECOND);
+    let most = answers.iter().enumerate().map(in_a_second).max().unwrap();
+    assert!(most <= LIMIT * 3 / 2, "{most} operations in one second after a fail-over");
+    assert_rate(&read(clients, &spread, 10 * SECOND).await, "after a fail-over");
+    world.start(leader, None).await;
+    scenario.end().await;
+}
+
+async fn set_limit(world: &World, directory: InodeId, ops: usize) {
+    let change = ProjectChange::Qos(QosPolicy { ops: Some(ops as u32), ..QosPolicy::default() });
+    world.ask_leader(ShardId(0), ChangeProject { directory, change }).await;
+}
+
+/// Reads the directories as fast as possible. Returns the times of the answers within `time`.
+async fn read(clients: &mut [Client], directories: &[InodeId], time: Duration) -> Vec<Duration> {
+    let begun = Instant::now();
+    let loops = clients.iter_mut().map(async |client| {
+        let mut answers = Vec::new();
+        while begun.elapsed() < time {
+            let directory = *client.random.pick(directories);
+            client.read(directory, GetAttr.of(directory)).await.unwrap();
+            answers.extend(Some(begun.elapsed()).filter(|at| *at < time));
+        }
+        answers
+    });
+    let mut answers = join_all(loops).await.concat();
+    answers.sort_unstable();
+    answers
+}
+
+fn assert_rate(answers: &[Duration], load: &str) {
+    assert!(answers.len().abs_diff(10 * LIMIT) <= LIMIT / 2, "{load}: {} operations in 10 s", answers.len());
+}
