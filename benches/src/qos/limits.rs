@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use pando_client::{Client, ClientConfig, Meta, OpenMode, RetryPolicy};
 use pando_segments::{Store, StoreConfig};
 use pando_tests::bytes::seeded;
-use pando_types::command::NewNode;
+use pando_types::command::{NewNode, Rename, RenameMode};
 use pando_types::project::{ProjectChange, QosPolicy};
-use pando_types::{InodeId, ShardId};
+use pando_types::{FileName, InodeId, ShardId};
 use tokio::runtime::Runtime;
 
 use super::{WARM_UP, accuracy, directory, set};
@@ -78,7 +78,12 @@ async fn with_shards(results: &mut Results, running: &Running, shards: usize, ti
 async fn tree(meta: &Meta, name: &str, policy: QosPolicy) -> Result<Vec<InodeId>> {
     let (root, mut directories) = (directory(meta, InodeId::ROOT, name).await?, Vec::new());
     for number in 0..DIRECTORIES {
-        directories.push(directory(meta, root, &number.to_string()).await?);
+        // Only top-level directories are spread over the shards.
+        let part = format!("{name}-{number}");
+        directories.push(directory(meta, InodeId::ROOT, &part).await?);
+        let (name, mode) = (FileName::new(part.as_bytes())?, RenameMode::Replace);
+        let (parent, new_name) = (InodeId::ROOT, name.clone());
+        meta.rename(Rename { parent, name, new_parent: root, new_name, mode, unheld: None }).await?;
     }
     set(meta, root, ProjectChange::Qos(policy)).await?;
     Ok(directories)

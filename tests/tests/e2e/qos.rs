@@ -36,7 +36,7 @@ fn limit(cluster: &Cluster, directory: &Path, ops: u32) {
 fn assert_limited(parent: &Path, name: &str, ops: u32) {
     let begun = Instant::now();
     for number in 0..4 {
-        let directory = parent.join(format!("{name}-{number}"));
+        let directory = parent.join(format!("part-{number}/{name}"));
         fs::create_dir(&directory).unwrap();
         (1..ops / 2).for_each(|file| drop(File::create(directory.join(file.to_string())).unwrap()));
     }
@@ -100,13 +100,17 @@ fn limit_binds_a_mount_in_its_own_directories_over_shards_and_a_failover() {
     assert!(output.status.success(), "{}", text(&output));
     let limited = cluster.mount().join("limited");
     fs::create_dir(&limited).unwrap();
-    File::create(limited.join("made-under-a-delegation")).unwrap().sync_all().unwrap();
+    // Only top-level directories are spread over the shards.
+    for part in (0..4).map(|number| format!("part-{number}")) {
+        fs::create_dir(limited.with_file_name(&part)).unwrap();
+        fs::rename(limited.with_file_name(&part), limited.join(&part)).unwrap();
+    }
     limit(&cluster, &limited, 30);
     assert_limited(&limited, "before", 30);
 
     cluster.kill(cluster.leader());
     // The first changes wait for the elections, which would hide a missing limit.
-    (0..8).for_each(|number| fs::create_dir(limited.join(format!("between-{number}"))).unwrap());
+    (0..4).for_each(|number| fs::create_dir(limited.join(format!("part-{number}/between"))).unwrap());
     assert_limited(&limited, "after", 30);
     let top = top_during_load(&cluster, &limited, |top| top["projects"][0]["held_back"].as_u64() > Some(0));
     assert!(top["silent_nodes"].as_array().is_some_and(|nodes| !nodes.is_empty()), "{top}");

@@ -1,6 +1,5 @@
 //! The exact rate of a limit on operations: over shards, after a change, and through a fail-over.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +10,7 @@ use pando_types::{InodeId, ShardId};
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::private_names::{directory, inode_of};
-use crate::scenarios::Scenario;
+use crate::scenarios::{Scenario, rename};
 use crate::world::World;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -21,16 +19,16 @@ const LIMIT: usize = 200;
 pub async fn over_shards_and_failover(world: Arc<World>) {
     let mut scenario = Scenario::new(&world, 4, 8).await;
     let (root, _) = scenario.directory_of(ShardId(0), "limited").await;
-    set_limit(&world, root, 10 * LIMIT).await;
-    let (map, mut by_shard) = (world.map().await, BTreeMap::new());
-    for number in 0..24 {
-        let inode = inode_of(&scenario.clients[0].change(directory(root, &number.to_string())).await);
-        scenario.ledger.record_new_inode(inode);
-        by_shard.insert(map.shard_of(inode.slot()).unwrap().id, inode);
+    let mut spread = Vec::new();
+    for shard in 0..4 {
+        let (inode, name) = scenario.directory_of(ShardId(shard), &format!("part{shard}")).await;
+        scenario.clients[0].change(rename((InodeId::ROOT, &name), (root, &name))).await;
+        spread.push(inode);
     }
-    let spread: Vec<InodeId> = by_shard.into_values().collect();
-    assert!(spread.len() > 1, "the tree is in one shard");
+    set_limit(&world, root, 2 * LIMIT).await;
 
+    // The tree is counted meanwhile.
+    tokio::time::sleep(3 * SECOND).await;
     let clients = &mut scenario.clients;
     read(clients, &spread, SECOND).await;
     set_limit(&world, root, LIMIT).await;
