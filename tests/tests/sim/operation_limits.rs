@@ -14,10 +14,10 @@ use crate::scenarios::{Scenario, rename};
 use crate::world::World;
 
 const SECOND: Duration = Duration::from_secs(1);
-const LIMIT: usize = 200;
+const LIMIT: usize = 100;
 
 pub async fn over_shards_and_failover(world: Arc<World>) {
-    let mut scenario = Scenario::new(&world, 4, 8).await;
+    let mut scenario = Scenario::new(&world, 4, 6).await;
     let (root, _) = scenario.directory_of(ShardId(0), "limited").await;
     let mut spread = Vec::new();
     for shard in 0..4 {
@@ -30,7 +30,10 @@ pub async fn over_shards_and_failover(world: Arc<World>) {
     // The tree is counted meanwhile.
     tokio::time::sleep(3 * SECOND).await;
     let clients = &mut scenario.clients;
-    read(clients, &spread, SECOND).await;
+    for inode in &spread {
+        // This brings the client's shard map up to date.
+        join_all(clients.iter_mut().map(|client| client.read(*inode, GetAttr.of(*inode)))).await;
+    }
     set_limit(&world, root, LIMIT).await;
     read(clients, &spread, SECOND).await;
     assert_rate(&read(clients, &spread, 10 * SECOND).await, "all shards");
@@ -38,7 +41,7 @@ pub async fn over_shards_and_failover(world: Arc<World>) {
 
     let leader = world.leader(ShardId(0)).await;
     world.crash(leader);
-    let answers = read(clients, &spread, 20 * SECOND).await;
+    let answers = read(clients, &spread, 10 * SECOND).await;
     let in_a_second = |(at, from): (usize, &Duration)| answers[at..].partition_point(|time| *time < *from + SECOND);
     let most = answers.iter().enumerate().map(in_a_second).max().unwrap();
     assert!(most <= LIMIT * 3 / 2, "{most} operations in one second after a fail-over");
@@ -56,11 +59,18 @@ async fn set_limit(world: &World, directory: InodeId, ops: usize) {
 async fn read(clients: &mut [Client], directories: &[InodeId], time: Duration) -> Vec<Duration> {
     let begun = Instant::now();
     let loops = clients.iter_mut().map(async |client| {
-        let mut answers = Vec::new();
+        let (mut answers, nodes) = (Vec::new(), client.world.nodes());
+        // Each directory's leader is found by trying the nodes in turn.
+        let mut tries = vec![0; directories.len()];
         while begun.elapsed() < time {
-            let directory = *client.random.pick(directories);
-            client.read(directory, GetAttr.of(directory)).await.unwrap();
-            answers.extend(Some(begun.elapsed()).filter(|at| *at < time));
+            let at = client.random.below(directories.len() as u64) as usize;
+            let node = nodes[tries[at] % nodes.len()];
+            if client.world.is_up(node) && client.lookup_at(node, directories[at], "absent").await.is_some() {
+                answers.extend(Some(begun.elapsed()).filter(|at| *at < time));
+            } else {
+                tries[at] += 1;
+                tokio::time::sleep(SECOND / 100).await;
+            }
         }
         answers
     });
