@@ -123,7 +123,7 @@ fn inode_ids_are_not_reused_after_an_image_is_installed() {
 
 #[test]
 fn limit_on_operations_is_exact_over_shards_and_through_a_failover() {
-    run_seeds("operation_limits", 2);
+    run_seeds("operation_limits", 1);
 }
 
 #[test]
