@@ -82,9 +82,11 @@ impl NameHints {
         (kind != FileKind::Directory).then_some(inode)
     }
 
-    /// A directory in which an inode last had a name.
+    /// The directory in which an inode last had a name, unless it has been seen in several.
     pub(crate) fn parent(&self, inode: InodeId) -> Option<InodeId> {
-        self.lock().iter().find_map(|table| table.parents(inode).next())
+        let tables = self.lock();
+        let mut parents = tables.iter().flat_map(|table| table.parents(inode));
+        parents.next().filter(|first| parents.all(|other| other == *first))
     }
 
     /// Removes the hint for a name that is about to change.
