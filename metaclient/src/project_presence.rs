@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// An answer without projects counts only this long after the last one with projects: several polls.
+/// An answer without projects counts only this long after one with projects: several polls.
 const LATE_ANSWER_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]

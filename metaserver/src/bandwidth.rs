@@ -1,4 +1,4 @@
-//! Byte limits on the servers: shard 0 grants bytes to clients, and all shards report their commits.
+//! Byte limits on the servers: shard 0 grants bytes to clients, and shards report their commits.
 //!
 //! File content does not pass the servers, so a limit binds only clients that ask. Not here: the
 //! arithmetic (`bandwidth_ledger.rs`). Invariant: nothing is logged, so a new leader starts afresh.
@@ -47,8 +47,8 @@ pub(crate) fn problems(node: &LocalNode) -> Vec<String> {
 
 fn ignored(project: ProjectId) -> String {
     format!(
-        "a client ignores the write limit of the directory with inode {project}, which `pando qos list` names; \
-         replace old or modified mounts"
+        "a client ignores the write limit of the directory with inode {project}, which \
+         `pando qos list --json` names; replace old or modified mounts"
     )
 }
 

@@ -1,6 +1,6 @@
 //! Reads the quotas and QoS policies of directories, and finds a directory in order to change them.
 //!
-//! Reading goes through the mount, so it needs no certificate and shows only what the user may read.
+//! Reading goes through the mount, needs no certificate, and shows only what the user may read.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

@@ -1,8 +1,8 @@
 //! What a client knows about the projects of its open files: their byte limits and their quotas.
 //!
-//! Writes are paid before they are buffered, so uploads, commits and recalls never wait for a limit,
-//! and a limited writer cannot fill the memory that others need. Reads are paid before each request
-//! to the store. Not here: refusing writes (`write/quota.rs`).
+//! Writes are paid before they are buffered, so uploads, commits and recalls never wait for a
+//! limit, and a limited writer cannot fill the memory that others need. Reads are paid before each
+//! request to the store. Not here: refusing writes (`write/quota.rs`).
 //!
 //! Invariants: in a cluster without projects, every call returns after reading one flag. While the
 //! servers do not answer, the last known settings apply.
@@ -95,7 +95,7 @@ impl ProjectAccount {
         *self.room.lock() = Some(KnownRoom { bytes, valid_until: Instant::now() + VALID_TIME });
     }
 
-    /// Lets writes pass for a while, because no server has told the room. Commits are still checked.
+    /// Lets writes pass for a while, because no server has answered. Commits are still checked.
     pub(super) fn assume_room(&self) {
         let valid_until = Instant::now() + VALID_TIME_UNANSWERED;
         *self.room.lock() = Some(KnownRoom { bytes: Some(u64::MAX), valid_until });
@@ -212,7 +212,7 @@ impl Files {
         spare.map_or(u64::MAX, |bytes| bytes >> 20 << 20)
     }
 
-    /// Waits until bytes of a file may be fetched from a segment. Returns the account that has paid.
+    /// Waits until bytes of a file may be fetched from a segment. Returns the paying account.
     pub(super) async fn pay_read(&self, inode: InodeId, segment: SegmentId, bytes: u64) -> Option<Arc<ProjectAccount>> {
         if !self.metadata.has_projects() || self.segments.disk(segment).is_some() {
             return None;

@@ -81,7 +81,7 @@ queries! {
     GetXattr => Vec<u8>,
     ListXattr => Vec<XattrName>,
     ReadParent => InodeRef,
-    ReadProjectId => crate::ProjectId,
+    ReadProjectId => crate::project::ProjectId,
 }
 
 /// Looks a name up in a directory.

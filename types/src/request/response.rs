@@ -110,7 +110,7 @@ responses! {
     OperationsGrants(Vec<super::OperationsGrant>),
     ActivitySample(Box<crate::project::ActivitySample>),
     ClusterActivity(Box<crate::project::ClusterActivity>),
-    ProjectId(crate::ProjectId),
+    ProjectId(ProjectId),
     Bandwidth(super::BandwidthGrant),
     Room(super::QuotaRoom),
     Sessions(Vec<SessionReport>),
