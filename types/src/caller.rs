@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::SessionId;
+pub use crate::ids::TenantId;
 use crate::level::Release;
 use crate::project::TenantName;
 use crate::withdrawn::CertificateId;
@@ -59,23 +60,6 @@ pub struct Peer {
     pub tenant: Option<TenantName>,
     /// `None` without TLS, and for a node, whose certificate cannot be revoked.
     pub certificate: Option<CertificateId>,
-}
-
-/// The number of a tenant. It is never reused, and is the upper half of the tenant's session ids.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct TenantId(pub u32);
-
-impl TenantId {
-    /// Stands for the clients that are not confined, and see the whole tree.
-    pub const DEFAULT: TenantId = TenantId(0);
-    /// The first tenant. Other session ids have a shard id in this place, which is lower.
-    pub const FIRST: TenantId = TenantId(1 << 16);
-
-    /// The tenant that has opened a session. This holds in every shard, and after its end.
-    pub fn of(session: SessionId) -> TenantId {
-        let upper = (session.0 >> 32) as u32;
-        if upper >= TenantId::FIRST.0 { TenantId(upper) } else { TenantId::DEFAULT }
-    }
 }
 
 /// A user with groups. Cloning does not allocate.

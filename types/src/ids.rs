@@ -103,6 +103,23 @@ impl SessionId {
     pub const LEADER: SessionId = SessionId(0);
 }
 
+/// The number of a tenant. It is never reused, and is the upper half of the tenant's session ids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct TenantId(pub u32);
+
+impl TenantId {
+    /// Stands for the clients that are not confined, and see the whole tree.
+    pub const DEFAULT: TenantId = TenantId(0);
+    /// The first tenant. Other session ids have a shard id in this place, which is lower.
+    pub const FIRST: TenantId = TenantId(1 << 16);
+
+    /// The tenant that has opened a session. This holds in every shard, and after its end.
+    pub fn of(session: SessionId) -> TenantId {
+        let upper = (session.0 >> 32) as u32;
+        if upper >= TenantId::FIRST.0 { TenantId(upper) } else { TenantId::DEFAULT }
+    }
+}
+
 /// Identifies one operation of one client, for deduplication across retries and failovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {

@@ -22,7 +22,7 @@ pub use self::attribute::{ProjectAttribute, ProjectPage};
 pub use self::escrow::{QuotaLeft, Recount, Round, Shortage, Tally};
 pub use self::policy::{Limit, QosPolicy, Quota, SoftExcess, TenantName};
 pub use self::table::Projects;
-use crate::caller::TenantId;
+use crate::ids::TenantId;
 use crate::{Generation, InodeId};
 
 /// Identifies a project by the inode id of its root directory.

@@ -9,8 +9,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::attr::Timestamp;
+use crate::error::{Errno, ErrorKind, FsError};
+use crate::ids::SessionId;
 use crate::limits::{EVICTED_SESSIONS_MAX, REVOKED_CERTIFICATES_MAX};
-use crate::{Errno, ErrorKind, FsError, SessionId, Timestamp};
 
 /// The first 128 bits of the SHA-256 of a certificate's public key. A hash of the whole certificate
 /// would not do, because its holder can derive a second valid ECDSA signature.

@@ -1,4 +1,4 @@
-//! Raw requests with a tenant's certificate: whatever is another's is answered like something absent.
+//! Raw requests with a tenant's certificate: what belongs to others is answered as absent.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -285,6 +285,26 @@ fn check_leases(red: &RawClient, own: Targets, other: Targets) {
     });
 }
 
+/// The leader asks a client whether it has a deleted file open, but only about its tenant's files.
+fn check_orphans(red: &RawClient, whole: &Path) {
+    let [of_blue, own] = ["teams/blue/gone", "teams/red/gone"].map(|path| {
+        fs::write(whole.join(path), seeded(2, 100_000)).unwrap();
+        let inode = InodeId(fs::metadata(whole.join(path)).unwrap().ino());
+        red.renew();
+        fs::remove_file(whole.join(path)).unwrap();
+        inode
+    });
+    let mut listener = Listener::default();
+    wait_for("a question about a deleted file", DEADLINE, || {
+        red.renew();
+        let poll = PollRecalls { shard: red.shard(own), session: red.session, listener, open: Vec::new() };
+        let recalled = red.ask(poll).unwrap();
+        listener.attachment = recalled.attachment;
+        assert!(!recalled.nameless.contains(&of_blue));
+        recalled.nameless.contains(&own).then_some(())
+    });
+}
+
 fn check_sessions(red: &RawClient, blue: &RawClient, of_blue: Targets) {
     let stored = blue.change(Command::SetAttr { inode: of_blue.file, change: AttrChange::default(), size: None });
     assert!(matches!(blue.ask(stored.clone()), Ok(Reply::Inode(_))));
@@ -362,6 +382,7 @@ fn requests_for_another_tenants_inodes_snapshots_and_sessions_are_answered_like_
     drop(locked);
     fs::write(whole.join("teams/blue/changed"), "").unwrap();
     assert_eq!(red.ask(changes(generation)).unwrap().directories, [own.directory]);
+    check_orphans(&red, &whole);
 
     // Blue opens its session with the same client key as red, which must not end red's.
     let blue = RawClient::new(&cluster, "blue");

@@ -139,10 +139,11 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "request",
             "command",
-            "fragments intent snapshot",
+            "caller fragments intent snapshot",
             "acl name project report",
+            "withdrawn",
             "error pando_attributes status",
-            "attr caller comparison extent file_lock shard_map",
+            "attr comparison extent file_lock shard_map",
             "codec",
             "format",
             "epoch hash ids input level limits",

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Project, ProjectId, ProjectState, TenantName};
-use crate::caller::TenantId;
+use crate::ids::TenantId;
 use crate::limits::PROJECT_DEPTH_MAX;
 use crate::withdrawn::Withdrawn;
 

@@ -4,10 +4,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::attr::Timestamp;
 use crate::caller::{Peer, TenantId};
+use crate::epoch::Generation;
+use crate::ids::{InodeId, SessionId, ShardId};
+use crate::level::Release;
 use crate::project::TenantName;
 use crate::withdrawn::CertificateId;
-use crate::{Generation, InodeId, Release, SessionId, ShardId, Timestamp};
 
 /// Reads the directory that the sender sees as `/`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

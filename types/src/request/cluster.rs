@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access::{EvictSession, ListRevoked, ListSessions, SessionReport, SetRevoked};
 use super::{ChangeProject, RecountProjects};
-use crate::Timestamp;
+use crate::attr::Timestamp;
 use crate::comparison::Comparison;
 use crate::ids::{InodeId, NodeId, ShardId};
 use crate::level::FeatureLevel;

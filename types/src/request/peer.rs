@@ -12,7 +12,6 @@ use super::{
     AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, StartRetag,
 };
 use crate::InodeId;
-use crate::Projects;
 use crate::attr::Timestamp;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
@@ -20,6 +19,7 @@ use crate::epoch::MapEpoch;
 use crate::ids::{NodeId, RaftId, SegmentId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
+use crate::project::Projects;
 use crate::project::{ActivitySample, Amount, ProjectId, Tally};
 use crate::report::NodeReport;
 use crate::shard_map::{Labels, ShardMap};

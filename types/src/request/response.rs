@@ -14,6 +14,7 @@ use super::peer::{Joined, NodeClocks};
 use super::read::{Content, DirectoryPage, InodeRef, Located, Partial};
 use crate::InodeId;
 use crate::attr::Attr;
+use crate::attr::Timestamp;
 use crate::command::Reply;
 use crate::comparison::{Comparison, DigestProgress};
 use crate::error::FsError;
@@ -22,13 +23,13 @@ use crate::ids::{RaftId, SegmentId, SessionId, SlotId};
 use crate::intent::Step;
 use crate::level::FeatureLevel;
 use crate::name::XattrName;
+use crate::project::Projects;
 use crate::project::{Amount, ProjectId, ProjectReport, Recount, Tally};
 use crate::report::{FullReport, NodeReport};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::{MountInfo, Replica, Status, Totals};
 use crate::withdrawn::CertificateId;
-use crate::{Projects, Timestamp};
 
 /// A type that answers requests.
 pub trait Answer: Sized + Send {
