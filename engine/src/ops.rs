@@ -193,16 +193,12 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
         Command::Retag { directory } => retag::retag(txn, *directory),
         Command::RecallAllowance { project, round } => projects::recall(txn, *project, *round),
         Command::GrantAllowance { project, round, allowance } => projects::grant(txn, *project, *round, *allowance),
-        Command::NearQuota(near) => {
-            txn.quotas_left.clone_from(&near.left);
-            let reply = execute(txn, op, &near.command);
-            txn.quotas_left.clear();
-            return Ok(match (reply?, near.move_refusal) {
-                (Reply::NeedsMove { .. }, Some(errno)) => Reply::Refused(errno),
-                (reply, _) => reply,
-            });
-        }
+        Command::NearQuota(near) => return quota::execute_near(txn, op, near),
     };
+    reply_of(result)
+}
+
+fn reply_of(result: Result<Reply, OpError>) -> Result<Reply, EngineError> {
     match result {
         Ok(reply) => Ok(reply),
         Err(OpError::Refused(errno)) => Ok(Reply::Refused(errno)),

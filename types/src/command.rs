@@ -294,8 +294,8 @@ pub enum Command {
         /// All of the session's segments have reached the store.
         is_stored: bool,
     },
-    /// Gives a shard the table of projects. Does nothing if the shard has a newer table. In shard 0,
-    /// EAGAIN unless it is the next version. Reply: [`Reply::Done`].
+    /// Gives a shard the table of projects. Does nothing if the shard has a newer table. In
+    /// shard 0, EAGAIN unless it is the next version. Reply: [`Reply::Done`].
     SetProjects(Box<Projects>),
     /// Makes a directory the root of its project, or of none if the shard's table says that the
     /// project ends. The inodes below follow by `Retag`. Reply: [`Reply::Done`].
@@ -303,7 +303,8 @@ pub enum Command {
     /// Gives a directory's project to its next entries. Does nothing if all of them have it. Reply:
     /// [`Reply::Done`].
     Retag { directory: InodeId },
-    /// Ends the shard's allowance of a quota. EAGAIN for an outdated round. Reply: [`Reply::Tally`].
+    /// Ends the shard's allowance of a quota. EAGAIN for an outdated round. Reply:
+    /// [`Reply::Tally`].
     RecallAllowance { project: ProjectId, round: Round },
     /// Sets the allowance, once, if no later round has recalled it. Reply: [`Reply::Done`].
     GrantAllowance { project: ProjectId, round: Round, allowance: Amount },

@@ -145,7 +145,7 @@ pub const CACHED_SNAPSHOT_NAMES_MAX: usize = 1024;
 pub const SCHEDULES_MAX: usize = 1024;
 /// Longest name of a schedule, in bytes. Its snapshots' names add up to 20 for the time.
 pub const SCHEDULE_NAME_BYTES_MAX: usize = 200;
-/// Most projects in a cluster. Every shard rewrites the table, about 50 bytes each, when it changes.
+/// Most projects in a cluster. Every shard rewrites the table, 50 bytes each, when it changes.
 pub const PROJECTS_MAX: usize = 4096;
 /// The last free projects, which only moves of trees between projects can take.
 pub const PROJECTS_RESERVED: usize = 256;

@@ -1,6 +1,6 @@
 //! What a rename or a link does to an inode that gets a name in another project.
 //!
-//! Not here: counting a tree before it moves (metaserver), changing an inode's project (`retag.rs`).
+//! Not here: counting a tree before it moves (metaserver), writing the project (`retag.rs`).
 //! Invariant: nothing enters a project whose usage is exact without a check of its quotas.
 
 use pando_types::project::ProjectState;

@@ -34,7 +34,8 @@ fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>
     Ok(txn.inode(id)?.map(Inode::delegation).transpose()?.flatten())
 }
 
-/// ENOENT, ESTALE (the session has no active delegation), ENOSPC, EDQUOT. A quota may lower the count.
+/// ENOENT, ESTALE (the session has no active delegation), ENOSPC, EDQUOT. A quota may lower the
+/// count.
 pub(super) fn reserve<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,

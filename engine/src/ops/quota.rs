@@ -1,14 +1,15 @@
 //! Checks growth against the shard's allowances, and spends them.
 //!
-//! A command that needs more than the allowance is not refused: it gets `Short`, and its leader asks
-//! for more. It is refused once it comes back with proof that the whole quota is too small.
+//! A command that needs more than the allowance is not refused: it gets `Short`, and its leader
+//! asks for more. It is refused once it comes back with proof that the whole quota is too small.
 //! Not here: counting usage (`txn.rs`), handing out allowances (`projects.rs`).
 //! Invariant: all checked growth is taken from the allowance of every quota that pays for it.
 
 use std::collections::BTreeMap;
 
+use pando_types::command::NearQuota;
 use pando_types::project::{Amount, Shortage};
-use pando_types::{Errno, ProjectId};
+use pando_types::{OpId, Reply, Errno, ProjectId};
 
 use super::OpError;
 use crate::error::EngineError;
@@ -101,6 +102,17 @@ impl Needs {
         }
         Ok(())
     }
+}
+
+/// Executes a command again, with what its leader has learned about quotas and moves.
+pub(super) fn execute_near<V: View>(txn: &mut Txn<'_, V>, op: OpId, near: &NearQuota) -> Result<Reply, EngineError> {
+    txn.quotas_left.clone_from(&near.left);
+    let reply = super::execute(txn, op, &near.command);
+    txn.quotas_left.clear();
+    Ok(match (reply?, near.move_refusal) {
+        (Reply::NeedsMove { .. }, Some(errno)) => Reply::Refused(errno),
+        (reply, _) => reply,
+    })
 }
 
 /// The shard's allowance of a quota. It is unlimited where the quota has no limit.

@@ -1,4 +1,4 @@
-//! Runs a client's change, and gets it the allowance or the prepared move that it turns out to need.
+//! Runs a client's change, and gets it the allowance or the prepared move that it needs.
 //!
 //! Invariant: EDQUOT from a quota is decided in the log, so a retry gets the same answer.
 

@@ -103,7 +103,7 @@ async fn advance(
     let enter = async |state| table::edit_row(node, (id, row), |project| project.state = state).await.map(drop);
     match row.state {
         _ if row.moving.is_some() => moves::settle(node, (id, row), !is_wanted).await,
-        state if !state.is_ending() && !row.has_settings() && !(is_wanted && is_for_a_move(node, id, row)) => {
+        state if !(state.is_ending() || row.has_settings() || is_wanted && is_for_a_move(node, id, row)) => {
             enter(ProjectState::Dissolving).await
         }
         ProjectState::Counting if is_drained => enter(ProjectState::Settling).await,

@@ -1,7 +1,7 @@
 //! Moves a tree from one project into another. Runs on the leader of shard 0.
 //!
-//! The tree first becomes a project of its own and is counted. Then it is charged to the old and the
-//! new parent at once. If it fits, its rename is allowed. Afterwards only one parent stays.
+//! The tree first becomes a project of its own and is counted. Then it is charged to the old and
+//! the new parent at once. If it fits, its rename is allowed. Afterwards only one parent stays.
 //! Invariant: a parent stops paying only when the rename is done, or can no longer be applied.
 
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The table of all projects, and the questions about their nesting.
 //!
-//! Invariant: a walk through the parents ends after [`PROJECT_DEPTH_MAX`] steps, whatever the table.
+//! Invariant: a walk through the parents ends after [`PROJECT_DEPTH_MAX`] steps in any table.
 
 use std::collections::BTreeMap;
 
