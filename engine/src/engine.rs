@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::keys::projects;
+use crate::keys::{level, projects, snapshots};
 use pando_types::{Envelope, FeatureLevel, Generation, LogEntry, Projects, Reply, ShardId, Snapshots, Timestamp};
 
 use crate::effect::Effect;
@@ -14,7 +14,6 @@ use crate::error::EngineError;
 use crate::intent_locks::IntentLocks;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
-use crate::keys::{level, snapshots};
 use crate::kv::{Kv, View};
 use crate::ops;
 use crate::txn::{FinishedBatch, Txn};

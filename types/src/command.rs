@@ -8,12 +8,12 @@
 use serde::{Deserialize, Serialize};
 
 use self::delegation::Delivery;
-use crate::Errno;
 use crate::attr::Timestamp;
 use crate::caller::TenantId;
 use crate::codec::{self, Since};
 use crate::comparison::Comparison;
 use crate::epoch::Generation;
+use crate::error::Errno;
 use crate::file_lock::LockChange;
 use crate::format::Format;
 use crate::fragments::{Cut, MovedName};

@@ -7,11 +7,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ProjectId;
 use crate::attr::{AttrChange, FileKind};
 use crate::epoch::Generation;
 use crate::ids::{InodeId, NodeId, OpId, SessionId, ShardId, SlotId};
 use crate::name::FileName;
+use crate::project::ProjectId;
 
 /// Identifies one attempt at a cross-shard change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

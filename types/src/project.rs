@@ -22,8 +22,8 @@ pub use self::attribute::{ProjectAttribute, ProjectPage};
 pub use self::escrow::{QuotaLeft, Recount, Round, Shortage, Tally};
 pub use self::policy::{Limit, QosPolicy, Quota, SoftExcess, TenantName};
 pub use self::table::Projects;
-use crate::ids::TenantId;
-use crate::{Generation, InodeId};
+use crate::epoch::Generation;
+use crate::ids::{InodeId, TenantId};
 
 /// Identifies a project by the inode id of its root directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]

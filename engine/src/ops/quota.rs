@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use pando_types::command::NearQuota;
 use pando_types::project::{Amount, Shortage};
-use pando_types::{OpId, Reply, Errno, ProjectId};
+use pando_types::{Errno, OpId, ProjectId, Reply};
 
 use super::OpError;
 use crate::error::EngineError;

@@ -5,7 +5,7 @@
 //! It gets the table of projects, but no account and no allowance: only their sums matter.
 //! Invariant: a slot has one owner.
 
-use crate::keys::projects;
+use crate::keys::{after, level, op_result, projects, session, snapshots};
 use pando_types::{Errno, FeatureLevel, Reply, ShardId, SlotId};
 
 use super::OpError;
@@ -14,7 +14,6 @@ use crate::error::EngineError;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::SlotUsage;
-use crate::keys::{after, level, op_result, session, snapshots};
 use crate::kv::View;
 use crate::txn::Txn;
 

@@ -11,10 +11,9 @@ use crate::cross_shard::fragments;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{settings, usage};
-use crate::qos;
 use crate::status::compare;
 use crate::tenants::withdraw;
-use crate::{store_move, upgrade};
+use crate::{qos, store_move, upgrade};
 
 /// How long a client should wait while the same long operation runs for another client.
 const BUSY_WAIT_MS: u64 = 500;

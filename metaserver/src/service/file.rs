@@ -9,11 +9,10 @@ use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Rep
 
 use super::{answer, read_shard, session};
 use crate::admission::turn;
-use crate::bandwidth;
 use crate::node::LocalNode;
 use crate::placement::slots;
 use crate::projects::{charge, room, usage};
-use crate::{admission, cross_shard};
+use crate::{admission, bandwidth, cross_shard};
 
 pub(super) async fn read_inode(
     node: &LocalNode,

@@ -14,16 +14,13 @@ use pando_types::request::{NodeClocks, PeerRequest, Response};
 use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
 
 use super::answer;
-use crate::bandwidth;
 use crate::collect::segments;
 use crate::cross_shard::outcome;
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
-use crate::qos;
 use crate::status::node_report;
-use crate::store_move;
-use crate::tenants;
+use crate::{bandwidth, qos, store_move, tenants};
 
 pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerRequest) -> Result<Response, FsError> {
     match request {

@@ -5,13 +5,12 @@
 
 use super::delegation::{Delivered, LocalChange};
 use super::{Commit, Create, FileCommit, NewNode};
-use crate::Projects;
 use crate::comparison::Comparison;
 use crate::fragments::MovedName;
 use crate::ids::{InodeId, ShardId};
 use crate::intent::{Fact, Step, Want};
-use crate::limits::NAME_BYTES_MAX;
-use crate::limits::TENANT_NAME_BYTES_MAX;
+use crate::limits::{NAME_BYTES_MAX, TENANT_NAME_BYTES_MAX};
+use crate::project::Projects;
 use crate::shard_map::{Labels, Node, ShardMap};
 
 /// An envelope with the fields of any command, except for its lists and byte strings.

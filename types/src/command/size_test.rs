@@ -121,8 +121,10 @@ fn commit_with_appends_and_explicit_times_is_within_its_bound() {
 fn full_table_of_projects_is_within_its_bound_and_fits_in_an_entry() {
     let largest = Largest { command: None, variant: 4, lengths: &[crate::limits::TENANT_NAME_BYTES_MAX] };
     let row = crate::project::Project::deserialize(largest).unwrap();
-    let mut table = crate::Projects::deserialize(largest).unwrap();
-    table.rows.extend((0..crate::limits::PROJECTS_MAX as u64).map(|n| (crate::ProjectId(u64::MAX - n), row.clone())));
+    let mut table = crate::project::Projects::deserialize(largest).unwrap();
+    table.rows.extend(
+        (0..crate::limits::PROJECTS_MAX as u64).map(|n| (crate::project::ProjectId(u64::MAX - n), row.clone())),
+    );
     let command = Command::SetProjects(Box::new(table));
     assert!(command.facts().encoded_bytes_max <= crate::limits::ENTRY_BYTES_MAX);
     assert_bounded(&Envelope { op: Deserialize::deserialize(largest).unwrap(), acked: 0, command });

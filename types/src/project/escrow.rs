@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Amount, Balance, ProjectId};
-use crate::NodeId;
+use crate::ids::NodeId;
 
 /// Orders the rounds of a quota. A shard accepts a grant only from the last round that it has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::Amount;
-use crate::Timestamp;
+use crate::attr::Timestamp;
 use crate::limits::{QOS_WEIGHT_MAX, TENANT_NAME_BYTES_MAX};
 
 /// Limits on the size of a tree. The default is no quota.

@@ -11,16 +11,14 @@ use super::bandwidth::ReportCommitted;
 use super::{
     AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, StartRetag,
 };
-use crate::InodeId;
 use crate::attr::Timestamp;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
 use crate::epoch::MapEpoch;
-use crate::ids::{NodeId, RaftId, SegmentId, ShardId, SlotId};
+use crate::ids::{InodeId, NodeId, RaftId, SegmentId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
-use crate::project::Projects;
-use crate::project::{ActivitySample, Amount, ProjectId, Tally};
+use crate::project::{ActivitySample, Amount, ProjectId, Projects, Tally};
 use crate::report::NodeReport;
 use crate::shard_map::{Labels, ShardMap};
 use crate::status::MountInfo;

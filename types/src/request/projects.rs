@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::project::{Amount, ProjectChange, Round, Shortage};
-use crate::{InodeId, ProjectId, ShardId};
+use crate::ids::{InodeId, ShardId};
+use crate::project::{Amount, ProjectChange, ProjectId, Round, Shortage};
 
 /// Sets or clears the quota, the QoS policy or the tenant of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
