@@ -185,3 +185,8 @@ fn quota_is_never_passed_and_refuses_nothing_that_fits() {
 fn usage_of_changing_projects_equals_a_walk_of_their_trees() {
     run_seeds("projects_under_faults", 12);
 }
+
+#[test]
+fn quota_that_is_far_from_full_needs_one_round() {
+    run_seeds("quota_far_from_full", 1);
+}

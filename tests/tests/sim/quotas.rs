@@ -6,10 +6,12 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pando_engine::keys::account;
+use pando_engine::{Kv, View};
 use pando_types::command::{Create, NewNode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::project::{Amount, Limit, ProjectChange, Quota};
-use pando_types::{Command, Errno, InodeId, Reply, Timestamp};
+use pando_types::{Command, Errno, InodeId, NodeId, ProjectId, Reply, ShardId, Timestamp};
 
 use crate::client::{Client, name};
 use crate::faults;
@@ -87,6 +89,27 @@ pub async fn under_faults(world: Arc<World>) {
     }
     let usage = projects::check(&world, &mut client).await;
     assert_eq!(usage[&top], bounds.lock().unwrap().lower, "the usage is the sum of the answers");
+}
+
+/// Creates in several shards below a quota that is far from full.
+pub async fn far_from_full(world: Arc<World>) {
+    world.start_cluster(1, 2).await;
+    let mut client = Client::new(&world, 0).await;
+    let inodes = Limit { hard: Some(1_000_000), ..Limit::default() };
+    projects::change(&world, InodeId::ROOT, ProjectChange::Quota(Quota { inodes, ..Quota::default() })).await;
+    projects::wait_until_ready(&world).await;
+    for top in 0..10 {
+        let parent = inode_of(&client.change(directory(InodeId::ROOT, &format!("top-{top}"))).await);
+        for n in 0..100 {
+            inode_of(&client.change_without_retries(create(parent, &n.to_string(), NewNode::File)).await);
+        }
+    }
+    for shard in [ShardId(0), ShardId(1)] {
+        let stored = world.kv(NodeId(1)).view().get(&account::key(shard, ProjectId::of(InodeId::ROOT))).unwrap();
+        let account = account::Account::decode(&stored.unwrap()).unwrap();
+        assert!(account.tally.used.inodes >= 100, "shard {shard} has had no part in the work");
+        assert_eq!(account.round.number, 1, "the first round is the only one");
+    }
 }
 
 impl Worker {

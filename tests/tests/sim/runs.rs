@@ -135,6 +135,7 @@ async fn run_scenario(scenario: &str, world: Arc<World>) {
         "snapshots_during_a_chain" => snapshots::snapshots_during_a_chain(world).await,
         "snapshot_with_unreachable_shard" => snapshots::snapshot_with_unreachable_shard(world).await,
         "quota_under_faults" => quotas::under_faults(world).await,
+        "quota_far_from_full" => quotas::far_from_full(world).await,
         "projects_under_faults" => projects::under_faults(world).await,
         "entries_per_change" => log_entries::entries_per_change(world).await,
         "retried_after_failover" => retries::retried_after_failover(world).await,
