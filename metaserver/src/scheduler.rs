@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pando_metrics::Wait;
+use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::project::{Activity, ProjectId, Projects};
 use pando_types::request::{OperationsGrant, OperationsWant, Query, Response};
 use pando_types::{Command, FsError, LogEntry, SessionId};
@@ -40,6 +41,10 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// When a client should come back after it has waited, and after it has met a full queue.
 const RETRY_AFTER_WAIT_MS: u64 = 10;
 const RETRY_AFTER_FULL_MS: u64 = 100;
+/// The most that one listing is charged, since its thread may have been preempted.
+const LISTING_COST_MAX: Duration = Duration::from_millis(20);
+/// The estimate of a listing is a mean over about this many.
+const LISTINGS_IN_MEAN: u32 = 4;
 
 /// The work of a request.
 #[derive(Clone, Copy)]
@@ -72,15 +77,15 @@ pub(crate) struct Scheduler {
 struct Queues {
     fair: FairQueue<oneshot::Sender<Start>>,
     totals: BTreeMap<ProjectId, Activity>,
-    /// The size of each owner's last listing, as an estimate of the next.
-    listing_sizes: BTreeMap<ProjectId, u32>,
+    /// The mean cost of each owner's last listings, as an estimate of the next.
+    listing_costs: BTreeMap<ProjectId, Duration>,
 }
 
 impl Queues {
     fn adopt(&mut self, table: &Arc<Projects>, now: Instant) {
         if self.fair.adopt(table, now) {
             self.totals.retain(|id, _| *id == ProjectId::NONE || table.get(*id).is_some());
-            self.listing_sizes.clear();
+            self.listing_costs.clear();
             self.start_due(now);
         }
     }
@@ -145,8 +150,8 @@ impl Scheduler {
         let mut queues = self.queues.lock();
         queues.adopt(table, now);
         if let Work::Read(Query::ReadDir(listing)) = work {
-            let size = queues.listing_sizes.get(&class.owner).map_or(listing.limit, |last| listing.limit.min(*last));
-            charge.cost += self.request_price.of(size.min(pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX as u32));
+            let full_page = self.request_price.of(listing.limit.min(DIR_ENTRIES_PER_PAGE_MAX as u32));
+            charge.cost = queues.listing_costs.get(&class.owner).copied().unwrap_or(charge.cost + full_page);
         }
         let place = if may_wait {
             let mut receiver = None;
@@ -308,14 +313,24 @@ impl Turn<'_> {
         });
         let result = timed.await;
         let (size, price) = (result.as_ref().map_or(0, cost::size_of_answer), &self.scheduler.request_price);
+        if matches!(result, Ok(Response::Directory(_))) {
+            self.charge_listing(price.of(REQUEST_SIZE + size).max(busy.min(LISTING_COST_MAX)));
+            return result;
+        }
         price.observe(REQUEST_SIZE + size, busy);
-        let is_listing = matches!(result, Ok(Response::Directory(_)));
-        if size > 0 || is_listing {
-            let mut queues = self.scheduler.queues.lock();
-            queues.fair.correct(self.class, self.charge.cost, price.of(REQUEST_SIZE + size));
-            queues.listing_sizes.extend(is_listing.then_some((self.class.owner, size)));
+        if size > 0 {
+            self.scheduler.queues.lock().fair.correct(self.class, self.charge.cost, price.of(REQUEST_SIZE + size));
         }
         result
+    }
+
+    /// A listing passes over deleted names, so its size does not tell its time. It pays for that
+    /// time alone, and does not raise the price for other classes.
+    fn charge_listing(&self, cost: Duration) {
+        let mut queues = self.scheduler.queues.lock();
+        queues.fair.correct(self.class, self.charge.cost, cost);
+        let mean = queues.listing_costs.entry(self.class.owner).or_insert(cost);
+        *mean = (*mean * (LISTINGS_IN_MEAN - 1) + cost) / LISTINGS_IN_MEAN;
     }
 }
 

@@ -41,3 +41,16 @@ async fn dropped_request_gives_its_place_to_the_next() {
     second.wait().await.unwrap();
     assert_eq!(scheduler.totals()[&OWNER].operations, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_listing_raises_the_cost_of_its_owners_listings_and_of_nothing_else() {
+    let (scheduler, table) = (Scheduler::new(Arc::default()), limited_table());
+    let query = Query::ReadDir(pando_types::request::ReadDir { after: None, plus: false, limit: 10 });
+    let list = |owner| {
+        let class = Class { owner, urgency: Urgency::Foreground };
+        scheduler.enter(&table, (class, SessionId(1)), Work::Read(&query), false, Instant::now())
+    };
+    let (before, slow) = (list(ProjectId::NONE).charge.cost, Duration::from_millis(5));
+    list(OWNER).charge_listing(slow);
+    assert_eq!((list(OWNER).charge.cost, list(ProjectId::NONE).charge.cost), (slow, before));
+}
