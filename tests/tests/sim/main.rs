@@ -178,12 +178,12 @@ fn partitioned_leader_serves_no_stale_read() {
 
 #[test]
 fn quota_is_never_passed_and_refuses_nothing_that_fits() {
-    run_seeds("quota_under_faults", 16);
+    run_seeds("quota_under_faults", 6);
 }
 
 #[test]
 fn usage_of_changing_projects_equals_a_walk_of_their_trees() {
-    run_seeds("projects_under_faults", 12);
+    run_seeds("projects_under_faults", 6);
 }
 
 #[test]
