@@ -1,0 +1,126 @@
+//! `pando s3`: serves directories as S3 buckets. Its subcommand `key` is in `s3/key.rs`.
+
+mod key;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use pando_client::{BUFFER_BYTES_MIN, ClientConfig};
+use pando_s3_gateway::{Gateway, GatewayConfig};
+use serde_json::json;
+
+use crate::cluster::ClusterArgs;
+use crate::output::{self, escape, size};
+use crate::signals::StopSignal;
+use crate::{log, systemd};
+
+/// Serve directories as S3 buckets, and manage the access keys
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct S3Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Directory of the cluster whose subdirectories are the buckets
+    #[arg(long, value_name = "DIR", default_value = "/", value_parser = root, env = "PANDO_S3_ROOT")]
+    root: String,
+    /// HOST:PORT to listen on; port 0 picks a free port
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9000", env = "PANDO_S3_LISTEN")]
+    listen: String,
+    /// Serve HTTPS with the certificate of --tls, which `pando cert gateway` has created
+    #[arg(long, conflicts_with = "https_cert", env = "PANDO_S3_HTTPS")]
+    https: bool,
+    /// Serve HTTPS with this certificate chain (PEM)
+    #[arg(long, value_name = "FILE", requires = "https_key", env = "PANDO_S3_HTTPS_CERT")]
+    https_cert: Option<PathBuf>,
+    /// The private key of --https-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "https_cert", env = "PANDO_S3_HTTPS_KEY")]
+    https_key: Option<PathBuf>,
+    /// Without HTTPS, permit a --listen address that other machines can reach
+    #[arg(long, env = "PANDO_S3_ALLOW_REMOTE")]
+    allow_remote: bool,
+    /// Permit the ACLs public-read and public-read-write, and serve unsigned requests under them
+    #[arg(long, env = "PANDO_S3_ALLOW_PUBLIC")]
+    allow_public: bool,
+    /// Refuse signatures for other regions [default: accept all]
+    #[arg(long, value_name = "NAME", env = "PANDO_S3_REGION")]
+    region: Option<String>,
+    /// End a multipart upload after this time without a new part, like 12h [default: 7d]
+    #[arg(long, value_name = "TIME", value_parser = expiry, env = "PANDO_S3_UPLOAD_EXPIRY")]
+    upload_expiry: Option<Duration>,
+    /// Memory for the file data of all tenants, like 1G [default: 256M]
+    #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
+    memory_max: Option<u64>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Create, list and revoke access keys
+    #[command(subcommand)]
+    Key(key::Verb),
+}
+
+fn root(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.starts_with('/') && text.split('/').all(|name| !matches!(name, "." | ".."));
+    is_plain.then(|| text.to_owned()).ok_or("give a path from the top of the cluster or tenant, like /buckets")
+}
+
+fn expiry(text: &str) -> Result<Duration, &'static str> {
+    let time = humantime::parse_duration(text).ok().filter(|time| time.as_secs() > 0);
+    time.ok_or("give a time of at least 1s, like 12h or 7d")
+}
+
+fn memory(text: &str) -> Result<u64, String> {
+    let bytes = Some(size::parse(text)?).filter(|bytes| *bytes >= BUFFER_BYTES_MIN);
+    bytes.ok_or_else(|| format!("give at least {}", size::show(BUFFER_BYTES_MIN)))
+}
+
+impl S3Args {
+    async fn config(&self) -> anyhow::Result<GatewayConfig> {
+        let certificates = self.cluster.certificates();
+        let client = ClientConfig { tls: certificates.read()?, memory_max: self.memory_max, ..ClientConfig::default() };
+        let mut https = self.https_cert.clone().zip(self.https_key.clone());
+        if self.https {
+            let files = certificates.files()?.context("--https needs --tls; or give --https-cert and --https-key")?;
+            let is_gateway = client.tls.as_ref().and_then(|tls| tls.holder()).is_some_and(|holder| holder.is_gateway);
+            ensure!(is_gateway, "--https needs a gateway's certificate; create one with `pando cert gateway`");
+            https = Some((files.cert, files.key));
+        }
+        let defaults = GatewayConfig::new(self.cluster.address().await?, client, self.listen.clone());
+        Ok(GatewayConfig {
+            root: self.root.clone(),
+            https,
+            allow_remote: self.allow_remote,
+            allow_public: self.allow_public,
+            region: self.region.clone(),
+            upload_expiry: self.upload_expiry.unwrap_or(defaults.upload_expiry),
+            ..defaults
+        })
+    }
+}
+
+pub async fn run(args: &S3Args, as_json: bool) -> anyhow::Result<ExitCode> {
+    if let Some(Verb::Key(verb)) = &args.verb {
+        key::run(verb, as_json).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let config = args.config().await?;
+    crate::tls::announce_expiry(config.client.tls.clone());
+    let gateway = Gateway::start(config).await?;
+    let (mut stop, url) = (StopSignal::listen()?, gateway.url());
+    let text =
+        format!("the S3 gateway is ready at {url}: buckets in {}; stop it with Ctrl-C", escape::name(&args.root));
+    let json = json!({ "ready": true, "endpoint": url, "root": args.root, "pid": std::process::id() });
+    let printed = output::print(as_json, &json, &text);
+    if printed.is_ok() {
+        systemd::ready();
+        log::serving();
+        log::started(format!("S3 gateway at {url}"));
+        stop.wait().await;
+    }
+    gateway.stop().await;
+    printed.map(|()| ExitCode::SUCCESS)
+}

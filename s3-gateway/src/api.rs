@@ -1,0 +1,158 @@
+//! The operations of S3: connects `s3s` to the keys, and each operation to its method.
+//!
+//! Not here: what objects are as files (`store`), and what is refused before `s3s` sees it (`wire`).
+
+mod buckets;
+mod copy;
+mod listings;
+mod multipart;
+mod objects;
+mod properties;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use http::{Extensions, HeaderMap, Method, Uri};
+use s3s::access::{S3Access, S3AccessContext};
+use s3s::auth::{S3Auth, SecretKey};
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::dto::*;
+use s3s::route::S3Route;
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{Body, S3, S3Request, S3Response, S3Result};
+
+use crate::access::AccessKeys;
+use crate::error::{ApiResult, refusal, require};
+use crate::headers::query_pairs;
+use crate::limits::XML_BYTES_MAX;
+use crate::store::Requester;
+
+/// The operations that a public ACL can open to requests without a signature.
+const PUBLIC_OPERATIONS: [&str; 7] =
+    ["GetObject", "HeadObject", "HeadBucket", "ListObjects", "ListObjectsV2", "PutObject", "DeleteObject"];
+
+type Answer<T> = ApiResult<S3Response<T>>;
+
+fn answer<T>(output: T) -> Answer<T> {
+    Ok(S3Response::new(output))
+}
+
+fn owner(uid: u32) -> Option<Owner> {
+    Some(Owner { id: Some(uid.to_string()), display_name: Some(uid.to_string()) })
+}
+
+fn etag(value: impl Into<String>) -> Option<ETag> {
+    Some(ETag::Strong(value.into()))
+}
+
+/// A value of one of the enumerations of `s3s`.
+fn word<T: From<String>>(text: &str) -> Option<T> {
+    Some(text.to_owned().into())
+}
+
+/// The size of a page, from the number that a request asks for.
+fn page_size(wanted: Option<i32>, most: usize) -> ApiResult<usize> {
+    let wanted = wanted.map_or(Ok(most), usize::try_from);
+    Ok(wanted.map_err(|_| refusal!(InvalidArgument, "the size of a page cannot be negative"))?.min(most))
+}
+
+#[derive(Clone)]
+struct Api(Arc<AccessKeys>);
+
+pub(crate) fn service(keys: Arc<AccessKeys>) -> S3Service {
+    let (api, mut config) = (Api(keys), S3Config::default());
+    config.xml_max_body_size = XML_BYTES_MAX;
+    let mut builder = S3ServiceBuilder::new(api.clone());
+    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+    builder.set_auth(api.clone());
+    builder.set_access(api.clone());
+    builder.set_route(api);
+    builder.build()
+}
+
+impl Api {
+    async fn requester<T>(&self, request: &S3Request<T>) -> ApiResult<Arc<Requester>>
+    where
+        T: Sync,
+    {
+        self.0.requester(request.credentials.as_ref().map(|credentials| &*credentials.access_key)).await
+    }
+}
+
+#[async_trait]
+impl S3Auth for Api {
+    async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
+        Ok(self.0.secret(access_key).await?)
+    }
+}
+
+#[async_trait]
+impl S3Access for Api {
+    async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
+        let may_be_public = self.0.config.allow_public && PUBLIC_OPERATIONS.contains(&context.s3_op().name());
+        require!(context.credentials().is_some() || may_be_public, AccessDenied, "sign the request with an access key");
+        Ok(())
+    }
+}
+
+/// RenameObject, which `s3s` does not know. It lets only signed requests through.
+#[async_trait]
+impl S3Route for Api {
+    fn is_match(&self, method: &Method, uri: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        method == Method::PUT && query_pairs(uri.query().unwrap_or_default()).any(|(name, _)| name == "renameObject")
+    }
+
+    async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
+        let request = request.map_input(drop);
+        self.requester(&request).await?.rename_object(&request).await?;
+        Ok(S3Response::new(Body::empty()))
+    }
+}
+
+/// Hands each operation to the method of [`Requester`] with the same name.
+macro_rules! operations {
+    ($($name:ident($input:ident) -> $output:ident;)*) => {
+        #[async_trait]
+        impl S3 for Api {
+            $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
+                Ok(self.requester(&request).await?.$name(request).await?)
+            })*
+        }
+    };
+}
+
+operations! {
+    abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput;
+    complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput;
+    copy_object(CopyObjectInput) -> CopyObjectOutput;
+    create_bucket(CreateBucketInput) -> CreateBucketOutput;
+    create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput;
+    delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
+    delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
+    delete_object(DeleteObjectInput) -> DeleteObjectOutput;
+    delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
+    delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput;
+    get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
+    get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
+    get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput;
+    get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
+    get_object(GetObjectInput) -> GetObjectOutput;
+    get_object_acl(GetObjectAclInput) -> GetObjectAclOutput;
+    get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
+    get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput;
+    head_bucket(HeadBucketInput) -> HeadBucketOutput;
+    head_object(HeadObjectInput) -> HeadObjectOutput;
+    list_buckets(ListBucketsInput) -> ListBucketsOutput;
+    list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput;
+    list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
+    list_objects(ListObjectsInput) -> ListObjectsOutput;
+    list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
+    list_parts(ListPartsInput) -> ListPartsOutput;
+    put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
+    put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
+    put_object(PutObjectInput) -> PutObjectOutput;
+    put_object_acl(PutObjectAclInput) -> PutObjectAclOutput;
+    put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput;
+    upload_part(UploadPartInput) -> UploadPartOutput;
+    upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput;
+}

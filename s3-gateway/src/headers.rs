@@ -1,0 +1,203 @@
+//! The headers that several operations share: conditions, metadata, tags, ACLs and checksums.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
+use s3s::TrailingHeaders;
+use s3s::dto::{Timestamp, TimestampFormat};
+
+use crate::checksum::{Algorithm, ObjectChecksum, hex};
+use crate::error::{ApiError, ApiResult, refusal, require};
+use crate::limits::{METADATA_BYTES_MAX, OBJECT_TAGS_MAX, TAG_CHARACTERS_MAX};
+use crate::record::{ObjectRecord, PublicAccess};
+
+pub(crate) const CONTENT_HEADERS: [&str; 6] =
+    ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
+
+pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    str::from_utf8(headers.get(name)?.as_bytes()).ok()
+}
+
+/// Skips a name or a value that no header can have.
+pub(crate) fn set(headers: &mut HeaderMap, name: &str, value: &str) {
+    if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
+        headers.insert(name, value);
+    }
+}
+
+pub(crate) fn http_date(time: &Timestamp) -> String {
+    let mut bytes = Vec::new();
+    time.format(TimestampFormat::HttpDate, &mut bytes).ok();
+    String::from_utf8(bytes).unwrap_or_default()
+}
+
+/// The decoded names and values of a query string.
+pub(crate) fn query_pairs(query: &str) -> impl Iterator<Item = (String, String)> {
+    let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
+    let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.map(move |(name, value)| (decode(name), decode(value)))
+}
+
+/// `If-Match` and its relatives.
+#[derive(Debug, Default)]
+pub(crate) struct Conditions {
+    pub matching: Option<String>,
+    pub none_matching: Option<String>,
+    pub modified_since: Option<Timestamp>,
+    pub unmodified_since: Option<Timestamp>,
+}
+
+impl Conditions {
+    /// `prefix` is the part of the headers' names before `if-`.
+    pub fn read(headers: &HeaderMap, prefix: &str) -> Conditions {
+        let value = |name: &str| text(headers, &format!("{prefix}if-{name}"));
+        let date = |name| Timestamp::parse(TimestampFormat::HttpDate, value(name)?).ok();
+        Conditions {
+            matching: value("match").map(str::to_owned),
+            none_matching: value("none-match").map(str::to_owned),
+            modified_since: date("modified-since"),
+            unmodified_since: date("unmodified-since"),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.matching.is_none()
+            && self.none_matching.is_none()
+            && self.modified_since.is_none()
+            && self.unmodified_since.is_none()
+    }
+
+    /// Evaluates them in the order of RFC 9110. False means "not modified".
+    pub fn check(&self, etag: &str, modified: &Timestamp) -> ApiResult<bool> {
+        let holds = match &self.matching {
+            Some(list) => lists_etag(list, etag, false),
+            None => self.unmodified_since.as_ref().is_none_or(|since| modified <= since),
+        };
+        if !holds {
+            return Err(precondition_failed());
+        }
+        Ok(match &self.none_matching {
+            Some(list) => !lists_etag(list, etag, true),
+            None => self.modified_since.as_ref().is_none_or(|since| modified > since),
+        })
+    }
+
+    /// Like `check`, for operations that have no answer "not modified".
+    pub fn require(&self, etag: &str, modified: &Timestamp) -> ApiResult<()> {
+        if self.check(etag, modified)? { Ok(()) } else { Err(precondition_failed()) }
+    }
+}
+
+pub(crate) fn precondition_failed() -> ApiError {
+    refusal!(PreconditionFailed, "the object is not as the condition requires")
+}
+
+fn lists_etag(list: &str, etag: &str, accepts_weak: bool) -> bool {
+    list.split(',').map(str::trim).any(|item| {
+        let item = item.strip_prefix("W/").filter(|_| accepts_weak).unwrap_or(item);
+        item == "*" || item.trim_matches('"') == etag
+    })
+}
+
+/// The headers, tags and ACL that a request gives to a new object.
+pub(crate) fn new_record(headers: &HeaderMap) -> ApiResult<ObjectRecord> {
+    let mut kept = BTreeMap::new();
+    for name in headers.keys().map(HeaderName::as_str) {
+        if name.starts_with("x-amz-meta-") || CONTENT_HEADERS.contains(&name) {
+            let value =
+                text(headers, name).ok_or_else(|| refusal!(InvalidArgument, "the header {name} is not UTF-8"))?;
+            kept.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    // `aws-chunked` describes the request, and not the object.
+    if let Some(encodings) = kept.remove("content-encoding") {
+        let own: Vec<&str> = encodings.split(',').filter(|encoding| encoding.trim() != "aws-chunked").collect();
+        kept.extend((!own.is_empty()).then(|| ("content-encoding".to_owned(), own.join(",").trim().to_owned())));
+    }
+    let bytes: usize = kept.iter().map(|(name, value)| name.len() + value.len()).sum();
+    require!(bytes <= METADATA_BYTES_MAX, MetadataTooLarge, "metadata has at most {METADATA_BYTES_MAX} bytes");
+    let tags = checked_tags(query_pairs(text(headers, "x-amz-tagging").unwrap_or_default()), OBJECT_TAGS_MAX)?;
+    Ok(ObjectRecord { headers: kept, tags, public: public_access(headers)?, ..ObjectRecord::default() })
+}
+
+pub(crate) fn checked_tags(
+    pairs: impl Iterator<Item = (String, String)>,
+    count_max: usize,
+) -> ApiResult<BTreeMap<String, String>> {
+    let (mut tags, (key_max, value_max)) = (BTreeMap::new(), TAG_CHARACTERS_MAX);
+    for (key, value) in pairs {
+        let fits = (1..=key_max).contains(&key.chars().count()) && value.chars().count() <= value_max;
+        require!(fits, InvalidTag, "a tag has a key of 1 to {key_max} characters, and a value of at most {value_max}");
+        require!(tags.insert(key, value).is_none(), InvalidTag, "two tags have the same key");
+        require!(tags.len() <= count_max, InvalidTag, "give at most {count_max} tags");
+    }
+    Ok(tags)
+}
+
+/// The meaning of a canned ACL.
+pub(crate) fn public_access(headers: &HeaderMap) -> ApiResult<PublicAccess> {
+    match text(headers, "x-amz-acl") {
+        None | Some("" | "private" | "bucket-owner-read" | "bucket-owner-full-control") => Ok(PublicAccess::None),
+        Some("public-read") => Ok(PublicAccess::Read),
+        Some("public-read-write") => Ok(PublicAccess::Write),
+        Some(_) => Err(refusal!(NotImplemented, "this ACL is not supported; set file permissions on a mount")),
+    }
+}
+
+/// The checksums that a request states for its body.
+pub(crate) struct StatedChecksums {
+    md5: Option<String>,
+    pub algorithm: Option<Algorithm>,
+    value: Option<String>,
+    /// Set if the value follows the body.
+    trailers: Option<Option<TrailingHeaders>>,
+}
+
+impl StatedChecksums {
+    pub fn read(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> ApiResult<StatedChecksums> {
+        let md5 = text(headers, "content-md5").map(|md5| STANDARD.decode(md5).unwrap_or_default());
+        require!(
+            md5.as_ref().is_none_or(|md5| md5.len() == 16),
+            InvalidDigest,
+            "Content-MD5 is not 16 bytes in base 64"
+        );
+        let trailer = text(headers, "x-amz-trailer").map(str::trim);
+        let is_trailing =
+            |algorithm: Algorithm| trailer.is_some_and(|name| name.eq_ignore_ascii_case(algorithm.header()));
+        let mut stated =
+            Algorithm::ALL.into_iter().filter(|one| headers.contains_key(one.header()) || is_trailing(*one));
+        let algorithm = stated.next();
+        require!(stated.next().is_none(), InvalidRequest, "send one checksum, and not several");
+        require!(trailer.is_none() || algorithm.is_some(), NotImplemented, "this trailer is not supported");
+        Ok(StatedChecksums {
+            md5: md5.map(|md5| hex(&md5)),
+            algorithm: algorithm.or(named_algorithm(headers, "x-amz-sdk-checksum-algorithm")?),
+            value: algorithm.and_then(|algorithm| text(headers, algorithm.header())).map(str::to_owned),
+            trailers: trailer.map(|_| trailers),
+        })
+    }
+
+    /// Call it after the end of the body.
+    pub fn check(&self, md5: &str, checksum: Option<&ObjectChecksum>) -> ApiResult<()> {
+        require!(self.md5.as_ref().is_none_or(|stated| stated == md5), BadDigest, "the body has another Content-MD5");
+        let Some(ObjectChecksum { algorithm, value }) = checksum else { return Ok(()) };
+        let holds = match (&self.value, &self.trailers) {
+            (Some(stated), _) => stated == value,
+            (None, Some(trailers)) => {
+                let has_value = |headers: &HeaderMap| text(headers, algorithm.header()) == Some(value);
+                trailers.as_ref().and_then(|trailers| trailers.read(has_value)) == Some(true)
+            }
+            (None, None) => true,
+        };
+        require!(holds, BadDigest, "the body has another {} checksum", algorithm.name());
+        Ok(())
+    }
+}
+
+pub(crate) fn named_algorithm(headers: &HeaderMap, header: &str) -> ApiResult<Option<Algorithm>> {
+    let unknown = || refusal!(NotImplemented, "use the checksum CRC32, CRC32C, CRC64NVME, SHA1 or SHA256");
+    text(headers, header).map(|name| Algorithm::parse(name).ok_or_else(unknown)).transpose()
+}

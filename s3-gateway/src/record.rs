@@ -1,0 +1,176 @@
+//! What S3 knows of a file or directory beyond its attributes: JSON in `trusted.pando.s3`.
+//!
+//! Invariant: the ETag, the checksums and the parts count only while the file has the version, size
+//! and mtime that the record names. Headers, tags and the ACL stay when the content changes.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use pando_types::request::{Content, NamedInode};
+use pando_types::{Attr, FileKind, Timestamp, XattrName};
+use serde::{Deserialize, Serialize};
+
+use crate::checksum::{Algorithm, ObjectChecksum, md5_hex};
+
+pub(crate) fn record_name() -> XattrName {
+    XattrName::new(b"trusted.pando.s3").expect("the name is valid")
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// What requests without a signature may do.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum PublicAccess {
+    #[default]
+    None,
+    Read,
+    Write,
+}
+
+/// Why the gateway has made a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DirectoryRole {
+    /// For the keys below it. It goes with the last of them.
+    Implied,
+    /// It is an object itself, whose key ends in a slash.
+    Object,
+    /// It holds the parts of an upload.
+    Upload(UploadPlan),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UploadPlan {
+    pub key: String,
+    pub uid: u32,
+    pub algorithm: Option<Algorithm>,
+    pub is_composite: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ObjectRecord {
+    pub version: u64,
+    pub size: u64,
+    pub mtime: i64,
+    /// Without quotes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub etag: Option<String>,
+    /// The URL of an imported object.
+    #[serde(skip_serializing_if = "is_default")]
+    pub origin: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub checksum: Option<ObjectChecksum>,
+    /// Runs of parts: a size, and how many parts have it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub parts: Vec<(u64, usize)>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub part_checksums: Vec<String>,
+    /// The id of the upload that has made the object.
+    #[serde(skip_serializing_if = "is_default")]
+    pub upload: Option<String>,
+    /// Content headers and user metadata, by their header names.
+    #[serde(skip_serializing_if = "is_default")]
+    pub headers: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tags: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub public: PublicAccess,
+    #[serde(skip_serializing_if = "is_default")]
+    pub directory: Option<DirectoryRole>,
+    /// The location that a bucket was created with.
+    #[serde(skip_serializing_if = "is_default")]
+    pub location: Option<String>,
+}
+
+impl ObjectRecord {
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("all keys are strings")
+    }
+
+    /// The parts of the record that do not depend on the content.
+    pub fn without_content(self) -> ObjectRecord {
+        let ObjectRecord { headers, tags, public, .. } = self;
+        ObjectRecord { headers, tags, public, ..ObjectRecord::default() }
+    }
+
+    pub fn part_sizes(&self) -> impl Iterator<Item = u64> {
+        self.parts.iter().flat_map(|(size, count)| std::iter::repeat_n(*size, *count))
+    }
+}
+
+/// An inode with its record, as it was at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct ObjectInode {
+    pub attr: Attr,
+    /// It has no extended attributes, and so no ACL.
+    pub is_plain: bool,
+    pub record: ObjectRecord,
+    pub content: Option<Content>,
+}
+
+impl From<NamedInode> for ObjectInode {
+    fn from(NamedInode { attr, is_plain, xattr, content }: NamedInode) -> ObjectInode {
+        let mut record: ObjectRecord = xattr.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+        if attr.kind == FileKind::File && (record.version, record.size, record.mtime) != content_stamp(&attr) {
+            record = ObjectRecord { origin: record.origin.take(), ..record.without_content() };
+        }
+        ObjectInode { attr, is_plain, record, content }
+    }
+}
+
+pub(crate) fn content_stamp(attr: &Attr) -> (u64, u64, i64) {
+    (attr.version, attr.size, attr.mtime.0)
+}
+
+impl ObjectInode {
+    /// An inode whose extended attributes were not read.
+    pub fn bare(attr: Attr) -> ObjectInode {
+        ObjectInode { attr, is_plain: false, record: ObjectRecord::default(), content: None }
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.attr.kind == FileKind::Directory
+    }
+
+    pub fn is_file(&self) -> bool {
+        self.attr.kind == FileKind::File
+    }
+
+    pub fn is_directory_object(&self) -> bool {
+        self.record.directory == Some(DirectoryRole::Object)
+    }
+
+    pub fn size(&self) -> u64 {
+        if self.is_directory() { 0 } else { self.attr.size }
+    }
+
+    /// Without quotes. A made-up ETag has a `-`, by which SDKs know that it is no MD5.
+    pub fn etag(&self, is_frozen: bool) -> String {
+        match &self.record.etag {
+            _ if self.is_directory() => md5_hex(b""),
+            Some(etag) => etag.clone(),
+            None => {
+                // The number of an inode in a snapshot differs between gateways.
+                let inode = if is_frozen { 0 } else { self.attr.inode.0 };
+                format!("{}-1", md5_hex(format!("{inode} {:?}", content_stamp(&self.attr)).as_bytes()))
+            }
+        }
+    }
+
+    /// In whole seconds, because headers have no more, and listings must agree with them.
+    pub fn modified(&self) -> s3s::dto::Timestamp {
+        s3_time(if self.is_directory_object() { Timestamp(self.record.mtime) } else { self.attr.mtime })
+    }
+}
+
+pub(crate) fn s3_time(time: Timestamp) -> s3s::dto::Timestamp {
+    (SystemTime::UNIX_EPOCH + Duration::from_secs(time.0.max(0) as u64 / 1_000_000_000)).into()
+}
+
+pub(crate) fn now() -> Timestamp {
+    Timestamp(0).plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}

@@ -1,0 +1,154 @@
+//! Reads the bytes of an object.
+//!
+//! Invariant: the last bytes of a range are returned only if the file still has the version that was
+//! looked up, so that no reader gets a mixture under one ETag.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pando_client::permission::READ;
+use pando_client::{HandleId, OpenMode};
+use pando_types::limits::INLINE_BYTES_MAX;
+use pando_types::{Errno, FsError, InodeId};
+use s3s::dto::StreamingBlob;
+use tokio::sync::mpsc;
+
+use super::Requester;
+use crate::checksum::{Algorithm, BodyHasher, ObjectChecksum};
+use crate::error::{ApiError, ApiResult, unless};
+use crate::limits::{ATTEMPTS_MAX, READ_BYTES};
+use crate::record::ObjectInode;
+use crate::tenants::TenantClient;
+
+/// An open file, which keeps its bytes when it loses its name.
+pub(crate) struct OpenObject {
+    tenant: Arc<TenantClient>,
+    inode: InodeId,
+    handle: HandleId,
+    version: u64,
+}
+
+impl OpenObject {
+    pub async fn open(tenant: &Arc<TenantClient>, inode: InodeId) -> Result<OpenObject, FsError> {
+        let opened = Box::pin(tenant.client.open(inode, OpenMode { read: true, ..OpenMode::default() })).await?;
+        tenant.client.hold(inode, true);
+        Ok(OpenObject { tenant: tenant.clone(), inode, handle: opened.handle, version: opened.attr.version })
+    }
+
+    /// The first bytes of a range that is not empty. EAGAIN if the file has changed.
+    pub async fn read(&self, range: Range<u64>) -> Result<Bytes, FsError> {
+        let length = (range.end - range.start).min(READ_BYTES);
+        let bytes = Box::pin(self.tenant.client.read(self.handle, range.start, length as usize)).await?;
+        if (bytes.len() as u64) < length {
+            return Err(Errno::EAGAIN.into());
+        }
+        if range.start + length == range.end {
+            self.check_unchanged().await?;
+        }
+        Ok(bytes)
+    }
+
+    pub async fn check_unchanged(&self) -> Result<(), FsError> {
+        let version = self.tenant.meta().getattr(self.inode).await?.version;
+        if version == self.version { Ok(()) } else { Err(Errno::EAGAIN.into()) }
+    }
+
+    async fn send(self, mut range: Range<u64>, to: mpsc::Sender<io::Result<Bytes>>) {
+        while !range.is_empty() {
+            let Ok(place) = to.reserve().await else { return };
+            match self.read(range.clone()).await {
+                Ok(bytes) => {
+                    range.start += bytes.len() as u64;
+                    place.send(Ok(bytes));
+                }
+                Err(error) => {
+                    // The conversion logs a failure of the cluster. The connection is then cut.
+                    let reason = ApiError::from(error).0.to_string();
+                    return place.send(Err(io::Error::other(reason)));
+                }
+            }
+        }
+    }
+}
+
+impl Drop for OpenObject {
+    fn drop(&mut self) {
+        let (tenant, inode, handle) = (self.tenant.clone(), self.inode, self.handle);
+        self.tenant.tasks.spawn(async move {
+            tenant.client.release(handle).await;
+            tenant.client.hold(inode, false);
+        });
+    }
+}
+
+pub(crate) enum ObjectBytes {
+    Inline(Bytes),
+    Stored(OpenObject),
+}
+
+impl ObjectBytes {
+    /// Reads the first bytes before it returns, so that most failures can still be answered.
+    pub async fn into_body(self, mut range: Range<u64>) -> Result<StreamingBlob, FsError> {
+        let whole = |bytes: Bytes| Ok(s3s::Body::from(bytes).into());
+        let file = match self {
+            ObjectBytes::Inline(bytes) => return whole(bytes.slice(range.start as usize..range.end as usize)),
+            ObjectBytes::Stored(_) if range.is_empty() => return whole(Bytes::new()),
+            ObjectBytes::Stored(file) => file,
+        };
+        let first = file.read(range.clone()).await?;
+        range.start += first.len() as u64;
+        if range.is_empty() {
+            return whole(first);
+        }
+        let (sender, mut receiver) = mpsc::channel(1);
+        sender.try_send(Ok(first)).ok();
+        file.tenant.tasks.clone().spawn(file.send(range, sender));
+        Ok(StreamingBlob::wrap(futures::stream::poll_fn(move |context| receiver.poll_recv(context))))
+    }
+
+    /// The MD5 and another checksum of a range.
+    pub async fn hash(
+        &self,
+        mut range: Range<u64>,
+        algorithm: Option<Algorithm>,
+    ) -> Result<(String, Option<ObjectChecksum>), FsError> {
+        let mut hasher = BodyHasher::new(algorithm);
+        match self {
+            ObjectBytes::Inline(bytes) => hasher.update(&bytes[range.start as usize..range.end as usize]),
+            ObjectBytes::Stored(file) => {
+                while !range.is_empty() {
+                    let bytes = file.read(range.clone()).await?;
+                    range.start += bytes.len() as u64;
+                    hasher = super::receive::joined(super::receive::hash_apart(hasher, vec![bytes])).await?;
+                }
+            }
+        }
+        Ok(hasher.finish())
+    }
+}
+
+impl Requester {
+    /// An object and its bytes, of one version.
+    pub async fn open_object(&self, bucket: &str, key: &str) -> ApiResult<(ObjectInode, ObjectBytes)> {
+        for _ in 0..ATTEMPTS_MAX {
+            let mut object = self.object(bucket, key, true).await?;
+            self.check(&object, READ).await?;
+            let size = object.size();
+            let is_inline = |content: &pando_types::request::Content| content.extents.is_empty() && !content.more;
+            let inline =
+                object.content.take().map_or(Some(Vec::new()), |content| is_inline(&content).then_some(content.inline));
+            if let Some(mut bytes) = inline.filter(|_| size <= INLINE_BYTES_MAX as u64) {
+                bytes.resize(size as usize, 0);
+                return Ok((object, ObjectBytes::Inline(bytes.into())));
+            }
+            let file =
+                unless(&[Errno::ENOENT, Errno::ESTALE], OpenObject::open(&self.tenant, object.attr.inode).await)?;
+            if let Some(file) = file.filter(|file| file.version == object.attr.version) {
+                return Ok((object, ObjectBytes::Stored(file)));
+            }
+        }
+        Err(Errno::EAGAIN.into())
+    }
+}

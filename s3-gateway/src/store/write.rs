@@ -1,0 +1,214 @@
+//! Puts a draft at its key: makes the directories, checks the conditions, and gives the name.
+//!
+//! Invariant: conditions are checked against an inode and its version, and the servers give the name
+//! only if it still refers to those. Otherwise everything is checked again.
+
+use std::ops::Range;
+
+use pando_client::permission::{self, CHANGE_NAMES};
+use pando_types::command::{Expected, Rename, RenameMode};
+use pando_types::{Errno, FsError, InodeId, SlotId};
+
+use super::draft::{Draft, DraftFile};
+use super::read::ObjectBytes;
+use super::{KeyPath, Requester};
+use crate::error::{ApiError, ApiResult, refusal, require, unless};
+use crate::headers::{Conditions, precondition_failed};
+use crate::key::ObjectKey;
+use crate::limits::{ATTEMPTS_MAX, SMALL_OBJECT_BYTES_MAX};
+use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, PublicAccess, now};
+
+/// The errors after which the names are looked up again.
+const RACES: &[Errno] = &[Errno::ENOENT, Errno::EEXIST, Errno::EAGAIN];
+const MODE_STICKY: u32 = 0o1000;
+
+/// Where an object is to be written, and under which conditions.
+pub(crate) struct WriteTarget<'a> {
+    pub bucket: &'a str,
+    pub key: ObjectKey,
+    pub conditions: Conditions,
+}
+
+impl<'a> WriteTarget<'a> {
+    pub fn new(bucket: &'a str, key: &str, conditions: Conditions) -> ApiResult<WriteTarget<'a>> {
+        Ok(WriteTarget { bucket, key: ObjectKey::parse_writable(key)?, conditions })
+    }
+}
+
+impl Requester {
+    /// The directories of a key that exist, if the user may write in the deepest one.
+    pub async fn writable_path(&self, target: &WriteTarget<'_>) -> ApiResult<KeyPath> {
+        let path = self.walk(target.bucket, &target.key.parents).await?;
+        self.check_public(&path.directories[0], PublicAccess::Write)?;
+        if path.is_blocked {
+            return Err(Errno::ENOTDIR.into());
+        }
+        self.check(path.deepest(), CHANGE_NAMES).await?;
+        Ok(path)
+    }
+
+    /// Checks the conditions and the right to replace, and returns what they depend on.
+    pub async fn expectation(&self, path: &KeyPath, target: &WriteTarget<'_>) -> ApiResult<Expected> {
+        let WriteTarget { key, conditions, .. } = target;
+        if conditions.is_empty() && path.deepest().attr.mode & MODE_STICKY == 0 {
+            return Ok(Expected::Anything);
+        }
+        let Some(old) =
+            self.last_of(path, key, false).await?.filter(|old| !key.is_directory || old.is_directory_object())
+        else {
+            return if conditions.matching.is_some() { Err(ApiError::no_such_key()) } else { Ok(Expected::Nothing) };
+        };
+        if old.is_directory() && !key.is_directory {
+            return Err(Errno::EISDIR.into());
+        }
+        conditions.require(&self.etag(&old), &old.modified())?;
+        permission::check_sticky(&self.user, &path.deepest().attr, &old.attr)?;
+        Ok(Expected::content_of(&old.attr))
+    }
+
+    /// Makes the missing directories, and returns the last one. The errors of [`RACES`].
+    async fn make_parents(&self, path: &mut KeyPath, key: &ObjectKey) -> Result<InodeId, FsError> {
+        for name in &key.parents[path.directories.len() - 1..] {
+            let implied = ObjectRecord { directory: Some(DirectoryRole::Implied), ..ObjectRecord::default() };
+            let next = match unless(&[Errno::EEXIST], Box::pin(self.mkdir(path.deepest(), name, implied)).await)? {
+                Some(made) => made,
+                None => {
+                    let found = self.child(path.deepest(), name, false).await?.filter(ObjectInode::is_directory);
+                    let found = found.ok_or(Errno::EAGAIN)?;
+                    self.check(&found, CHANGE_NAMES).await?;
+                    found
+                }
+            };
+            path.directories.push(next);
+        }
+        Ok(path.deepest().attr.inode)
+    }
+
+    /// Begins a file in the directory of a key, if the object could be written now.
+    pub async fn begin_beside(&self, target: &WriteTarget<'_>, near: Option<SlotId>) -> ApiResult<DraftFile> {
+        require!(
+            !target.key.is_directory,
+            InvalidArgument,
+            "a key that ends in a slash is a directory, and has no bytes"
+        );
+        for _ in 0..ATTEMPTS_MAX {
+            let mut path = self.writable_path(target).await?;
+            self.expectation(&path, target).await?;
+            let Some(directory) = unless(RACES, self.make_parents(&mut path, &target.key).await)? else { continue };
+            if let Some(file) = unless(RACES, self.begin_draft(directory, near).await)? {
+                return Ok(file);
+            }
+        }
+        Err(ApiError::contended())
+    }
+
+    /// Makes an object of a draft. After a failure, removes the directories that were made for it.
+    pub async fn put(
+        &self,
+        target: &WriteTarget<'_>,
+        draft: ApiResult<Draft>,
+        record: &mut ObjectRecord,
+    ) -> ApiResult<()> {
+        let done = match draft {
+            Ok(mut draft) => {
+                let done = self.install(target, &mut draft, record).await;
+                draft.discard().await;
+                done
+            }
+            Err(error) => Err(error),
+        };
+        if done.is_err()
+            && let Ok(path) = Box::pin(self.writable_path(target)).await
+        {
+            Box::pin(self.prune(&path, &target.key)).await;
+        }
+        done
+    }
+
+    async fn install(&self, target: &WriteTarget<'_>, draft: &mut Draft, record: &mut ObjectRecord) -> ApiResult<()> {
+        let key = &target.key;
+        self.seal(draft, record).await?;
+        require!(
+            !key.is_directory || record.size == 0,
+            InvalidArgument,
+            "a key that ends in a slash is a directory, and has no bytes"
+        );
+        for _ in 0..ATTEMPTS_MAX {
+            let mut path = self.writable_path(target).await?;
+            let expected = self.expectation(&path, target).await?;
+            let Some(directory) = unless(RACES, self.make_parents(&mut path, key).await)? else { continue };
+            let named = match key.is_directory {
+                true => Box::pin(self.put_directory(path.deepest(), key, record)).await,
+                false => self.name_draft(draft, record, (directory, &key.name), expected).await,
+            };
+            if unless(RACES, named)?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(ApiError::contended())
+    }
+
+    async fn put_directory(&self, parent: &ObjectInode, key: &ObjectKey, record: &ObjectRecord) -> Result<(), FsError> {
+        let record = ObjectRecord { directory: Some(DirectoryRole::Object), mtime: now().0, ..record.clone() };
+        match self.child(parent, &key.name, false).await? {
+            Some(old) if !old.is_directory() => Err(Errno::ENOTDIR.into()),
+            Some(old) => {
+                self.check_removal(parent, &old).await?;
+                self.set_record(old.attr.inode, &record).await
+            }
+            None => self.mkdir(parent, &key.name, record).await.map(drop),
+        }
+    }
+
+    /// A draft with a range of an object's bytes. Awaits `begin` if it needs a file.
+    pub async fn draft_copy(
+        &self,
+        (source, bytes): (&ObjectInode, &ObjectBytes),
+        range: Range<u64>,
+        begin: impl Future<Output = ApiResult<DraftFile>>,
+    ) -> ApiResult<Draft> {
+        let inline = |bytes: &bytes::Bytes| bytes.slice(range.start as usize..range.end as usize);
+        if let ObjectBytes::Inline(bytes) = bytes
+            && inline(bytes).len() <= SMALL_OBJECT_BYTES_MAX
+        {
+            return Ok(Draft::Small(inline(bytes).into()));
+        }
+        let mut file = begin.await?;
+        match bytes {
+            ObjectBytes::Inline(bytes) => file.write(0, &inline(bytes)).await?,
+            ObjectBytes::Stored(open) => {
+                let copied = file.concatenate(&[(source.attr.inode, range)]).await;
+                open.check_unchanged().await?;
+                copied?;
+            }
+        }
+        Ok(Draft::File(file))
+    }
+
+    /// Moves a file within its bucket, in one step.
+    pub async fn rename(&self, source: &WriteTarget<'_>, target: &WriteTarget<'_>) -> ApiResult<()> {
+        if source.key.is_directory || target.key.is_directory {
+            return Err(refusal!(InvalidArgument, "only objects can be renamed; rename a directory on a mount"));
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let from = self.walk(source.bucket, &source.key.parents).await?;
+            let moved = self.last_of(&from, &source.key, false).await?.filter(ObjectInode::is_file);
+            let moved = moved.ok_or_else(ApiError::no_such_key)?;
+            self.check_removal(from.deepest(), &moved).await?;
+            let mut path = self.writable_path(target).await?;
+            let expected = self.expectation(&path, target).await;
+            let expected = expected.map_err(|error| {
+                if *error.0.code() == s3s::S3ErrorCode::NoSuchKey { precondition_failed() } else { error }
+            })?;
+            let Some(new_parent) = unless(RACES, self.make_parents(&mut path, &target.key).await)? else { continue };
+            let (parent, name, new_name) =
+                (from.deepest().attr.inode, source.key.name.clone(), target.key.name.clone());
+            let rename = Rename { parent, name, new_parent, new_name, mode: RenameMode::Replace, unheld: None };
+            if unless(RACES, self.meta().rename_if(rename, expected).await)?.is_some() {
+                self.prune(&from, &source.key).await;
+                return Ok(());
+            }
+        }
+        Err(ApiError::contended())
+    }
+}

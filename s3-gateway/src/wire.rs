@@ -1,0 +1,69 @@
+//! One HTTP request on its way to `s3s` and back: the checks before it, and the answer's framing.
+//!
+//! Invariant: a connection is used again only if its request's body was read to the end.
+
+mod body;
+mod chunks;
+mod guard;
+pub(crate) mod https;
+pub(crate) mod stream;
+
+use std::sync::Arc;
+
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use hyper::body::Incoming;
+use s3s::Body;
+use s3s::service::S3Service;
+
+use self::body::SharedBody;
+use crate::config::GatewayConfig;
+use crate::headers::{set, text};
+
+pub(crate) struct Responder {
+    pub service: S3Service,
+    pub config: Arc<GatewayConfig>,
+}
+
+pub(crate) fn failure() -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+    response
+}
+
+impl Responder {
+    pub async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
+        let (head, incoming) = request.into_parts();
+        let (is_head, waits_for_continue) = (head.method == Method::HEAD, head.headers.contains_key("expect"));
+        let body = SharedBody::new(incoming, chunking(&head.headers));
+        let response = match guard::check(&head, &self.config) {
+            Ok(()) => self.service.call(Request::from_parts(head, Body::http_body(body.clone()))).await.ok(),
+            Err(error) => error.0.to_http_response().ok(),
+        };
+        let mut response = response.unwrap_or_else(failure);
+        // A client that got no "100 Continue" may or may not send its body.
+        if (waits_for_continue && !body.has_begun()) || !body.drain().await {
+            set(response.headers_mut(), "connection", "close");
+        }
+        if is_head && response.status() == StatusCode::OK && response.headers().contains_key("content-range") {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        add_request_id(&mut response);
+        response
+    }
+}
+
+fn chunking(headers: &HeaderMap) -> Option<chunks::ChunkCutter> {
+    let kind = text(headers, "x-amz-content-sha256")?.strip_prefix("STREAMING-")?;
+    Some(chunks::ChunkCutter::new(!kind.starts_with("UNSIGNED")))
+}
+
+fn add_request_id(response: &mut Response<Body>) {
+    let id = format!("{:016X}", fastrand::u64(..));
+    set(response.headers_mut(), "x-amz-request-id", &id);
+    if response.status().as_u16() >= 400
+        && let Some(xml) = response.body().bytes()
+        && let Some(begin) = xml.strip_suffix(b"</Error>")
+    {
+        *response.body_mut() = [begin, format!("<RequestId>{id}</RequestId></Error>").as_bytes()].concat().into();
+    }
+}

@@ -1,0 +1,83 @@
+//! Keeps the chunks of an `aws-chunked` body small, because `s3s` holds each one in memory.
+//!
+//! Some SDKs send a whole object as one unsigned chunk. Each piece of it becomes a chunk of its own.
+//! A signed chunk cannot be cut, so a large one is refused. Not here: signatures and trailers.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use crate::limits::SIGNED_CHUNK_BYTES_MAX;
+
+/// Longest line before a chunk: its size and its signature.
+const LINE_BYTES_MAX: usize = 256;
+
+enum ChunkPosition {
+    /// In the line before a chunk, of which these bytes have arrived.
+    Line(Vec<u8>),
+    /// In a chunk, of which so many bytes are left.
+    Data(u64),
+    /// In the line break after a chunk, of which these bytes are left.
+    Break(&'static [u8]),
+    Trailers,
+}
+
+pub(super) struct ChunkCutter {
+    is_signed: bool,
+    position: ChunkPosition,
+}
+
+impl ChunkCutter {
+    pub fn new(is_signed: bool) -> ChunkCutter {
+        ChunkCutter { is_signed, position: ChunkPosition::Line(Vec::new()) }
+    }
+
+    /// Adds the output for the next bytes of the body. A signed body stays as it is.
+    pub fn feed(&mut self, mut input: Bytes, output: &mut VecDeque<Bytes>) -> Result<(), &'static str> {
+        if self.is_signed {
+            output.push_back(input.clone());
+        }
+        let is_signed = self.is_signed;
+        let mut emit = |pieces: &[Bytes]| output.extend(pieces.iter().filter(|_| !is_signed).cloned());
+        while let Some(&next) = input.first() {
+            match &mut self.position {
+                ChunkPosition::Line(line) if line.len() >= LINE_BYTES_MAX => return Err("a chunk has no size"),
+                ChunkPosition::Line(line) => {
+                    line.extend(input.split_to(1));
+                    if next == b'\n' {
+                        self.position = match chunk_size(line).ok_or("a chunk has no size")? {
+                            0 => {
+                                emit(&[std::mem::take(line).into()]);
+                                ChunkPosition::Trailers
+                            }
+                            size if is_signed && size > SIGNED_CHUNK_BYTES_MAX => {
+                                return Err("a signed chunk is above 16 MiB");
+                            }
+                            size => ChunkPosition::Data(size),
+                        };
+                    }
+                }
+                ChunkPosition::Data(left) => {
+                    let piece = input.split_to((*left).min(input.len() as u64) as usize);
+                    *left -= piece.len() as u64;
+                    emit(&[format!("{:x}\r\n", piece.len()).into(), piece, Bytes::from_static(b"\r\n")]);
+                    if *left == 0 {
+                        self.position = ChunkPosition::Break(b"\r\n");
+                    }
+                }
+                ChunkPosition::Break(left) if input.split_to(1) != left[..1] => {
+                    return Err("a chunk is longer than its size");
+                }
+                ChunkPosition::Break([_]) => self.position = ChunkPosition::Line(Vec::new()),
+                ChunkPosition::Break(left) => *left = &left[1..],
+                ChunkPosition::Trailers => emit(&[std::mem::take(&mut input)]),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn chunk_size(line: &[u8]) -> Option<u64> {
+    let digits = line.strip_suffix(b"\r\n")?.split(|byte| *byte == b';').next()?;
+    u64::from_str_radix(str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?, 16).ok()
+}
