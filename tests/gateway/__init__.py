@@ -1,0 +1,1 @@
+"""Tests and measurements of the S3 gateway; see `./dev gateway --help`."""
