@@ -1,0 +1,111 @@
+//! `pando virtio --socket PATH META`: serves a directory to a virtual machine, as virtio-fs.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use pando_client::{ClientConfig, TenantName};
+use pando_client_fuse::{GuestOptions, Squash};
+use pando_virtio_fs::{Daemon, DaemonOptions};
+use serde_json::json;
+
+use super::mount::{stated_tenant, with_ports};
+use crate::mounting::flags::{NOBODY, memory, user};
+use crate::output::{self, escape, with_name};
+use crate::runtime::block_on;
+use crate::signals::StopSignal;
+use crate::tls::TlsFlag;
+use crate::{log, systemd};
+
+/// Longer times gain nothing, and are more likely a mistake about the unit.
+const SECONDS_MAX: i64 = 24 * 60 * 60;
+
+/// Serve a directory to a virtual machine, as a virtio-fs device
+#[derive(Debug, clap::Args)]
+pub struct VirtioArgs {
+    /// Metadata servers as HOST:PORT, separated by commas; append /DIRECTORY to confine the guest
+    /// to that directory
+    #[arg(value_name = "META", env = "PANDO_META", value_parser = with_ports)]
+    meta: String,
+    /// The vhost-user socket to create for the hypervisor; each device needs its own
+    #[arg(long, value_name = "PATH", env = "PANDO_SOCKET")]
+    socket: PathBuf,
+    /// Let the guest cache names, attributes and content; it then misses the changes of others for
+    /// up to this long
+    #[arg(long, value_name = "SECONDS", default_value = "0", env = "PANDO_GUEST_CACHE",
+        value_parser = clap::value_parser!(u32).range(..=SECONDS_MAX))]
+    cache: u32,
+    /// A guest cannot interrupt a wait for a file lock, so the wait fails with ENOLCK after this
+    /// long
+    #[arg(long, value_name = "SECONDS", default_value = "300", env = "PANDO_LOCK_WAIT",
+        value_parser = clap::value_parser!(u32).range(1..=SECONDS_MAX))]
+    lock_wait: u32,
+    /// Memory limit for file data buffers, like 2G [default: a small share of the host's memory]
+    #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
+    memory_max: Option<u64>,
+    /// Map the guest's root to this user and group, like 1000:100; without a value, to nobody
+    #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
+        default_missing_value = NOBODY, env = "PANDO_ROOT_SQUASH", conflicts_with = "all_squash")]
+    root_squash: Option<(u32, u32)>,
+    /// Map all of the guest's users to this user and group; without a value, to nobody
+    #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
+        default_missing_value = NOBODY, env = "PANDO_ALL_SQUASH")]
+    all_squash: Option<(u32, u32)>,
+    #[command(flatten)]
+    certificates: TlsFlag,
+    /// Show only this tenant's tree, as the whole file system; a tenant's certificate implies it
+    #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
+    tenant: Option<TenantName>,
+}
+
+/// Hold a virtual machine's connection for `pando virtio`, which starts this itself
+#[derive(Debug, clap::Args)]
+pub struct VirtioDeviceArgs {
+    /// The vhost-user socket
+    #[arg(value_name = "PATH")]
+    socket: PathBuf,
+}
+
+impl VirtioArgs {
+    fn options(&self) -> anyhow::Result<DaemonOptions> {
+        let (address, directory) = self.meta.split_once('/').unwrap_or((&self.meta, ""));
+        let (tls, everybody) = (self.certificates.read()?, self.all_squash.is_some());
+        let squash = self.all_squash.or(self.root_squash).map(|(uid, gid)| Squash { everybody, uid, gid });
+        let cache_time = Duration::from_secs(self.cache.into());
+        Ok(DaemonOptions {
+            socket: self.socket.clone(),
+            address: address.into(),
+            tenant: stated_tenant(self.tenant.as_ref(), tls.as_ref())?,
+            client: ClientConfig { tls, memory_max: self.memory_max, ..ClientConfig::default() },
+            guest: GuestOptions { directory: directory.into(), squash, cache_time },
+            lock_wait: Duration::from_secs(self.lock_wait.into()),
+            device_verb: "virtio-device",
+        })
+    }
+}
+
+pub fn run(args: &VirtioArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let options = args.options()?;
+    block_on(async {
+        let mut stop = StopSignal::listen()?;
+        crate::tls::announce_expiry(options.client.tls.clone());
+        let daemon = tokio::select! {
+            started = Daemon::start(options) => started?,
+            () = stop.wait() => anyhow::bail!("stopped before the device was ready"),
+        };
+        let json = json!({ "ready": true, "address": args.meta, "pid": std::process::id() });
+        let text = format!("pando serves {} as a virtio-fs device at {}", args.meta, escape::shell(&args.socket));
+        log::serving();
+        output::print(as_json, &with_name(json, "socket", &args.socket), &text)?;
+        systemd::ready();
+        log::started(format!("virtio-fs device at {}", args.socket.display()));
+        Ok(daemon.serve(stop.wait()).await?)
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub fn run_device(args: &VirtioDeviceArgs) -> anyhow::Result<ExitCode> {
+    log::serving();
+    pando_virtio_fs::run_device(&args.socket)?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,1 @@
+"""Tests of `pando virtio`: with a front end written here, and with real guests under QEMU."""
