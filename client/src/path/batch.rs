@@ -1,0 +1,269 @@
+//! Calls on many paths at once. Each directory is resolved and checked once, and one request reads
+//! all wanted names in it.
+//!
+//! Only plain paths take this shortcut: those without symlinks, `.`, `..`, `.snap` and a trailing
+//! slash. For any other path the result is `None`, and the caller makes the single call. A batch
+//! therefore means the same here as on a mount, where an absolute symlink leads elsewhere.
+//!
+//! Invariant: a result that is not `None` is the result of the single call.
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use pando_metaclient::snapshot_inodes::SNAP_NAME;
+use pando_types::acl::{ACCESS_XATTR, Acl};
+use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile};
+use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, INLINE_BYTES_MAX};
+use pando_types::request::{Content, DirectoryPage, NamedInode, ReadNames};
+use pando_types::{Attr, Errno, FileKind, FileName, FsError, XattrName};
+
+use super::walk::checked_bytes;
+use super::{PathClient, is_directory, none_if, refuse_if};
+use crate::permission::{self, CHANGE_NAMES, EXECUTE, READ};
+
+/// The directories of one batch that are asked at the same time.
+const DIRECTORIES_PARALLEL_MAX: usize = 32;
+
+/// The result for one path of a batch, or `None` if the path needs the single call.
+pub type Shortcut<T> = Option<Result<T, FsError>>;
+
+/// A regular file that the user may read, as its lookup has found it.
+pub struct ReadableFile {
+    attr: Attr,
+    content: Option<Content>,
+}
+
+impl ReadableFile {
+    /// The number of bytes in the file from `offset` on, at most `length`.
+    pub fn bytes_in(&self, offset: u64, length: u64) -> u64 {
+        self.attr.size.saturating_sub(offset).min(length)
+    }
+}
+
+/// A directory, and the numbers of the paths that lead through it.
+type Branch = (NamedInode, Vec<usize>);
+
+impl PathClient {
+    /// [`Self::stat`] for many paths.
+    pub async fn stat_batch(&self, paths: &[&Path]) -> Vec<Shortcut<Attr>> {
+        let found = self.find_all(paths.iter().map(|path| plain_names(path)).collect(), false).await;
+        found.into_iter().map(|found| found.map(|found| found.map(|found| found.attr))).collect()
+    }
+
+    /// Finds many files and checks that the user may read them, for [`Self::read_found`]. A result
+    /// holds up to 16 KiB of its file.
+    pub async fn find_batch(&self, paths: &[&Path]) -> Vec<Shortcut<ReadableFile>> {
+        let readable = |found: Result<NamedInode, FsError>| {
+            let found = found?;
+            self.check_found(&found, READ)?;
+            refuse_if(is_directory(&found.attr), Errno::EISDIR)?;
+            let NamedInode { attr, content, .. } = found;
+            Ok((attr.kind == FileKind::File).then_some(ReadableFile { attr, content }))
+        };
+        let found = self.find_all(paths.iter().map(|path| plain_names(path)).collect(), true).await;
+        found.into_iter().map(|found| readable(found?).transpose()).collect()
+    }
+
+    /// Reads at most 8 MiB of a file without opening it. `None` if the file has uncommitted
+    /// changes, or has been removed since it was found.
+    pub async fn read_found(&self, file: &ReadableFile, offset: u64, length: usize) -> Shortcut<Bytes> {
+        let length = file.bytes_in(offset, length as u64) as usize;
+        let read = self.client.read_unopened(&file.attr, file.content.as_ref(), offset, length).await;
+        none_if(Errno::ENOENT, read).map(Option::flatten).transpose()
+    }
+
+    /// [`Self::list`] for many directories, each from its own name on. Every entry has attributes.
+    pub async fn list_batch(&self, starts: &[(&Path, Option<FileName>)], limit: u32) -> Vec<Shortcut<DirectoryPage>> {
+        let found = self.find_all(starts.iter().map(|(path, _)| plain_names(path)).collect(), false).await;
+        let mut pages = Vec::new();
+        for (found, (_, after)) in found.into_iter().zip(starts) {
+            let after = after.clone();
+            pages.push(async move {
+                match found? {
+                    Ok(directory) => self.list_found(&directory, after, limit).await.transpose(),
+                    Err(error) => Some(Err(error)),
+                }
+            });
+        }
+        stream::iter(pages).buffered(DIRECTORIES_PARALLEL_MAX).collect().await
+    }
+
+    /// Creates many small files with their content, in one log entry for each directory. `None`
+    /// also for a file that exists or is larger than 16 KiB.
+    pub async fn create_batch(&self, files: &[(&Path, &[u8])], mode: u32) -> Vec<Shortcut<()>> {
+        let mut by_parent: BTreeMap<Vec<FileName>, BTreeMap<FileName, usize>> = BTreeMap::new();
+        for (at, (path, _)) in files.iter().enumerate().filter(|(_, (_, bytes))| bytes.len() <= INLINE_BYTES_MAX) {
+            if let Some(mut names) = plain_names(path)
+                && let Some(name) = names.pop()
+            {
+                by_parent.entry(names).or_default().entry(name).or_insert(at);
+            }
+        }
+        let parents = self.find_all(by_parent.keys().cloned().map(Some).collect(), false).await;
+        let mut creations = Vec::new();
+        for (parent, names) in parents.into_iter().zip(by_parent.into_values()) {
+            if let Some(Ok(parent)) = parent {
+                creations.push(self.create_in(parent, names, files, mode));
+            }
+        }
+        let mut results = vec![None; files.len()];
+        let created: Vec<_> = stream::iter(creations).buffer_unordered(DIRECTORIES_PARALLEL_MAX).collect().await;
+        created.into_iter().flatten().for_each(|(at, result)| results[at] = Some(result));
+        results
+    }
+
+    /// Leaves out the files that are refused. The single call knows the order of the checks.
+    async fn create_in(
+        &self,
+        parent: NamedInode,
+        names: BTreeMap<FileName, usize>,
+        files: &[(&Path, &[u8])],
+        mode: u32,
+    ) -> Vec<(usize, Result<(), FsError>)> {
+        let is_changeable = is_directory(&parent.attr) && !self.client.is_frozen(parent.attr.inode);
+        if !is_changeable || self.check_found(&parent, CHANGE_NAMES).is_err() {
+            return Vec::new();
+        }
+        let file = |(name, at): (&FileName, &usize)| PublishedFile {
+            name: name.clone(),
+            expected: Expected::Nothing,
+            mtime: None,
+            content: PublishedContent::Inline(files[*at].1.to_vec()),
+            xattr: None,
+        };
+        let publish = Publish {
+            parent: parent.attr.inode,
+            mode: permission::creation_mode(&self.user, &parent.attr, FileKind::File, mode),
+            umask: self.umask,
+            uid: self.user.uid,
+            gid: self.user.gid,
+            files: names.iter().map(file).collect(),
+        };
+        match self.client.publish(publish).await {
+            Ok(done) => {
+                names.into_values().zip(done).filter_map(|(at, done)| done.ok().map(|_| (at, Ok(())))).collect()
+            }
+            // An older cluster, or a quota that has room for some of the files.
+            Err(error) if matches!(error.errno, Errno::EOPNOTSUPP | Errno::EDQUOT) => Vec::new(),
+            Err(error) => names.into_values().map(|at| (at, Err(error.clone()))).collect(),
+        }
+    }
+
+    async fn list_found(
+        &self,
+        directory: &NamedInode,
+        after: Option<FileName>,
+        limit: u32,
+    ) -> Result<Option<DirectoryPage>, FsError> {
+        refuse_if(!is_directory(&directory.attr), Errno::ENOTDIR)?;
+        self.check_found(directory, READ)?;
+        self.check_found(directory, EXECUTE)?;
+        let limit = limit.clamp(1, DIR_ENTRIES_PER_PAGE_MAX as u32);
+        let mut page = self.client.readdir(directory.attr.inode, after, true, limit).await?;
+        let mut fetches = Vec::new();
+        for entry in page.entries.iter_mut().filter(|entry| entry.attr.is_none()) {
+            fetches.push(async move {
+                entry.attr = none_if(Errno::ENOENT, self.client.getattr(entry.inode).await)?;
+                Ok::<bool, FsError>(entry.attr.is_some())
+            });
+        }
+        let fetched: Vec<_> = stream::iter(fetches).buffer_unordered(DIRECTORIES_PARALLEL_MAX).collect().await;
+        let is_complete = fetched.into_iter().collect::<Result<Vec<bool>, FsError>>()?.into_iter().all(|found| found);
+        Ok(is_complete.then_some(page))
+    }
+
+    /// Resolves all paths together, one level of directories at a time. The `xattr` of a result is
+    /// its access ACL.
+    async fn find_all(&self, paths: Vec<Option<Vec<FileName>>>, content: bool) -> Vec<Shortcut<NamedInode>> {
+        let mut results = vec![None; paths.len()];
+        let plain: Vec<usize> = (0..paths.len()).filter(|at| paths[*at].is_some()).collect();
+        if plain.is_empty() || self.client.are_snapshots(self.root) {
+            return results;
+        }
+        let paths: Vec<Vec<FileName>> = paths.into_iter().map(Option::unwrap_or_default).collect();
+        let mut level = vec![(self.find_root().await, plain)];
+        for depth in 0.. {
+            let mut steps = Vec::new();
+            for (found, through) in level {
+                if let Some(branch) = settle(found, through, |at| paths[at].len() == depth, &mut results) {
+                    steps.push(self.find_children(branch, &paths, depth, content));
+                }
+            }
+            if steps.is_empty() {
+                break;
+            }
+            let found: Vec<_> = stream::iter(steps).buffer_unordered(DIRECTORIES_PARALLEL_MAX).collect().await;
+            level = found.into_iter().flatten().collect();
+        }
+        results
+    }
+
+    async fn find_root(&self) -> Result<NamedInode, FsError> {
+        let attr = self.client.getattr(self.root).await?;
+        let xattr = match permission::needs_acl(&self.user, &attr, EXECUTE) {
+            true => none_if(Errno::ENODATA, self.client.getxattr(attr.inode, &XattrName::new(ACCESS_XATTR)?).await)?,
+            false => None,
+        };
+        Ok(NamedInode { attr, is_plain: false, xattr, content: None })
+    }
+
+    /// Looks up the name at `depth` of each path of a branch.
+    async fn find_children(
+        &self,
+        (directory, through): Branch,
+        paths: &[Vec<FileName>],
+        depth: usize,
+        content: bool,
+    ) -> Vec<(Result<NamedInode, FsError>, Vec<usize>)> {
+        let mut by_name: BTreeMap<FileName, Vec<usize>> = BTreeMap::new();
+        through.iter().for_each(|at| by_name.entry(paths[*at][depth].clone()).or_default().push(*at));
+        let names = by_name.keys().cloned().collect();
+        let read = async {
+            self.check_found(&directory, EXECUTE)?;
+            let xattr = if self.user.is_root() { None } else { Some(XattrName::new(ACCESS_XATTR)?) };
+            self.client.read_names(directory.attr.inode, ReadNames { names, content, xattr }).await
+        };
+        match read.await {
+            Ok(all) => all.into_iter().map(|one| one.ok_or(Errno::ENOENT.into())).zip(by_name.into_values()).collect(),
+            Err(error) => vec![(Err(error), through)],
+        }
+    }
+
+    fn check_found(&self, found: &NamedInode, wanted: u32) -> Result<(), Errno> {
+        let acl = found.xattr.as_ref().map_or(Ok(None), |value| Acl::decode(value))?;
+        permission::check_access(&self.user, &found.attr, acl.as_ref(), wanted)
+    }
+}
+
+/// Records the results of the paths that end or fail at an inode. Returns those that continue.
+fn settle(
+    found: Result<NamedInode, FsError>,
+    through: Vec<usize>,
+    ends_here: impl Fn(usize) -> bool,
+    results: &mut [Shortcut<NamedInode>],
+) -> Option<Branch> {
+    if found.as_ref().is_ok_and(|found| found.attr.kind == FileKind::Symlink) {
+        return None;
+    }
+    let mut continuing = Vec::new();
+    for at in through {
+        match &found {
+            Ok(found) if !ends_here(at) && is_directory(&found.attr) => continuing.push(at),
+            Ok(_) if !ends_here(at) => results[at] = Some(Err(Errno::ENOTDIR.into())),
+            found => results[at] = Some(found.clone()),
+        }
+    }
+    found.ok().filter(|_| !continuing.is_empty()).map(|found| (found, continuing))
+}
+
+/// The names of a path, if it is plain as far as its text shows.
+fn plain_names(path: &Path) -> Option<Vec<FileName>> {
+    checked_bytes(path).ok()?;
+    let names = path.as_os_str().as_bytes().split(|byte| *byte == b'/').filter(|name| !name.is_empty());
+    let plain = |name: &[u8]| FileName::new(name).ok().filter(|_| !matches!(name, b"." | b"..") && name != SNAP_NAME);
+    let names: Vec<FileName> = names.map(plain).collect::<Option<_>>()?;
+    (names.is_empty() || !path.as_os_str().as_bytes().ends_with(b"/")).then_some(names)
+}

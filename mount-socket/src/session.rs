@@ -1,0 +1,128 @@
+//! Answers the requests of one admitted caller, one at a time.
+//!
+//! Invariant: a caller that breaks the protocol or stops reading loses only its own connection.
+
+use std::ffi::OsStr;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use pando_client::path::{PathClient, ReadableFile, Shortcut};
+use pando_types::FileName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use crate::limits::{
+    ENTRIES_PER_PAGE_MAX, IDLE_TIME_MAX, RANGE_BYTES_MAX, READS_PARALLEL_MAX, REQUEST_BYTES_MAX, WINDOW_BYTES,
+};
+use crate::messages::{self, FileStatus, ListedPage, ListingStart, PathRange, SocketAnswer, SocketRequest, violation};
+use crate::window::SharedWindow;
+
+/// A file that was looked up, with the offset and the length of its range.
+type PlannedRead = (Shortcut<ReadableFile>, u64, usize);
+
+pub(crate) async fn serve(mut stream: UnixStream, paths: PathClient) -> io::Result<()> {
+    let (mut window, memory) = SharedWindow::new()?;
+    send_descriptor(&stream, memory).await?;
+    loop {
+        match receive(&mut stream, REQUEST_BYTES_MAX, IDLE_TIME_MAX).await? {
+            SocketRequest::Stat(wanted) => {
+                let wanted: Vec<&Path> = wanted.iter().map(|path| as_path(path)).collect();
+                let found = paths.stat_batch(&wanted).await;
+                let statuses = found.into_iter().map(|found| Some(found?.map(|attr| FileStatus::from(&attr))));
+                send(&mut stream, SocketAnswer::Stat(statuses.collect())).await?;
+            }
+            SocketRequest::List(starts) => send(&mut stream, list(&paths, &starts).await?).await?,
+            SocketRequest::Read(ranges) => read(&mut stream, &paths, &ranges, &mut window).await?,
+            SocketRequest::Hello(_) | SocketRequest::More => return Err(violation("a request is out of order")),
+        }
+    }
+}
+
+async fn list(paths: &PathClient, starts: &[ListingStart]) -> io::Result<SocketAnswer> {
+    let mut parsed = Vec::new();
+    for start in starts {
+        let after = start.after.as_ref().map(|name| FileName::new(name)).transpose();
+        parsed.push((as_path(&start.path), after.map_err(|_| violation("a name is not valid"))?));
+    }
+    let pages = paths.list_batch(&parsed, ENTRIES_PER_PAGE_MAX).await;
+    Ok(SocketAnswer::List(pages.into_iter().map(|page| Some(page?.map(ListedPage::from))).collect()))
+}
+
+/// Sends the ranges in order, as many at a time as the window holds.
+async fn read(
+    stream: &mut UnixStream,
+    paths: &PathClient,
+    ranges: &[PathRange],
+    window: &mut SharedWindow,
+) -> io::Result<()> {
+    let wanted: Vec<&Path> = ranges.iter().map(|range| as_path(&range.path)).collect();
+    let (mut round, mut round_bytes) = (Vec::new(), 0);
+    for (file, range) in paths.find_batch(&wanted).await.into_iter().zip(ranges) {
+        let length = if let Some(Ok(file)) = &file { file.bytes_in(range.offset, range.length) } else { 0 };
+        let (file, length) = if length <= RANGE_BYTES_MAX { (file, length as usize) } else { (None, 0) };
+        if round_bytes + length > WINDOW_BYTES {
+            send(stream, fill(paths, std::mem::take(&mut round), window).await).await?;
+            round_bytes = 0;
+            if receive(stream, REQUEST_BYTES_MAX, IDLE_TIME_MAX).await? != SocketRequest::More {
+                return Err(violation("a read was not finished"));
+            }
+        }
+        round.push((file, range.offset, length));
+        round_bytes += length;
+    }
+    send(stream, fill(paths, round, window).await).await
+}
+
+async fn fill(paths: &PathClient, round: Vec<PlannedRead>, window: &mut SharedWindow) -> SocketAnswer {
+    let mut reads = Vec::new();
+    for (file, offset, length) in round {
+        reads.push(async move {
+            match file? {
+                Ok(file) => paths.read_found(&file, offset, length).await,
+                Err(error) => Some(Err(error)),
+            }
+        });
+    }
+    let (mut reads, mut lengths, mut at) = (stream::iter(reads).buffered(READS_PARALLEL_MAX), Vec::new(), 0);
+    while let Some(read) = reads.next().await {
+        if let Some(Ok(bytes)) = &read {
+            window.bytes()[at..at + bytes.len()].copy_from_slice(bytes);
+            at += bytes.len();
+        }
+        lengths.push(read.map(|read| read.map(|bytes| bytes.len() as u32)));
+    }
+    SocketAnswer::Read(lengths)
+}
+
+pub(crate) async fn receive(stream: &mut UnixStream, bytes_max: usize, wait: Duration) -> io::Result<SocketRequest> {
+    let receiving = async {
+        let mut header = [0; 4];
+        stream.read_exact(&mut header).await?;
+        let mut message = messages::buffer_for(header, bytes_max)?;
+        stream.read_exact(&mut message).await?;
+        SocketRequest::decode(&message)
+    };
+    timeout(wait, receiving).await?
+}
+
+async fn send(stream: &mut UnixStream, answer: SocketAnswer) -> io::Result<()> {
+    timeout(IDLE_TIME_MAX, stream.write_all(&messages::encode(&answer)?)).await?
+}
+
+async fn send_descriptor(stream: &UnixStream, descriptor: OwnedFd) -> io::Result<()> {
+    let send = || {
+        let rights = [ControlMessage::ScmRights(&[descriptor.as_raw_fd()])];
+        Ok(sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(&[0])], &rights, MsgFlags::MSG_NOSIGNAL, None)?)
+    };
+    stream.async_io(Interest::WRITABLE, send).await.map(drop)
+}
+
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}

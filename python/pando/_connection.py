@@ -1,0 +1,465 @@
+"""`connect`, and the calls of a connection. The transports are in `_links.py`."""
+
+import builtins
+import errno
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import IO, Any, Literal, Self, TypeVar, overload
+
+from . import _mounts, _pando
+from ._links import ClusterLink, Link, MountLink, Settings, link_for
+from ._types import OFFSET_MAX, Buffer, PathName, Stat, checked_offset, memory_of
+
+T = TypeVar("T")
+# A whole file, or (path, offset, length). A length of None reads to the end.
+Range = PathName | tuple[PathName, int, int | None]
+
+# The directories whose listings `list_tree` has in memory at once.
+DIRECTORIES_PER_STEP = 64
+COPY_STEP_BYTES = 8 << 20
+CLONE_STEP_BYTES = 1 << 30
+
+
+def connect(
+    target: PathName | None = None,
+    *,
+    tls: PathName | None = None,
+    tenant: str | None = None,
+    memory_max: int | None = None,
+) -> "Connection":
+    """Connects to Pando.
+
+    Without `target`, uses the mount of this node. A directory on a mount, given as a `Path` or as
+    a text that begins with `/` or `.`, uses that mount and becomes the root. Any other text is
+    `META` or `META/DIR` as for `pando mount`, and starts a client in this process.
+
+    Only such a client takes the other arguments: the directory of its certificates (default:
+    `PANDO_TLS`), its tenant, and its memory for file data in bytes (default: 512 MiB).
+    """
+    text = _mounts.default_mount() if target is None else os.fsdecode(target)
+    if isinstance(target, os.PathLike) or text.startswith(("/", ".")):
+        if (tls, tenant, memory_max) != (None, None, None):
+            raise ValueError("a mount has its own tls, tenant and memory_max; leave them out")
+        return Connection(Settings(os.path.realpath(text), None, None, None))
+    tls = os.environ.get("PANDO_TLS") if tls is None else tls
+    folder = os.path.abspath(os.fsdecode(tls)) if tls else None
+    limit = None if memory_max is None else checked_offset("memory_max", memory_max)
+    return Connection(Settings(text.strip(), folder, tenant, limit))
+
+
+class Connection:
+    """A file system. Paths start at its root, with or without a leading `/`.
+
+    Threads can share it. It can be pickled and inherited by a fork: each process connects by itself
+    at its first call. Errors are the `OSError`s of the same system calls.
+
+    A batch call tries all its paths, and then raises the first failure. With `return_exceptions`
+    it returns each failure in the place of its result.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        """Use `pando.connect`."""
+        self._settings, self._is_closed = settings, False
+        self._last_link: Link | None = link_for(settings)
+
+    def __getstate__(self) -> Settings:
+        return self._settings
+
+    def __setstate__(self, settings: Settings) -> None:
+        self._settings, self._is_closed, self._last_link = settings, False, None
+
+    def __repr__(self) -> str:
+        return f"pando.connect({self._settings.target!r})"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Ends this connection. Its open files stay usable."""
+        self._is_closed, self._last_link = True, None
+
+    def _link(self) -> Link:
+        if self._is_closed:
+            raise ValueError("the connection is closed")
+        return self._link_of_process()
+
+    def _link_of_process(self) -> Link:
+        link = self._last_link
+        if link is None or link.process != os.getpid():
+            link = link_for(self._settings)
+            self._last_link = None if self._is_closed else link
+        return link
+
+    def _mount(self, what: str) -> MountLink:
+        link = self._link()
+        if not isinstance(link, MountLink):
+            raise OSError(errno.EOPNOTSUPP, f"{what} needs a mount; connect through one")
+        return link
+
+    @property
+    def transport(self) -> str:
+        """`socket`, `in process`, or `system calls` with the reason why the socket is not used."""
+        link = self._link()
+        if not isinstance(link, MountLink):
+            return "in process"
+        if link.has_mounts_below:
+            return "system calls: there are other mounts below the root"
+        problem = _pando.socket_problem(link.point)
+        return f"system calls: {problem}" if problem else "socket"
+
+    def local_path(self, path: PathName) -> str:
+        """The path on the mount, for libraries that open or map files themselves."""
+        link = self._mount("a local path")
+        return link.calls.local(_encode(link, path))
+
+    def _named(self, error: OSError, path: PathName) -> OSError:
+        error.filename = name = os.fsdecode(path)
+        root = self._settings.target
+        if error.errno == errno.ENOENT and root.startswith("/") and name.startswith(root + "/"):
+            error.strerror = f"{os.strerror(errno.ENOENT)} (paths start below {root}; leave it out)"
+        return error
+
+    def _call(self, path: PathName, call: Callable[[Link, bytes], T]) -> T:
+        link = self._link()
+        try:
+            return call(link, _encode(link, path))
+        except OSError as error:
+            self._named(error, path)
+            raise
+
+    def _results(
+        self, results: list[Any], paths: list[PathName], return_exceptions: bool
+    ) -> list[Any]:
+        for result, path in zip(results, paths, strict=True):
+            if isinstance(result, OSError):
+                self._named(result, path)
+                if not return_exceptions:
+                    raise result
+        return results
+
+    # Batches
+
+    @overload
+    def read_many(
+        self, ranges: Iterable[Range], *, return_exceptions: Literal[False] = False
+    ) -> list[bytes]: ...
+    @overload
+    def read_many(
+        self, ranges: Iterable[Range], *, return_exceptions: bool
+    ) -> list[bytes | OSError]: ...
+    def read_many(self, ranges: Iterable[Range], *, return_exceptions: bool = False) -> list[Any]:
+        """Reads whole files, or ranges `(path, offset, length)`, which end with their file."""
+        link, paths, encoded = self._link(), [], []
+        for item in _items(ranges):
+            path, offset, length = item if isinstance(item, tuple) else (item, 0, None)
+            length = OFFSET_MAX if length is None else checked_offset("length", length)
+            paths.append(path)
+            encoded.append((_encode(link, path), checked_offset("offset", offset), length))
+        return self._results(link.batches.read(encoded), paths, return_exceptions)
+
+    def read_many_into(self, reads: Iterable[tuple[PathName, Buffer, int]]) -> list[int]:
+        """`read_into` for many `(path, buffer, offset)`. The buffers must not overlap."""
+        link, items = self._link(), list(reads)
+        encoded = [
+            (_encode(link, path), memory_of(buffer), checked_offset("offset", offset))
+            for path, buffer, offset in items
+        ]
+        return self._results(link.batches.read_into(encoded), [item[0] for item in items], False)
+
+    def read_into(self, path: PathName, buffer: Buffer, offset: int = 0) -> int:
+        """Fills an array, a CPU tensor or any writable buffer from `offset` of a file.
+
+        Returns the number of bytes, which is less than the buffer holds only at the end of the
+        file. Large ranges are read in parallel.
+        """
+        return self.read_many_into([(path, buffer, offset)])[0]
+
+    def read(self, path: PathName, offset: int = 0, length: int | None = None) -> bytes:
+        """The bytes of one file, or of a range of it."""
+        return self.read_many([(path, offset, length)])[0]
+
+    def write_many(self, files: Mapping[Any, Buffer]) -> None:
+        """Writes each value to its path, like `open(path, "wb")`, `write` and `close`."""
+        link, paths = self._link(), list(files)
+        encoded = [(_encode(link, path), memory_of(files[path])) for path in paths]
+        if len({path for path, _ in encoded}) < len(encoded):
+            raise ValueError("two keys name the same file; give each file once")
+        self._results(link.batches.write(encoded), paths, False)
+
+    def write(self, path: PathName, data: Buffer) -> None:
+        """Writes one whole file."""
+        self.write_many({path: data})
+
+    @overload
+    def stat_many(
+        self, paths: Iterable[PathName], *, return_exceptions: Literal[False] = False
+    ) -> list[Stat]: ...
+    @overload
+    def stat_many(
+        self, paths: Iterable[PathName], *, return_exceptions: bool
+    ) -> list[Stat | OSError]: ...
+    def stat_many(self, paths: Iterable[PathName], *, return_exceptions: bool = False) -> list[Any]:
+        """The attributes of many files. Follows symlinks."""
+        link, wanted = self._link(), _items(paths)
+        found = link.batches.stat([_encode(link, path) for path in wanted])
+        stats = [one if isinstance(one, OSError) else Stat._make(one) for one in found]
+        return self._results(stats, wanted, return_exceptions)
+
+    def list_directory(self, path: PathName = "/") -> list[tuple[str, Stat]]:
+        """The names in a directory, sorted, with their attributes. Does not follow symlinks."""
+        link = self._link()
+        (listing,) = self._results(
+            link.batches.list_directories([_encode(link, path)]), [path], False
+        )
+        return [(os.fsdecode(name), Stat._make(fields)) for name, fields in listing]
+
+    def list_tree(self, path: PathName = "/") -> Iterator[tuple[str, Stat]]:
+        """Every path below a directory with its attributes, level by level, in a fixed order.
+
+        The paths begin with `path`. Symlinks are not followed, and a directory that is removed
+        meanwhile is skipped.
+        """
+        top = os.fsdecode(path)
+        waiting = deque([top])
+        while waiting:
+            link = self._link()
+            step = [waiting.popleft() for _ in range(min(len(waiting), DIRECTORIES_PER_STEP))]
+            listings = link.batches.list_directories([_encode(link, one) for one in step])
+            for directory, listing in zip(step, listings, strict=True):
+                if isinstance(listing, OSError):
+                    if directory != top and listing.errno == errno.ENOENT:
+                        continue
+                    raise self._named(listing, directory)
+                start = os.path.join(directory, "")
+                for name, fields in listing:
+                    entry = (start + os.fsdecode(name), Stat._make(fields))
+                    if entry[1].is_dir():
+                        waiting.append(entry[0])
+                    yield entry
+
+    # Files
+
+    def open(
+        self,
+        path: PathName,
+        mode: str = "r",
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> IO[Any]:
+        """Like the built-in `open`. Without a mount the file has no `fileno`."""
+        text: dict[str, Any] = {"encoding": encoding, "errors": errors, "newline": newline}
+
+        def open_on(link: Link, encoded: bytes) -> IO[Any]:
+            if isinstance(link, MountLink):
+                return builtins.open(link.calls.local(encoded), mode, buffering, **text)
+            from ._files import open_file
+
+            def opener(flags: int) -> tuple[_pando.ClusterFile, object]:
+                current = self._link_of_process()
+                assert isinstance(current, ClusterLink)
+                return current.calls.open(encoded, flags), current
+
+            file = open_file(os.fsdecode(path), mode, buffering, text, opener)
+            link.files.add(file)
+            return file
+
+        return self._call(path, open_on)
+
+    def sync(self, file: IO[Any]) -> None:
+        """Makes an open file durable, with its name: `flush`, and `os.fsync` on both transports."""
+        file.flush()
+        binary = getattr(file, "buffer", file)
+        raw: Any = getattr(binary, "raw", binary)
+        if hasattr(raw, "sync"):
+            raw.sync()
+        else:
+            os.fsync(raw.fileno())
+
+    def copy(self, path: PathName, new_path: PathName) -> None:
+        """Copies the bytes of a file. On a mount, a large copy shares them with the original."""
+        with self.open(path, "rb", 0) as source:
+            if self.exists(new_path) and self.stat(new_path).st_ino == self.stat(path).st_ino:
+                raise ValueError(f"{path!r} and {new_path!r} are the same file")
+            with self.open(new_path, "wb") as target:
+                if isinstance(self._link(), MountLink):
+                    # If the kernel refuses, the loop below goes on, and meets any real failure.
+                    with suppress(OSError):
+                        while os.copy_file_range(
+                            source.fileno(), target.fileno(), CLONE_STEP_BYTES
+                        ):
+                            pass
+                while step := source.read(COPY_STEP_BYTES):
+                    target.write(step)
+
+    # Names
+
+    def stat(self, path: PathName, *, follow_symlinks: bool = True) -> Stat:
+        """The attributes of one file."""
+        if follow_symlinks:
+            return Stat._make(self._call(path, lambda link, at: link.calls.stat(at)))
+        return Stat._make(self._call(path, lambda link, at: link.calls.lstat(at)))
+
+    def exists(self, path: PathName) -> bool:
+        """Unlike `os.path.exists`, raises if the answer is unknown, as during an outage."""
+        try:
+            self.stat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
+
+    def mkdir(self, path: PathName, mode: int = 0o777) -> None:
+        """Like `os.mkdir`."""
+        self._call(path, lambda link, at: link.calls.mkdir(at, mode))
+
+    def makedirs(self, path: PathName, *, exist_ok: bool = False) -> None:
+        """Like `os.makedirs`."""
+        name = os.fsdecode(path).rstrip("/")
+        parent = os.path.dirname(name)
+        if parent.strip("/") and not self.exists(parent):
+            self.makedirs(parent, exist_ok=True)
+        try:
+            self.mkdir(name)
+        except OSError:
+            if not (exist_ok and self.exists(name) and self.stat(name).is_dir()):
+                raise
+
+    def rmdir(self, path: PathName) -> None:
+        """Like `os.rmdir`."""
+        self._call(path, lambda link, at: link.calls.rmdir(at))
+
+    def remove(self, path: PathName) -> None:
+        """Like `os.remove`."""
+        self._call(path, lambda link, at: link.calls.remove(at))
+
+    def remove_tree(self, path: PathName) -> None:
+        """Removes a directory and all below it. Refuses the root and a symlink."""
+        name = os.fsdecode(path).rstrip("/")
+        if os.path.basename(name) in ("", ".", ".."):
+            raise ValueError(f"{path!r} does not end in a name; name the directory to remove")
+        if not self.stat(name, follow_symlinks=False).is_dir():
+            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
+        if isinstance(self._link(), MountLink):
+            import shutil
+
+            shutil.rmtree(self.local_path(name))
+            return
+        directories = [name]
+        for entry, status in self.list_tree(name):
+            (directories.append if status.is_dir() else self.remove)(entry)
+        for directory in reversed(directories):
+            self.rmdir(directory)
+
+    def rename(self, path: PathName, new_path: PathName, *, replace: bool = True) -> None:
+        """Moves a name atomically. With `replace=False`, fails if the new name exists."""
+        try:
+            self._call(
+                path, lambda link, at: link.calls.rename(at, _encode(link, new_path), replace)
+            )
+        except OSError as error:
+            error.filename2 = os.fsdecode(new_path)
+            raise
+
+    def symlink(self, target: PathName, path: PathName) -> None:
+        """Like `os.symlink`. Only a relative target means the same on every mount."""
+        self._call(path, lambda link, at: link.calls.symlink(os.fsencode(target), at))
+
+    def readlink(self, path: PathName) -> str:
+        """Like `os.readlink`."""
+        return self._call(path, lambda link, at: link.calls.readlink(at))
+
+    def touch(self, path: PathName) -> None:
+        """Sets the times of a file to the present, or creates an empty file."""
+        try:
+            self._call(path, lambda link, at: link.calls.touch(at))
+        except FileNotFoundError:
+            self.open(path, "ab").close()
+
+    def sync_directory(self, path: PathName) -> None:
+        """Makes the names in a directory, and its closed files, durable."""
+        self._call(path, lambda link, at: link.calls.sync_directory(at))
+
+    # Snapshots
+
+    def create_snapshot(self, directory: PathName, name: str) -> str:
+        """Freezes a directory's tree. Returns the path at which the snapshot can be read."""
+        path = _snapshot_path(directory, name)
+        self.mkdir(path)
+        return path
+
+    def snapshots(self, directory: PathName) -> list[str]:
+        """The names of a directory's snapshots."""
+        listing = self.list_directory(os.path.join(os.fsdecode(directory), ".snap"))
+        return [name for name, _ in listing]
+
+    def delete_snapshot(self, directory: PathName, name: str) -> None:
+        """Deletes a snapshot."""
+        self.rmdir(_snapshot_path(directory, name))
+
+    # Checkpoints, as with `pando checkpoint`. They need a mount.
+
+    @contextmanager
+    def checkpoint(self, path: PathName, rank: int = 0, ranks: int = 1) -> Iterator[str]:
+        """Gives each rank the hidden directory to write its files of the checkpoint `path` into.
+
+        `path` appears, complete, when the last rank leaves the block without an exception. No rank
+        waits for another. Close the files inside the block, and begin only after all ranks have
+        started: an attempt that is older than this process counts as one of an earlier run.
+        """
+        if not 0 <= rank < ranks:
+            raise ValueError(f"there is no rank {rank} of {ranks}; they are counted from 0")
+        self._mount("a checkpoint")
+        local, started = self.local_path(path), _process_start()
+        yield self._below_root(_pando.checkpoint_begin(local, started))
+        _pando.checkpoint_done(local, rank, ranks, started)
+
+    def checkpoints(self, directory: PathName) -> list[str]:
+        """The paths of the complete checkpoints in a directory, latest first."""
+        self._mount("a list of checkpoints")
+        local = self.local_path(directory)
+        found = self._call(directory, lambda *_: _pando.checkpoint_list(local))
+        return [self._below_root(path) for path in found]
+
+    def prune_checkpoints(self, directory: PathName, keep: int) -> list[str]:
+        """Deletes all but the latest `keep` checkpoints of a directory, and returns their paths."""
+        if keep < 1:
+            raise ValueError(f"keep at least 1 checkpoint, not {keep}")
+        self._mount("pruning checkpoints")
+        pruned = _pando.checkpoint_prune(self.local_path(directory), keep)
+        return [self._below_root(path) for path in pruned]
+
+    def _below_root(self, local: PathName) -> str:
+        return os.fsdecode(local).removeprefix(self._settings.target.rstrip("/"))
+
+
+def _encode(link: Link, path: PathName) -> bytes:
+    encoded = os.fsencode(path).lstrip(b"/")
+    if 0 in encoded:
+        raise ValueError("embedded null byte")
+    return link.prefix + b"/" + encoded if encoded or not link.prefix else link.prefix
+
+
+def _items(batch: Iterable[T]) -> list[T]:
+    if isinstance(batch, str | bytes):
+        raise TypeError("a batch call takes a list of paths; put the one path into a list")
+    return list(batch)
+
+
+def _snapshot_path(directory: PathName, name: str) -> str:
+    if name in ("", ".", "..") or "/" in name:
+        raise ValueError(f"{name!r} cannot be the name of a snapshot; give one name without /")
+    return os.path.join(os.fsdecode(directory), ".snap", name)
+
+
+def _process_start() -> float:
+    with open("/proc/self/stat", "rb") as status:
+        ticks = int(status.read().rpartition(b") ")[2].split()[19])
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.time() - age

@@ -1,0 +1,216 @@
+//! The transport through a mount: its socket for the shortcuts, and system calls for the rest.
+//!
+//! Invariant: if the socket cannot be used, every call still has the same result.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use nix::unistd::{Gid, Uid};
+use pando_client::{Errno, FsError};
+use pando_mount_socket::{
+    FileStatus, KeepWaiting, ListedPage, ListingStart, PathRange, SocketConnection, SocketTicket,
+};
+use serde_bytes::ByteBuf;
+
+use crate::limits::{
+    IDLE_CONNECTIONS_MAX, OPEN_FILES_MAX, PIECE_BYTES_MAX, PIECE_BYTES_MIN, RECONNECT_PAUSE, THREADS_MAX,
+};
+use crate::signals::Signals;
+use crate::threads::in_parallel;
+use crate::transport::{Destination, Listing, Outcomes, Shortcuts, Transport, as_path, room_for};
+
+/// The extended attribute in which a mount gives its ticket.
+const TICKET_ATTRIBUTE: &str = "system.pando.socket";
+const TICKET_BYTES_MAX: usize = 256;
+
+pub(crate) struct MountTransport {
+    /// Paths start here.
+    point: PathBuf,
+    uses_socket: bool,
+    pool: Mutex<ConnectionPool>,
+}
+
+#[derive(Default)]
+struct ConnectionPool {
+    /// The connections, each with the identity that this process had when it connected.
+    idle: Vec<(SocketConnection, (Uid, Gid))>,
+    refused: Option<Instant>,
+}
+
+impl MountTransport {
+    pub(crate) fn new(point: PathBuf, uses_socket: bool) -> MountTransport {
+        MountTransport { point, uses_socket, pool: Mutex::default() }
+    }
+
+    fn local(&self, path: &Path) -> PathBuf {
+        let mut local = self.point.clone().into_os_string();
+        local.push(path);
+        local.into()
+    }
+
+    fn pool(&self) -> MutexGuard<'_, ConnectionPool> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes one request. Without an answer, all `count` results are left to system calls.
+    fn ask<T>(
+        &self,
+        count: usize,
+        signals: &Signals,
+        request: impl Fn(&mut SocketConnection, KeepWaiting) -> io::Result<Vec<Option<Result<T, FsError>>>>,
+    ) -> Shortcuts<T> {
+        let (keep_waiting, identity) = (|| signals.check().is_ok(), (Uid::effective(), Gid::effective()));
+        let attempt = |mut connection: SocketConnection| {
+            let results = request(&mut connection, &keep_waiting).ok()?;
+            let mut pool = self.pool();
+            if pool.idle.len() < IDLE_CONNECTIONS_MAX {
+                pool.idle.push((connection, identity));
+            }
+            Some(results)
+        };
+        // The mount may have closed an idle connection.
+        let idle = self.pool().idle.pop().filter(|(_, then)| *then == identity);
+        let mut results = idle.and_then(|(connection, _)| attempt(connection));
+        signals.check()?;
+        let is_paused = self.pool().refused.is_some_and(|refused| refused.elapsed() < RECONNECT_PAUSE);
+        if results.is_none() && self.uses_socket && !is_paused {
+            let connection = connect(&self.point, &keep_waiting);
+            signals.check()?;
+            self.pool().refused = connection.is_err().then(Instant::now);
+            results = connection.ok().and_then(attempt);
+            signals.check()?;
+        }
+        Ok(results.unwrap_or_else(|| (0..count).map(|_| None).collect()))
+    }
+
+    /// Reads large ranges in pieces, each straight into its part of the buffer.
+    fn fill_together(&self, destinations: &mut [Destination<'_>], signals: &Signals) -> Outcomes<usize> {
+        let paths = destinations.iter().map(|(range, _)| self.local(as_path(&range.path))).collect();
+        let files = in_parallel(paths, signals, |path| File::open(path).map_err(from_io))?;
+        let mut pieces = Vec::new();
+        for (at, ((range, buffer), file)) in destinations.iter_mut().zip(&files).enumerate() {
+            let Ok(file) = file else { continue };
+            let piece_bytes = buffer.len().div_ceil(THREADS_MAX).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
+            for (number, piece) in buffer.chunks_mut(piece_bytes).enumerate() {
+                pieces.push((at, file, range.offset, number * piece_bytes, piece));
+            }
+        }
+        let read = in_parallel(pieces, signals, |(at, file, offset, start, piece)| {
+            (at, start, read_at(file, piece, offset.saturating_add(start as u64)))
+        })?;
+        let mut counts: Vec<_> = files.into_iter().map(|file| file.map(|_| 0)).collect();
+        for (at, start, count) in read {
+            // A piece counts only if all pieces before it were full.
+            if counts[at] == Ok(start) {
+                counts[at] = count.map(|count| start + count).map_err(from_io);
+            }
+        }
+        Ok(counts)
+    }
+}
+
+impl Transport for MountTransport {
+    fn stat_shortcut(&self, paths: &[ByteBuf], signals: &Signals) -> Shortcuts<FileStatus> {
+        self.ask(paths.len(), signals, |connection, keep_waiting| connection.stat(paths, keep_waiting))
+    }
+
+    fn read_shortcut(&self, ranges: &[PathRange], signals: &Signals) -> Shortcuts<Vec<u8>> {
+        self.ask(ranges.len(), signals, |connection, keep_waiting| connection.read(ranges, keep_waiting))
+    }
+
+    fn list_shortcut(&self, starts: &[ListingStart], signals: &Signals) -> Shortcuts<ListedPage> {
+        self.ask(starts.len(), signals, |connection, keep_waiting| connection.list(starts, keep_waiting))
+    }
+
+    fn stat_each(&self, paths: Vec<&ByteBuf>, signals: &Signals) -> Outcomes<FileStatus> {
+        let stat = |path: &ByteBuf| fs::metadata(self.local(as_path(path))).map(|found| FileStatus::from(&found));
+        in_parallel(paths, signals, |path| stat(path).map_err(from_io))
+    }
+
+    fn read_each(&self, ranges: Vec<&PathRange>, signals: &Signals) -> Outcomes<Vec<u8>> {
+        in_parallel(ranges, signals, |range| read_range(&self.local(as_path(&range.path)), range))
+    }
+
+    fn list_each(&self, paths: Vec<&ByteBuf>, signals: &Signals) -> Outcomes<Listing> {
+        in_parallel(paths, signals, |path| list(&self.local(as_path(path))).map_err(from_io))
+    }
+
+    fn fill_each(&self, mut destinations: Vec<Destination<'_>>, signals: &Signals) -> Outcomes<usize> {
+        let mut counts = Vec::new();
+        for step in destinations.chunks_mut(OPEN_FILES_MAX) {
+            counts.extend(self.fill_together(step, signals)?);
+        }
+        Ok(counts)
+    }
+
+    fn write_many(&self, files: &[(&Path, &[u8])], signals: &Signals) -> Outcomes<()> {
+        in_parallel(files.to_vec(), signals, |(path, bytes)| write(&self.local(path), bytes).map_err(from_io))
+    }
+}
+
+/// Gets a ticket from the mount at `point`, and connects with it.
+pub(crate) fn connect(point: &Path, keep_waiting: KeepWaiting) -> io::Result<SocketConnection> {
+    let mut value = [0; TICKET_BYTES_MAX];
+    let length = rustix::fs::getxattr(point, TICKET_ATTRIBUTE, &mut value[..])
+        .map_err(|_| io::Error::other("the mount offers no socket"))?;
+    let ticket = SocketTicket::parse(&String::from_utf8_lossy(&value[..length]))
+        .ok_or_else(|| io::Error::other("the mount has another version than this package"))?;
+    SocketConnection::open(&ticket, keep_waiting)
+}
+
+fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut count = 0;
+    while count < buffer.len() {
+        match file.read_at(&mut buffer[count..], offset.saturating_add(count as u64)) {
+            Ok(0) => break,
+            Ok(read) => count += read,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(count)
+}
+
+fn read_range(path: &Path, range: &PathRange) -> Result<Vec<u8>, FsError> {
+    let mut file = File::open(path).map_err(from_io)?;
+    let metadata = file.metadata().map_err(from_io)?;
+    if metadata.is_dir() {
+        return Err(Errno::EISDIR.into());
+    }
+    let length = metadata.len().saturating_sub(range.offset).min(range.length);
+    let mut bytes = room_for(length)?;
+    file.seek(SeekFrom::Start(range.offset))
+        .and_then(|_| file.take(length).read_to_end(&mut bytes))
+        .map_err(from_io)?;
+    Ok(bytes)
+}
+
+fn list(path: &Path) -> io::Result<Listing> {
+    let mut listing = Listing::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        match entry.metadata() {
+            Ok(metadata) => listing.push((entry.file_name().into_vec().into(), FileStatus::from(&metadata))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    listing.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+    Ok(listing)
+}
+
+fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(bytes)?;
+    // The close stores the bytes, and a drop would hide its failure.
+    Ok(nix::unistd::close(file)?)
+}
+
+fn from_io(error: io::Error) -> FsError {
+    error.raw_os_error().map_or(Errno::EIO, Errno).into()
+}

@@ -1,0 +1,1 @@
+"""The tests and the benchmark of the Python package: `./dev python`."""
