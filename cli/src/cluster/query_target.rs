@@ -1,0 +1,134 @@
+//! The flags that the verbs of Data Insight share: which cluster, which directory, and for whom.
+//!
+//! Invariant: only root may ask as somebody else.
+
+use std::ffi::CString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use nix::unistd::{self, Gid};
+use pando_client::pando_attributes::{PandoAttribute, RootUid};
+use pando_client::path::User;
+use pando_insight::job::{QueryScope, TopDirectory, WorkerLimits};
+use pando_insight::runner::QueryRunner;
+
+use super::{ClusterArgs, servers};
+use crate::mount_attribute;
+use crate::output::size;
+use crate::tls::TlsFlag;
+
+/// A worker needs this much before its first row.
+const MEMORY_BYTES_MIN: u64 = 64 << 20;
+/// The time of a query that a person waits for.
+pub const TIME_DEFAULT: Duration = Duration::from_secs(600);
+
+// A doc comment here would become the help text of the verbs.
+#[derive(Debug, clap::Args)]
+pub struct QueryTarget {
+    /// A directory in a mount, or HOST:PORT[/DIRECTORY]; with --meta or --data, a directory of the
+    /// file system [default: all of it]
+    #[arg(value_name = "DIR")]
+    directory: Option<String>,
+    /// HOST:PORT[/DIRECTORY] of metadata servers, or a mount point [default: the server that runs
+    /// on --data]
+    #[arg(long, value_name = "META", env = "PANDO_META")]
+    meta: Option<String>,
+    /// Data directory [default: ~/.local/share/pando]
+    #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    certificates: TlsFlag,
+    /// See only what this user can list: a name, or UID:GID[,GID..]; for root
+    #[arg(long = "as", value_name = "USER", env = "PANDO_AS")]
+    user: Option<String>,
+}
+
+// A doc comment here would become the help text of the verbs.
+#[derive(Debug, Default, clap::Args)]
+pub struct QueryLimitFlags {
+    /// End a query after this time [default: 10m; 1m for mcp]
+    #[arg(long, value_name = "DURATION", value_parser = duration, env = "PANDO_QUERY_TIME_MAX")]
+    time_max: Option<Duration>,
+    /// End a query that needs more memory [default: 1G]
+    #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_QUERY_MEMORY_MAX")]
+    memory_max: Option<u64>,
+}
+
+/// Parses a time between a second and a year.
+pub fn duration(text: &str) -> Result<Duration, &'static str> {
+    let is_usable = |time: &Duration| (1..=365 * 86400).contains(&time.as_secs());
+    humantime::parse_duration(text).ok().filter(is_usable).ok_or("write a time from 1s to 365days, like 90s or 10m")
+}
+
+fn memory(text: &str) -> Result<u64, String> {
+    Some(size::parse(text)?).filter(|bytes| *bytes >= MEMORY_BYTES_MIN).ok_or("give at least 64M".into())
+}
+
+impl QueryLimitFlags {
+    /// The limits, with this time if no flag gives one.
+    pub fn or(&self, time: Duration) -> WorkerLimits {
+        WorkerLimits { time: self.time_max.unwrap_or(time), memory_bytes: self.memory_max.unwrap_or(1 << 30) }
+    }
+}
+
+impl QueryTarget {
+    /// Finds the cluster. Fails with the cause if it does not answer.
+    pub async fn runner(&self, limits: WorkerLimits) -> anyhow::Result<QueryRunner> {
+        let user = self.user()?;
+        let is_cluster = |word: &&str| {
+            let has_cluster = self.meta.is_some() || self.data.is_some();
+            !has_cluster || servers(word).is_some() || mount_attribute::enclosing(Path::new(word)).is_some()
+        };
+        let (meta, below) = match self.directory.as_deref() {
+            Some(word) if is_cluster(&word) => (Some(word), ""),
+            other => (self.meta.as_deref(), other.unwrap_or_default()),
+        };
+        let cluster = ClusterArgs::new(meta.map(str::to_owned), self.data.clone(), self.certificates.clone());
+        let reached = cluster.must_reach().await?;
+        reached.report.map_or(Ok(()), super::must_be_available)?;
+        let mut top = meta.map(top_of).transpose()?.unwrap_or_default();
+        top.path.push(below.trim_start_matches('/'));
+        let tls = self.certificates.files()?.and_then(|files| files.ca.parent().map(Path::to_owned));
+        // This is the running program also after an upgrade has replaced its file.
+        let worker = ("/proc/self/exe".into(), vec!["insight".into(), "worker".into()]);
+        Ok(QueryRunner { worker, scope: QueryScope { addresses: reached.address, tls, top, user }, limits })
+    }
+
+    fn user(&self) -> anyhow::Result<User> {
+        let numbers = |groups: Vec<Gid>| groups.into_iter().map(Gid::as_raw).collect();
+        let Some(wanted) = self.user.as_deref() else {
+            let caller = User::new(unistd::geteuid().as_raw(), unistd::getegid().as_raw());
+            return Ok(caller.with_groups(numbers(unistd::getgroups()?)));
+        };
+        if !unistd::geteuid().is_root() {
+            bail!("only root may ask as another user; leave out --as");
+        }
+        let unknown = || format!("this machine has no user '{wanted}'; give a name, or numbers like 1000:100");
+        if let Some((uid, gids)) = wanted.split_once(':') {
+            let gids: Vec<u32> =
+                gids.split(',').map(str::parse).collect::<Result<_, _>>().ok().with_context(unknown)?;
+            return Ok(User::new(uid.parse().ok().with_context(unknown)?, gids[0]).with_groups(gids));
+        }
+        let found = wanted
+            .parse()
+            .map_or_else(|_| unistd::User::from_name(wanted), |uid: u32| unistd::User::from_uid(uid.into()));
+        let found = found.ok().flatten().with_context(unknown)?;
+        let groups = unistd::getgrouplist(&CString::new(found.name)?, found.gid)?;
+        Ok(User::new(found.uid.as_raw(), found.gid.as_raw()).with_groups(numbers(groups)))
+    }
+}
+
+/// The directory that an address or a path in a mount stands for.
+fn top_of(meta: &str) -> anyhow::Result<TopDirectory> {
+    if servers(meta).is_some() {
+        return Ok(TopDirectory { start: None, path: meta.split_once('/').map_or("", |(_, path)| path).into() });
+    }
+    let path = Path::new(meta).canonicalize().with_context(|| format!("cannot find {meta}"))?;
+    let (point, _) = mount_attribute::enclosing(&path).with_context(|| format!("{meta} is not in a mount of Pando"))?;
+    let RootUid(root) = RootUid::parse(&pando_workflows::attributes::read(&point, PandoAttribute::RootUid.name())?)?;
+    if root != 0 && unistd::geteuid().is_root() {
+        bail!("the mount at {} squashes root; ask through another mount, or give HOST:PORT", point.display());
+    }
+    Ok(TopDirectory { start: Some(mount_attribute::origin(&point)?.inode), path: path.strip_prefix(&point)?.into() })
+}

@@ -1,0 +1,76 @@
+//! `pando ask QUESTION`: a model writes the query, which is shown and run.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use pando_insight::ask::{ModelChoice, ModelEndpoint};
+use serde_json::json;
+
+use crate::cluster::query_target::{self, QueryLimitFlags, QueryTarget, TIME_DEFAULT};
+use crate::output::{self, Text, rows};
+
+/// Ask in words, through a language model of your choice
+///
+/// The model gets the question and the schema, and answers with a query. A key for its endpoint is
+/// taken from PANDO_MODEL_KEY.
+#[derive(Debug, clap::Args)]
+pub struct AskArgs {
+    /// For example "which checkpoints of run-7 can go?"
+    #[arg(value_name = "QUESTION")]
+    question: String,
+    #[command(flatten)]
+    target: QueryTarget,
+    /// An OpenAI-compatible endpoint, like http://127.0.0.1:8080/v1
+    #[arg(long, value_name = "URL", env = "PANDO_MODEL_ENDPOINT", hide_env_values = true)]
+    endpoint: Option<String>,
+    /// The model's name, if the endpoint has several
+    #[arg(long, value_name = "NAME", env = "PANDO_MODEL")]
+    model: Option<String>,
+    /// Send the first 200 rows to the model, and print its summary
+    #[arg(long, alias = "summarize", env = "PANDO_SUMMARISE")]
+    summarise: bool,
+    /// Allow an endpoint on another machine without TLS
+    #[arg(long, env = "PANDO_MODEL_ALLOW_HTTP")]
+    allow_http: bool,
+    /// Wait this long for each answer of the model
+    #[arg(long, value_name = "DURATION", value_parser = query_target::duration, default_value = "2m")]
+    #[arg(env = "PANDO_MODEL_TIME_MAX")]
+    model_time_max: Duration,
+    #[command(flatten)]
+    limits: QueryLimitFlags,
+}
+
+pub async fn run(args: &AskArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let base = args.endpoint.as_deref().context(
+        "no model is set; give an OpenAI-compatible endpoint with --endpoint or PANDO_MODEL_ENDPOINT, \
+         like http://127.0.0.1:8080/v1",
+    )?;
+    let key = std::env::var("PANDO_MODEL_KEY").ok();
+    let endpoint = ModelEndpoint::new(base, args.model.clone(), key, args.model_time_max, args.allow_http)?;
+    let runner = args.target.runner(args.limits.or(TIME_DEFAULT)).await?;
+    let ModelChoice { query, report, explanation } = endpoint.choose(&runner, &args.question).await?;
+    let print_lines = |text: &str| output::print(false, &json!(null), text.lines().collect::<Text>());
+    if !as_json {
+        let comments = explanation.lines().map(|line| format!("-- {line}\n"));
+        let values = query.arguments.iter().map(|(name, value)| format!("-- with :{name} = {value}\n"));
+        let sql = query.sql.lines().filter(|line| report.is_none() || !line.starts_with("--"));
+        print_lines(&(comments.chain(values).chain(sql.map(|line| format!("{line}\n"))).collect::<String>() + "\n"))?;
+    }
+    let answer = rows::collect(&runner, &query).await?;
+    if !as_json {
+        rows::print_table(&answer, true)?;
+    }
+    let summary = if args.summarise { Some(endpoint.summarise(&args.question, &query, &answer).await?) } else { None };
+    if as_json {
+        let json = json!({
+            "report": report.map(|report| report.name), "sql": query.sql, "arguments": query.arguments,
+            "explanation": explanation, "columns": answer.columns, "rows": answer.rows, "total": answer.total.rows,
+            "total_is_exact": answer.total.is_exact, "summary": summary,
+        });
+        output::print(true, &json, "")?;
+    } else if let Some(summary) = summary {
+        print_lines(&format!("\n{}", summary.trim()))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}

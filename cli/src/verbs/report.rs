@@ -1,0 +1,91 @@
+//! `pando report NAME`: the answer to a common question, as a table or a chart.
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use pando_insight::chart;
+use pando_insight::reports::{REPORTS, SqlReport};
+use serde_json::{Value, json};
+
+use crate::cluster::UsageError;
+use crate::cluster::query_target::{QueryLimitFlags, QueryTarget, TIME_DEFAULT};
+use crate::output::rows::{self, CsvFlag};
+use crate::output::{self, Text, size};
+
+/// Show who uses the space, what grew, and what is cold or stored twice
+#[derive(Debug, clap::Args)]
+pub struct ReportArgs {
+    /// The report; without it, all are listed
+    #[arg(value_name = "NAME")]
+    name: Option<String>,
+    #[command(flatten)]
+    target: QueryTarget,
+    /// The most rows [default: 20]
+    #[arg(long, value_name = "N", env = "PANDO_REPORT_LIMIT")]
+    limit: Option<u32>,
+    /// directories, growth: how many levels down [default: 1]
+    #[arg(long, value_name = "N", env = "PANDO_REPORT_DEPTH")]
+    depth: Option<u32>,
+    /// cold, checkpoints: unused for this many days [default: 30, 7]
+    #[arg(long, value_name = "N", env = "PANDO_REPORT_DAYS")]
+    days: Option<u32>,
+    /// checkpoints: leave out this many of the newest of each run [default: 3]
+    #[arg(long, value_name = "N", env = "PANDO_REPORT_KEEP")]
+    keep: Option<u32>,
+    /// largest, duplicates: leave out smaller files [default: 0, 1M]
+    #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_REPORT_MIN_SIZE")]
+    min_size: Option<u64>,
+    /// growth: the name or path of the earlier snapshot
+    #[arg(long, value_name = "SNAPSHOT", env = "PANDO_REPORT_FROM")]
+    from: Option<String>,
+    /// growth: the later snapshot [default: the live tree]
+    #[arg(long, value_name = "SNAPSHOT", env = "PANDO_REPORT_TO")]
+    to: Option<String>,
+    /// duplicates: read all bytes of the candidates
+    #[arg(long, env = "PANDO_REPORT_VERIFY")]
+    verify: bool,
+    /// Print the report's SQL, which `pando query @FILE` runs
+    #[arg(long, env = "PANDO_REPORT_SQL", conflicts_with_all = ["svg", "csv"])]
+    sql: bool,
+    /// Print a bar chart in SVG
+    #[arg(long, env = "PANDO_REPORT_SVG", conflicts_with = "csv")]
+    svg: bool,
+    #[command(flatten)]
+    format: CsvFlag,
+    #[command(flatten)]
+    limits: QueryLimitFlags,
+}
+
+pub async fn run(args: &ReportArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let Some(name) = &args.name else { return list(as_json) };
+    let usage = |error: pando_insight::InsightError| anyhow::Error::msg(UsageError(error.to_string()));
+    let report = SqlReport::named(name).map_err(usage)?;
+    if args.sql {
+        output::print(as_json, &json!({ "sql": report.sql }), report.sql.lines().collect::<Text>())?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let ReportArgs { limit, depth, days, keep, min_size, from, to, verify, .. } = args;
+    let arguments = json!({
+        "limit": limit, "depth": depth, "days": days, "keep": keep, "min_size": min_size, "from": from, "to": to,
+        "verify": verify.then_some(true),
+    });
+    let query = report.query(serde_json::from_value(arguments)?).map_err(usage)?;
+    let runner = args.target.runner(args.limits.or(TIME_DEFAULT)).await?;
+    if args.svg {
+        let columns = report.chart().context("this report has no chart; leave out --svg")?;
+        let answer = rows::collect(&runner, &query).await?;
+        let svg = chart::bars(report.summary(), &answer, columns, |number| rows::with_unit(columns.1, number));
+        output::print(as_json, &json!({ "svg": svg }), svg.lines().collect::<Text>())?;
+    } else {
+        args.format.print(&runner, &query, as_json, true).await?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(as_json: bool) -> anyhow::Result<ExitCode> {
+    let json: Value =
+        REPORTS.iter().map(|report| json!({ "name": report.name, "summary": report.summary() })).collect();
+    let rows: Vec<(&str, String)> = REPORTS.iter().map(|report| (report.name, report.summary().into())).collect();
+    output::print(as_json, &json, output::table(&rows))?;
+    Ok(ExitCode::SUCCESS)
+}

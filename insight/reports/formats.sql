@@ -1,0 +1,9 @@
+-- Models and data sets by directory, as `pando insight read` has found them
+-- :limit = 20  the most rows
+-- chart: directory size
+SELECT directory, format, count(*) AS files, sum(size) AS size, sum(parameters) AS parameters,
+       sum("rows") AS "rows", sum(estimated_samples) AS samples, count(error) AS damaged
+FROM contents
+GROUP BY directory, format
+ORDER BY 4 DESC, 1, 2
+LIMIT :limit

@@ -1,0 +1,70 @@
+//! The messages between a worker process and its parent: one line of JSON each.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use pando_types::InodeId;
+use pando_types::caller::User;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::error::InsightError;
+
+/// The cluster, the part of it that is asked about, and the asker.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct QueryScope {
+    pub addresses: String,
+    /// The folder of the certificates.
+    pub tls: Option<PathBuf>,
+    pub top: TopDirectory,
+    pub user: User,
+}
+
+/// The directory that a question is confined to.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct TopDirectory {
+    /// Where the path begins, if not at the root.
+    pub start: Option<InodeId>,
+    pub path: PathBuf,
+}
+
+/// A statement, with the values of its `:name` parameters.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct SqlQuery {
+    pub sql: String,
+    pub arguments: BTreeMap<String, Value>,
+}
+
+/// What a worker may use before it is ended.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct WorkerLimits {
+    pub time: Duration,
+    pub memory_bytes: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum WorkerJob {
+    /// Prepares a statement without running it.
+    Check(SqlQuery),
+    /// Sends the first rows, and counts the others.
+    Run { scope: QueryScope, query: SqlQuery, rows_max: u64 },
+    /// Describes a Parquet footer, given in base64, as one row with one value.
+    Footer(String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum WorkerMessage {
+    Columns(Vec<String>),
+    Row(Vec<Value>),
+    End(RowCount),
+    Error(InsightError),
+}
+
+/// How many rows a statement has.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct RowCount {
+    pub rows: u64,
+    /// Otherwise there are at least that many.
+    pub is_exact: bool,
+}

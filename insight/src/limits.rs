@@ -1,0 +1,44 @@
+//! The limits of this crate, each with its reason.
+
+use std::time::Duration;
+
+/// A statement, far longer than any that people write.
+pub const SQL_BYTES_MAX: usize = 64 << 10;
+/// One value in SQLite, so that no function builds a huge one.
+pub const VALUE_BYTES_MAX: usize = 1 << 20;
+/// One line between a worker and its parent: a row, or a Parquet footer in base64.
+pub const LINE_BYTES_MAX: usize = 24 << 20;
+/// Rows beyond an answer are counted up to here. More would only cost time.
+pub const COUNTED_ROWS_MAX: u64 = 1_000_000;
+/// The rows of an answer for a model, whose context is small.
+pub const MODEL_ROWS_MAX: u64 = 200;
+/// The JSON text of an answer for a model.
+pub const MODEL_ANSWER_BYTES_MAX: usize = 64 << 10;
+/// The queries that an MCP server runs at once. Each may take the whole memory limit.
+pub const MCP_QUERIES_MAX: usize = 2;
+/// A reply of a model's endpoint, which has one statement or a few sentences.
+pub const REPLY_BYTES_MAX: usize = 256 << 10;
+/// The tokens of a reply, which end a model that repeats itself.
+pub const REPLY_TOKENS_MAX: u32 = 2048;
+/// A model's tries at one question: the first, and two corrections.
+pub const MODEL_TRIES_MAX: usize = 3;
+/// The requests that a query has under way, enough to hide the network's delay.
+pub const REQUESTS_MAX: usize = 16;
+/// Pages that are read ahead of SQLite. Each has a few MiB.
+pub const PAGES_AHEAD_MAX: usize = 2;
+/// The files that are described at once. The work should not be felt.
+pub const READERS_MAX: usize = 4;
+/// The buffers of the client that reads files.
+pub const READ_BUFFER_BYTES: u64 = 64 << 20;
+/// A header, footer or pickle. Those of the largest models have a few MiB.
+pub const HEADER_BYTES_MAX: u64 = 16 << 20;
+/// The start of a tar file from which its samples are estimated.
+pub const TAR_SAMPLE_BYTES: u64 = 4 << 20;
+/// The checksum covers this much at the start, in the middle and at the end of a file.
+pub const CHECKSUM_PART_BYTES: u64 = 64 << 10;
+/// Parsing a Parquet footer takes milliseconds.
+pub const FOOTER_TIME_MAX: Duration = Duration::from_secs(60);
+/// The memory of the worker that parses a footer.
+pub const FOOTER_MEMORY_BYTES_MAX: u64 = 512 << 20;
+/// A chart with more bars cannot be read.
+pub const BARS_MAX: usize = 60;

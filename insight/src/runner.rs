@@ -1,0 +1,155 @@
+//! Starts a worker process for each job, and ends it at its time limit.
+//!
+//! Not here: what the worker does (`worker.rs`). Invariant: no worker outlives its job's future.
+
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, Command};
+
+use crate::error::{InsightError, Result, failed};
+use crate::job::{QueryScope, RowCount, SqlQuery, WorkerJob, WorkerLimits, WorkerMessage};
+use crate::limits::{LINE_BYTES_MAX, MODEL_ANSWER_BYTES_MAX, MODEL_ROWS_MAX};
+use crate::text;
+
+/// Room for the keys and counts of an answer for a model.
+const FRAME_BYTES: usize = 256;
+/// Longer column names and values are cut for a model. Paths are shorter.
+const MODEL_NAME_BYTES_MAX: usize = 64;
+const MODEL_VALUE_BYTES_MAX: usize = 4096;
+
+/// Runs statements about one scope.
+#[derive(Debug, Clone)]
+pub struct QueryRunner {
+    /// The program and arguments that call [`crate::worker::serve`].
+    pub worker: (PathBuf, Vec<String>),
+    pub scope: QueryScope,
+    pub limits: WorkerLimits,
+}
+
+/// A part of an answer. The columns come first.
+#[derive(Debug)]
+pub enum AnswerPart {
+    Columns(Vec<String>),
+    Row(Vec<Value>),
+}
+
+/// The first rows of a statement.
+#[derive(Debug, Clone, Default)]
+pub struct QueryAnswer {
+    pub columns: Vec<String>,
+    pub rows: Vec<Vec<Value>>,
+    pub total: RowCount,
+}
+
+impl QueryRunner {
+    /// Fails with [`InsightError::Statement`] if the statement would be refused. Asks no server.
+    pub async fn check(&self, query: &SqlQuery) -> Result<()> {
+        self.run_job(WorkerJob::Check(query.clone()), |_| true).await.map(drop)
+    }
+
+    /// Passes on all rows as they come, until `take` returns false.
+    pub async fn stream(&self, query: &SqlQuery, take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
+        self.run_job(WorkerJob::Run { scope: self.scope.clone(), query: query.clone(), rows_max: u64::MAX }, take).await
+    }
+
+    /// The first rows, as far as their text fits into `bytes_max`, and the number of all.
+    pub async fn collect(&self, query: &SqlQuery, rows_max: u64, bytes_max: usize) -> Result<QueryAnswer> {
+        let (mut answer, mut bytes) = (QueryAnswer::default(), 0);
+        let take = |part| {
+            match part {
+                AnswerPart::Columns(columns) => answer.columns = columns,
+                AnswerPart::Row(row) => {
+                    bytes +=
+                        row.iter().map(|value| size_of::<Value>() + value.as_str().map_or(0, str::len)).sum::<usize>();
+                    answer.rows.extend((bytes <= bytes_max).then_some(row));
+                }
+            }
+            true
+        };
+        let total =
+            self.run_job(WorkerJob::Run { scope: self.scope.clone(), query: query.clone(), rows_max }, take).await?;
+        Ok(QueryAnswer { total, ..answer })
+    }
+
+    pub(crate) async fn run_job(&self, job: WorkerJob, take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
+        let mut command = Command::new(&self.worker.0);
+        command.args(&self.worker.1).env_remove("PANDO_MODEL_KEY").env("RUST_BACKTRACE", "0").kill_on_drop(true);
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut child = child.map_err(|error| failed(format!("cannot start a process for the query: {error}")))?;
+        let line = serde_json::to_vec(&(self.limits, job)).map_err(failed)?;
+        let outcome = tokio::time::timeout(self.limits.time, self.talk(&mut child, &line, take)).await;
+        // This fails only if the worker has ended.
+        child.kill().await.ok();
+        outcome.unwrap_or_else(|_| Err(self.too_long()))
+    }
+
+    fn too_long(&self) -> InsightError {
+        InsightError::Time(self.limits.time.as_secs_f64().ceil() as u64)
+    }
+
+    async fn talk(&self, child: &mut Child, job: &[u8], mut take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
+        let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (Some(mut input), Some(output), Some(mut errors)) = pipes else {
+            return Err(failed("a worker has no pipes"));
+        };
+        let last_words = tokio::spawn(async move {
+            let mut text = Vec::new();
+            (&mut errors).take(MODEL_ANSWER_BYTES_MAX as u64).read_to_end(&mut text).await.ok();
+            tokio::io::copy(&mut errors, &mut tokio::io::sink()).await.ok();
+            String::from_utf8_lossy(&text).into_owned()
+        });
+        // A worker that does not take its job has ended, and the cause is found below.
+        input.write_all(job).await.ok();
+        drop(input);
+        let (mut output, mut line) = (BufReader::with_capacity(64 << 10, output), Vec::new());
+        loop {
+            line.clear();
+            (&mut output).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line).await.map_err(failed)?;
+            let part = match serde_json::from_slice(&line) {
+                Ok(WorkerMessage::Columns(columns)) => AnswerPart::Columns(columns),
+                Ok(WorkerMessage::Row(row)) => AnswerPart::Row(row),
+                Ok(WorkerMessage::End(count)) => return Ok(count),
+                Ok(WorkerMessage::Error(error)) => return Err(error),
+                Err(_) if line.len() == LINE_BYTES_MAX => return Err(failed("a row is too long; select less of it")),
+                Err(_) => break,
+            };
+            if !take(part) {
+                return Ok(RowCount::default());
+            }
+        }
+        let (status, last_words) = (child.wait().await.map_err(failed)?, last_words.await.unwrap_or_default());
+        Err(match status.signal() {
+            Some(libc::SIGALRM) => self.too_long(),
+            _ if ["memory allocation of", "spawn", "allocate"].iter().any(|words| last_words.contains(words)) => {
+                InsightError::Memory
+            }
+            _ => InsightError::Crashed(format!("{status}; {}", text::shorten(last_words.trim(), 300))),
+        })
+    }
+}
+
+impl QueryAnswer {
+    /// JSON for a model: escaped, and within the limits on rows and bytes.
+    pub fn for_model(&self) -> String {
+        let safe = |value: &Value| match value {
+            Value::String(text) => text::shorten(&text::visible(text), MODEL_VALUE_BYTES_MAX).into(),
+            other => other.clone(),
+        };
+        let columns: Value =
+            self.columns.iter().map(|name| text::shorten(&text::visible(name), MODEL_NAME_BYTES_MAX)).collect();
+        let mut bytes = FRAME_BYTES + columns.to_string().len();
+        let rows = self.rows.iter().take(MODEL_ROWS_MAX as usize).map(|row| row.iter().map(safe).collect::<Value>());
+        let fits = |row: &Value| {
+            bytes += row.to_string().len() + 1;
+            bytes <= MODEL_ANSWER_BYTES_MAX
+        };
+        let rows: Vec<Value> = rows.take_while(fits).collect();
+        let RowCount { rows: total, is_exact } = self.total;
+        json!({ "columns": columns, "shown": rows.len(), "total": total, "total_is_exact": is_exact, "rows": rows })
+            .to_string()
+    }
+}

@@ -1,0 +1,282 @@
+//! The rows of all tables, for one statement.
+//!
+//! Not here: SQLite (`sql.rs`). Invariants: no server is asked before a table is read. Conditions
+//! only save work: SQLite checks them again.
+
+mod directories;
+mod file_cells;
+mod snapshots;
+mod usage;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_client::{Client, OpenMode};
+use pando_types::acl::READ;
+use pando_types::request::ScanFilter;
+use pando_types::{FileKind, FileName, Timestamp};
+use parking_lot::Mutex;
+use rusqlite::types::Value;
+use tokio::runtime::Runtime;
+use tokio::sync::{OnceCell, mpsc};
+
+use crate::connection::{self, Asker, unless_gone};
+use crate::error::{Result, failed};
+use crate::files::{self, FilePages};
+use crate::job::QueryScope;
+use crate::limits::PAGES_AHEAD_MAX;
+use crate::text;
+use crate::tree::DirectoryTree;
+
+const NANOSECONDS: i64 = 1_000_000_000;
+/// The threads that receive and decode pages while SQLite works. Their stacks count as memory.
+const THREADS: usize = 2;
+/// A session that is not closed in this time expires by itself.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+const READ_BYTES: usize = 4 << 20;
+
+/// Some rows of a table.
+pub(crate) trait RowPage: Send + Sync {
+    fn rows(&self) -> usize;
+    fn cell(&self, row: usize, column: &str) -> Value;
+}
+
+pub(crate) type RowPages = Box<dyn Iterator<Item = Result<Arc<dyn RowPage>>> + Send>;
+
+/// Rows of any type, with the function that gives their cells.
+struct TypedPage<T, F>(Vec<T>, F);
+
+impl<T: Send + Sync, F: Fn(&T, &str) -> Value + Send + Sync> RowPage for TypedPage<T, F> {
+    fn rows(&self) -> usize {
+        self.0.len()
+    }
+
+    fn cell(&self, row: usize, column: &str) -> Value {
+        self.1(&self.0[row], column)
+    }
+}
+
+fn one_page<T: Send + Sync + 'static>(
+    rows: Vec<T>,
+    cell: impl Fn(&T, &str) -> Value + Send + Sync + 'static,
+) -> RowPages {
+    Box::new(std::iter::once(Ok(Arc::new(TypedPage(rows, cell)) as Arc<dyn RowPage>)))
+}
+
+/// What a statement wants of one table.
+#[derive(Default)]
+pub(crate) struct TableRequest {
+    pub used: Vec<&'static str>,
+    /// The lowest and highest value of integer columns.
+    pub ranges: HashMap<&'static str, (i64, i64)>,
+    /// The only value of text columns.
+    pub texts: HashMap<&'static str, String>,
+    pub snapshot: String,
+}
+
+impl TableRequest {
+    fn uses(&self, columns: &[&str]) -> bool {
+        columns.iter().any(|column| self.used.contains(column))
+    }
+
+    fn filter(&self) -> ScanFilter {
+        let range = |column| self.ranges.get(column).copied().unwrap_or((i64::MIN, i64::MAX));
+        let id = |id: i64| id.clamp(0, u32::MAX.into()) as u32;
+        let (uid, gid, size, mtime) = (range("uid"), range("gid"), range("size"), range("mtime"));
+        ScanFilter {
+            uid: (id(uid.0), id(uid.1)),
+            gid: (id(gid.0), id(gid.1)),
+            size: (size.0.max(0) as u64, size.1.max(0) as u64),
+            mtime: (mtime.0.saturating_mul(NANOSECONDS), mtime.1.saturating_add(1).saturating_mul(NANOSECONDS)),
+            ..ScanFilter::FILES
+        }
+    }
+}
+
+pub(crate) struct Tables {
+    runtime: Runtime,
+    /// `None` if statements are only checked.
+    scope: Option<QueryScope>,
+    asker: OnceCell<Asker>,
+    tree: OnceCell<Arc<DirectoryTree>>,
+    client: OnceCell<Client>,
+    owners: OwnerNames,
+}
+
+impl Tables {
+    pub fn new(scope: Option<QueryScope>) -> Result<Tables> {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
+        let (asker, tree, client) = Default::default();
+        Ok(Tables { runtime: runtime.map_err(failed)?, scope, asker, tree, client, owners: OwnerNames::default() })
+    }
+
+    pub fn close(&self) {
+        let close = async {
+            if let Some(client) = self.client.get() {
+                // Nothing was written, so nothing can be lost.
+                client.close().await.ok();
+            }
+            if let Some(asker) = self.asker.get() {
+                asker.meta.close().await;
+            }
+        };
+        self.runtime.block_on(async { tokio::time::timeout(CLOSE_TIME_MAX, close).await.ok() });
+    }
+
+    fn scope(&self) -> Result<&QueryScope> {
+        self.scope.as_ref().ok_or_else(|| failed("a statement that is only checked has read a table"))
+    }
+
+    async fn asker(&self) -> Result<&Asker> {
+        self.asker.get_or_try_init(|| async { Asker::connect(self.scope()?).await }).await
+    }
+
+    async fn tree(&self) -> Result<&Arc<DirectoryTree>> {
+        let load = async || DirectoryTree::load(self.asker().await?, &self.scope()?.top).await.map(Arc::new);
+        self.tree.get_or_try_init(load).await
+    }
+
+    pub fn read(&self, table: &str, request: &TableRequest) -> Result<RowPages> {
+        self.runtime.block_on(async {
+            match table {
+                "files" | "contents" => Ok(self.read_ahead(self.live_files(table == "contents", request).await?)),
+                "files_at" => {
+                    Ok(self.read_ahead(without_directories(snapshots::walk(self, &request.snapshot).await?.1)))
+                }
+                "usage" | "usage_at" => usage::read(self, request, table == "usage_at").await,
+                "directories" => directories::read(self, request).await,
+                "checkpoints" => directories::checkpoints(self).await,
+                "activity" => directories::activity(self).await,
+                "snapshots" => snapshots::read(self).await,
+                other => Err(failed(format!("the table {other} has no rows defined"))),
+            }
+        })
+    }
+
+    async fn live_files(&self, is_contents: bool, request: &TableRequest) -> Result<FilePages> {
+        let (asker, tree) = (self.asker().await?, self.tree().await?);
+        let (notes, storage) = (is_contents || request.uses(&["checksum"]), request.uses(&["storage"]));
+        let of_path = || request.texts.get("path").and_then(|path| split(path)).map(|(directory, _)| directory);
+        if let Some(path) =
+            request.texts.get("directory").map(String::as_str).or_else(of_path).filter(|_| !notes && !storage)
+        {
+            let Some(directory) = tree.open_at(path) else { return Ok(stream::empty().boxed()) };
+            return Ok(without_directories(files::walk(asker, directory.attr.inode, directory.path.clone(), false)));
+        }
+        let pages = files::scan(asker, tree, ScanFilter { has_note: is_contents, ..request.filter() }, notes, storage);
+        let has_format = |row: &files::FileRow| row.description.as_ref().is_some_and(|found| found.format.is_some());
+        Ok(if is_contents { retain(pages, has_format) } else { pages })
+    }
+
+    /// Keeps the servers at work while SQLite takes in a page.
+    fn read_ahead(&self, mut pages: FilePages) -> RowPages {
+        let (sender, mut receiver) = mpsc::channel(PAGES_AHEAD_MAX);
+        let owners = self.owners.clone();
+        self.runtime.spawn(async move {
+            while let Some(page) = pages.next().await {
+                if sender.send(Some(page)).await.is_err() {
+                    return;
+                }
+            }
+            sender.send(None).await.ok();
+        });
+        Box::new(std::iter::from_fn(move || {
+            // A task that has panicked must not look like the end of the table.
+            let page = receiver.blocking_recv().unwrap_or_else(|| Some(Err(failed("a scan ended early"))))?;
+            let owners = owners.clone();
+            let cell = move |row: &files::FileRow, column: &str| file_cells::cell(row, column, &owners);
+            Some(page.map(|rows| Arc::new(TypedPage(rows, cell)) as Arc<dyn RowPage>))
+        }))
+    }
+
+    /// The SHA-256 of a regular file that the asker can see and read.
+    pub fn sha256(&self, path: &str) -> Result<Option<String>> {
+        self.runtime.block_on(async {
+            let (asker, tree) = (self.asker().await?, self.tree().await?);
+            let Some((directory, name)) = split(path) else { return Ok(None) };
+            let Some(directory) = tree.open_at(directory) else { return Ok(None) };
+            let mut found = None;
+            for name in [name.as_bytes(), &text::to_name(name)].into_iter().filter_map(|name| FileName::new(name).ok())
+            {
+                if found.is_none() {
+                    found = unless_gone(asker.meta.lookup(directory.attr.inode, &name).await)?;
+                }
+            }
+            let Some(attr) = found.filter(|attr| attr.kind == FileKind::File) else { return Ok(None) };
+            if !asker.may(&attr, true, READ).await? {
+                return Ok(None);
+            }
+            let client = self.client.get_or_try_init(|| async { connection::client(self.scope()?).await }).await?;
+            let mode = OpenMode { read: true, ..OpenMode::default() };
+            let Some(opened) = unless_gone(client.open(attr.inode, mode).await)? else { return Ok(None) };
+            let (mut digest, mut offset) = (ring::digest::Context::new(&ring::digest::SHA256), 0);
+            loop {
+                let bytes = client.read(opened.handle, offset, READ_BYTES).await?;
+                if bytes.is_empty() {
+                    client.release(opened.handle).await;
+                    return Ok(Some(hex(digest.finish().as_ref())));
+                }
+                digest.update(&bytes);
+                offset += bytes.len() as u64;
+            }
+        })
+    }
+}
+
+/// The directory and the name of a path.
+fn split(path: &str) -> Option<(&str, &str)> {
+    path.rsplit_once('/').map(|(directory, name)| (if directory.is_empty() { "/" } else { directory }, name))
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn retain(pages: FilePages, keeps: fn(&files::FileRow) -> bool) -> FilePages {
+    let filter = move |mut rows: Vec<files::FileRow>| {
+        rows.retain(keeps);
+        rows
+    };
+    pages.map_ok(filter).boxed()
+}
+
+fn without_directories(pages: FilePages) -> FilePages {
+    retain(pages, |row| row.attr.kind != FileKind::Directory)
+}
+
+/// The user names of this machine, each looked up once.
+#[derive(Clone, Default)]
+struct OwnerNames(Arc<Mutex<HashMap<u32, String>>>);
+
+impl OwnerNames {
+    fn of(&self, uid: u32) -> Value {
+        let look_up =
+            || nix::unistd::User::from_uid(uid.into()).ok().flatten().map_or(uid.to_string(), |user| user.name);
+        Value::Text(self.0.lock().entry(uid).or_insert_with(look_up).clone())
+    }
+}
+
+fn count(number: impl Into<u64>) -> Value {
+    Value::Integer(i64::try_from(number.into()).unwrap_or(i64::MAX))
+}
+
+fn string(text: &str) -> Value {
+    Value::Text(text.to_owned())
+}
+
+fn seconds(time: Timestamp) -> Value {
+    Value::Integer(time.0.div_euclid(NANOSECONDS))
+}
+
+fn kind_name(kind: FileKind) -> &'static str {
+    match kind {
+        FileKind::File => "file",
+        FileKind::Directory => "directory",
+        FileKind::Symlink => "symlink",
+        FileKind::Fifo => "fifo",
+        FileKind::Socket => "socket",
+        FileKind::CharDevice | FileKind::BlockDevice => "device",
+    }
+}

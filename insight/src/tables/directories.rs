@@ -1,0 +1,163 @@
+//! The tables with a row for each of some directories: `directories`, `checkpoints`, `activity`.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use futures::stream::TryStreamExt;
+use pando_client::checkpoint::MARKER_FILE;
+use pando_types::request::ScanFilter;
+use pando_types::{InodeId, Timestamp};
+use rusqlite::types::Value;
+
+use super::usage::{UsageSum, server_sums};
+use super::{RowPages, TableRequest, Tables, count, file_cells, one_page, seconds, string};
+use crate::error::Result;
+use crate::tree::{self, TreeDirectory};
+
+/// What trainers call their checkpoints, before the number and without separators.
+const CHECKPOINT_NAMES: [&str; 6] = ["checkpoint", "ckpt", "step", "globalstep", "iter", "epoch"];
+
+/// What is known about the files of one directory, and about those of its tree.
+#[derive(Clone, Copy, Default)]
+struct DirectoryTotals {
+    own: UsageSum,
+    tree: UsageSum,
+    written_at: Option<Timestamp>,
+    tree_written_at: Option<Timestamp>,
+    tree_read_at: Option<Timestamp>,
+    has_marker: bool,
+}
+
+/// In the order of the tree. Times and markers are known only with `needs_names`.
+async fn totals(tables: &Tables, needs_names: bool) -> Result<Vec<DirectoryTotals>> {
+    let sums = if needs_names { None } else { server_sums(tables).await? };
+    let tree = tables.tree().await?;
+    let mut all = vec![DirectoryTotals::default(); tree.directories.len()];
+    match sums {
+        Some(sums) => sums.into_iter().for_each(|(at, _, sum)| all[at].own.add(sum)),
+        None => add_names(tables, &mut all).await?,
+    }
+    for (at, directory) in tree.directories.iter().enumerate().rev() {
+        let this = &mut all[at];
+        this.tree.add(this.own);
+        this.tree_written_at = this.tree_written_at.max(this.written_at);
+        this.tree_read_at = this.tree_read_at.max(directory.read_at);
+        let this = *this;
+        if let Some(parent) = directory.parent.map(|parent| &mut all[parent]) {
+            parent.tree.add(this.tree);
+            parent.tree_written_at = parent.tree_written_at.max(this.tree_written_at);
+            parent.tree_read_at = parent.tree_read_at.max(this.tree_read_at);
+        }
+    }
+    Ok(all)
+}
+
+async fn add_names(tables: &Tables, all: &mut [DirectoryTotals]) -> Result<()> {
+    let (tree, mut seen) = (tables.tree().await?, std::collections::HashSet::<InodeId>::new());
+    let open = tree.clone();
+    let is_open = move |parent| open.open(parent).is_some();
+    let mut pages = tree::scan(&tables.asker().await?.meta, ScanFilter::FILES, false, false, is_open);
+    while let Some(page) = pages.try_next().await? {
+        for rows in page.chunk_by(|a, b| a.parent == b.parent) {
+            let Some(totals) = tree.position(rows[0].parent).map(|at| &mut all[at]) else { continue };
+            for (row, found) in rows.iter().filter_map(|row| Some((row, row.found.as_ref()?))) {
+                if found.attr.nlink == 1 || seen.insert(row.inode) {
+                    totals.own.add(UsageSum::of(&found.attr));
+                }
+                totals.written_at = totals.written_at.max(Some(found.attr.mtime));
+                totals.has_marker |= row.name.as_bytes() == MARKER_FILE.as_bytes();
+            }
+        }
+    }
+    Ok(())
+}
+
+fn name_of(directory: &TreeDirectory) -> &str {
+    directory.path.rsplit('/').next().unwrap_or_default()
+}
+
+fn time(time: Option<Timestamp>) -> Value {
+    time.map_or(Value::Null, seconds)
+}
+
+pub(super) async fn read(tables: &Tables, request: &TableRequest) -> Result<RowPages> {
+    let has_totals = request.uses(&["files", "bytes", "total_files", "total_size", "total_bytes", "written_at"]);
+    let all = if has_totals { totals(tables, request.uses(&["written_at"])).await? } else { Vec::new() };
+    let (tree, owners) = (tables.tree().await?.clone(), tables.owners.clone());
+    Ok(one_page((0..tree.directories.len()).collect(), move |at: &usize, column| {
+        let directory = &tree.directories[*at];
+        match (column, all.get(*at).filter(|_| directory.is_open)) {
+            ("path", _) => string(&directory.path),
+            ("parent", _) => directory.parent.map_or(Value::Null, |parent| string(&tree.directories[parent].path)),
+            ("name", _) => string(name_of(directory)),
+            ("depth", _) => count(directory.depth),
+            ("read_at", _) => time(directory.read_at),
+            ("files", Some(totals)) => count(totals.own.inodes),
+            ("bytes", Some(totals)) => count(totals.own.bytes),
+            ("total_files", Some(totals)) => count(totals.tree.inodes),
+            ("total_size", Some(totals)) => count(totals.tree.size),
+            ("total_bytes", Some(totals)) => count(totals.tree.bytes),
+            ("written_at", Some(totals)) => time(totals.written_at),
+            (other, _) => file_cells::attribute(&directory.attr, other, &owners).unwrap_or(Value::Null),
+        }
+    }))
+}
+
+/// A name without the number at its end, and that number.
+fn split_step(name: &str) -> (&str, Option<u64>) {
+    let stem = name.trim_end_matches(|character: char| character.is_ascii_digit());
+    (stem, name[stem.len()..].parse().ok())
+}
+
+fn is_checkpoint_name(name: &str) -> bool {
+    let (stem, step) = split_step(name);
+    step.is_some() && CHECKPOINT_NAMES.contains(&stem.replace(['-', '_', '=', '.'], "").to_ascii_lowercase().as_str())
+}
+
+pub(super) async fn checkpoints(tables: &Tables) -> Result<RowPages> {
+    let all = totals(tables, true).await?;
+    let (tree, owners) = (tables.tree().await?.clone(), tables.owners.clone());
+    // A directory within a checkpoint is a part of it. So is one of an attempt, which is hidden.
+    let (mut is_part, mut runs) = (vec![false; all.len()], HashMap::<Option<usize>, Vec<usize>>::new());
+    for (at, directory) in tree.directories.iter().enumerate() {
+        let is_inside = directory.parent.is_some_and(|parent| is_part[parent]);
+        let is_hidden = directory.parent.is_some() && name_of(directory).starts_with('.');
+        let is_one = directory.is_open && (all[at].has_marker || is_checkpoint_name(name_of(directory)));
+        is_part[at] = is_inside || is_hidden || is_one;
+        if is_one && !is_inside && !is_hidden {
+            runs.entry(directory.parent).or_default().push(at);
+        }
+    }
+    let mut rows = Vec::new();
+    for mut run in runs.into_values() {
+        run.sort_by_key(|at| Reverse((all[*at].tree_written_at, split_step(name_of(&tree.directories[*at])).1)));
+        rows.extend(run.into_iter().zip(0_u64..));
+    }
+    Ok(one_page(rows, move |(at, newer): &(usize, u64), column| {
+        let (directory, totals) = (&tree.directories[*at], &all[*at]);
+        match column {
+            "path" => string(&directory.path),
+            "run" => super::split(&directory.path).map_or(Value::Null, |(run, _)| string(run)),
+            "name" => string(name_of(directory)),
+            "step" => split_step(name_of(directory)).1.map_or(Value::Null, count),
+            "owner" => owners.of(directory.attr.uid),
+            "is_published" => count(totals.has_marker),
+            "newer" => count(*newer),
+            "files" => count(totals.tree.inodes),
+            "bytes" => count(totals.tree.bytes),
+            "written_at" => seconds(totals.tree_written_at.unwrap_or(directory.attr.mtime)),
+            _ => time(totals.tree_read_at),
+        }
+    }))
+}
+
+pub(super) async fn activity(tables: &Tables) -> Result<RowPages> {
+    let sample = tables.asker().await?.meta.activity().await?.sample;
+    let tree = tables.tree().await?;
+    let rows = sample.directories.into_iter().filter_map(|(inode, work)| Some((tree.open(inode)?.path.clone(), work)));
+    Ok(one_page(rows.collect(), |(path, work), column| match column {
+        "directory" => string(path),
+        "operations" => count(work.operations),
+        _ => count(work.waited_us / 1000),
+    }))
+}

@@ -1,0 +1,151 @@
+//! The directories that the asker can find by listing, starting at the top of the scope.
+//!
+//! Invariants: a directory comes after its parent. Every other table keeps only rows whose
+//! directory is open in this tree, which also drops trees that are being removed.
+
+use std::collections::HashMap;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+use pando_client::Meta;
+use pando_types::acl::{EXECUTE, READ};
+use pando_types::note::Note;
+use pando_types::request::{InodeRow, NameRow, ScanFilter};
+use pando_types::{Attr, FileKind, FileName, InodeId, Timestamp};
+
+use crate::connection::{Asker, unless_gone};
+use crate::error::{Result, failed};
+use crate::job::TopDirectory;
+use crate::text;
+
+/// The access that shows the names of a directory with their attributes.
+pub(crate) const LIST: u32 = READ | EXECUTE;
+
+pub(crate) struct TreeDirectory {
+    pub path: Arc<str>,
+    /// The position of the parent. `None` for the top.
+    pub parent: Option<usize>,
+    pub depth: u32,
+    pub attr: Attr,
+    /// The asker may list it.
+    pub is_open: bool,
+    pub read_at: Option<Timestamp>,
+}
+
+pub(crate) struct DirectoryTree {
+    pub directories: Vec<TreeDirectory>,
+    by_inode: HashMap<InodeId, usize>,
+    by_path: HashMap<Arc<str>, usize>,
+}
+
+impl DirectoryTree {
+    pub async fn load(asker: &Asker, top: &TopDirectory) -> Result<DirectoryTree> {
+        let (path, attr) = find_top(asker, top).await?;
+        let filter = ScanFilter { directories: true, ..ScanFilter::FILES };
+        let mut children: HashMap<InodeId, Vec<(FileName, InodeRow)>> = HashMap::new();
+        let mut pages = scan(&asker.meta, filter.clone(), true, false, |_| true);
+        while let Some(page) = pages.try_next().await? {
+            for NameRow { parent, name, found, .. } in page {
+                children.entry(parent).or_default().extend(found.map(|found| (name, found)));
+            }
+        }
+        // The root has no name, so no scan finds its note.
+        let name = FileName::new(b"top").expect("it is a valid name");
+        let row = NameRow { parent: attr.inode, name, inode: attr.inode, found: None };
+        let found = asker.meta.complete_names(vec![row], filter, true, false).await?.pop().and_then(|row| row.found);
+        let mut tree = DirectoryTree { directories: Vec::new(), by_inode: HashMap::new(), by_path: HashMap::new() };
+        tree.add(asker, None, path, found.ok_or_else(|| failed("the directory was removed; give another one"))?)
+            .await?;
+        let mut at = 0;
+        while let Some(directory) = tree.directories.get(at) {
+            let path = directory.path.clone();
+            for (name, row) in children.remove(&directory.attr.inode).filter(|_| directory.is_open).unwrap_or_default()
+            {
+                tree.add(asker, Some(at), text::join(&path, &text::of_name(name.as_bytes())), row).await?;
+            }
+            at += 1;
+        }
+        Ok(tree)
+    }
+
+    async fn add(&mut self, asker: &Asker, parent: Option<usize>, path: String, row: InodeRow) -> Result<()> {
+        // A directory that is renamed during the scan can be found twice.
+        if self.by_inode.contains_key(&row.attr.inode) {
+            return Ok(());
+        }
+        let is_open = asker.may(&row.attr, row.has_acl, LIST).await?;
+        let read_at = match row.note.as_deref() {
+            Some(Note::ReadAt(time)) if is_open => Some(*time),
+            _ => None,
+        };
+        let (path, depth) = (Arc::<str>::from(path), parent.map_or(0, |parent| self.directories[parent].depth + 1));
+        self.by_inode.insert(row.attr.inode, self.directories.len());
+        self.by_path.insert(path.clone(), self.directories.len());
+        self.directories.push(TreeDirectory { path, parent, depth, attr: row.attr, is_open, read_at });
+        Ok(())
+    }
+
+    /// The position of a directory, open or not.
+    pub fn position(&self, inode: InodeId) -> Option<usize> {
+        self.by_inode.get(&inode).copied()
+    }
+
+    pub fn open(&self, inode: InodeId) -> Option<&TreeDirectory> {
+        self.position(inode).map(|at| &self.directories[at]).filter(|directory| directory.is_open)
+    }
+
+    pub fn open_at(&self, path: &str) -> Option<&TreeDirectory> {
+        self.by_path.get(path).map(|at| &self.directories[*at]).filter(|directory| directory.is_open)
+    }
+}
+
+/// Walks to the top like a mount. A missing directory and a closed one give the same error.
+async fn find_top(asker: &Asker, top: &TopDirectory) -> Result<(String, Attr)> {
+    let wanted = match top.start.filter(|start| *start != asker.meta.root()) {
+        Some(start) => asker.meta.path_of(start).await?.join(&top.path),
+        None => top.path.clone(),
+    };
+    let refused = || {
+        let shown = top.path.display();
+        failed(format!("/{shown} is not a directory that this user can reach; give one without links, .. or .snap"))
+    };
+    let (mut path, mut attr) = ("/".to_owned(), asker.meta.getattr(asker.meta.root()).await?);
+    for name in wanted.as_os_str().as_bytes().split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
+        let name = FileName::new(name).map_err(|_| refused())?;
+        if !asker.may(&attr, true, EXECUTE).await? {
+            return Err(refused());
+        }
+        let found = unless_gone(asker.meta.lookup(attr.inode, &name).await)?;
+        attr = found.filter(|found| found.kind == FileKind::Directory).ok_or_else(refused)?;
+        path = text::join(&path, &text::of_name(name.as_bytes()));
+    }
+    Ok((path, attr))
+}
+
+/// Pages of the names whose directory is `wanted`, each with its inode.
+pub(crate) fn scan(
+    meta: &Meta,
+    filter: ScanFilter,
+    notes: bool,
+    storage: bool,
+    wanted: impl Fn(InodeId) -> bool + Send + 'static,
+) -> BoxStream<'static, Result<Vec<NameRow>>> {
+    let (pages, meta) = (meta.scan_names(filter.clone(), notes, storage), meta.clone());
+    let complete = move |mut rows: Vec<NameRow>| {
+        let mut last = (InodeId(0), false);
+        rows.retain(|row| {
+            last = if last.0 == row.parent { last } else { (row.parent, wanted(row.parent)) };
+            last.1
+        });
+        let (meta, filter) = (meta.clone(), filter.clone());
+        async move {
+            let elsewhere: Vec<NameRow> = rows.extract_if(.., |row| row.found.is_none()).collect();
+            if !elsewhere.is_empty() {
+                rows.extend(meta.complete_names(elsewhere, filter, notes, storage).await?);
+            }
+            Ok(rows)
+        }
+    };
+    pages.and_then(complete).err_into().boxed()
+}

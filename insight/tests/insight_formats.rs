@@ -1,0 +1,110 @@
+//! The readers of file formats, with whole, cut, damaged and random input.
+
+use std::io::{Cursor, Write};
+
+use pando_insight::formats::{FileDescription, parquet, pickle, pytorch, safetensors, webdataset};
+
+/// A dictionary with a float tensor of 2 x 300 under two names, as `torch.save` writes it.
+const PICKLE: &[u8] =
+    b"\x80\x02}q\x00(X\x01\x00\x00\x00actorch._utils\n_rebuild_tensor_v2\nq\x01((X\x07\x00\x00\x00storage\
+    ctorch\nFloatStorage\nX\x01\x00\x00\x000X\x03\x00\x00\x00cpuMX\x02tQK\x00K\x02M,\x01\x86M,\x01K\x01\x86\x89}tq\x02R\
+    X\x01\x00\x00\x00bh\x01h\x02Ru.";
+
+fn safetensors_file(header: &str, data_bytes: usize) -> Vec<u8> {
+    [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &vec![0; data_bytes]].concat()
+}
+
+fn pytorch_file() -> Vec<u8> {
+    let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
+    archive.start_file("model/data.pkl", zip::write::SimpleFileOptions::default()).expect("it is in memory");
+    archive.write_all(PICKLE).expect("it is in memory");
+    archive.finish().expect("it is in memory").into_inner()
+}
+
+fn tar_file(samples: usize, member_bytes: usize) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for name in (0..samples).flat_map(|sample| ["jpg", "meta.json"].map(|end| format!("v1.0/{sample:05}.{end}"))) {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(member_bytes as u64);
+        archive.append_data(&mut header, name, vec![7; member_bytes].as_slice()).expect("it is in memory");
+    }
+    archive.into_inner().expect("it is in memory")
+}
+
+fn describe_as_all(bytes: &[u8]) -> Vec<FileDescription> {
+    let (file, size) = (&mut Cursor::new(bytes), bytes.len() as u64);
+    parquet::footer(file, size).ok();
+    let whole = [pickle::describe(bytes).ok(), safetensors::describe(file, size).ok()];
+    let optional = [pytorch::describe(file, size), webdataset::describe(file, size, true)];
+    whole.into_iter().chain(optional.map(|found| found.ok().flatten())).flatten().collect()
+}
+
+#[test]
+fn tied_tensors_count_once() {
+    let found = describe_as_all(&pytorch_file());
+    assert_eq!((found.len(), found[0].tensors, found[0].parameters), (1, Some(1), Some(600)));
+    assert_eq!(found[0].types, Some([("F32".to_owned(), 600)].into()));
+}
+
+#[test]
+fn cut_pickle_has_no_numbers() {
+    assert!((0..PICKLE.len()).all(|length| pickle::describe(&PICKLE[..length]).is_err()));
+}
+
+#[test]
+fn deep_and_endless_pickles_end() {
+    let nested = [b")".as_slice(), &vec![0x85; 1 << 20], b"."].concat();
+    assert_eq!(pickle::describe(&nested).unwrap().tensors, Some(0));
+    assert!(pickle::describe(&[vec![b'N'; 5 << 20], vec![b'.']].concat()).is_err());
+}
+
+#[test]
+fn safetensors_with_missing_bytes_or_impossible_shape_has_no_numbers() {
+    let header = |shape: &str| format!(r#"{{"w":{{"dtype":"F16","shape":{shape},"data_offsets":[0,12]}}}}"#);
+    assert_eq!(describe_as_all(&safetensors_file(&header("[2,3]"), 12))[0].parameters, Some(6));
+    assert_eq!(describe_as_all(&safetensors_file(&header("[2,3]"), 11)), []);
+    assert_eq!(describe_as_all(&safetensors_file(&header("[4294967296,4294967296]"), 12)), []);
+}
+
+#[test]
+fn large_tar_is_estimated_unless_it_is_read_whole() {
+    let bytes = tar_file(100, 50_000);
+    let describe =
+        |is_whole| webdataset::describe(&mut Cursor::new(&bytes), bytes.len() as u64, is_whole).unwrap().unwrap();
+    assert_eq!((describe(false).samples, describe(false).estimated_samples), (None, Some(100)));
+    assert_eq!(
+        (describe(true).samples, describe(true).columns.unwrap().join(" ")),
+        (Some(100), "jpg meta.json".into())
+    );
+}
+
+#[test]
+fn long_values_are_left_out_of_a_note() {
+    let long = FileDescription { rows: Some(7), columns: Some(vec!["column".into(); 1000]), ..Default::default() };
+    assert_eq!(
+        serde_json::from_str::<FileDescription>(&long.to_note()).unwrap(),
+        FileDescription { columns: None, ..long }
+    );
+}
+
+#[test]
+fn random_damage_never_panics() {
+    let tensors =
+        safetensors_file(r#"{"__metadata__":{"a":"b"},"w":{"dtype":"I8","shape":[4],"data_offsets":[0,4]}}"#, 4);
+    let whole = [PICKLE.to_vec(), pytorch_file(), tar_file(2, 10), tensors, b"PAR1footer\x06\0\0\0PAR1".to_vec()];
+    let (mut random, mut described) = (fastrand::Rng::with_seed(1), 0);
+    for round in 0..30_000 {
+        let mut bytes = whole[round % whole.len()].clone();
+        for _ in 0..random.usize(1..4) * random.usize(1..8) {
+            let at = random.usize(..bytes.len());
+            match random.u8(..8) {
+                0 => bytes.truncate(at + 1),
+                1 => bytes.insert(at, random.u8(..)),
+                2 => bytes[at] = 0xff,
+                _ => bytes[at] = random.u8(..),
+            }
+        }
+        described += describe_as_all(&bytes).iter().inspect(|found| assert!(found.to_note().len() <= 4096)).count();
+    }
+    assert!(described > 100, "the damage must leave some files readable");
+}

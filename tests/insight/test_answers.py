@@ -1,0 +1,274 @@
+"""Tables and reports against walks of a mount, on three nodes with four shards."""
+
+import csv
+import io
+import os
+import pwd
+import sqlite3
+import stat
+import subprocess
+import threading
+import time
+import unittest
+from collections import Counter
+from pathlib import Path
+from xml.etree import ElementTree
+
+import harness
+
+from .support import DAY, grow, once, report, rows, settle, walk, write
+
+MIB = 1 << 20
+
+
+def owner(uid: int) -> str:
+    return next((user.pw_name for user in pwd.getpwall() if user.pw_uid == uid), str(uid))
+
+
+def space(status: os.stat_result) -> int:
+    return status.st_size if stat.S_ISREG(status.st_mode) else 0
+
+
+class Answers(unittest.TestCase):
+    mount: Path
+    address: str
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cluster = cls.enterClassContext(harness.cluster(shards=4))
+        cls.address, cls.mount = cluster.address, cls.enterClassContext(cluster.mounted())
+        grow(cls.mount / "tree", seed=1)
+        for number in range(40):
+            write(cls.mount / f"tree/wide/{number}.bin", bytes(number))
+        settle(cls.mount)
+        harness.run("shard", "fragment", "/tree/wide", cls.address)
+
+    def test_files_equal_a_walk(self) -> None:
+        sql = "SELECT path, size, uid, gid, mode, mtime, inode, links FROM files"
+        expected = [
+            [p, s.st_size, s.st_uid, s.st_gid, s.st_mode & 0o7777, s[8], s.st_ino, s.st_nlink]
+            for p, s in walk(self.mount / "tree", "/tree").items()
+        ]
+        self.assertCountEqual(rows(self.mount / "tree", sql), expected)
+        self.assertCountEqual(rows("/tree", sql, "--meta", self.address), expected)
+
+    def test_answer_is_whole_while_a_node_is_down(self) -> None:
+        with harness.cluster() as cluster:
+            with cluster.mounted() as mount:
+                grow(mount, seed=6, directories=8, files=30)
+                expected = [[path] for path in walk(mount, "")]
+            cluster.nodes[1].kill()
+            self.assertCountEqual(rows(cluster.address, "SELECT path FROM files"), expected)
+
+    def test_conditions_and_joins_equal_those_of_a_plain_table(self) -> None:
+        columns, where = "path, directory, extension, size, uid, gid, mtime", self.address + "/tree"
+        plain = sqlite3.connect(":memory:")
+        self.addCleanup(plain.close)
+        plain.execute(
+            "CREATE TABLE files(path TEXT, directory TEXT, extension TEXT, "
+            "size INTEGER, uid INTEGER, gid INTEGER, mtime INTEGER)"
+        )
+        everything = rows(where, f"SELECT {columns} FROM files")
+        plain.executemany("INSERT INTO files VALUES (?,?,?,?,?,?,?)", everything)
+        moment = sorted(row[6] for row in everything)[50]
+        conditions = [
+            "uid = 61001 AND size > 100.5 AND gid <= 61002",
+            "uid = '61002' OR gid = 61001 OR size = 0",
+            f"mtime = {moment}",
+            f"mtime <= {moment} AND size >= -5 AND uid < 1e30",
+            "uid IN (0, 61003) AND size BETWEEN 7 AND 20",
+            "directory = '/tree/wide'",
+            "directory = '/TREE/WIDE' COLLATE NOCASE",
+            "path = '/tree/wide/7.bin'",
+            "size > (SELECT avg(size) FROM files b WHERE b.directory = a.directory)",
+            "EXISTS (SELECT 1 FROM files b WHERE b.size = a.size + 0.0 AND b.path > a.path)",
+        ]
+        statements = [f"SELECT path FROM files a WHERE {condition}" for condition in conditions]
+        statements.append(
+            "SELECT a.path, b.path FROM files a LEFT JOIN files b "
+            "ON b.size = a.size AND b.uid = a.gid AND b.size > 0"
+        )
+        for sql in statements:
+            with self.subTest(sql):
+                expected = [list(row) for row in plain.execute(sql)]
+                self.assertTrue(expected)
+                self.assertCountEqual(rows(where, sql), expected)
+
+    def test_owners_equal_a_walk_from_sums_and_from_names(self) -> None:
+        for top in (self.mount, self.mount / "tree"):
+            expected: Counter[tuple[str, str]] = Counter()
+            statuses = [*once(walk(top, "")).values(), *(os.stat(d) for d, _, _ in os.walk(top))]
+            for status in statuses:
+                expected[owner(status.st_uid), "inodes"] += 1
+                expected[owner(status.st_uid), "bytes"] += space(status)
+            found = report(top, "owners")
+            self.assertEqual(
+                {(row["owner"], key): row[key] for row in found for key in ("inodes", "bytes")},
+                expected,
+            )
+
+    def test_extensions_and_largest_equal_a_walk(self) -> None:
+        files = once(walk(self.mount / "tree", "/tree"))
+        files = {path: status for path, status in files.items() if stat.S_ISREG(status.st_mode)}
+        expected: Counter[str] = Counter()
+        for path, status in files.items():
+            expected[Path(path).suffix[1:].lower() or "(none)"] += status.st_size
+        found = report(self.mount / "tree", "extensions")
+        self.assertEqual({row["extension"]: row["bytes"] for row in found}, expected)
+        largest = harness.ask("report", "largest", self.mount / "tree")["rows"]
+        sizes = sorted((status.st_size for status in files.values()), reverse=True)
+        self.assertEqual([row[2] for row in largest], sizes[:20])
+
+    def test_directories_equal_du(self) -> None:
+        for where in (self.mount, self.mount / "tree"):
+            found = {row["path"]: row["bytes"] for row in report(where, "directories", "--depth=9")}
+            sizes = dict(rows(where, "SELECT path, total_size FROM directories"))
+            for directory, _, _ in os.walk(self.mount / "tree"):
+                path = directory.removeprefix(str(self.mount))
+                statuses = once(walk(Path(directory), "")).values()
+                self.assertEqual(found[path], sum(map(space, statuses)))
+                self.assertEqual(sizes[path], sum(status.st_size for status in statuses))
+        self.assertEqual(found["/tree"], harness.ask("du", self.mount / "tree")["bytes"])
+        blocks = subprocess.check_output(["du", "-sB512", self.mount / "tree"]).split()[0]
+        sql = "SELECT sum((bytes + 511) / 512) FROM files WHERE is_first"
+        self.assertEqual(rows(self.mount / "tree", sql), [[int(blocks)]])
+
+    def test_growth_equals_two_walks_with_renames_between(self) -> None:
+        top = self.mount / "growing"
+        grow(top, seed=2, directories=12, files=60)
+        (top / ".snap/monday").mkdir()
+        folders = sorted(Path(directory) for directory, _, _ in os.walk(top))
+        for number, path in enumerate(sorted(top.rglob("*.txt"))):
+            if path.stat().st_nlink == 1:
+                path.rename(folders[number % len(folders)] / f"renamed-{number}")
+        folders[-1].rename(top / "elsewhere")
+        grow(top / "new", seed=3, directories=3, files=20)
+        settle(top)
+        (top / ".snap/friday").mkdir()
+        expected: Counter[str] = Counter()
+        for name, sign in (("monday", -1), ("friday", 1)):
+            files = walk(top / ".snap" / name, "/growing")
+            found = rows(self.address, f"SELECT path, size FROM files_at('{name}')")
+            self.assertEqual(dict(found), {path: status.st_size for path, status in files.items()})
+            for name_in_tree, status in once(files).items():
+                expected["/".join(name_in_tree.split("/")[:-1][:3])] += sign * space(status)
+        for later in ((), ("--to", "/growing/.snap/friday")):
+            grown = report(self.address, "growth", "--from", "monday", *later)
+            changes = {
+                row["directory"]: row["growth_bytes"] for row in grown if row["growth_bytes"]
+            }
+            self.assertEqual(changes, {path: size for path, size in expected.items() if size})
+        moved = "SELECT count(*) FROM files_at('monday') a JOIN files b USING (inode) WHERE b.name "
+        self.assertEqual(
+            rows(top, moved + "LIKE 'renamed-%'"), [[len(list(top.rglob("renamed-*")))]]
+        )
+        self.assertCountEqual(
+            rows(top / "new", "SELECT path FROM snapshots"), [["/growing/new/.snap/friday"]]
+        )
+
+    def test_cold_leaves_out_what_was_written_or_read(self) -> None:
+        for number in range(8):
+            write(self.mount / f"cold/read-{number}/file", b"x", days_ago=50)
+        write(self.mount / "cold/old/file", b"xx", days_ago=50)
+        write(self.mount / "cold/mixed/old", b"x", days_ago=50)
+        write(self.mount / "cold/mixed/new", b"x", days_ago=5)
+        settle(self.mount / "cold")
+        self.assertEqual(len(report(self.mount / "cold", "cold")), 9)
+        for path in (self.mount / "cold").glob("read-*/file"):
+            path.read_bytes()
+        harness.wait_until("the notes", lambda: len(report(self.mount / "cold", "cold")) == 1, 60)
+        (old,) = report(self.mount / "cold", "cold")
+        day = time.strftime("%F", time.gmtime((self.mount / "cold/old/file").stat().st_mtime))
+        self.assertEqual([old[key] for key in ("path", "bytes", "written")], ["/cold/old", 2, day])
+
+    def test_duplicates_are_narrowed_by_checksum_and_bytes(self) -> None:
+        top, content = self.mount / "twice", os.urandom(MIB)
+        write(top / "a/original", content)
+        write(top / "b/copy", content)
+        write(top / "c/other", os.urandom(MIB))
+        write(top / "d/nearly", content[:200_000] + bytes(100) + content[200_100:])
+        (top / "a/link").hardlink_to(top / "a/original")
+        settle(top)
+        harness.run("clone", top / "b", top / "clone")
+        for number, name in enumerate(("clone/copy", "c/other")):
+            (top / name).rename(top / f"moved-{number}")
+        settle(top)
+
+        def waste(*flags: str) -> list[tuple[int, str]]:
+            return [(row["wasted_bytes"], row["same"]) for row in report(top, "duplicates", *flags)]
+
+        self.assertEqual(waste(), [(3 * MIB, "size")])
+        harness.run("insight", "read", top)
+        self.assertEqual(waste(), [(2 * MIB, "checksum")])
+        self.assertEqual(waste("--verify"), [(MIB, "bytes")])
+
+    def test_unused_checkpoints_are_the_old_ones_of_each_run(self) -> None:
+        top = self.mount / "runs"
+        for step in range(1, 6):
+            write(top / f"a/checkpoint-{step}00/global_step1/weights", bytes(step), 20 - step)
+            write(top / f"a/logs-{step}/text", b"x", 30)
+        write(top / "b/step_1/weights", b"x", 90)
+        write(Path(harness.run("checkpoint", "begin", top / "b/best").strip()) / "weights", b"x")
+        harness.run("checkpoint", "done", top / "b/best", "--rank=0", "--ranks=1")
+        settle(top)
+        found = [(row["path"], row["bytes"]) for row in report(top, "checkpoints")]
+        self.assertEqual(found, [("/runs/a/checkpoint-200", 2), ("/runs/a/checkpoint-100", 1)])
+        sql = "SELECT name, step, is_published, newer FROM checkpoints WHERE run = '/runs/b'"
+        self.assertCountEqual(rows(top, sql), [["best", None, 1, 0], ["step_1", 1, 0, 1]])
+        written = rows(top, "SELECT unixepoch() - written_at FROM checkpoints WHERE step = 1")
+        self.assertEqual(round(written[0][0] / DAY), 90)
+
+    def test_hot_names_the_busy_directory(self) -> None:
+        path, stop = write(self.mount / "busy/file", b""), threading.Event()
+
+        def work() -> None:
+            while not stop.wait(0.005):
+                os.utime(path)
+
+        settle(path.parent)
+        worker = threading.Thread(target=work)
+        worker.start()
+        self.addCleanup(worker.join)
+        self.addCleanup(stop.set)
+        harness.wait_until(
+            "the report",
+            lambda: "/busy" in [r["directory"] for r in report(self.address, "hot")],
+            60,
+        )
+
+    def test_formats_of_output_keep_odd_names(self) -> None:
+        top = self.mount / "odd"
+        name = '<a&"b>,\n\x1b[2J'
+        write(top / name, bytes(2048))
+        write(top / os.fsdecode(b"\xff.bin"), b"x")
+        settle(top)
+        sql = "SELECT name, size FROM files ORDER BY size"
+        found = list(csv.reader(io.StringIO(harness.run("query", sql, top, "--csv"))))
+        self.assertEqual(found, [["name", "size"], ["\\xff.bin", "1"], [name, "2048"]])
+        table = harness.run("report", "largest", top)
+        self.assertEqual((table.count("\n"), "\x1b" in table, "2.0 KiB" in table), (3, False, True))
+        chart = ElementTree.fromstring(harness.run("report", "largest", top, "--svg"))
+        self.assertEqual(len(chart.findall("{*}g/{*}rect")), 2)
+        self.assertEqual(rows(top, "SELECT count(sha256(path)) FROM files"), [[2]])
+
+    def test_saved_report_runs_as_a_query(self) -> None:
+        text = "\ufeff" + harness.run("report", "owners", "--sql").replace("\n", "\r\n")
+        with harness.folder() as folder:
+            saved = write(folder / "my report.sql", text.encode())
+            found = rows(self.mount / "tree", f"@{saved}", "--set", "limit=2")
+        self.assertEqual(found, harness.ask("report", "owners", self.mount / "tree")["rows"][:2])
+
+    def test_mistakes_get_one_sentence(self) -> None:
+        for words, advice in (
+            (("query", "SELECT * FROM files_at('never')"), "no snapshot 'never'"),
+            (("query", "SELECT * FROM files_at"), "needs a snapshot"),
+            (("query", "SELECT colour FROM files"), "no such column: colour"),
+            (("query", "SELECT :x"), ":x has no value"),
+            (("report", "growth"), "needs 'from'"),
+            (("report", "owners", "--days=1"), "does not take 'days'"),
+            (("report", "unknown"), "choose one of owners"),
+            (("report", "owners", "/absent"), "/absent is not a directory"),
+        ):
+            done = harness.attempt(*words, "--meta", self.address)
+            self.assertEqual((done.stdout, done.stderr.count("\n")), ("", 1), words)
+            self.assertIn(advice, done.stderr)
