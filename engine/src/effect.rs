@@ -22,4 +22,6 @@ pub enum Effect {
     DirectoryLarge(InodeId),
     /// The shard map has changed. Every replica loads it, not only the leader.
     ShardMapChanged,
+    /// A directory is detached: propose `Purge` until it is gone.
+    Detached,
 }

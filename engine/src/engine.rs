@@ -184,6 +184,8 @@ fn stored_level(view: &impl View, shard: ShardId) -> Result<FeatureLevel, Engine
 #[cfg(test)]
 mod access_test;
 #[cfg(test)]
+mod adoption_test;
+#[cfg(test)]
 mod append_test;
 #[cfg(test)]
 mod clone_test;
@@ -191,6 +193,8 @@ mod clone_test;
 mod data_test;
 #[cfg(test)]
 mod delegation_test;
+#[cfg(test)]
+mod detach_test;
 #[cfg(test)]
 mod digest_test;
 #[cfg(test)]
@@ -210,7 +214,11 @@ mod names_test;
 #[cfg(test)]
 mod project_test;
 #[cfg(test)]
+mod publish_test;
+#[cfg(test)]
 mod recorded_logs_test;
+#[cfg(test)]
+mod repack_test;
 #[cfg(test)]
 mod snapshots_test;
 #[cfg(test)]

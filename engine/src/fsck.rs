@@ -179,6 +179,10 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Account => drop((keys::account::parse(key)?, keys::account::Account::decode(value)?)),
             KeyKind::Reservation => self.reservation(InodeId(id), value)?,
             KeyKind::Retag => self.retag(InodeId(id), value)?,
+            KeyKind::Detached => self.detached(InodeId(id), value)?,
+            KeyKind::Foreign => self.foreign(key, value)?,
+            KeyKind::Note => self.note(InodeId(id), value)?,
+            KeyKind::AccessKey => drop((keys::access_key::parse(rest)?, keys::access_key::decode(value)?)),
             KeyKind::Removed => {}
             KeyKind::Level => drop(keys::level::decode(value)?),
             KeyKind::Divergence => drop(keys::divergence::decode(value)?),

@@ -14,20 +14,24 @@ use pando_types::{Format, InodeId, ShardId, SlotId};
 
 use crate::error::Corrupt;
 
+pub mod access_key;
 pub mod account;
 pub mod backlink;
 pub mod counter;
 pub mod delegation;
 pub mod dentry;
+pub mod detached;
 pub mod divergence;
 pub mod extent;
 pub mod file_lock;
+pub mod foreign;
 pub mod history;
 pub mod inode;
 pub mod intent;
 pub mod layout;
 pub mod level;
 pub mod moving;
+pub mod note;
 pub mod op_result;
 pub mod orphan;
 pub mod projects;
@@ -91,6 +95,12 @@ pub enum KeyKind {
     Reservation = 0x2a,
     /// A directory whose entries must still get its project.
     Retag = 0x2b,
+    /// A directory without a name, whose tree is being removed.
+    Detached = 0x2c,
+    /// Where the bytes of a foreign segment are.
+    Foreign = 0x2d,
+    /// What Data Insight has noted about an inode.
+    Note = 0x2e,
     /// Clock, generation, session counter and totals of a shard.
     State = 0x40,
     /// The mark of the last applied batch.
@@ -129,11 +139,13 @@ pub enum KeyKind {
     Projects = 0x5b,
     /// The usage and the allowance of a project.
     Account = 0x5c,
+    /// An S3 key; only in shard 0.
+    AccessKey = 0x5d,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 36] = {
+    pub const ALL: [KeyKind; 40] = {
         use KeyKind::*;
         [
             Counter,
@@ -153,6 +165,9 @@ impl KeyKind {
             FileLock,
             Reservation,
             Retag,
+            Detached,
+            Foreign,
+            Note,
             State,
             Applied,
             Session,
@@ -172,6 +187,7 @@ impl KeyKind {
             Level,
             Projects,
             Account,
+            AccessKey,
         ]
     };
 
@@ -214,6 +230,10 @@ impl KeyKind {
             KeyKind::Account => Format::Account,
             KeyKind::Reservation => Format::Reservation,
             KeyKind::Retag => Format::Retag,
+            KeyKind::Detached => Format::Detached,
+            KeyKind::Foreign => Format::ForeignObject,
+            KeyKind::Note => Format::Note,
+            KeyKind::AccessKey => Format::AccessKey,
         }
     }
 

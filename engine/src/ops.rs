@@ -15,12 +15,14 @@ use crate::keys::slots::Slots;
 use crate::kv::View;
 use crate::txn::{Dedup, Txn};
 
+mod access_key;
 mod acl;
 mod border;
 mod clone;
 mod commit;
 mod create;
 mod delegation;
+mod detach;
 mod divergence;
 mod extents;
 mod file_lock;
@@ -28,11 +30,14 @@ mod fragment;
 mod intent;
 mod link;
 mod names;
+mod note;
 mod orphan;
 mod projects;
+mod publish;
 mod quota;
 mod reclaim;
 mod rename;
+mod repack;
 mod reservation;
 mod retag;
 mod segments;
@@ -137,8 +142,8 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
 
 fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
     let session = op.session;
-    txn.client = session;
-    let result = match command {
+    (txn.client, txn.keeps_orphans) = (session, false);
+    reply_of(match command {
         Command::OpenSession => session::open(txn, TenantId::DEFAULT, 0),
         Command::OpenTenantSession { tenant, place } => session::open(txn, *tenant, *place),
         Command::ReopenSession { place } => session::reopen(txn, *place),
@@ -165,10 +170,7 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
         Command::Forget { intents } => intent::forget(txn, intents),
         Command::PrepareDigest => Ok(Reply::Done),
         Command::SetDivergence(comparison) => Ok(divergence::set(txn, comparison.as_deref())),
-        Command::RewindTime(time) => {
-            txn.rewind_time(*time);
-            Ok(Reply::Done)
-        }
+        Command::RewindTime(time) => Ok(rewind_time(txn, *time)),
         Command::Split { shard, slots, mark } => split::split(txn, *shard, slots, mark),
         Command::ReserveInodes { directory, count } => delegation::reserve(txn, session, *directory, *count),
         Command::Deliver(delivery) => delegation::deliver(txn, session, delivery),
@@ -194,8 +196,21 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
         Command::RecallAllowance { project, round } => projects::recall(txn, *project, *round),
         Command::GrantAllowance { project, round, allowance } => projects::grant(txn, *project, *round, *allowance),
         Command::NearQuota(near) => return quota::execute_near(txn, op, near),
-    };
-    reply_of(result)
+        Command::Adopt { directory } => delegation::adopt(txn, session, *directory),
+        Command::Detach { parent, name, directory } => detach::detach(txn, *parent, name, *directory),
+        Command::Purge { directory } => detach::purge(txn, *directory),
+        Command::Repack(repack) => repack::repack(txn, repack),
+        Command::Publish(files) => publish::publish(txn, files),
+        Command::RenameIf(rename, expected) => publish::rename_if(txn, rename, *expected),
+        Command::UnlinkIf { parent, name, expected } => publish::unlink_if(txn, *parent, name, *expected),
+        Command::SetAccessKey { id, key } => access_key::set(txn, *id, key.as_deref()),
+        Command::Annotate { inodes, notes } => note::annotate(txn, inodes, notes),
+    })
+}
+
+fn rewind_time<V: View>(txn: &mut Txn<'_, V>, time: pando_types::Timestamp) -> Reply {
+    txn.rewind_time(time);
+    Reply::Done
 }
 
 fn reply_of(result: Result<Reply, OpError>) -> Result<Reply, EngineError> {

@@ -22,7 +22,7 @@ use crate::keys::inode::{self, Head, Inode};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::{self, SlotUsage};
-use crate::keys::{counter, level};
+use crate::keys::{counter, level, note};
 use crate::kv::{Batch, View};
 
 mod accounts;
@@ -63,6 +63,8 @@ pub(crate) struct Txn<'v, V: View> {
     pub remote: RemoteFacts,
     /// The session of the current command.
     pub client: SessionId,
+    /// The current command does not tell which files its sender has open, so all clients are asked.
+    pub keeps_orphans: bool,
     sessions: sessions::Cache,
     effects: Vec<Effect>,
 }
@@ -121,6 +123,7 @@ impl<'v, V: View> Txn<'v, V> {
             is_behind: false,
             remote: RemoteFacts::default(),
             client: SessionId::LEADER,
+            keeps_orphans: false,
             sessions: sessions::Cache::default(),
             effects: Vec::new(),
         }
@@ -306,6 +309,9 @@ impl<'v, V: View> Txn<'v, V> {
         self.allocate(id, 0, head.allocated)?;
         self.book(head.project, -Balance::from(Amount::inodes(head.charge().inodes)))?;
         self.count_removed_inode(id)?;
+        if self.level >= FeatureLevel::NOTES && self.get(&note::key(id))?.is_some() {
+            self.delete(note::key(id));
+        }
         let wrong = || Corrupt("there are more inodes than the total".into());
         self.state.inodes = self.state.inodes.checked_sub(1).ok_or_else(wrong)?;
         let usage = self.usage(id.slot())?;

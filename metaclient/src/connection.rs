@@ -133,8 +133,18 @@ impl ClusterConnection {
             // Ignore the result: the long call reports damage and refusals itself.
             Ok(_) | Err(_) => {}
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let policy = RetryPolicy { attempt: left, deadline: left, ..self.policy };
+        self.call_patiently(slot, request, deadline.saturating_duration_since(Instant::now()), deadline).await
+    }
+
+    /// Like [`ClusterConnection::call`], but each attempt may take this long.
+    pub(crate) async fn call_patiently<R: Ask>(
+        &self,
+        slot: SlotId,
+        request: R,
+        attempt: std::time::Duration,
+        deadline: Instant,
+    ) -> Result<R::Answer, FsError> {
+        let policy = RetryPolicy { attempt, deadline: attempt, ..self.policy };
         let mut message = self.message(request);
         R::Answer::from_response(
             retry::call((&self.router, &self.leases, &self.held_back), slot, &mut message, &policy, deadline).await?,

@@ -63,7 +63,7 @@ impl HeldLeases {
     }
 
     /// Whether this client asks for leases.
-    pub(crate) fn are_enabled(&self) -> bool {
+    pub fn are_enabled(&self) -> bool {
         self.enabled.load(Ordering::Acquire)
     }
 

@@ -9,14 +9,17 @@
 mod access;
 mod admin;
 mod bandwidth;
+mod batches;
 pub mod clone;
 pub mod diff;
 mod file_locks;
 mod fragments;
+mod keys;
 mod leases;
 mod paths;
 mod projects;
 mod remove;
+mod scan;
 mod snapshots;
 
 use std::path::Path;
@@ -145,6 +148,12 @@ impl Meta {
                 return Ok(page);
             }
         }
+    }
+
+    /// Like [`Meta::list`], without the attributes that need further requests.
+    #[doc(hidden)]
+    pub async fn list_in_place(&self, directory: InodeId, request: &ReadDir) -> Result<DirectoryPage, FsError> {
+        self.read_page(directory, request).await
     }
 
     /// Fetches the attributes of inodes in other shards. Leaves out inodes that are gone.

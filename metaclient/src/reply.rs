@@ -69,6 +69,7 @@ macro_rules! conversions {
 conversions! {
     () { Reply::Done => () }
     Attr { Reply::Inode(attr) => attr }
+    (Attr, pando_types::Timestamp) { Reply::Adopted(attr, time) => (attr, time) }
     Option<Attr> { Reply::Inode(attr) => Some(attr), Reply::Done => None }
     Unlinked { Reply::Unlinked { inode, held } => Unlinked { inode, held } }
     Renamed { Reply::Renamed { inode, replaced, held } => Renamed { inode, replaced, held } }

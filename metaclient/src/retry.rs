@@ -107,6 +107,7 @@ pub(crate) fn call<'a>(
             let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
                 Ok(answer) => {
                     router.observe_generation(answer.generation);
+                    router.level.fetch_max(answer.level.0, std::sync::atomic::Ordering::Relaxed);
                     crate::clock::observe(answer.time, sent);
                     leases.accept(&answer.leases, recall_count);
                     router.mark_reachable(&address);

@@ -27,6 +27,8 @@ pub(crate) struct Router {
     unreachable: DashSet<String>,
     /// Set once a server has said that this client is evicted or its certificate is revoked.
     pub(crate) shut_out: OnceLock<FsError>,
+    /// The highest feature level in any answer.
+    pub(crate) level: std::sync::atomic::AtomicU16,
 }
 
 #[derive(Default)]
@@ -56,6 +58,7 @@ impl Router {
             generation: AtomicU64::new(Generation::FIRST.0),
             unreachable: DashSet::new(),
             shut_out: OnceLock::new(),
+            level: 0.into(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Garbage collection on a shard's leader: orphans, snapshot history, dead and leaked segments.
+//! Garbage collection on a shard's leader: orphans, history, and dead, sparse and leaked segments.
 //!
 //! The engine's effects report new garbage at once, and periodic scans find the rest. Batches are
 //! bounded and rate limited. Not here: deciding what is garbage (engine). Invariant: every step is
@@ -22,6 +22,7 @@ use crate::tasks::{Pace, Tasks};
 
 mod history;
 pub(crate) mod orphans;
+mod repack;
 pub(crate) mod segments;
 
 /// How often the state is scanned for missed work.
@@ -59,12 +60,14 @@ impl Collectors {
             store: self.store.clone(),
             listing: Mutex::default(),
             history: Mutex::default(),
+            repacks: Mutex::default(),
             cancel_history_scan: Notify::new(),
             trim_rate: self.trim_rate,
         });
         self.by_shard.write().insert(collector.leader.replica.shard, Arc::downgrade(&collector));
         tasks.spawn(collector.clone().run(effects));
         tasks.spawn(collector.clone().run_history());
+        tasks.spawn(collector.clone().run_repacks());
         tasks.spawn(collector.run_leaks());
     }
 
@@ -82,6 +85,8 @@ pub(crate) struct Collector {
     listing: Mutex<()>,
     /// The result of the last scan for unused history.
     history: Mutex<Option<history::HistoryScan>>,
+    /// Held for a round of repacking.
+    repacks: Mutex<repack::Repacker>,
     /// Cancels the background history scan when a collection is requested.
     cancel_history_scan: Notify,
     /// The most history records freed per second in the background.
@@ -101,6 +106,7 @@ impl Collector {
         let orphans = orphans::collect_all(&self.leader, pace).await?;
         self.cancel_history_scan.notify_waiters();
         self.collect_history(pace).await?;
+        self.repacks.lock().await.run(&self.leader, &self.store, pace).await?;
         let dead_segments = segments::collect_dead(&self.leader.replica, &self.store.opened()?, pace).await?;
         let (leaked_segments, objects) = match self.leader.replica.shard {
             ShardId(0) => self.collect_leaked(pace).await?,
@@ -159,6 +165,7 @@ impl Collector {
                     closed = true;
                 }
                 Effect::DirectoryLarge(directory) => self.leader.hot_directories.mark(directory),
+                Effect::Detached => self.leader.has_detached.store(true, std::sync::atomic::Ordering::Release),
                 // Each replica handles these when it applies the entry.
                 Effect::ShardMapChanged | Effect::Split(_) => {}
             }
@@ -209,6 +216,18 @@ impl Collector {
                     }
                 }
                 () = self.cancel_history_scan.notified() => {}
+            }
+        }
+    }
+
+    /// Rewrites sparse segments. Runs until it is dropped.
+    async fn run_repacks(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+            if self.leader.is_active()
+                && let Err(error) = self.repacks.lock().await.run(&self.leader, &self.store, Pace::Background).await
+            {
+                warn!(shard = %self.leader.replica.shard, %error, "repacking failed and will be retried");
             }
         }
     }

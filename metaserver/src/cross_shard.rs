@@ -7,5 +7,6 @@ pub(crate) mod change;
 pub(crate) mod fragments;
 pub(crate) mod outcome;
 mod predict;
+pub(crate) mod purge;
 pub(crate) mod schedules;
 pub(crate) mod snapshots;

@@ -5,6 +5,7 @@
 //! from the state and from its clients' requests.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use pando_engine::{Kv, read::project};
@@ -45,6 +46,8 @@ pub(crate) struct Leader {
     pub open_files: OpenFiles,
     pub hot_directories: HotDirectories,
     pub load: Load,
+    /// The shard may have detached directories.
+    pub has_detached: AtomicBool,
     leases: Leases,
     delegation_waits: DelegationWaits,
     lock_waits: LockWaits,
@@ -58,6 +61,7 @@ impl Leader {
             open_files: OpenFiles::default(),
             hot_directories: HotDirectories::default(),
             load: Load::default(),
+            has_detached: AtomicBool::new(true),
             leases: Leases::default(),
             delegation_waits: DelegationWaits::default(),
             lock_waits: LockWaits::default(),

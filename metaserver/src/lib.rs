@@ -23,6 +23,7 @@
 //! Invariants: a change is answered only after its log entry is durable and applied; a read sees
 //! every change answered before it; only a leader performs effects outside the state.
 
+mod access_keys;
 mod admission;
 mod bandwidth;
 mod bandwidth_ledger;
@@ -35,6 +36,7 @@ mod placement;
 mod projects;
 mod qos;
 mod replica;
+mod scan;
 mod scheduler;
 mod server;
 mod service;

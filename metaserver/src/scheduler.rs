@@ -58,7 +58,11 @@ pub(crate) enum Work<'a> {
 impl Work<'_> {
     /// The number that limits count.
     pub fn operations(self) -> u32 {
-        if let Work::Change(command) = self { cost::operations_of(command) } else { 1 }
+        match self {
+            Work::Change(command) => cost::operations_of(command),
+            Work::Read(Query::ReadNames(read)) => read.names.len().clamp(1, DIR_ENTRIES_PER_PAGE_MAX) as u32,
+            _ => 1,
+        }
     }
 }
 

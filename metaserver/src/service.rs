@@ -16,6 +16,7 @@ use pando_types::shard_map::ClusterTag;
 use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, SessionId, ShardId};
 use parking_lot::RwLock;
 
+use crate::access_keys::KeyTenants;
 use crate::collect::{Collector, Collectors};
 use crate::leader::leases::scope;
 use crate::node::LocalNode;
@@ -36,6 +37,7 @@ pub struct Service {
     /// Held during an fsck, so that only one runs at a time.
     fsck_lock: Arc<tokio::sync::Mutex<()>>,
     detached: detached::Permits,
+    key_tenants: Arc<KeyTenants>,
     /// The number of local replicas whose shard had no leader with a majority at the last check.
     pub(crate) leaderless: Arc<AtomicUsize>,
 }
@@ -87,6 +89,9 @@ impl Service {
         node.cluster.clock.observe(message.generation);
         let session = session::of_request(&message.request).unwrap_or(caller.session);
         check_withdrawn(node, caller, session)?;
+        if caller.peer.as_ref().is_some_and(|peer| peer.is_gateway) {
+            Box::pin(self.key_tenants.check_gateway(node, caller, &message.request)).await?;
+        }
         let result = match (caller.tenant_name(), message.request) {
             (None, Request::Read(read)) => file::read_inode(node, caller, epoch, read).await,
             (None, Request::File(request)) => file::dispatch(node, caller, epoch, request).await,

@@ -104,7 +104,8 @@ async fn check(node: &LocalNode, store: &Store, staged: &HashSet<SessionId>) -> 
             };
             let Some((end, _)) = page.last() else { break };
             request.after = Some(*end);
-            let checks = futures::stream::iter(page).map(|(id, length)| check_segment(store, staged, id, length));
+            let checks = futures::stream::iter(page.into_iter().filter(|(id, _)| !id.is_foreign()))
+                .map(|(id, length)| check_segment(store, staged, id, length));
             for length in checks.buffer_unordered(CHECKS_IN_PARALLEL).try_collect::<Vec<_>>().await?.iter().flatten() {
                 (found.segments, found.bytes) = (found.segments + 1, found.bytes + length);
             }

@@ -18,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use pando_types::caller::{Caller, Peer, TenantId};
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
-use pando_types::request::{Request, RequestMessage, ResponseMessage};
+use pando_types::request::{ClusterRequest, Request, RequestMessage, ResponseMessage};
 use pando_types::{
     Command, Envelope, Errno, ErrorKind, Format, FormatVersion, FsError, Generation, Release, SessionId, codec,
 };
@@ -279,6 +279,12 @@ impl<H: Handler> Connection<H> {
         let needed = role_needed(&request.request);
         match self.identity {
             Identity::Role(own) if own >= needed => Ok(()),
+            Identity::Role(_)
+                if self.peer.is_gateway
+                    && matches!(request.request, Request::Cluster(ClusterRequest::FindAccessKey(_))) =>
+            {
+                Ok(())
+            }
             Identity::Role(own) => {
                 let tenant = self.peer.tenant.as_ref().map(CertificateHolder::name_of_tenant);
                 let (needed, own) = (needed.name(), tenant.as_deref().unwrap_or(own.name()));

@@ -60,6 +60,9 @@ pub struct Peer {
     pub tenant: Option<TenantName>,
     /// `None` without TLS, and for a node, whose certificate cannot be revoked.
     pub certificate: Option<CertificateId>,
+    /// Its certificate is a gateway's, which counts only for tenants that have S3 keys.
+    #[serde(skip)]
+    pub is_gateway: bool,
 }
 
 /// A user with groups. Cloning does not allocate.

@@ -8,6 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use self::delegation::Delivery;
+use crate::access_key::{AccessKey, AccessKeyId};
 use crate::attr::Timestamp;
 use crate::caller::TenantId;
 use crate::codec::{self, Since};
@@ -21,6 +22,7 @@ use crate::ids::{InodeId, OpId, SegmentId, SessionId, ShardId, SlotId};
 use crate::intent::{Fact, IntentId, Step, Want};
 use crate::level::FeatureLevel;
 use crate::name::{FileName, XattrName};
+use crate::note::Note;
 use crate::project::{Amount, ProjectId, Projects, QuotaLeft, Round};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{Schedule, Snapshots};
@@ -31,7 +33,9 @@ mod create;
 pub mod delegation;
 mod facts;
 mod fallback;
+mod publish;
 mod rename;
+mod repack;
 mod reply;
 mod size;
 mod validate;
@@ -40,7 +44,9 @@ pub use self::clone::{CloneFiles, CloneRange};
 pub use self::commit::{Commit, CommitContent, FileCommit, NewSegment};
 pub use self::create::{Create, NewNode};
 pub use self::facts::{CommandFacts, HomeInodes, SentBy, Touches};
+pub use self::publish::{Expected, Publish, PublishedContent, PublishedFile};
 pub use self::rename::{Rename, RenameMode};
+pub use self::repack::{MovedExtent, Repack};
 pub use self::reply::Reply;
 pub use crate::attr::{AttrChange, SetTime};
 
@@ -317,6 +323,34 @@ pub enum Command {
         tenant: TenantId,
         /// Identifies the mount across restarts, among the tenant's. 0 ends no session.
         place: u64,
+    },
+    /// Delegates an existing directory to the session, without the directories below it. EBUSY if
+    /// it cannot be delegated. Reply: [`Reply::Adopted`].
+    Adopt { directory: InodeId },
+    /// Removes the name of a directory that need not be empty. `Purge` frees the tree. ENOENT if
+    /// the name refers to another inode. Reply: [`Reply::Done`].
+    Detach { parent: InodeId, name: FileName, directory: InodeId },
+    /// Removes the next entries of a detached directory, or the directory if it is empty. Its
+    /// subdirectories become detached. Reply: [`Reply::Reclaimed`], with 0 if it has to wait.
+    Purge { directory: InodeId },
+    /// Points extents to a new segment that has the same bytes. Reply: [`Reply::Done`].
+    Repack(Repack),
+    /// Creates or replaces whole files. Reply: [`Reply::Committed`].
+    Publish(Publish),
+    /// Like `Rename`, if the new name is as expected. Reply: [`Reply::Renamed`], never held.
+    RenameIf(Rename, Expected),
+    /// Like `Unlink`, if the name is as expected. Reply: [`Reply::Unlinked`], never held.
+    UnlinkIf { parent: InodeId, name: FileName, expected: Expected },
+    /// Adds an S3 key to shard 0, or removes it. ENOENT; ENOSPC beyond
+    /// [`crate::limits::ACCESS_KEYS_MAX`]. Reply: [`Reply::Done`].
+    SetAccessKey { id: AccessKeyId, key: Option<Box<AccessKey>> },
+    /// Stores notes about inodes of one shard. Skips those that are gone or have changed. Reply:
+    /// [`Reply::Done`].
+    Annotate {
+        /// At most [`crate::limits::NOTES_PER_COMMAND_MAX`].
+        inodes: Vec<InodeId>,
+        /// One for each inode.
+        notes: Vec<Note>,
     },
 }
 

@@ -144,6 +144,9 @@ impl fmt::Display for SegmentId {
     }
 }
 
+/// Session ids from here on are those of the last tenant id, which is never given out.
+const FOREIGN_SESSIONS: u64 = (u32::MAX as u64) << 32;
+
 impl SegmentId {
     /// Bits of the number within a session.
     pub const NUMBER_BITS: u32 = 44;
@@ -152,6 +155,18 @@ impl SegmentId {
     pub fn new(session: SessionId, slot: SlotId, number: u64) -> SegmentId {
         assert!(number < 1 << Self::NUMBER_BITS, "a session's segment number has 44 bits");
         SegmentId { session, sequence: (u64::from(slot.0) << Self::NUMBER_BITS) | number }
+    }
+
+    /// The id of an imported object. It cannot be guessed, so knowing it permits a tenant to read
+    /// the object's description.
+    pub fn foreign(slot: SlotId, random: u128) -> SegmentId {
+        let session = SessionId(FOREIGN_SESSIONS | u64::from((random >> 64) as u32));
+        SegmentId::new(session, slot, random as u64 & ((1 << Self::NUMBER_BITS) - 1))
+    }
+
+    /// Whether it stands for an object in another bucket; see [`crate::foreign`].
+    pub fn is_foreign(self) -> bool {
+        self.session.0 >= FOREIGN_SESSIONS
     }
 
     /// The slot of its files.

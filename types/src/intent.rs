@@ -147,6 +147,8 @@ pub enum Step {
         /// The bytes in the charge that was moved.
         booked_bytes: u64,
     },
+    /// Marks a directory that has lost its name, or one of its fragments, for purging.
+    Detach { inode: InodeId },
 }
 
 impl Step {
@@ -160,6 +162,7 @@ impl Step {
             | Step::MoveLink { inode, .. }
             | Step::DropLink { inode, .. }
             | Step::RemoveDirectory { inode }
+            | Step::Detach { inode }
             | Step::SetProject { inode, .. }
             | Step::InsertDirectory { inode, .. }
             | Step::UpdateFragment { fragment: inode, .. } => inode.slot(),

@@ -28,6 +28,12 @@ impl FeatureLevel {
 
     /// Inodes belong to projects, which have quotas, QoS policies and tenants.
     pub const PROJECTS: FeatureLevel = FeatureLevel(2);
+    /// Existing directories can be delegated, and deliveries can remove and rename.
+    pub const ADOPTION: FeatureLevel = FeatureLevel(2);
+    /// Sparse segments are rewritten.
+    pub const REPACKS: FeatureLevel = FeatureLevel(2);
+    /// Inodes can have notes.
+    pub const NOTES: FeatureLevel = FeatureLevel(2);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

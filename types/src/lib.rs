@@ -4,6 +4,7 @@
 //! Invariant: a value of a checked type ([`FileName`], [`XattrName`]) is always valid, also after
 //! decoding.
 
+pub mod access_key;
 pub mod acl;
 pub mod attr;
 pub mod caller;
@@ -14,6 +15,7 @@ pub mod epoch;
 pub mod error;
 pub mod extent;
 pub mod file_lock;
+pub mod foreign;
 pub mod format;
 pub mod fragments;
 pub mod hash;
@@ -23,6 +25,7 @@ pub mod intent;
 pub mod level;
 pub mod limits;
 pub mod name;
+pub mod note;
 pub mod pando_attributes;
 pub mod project;
 pub mod report;

@@ -172,6 +172,36 @@ pub const PROJECTS_IN_METRICS_MAX: usize = 256;
 pub const BANDWIDTH_GRANT_MS: u64 = 250;
 /// Most files in one clone command: one page of a directory.
 pub const FILES_PER_CLONE_MAX: usize = DIR_ENTRIES_PER_PAGE_MAX;
+/// Most entries that one command removes from a detached directory: a millisecond or two of work.
+pub const ENTRIES_PER_PURGE_MAX: usize = 256;
+/// Most extents that move into one new segment.
+pub const EXTENTS_PER_REPACK_MAX: usize = 2048;
+/// Most files in one publish command.
+pub const FILES_PER_PUBLISH_MAX: usize = 256;
+/// Most names in one batched read: one page of a directory.
+pub const NAMES_PER_READ_MAX: usize = DIR_ENTRIES_PER_PAGE_MAX;
+/// Most bytes of content and attributes in the answer to a batched read.
+pub const NAMES_ANSWER_BYTES_MAX: usize = 2 << 20;
+/// Largest imported object, in bytes: above the 5 TiB of S3.
+pub const FOREIGN_BYTES_MAX: u64 = 1 << 43;
+/// Most bytes in the key, ETag, bucket, endpoint and profile of an imported object.
+pub const FOREIGN_TEXT_BYTES_MAX: usize = 4096;
+/// Most bytes in the files of one shard, far enough from where their sum would overflow.
+pub const SHARD_BYTES_MAX: u64 = 1 << 62;
+/// Most S3 keys of a cluster. One answer lists them all.
+pub const ACCESS_KEYS_MAX: usize = 4096;
+/// Most supplementary groups of an S3 key.
+pub const GROUPS_PER_KEY_MAX: usize = 64;
+/// Longest root directory of an S3 key, in bytes.
+pub const KEY_ROOT_BYTES_MAX: usize = 1024;
+/// Longest description of a file's contents, in bytes.
+pub const NOTE_BYTES_MAX: usize = 4096;
+/// Most notes in one command.
+pub const NOTES_PER_COMMAND_MAX: usize = 256;
+/// Most records that one page of a scan passes: some tens of milliseconds of work.
+pub const SCAN_RECORDS_PER_PAGE_MAX: usize = 32 << 10;
+/// Most bytes of rows in one page of a scan.
+pub const SCAN_PAGE_BYTES_MAX: usize = 2 << 20;
 /// Most history records that are read for one page of changed directories.
 pub const CHANGES_PER_PAGE_MAX: usize = 16 << 10;
 /// The longest time that a client caches data under a client lease. It bounds the lease tables, and

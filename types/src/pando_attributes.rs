@@ -13,6 +13,9 @@ use crate::ids::InodeId;
 /// Linux returns no larger value of an extended attribute.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
 
+/// Setting this attribute of a directory removes the directory with everything below it.
+pub const REMOVE_TREE: &str = "pando.remove";
+
 /// An extended attribute that a mount computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PandoAttribute {

@@ -40,20 +40,24 @@ mod access;
 mod bandwidth;
 mod cluster;
 mod file;
+mod keys;
 mod peer;
 mod projects;
 mod read;
 mod response;
+mod scan;
 mod status;
 
 pub use access::*;
 pub use bandwidth::*;
 pub use cluster::*;
 pub use file::*;
+pub use keys::*;
 pub use peer::*;
 pub use projects::*;
 pub use read::*;
 pub use response::{Answer, Response};
+pub use scan::*;
 pub use status::*;
 
 pub use crate::status::{MountInfo, NodeStatus, Replica, Status, Totals};

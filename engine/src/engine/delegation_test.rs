@@ -33,12 +33,12 @@ fn create(time: i64, create: Create, inode: InodeId) -> Delivered {
     Delivered { time: Timestamp(time), change: LocalChange::Create { create, inode } }
 }
 
-fn deliver(world: &mut World, directory: InodeId, changes: Vec<Delivered>, last: bool) -> Reply {
+pub(super) fn deliver(world: &mut World, directory: InodeId, changes: Vec<Delivered>, last: bool) -> Reply {
     world.run(Command::Deliver(Box::new(Delivery { directory, changes, last })))
 }
 
 /// Runs a command in a new session.
-fn other(world: &mut World, command: Command) -> Reply {
+pub(super) fn other(world: &mut World, command: Command) -> Reply {
     let own = std::mem::replace(&mut world.session, SessionId::LEADER);
     world.session = world.open_session();
     let reply = world.run(command);

@@ -10,7 +10,7 @@ use super::Check;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{DELEGATED, HAS_ACCESS_ACL, HAS_DEFAULT_ACL, IS_FRAGMENT, Inode};
-use crate::keys::{PREFIX_BYTES, after, backlink, extent, orphan, xattr};
+use crate::keys::{PREFIX_BYTES, after, backlink, detached, extent, orphan, xattr};
 use crate::kv::View;
 use pando_types::acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR};
 
@@ -57,7 +57,8 @@ impl<V: View> Check<'_, V> {
         if is_fragment {
             // A fragment has no dentry; its directory's map refers to it.
             self.report.links_from_others.add(id, head.parent);
-        } else if id != InodeId::ROOT {
+        } else if id != InodeId::ROOT && (head.parent != InodeId::ROOT || self.view.get(&detached::key(id))?.is_none())
+        {
             self.link(id, head.parent)?;
         }
         for part in inode.map()?.into_iter().flat_map(|map| map.parts) {

@@ -11,7 +11,7 @@ use crate::keys::op_result::{self, OpResults};
 use crate::keys::orphan::{self, Orphan};
 use crate::keys::segment::{self, Segment};
 use crate::keys::session::{self, Session};
-use crate::keys::{extent, history, moving, owner, snapshot_name, snapshot_owner, snapshots};
+use crate::keys::{detached, extent, foreign, history, moving, note, owner, snapshot_name, snapshot_owner, snapshots};
 use crate::kv::View;
 
 impl<V: View> Check<'_, V> {
@@ -114,7 +114,36 @@ impl<V: View> Check<'_, V> {
             format!("segment {id} says {} live bytes, extents refer to {live}", record.live)
         });
         // Live bytes may exceed the length, because clones share bytes.
-        self.expect(record.length <= SEGMENT_BYTES_MAX as u64, || format!("segment {id} has {} bytes", record.length));
+        match id.is_foreign() {
+            true => self.expect(self.view.get(&foreign::key(id))?.is_some(), || format!("segment {id} has no origin")),
+            false => self.expect(record.length <= SEGMENT_BYTES_MAX as u64, || {
+                format!("segment {id} has {} bytes", record.length)
+            }),
+        }
+        Ok(())
+    }
+
+    pub(super) fn foreign(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let (id, object) = (segment::parse(key)?, foreign::decode(value)?);
+        let is_known = self.view.get(&segment::key(id))?.or(self.view.get(&segment::dead_key(id))?).is_some();
+        self.expect(is_known, || format!("the imported object {object} has no segment"));
+        Ok(())
+    }
+
+    pub(super) fn detached(&mut self, id: InodeId, value: &[u8]) -> Result<(), EngineError> {
+        detached::decode(value)?;
+        let head =
+            self.view.get(&inode::key(id))?.map(|value| Head::decode(&value).map(|(head, _)| head)).transpose()?;
+        let is_nameless =
+            head.is_some_and(|head| head.is_dir() && (head.parent == InodeId::ROOT || head.directory(id) != id));
+        self.expect(is_nameless, || format!("directory {id} is detached, and is missing or has a parent"));
+        Ok(())
+    }
+
+    pub(super) fn note(&mut self, id: InodeId, value: &[u8]) -> Result<(), EngineError> {
+        note::decode(value)?;
+        let exists = self.view.get(&inode::key(id))?.is_some();
+        self.expect(exists, || format!("there is a note on inode {id}, which does not exist"));
         Ok(())
     }
 

@@ -50,6 +50,10 @@ fn rewrite(kind: KeyKind, level: FeatureLevel, bytes: &[u8]) -> Result<Vec<u8>, 
         KeyKind::Account => account::Account::decode(bytes)?.encode(),
         KeyKind::Reservation => reservation::Reservation::decode(bytes)?.encode(),
         KeyKind::Retag => retag::Retag::decode(bytes)?.encode(),
+        KeyKind::Detached => detached::encode(detached::decode(bytes)?.as_ref()),
+        KeyKind::Foreign => foreign::encode(&foreign::decode(bytes)?),
+        KeyKind::Note => note::encode(&note::decode(bytes)?),
+        KeyKind::AccessKey => access_key::encode(&access_key::decode(bytes)?),
         KeyKind::Level => level::encode(level::decode(bytes)?),
     })
 }

@@ -35,6 +35,9 @@ pub const IS_FRAGMENTED: u8 = 4;
 pub const IS_FRAGMENT: u8 = 8;
 /// The directory is delegated to a client. Access by other clients needs a recall.
 pub const DELEGATED: u8 = 16;
+/// The delegation began after the directory was made, so other clients may know its inode id. Set
+/// only together with [`DELEGATED`].
+pub const ADOPTED: u8 = 32;
 
 const HEAD_BYTES: usize = 88;
 
@@ -52,7 +55,7 @@ pub struct Head {
     pub rdev: u32,
     /// Number of xattr records.
     pub xattrs: u16,
-    /// `HAS_*` and `IS_*` bits, and `DELEGATED`.
+    /// `HAS_*` and `IS_*` bits, `DELEGATED` and `ADOPTED`.
     pub flags: u8,
     /// Bytes; directories: entries.
     pub size: u64,

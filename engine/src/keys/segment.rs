@@ -29,7 +29,7 @@ pub fn key(id: SegmentId) -> Vec<u8> {
     slot_key(KeyKind::Segment, id)
 }
 
-fn slot_key(kind: KeyKind, id: SegmentId) -> Vec<u8> {
+pub(super) fn slot_key(kind: KeyKind, id: SegmentId) -> Vec<u8> {
     let mut key = prefix(id.slot().0, kind, id.session.0, 8);
     key.extend_from_slice(&id.sequence.to_be_bytes());
     key

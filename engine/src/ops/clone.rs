@@ -31,6 +31,7 @@ pub(super) fn clone_range<V: View>(
     if from.slot() != to.slot() {
         return Err(Errno::EXDEV.into());
     }
+    extents::refuse_full_shard(txn)?;
     let target = txn.head(to)?.ok_or(Errno::ENOENT)?;
     if target.kind != FileKind::File || length == 0 || (from == to && snapshot.is_none()) {
         return Err(Errno::EINVAL.into());
@@ -163,6 +164,7 @@ impl SourceFile {
 pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> Result<Reply, OpError> {
     let CloneFiles { parent, generation, files } = clone;
     let head = names::directory(txn, *parent)?;
+    extents::refuse_full_shard(txn)?;
     if files.is_empty() || !files.is_sorted_by(|(one, _), (next, _)| one < next) {
         return Err(Errno::EINVAL.into());
     }

@@ -1,19 +1,20 @@
-//! Delegations: reserving inode ids, delivering a client's local changes, and revoking.
+//! Delegations: adopting, reserving inode ids, delivering a client's changes, and revoking.
 //!
 //! Not here: recalls (metaserver).
 //! Invariants: an id that a client assigns was reserved for it and is used once. A refused change
 //! in a delivery has no effect, and the other changes are applied.
 
-use pando_types::command::{Create, NewNode};
+use pando_types::command::{Create, NewNode, Rename, RenameMode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, INODES_PER_RESERVE_MAX};
-use pando_types::{Errno, FileName, InodeId, ProjectId, Reply, SessionId};
+use pando_types::{Errno, FileKind, FileName, InodeId, ProjectId, Reply, SessionId};
 
 use super::commit::growth::{self, Part};
-use super::{OpError, commit, create, names, reservation, setattr};
+use super::names::DentryPosition;
+use super::{OpError, commit, create, names, rename, reservation, setattr, unlink};
 use crate::error::EngineError;
 use crate::keys::delegation::Delegation;
-use crate::keys::inode::{DELEGATED, Head, Inode};
+use crate::keys::inode::{ADOPTED, DELEGATED, Head, IS_FRAGMENT, IS_FRAGMENTED, Inode};
 use crate::keys::reservation::Reservation;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -32,6 +33,36 @@ pub(super) fn holder<V: View>(
 
 fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>, EngineError> {
     Ok(txn.inode(id)?.map(Inode::delegation).transpose()?.flatten())
+}
+
+/// Delegates an existing directory. ENOENT, ENOTDIR, EBUSY.
+pub(super) fn adopt<V: View>(txn: &mut Txn<'_, V>, session: SessionId, id: InodeId) -> Result<Reply, OpError> {
+    let head = names::head(txn, id)?.ok_or(Errno::ENOENT)?;
+    if !head.is_dir() {
+        return Err(Errno::ENOTDIR.into());
+    }
+    // The holder of a revoked delegation may still deliver.
+    let has_holder = match load(txn, id)? {
+        Some(delegation) => txn.session_alive(delegation.holder)?,
+        None => false,
+    };
+    let is_plain = head.xattrs == 0 && head.flags & (DELEGATED | IS_FRAGMENT | IS_FRAGMENTED) == 0;
+    if has_holder || !is_plain || txn.locks().has_names_in(id) || session == SessionId::LEADER {
+        return Err(Errno::EBUSY.into());
+    }
+    let inode = txn.inode_mut(id)?;
+    inode.head.flags |= DELEGATED | ADOPTED;
+    inode.tail = Delegation::new(session).encode();
+    Ok(Reply::Adopted(head.attr(id), txn.now()))
+}
+
+/// Refuses a directory that another client has adopted. Call it before a change that needs only
+/// the directory's inode id, which the sender may have learned before the delegation began.
+pub(super) fn refuse_adopted<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), OpError> {
+    match txn.head(id)? {
+        Some(head) if head.flags & ADOPTED != 0 => names::refuse_delegated(txn, id, &head),
+        _ => Ok(()),
+    }
 }
 
 /// ENOENT, ESTALE (the session has no active delegation), ENOSPC, EDQUOT. A quota may lower the
@@ -99,7 +130,7 @@ pub(super) fn deliver<V: View>(
     let inode = txn.inode_mut(*directory)?;
     inode.tail = if *last { Vec::new() } else { delegation.encode() };
     if *last {
-        inode.head.flags &= !DELEGATED;
+        inode.head.flags &= !(DELEGATED | ADOPTED);
     }
     Ok(Reply::Delivered(replies))
 }
@@ -111,7 +142,7 @@ fn parts(changes: &[Delivered], mut paid: Reservation) -> impl Iterator<Item = P
             Some(Part::Create { parent: create.parent, inode: *inode, payer: paid.take() })
         }
         LocalChange::Commit(commit) => Some(Part::Commit(commit)),
-        LocalChange::SetAttr { .. } => None,
+        LocalChange::SetAttr { .. } | LocalChange::Remove { .. } | LocalChange::Rename { .. } => None,
     })
 }
 
@@ -124,6 +155,10 @@ fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
             [create.parent.slot(), inode.slot(), children_slot].iter().all(|other| *other == slot)
         }
         LocalChange::SetAttr { inode, .. } => inode.slot() == slot,
+        LocalChange::Remove { parent, inode, .. } => parent.slot() == slot && inode.slot() == slot,
+        LocalChange::Rename { rename, inode } => {
+            [rename.parent, rename.new_parent, *inode].iter().all(|other| other.slot() == slot)
+        }
         LocalChange::Commit(commit) => commit.files.iter().all(|file| file.inode.slot() == slot),
     }
 }
@@ -132,7 +167,15 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
     let locked = |parent: InodeId, name: &FileName| {
         txn.locks().is_inode_locked(parent) || txn.locks().is_name_locked(parent, name)
     };
-    matches!(&delivered.change, LocalChange::Create { create, .. } if locked(create.parent, &create.name))
+    let is_held = |inode: InodeId| txn.locks().is_inode_locked(inode) || txn.locks().is_position_locked(inode);
+    match &delivered.change {
+        LocalChange::Create { create, .. } => locked(create.parent, &create.name),
+        LocalChange::Remove { parent, name, inode } => locked(*parent, name) || is_held(*inode),
+        LocalChange::Rename { rename: Rename { parent, name, new_parent, new_name, .. }, inode } => {
+            locked(*parent, name) || locked(*new_parent, new_name) || is_held(*inode)
+        }
+        LocalChange::SetAttr { .. } | LocalChange::Commit(_) => false,
+    }
 }
 
 fn execute<V: View>(
@@ -144,7 +187,24 @@ fn execute<V: View>(
         LocalChange::Create { create, inode } => create_with_reserved_id(txn, delegation, create, *inode, paid.take()),
         LocalChange::SetAttr { inode, change } => setattr::setattr(txn, *inode, change, None).map(|_| Reply::Done),
         LocalChange::Commit(commit) => commit::commit_within_allowance(txn, commit),
+        LocalChange::Remove { parent, name, inode } => match kind_of(txn, *parent, name, *inode)? {
+            // The directory that holds this delivery's delegation must outlive it.
+            FileKind::Directory if load(txn, *inode)?.is_some() => Err(Errno::EBUSY.into()),
+            FileKind::Directory => unlink::rmdir(txn, *parent, name),
+            _ => unlink::unlink(txn, SessionId::LEADER, *parent, name, None).map(|_| Reply::Done),
+        },
+        LocalChange::Rename { rename, inode } => match kind_of(txn, rename.parent, &rename.name, *inode)? {
+            FileKind::Directory => Err(Errno::EINVAL.into()),
+            _ => rename::rename(txn, SessionId::LEADER, &Rename { mode: RenameMode::NoReplace, ..rename.clone() })
+                .map(|_| Reply::Done),
+        },
     }
+}
+
+/// ENOENT unless the name refers to this inode. After a revocation others may have changed it.
+fn kind_of<V: View>(txn: &mut Txn<'_, V>, parent: InodeId, name: &FileName, id: InodeId) -> Result<FileKind, OpError> {
+    let found = names::entry(txn, DentryPosition { parent, name })?;
+    Ok(found.filter(|(found, _)| *found == id).ok_or(Errno::ENOENT)?.1)
 }
 
 fn create_with_reserved_id<V: View>(
@@ -167,7 +227,7 @@ pub(super) fn revoke<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: Session
         return Ok(Reply::Elsewhere);
     }
     if load(txn, id)?.is_some_and(|delegation| delegation.holder == holder) {
-        txn.inode_mut(id)?.head.flags &= !DELEGATED;
+        txn.inode_mut(id)?.head.flags &= !(DELEGATED | ADOPTED);
         reservation::end(txn, id)?;
     }
     Ok(Reply::Done)

@@ -5,13 +5,19 @@
 
 use std::ops::ControlFlow;
 
-use pando_types::{Extent, InodeId};
+use pando_types::limits::SHARD_BYTES_MAX;
+use pando_types::{Errno, Extent, InodeId};
 
 use super::segments;
 use crate::error::EngineError;
 use crate::keys::{after, extent};
 use crate::kv::View;
 use crate::txn::Txn;
+
+/// ENOSPC before the sum of bytes could overflow. Imports and clones add bytes at no cost.
+pub(super) fn refuse_full_shard<V: View>(txn: &Txn<'_, V>) -> Result<(), Errno> {
+    if txn.state().bytes > SHARD_BYTES_MAX { Err(Errno::ENOSPC) } else { Ok(()) }
+}
 
 /// Makes `[from, to)` read as zeros.
 pub(super) fn clear<V: View>(txn: &mut Txn<'_, V>, id: InodeId, from: u64, to: u64) -> Result<(), EngineError> {
@@ -22,6 +28,18 @@ pub(super) fn clear<V: View>(txn: &mut Txn<'_, V>, id: InodeId, from: u64, to: u
 /// Writes an extent over the existing content. The caller counts the segment's live bytes.
 pub(super) fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, new: &Extent) -> Result<(), EngineError> {
     clear(txn, id, new.offset, new.end())?;
+    store(txn, id, new);
+    txn.allocate(id, new.length, 0)
+}
+
+/// Replaces an extent by one of the same range. The caller counts the new segment's live bytes.
+pub(super) fn replace<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    old: &Extent,
+    new: &Extent,
+) -> Result<(), EngineError> {
+    remove(txn, id, old, old.length)?;
     store(txn, id, new);
     txn.allocate(id, new.length, 0)
 }

@@ -30,7 +30,7 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
         return Ok(Reply::Elsewhere);
     }
     let head = names::directory(txn, id)?;
-    if head.flags & (IS_FRAGMENT | IS_FRAGMENTED) != 0 {
+    if head.flags & (IS_FRAGMENT | IS_FRAGMENTED) != 0 || super::detach::is_detached(txn, id)? {
         return Ok(Reply::Done);
     }
     refuse_delegated_ancestor(txn, id, &head)?;

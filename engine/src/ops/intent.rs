@@ -13,7 +13,7 @@ use pando_types::project::Balance;
 use pando_types::{Errno, InodeId, OpId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, execute, fragment, retag, session, unlink, xattr};
+use super::{OpError, delegation, detach, execute, fragment, retag, session, unlink, xattr};
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::Inode;
@@ -63,17 +63,20 @@ fn report_and_lock<V: View>(
     match want {
         Want::Name { parent, name } => {
             fragment::check_not_moved(txn, DentryPosition { parent: *parent, name })?;
+            delegation::refuse_adopted(txn, *parent)?;
             locks.extend([IntentLock::Name(*parent, name.clone()), IntentLock::Position(*parent)]);
             facts.push(inode_fact(txn, *parent)?);
             let dentry = txn.get(&dentry::key(*parent, name))?.map(|value| Dentry::decode(&value)).transpose()?;
             let entry = dentry.map(|dentry| (dentry.inode, dentry.kind));
             facts.push(Fact::Name { parent: *parent, name: name.clone(), entry });
             if let Some((inode, _)) = entry.filter(|(inode, _)| txn.owns(inode.slot())) {
+                delegation::refuse_adopted(txn, inode)?;
                 locks.push(IntentLock::Inode(inode));
                 facts.push(inode_fact(txn, inode)?);
             }
         }
         Want::Inode(inode) => {
+            delegation::refuse_adopted(txn, *inode)?;
             locks.push(IntentLock::Inode(*inode));
             facts.push(inode_fact(txn, *inode)?);
         }
@@ -168,6 +171,7 @@ fn apply_step<V: View>(txn: &mut Txn<'_, V>, step: &Step) -> Result<(), OpError>
             names::drop_link(txn, *inode, DentryPosition { parent: *parent, name }, *holder, None).map(|_| ())
         }
         Step::RemoveDirectory { inode } => unlink::remove_directory(txn, *inode),
+        Step::Detach { inode } => detach::mark(txn, *inode),
         Step::InsertDirectory { inode, record, xattrs } => insert_directory(txn, *inode, record, xattrs),
         Step::SetProject { inode, project, cause, booked_bytes } => {
             retag::finish_step(txn, *inode, (*project, *cause), *booked_bytes)

@@ -22,7 +22,7 @@ pub(super) fn orphan_or_remove<V: View>(
         put(txn, id, holder);
         return Ok(true);
     }
-    if is_bare(txn, id)? && !txn.has_several_sessions()? {
+    if is_bare(txn, id)? && !txn.keeps_orphans && !txn.has_several_sessions()? {
         file_lock::forget(txn, id)?;
         txn.remove(id)?;
     } else {

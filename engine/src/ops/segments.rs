@@ -59,6 +59,9 @@ pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, segments: &[SegmentId]) -> R
         let key = segment::dead_key(id);
         if txn.owns(id.slot()) && txn.get(&key)?.is_some() {
             txn.delete(key);
+            if id.is_foreign() {
+                txn.delete(crate::keys::foreign::key(id));
+            }
         }
     }
     Ok(Reply::Done)

@@ -5,7 +5,7 @@ use pando_types::command::{AttrChange, SetTime};
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Errno, FileKind, InodeId, Reply, Timestamp};
 
-use super::{OpError, acl, extents, fragment, names, xattr};
+use super::{OpError, acl, delegation, extents, fragment, names, xattr};
 use crate::error::EngineError;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -33,6 +33,7 @@ pub(super) fn setattr<V: View>(
     if head.kind == FileKind::Symlink && change.mode.is_some() {
         return Err(Errno::EOPNOTSUPP.into());
     }
+    delegation::refuse_adopted(txn, id)?;
     let parts = fragment::parts(txn, id, &head)?;
     if let Some(size) = size {
         resize(txn, id, size)?;

@@ -23,7 +23,7 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, map: &ShardMap) -> Result<Reply
         Some(value) => shard_map::decode(&value).map_err(EngineError::from)?.epoch.0,
         None => 0,
     };
-    if map.epoch.0 != present + 1 {
+    if Some(map.epoch.0) != present.checked_add(1) {
         return Err(Errno::EAGAIN.into());
     }
     txn.put(shard_map::key(), shard_map::encode(map, txn.level()));

@@ -28,7 +28,7 @@ pub(super) fn create<V: View>(
         return Err(Errno::EEXIST.into());
     }
     let (generation, known) = (txn.generation(), txn.snapshots().clone());
-    if known.live.len() >= SNAPSHOTS_MAX || generation == Generation::LAST {
+    if known.live.len() >= SNAPSHOTS_MAX || generation == Generation::LAST || known.version == u64::MAX {
         return Err(Errno::ENOSPC.into());
     }
     if let Some(uid) = user {
@@ -43,7 +43,7 @@ pub(super) fn create<V: View>(
         return Err(OpError::Busy);
     }
     let live = known.live.into_iter().chain([Snapshot { generation, directory }]).collect();
-    txn.set_snapshots(Snapshots { version: known.version + 1, upto: generation, live });
+    txn.set_snapshots(Snapshots { version: known.version.saturating_add(1), upto: generation, live });
     txn.put(key, snapshot_name::encode(generation, txn.now()));
     if let Some(uid) = user {
         txn.put(snapshot_owner::key(generation), snapshot_owner::encode(uid));

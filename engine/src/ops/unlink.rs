@@ -4,7 +4,7 @@ use pando_types::intent::Step;
 use pando_types::{Errno, FileName, InodeId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, fragment, reservation, retag, xattr};
+use super::{OpError, detach, fragment, reservation, retag, xattr};
 use crate::error::EngineError;
 use crate::keys::inode::Head;
 use crate::kv::View;
@@ -73,6 +73,7 @@ pub(super) fn remove_directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Re
     }
     fragment::forget(txn, id);
     retag::forget(txn, id)?;
+    detach::forget(txn, id)?;
     reservation::end(txn, id)?;
     xattr::drop_all(txn, id)?;
     txn.remove(id)

@@ -4,7 +4,7 @@ use pando_types::command::{AttrChange, XattrMode};
 use pando_types::limits::{XATTR_VALUE_BYTES_MAX, XATTRS_PER_INODE_MAX};
 use pando_types::{Errno, FileKind, InodeId, Reply, XattrName};
 
-use super::{OpError, acl, fragment, names};
+use super::{OpError, acl, delegation, fragment, names};
 use crate::error::EngineError;
 use crate::keys::inode::{HAS_ACCESS_ACL, HAS_DEFAULT_ACL, Head};
 use crate::keys::{after, xattr};
@@ -23,6 +23,7 @@ pub(super) fn set<V: View>(
 ) -> Result<Reply, OpError> {
     let head = txn.head(id)?.ok_or(Errno::ENOENT)?;
     check_name(name, &head)?;
+    delegation::refuse_adopted(txn, id)?;
     if value.len() > XATTR_VALUE_BYTES_MAX {
         return Err(Errno::E2BIG.into());
     }
@@ -51,6 +52,7 @@ pub(super) fn set<V: View>(
 pub(super) fn remove<V: View>(txn: &mut Txn<'_, V>, id: InodeId, name: &XattrName) -> Result<Reply, OpError> {
     let head = txn.head(id)?.ok_or(Errno::ENOENT)?;
     check_name(name, &head)?;
+    delegation::refuse_adopted(txn, id)?;
     let parts = fragments_with_copy(txn, id, &head, name)?;
     let now = txn.now();
     if drop_one(txn, id, name.as_bytes())? {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use pando_types::access_key::{AccessKey, AccessKeyId};
 use pando_types::intent::{Decided, IntentId};
 use pando_types::limits::{SCHEDULES_MAX, SNAPSHOTS_MAX, STAGED_SESSIONS_MAX};
 use pando_types::request::Totals;
@@ -106,6 +107,30 @@ pub fn live_segments(
     Ok(live)
 }
 
+/// Up to `limit` detached directories from each slot.
+pub fn detached(view: &impl View, shard: ShardId, limit: usize) -> Result<Vec<InodeId>, ReadError> {
+    let mut directories = Vec::new();
+    each_slot(view, shard, |slot| {
+        let prefix = keys::slot_prefix(slot, KeyKind::Detached);
+        directories.extend(collect(view, &prefix, &after(&prefix), limit, |key, _| Ok(keys::owner(key)?.0))?);
+        Ok(true)
+    })?;
+    Ok(directories)
+}
+
+/// An S3 key. ENOENT.
+pub fn access_key(view: &impl View, id: AccessKeyId) -> Result<AccessKey, ReadError> {
+    Ok(keys::access_key::decode(&view.get(&keys::access_key::key(id))?.ok_or(pando_types::Errno::ENOENT)?)?)
+}
+
+/// All S3 keys.
+pub fn access_keys(view: &impl View) -> Result<Vec<(AccessKeyId, AccessKey)>, ReadError> {
+    let prefix = keys::access_key::prefix();
+    collect(view, &prefix, &after(&prefix), usize::MAX, |key, value| {
+        Ok((keys::access_key::parse(&key[prefix.len()..])?, keys::access_key::decode(value)?))
+    })
+}
+
 /// Calls `visit` for each slot of the shard that has records, until it returns false.
 pub(super) fn each_slot(
     view: &impl View,
@@ -115,7 +140,7 @@ pub(super) fn each_slot(
     each_slot_of(view, slots(view, shard)?.runs(), visit)
 }
 
-fn each_slot_of(
+pub(super) fn each_slot_of(
     view: &impl View,
     runs: &[(SlotId, SlotId)],
     mut visit: impl FnMut(SlotId) -> Result<bool, ReadError>,

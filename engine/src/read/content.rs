@@ -8,13 +8,23 @@ use pando_types::{Errno, Extent, FileKind, InodeId};
 
 use super::inode::head_and_tail;
 use crate::error::{Corrupt, ReadError};
+use crate::keys::inode::Head;
 use crate::keys::{after, extent};
 use crate::kv::View;
 
 /// Attributes, inline data, and one page of the extents that end after `offset`. EISDIR, or EINVAL
 /// for other non-regular files.
 pub fn content(view: &impl View, inode: InodeId, offset: u64) -> Result<Content, ReadError> {
-    let (head, inline) = head_and_tail(view, inode)?;
+    content_of(view, inode, head_and_tail(view, inode)?, offset)
+}
+
+/// Like [`content`], for an inode that was read from the same view.
+pub(super) fn content_of(
+    view: &impl View,
+    inode: InodeId,
+    (head, inline): (Head, Vec<u8>),
+    offset: u64,
+) -> Result<Content, ReadError> {
     match head.kind {
         FileKind::File => {}
         FileKind::Directory => return Err(Errno::EISDIR.into()),

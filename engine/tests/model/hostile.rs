@@ -9,8 +9,11 @@ use pando_types::command::{
     AttrChange, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode,
     SetTime, XattrMode,
 };
+use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
+use pando_types::foreign::{ForeignBucket, ForeignObject};
+use pando_types::note::Note;
 use pando_types::shard_map::ShardMap;
 use pando_types::{
     Command, Envelope, Extent, FeatureLevel, FileName, FileRange, Generation, InodeId, LogEntry, MapEpoch, NodeId,
@@ -141,7 +144,9 @@ impl Hostile {
     }
 
     fn delivery(&mut self) -> Delivery {
-        let change = |hostile: &mut Hostile| match hostile.0.below(4) {
+        let change = |hostile: &mut Hostile| match hostile.0.below(6) {
+            4 => LocalChange::Remove { parent: hostile.inode(), name: hostile.name(), inode: hostile.inode() },
+            5 => LocalChange::Rename { rename: hostile.rename(RenameMode::Replace), inode: hostile.inode() },
             0 => LocalChange::SetAttr { inode: hostile.inode(), change: hostile.change() },
             1 => LocalChange::Commit(hostile.commit()),
             _ => LocalChange::Create { create: hostile.create(), inode: hostile.inode() },
@@ -177,12 +182,56 @@ impl Hostile {
         map
     }
 
+    fn rename(&mut self, mode: RenameMode) -> Rename {
+        let (parent, name, new_parent, new_name) = (self.inode(), self.name(), self.inode(), self.name());
+        Rename { parent, name, new_parent, new_name, mode, unheld: None }
+    }
+
+    fn expected(&mut self) -> Expected {
+        let content = Expected::Content { inode: self.inode(), version: self.0.below(3) };
+        *self.0.pick(&[Expected::Anything, Expected::Anything, Expected::Nothing, content])
+    }
+
+    fn published(&mut self) -> PublishedFile {
+        let bucket = ForeignBucket { name: "b".into(), endpoint: None, profile: None };
+        let object = Box::new(ForeignObject { bucket, key: "k".into(), etag: "e".into(), bytes: self.number() });
+        let content = match self.0.one_in(3) {
+            true => PublishedContent::Foreign(SegmentId::foreign(SlotId(0), self.0.below(30).into()), object),
+            false => PublishedContent::Inline(self.bytes()),
+        };
+        let xattr = self.0.one_in(2).then(|| (XattrName::new(b"trusted.a").unwrap(), self.bytes()));
+        PublishedFile { name: self.name(), expected: self.expected(), mtime: None, content, xattr }
+    }
+
+    fn tree_command(&mut self, mode: RenameMode) -> Command {
+        let (parent, name, inode) = (self.inode(), self.name(), self.inode());
+        match self.0.below(9) {
+            0 => Command::Adopt { directory: inode },
+            1 | 2 => Command::Detach { parent, name, directory: inode },
+            3 => Command::Purge { directory: inode },
+            4 => Command::RenameIf(self.rename(mode), self.expected()),
+            5 => Command::UnlinkIf { parent, name, expected: self.expected() },
+            6 => {
+                let notes = vec![
+                    Note::ReadAt(Timestamp(self.number() as i64)),
+                    Note::Contents { version: 1, text: "{}".into() },
+                ];
+                Command::Annotate { inodes: vec![parent, inode], notes }
+            }
+            _ => {
+                let files = (0..self.0.below(3)).map(|_| self.published()).collect();
+                Command::Publish(Publish { parent, mode: 0o644, umask: 0, uid: 0, gid: 0, files })
+            }
+        }
+    }
+
     fn command(&mut self) -> Command {
         let names =
             ["user.a", "user.", "system.posix_acl_access", "system.posix_acl_default", "security.capability", "x"];
         let xattr = XattrName::new(self.0.pick(&names).as_bytes()).unwrap();
         let mode = *self.0.pick(&[RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange]);
-        match self.0.below(22) {
+        match self.0.below(28) {
+            22.. => self.tree_command(mode),
             21 => {
                 let (from, to, from_offset, to_offset) = (self.inode(), self.inode(), self.number(), self.number());
                 Command::CloneRange(CloneRange { from, from_offset, to, to_offset, length: self.number() })
@@ -196,14 +245,7 @@ impl Hostile {
             2..=4 => Command::Create(self.create()),
             5 => Command::Unlink { parent: self.inode(), name: self.name(), unheld: Some(self.inode()) },
             6 => Command::Rmdir { parent: self.inode(), name: self.name() },
-            7 => Command::Rename(Rename {
-                parent: self.inode(),
-                name: self.name(),
-                new_parent: self.inode(),
-                new_name: self.name(),
-                mode,
-                unheld: None,
-            }),
+            7 => Command::Rename(self.rename(mode)),
             8 => Command::Link { inode: self.inode(), parent: self.inode(), name: self.name() },
             9 => {
                 let size = self.0.one_in(2).then(|| self.number());

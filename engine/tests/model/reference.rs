@@ -251,6 +251,15 @@ impl Model {
             | Command::SetProjects(_)
             | Command::MarkProject { .. }
             | Command::Retag { .. }
+            | Command::Adopt { .. }
+            | Command::Detach { .. }
+            | Command::Purge { .. }
+            | Command::Repack(_)
+            | Command::Publish(_)
+            | Command::RenameIf(..)
+            | Command::UnlinkIf { .. }
+            | Command::SetAccessKey { .. }
+            | Command::Annotate { .. }
             | Command::RecallAllowance { .. }
             | Command::GrantAllowance { .. }
             | Command::NearQuota(_)

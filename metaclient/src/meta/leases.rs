@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use pando_types::command::Create;
 use pando_types::delegation::Delivery;
-use pando_types::{Attr, Command, FileName, FsError, InodeId, Reply, ShardId};
+use pando_types::{Attr, Command, FeatureLevel, FileName, FsError, InodeId, Reply, ShardId, Timestamp};
 
 use super::Meta;
 use crate::connection::ROOT_SLOT;
@@ -71,6 +71,18 @@ impl Meta {
     pub async fn create_delegated(&self, create: Create) -> Result<(Attr, bool), FsError> {
         let CreatedDirectory { attr, is_delegated } = self.change_names(Command::CreateDelegated(create)).await?;
         Ok((attr, is_delegated))
+    }
+
+    /// Asks for the delegation of an existing directory. Also returns its shard's time. EBUSY.
+    #[doc(hidden)]
+    pub async fn adopt(&self, directory: InodeId) -> Result<(Attr, Timestamp), FsError> {
+        self.calls.change(directory.slot(), Command::Adopt { directory }).await
+    }
+
+    /// The highest feature level that a server has reported.
+    #[doc(hidden)]
+    pub fn level(&self) -> FeatureLevel {
+        FeatureLevel(self.connection().router.level.load(std::sync::atomic::Ordering::Relaxed)).max(FeatureLevel::FIRST)
     }
 
     /// Reserves inode ids for a delegated directory. ESTALE if the directory is not delegated.

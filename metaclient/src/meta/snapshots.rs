@@ -122,6 +122,9 @@ impl Meta {
                 let entries = all.into_iter().take(limit as usize).map(entry).collect::<Result<_, _>>()?;
                 Ok(query.respond(Partial::whole(DirectoryPage { entries, end })))
             }
+            Query::ReadNames(query) => {
+                Ok(query.respond(vec![pando_types::request::NameRead::Skipped; query.names.len()]))
+            }
             Query::ListXattr(query) => Ok(query.respond(Vec::new())),
             // Without the directory's ACL, its mode would grant the mask to the whole owning group.
             Query::GetXattr(query) if query.name.as_bytes() == ACCESS_XATTR => {

@@ -80,7 +80,9 @@ pub(crate) fn restrict_delegations(turn: Option<&Turn<'_>>, command: Command) ->
     let Some(turn) = turn else { return Ok(command) };
     Ok(match command {
         Command::CreateDelegated(create) if turn.is_limited => Command::Create(create),
-        Command::ReserveInodes { .. } if turn.is_limited => return Err(FsError::user(Errno::EBUSY)),
+        Command::ReserveInodes { .. } | Command::Adopt { .. } if turn.is_limited => {
+            return Err(FsError::user(Errno::EBUSY));
+        }
         Command::ReserveInodes { directory, count } if turn.is_shared => {
             Command::ReserveInodes { directory, count: count.min(SHARED_RESERVE_MAX) }
         }
@@ -100,7 +102,9 @@ fn demand_of<'a>(leader: &Leader, caller: &Caller, command: &'a Command) -> Dema
         Command::Deliver(delivery) => {
             Demand { inode: Some(first_inode(delivery)), may_wait: !leader.is_returning(caller.session), ..demand }
         }
-        Command::CloneFiles(_) | Command::CreateNear(_) => Demand { urgency: Urgency::Bulk, ..demand },
+        Command::CloneFiles(_) | Command::CreateNear(_) | Command::Annotate { .. } => {
+            Demand { urgency: Urgency::Bulk, ..demand }
+        }
         Command::CreateSnapshot { directory, .. }
         | Command::CreateUserSnapshot { directory, .. }
         | Command::DeleteSnapshot { directory, .. } => Demand { inode: Some(*directory), ..demand },
@@ -113,6 +117,8 @@ fn first_inode(delivery: &Delivery) -> InodeId {
     match delivery.changes.first().map(|delivered| &delivered.change) {
         Some(LocalChange::Create { create, .. }) => create.parent,
         Some(LocalChange::SetAttr { inode, .. }) => *inode,
+        Some(LocalChange::Remove { parent, .. }) => *parent,
+        Some(LocalChange::Rename { rename, .. }) => rename.parent,
         Some(LocalChange::Commit(commit)) => commit.files.first().map_or(delivery.directory, |file| file.inode),
         None => delivery.directory,
     }

@@ -122,10 +122,10 @@ pub(crate) async fn in_use_in_shard(replica: &Replica, segments: &[SegmentId]) -
     Ok(kept)
 }
 
-/// Deletes objects, and returns the ids of the deleted ones.
+/// Deletes objects, and returns the ids of the deleted ones. Imported objects only count as such.
 async fn delete(store: &Store, ids: HashSet<SegmentId>) -> HashSet<SegmentId> {
     let results = futures::stream::iter(ids)
-        .map(|id| async move { (id, store.delete(id).await) })
+        .map(|id| async move { (id, if id.is_foreign() { Ok(()) } else { store.delete(id).await }) })
         .buffer_unordered(DELETES_IN_PARALLEL)
         .collect::<Vec<_>>()
         .await;

@@ -24,7 +24,7 @@ pub(super) fn is_candidate(replica: &Replica, slots: &Slots, command: &Command, 
     let facts = command.facts();
     facts.other_inode.into_iter().chain(removed).any(|inode| !slots.has(inode.slot()))
         || facts.new_directory_slots.iter().any(|slot| !slots.has(*slot))
-        || matches!(command, Command::Rename(rename) if source_may_cross(replica, slots, rename))
+        || matches!(command, Command::Rename(rename) | Command::RenameIf(rename, _) if source_may_cross(replica, slots, rename))
 }
 
 /// Whether the moved inode is in another shard, or is a directory that gets a new parent. The cycle

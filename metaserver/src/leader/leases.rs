@@ -293,6 +293,11 @@ impl Leader {
         let mut guard = self.revoke_leases(&command, SessionId::LEADER).await?;
         let reply = self.replica.proposer.propose_own(command).await?;
         guard.is_in_doubt = false;
+        drop(guard);
+        // The coordinator tries again.
+        if let Reply::Held { directory, holder } = reply {
+            self.recall_delegation(directory, holder).await?;
+        }
         Ok(reply)
     }
 
@@ -318,6 +323,14 @@ impl Leader {
             }
         }
         Ok(())
+    }
+
+    /// Whether another client has changed a directory within the last second, or is changing it.
+    pub(crate) fn is_changed_by_others(&self, directory: InodeId, by: SessionId) -> bool {
+        self.leases.stripe(directory).directories.get(&directory).is_some_and(|entry| {
+            entry.changing.iter().any(|other| *other != by)
+                || entry.reserved.is_some_and(|(owner, until)| owner != by && until > Instant::now())
+        })
     }
 
     /// Whether a live session may not have contacted this leader yet.

@@ -19,7 +19,7 @@ impl Leader {
         let is_locked = |locks: &IntentLocks| match query {
             Query::Lookup(lookup) => locks.is_name_locked(inode, &lookup.name),
             Query::GetAttr(_) | Query::ReadParent(_) => locks.is_inode_locked(inode),
-            Query::ReadDir(_) => locks.has_names_in(inode),
+            Query::ReadDir(_) | Query::ReadNames(_) => locks.has_names_in(inode),
             // No cross-shard change affects these answers.
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
             Query::ReadProjectId(_) => false,
@@ -74,6 +74,10 @@ pub(super) fn run_query(
             check_directory(inode)?;
             let page = read::readdir(view, slots, inode, query.after.as_ref(), query.plus, query.limit)?;
             query.respond(partial(page, read::fragment_map(view, inode)?))
+        }
+        Query::ReadNames(query) => {
+            check_directory(inode)?;
+            query.respond(read::names(view, slots, inode, query)?)
         }
         Query::ReadContent(query) => query.respond(read::content(view, inode, query.offset)?),
         Query::ReadLink(query) => query.respond(read::readlink(view, inode)?),

@@ -100,6 +100,11 @@ impl Proposer {
         self.queue.capacity() > 0 && self.budget.available_permits() >= bytes / BUDGET_UNIT_BYTES
     }
 
+    /// The cluster's feature level.
+    pub fn level(&self) -> FeatureLevel {
+        self.level.present()
+    }
+
     /// Whether the cluster's feature level allows a command.
     pub fn allows(&self, command: &Command) -> bool {
         command.facts().level <= self.level.present()

@@ -51,7 +51,11 @@ pub(super) fn size_of_command(command: &Command) -> u32 {
     let each = |count: usize, size: u32| size * count as u32;
     let bytes = each(command.facts().encoded_bytes_max / 1024, 1);
     let items = match command {
-        Command::Rename(_) | Command::Link { .. } => CHANGE_SIZE,
+        Command::Rename(_) | Command::RenameIf(..) | Command::Link { .. } => CHANGE_SIZE,
+        Command::Publish(publish) => each(publish.files.len(), CHANGE_SIZE),
+        Command::Repack(repack) => each(repack.moves.len(), CHANGE_SIZE / 2),
+        Command::Annotate { inodes, .. } => each(inodes.len(), 2),
+        Command::Purge { .. } => each(pando_types::limits::ENTRIES_PER_PURGE_MAX, CHANGE_SIZE / 2),
         Command::Commit(commit) => each(commit.files.len(), CHANGE_SIZE / 2),
         Command::Deliver(delivery) => each(delivery.changes.len(), CHANGE_SIZE),
         Command::CloneFiles(clone) => each(clone.files.len(), CHANGE_SIZE),
@@ -80,8 +84,9 @@ pub(super) fn operations_of(command: &Command) -> u32 {
         Command::Commit(commit) => commit.files.len(),
         Command::Deliver(delivery) => delivery.changes.iter().map(|delivered| of_change(&delivered.change)).sum(),
         Command::CloneFiles(clone) => clone.files.len(),
+        Command::Publish(publish) => publish.files.len(),
         // They follow from operations that were counted.
-        Command::ReleaseOrphans { .. } | Command::ReserveInodes { .. } => 0,
+        Command::ReleaseOrphans { .. } | Command::ReserveInodes { .. } | Command::Annotate { .. } => 0,
         _ => 1,
     };
     operations as u32
@@ -95,6 +100,7 @@ pub(super) fn size_of_answer(answer: &Response) -> u32 {
             entries.len() / 4 + entries.iter().filter(|entry| entry.attr.is_some()).count()
         }
         Response::Content(content) => content.extents.len() / 4 + content.inline.len() / 1024,
+        Response::Names(names) => 3 * names.len(),
         Response::Bytes(bytes) => bytes.len() / 1024,
         _ => 0,
     };

@@ -129,6 +129,7 @@ impl RunningNode {
         tasks.spawn(schedules::run(node.clone()));
         tasks.spawn(lifecycle::run(node.clone()));
         tasks.spawn(retag::run(node.clone()));
+        tasks.spawn(crate::cross_shard::purge::run(node.clone()));
         tasks.spawn(tenants::follow_table(node.clone()));
         tasks.spawn(map::keep_current(node.clone(), membership.seeds.clone()));
         tasks.spawn(join::announce(node.clone(), membership));

@@ -13,7 +13,7 @@ use crate::placement::{membership, shards};
 use crate::projects::{settings, usage};
 use crate::status::compare;
 use crate::tenants::withdraw;
-use crate::{qos, store_move, upgrade};
+use crate::{access_keys, qos, store_move, upgrade};
 
 /// How long a client should wait while the same long operation runs for another client.
 const BUSY_WAIT_MS: u64 = 500;
@@ -45,6 +45,10 @@ pub(super) async fn dispatch(
         ClusterRequest::ChangeProject(request) => answer(request, |r| settings::change(node, r)).await,
         ClusterRequest::RecountProjects(request) => answer(request, |r| usage::recount(node, r.shard)).await,
         ClusterRequest::MoveStore(request) => answer(request, |r| store_move::run(node, r)).await,
+        ClusterRequest::CreateAccessKey(request) => answer(request, |r| access_keys::create(node, r.holder)).await,
+        ClusterRequest::FindAccessKey(request) => answer(request, |r| access_keys::find(node, r.id)).await,
+        ClusterRequest::ListAccessKeys(request) => answer(request, |_| access_keys::list(node)).await,
+        ClusterRequest::RevokeAccessKey(request) => answer(request, |r| access_keys::revoke(node, r.id)).await,
         ClusterRequest::FragmentDirectory(request) => {
             answer(request, |r| ready(fragments::request(node, r.directory))).await
         }

@@ -3,16 +3,17 @@
 use pando_engine::read;
 use pando_types::caller::Caller;
 use pando_types::file_lock::Lock;
+use pando_types::foreign::ForeignObject;
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::request::{ApplyChange, ChangesPage, FileRequest, FindBlocker, InodeRead, ListChanges, Response};
-use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, ShardId};
+use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId};
 
 use super::{answer, read_shard, session};
 use crate::admission::turn;
 use crate::node::LocalNode;
 use crate::placement::slots;
 use crate::projects::{charge, room, usage};
-use crate::{admission, bandwidth, cross_shard};
+use crate::{admission, bandwidth, cross_shard, scan};
 
 pub(super) async fn read_inode(
     node: &LocalNode,
@@ -64,6 +65,12 @@ pub(super) async fn dispatch(
         }
         FileRequest::ListProjects(request) => Box::pin(answer(request, |_| usage::list(node))).await,
         FileRequest::ListChanges(request) => answer(request, |r| list_changes(node, caller, r)).await,
+        FileRequest::ReadForeignObject(request) => {
+            Box::pin(answer(request, |r| foreign_object(node, epoch, r.segment))).await
+        }
+        FileRequest::ReadApplied(request) => Box::pin(answer(request, |r| scan::applied(node, r.shard))).await,
+        FileRequest::ScanNames(request) => Box::pin(answer(request, |r| scan::names(node, caller, r))).await,
+        FileRequest::SumInodes(request) => Box::pin(answer(request, |r| scan::sums(node, caller, r))).await,
     }
 }
 
@@ -92,6 +99,9 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
         Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
             cross_shard::snapshots::create(node, &leader.replica, envelope).await
         }
+        Command::Adopt { directory } if !is_retry && leader.is_changed_by_others(directory, envelope.op.session) => {
+            Ok(Reply::Refused(Errno::EBUSY))
+        }
         Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
         _ => charge::run(node, &leader, envelope, may_cross).await,
     }
@@ -107,6 +117,12 @@ async fn find_blocker(
     let leader = node.route(epoch, inode)?;
     turn::before_lock_search(&leader, caller, inode).await?;
     leader.find_blocker(inode, wanted.of(caller.session), wait, detect).await
+}
+
+async fn foreign_object(node: &LocalNode, epoch: MapEpoch, segment: SegmentId) -> Result<ForeignObject, FsError> {
+    let (slot, leader) = (segment.slot(), node.route(epoch, InodeId::new(segment.slot(), 0))?);
+    let found = leader.replica.read_slot(slot, &|_| false, &|view, _| read::foreign_object(view, segment)).await?;
+    found.map_err(|error| leader.replica.read_error(error))
 }
 
 async fn list_changes(node: &LocalNode, caller: &Caller, request: ListChanges) -> Result<ChangesPage, FsError> {

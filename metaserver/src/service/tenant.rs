@@ -106,6 +106,10 @@ impl Confined<'_> {
         match &mut request {
             FileRequest::ApplyChange(change) => self.confine_change(change).await?,
             FileRequest::OpenSession(_) => {}
+            // The id of a foreign segment is known only to those who may read its file.
+            FileRequest::ReadForeignObject(_) => {}
+            // A scan confines itself to the caller's tenant.
+            FileRequest::ReadApplied(_) | FileRequest::ScanNames(_) | FileRequest::SumInodes(_) => {}
             FileRequest::JoinSession(join) => self.check_session(join.session)?,
             FileRequest::KeepAlive(keep) => self.check_session(keep.session)?,
             FileRequest::PollRecalls(poll) => self.check_session(poll.session)?,
@@ -245,6 +249,7 @@ fn leads_upward(query: &Query) -> bool {
         | Query::GetAttr(_)
         | Query::ReadContent(_)
         | Query::ReadDir(_)
+        | Query::ReadNames(_)
         | Query::ReadLink(_)
         | Query::ReadProjectId(_)
         | Query::GetXattr(_)

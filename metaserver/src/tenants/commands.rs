@@ -7,7 +7,7 @@ use pando_engine::keys::delegation::Delegation;
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
 use pando_engine::read;
-use pando_types::command::CloneFiles;
+use pando_types::command::{CloneFiles, PublishedContent};
 use pando_types::delegation::{Delivery, LocalChange};
 use pando_types::request::InodeVersion;
 use pando_types::{Command, Errno, FileName, FsError, Generation, InodeId};
@@ -88,7 +88,17 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | CreateSnapshot { directory: inode, .. } | CreateUserSnapshot { directory: inode, .. }
         | DeleteSnapshot { directory: inode, .. } => visit(inode, None),
         SetSchedule(schedule) => visit(&mut schedule.directory, None),
-        Rename(names) => [&mut names.parent, &mut names.new_parent].into_iter().for_each(|inode| visit(inode, None)),
+        // The engine compares an expected inode with the dentry, and does not read it.
+        Adopt { directory: inode } | Detach { parent: inode, .. } | UnlinkIf { parent: inode, .. } => visit(inode, None),
+        Rename(names) | RenameIf(names, _) => {
+            [&mut names.parent, &mut names.new_parent].into_iter().for_each(|inode| visit(inode, None));
+        }
+        // Other clients would send requests to an address that the tenant has chosen.
+        Publish(new) if new.files.iter().any(|file| matches!(file.content, PublishedContent::Foreign(..))) => {
+            return Err(FsError::user(Errno::EPERM));
+        }
+        Publish(new) => visit(&mut new.parent, None),
+        Annotate { inodes, .. } => inodes.iter_mut().for_each(|inode| visit(inode, None)),
         Link { inode, parent, .. } => [inode, parent].into_iter().for_each(|inode| visit(inode, None)),
         Commit(commit) => commit.files.iter_mut().for_each(|file| visit(&mut file.inode, None)),
         Deliver(delivery) => each_delivered(delivery, &mut |inode| visit(inode, None)),
@@ -109,7 +119,9 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | TakeNames { .. } | ReleaseNames { .. } | SetSnapshots(_) | Reclaim { .. } | ForgetSegments { .. }
         | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
-        | GrantAllowance { .. } | NearQuota(_) => return Err(FsError::user(Errno::EPERM)),
+        | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. } => {
+            return Err(FsError::user(Errno::EPERM));
+        }
     }
     Ok(())
 }
@@ -121,6 +133,11 @@ fn each_delivered(delivery: &mut Delivery, visit: &mut impl FnMut(&mut InodeId))
             // The engine refuses a new inode whose id is not reserved.
             LocalChange::Create { create, inode: _ } => visit(&mut create.parent),
             LocalChange::SetAttr { inode, .. } => visit(inode),
+            // The engine refuses these unless the name refers to the inode.
+            LocalChange::Remove { parent, .. } => visit(parent),
+            LocalChange::Rename { rename, .. } => {
+                [&mut rename.parent, &mut rename.new_parent].into_iter().for_each(&mut *visit)
+            }
             LocalChange::Commit(commit) => commit.files.iter_mut().for_each(|file| visit(&mut file.inode)),
         }
     }

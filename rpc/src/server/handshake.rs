@@ -131,11 +131,12 @@ impl Acceptor {
         };
         let (introduction, stated) = exchange_hellos(&mut stream).await?;
         let certificate = holder.as_ref().map(|holder| holder.id).filter(|_| role != Role::Node);
+        let is_gateway = holder.as_ref().is_some_and(|holder| holder.is_gateway);
         let tenant = holder.and_then(|holder| holder.tenant).or(stated.tenant);
         if tenant.is_some() {
             role = role.min(Role::Client);
         }
-        let peer = Arc::new(Peer { host: stated.host, address, tenant, certificate });
+        let peer = Arc::new(Peer { host: stated.host, address, tenant, certificate, is_gateway });
         let identity = guest.unwrap_or(Identity::Role(role));
         let version = introduction.common_version().map_err(|why| Refusal::Misconfigured(format!("it {why}")))?;
         Ok(Admitted { stream, identity, peer, introduction, version })

@@ -17,6 +17,7 @@ use yasna::Tag;
 use super::{Role, TlsError, certificates, server_name, unusable};
 
 const TENANT_SUFFIX: &str = ".client.pando";
+const GATEWAY_NAME: &str = "gateway.pando";
 /// The object identifier of the extension with the subject's alternative names, in DER.
 const ALTERNATIVE_NAMES: &[u8] = b"\x06\x03\x55\x1d\x11";
 
@@ -26,9 +27,14 @@ pub struct CertificateHolder {
     pub role: Role,
     pub tenant: Option<TenantName>,
     pub id: CertificateId,
+    /// A client that may read S3 keys, and act for the tenants that have one.
+    pub is_gateway: bool,
 }
 
 impl CertificateHolder {
+    /// The DNS name of a gateway's certificate.
+    pub const GATEWAY_NAME: &str = GATEWAY_NAME;
+
     /// Reads the first certificate in a PEM file.
     pub fn read(path: &Path) -> Result<CertificateHolder, TlsError> {
         let holder = certificates(path)?.first().and_then(CertificateHolder::of);
@@ -48,12 +54,14 @@ impl CertificateHolder {
         let names = dns_names(certificate)?;
         let tenants: Vec<&str> = names.iter().filter_map(|name| name.strip_suffix(TENANT_SUFFIX)).collect();
         let is_named = |role: &Role| verify_server_name(&parsed, &server_name(*role)).is_ok();
+        let is_gateway = tenants.is_empty() && names.iter().any(|name| name == GATEWAY_NAME);
         let (role, tenant) = match tenants[..] {
+            [] if is_gateway => (Role::Client, None),
             [] => ([Role::Node, Role::Admin, Role::Client].into_iter().find(is_named).unwrap_or(Role::Nobody), None),
             [name] => name.parse().map_or((Role::Nobody, None), |name| (Role::Client, Some(name))),
             _ => (Role::Nobody, None),
         };
-        Some(CertificateHolder { role, tenant, id })
+        Some(CertificateHolder { role, tenant, id, is_gateway })
     }
 }
 

@@ -7,8 +7,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::attr::Timestamp;
-use crate::command::{AttrChange, Commit, Create};
+use crate::command::{AttrChange, Commit, Create, Rename};
 use crate::ids::InodeId;
+use crate::level::FeatureLevel;
+use crate::name::FileName;
 
 /// Changes below a delegated directory, in the order in which they were made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,4 +46,18 @@ pub enum LocalChange {
     SetAttr { inode: InodeId, change: AttrChange },
     /// Stored bytes became part of files.
     Commit(Commit),
+    /// A name of this inode was removed. The client does not have it open; a directory is empty.
+    Remove { parent: InodeId, name: FileName, inode: InodeId },
+    /// This inode, which is not a directory, has moved to a name that was free.
+    Rename { rename: Rename, inode: InodeId },
+}
+
+impl LocalChange {
+    /// The lowest feature level that has the change.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            LocalChange::Create { .. } | LocalChange::SetAttr { .. } | LocalChange::Commit(_) => FeatureLevel::FIRST,
+            LocalChange::Remove { .. } | LocalChange::Rename { .. } => FeatureLevel::ADOPTION,
+        }
+    }
 }

@@ -7,7 +7,10 @@
 
 use super::delegation::{Delivery, LocalChange};
 use super::size::{self, COMMAND_BYTES, NUMBER_BYTES};
-use super::{CloneFiles, Command, Commit, Create, Decide, FileCommit, NewNode, Rename, XattrMode, validate};
+use super::{
+    CloneFiles, Command, Commit, Create, Decide, FileCommit, NearQuota, NewNode, Publish, PublishedContent, Rename,
+    XattrMode, validate,
+};
 use crate::attr::{AttrChange, FileKind};
 use crate::error::Errno;
 use crate::file_lock::LockChange;
@@ -16,9 +19,10 @@ use crate::intent::Want;
 use crate::level::FeatureLevel;
 use crate::limits::{
     FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
-    STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
+    NOTE_BYTES_MAX, NOTES_PER_COMMAND_MAX, STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
 };
 use crate::name::FileName;
+use crate::note::Note;
 
 /// The row of one command; see [`Command::facts`].
 #[derive(Debug, Clone, Copy)]
@@ -114,7 +118,7 @@ impl Command {
     pub fn facts(&self) -> CommandFacts<'_> {
         use Command::*;
         use SentBy::{AnyLeader, Client, Leader, LeaderFor};
-        use Touches::{DirectoryAndInode, Nothing, Wanted};
+        use Touches::{Nothing, Wanted};
         match self {
             Create(new) => create(new).leasing(new.parent),
             CreateDelegated(new) => create_directory(new).leasing(new.parent),
@@ -122,9 +126,11 @@ impl Command {
             Unlink { parent, .. } => names_in(*parent),
             Rmdir { parent, name } => rmdir(*parent, name),
             Rename(names) => rename(names),
-            Link { inode, parent, .. } => {
-                names_in(*parent).touching(DirectoryAndInode(*parent, *inode)).using(*inode).leasing(*parent).growing()
-            }
+            RenameIf(names, _) => rename(names).since(2),
+            UnlinkIf { parent, .. } => names_in(*parent).since(2),
+            Detach { parent, name, .. } => rmdir(*parent, name).root_only().since(2),
+            Publish(files) => publish(files).since(2),
+            Link { inode, parent, .. } => link(*inode, *parent),
             SetAttr { inode, change, size } => set_attr(*inode, change, *size),
             SetXattr { inode, value, mode, .. } => set_xattr(*inode, value, *mode),
             RemoveXattr { inode, .. } => attributes_of(*inode).crossing(),
@@ -135,6 +141,8 @@ impl Command {
             Lock { inode, change } => file_lock(*inode, change),
             ReserveInodes { directory, count } => reserve_inodes(*directory, *count),
             Deliver(delivery) => deliver(delivery),
+            Adopt { directory } => names_in(*directory).leasing(*directory).since(2),
+            Annotate { inodes, notes } => annotate(inodes, notes).since(2),
             ReleaseOrphans { inodes } => release_orphans(inodes),
             Stage { place, .. } => staging(place.as_deref().unwrap_or_default()).root_only(),
             ReportStaged { place, .. } => staging(place).since(2),
@@ -161,20 +169,19 @@ impl Command {
             DropHistory { records } => bookkeeping(Leader).plus_bytes(records.iter().map(size::bytes).sum()),
             SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
             Split { slots, mark, .. } => bookkeeping(Leader).plus_numbers(2 * slots.len()).plus_bytes(mark.len()),
-            SetDivergence(result) => {
-                bookkeeping(Leader).plus_bytes(result.as_deref().map_or(0, size::comparison)).since(2)
-            }
+            SetDivergence(it) => bookkeeping(Leader).plus_bytes(it.as_deref().map_or(0, size::comparison)).since(2),
             Revoke { .. } => bookkeeping(Leader),
             PrepareDigest | RewindTime(_) => bookkeeping(Leader).since(2),
+            Purge { directory } => CommandFacts { sender: Leader, ..names_in(*directory).since(2) },
+            Repack(repack) => change(Leader, Nothing).plus_numbers(8 * repack.moves.len()).since(2),
+            SetAccessKey { .. } => bookkeeping(Leader).plus_bytes(size::ACCESS_KEY_BYTES).since(2),
 
             SetProjects(projects) => bookkeeping(AnyLeader).plus_bytes(size::projects(projects)).since(2),
-            MarkProject { directory } | Retag { directory } => {
-                change(Leader, Nothing).at(*directory).crossing().since(2)
+            MarkProject { directory: at } | Retag { directory: at } => {
+                change(Leader, Nothing).at(*at).crossing().since(2)
             }
             RecallAllowance { .. } | GrantAllowance { .. } => bookkeeping(Leader).since(2),
-            NearQuota(near) => CommandFacts { sender: SentBy::Coordinator, ..near.command.facts() }
-                .plus_numbers(2 + 3 * near.left.len())
-                .since(2),
+            NearQuota(near) => near_quota(near).since(2),
         }
     }
 
@@ -187,7 +194,8 @@ impl Command {
         match self {
             Create(new) | CreateDelegated(new) | CreateNear(new) => route(&mut new.parent, &new.name),
             Unlink { parent, name, .. } | Rmdir { parent, name } | Link { parent, name, .. } => route(parent, name),
-            Rename(rename) => {
+            UnlinkIf { parent, name, .. } | Detach { parent, name, .. } => route(parent, name),
+            Rename(rename) | RenameIf(rename, _) => {
                 route(&mut rename.parent, &rename.name);
                 route(&mut rename.new_parent, &rename.new_name);
             }
@@ -200,7 +208,10 @@ impl Command {
             | ReopenSession { .. } | JoinSession { .. } | CloseSession { .. } | Reclaim { .. } | ForgetSegments { .. }
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
-            | GrantAllowance { .. } | NearQuota(_) => {}
+            | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
+            | Annotate { .. } => {}
+            // Its sender has sorted the names into fragments.
+            Publish(_) => {}
         }
     }
 }
@@ -263,6 +274,33 @@ fn rename(rename: &Rename) -> CommandFacts<'_> {
     names_in(rename.parent).touching(Touches::Subdirectory { parent, name, source }).using(parent).leasing(parent)
 }
 
+fn link<'a>(inode: InodeId, parent: InodeId) -> CommandFacts<'a> {
+    names_in(parent).touching(Touches::DirectoryAndInode(parent, inode)).using(inode).leasing(parent).growing()
+}
+
+/// Importing needs root, because other clients follow the addresses with their own credentials.
+fn publish(publish: &Publish) -> CommandFacts<'_> {
+    CommandFacts {
+        needs_root: publish.files.iter().any(|file| matches!(file.content, PublishedContent::Foreign(..))),
+        validity: publish.validate(),
+        ..names_in(publish.parent).growing().plus_bytes(publish.files.iter().map(size::published).sum())
+    }
+}
+
+fn annotate<'a>(inodes: &'a [InodeId], notes: &[Note]) -> CommandFacts<'a> {
+    let row = CommandFacts { home: HomeInodes::Many(inodes), repeatable: true, ..bookkeeping(SentBy::Client) };
+    row.growing()
+        .plus_numbers(4 * notes.len().max(inodes.len()))
+        .plus_bytes(notes.iter().map(Note::bytes).sum())
+        .invalid_if(inodes.len() != notes.len(), Errno::EINVAL)
+        .invalid_if(notes.len() > NOTES_PER_COMMAND_MAX, Errno::E2BIG)
+        .invalid_if(notes.iter().any(|note| note.bytes() > NOTE_BYTES_MAX), Errno::E2BIG)
+}
+
+fn near_quota(near: &NearQuota) -> CommandFacts<'_> {
+    CommandFacts { sender: SentBy::Coordinator, ..near.command.facts() }.plus_numbers(2 + 3 * near.left.len())
+}
+
 /// Changes of attributes may cross shards because fragments copy those of their directory.
 fn set_attr(inode: InodeId, change: &AttrChange, size: Option<u64>) -> CommandFacts<'_> {
     CommandFacts { repeatable: true, validity: validate::attr_change(change), ..attributes_of(inode).crossing() }
@@ -310,8 +348,10 @@ fn reserve_inodes<'a>(directory: InodeId, count: u32) -> CommandFacts<'a> {
 /// A delivery is accepted on a nearly full disk, because programs already have their answers.
 /// The client's next `ReserveInodes` is refused instead.
 fn deliver(delivery: &Delivery) -> CommandFacts<'_> {
-    CommandFacts { bulk: Some(Bulk::Delivery(delivery)), ..change(SentBy::Client, Touches::Delivered(delivery)) }
+    let level = delivery.changes.iter().map(|delivered| delivered.change.level()).max().unwrap_or_default();
+    CommandFacts { level, bulk: Some(Bulk::Delivery(delivery)), ..change(SentBy::Client, Touches::Delivered(delivery)) }
         .at(delivery.directory)
+        .leasing(delivery.directory)
         .plus_bytes(delivery.changes.iter().map(|delivered| delivered.encoded_bytes_max()).sum())
 }
 
@@ -348,6 +388,7 @@ impl<'a> CommandFacts<'a> {
             Some(Bulk::Delivery(delivery)) => delivery.changes.iter().any(|delivered| match &delivered.change {
                 LocalChange::Commit(commit) => commit.has_foreign_segment(session),
                 LocalChange::Create { .. } | LocalChange::SetAttr { .. } => false,
+                LocalChange::Remove { .. } | LocalChange::Rename { .. } => false,
             }),
             None => false,
         }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::attr::Attr;
+use crate::attr::{Attr, Timestamp};
 use crate::epoch::Generation;
 use crate::error::Errno;
 use crate::file_lock::LockReply;
@@ -83,6 +83,8 @@ pub enum Reply {
     NeedsMove { directory: InodeId, to: ProjectId },
     /// The shard's usage of a project and of those that it pays for.
     Tally(Tally),
+    /// The existing directory, which is delegated to the client from this time of its shard on.
+    Adopted(Attr, Timestamp),
 }
 
 impl Reply {

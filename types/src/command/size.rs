@@ -4,12 +4,12 @@
 //! Invariant: a bound holds for any values of the fields; `size_test.rs` checks every command.
 
 use super::delegation::{Delivered, LocalChange};
-use super::{Commit, Create, FileCommit, NewNode};
+use super::{Commit, Create, FileCommit, NewNode, PublishedContent, PublishedFile};
 use crate::comparison::Comparison;
 use crate::fragments::MovedName;
 use crate::ids::{InodeId, ShardId};
 use crate::intent::{Fact, Step, Want};
-use crate::limits::{NAME_BYTES_MAX, TENANT_NAME_BYTES_MAX};
+use crate::limits::{GROUPS_PER_KEY_MAX, KEY_ROOT_BYTES_MAX, NAME_BYTES_MAX, TENANT_NAME_BYTES_MAX};
 use crate::project::Projects;
 use crate::shard_map::{Labels, Node, ShardMap};
 
@@ -26,6 +26,8 @@ const EXTENT_BYTES: usize = 5 * NUMBER_BYTES;
 const FILE_COMMIT_BYTES: usize = 128;
 /// The fixed fields of a [`Delivered`].
 const DELIVERED_BYTES: usize = 100;
+/// The groups and the root of an S3 key.
+pub(super) const ACCESS_KEY_BYTES: usize = GROUPS_PER_KEY_MAX * NUMBER_BYTES + KEY_ROOT_BYTES_MAX;
 
 impl FileCommit {
     /// An upper bound of the bytes that this file adds to a commit, after it has received
@@ -43,9 +45,27 @@ impl Delivered {
             LocalChange::Create { create, .. } => create.name.as_bytes().len() + symlink_target(create),
             LocalChange::SetAttr { .. } => 0,
             LocalChange::Commit(files) => commit(files),
+            LocalChange::Remove { name, .. } => name.as_bytes().len(),
+            LocalChange::Rename { rename, .. } => rename.name.as_bytes().len() + rename.new_name.as_bytes().len(),
         };
         DELIVERED_BYTES + variable
     }
+}
+
+impl PublishedFile {
+    /// An upper bound of the bytes that this file adds to a command.
+    pub fn encoded_bytes_max(&self) -> usize {
+        published(self)
+    }
+}
+
+pub(super) fn published(file: &PublishedFile) -> usize {
+    let content = match &file.content {
+        PublishedContent::Inline(bytes) => bytes.len(),
+        PublishedContent::Foreign(_, object) => object.text_bytes(),
+    };
+    let xattr = file.xattr.as_ref().map_or(0, |(name, value)| name.as_bytes().len() + value.len());
+    16 * NUMBER_BYTES + file.name.as_bytes().len() + content + xattr
 }
 
 /// A byte string with its length.
@@ -87,6 +107,7 @@ pub(super) fn step(step: &Step) -> usize {
         | Step::MoveLink { .. }
         | Step::DropLink { .. }
         | Step::RemoveDirectory { .. }
+        | Step::Detach { .. }
         | Step::SetProject { .. } => 0,
     };
     2 * DENTRY_BYTES + variable

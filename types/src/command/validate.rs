@@ -8,14 +8,14 @@ use std::collections::{HashMap, HashSet};
 
 use super::delegation::{Delivery, LocalChange};
 use super::facts::{Bulk, SentBy};
-use super::{Commit, CommitContent, Create, Envelope, FileCommit, NewNode};
+use super::{Commit, CommitContent, Create, Envelope, FileCommit, NewNode, Publish, PublishedContent};
 use crate::attr::{AttrChange, MODE_BITS};
 use crate::error::Errno;
 use crate::extent::Extent;
 use crate::ids::{SegmentId, SessionId};
 use crate::limits::{
     CHANGES_PER_DELIVERY_MAX, ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_BYTES_MAX, FILES_PER_COMMIT_MAX,
-    INLINE_BYTES_MAX, SEGMENT_BYTES_MAX, SYMLINK_BYTES_MAX,
+    FILES_PER_PUBLISH_MAX, INLINE_BYTES_MAX, SEGMENT_BYTES_MAX, SYMLINK_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
 };
 
 impl Envelope {
@@ -33,12 +33,35 @@ impl Envelope {
     }
 }
 
+impl Publish {
+    /// The checks that need no state. Does not allocate.
+    pub fn validate(&self) -> Result<(), Errno> {
+        refuse(self.files.len() > FILES_PER_PUBLISH_MAX, Errno::E2BIG)?;
+        refuse((self.mode | self.umask) & !MODE_BITS != 0, Errno::EINVAL)?;
+        refuse(!self.files.is_sorted_by(|one, next| one.name < next.name), Errno::EINVAL)?;
+        self.files.iter().try_for_each(|file| {
+            let has_valid_content = match &file.content {
+                PublishedContent::Inline(bytes) => bytes.len() <= INLINE_BYTES_MAX,
+                PublishedContent::Foreign(id, object) => {
+                    id.is_foreign() && id.slot() == self.parent.slot() && object.is_valid()
+                }
+            };
+            let has_valid_xattr = file.xattr.as_ref().is_none_or(|(name, value)| {
+                let rest = name.as_bytes().strip_prefix(b"trusted.");
+                rest.is_some_and(|rest| !rest.is_empty()) && value.len() <= XATTR_VALUE_BYTES_MAX
+            });
+            refuse(!has_valid_content || !has_valid_xattr, Errno::EINVAL)
+        })
+    }
+}
+
 fn delivery(delivery: &Delivery, session: SessionId) -> Result<(), Errno> {
     refuse(delivery.changes.len() > CHANGES_PER_DELIVERY_MAX, Errno::E2BIG)?;
     delivery.changes.iter().try_for_each(|delivered| match &delivered.change {
         LocalChange::Create { create: new, .. } => create(new),
         LocalChange::SetAttr { change, .. } => attr_change(change),
         LocalChange::Commit(files) => commit(files, session),
+        LocalChange::Remove { .. } | LocalChange::Rename { .. } => Ok(()),
     })
 }
 

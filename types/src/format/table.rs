@@ -208,6 +208,18 @@ formats! {
     Retag "retag record" {
         1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x02\0\0\0\0\0\0\0\x78";
     }
+    Detached "record of a detached directory" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01x";
+    }
+    ForeignObject "record of an imported object" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x01b\x01\x01e\0\x01k\x01t\x05";
+    }
+    Note "note" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x01\x03\x02{}";
+    }
+    AccessKey "S3 key" {
+        1, level 2, since (0, 2, 0), ALWAYS, b"\x01\0\x01\x02\x01\x03\x01\x01/\0\x080123456789abcdef";
+    }
 
     // Values inside records.
     StoredReply "stored reply" {

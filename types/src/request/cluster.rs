@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::access::{EvictSession, ListRevoked, ListSessions, SessionReport, SetRevoked};
+use super::keys::{AccessKeyReport, CreateAccessKey, FindAccessKey, ListAccessKeys, RevokeAccessKey};
 use super::{ChangeProject, RecountProjects};
 use crate::attr::Timestamp;
 use crate::comparison::Comparison;
@@ -34,6 +35,10 @@ request_group! {
         EvictSession => (),
         SetRevoked => (),
         ListRevoked => Vec<(CertificateId, Timestamp)>,
+        CreateAccessKey => Box<AccessKeyReport>,
+        FindAccessKey => Box<AccessKeyReport>,
+        ListAccessKeys => Vec<AccessKeyReport>,
+        RevokeAccessKey => (),
     }
 }
 

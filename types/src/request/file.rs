@@ -4,12 +4,14 @@ use serde::{Deserialize, Serialize};
 
 use super::access::ReadRoot;
 use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
+use super::scan::{AppliedIndex, InodeSum, NameRow, ReadApplied, ScanNames, ScanPage, SumInodes};
 use super::{ListProjects, ReadProjects};
 use crate::codec::Since;
 use crate::command::{Envelope, Reply};
 use crate::epoch::Generation;
 use crate::file_lock::Lock;
-use crate::ids::{InodeId, SessionId, ShardId};
+use crate::foreign::ForeignObject;
+use crate::ids::{InodeId, SegmentId, SessionId, ShardId};
 use crate::project::ProjectReport;
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::Totals;
@@ -33,6 +35,10 @@ request_group! {
         TakeBandwidth => BandwidthGrant,
         ReadRoom => QuotaRoom,
         ReadRoot => InodeId,
+        ReadForeignObject => ForeignObject,
+        ReadApplied => AppliedIndex,
+        ScanNames => ScanPage<NameRow>,
+        SumInodes => ScanPage<InodeSum>,
     }
 }
 
@@ -95,6 +101,12 @@ pub struct FindBlocker {
     pub wait: bool,
     /// Fail with EDEADLK if the holder waits for the owner of `wanted`.
     pub detect: bool,
+}
+
+/// Reads where the bytes of a foreign segment are. ENOENT if no file refers to it any more.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadForeignObject {
+    pub segment: SegmentId,
 }
 
 /// Reads the number of inodes and bytes in a shard.

@@ -82,6 +82,7 @@ queries! {
     ListXattr => Vec<XattrName>,
     ReadParent => InodeRef,
     ReadProjectId => crate::project::ProjectId,
+    ReadNames => Vec<NameRead>,
 }
 
 /// Looks a name up in a directory.
@@ -133,6 +134,37 @@ pub struct ReadParent;
 /// Reads the id of the innermost project that contains an inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadProjectId;
+
+/// Looks many names up in a directory, and reads what a caller would ask for next.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ReadNames {
+    /// At most [`crate::limits::NAMES_PER_READ_MAX`].
+    pub names: Vec<FileName>,
+    /// Read the content maps of regular files.
+    pub content: bool,
+    /// Read this extended attribute.
+    pub xattr: Option<XattrName>,
+}
+
+/// The answer to [`ReadNames`] for one name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NameRead {
+    Absent,
+    Found(Box<NamedInode>),
+    /// The name needs requests of its own: another shard is involved, or the answer is full.
+    Skipped,
+}
+
+/// An inode that [`ReadNames`] has found. All parts are of one moment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedInode {
+    pub attr: Attr,
+    /// The inode has no extended attributes.
+    pub is_plain: bool,
+    pub xattr: Option<Vec<u8>>,
+    /// The first page of a regular file's content map.
+    pub content: Option<Content>,
+}
 
 /// The answer to [`Lookup`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

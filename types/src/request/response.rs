@@ -116,6 +116,13 @@ responses! {
     InodeProjects(Vec<Option<ProjectId>>),
     NewerProjects(Option<Projects>),
     TenantSessions(TenantSessions),
+    Names(Vec<super::NameRead>),
+    ForeignObject(crate::foreign::ForeignObject),
+    Applied(super::AppliedIndex),
+    NameRows(super::ScanPage<super::NameRow>),
+    InodeSums(super::ScanPage<super::InodeSum>),
+    AccessKey(Box<super::AccessKeyReport>),
+    AccessKeys(Vec<super::AccessKeyReport>),
 }
 
 impl Answer for () {

@@ -15,7 +15,7 @@ pub(crate) fn subject_of(request: &Request) -> Option<InodeId> {
         Request::Read(InodeRead {
             inode,
             snapshot: None,
-            query: Query::Lookup(_) | Query::ReadDir(_) | Query::GetAttr(_),
+            query: Query::Lookup(_) | Query::ReadDir(_) | Query::GetAttr(_) | Query::ReadNames(_),
         }) => Some(*inode),
         _ => request.envelope()?.command.facts().leased_with_reply,
     }
@@ -38,6 +38,7 @@ pub(crate) fn leasable_with(
         Ok(
             Response::Directory(Partial { fragments: None, .. })
             | Response::Located(Located::Inode(_))
+            | Response::Names(_)
             | Response::Reply(_),
         ) => None,
         Err(error) if error.errno == Errno::ENOENT => None,
@@ -97,6 +98,8 @@ fn delivered(changes: &[Delivered]) -> Touched {
         match change {
             LocalChange::Create { create, .. } => touched.directories.push(create.parent),
             LocalChange::SetAttr { inode, .. } => touched.files.push(*inode),
+            LocalChange::Remove { parent, inode, .. } => touched.directories.extend([*parent, *inode]),
+            LocalChange::Rename { rename, .. } => touched.directories.extend([rename.parent, rename.new_parent]),
             LocalChange::Commit(commit) => touched.files.extend(commit.files.iter().map(|file| file.inode)),
         }
     }

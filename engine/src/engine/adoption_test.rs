@@ -1,0 +1,72 @@
+//! Delegations of existing directories, and removals and renames in deliveries.
+
+use pando_types::command::{AttrChange, Rename, RenameMode, XattrMode};
+use pando_types::delegation::{Delivered, LocalChange};
+use pando_types::{Command, Errno, InodeId, Reply, Timestamp};
+
+use super::delegation_test::{deliver, other};
+use super::harness_test::{ROOT, World, name, xname};
+
+fn delivered(change: LocalChange) -> Delivered {
+    Delivered { time: Timestamp(0), change }
+}
+
+fn remove(parent: InodeId, text: &str, inode: InodeId) -> Delivered {
+    delivered(LocalChange::Remove { parent, name: name(text), inode })
+}
+
+fn rename(parent: InodeId, from: &str, to: &str, inode: InodeId) -> Delivered {
+    let (name, new_name) = (name(from), name(to));
+    let rename = Rename { parent, name, new_parent: parent, new_name, mode: RenameMode::Replace, unheld: None };
+    delivered(LocalChange::Rename { rename, inode })
+}
+
+#[test]
+fn adopted_directory_is_recalled_before_others_change_its_names_or_attributes() {
+    let mut world = World::new();
+    let directory = world.dir(ROOT, "d");
+    world.file(directory, "a");
+    assert!(matches!(world.run(Command::Adopt { directory }), Reply::Adopted(attr, _) if attr.size == 1));
+    let chmod = AttrChange { mode: Some(0o700), ..AttrChange::default() };
+    for command in [
+        Command::Unlink { parent: directory, name: name("a"), unheld: None },
+        Command::SetAttr { inode: directory, change: chmod, size: None },
+        Command::SetXattr { inode: directory, name: xname("user.a"), value: Vec::new(), mode: XattrMode::Any },
+    ] {
+        assert_eq!(other(&mut world, command), Reply::Held { directory, holder: world.session });
+    }
+    assert_eq!(other(&mut world, Command::Adopt { directory }), Reply::Refused(Errno::EBUSY));
+    deliver(&mut world, directory, Vec::new(), true);
+    assert!(matches!(other(&mut world, Command::Adopt { directory }), Reply::Adopted(..)));
+    world.fsck();
+}
+
+#[test]
+fn directory_with_attributes_or_a_revoked_live_holder_is_not_adopted() {
+    let mut world = World::new();
+    let (marked, directory) = (world.dir(ROOT, "marked"), world.dir(ROOT, "d"));
+    world.setxattr(marked, "user.a", b"", XattrMode::Any);
+    assert_eq!(world.run(Command::Adopt { directory: marked }), Reply::Refused(Errno::EBUSY));
+    world.run(Command::Adopt { directory });
+    world.lead(Command::Revoke { directory, holder: world.session });
+    assert_eq!(other(&mut world, Command::Adopt { directory }), Reply::Refused(Errno::EBUSY));
+}
+
+#[test]
+fn late_delivery_never_removes_or_replaces_a_file_that_somebody_else_made() {
+    let mut world = World::new();
+    let directory = world.dir(ROOT, "d");
+    let [a, b, c, d] = ["a", "b", "c", "d"].map(|text| world.file(directory, text));
+    world.run(Command::Adopt { directory });
+    let changes = vec![
+        remove(directory, "a", a),
+        rename(directory, "b", "a", b),
+        remove(directory, "c", d),
+        rename(directory, "d", "c", d),
+    ];
+    let refused = [Errno::ENOENT, Errno::EEXIST].map(Reply::Refused);
+    let replies = [Reply::Done, Reply::Done].into_iter().chain(refused).collect();
+    assert_eq!(deliver(&mut world, directory, changes, true), Reply::Delivered(replies));
+    assert_eq!(["a", "b", "c", "d"].map(|text| world.lookup(directory, text)), [Some(b), None, Some(c), Some(d)]);
+    world.fsck();
+}

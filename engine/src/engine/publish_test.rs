@@ -1,0 +1,84 @@
+//! Changes of names under a condition, imported files, and notes.
+
+use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile, Rename, RenameMode};
+use pando_types::foreign::{ForeignBucket, ForeignObject};
+use pando_types::note::Note;
+use pando_types::{Attr, Command, Errno, Reply, SegmentId, ShardId, SlotId};
+
+use super::harness_test::{ROOT, World, name, xname};
+use crate::read;
+
+fn file(text: &str, expected: Expected, content: PublishedContent) -> PublishedFile {
+    PublishedFile { name: name(text), expected, mtime: None, content, xattr: Some((xname("trusted.a"), b"v".to_vec())) }
+}
+
+fn publish(world: &mut World, files: Vec<PublishedFile>) -> Vec<Result<Attr, Errno>> {
+    match world.run(Command::Publish(Publish { parent: ROOT, mode: 0o666, umask: 0o022, uid: 1, gid: 2, files })) {
+        Reply::Committed(results) => results,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn each_published_file_meets_its_condition_or_fails_alone() {
+    let mut world = World::new();
+    let [a, b, _] = ["a", "b", "c"].map(|text| world.file(ROOT, text));
+    world.dir(ROOT, "d");
+    let (current, outdated) =
+        (Expected::content_of(&world.attr(a).unwrap()), Expected::content_of(&world.attr(b).unwrap()));
+    world.write_inline(b, b"newer");
+    let conditions = [
+        ("a", current),
+        ("b", outdated),
+        ("c", Expected::Nothing),
+        ("d", Expected::Anything),
+        ("e", current),
+        ("f", Expected::Nothing),
+    ];
+    let files = conditions.map(|(text, expected)| file(text, expected, PublishedContent::Inline(b"new".to_vec())));
+    let results = publish(&mut world, files.into());
+    let errors: Vec<_> = results.iter().map(|result| result.as_ref().err().copied()).collect();
+    assert_eq!(
+        errors,
+        [None, Some(Errno::EAGAIN), Some(Errno::EEXIST), Some(Errno::EISDIR), Some(Errno::ENOENT), None]
+    );
+    let new = world.lookup(ROOT, "a").unwrap();
+    assert_eq!((world.inline(new), world.getxattr(new, "trusted.a")), (b"new".to_vec(), Some(b"v".to_vec())));
+    assert_eq!(results[0].as_ref().map(|attr| (attr.mode, attr.size, attr.version)), Ok((0o644, 3, 1)));
+    assert_eq!(read::free_orphans(&world.view(), ShardId(0), 10).unwrap(), [a]);
+    world.fsck();
+}
+
+#[test]
+fn rename_and_unlink_with_an_outdated_condition_change_nothing() {
+    let mut world = World::new();
+    let (source, target) = (world.file(ROOT, "source"), world.file(ROOT, "target"));
+    let outdated = Expected::content_of(&world.attr(target).unwrap());
+    let current = Expected::content_of(&world.write_inline(target, b"newer"));
+    let (from, to, mode) = (name("source"), name("target"), RenameMode::Replace);
+    let rename = Rename { parent: ROOT, name: from, new_parent: ROOT, new_name: to, mode, unheld: None };
+    assert_eq!(world.run(Command::RenameIf(rename.clone(), outdated)), Reply::Refused(Errno::EAGAIN));
+    let unlink = Command::UnlinkIf { parent: ROOT, name: name("target"), expected: outdated };
+    assert_eq!(world.run(unlink), Reply::Refused(Errno::EAGAIN));
+    let renamed = Reply::Renamed { inode: source, replaced: Some(target), held: false };
+    assert_eq!(world.run(Command::RenameIf(rename, current)), renamed);
+    world.fsck();
+}
+
+#[test]
+fn origin_and_note_of_an_imported_file_go_with_it() {
+    let mut world = World::new();
+    let bucket = ForeignBucket { name: "b".into(), endpoint: None, profile: None };
+    let object = ForeignObject { bucket, key: "k".into(), etag: "e".into(), bytes: 1 << 40 };
+    let id = SegmentId::foreign(SlotId(0), 77);
+    let content = PublishedContent::Foreign(id, Box::new(object.clone()));
+    let inode = publish(&mut world, vec![file("f", Expected::Nothing, content)]).remove(0).unwrap().inode;
+    world.run(Command::Annotate { inodes: vec![inode], notes: vec![Note::Contents { version: 1, text: "{}".into() }] });
+    assert_eq!(read::foreign_object(&world.view(), id).ok(), Some(object));
+    world.fsck();
+    world.unlink(ROOT, "f", Some(inode));
+    world.lead(Command::Reclaim { inodes: vec![inode] });
+    world.lead(Command::ForgetSegments { segments: vec![id] });
+    assert!(read::foreign_object(&world.view(), id).is_err());
+    world.fsck();
+}

@@ -1,0 +1,73 @@
+//! Reads about single segments: which are worth a repack, and where imported ones are.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use pando_types::foreign::ForeignObject;
+use pando_types::{Errno, Extent, InodeId, SegmentId, ShardId};
+
+use super::admin::{collect, each_slot_of, slots};
+use crate::error::ReadError;
+use crate::keys::segment::{self, Segment};
+use crate::keys::{self, KeyKind, after, extent, foreign};
+use crate::kv::View;
+
+/// A page of the segments that are less than half alive.
+#[derive(Debug, Default)]
+pub struct SparseSegments {
+    /// In key order, each with its live bytes.
+    pub found: Vec<(SegmentId, u64)>,
+    /// Where the next page starts. `None` on the last page.
+    pub last: Option<SegmentId>,
+}
+
+/// Looks at up to `limit` segments after `last`.
+pub fn sparse_segments(
+    view: &impl View,
+    shard: ShardId,
+    last: Option<SegmentId>,
+    limit: usize,
+) -> Result<SparseSegments, ReadError> {
+    let mut runs = slots(view, shard)?.runs().to_vec();
+    runs.iter_mut().for_each(|(first, _)| *first = last.map_or(*first, |last| last.slot().max(*first)));
+    let (mut page, mut left) = (SparseSegments::default(), limit);
+    each_slot_of(view, &runs, |slot| {
+        let prefix = keys::slot_prefix(slot, KeyKind::Segment);
+        let from = last.filter(|last| last.slot() == slot).map_or(prefix.clone(), |last| after(&segment::key(last)));
+        let parse = |key: &[u8], value: &[u8]| Ok((segment::parse(key)?, Segment::decode(value)?));
+        for (id, record) in collect(view, &from, &after(&prefix), left, parse)? {
+            left -= 1;
+            page.last = (left == 0).then_some(id);
+            if !id.is_foreign() && record.live < record.length.div_ceil(2) {
+                page.found.push((id, record.live));
+            }
+        }
+        Ok(left > 0)
+    })?;
+    Ok(page)
+}
+
+/// The extents of these files that lie in these segments, in file order.
+pub fn extents_in(
+    view: &impl View,
+    files: &BTreeSet<InodeId>,
+    segments: &BTreeSet<SegmentId>,
+) -> Result<Vec<(InodeId, Extent)>, ReadError> {
+    let (mut found, mut damage) = (Vec::new(), None);
+    for file in files {
+        let prefix = extent::prefix(*file);
+        view.scan_uncached(&prefix, &after(&prefix), &mut |key, value| {
+            match extent::decode(key, value) {
+                Ok((inode, extent, _)) => found.extend(segments.contains(&extent.segment).then_some((inode, extent))),
+                Err(error) => damage = Some(error),
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    damage.map_or(Ok(found), |error| Err(error.into()))
+}
+
+/// The object that a foreign segment stands for. ENOENT.
+pub fn foreign_object(view: &impl View, id: SegmentId) -> Result<ForeignObject, ReadError> {
+    Ok(foreign::decode(&view.get(&foreign::key(id))?.ok_or(Errno::ENOENT)?)?)
+}

@@ -1,0 +1,183 @@
+//! Reads and changes of many names at once, and changes under a condition.
+//!
+//! Invariant: results are in the order of the names, however the directory is fragmented.
+
+use std::collections::BTreeMap;
+
+use futures::future::try_join_all;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile, Rename};
+use pando_types::foreign::ForeignObject;
+use pando_types::limits::{ENTRY_BYTES_MAX, FILES_PER_PUBLISH_MAX, NAMES_PER_READ_MAX, NOTES_PER_COMMAND_MAX};
+use pando_types::note::Note;
+use pando_types::request::{NameRead, NamedInode, ReadForeignObject, ReadNames};
+use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, InodeId, Reply, SegmentId};
+
+use super::{GETATTRS_MAX, Meta, Renamed, Unlinked};
+use crate::reply::FromReply;
+use crate::snapshot_inodes::is_snapshot_inode;
+
+/// The most rounds of a publish while its directory's names move to fragments.
+const ROUNDS_MAX: usize = 256;
+
+impl Meta {
+    /// Looks up any number of names in a directory. `None` is an absent name. For a name that needs
+    /// several requests, the parts are read one after another. ENOENT, ENOTDIR.
+    pub async fn read_names(&self, parent: InodeId, query: ReadNames) -> Result<Vec<Option<NamedInode>>, FsError> {
+        let reads = self.read_names_in_place(parent, &query).await?;
+        let query = &query;
+        let complete = stream::iter(reads.into_iter().enumerate()).map(|(at, read)| async move {
+            match read {
+                NameRead::Absent => Ok(None),
+                NameRead::Found(found) => Ok(Some(*found)),
+                NameRead::Skipped => match Box::pin(self.read_name(parent, &query.names[at], query)).await {
+                    Err(error) if error.errno == Errno::ENOENT => Ok(None),
+                    found => found.map(Some),
+                },
+            }
+        });
+        complete.buffered(GETATTRS_MAX).boxed().try_collect().await
+    }
+
+    /// Like [`Meta::read_names`], but leaves the skipped names to the caller.
+    #[doc(hidden)]
+    pub async fn read_names_in_place(&self, parent: InodeId, query: &ReadNames) -> Result<Vec<NameRead>, FsError> {
+        let mut reads = vec![NameRead::Skipped; query.names.len()];
+        if is_snapshot_inode(parent) {
+            return Ok(reads);
+        }
+        let mut by_home: BTreeMap<InodeId, Vec<usize>> = BTreeMap::new();
+        for (at, name) in query.names.iter().enumerate() {
+            by_home.entry(self.connection().fragments.home(parent, name)).or_default().push(at);
+        }
+        let mut parts: Vec<(InodeId, &[usize])> = Vec::new();
+        for (home, all) in &by_home {
+            parts.extend(all.chunks(NAMES_PER_READ_MAX).map(|part| (*home, part)));
+        }
+        for (home, part) in parts {
+            let names = part.iter().map(|at| query.names[*at].clone()).collect();
+            match self.query(home, ReadNames { names, content: query.content, xattr: query.xattr.clone() }).await {
+                Ok(answer) => part.iter().zip(answer).for_each(|(at, read)| reads[*at] = read),
+                // An older server.
+                Err(error) if error.errno == Errno::EOPNOTSUPP => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(reads)
+    }
+
+    async fn read_name(&self, parent: InodeId, name: &FileName, query: &ReadNames) -> Result<NamedInode, FsError> {
+        let attr = self.lookup(parent, name).await?;
+        let xattr = match &query.xattr {
+            Some(name) => match self.getxattr(attr.inode, name).await {
+                Err(error) if error.errno == Errno::ENODATA => None,
+                value => Some(value?),
+            },
+            None => None,
+        };
+        let has_content = query.content && attr.kind == FileKind::File;
+        let content = if has_content { Some(self.content(attr.inode, 0).await?) } else { None };
+        let attr = content.as_ref().map_or(attr, |content| content.attr.clone());
+        Ok(NamedInode { attr, is_plain: false, xattr, content })
+    }
+
+    /// Creates or replaces any number of files with different names, in any order; see [`Publish`].
+    /// They may take several commands, so after an error some of them can exist.
+    pub async fn publish(&self, mut publish: Publish) -> Result<Vec<Result<Attr, Errno>>, FsError> {
+        let mut left: Vec<(usize, PublishedFile)> =
+            std::mem::take(&mut publish.files).into_iter().enumerate().collect();
+        let mut results = vec![Err(Errno::EIO); left.len()];
+        for _ in 0..ROUNDS_MAX {
+            let batches = self.publish_batches(publish.parent, std::mem::take(&mut left));
+            let sent = batches.iter().map(|(home, batch)| {
+                let files = batch.iter().map(|(_, file)| in_slot_of(*home, file.clone())).collect();
+                self.calls.change::<Reply>(home.slot(), Command::Publish(Publish { parent: *home, files, ..publish }))
+            });
+            for (reply, (_, batch)) in try_join_all(sent).await?.into_iter().zip(batches) {
+                if let Reply::Fragmented(directory, map) = reply {
+                    self.connection().fragments.update(directory, map);
+                    left.extend(batch);
+                    continue;
+                }
+                let done = Vec::<Result<Attr, Errno>>::from_reply(reply)?;
+                batch.into_iter().zip(done).for_each(|((at, _), result)| results[at] = result);
+            }
+            if left.is_empty() {
+                return Ok(results);
+            }
+        }
+        Err(FsError::unavailable("names kept moving between fragments during a change"))
+    }
+
+    /// Sorts files into commands, each with its directory or fragment.
+    fn publish_batches(
+        &self,
+        parent: InodeId,
+        mut files: Vec<(usize, PublishedFile)>,
+    ) -> Vec<(InodeId, Vec<(usize, PublishedFile)>)> {
+        files.sort_by_cached_key(|(_, file)| (self.connection().fragments.home(parent, &file.name), file.name.clone()));
+        let (mut batches, mut bytes) = (Vec::<(InodeId, Vec<(usize, PublishedFile)>)>::new(), 0);
+        for (at, file) in files {
+            let (home, size) = (self.connection().fragments.home(parent, &file.name), file.encoded_bytes_max());
+            bytes += size;
+            match batches.last_mut().filter(|(last, batch)| *last == home && batch.len() < FILES_PER_PUBLISH_MAX) {
+                Some((_, batch)) if bytes <= ENTRY_BYTES_MAX / 2 => batch.push((at, file)),
+                _ => {
+                    batches.push((home, vec![(at, file)]));
+                    bytes = size;
+                }
+            }
+        }
+        batches
+    }
+
+    /// Moves a name if the new name is as expected. The servers keep a replaced file while any
+    /// client has it open.
+    pub async fn rename_if(&self, rename: Rename, expected: Expected) -> Result<Renamed, FsError> {
+        self.change_names(Command::RenameIf(rename, expected)).await
+    }
+
+    /// Removes a name if it is as expected. The servers keep the file while it is open anywhere.
+    pub async fn unlink_if(&self, parent: InodeId, name: &FileName, expected: Expected) -> Result<Unlinked, FsError> {
+        self.change_names(Command::UnlinkIf { parent, name: name.clone(), expected }).await
+    }
+
+    /// Removes the name of `directory` at once. The servers free the tree in the background. Only
+    /// for root, or for a connection without a user. ENOENT, ENOTDIR, ENOTEMPTY, EBUSY.
+    pub async fn detach(&self, parent: InodeId, name: &FileName, directory: InodeId) -> Result<(), FsError> {
+        self.change_names(Command::Detach { parent, name: name.clone(), directory }).await
+    }
+
+    /// Creates a directory in the slot that `create` names, so that its files can share stored bytes
+    /// with other files of that slot. Only for root, or for a connection without a user.
+    pub async fn create_near(&self, create: pando_types::command::Create) -> Result<Attr, FsError> {
+        self.change_names(Command::CreateNear(create)).await
+    }
+
+    /// The imported object that a foreign segment stands for. ENOENT if no file has it any more.
+    pub async fn foreign_object(&self, segment: SegmentId) -> Result<ForeignObject, FsError> {
+        self.calls.ask(segment.slot(), ReadForeignObject { segment }).await
+    }
+
+    /// Stores notes about any number of inodes; see [`Command::Annotate`].
+    pub async fn annotate(&self, mut notes: Vec<(InodeId, Note)>) -> Result<(), FsError> {
+        notes.retain(|(inode, _)| !is_snapshot_inode(*inode));
+        notes.sort_by_key(|(inode, _)| *inode);
+        let slots: Vec<_> = notes.chunk_by(|a, b| a.0.slot() == b.0.slot()).collect();
+        for slot in slots {
+            for batch in slot.chunks(NOTES_PER_COMMAND_MAX) {
+                let (inodes, notes) = batch.iter().cloned().unzip();
+                self.calls.change::<()>(batch[0].0.slot(), Command::Annotate { inodes, notes }).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A foreign segment must be in the slot of its file.
+fn in_slot_of(home: InodeId, mut file: PublishedFile) -> PublishedFile {
+    if let PublishedContent::Foreign(id, _) = &mut file.content {
+        *id = SegmentId::new(id.session, home.slot(), id.sequence & ((1 << SegmentId::NUMBER_BITS) - 1));
+    }
+    file
+}

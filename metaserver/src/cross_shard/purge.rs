@@ -1,0 +1,77 @@
+//! Frees detached trees, in the background class of their shards.
+//!
+//! The engine keeps the list of directories that are left. Invariant: every step may be repeated.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use pando_engine::read;
+use pando_types::{Command, Envelope, InodeId, OpId, Reply, SessionId};
+use tokio::time::{Instant, timeout};
+use tracing::debug;
+
+use super::change;
+use crate::leader::Leader;
+use crate::node::LocalNode;
+use crate::scheduler::Work;
+use crate::tasks::Pace;
+
+/// The pause after a round without progress.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the state is searched without a hint. A new leader has none.
+const SCAN_INTERVAL: Duration = Duration::from_secs(15);
+/// The directories that are taken from each slot in one round, and those in progress at a time.
+const DIRECTORIES_PER_SLOT: usize = 256;
+const DIRECTORIES_AT_ONCE: usize = 8;
+/// A directory that waits for a client or another shard is left for the next round after this.
+const STEP_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Purges the detached directories of the shards that this node leads. Runs until it is dropped.
+pub(crate) async fn run(node: Arc<LocalNode>) {
+    let mut scanned = Instant::now();
+    loop {
+        let is_due = scanned.elapsed() >= SCAN_INTERVAL;
+        if is_due {
+            scanned = Instant::now();
+        }
+        let mut leaders = node.leaders();
+        leaders.retain(|leader| leader.has_detached.swap(false, Ordering::AcqRel) || is_due);
+        if !join_all(leaders.iter().map(|leader| run_round(&node, leader))).await.contains(&true) {
+            drop(leaders);
+            tokio::time::sleep(IDLE_INTERVAL).await;
+        }
+    }
+}
+
+/// Takes one step in each of some directories. Returns whether any made progress.
+async fn run_round(node: &LocalNode, leader: &Leader) -> bool {
+    let (shard, begun) = (leader.replica.shard, Instant::now());
+    let found = leader.replica.read(|view| read::detached(view, shard, DIRECTORIES_PER_SLOT)).await;
+    let Some(directories) = found.ok().filter(|directories| !directories.is_empty()) else { return false };
+    let steps = stream::iter(directories).map(|directory| step(node, leader, directory));
+    let results: Vec<Option<u64>> = steps.buffer_unordered(DIRECTORIES_AT_ONCE).collect().await;
+    // A directory that cannot be purged waits for the next scan.
+    if results.iter().any(Option::is_some) {
+        leader.has_detached.store(true, Ordering::Release);
+    }
+    Pace::Background.pause(begun).await;
+    results.iter().flatten().any(|removed| *removed > 0)
+}
+
+/// The number of removed entries, or `None` after a failure.
+async fn step(node: &LocalNode, leader: &Leader, directory: InodeId) -> Option<u64> {
+    let command = Command::Purge { directory };
+    let _turn = leader.replica.background_turn(Work::Change(&command)).await;
+    // This op id is not deduplicated. It only distinguishes concurrent changes.
+    let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: directory.0 }, acked: 0, command };
+    match timeout(STEP_TIME_MAX, Box::pin(change::run(node, leader, envelope))).await {
+        Ok(Ok(Reply::Reclaimed { inodes })) => Some(inodes),
+        result => {
+            debug!(%directory, ?result, "a detached directory is not purged yet");
+            None
+        }
+    }
+}
