@@ -174,6 +174,22 @@ pub enum SegmentError {
         /// Whether a retry may succeed.
         transient: bool,
     },
+    /// The object that a file was imported from is not the imported one any more.
+    #[error("the imported object {object} {why} since its import; run `pando import --refresh`, or restore it")]
+    OriginalChanged {
+        /// The object's address.
+        object: String,
+        /// What has happened to it.
+        why: &'static str,
+    },
+    /// The object that a file was imported from cannot be reached.
+    #[error("the imported object {object} cannot be read {why}")]
+    OriginalUnreadable {
+        /// The object's address.
+        object: String,
+        /// The credentials that were used, and the error with its advice.
+        why: String,
+    },
 }
 
 impl SegmentError {

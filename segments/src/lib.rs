@@ -1,7 +1,8 @@
 //! Segments, the immutable objects that hold file bytes, and the object store that keeps them.
 //!
 //! [`Writer`] packs bytes into a segment. [`Store`] keeps segments in a directory or in S3, and
-//! verifies them when it reads. Only this crate uses object_store.
+//! verifies them when it reads. [`ForeignStore`] lists and reads the buckets that files are
+//! imported from. Only this crate uses object_store.
 //!
 //! Not here: which segment holds a file's bytes (the extents on the metadata servers), when a
 //! segment is written (the client), and when it is deleted (the servers' collector).
@@ -20,6 +21,7 @@ pub mod writer;
 pub use error::SegmentError;
 pub use faults::{Fault, StoreFaults, StoreOperation};
 pub use format::SegmentOwner;
+pub use store::foreign::{ForeignBuckets, ForeignStore, ListedObject, ObjectPage};
 pub use store::{Disk, Environment, Listed, Store, StoreConfig, StoreRetryPolicy};
 pub use writer::Writer;
 

@@ -15,6 +15,7 @@
 mod classify;
 mod credentials;
 mod environment;
+pub(crate) mod foreign;
 mod identity;
 mod listing;
 mod local;
@@ -329,13 +330,7 @@ fn open_s3(
     environment: &Environment,
 ) -> Result<(Objects, Path), SegmentError> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-    if bucket.contains('@') || bucket.contains(':') {
-        return Err(address_error("s3://...", "it must not contain credentials"));
-    }
-    if bucket.is_empty() || !bucket.bytes().all(is_allowed) {
-        return Err(address_error(url, "it names no bucket"));
-    }
+    check_bucket_name(url, bucket)?;
     let prefix = Path::parse(prefix.trim_matches('/')).map_err(|_| address_error(url, "its prefix is not a path"))?;
     let opened = s3::Bucket::open(bucket, endpoint, environment)?;
     let name = match &opened.endpoint {
@@ -343,6 +338,17 @@ fn open_s3(
         None => url.to_owned(),
     };
     Ok((Objects::of_bucket(opened, &name), prefix))
+}
+
+fn check_bucket_name(url: &str, bucket: &str) -> Result<(), SegmentError> {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
+    if bucket.contains('@') || bucket.contains(':') {
+        return Err(address_error("s3://...", "it must not contain credentials"));
+    }
+    if bucket.is_empty() || !bucket.bytes().all(is_allowed) {
+        return Err(address_error(url, "it names no bucket"));
+    }
+    Ok(())
 }
 
 fn address_error(url: &str, why: &str) -> SegmentError {

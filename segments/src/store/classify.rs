@@ -59,13 +59,7 @@ fn classify_remote(error: &StoreError, store: &str) -> RequestFailure {
     }
     let owned = store.to_owned();
     if causes(error).any(|cause| cause.is::<HttpError>()) {
-        let why = root_cause(error);
-        if why.contains("invalid peer certificate") {
-            let advice =
-                "name its CA in AWS_CA_BUNDLE or SSL_CERT_FILE, and check its host name and this machine's clock";
-            return unsuitable(store, format!("has a certificate that is not trusted ({why})"), advice);
-        }
-        return RequestFailure::Other(SegmentError::Unreachable { store: owned, why });
+        return classify_transport(error, store);
     }
     if text.contains("non-partial response") {
         let advice = "use a store, and proxies, that answer range requests with status 206";
@@ -75,6 +69,21 @@ fn classify_remote(error: &StoreError, store: &str) -> RequestFailure {
         true => RequestFailure::Other(SegmentError::Region { store: owned, why: "it redirects".into() }),
         false => failed(store, "its answer was not understood", true),
     }
+}
+
+/// Translates the error of a request that got no complete answer.
+pub(super) fn classify_transport(error: &(dyn StdError + 'static), store: &str) -> RequestFailure {
+    let why = root_cause(error);
+    if why.contains("invalid peer certificate") {
+        let advice = "name its CA in AWS_CA_BUNDLE or SSL_CERT_FILE, and check its host name and this machine's clock";
+        return unsuitable(store, format!("has a certificate that is not trusted ({why})"), advice);
+    }
+    RequestFailure::Other(SegmentError::Unreachable { store: store.to_owned(), why })
+}
+
+/// Translates the status and the body of a refusal.
+pub(super) fn classify_answer(status: u16, body: &str, store: &str) -> RequestFailure {
+    classify_status(status, code_of(body), store)
 }
 
 fn classify_status(status: u16, code: Option<&str>, store: &str) -> RequestFailure {
@@ -163,8 +172,12 @@ fn unsuitable(store: &str, why: String, advice: &'static str) -> RequestFailure 
 fn status_of(text: &str) -> Option<(u16, Option<&str>)> {
     let (_, rest) = text.split_once("status code: ").or_else(|| text.split_once("error response: "))?;
     let status = rest.get(..3).and_then(|digits| digits.parse().ok()).unwrap_or(500);
-    let code = rest.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>")).map(|(code, _)| code);
-    Some((status, code.filter(|code| code.len() <= 64 && code.bytes().all(|b| b.is_ascii_alphanumeric()))))
+    Some((status, code_of(rest)))
+}
+
+fn code_of(body: &str) -> Option<&str> {
+    let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>")).map(|(code, _)| code);
+    code.filter(|code| code.len() <= 64 && code.bytes().all(|b| b.is_ascii_alphanumeric()))
 }
 
 fn failed(store: &str, why: &str, transient: bool) -> RequestFailure {

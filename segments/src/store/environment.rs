@@ -73,6 +73,20 @@ impl Environment {
         Environment { default_endpoint, ..self }
     }
 
+    /// Selects a profile, and removes the variables that would take precedence over its settings.
+    pub(crate) fn for_profile(mut self, name: &str) -> Result<Environment, SegmentError> {
+        self.variables.insert("AWS_PROFILE".to_owned(), name.to_owned());
+        let profile = self.profile()?;
+        self.variables.retain(|variable, _| match variable.as_str() {
+            "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" | "AWS_SESSION_TOKEN" | "AWS_TOKEN" => false,
+            "AWS_SKIP_SIGNATURE" => profile.key_id.is_none(),
+            "AWS_REGION" | "AWS_DEFAULT_REGION" => profile.region.is_none(),
+            "AWS_ENDPOINT_URL_S3" | "AWS_ENDPOINT_URL" | "AWS_ENDPOINT" => profile.endpoint.is_none(),
+            _ => true,
+        });
+        Ok(self)
+    }
+
     pub(crate) fn endpoint<'a>(&'a self, profile: &'a Profile) -> Option<&'a str> {
         let named = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].iter().find_map(|key| self.value(key));
         named.or(profile.endpoint.as_deref()).or(self.default_endpoint.as_deref())

@@ -29,6 +29,11 @@ pub(super) struct Bucket {
     pub(super) endpoint: Option<String>,
     /// None if requests are not signed.
     pub(super) credentials: Option<Arc<Credentials>>,
+    /// For requests that object_store cannot make: the bucket's URL, and how to sign and send.
+    pub(super) url: String,
+    pub(super) region: String,
+    pub(super) is_requester_paying: bool,
+    pub(super) transport: HttpTransport,
     /// Adds a checksum header to puts. Object Lock requires it, but not every store supports it.
     checksum_client: AmazonS3,
     sends_checksums: AtomicBool,
@@ -46,10 +51,13 @@ impl Bucket {
         let profile = environment.profile()?;
         let endpoint = endpoint.or_else(|| environment.endpoint(&profile));
         let address = Address::of(name, endpoint, environment.flag("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")?)?;
-        let mut builder = configured(environment, &profile)?
+        let builder = configured(environment, &profile)?;
+        let transport = HttpTransport::new(environment, &profile, address.route)?;
+        let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_default();
+        let mut builder = builder
             .with_bucket_name(name)
             .with_virtual_hosted_style_request(address.is_virtual_hosted)
-            .with_http_connector(HttpTransport::new(environment, &profile, address.route)?)
+            .with_http_connector(transport.clone())
             .with_disable_bulk_delete(true)
             .with_retry(RetryConfig { max_retries: 0, retry_timeout: Duration::ZERO, ..RetryConfig::default() });
         if let Some(url) = &address.url {
@@ -66,6 +74,12 @@ impl Bucket {
             client: builder.clone().build().map_err(bad)?,
             endpoint: endpoint.map(Into::into),
             credentials,
+            url: address.bucket_url(name, &region),
+            region,
+            is_requester_paying: builder.get_config_value(&AmazonS3ConfigKey::RequestPayer).is_some_and(|value| {
+                matches!(value.to_ascii_lowercase().as_str(), "1" | "true" | "on" | "yes" | "y" | "requester")
+            }),
+            transport,
             checksum_client: builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(bad)?,
             sends_checksums: (address.is_aws && environment.value("AWS_CHECKSUM_ALGORITHM").is_none()).into(),
         })
@@ -119,6 +133,15 @@ struct Address {
 }
 
 impl Address {
+    fn bucket_url(&self, bucket: &str, region: &str) -> String {
+        match (&self.url, self.is_virtual_hosted) {
+            (Some(url), true) => format!("{url}/"),
+            (Some(url), false) => format!("{url}/{bucket}"),
+            (None, true) => format!("https://{bucket}.s3.{region}.amazonaws.com/"),
+            (None, false) => format!("https://s3.{region}.amazonaws.com/{bucket}"),
+        }
+    }
+
     fn of(bucket: &str, endpoint: Option<&str>, virtual_hosted: Option<bool>) -> Result<Address, SegmentError> {
         let Some(endpoint) = endpoint else {
             // A host name with a dot in the bucket's name would not match AWS's certificate.

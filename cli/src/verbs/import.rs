@@ -1,0 +1,75 @@
+//! `pando import s3://BUCKET[/PREFIX] DIR`: makes the objects of a bucket appear as files.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use pando_workflows::import::{ImportCounts, ImportEvent, ImportSource, ImportWatch, import};
+use serde_json::json;
+
+use crate::output::progress::ProgressLine;
+use crate::output::{self, human, size};
+use crate::signals;
+use crate::tls::TlsFlag;
+
+/// Make the objects of an S3 bucket appear as files, without copying their data
+#[derive(Debug, clap::Args)]
+pub struct ImportArgs {
+    /// The bucket, or a folder in it
+    #[arg(value_name = "s3://BUCKET[/PREFIX]")]
+    source: String,
+    /// A directory in a mount; it is created if necessary
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Also replace and remove the files whose objects have changed or are gone
+    #[arg(long, env = "PANDO_IMPORT_REFRESH")]
+    refresh: bool,
+    /// Address of the bucket's S3 service, if it is not AWS
+    #[arg(long, value_name = "URL", env = "PANDO_IMPORT_S3_ENDPOINT")]
+    s3_endpoint: Option<String>,
+    /// Profile in ~/.aws with the bucket's credentials; every mount needs one of this name
+    #[arg(long, value_name = "NAME", env = "PANDO_IMPORT_PROFILE")]
+    profile: Option<String>,
+    #[command(flatten)]
+    certificates: TlsFlag,
+}
+
+pub async fn run(args: &ImportArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let tls = args.certificates.read()?;
+    let (endpoint, profile) = (args.s3_endpoint.clone(), args.profile.clone());
+    let source = ImportSource { url: args.source.clone(), endpoint, profile };
+    let counts = import(&source, &args.directory, args.refresh, tls.as_ref(), watch()).await?;
+    let ImportCounts { listed, bytes, added, unchanged, replaced, outdated, removed, kept, skipped, .. } = counts;
+    let json = json!({
+        "listed": listed, "bytes": bytes, "added": added, "unchanged": unchanged, "replaced": replaced,
+        "outdated": outdated, "removed": removed, "kept": kept, "skipped": skipped,
+    });
+    output::print(as_json, &json, &describe(counts))?;
+    Ok(if skipped == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn watch() -> ImportWatch<'static> {
+    let mut progress = ProgressLine::start();
+    let on_event = move |event: ImportEvent<'_>| match event {
+        ImportEvent::Skipped { key, why } => output::report(&format!("skipped the key {key:?}: {why}")),
+        ImportEvent::Progress(counts) => {
+            progress
+                .tick(|seconds| format!("so far {}, {:.0} keys/s", describe(counts), counts.listed as f64 / seconds));
+        }
+    };
+    ImportWatch { on_event: Box::new(on_event), cancel: Box::pin(signals::interrupted()) }
+}
+
+fn describe(counts: ImportCounts) -> String {
+    let others = [
+        (counts.unchanged, "unchanged"),
+        (counts.replaced, "replaced"),
+        (counts.outdated, "outdated (--refresh replaces them)"),
+        (counts.removed, "removed"),
+        (counts.kept, "kept because they were written here"),
+        (counts.skipped, "skipped"),
+    ];
+    let others: String =
+        others.iter().filter(|(count, _)| *count > 0).map(|(n, what)| format!(", {n} {what}")).collect();
+    let (keys, added) = (human::count(counts.listed, "key"), human::count(counts.added, "file"));
+    format!("{keys} with {}: {added} added{others}", size::show(counts.bytes))
+}
