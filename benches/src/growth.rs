@@ -161,7 +161,7 @@ async fn look_up(meta: &Meta, directories: &[InodeId]) -> Result<()> {
 }
 
 /// The peak resident memory of a process.
-fn peak_mib(pid: u32) -> Result<f64> {
+pub fn peak_mib(pid: u32) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("a process has memory")?;
     let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;

@@ -66,16 +66,34 @@ pub fn run(phase: Phase, target: &mut dyn Target, inputs: &Inputs) -> Result<Vec
     }
 }
 
-fn path(path: &Path) -> &str {
+pub fn path(path: &Path) -> &str {
     path.to_str().expect("the work folder's name is text")
 }
 
-fn program(name: &str, args: &[&str]) -> Result<()> {
+pub fn program(name: &str, args: &[&str]) -> Result<()> {
     let mut command = Command::new(name);
     command.args(args);
     let output = run_program(command, LIMIT);
     ensure!(output.status.success(), "{name} {args:?}: {}", text(&output));
     Ok(())
+}
+
+/// Creates an empty file.
+pub fn create(path: &Path) -> std::io::Result<()> {
+    File::create_new(path).map(drop)
+}
+
+/// Calls `task` with the number of each thread, and returns the results.
+pub fn in_threads<T: Send>(threads: usize, task: impl Fn(usize) -> std::io::Result<T> + Sync) -> Result<Vec<T>> {
+    thread::scope(|scope| {
+        let task = &task;
+        let workers: Vec<_> = (0..threads).map(|number| scope.spawn(move || task(number))).collect();
+        workers.into_iter().map(|worker| Ok(worker.join().expect("the load does not panic")?)).collect()
+    })
+}
+
+pub fn sync_directories(directories: &[impl AsRef<Path>]) -> Result<()> {
+    Ok(directories.iter().try_for_each(|directory| File::open(directory)?.sync_all())?)
 }
 
 /// Operations per second of `each`, called by `threads` threads for the files of their own folders.
@@ -87,14 +105,9 @@ fn rate(
 ) -> Result<f64> {
     let per_thread = total / threads;
     let start = Instant::now();
-    thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads)
-            .map(|worker| {
-                let (own, each) = (folder.join(format!("t{worker}")), &each);
-                scope.spawn(move || (0..per_thread).try_for_each(|index| each(&own.join(format!("f{index:06}")))))
-            })
-            .collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("the load does not panic"))
+    in_threads(threads, |worker| {
+        let own = folder.join(format!("t{worker}"));
+        (0..per_thread).try_for_each(|index| each(&own.join(format!("f{index:06}"))))
     })?;
     Ok((per_thread * threads) as f64 / start.elapsed().as_secs_f64())
 }
@@ -116,7 +129,6 @@ fn named(what: &str, threads: usize) -> String {
 
 fn names(target: &Path, threads: usize, total: usize) -> Result<Vec<Figure>> {
     let folder = folders(target, threads)?;
-    let create = |path: &Path| OpenOptions::new().write(true).create_new(true).open(path).map(drop);
     let calls: [(&str, &Call); 4] = [
         ("create", &create),
         ("stat", &|path| fs::symlink_metadata(path).map(drop)),

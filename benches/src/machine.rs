@@ -55,7 +55,7 @@ fn file_system(path: &Path) -> String {
 }
 
 /// Median microseconds of an append of 4 KiB with fdatasync.
-fn fsync_us(disk: &Path) -> Result<u64> {
+pub fn fsync_us(disk: &Path) -> Result<u64> {
     let path = disk.join("fsync-probe");
     let file = File::create(&path)?;
     let mut samples = Vec::new();

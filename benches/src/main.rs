@@ -15,11 +15,14 @@ mod floors;
 mod growth;
 mod load;
 mod machine;
+mod memory_fs;
 mod options;
+mod peers;
 mod qos;
 mod report;
 mod snapshots;
 mod targets;
+mod tree_growth;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -36,6 +39,11 @@ extern "C" fn interrupted(_signal: libc::c_int) {
 }
 
 fn main() -> Result<()> {
+    if let [_, first, mountpoint] = &std::env::args_os().collect::<Vec<_>>()[..]
+        && first == memory_fs::SERVE
+    {
+        return Ok(memory_fs::serve(mountpoint.as_ref())?);
+    }
     let options = match Options::parse(std::env::args().skip(1)) {
         Ok(Some(options)) => options,
         Ok(None) => {
@@ -58,47 +66,61 @@ fn main() -> Result<()> {
     if let Some(other) = &options.against {
         return compare::run(other, &options, work.path(), &INTERRUPTED);
     }
+    let floors = match options.peers {
+        true => peers::run(&mut results, &options, work.path(), &INTERRUPTED)?,
+        false => measure_parts(&mut results, &options, work.path())?,
+    };
+    let path = report::save(&results, &floors, &facts, &options)?;
+    println!("\nwritten to {}", path.display());
+    Ok(())
+}
+
+/// Measures, and prints the table and the floors. Returns the floors for the JSON file.
+fn measure_parts(results: &mut Results, options: &Options, work: &std::path::Path) -> Result<Vec<serde_json::Value>> {
     if options.wants("engine") {
         for _ in 0..options.repetitions {
-            engine::measure(&mut results, &options, work.path())?;
+            engine::measure(results, options, work)?;
         }
     }
     if options.wants("cluster") {
         for _ in 0..options.repetitions {
-            cluster::measure(&mut results, &options, work.path())?;
+            cluster::measure(results, options, work)?;
         }
     }
     if options.wants("shared") {
         for _ in 0..options.repetitions {
-            growth::directories(&mut results, &options, work.path())?;
+            growth::directories(results, options, work)?;
         }
     }
     if options.wants("data") {
         for _ in 0..options.repetitions {
-            data::measure(&mut results, &options, work.path())?;
+            data::measure(results, options, work)?;
         }
     }
     if options.wants("snapshots") {
         for _ in 0..options.repetitions {
-            snapshots::measure(&mut results, &options, work.path())?;
+            snapshots::measure(results, options, work)?;
         }
     }
     if options.wants("qos") {
-        qos::measure(&mut results, &options, work.path())?;
+        qos::measure(results, options, work)?;
     }
     if options.wants("memory") {
-        growth::memory(&mut results, &options)?;
+        growth::memory(results, options)?;
     }
     if options.phases().next().is_some() {
-        measure_mounts(&mut results, &options, work.path())?;
+        measure_mounts(results, options, work)?;
     }
-    report::print(&results);
-    let floors = floors::check(&results);
+    if options.wants_growth() {
+        tree_growth::measure(results, options, work, &INTERRUPTED)?;
+        if options.only.len() == 1 {
+            return Ok(Vec::new());
+        }
+    }
+    report::print(results);
+    let floors = floors::check(results);
     floors::print(&floors);
-    let floors: Vec<_> = floors.iter().map(floors::Floor::json).collect();
-    let path = report::save(&results, &floors, &facts, &options)?;
-    println!("\nwritten to {}", path.display());
-    Ok(())
+    Ok(floors.iter().map(floors::Floor::json).collect())
 }
 
 fn measure_mounts(results: &mut Results, options: &Options, work: &std::path::Path) -> Result<()> {

@@ -7,6 +7,15 @@ use anyhow::{Context, Result, bail};
 pub const PANDO: &str = "pando";
 pub const LOCAL: &str = "local";
 pub const JUICEFS: &str = "juicefs";
+pub const MEMORY: &str = "memory";
+/// Pando with `--async-names`, and with `--async-close` as well.
+pub const ASYNC_NAMES: &str = "async-names";
+pub const ASYNC_CLOSE: &str = "async-close";
+const TARGETS: [&str; 6] = [PANDO, LOCAL, JUICEFS, MEMORY, ASYNC_NAMES, ASYNC_CLOSE];
+
+const PARTS: [&str; 12] =
+    ["engine", "cluster", "shared", "data", "snapshots", "qos", "memory", "names", "tar", "fsync", "stream", "growth"];
+const PEER_PARTS: [&str; 6] = ["names", "tar", "fsync", "listing", "stream", "rm"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
@@ -25,9 +34,14 @@ pub const HELP: &str = "usage: ./dev bench [options]
   --reps N      repetitions of each measurement; the median counts (default: 3)
   --scale N     divide all counts and sizes by N, for a short look (default: 1)
   --against DIR compare with the `pando` and `pando-benches` in DIR, in --reps alternating pairs
-  --only LIST   some of: engine,cluster,shared,data,snapshots,qos,memory,names,tar,fsync,stream (default: all)
+  --only LIST   some of: engine,cluster,shared,data,snapshots,qos,memory,names,tar,fsync,stream (default: all),
+                or growth: rates and memory while one tree grows, a quarter of an hour or more
+  --sizes LIST  the millions of files at which growth measures (default: 0.1,1,4,10)
   --on LIST     some of: pando,local,juicefs (default: all that are there)
-  --plot FILE   where qos draws its latencies, as SVG
+  --peers       everyday work on all targets, as one table with its bounds; needs root, about 4 minutes. Then
+                --only takes names,tar,fsync,listing,stream,rm, and --on also memory,async-names,async-close
+  --also NAME=DIR   with --peers, measure in DIR too, like a mount of CephFS; its client is not restarted
+  --plot FILE   where qos or growth draws its picture, as SVG
   --json FILE   where the results go (default: ~/.cache/pando/bench/TIME.json)
 JuiceFS over Redis is measured too where `juicefs` (PATH, JUICEFS, or a virtual environment in the cache folder) and
 `redis-server` are installed. Cold figures need root, to drop the page cache.";
@@ -42,6 +56,11 @@ pub struct Options {
     pub against: Option<PathBuf>,
     pub json: Option<PathBuf>,
     pub plot: Option<PathBuf>,
+    pub peers: bool,
+    /// Further targets, each with its directory.
+    pub also: Vec<(&'static str, PathBuf)>,
+    /// Counts of files, ascending.
+    pub sizes: Vec<usize>,
 }
 
 impl Options {
@@ -56,6 +75,9 @@ impl Options {
             against: None,
             json: None,
             plot: None,
+            peers: false,
+            also: Vec::new(),
+            sizes: sizes("0.1,1,4,10")?,
         };
         while let Some(arg) = args.next() {
             let mut value = || args.next().with_context(|| format!("{arg} needs a value"));
@@ -64,6 +86,13 @@ impl Options {
                 "--dir" => options.dir = value()?.into(),
                 "--json" => options.json = Some(value()?.into()),
                 "--plot" => options.plot = Some(value()?.into()),
+                "--peers" => options.peers = true,
+                "--sizes" => options.sizes = sizes(&value()?)?,
+                "--also" => {
+                    let (name, folder) =
+                        value()?.leak().split_once('=').context("write --also like cephfs=/mnt/ceph")?;
+                    options.also.push((name, folder.into()));
+                }
                 "--against" => options.against = Some(value()?.into()),
                 "--reps" => options.repetitions = value()?.parse().context("--reps needs a number")?,
                 "--scale" => options.scale = value()?.parse().context("--scale needs a number")?,
@@ -72,18 +101,31 @@ impl Options {
                 _ => bail!("unknown option {arg}"),
             }
         }
-        let phases =
-            ["engine", "cluster", "shared", "data", "snapshots", "qos", "memory", "names", "tar", "fsync", "stream"];
-        let known = [("--only", &options.only, &phases[..]), ("--on", &options.on, &[PANDO, LOCAL, JUICEFS])];
-        for (option, given, known) in known {
+        options.check().map(|()| Some(options))
+    }
+
+    fn check(&self) -> Result<()> {
+        let (parts, targets) = if self.peers { (&PEER_PARTS[..], &TARGETS[..]) } else { (&PARTS[..], &TARGETS[..3]) };
+        for (option, given, known) in [("--only", &self.only, parts), ("--on", &self.on, targets)] {
             if let Some(unknown) = given.iter().find(|name| !known.contains(&name.as_str())) {
                 bail!("{option} does not know {unknown}");
             }
         }
-        if options.repetitions == 0 || !(1..=100).contains(&options.scale) {
+        if self.repetitions == 0 || !(1..=100).contains(&self.scale) {
             bail!("--reps must be at least 1, --scale 1 to 100");
         }
-        Ok(Some(options))
+        if self.peers && self.against.is_some() {
+            bail!("--peers and --against exclude each other; choose one");
+        }
+        if self.also.iter().any(|(name, _)| !self.peers || TARGETS.contains(name)) {
+            bail!("--also needs --peers, and a name that no other target has");
+        }
+        Ok(())
+    }
+
+    /// Growth takes so long that it runs only if it is named.
+    pub fn wants_growth(&self) -> bool {
+        !self.only.is_empty() && self.wants("growth")
     }
 
     pub fn wants(&self, name: &str) -> bool {
@@ -98,4 +140,12 @@ impl Options {
         let all = [("names", Phase::Names), ("tar", Phase::Tar), ("fsync", Phase::Fsync), ("stream", Phase::Stream)];
         all.into_iter().filter(|(name, _)| self.wants(name)).map(|(_, phase)| phase)
     }
+}
+
+/// Turns millions into counts.
+fn sizes(list: &str) -> Result<Vec<usize>> {
+    let count = |word: &str| word.trim().parse().ok().filter(|millions| (0.01..=1000.0).contains(millions));
+    let counts = list.split(',').map(|word| count(word).map(|millions: f64| (millions * 1e6).round() as usize));
+    let counts = counts.collect::<Option<Vec<_>>>().filter(|counts| counts.is_sorted_by(|a, b| a < b));
+    counts.context("--sizes needs ascending numbers from 0.01 to 1000, like 0.1,1,4")
 }

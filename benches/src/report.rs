@@ -91,7 +91,7 @@ pub fn print(results: &Results) {
     }
 }
 
-fn show(value: f64) -> String {
+pub fn show(value: f64) -> String {
     if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.1}") }
 }
 
