@@ -161,7 +161,7 @@ class Connection:
             length = OFFSET_MAX if length is None else checked_offset("length", length)
             paths.append(path)
             encoded.append((_encode(link, path), checked_offset("offset", offset), length))
-        return self._results(link.batches.read(encoded), paths, return_exceptions)
+        return self._results(_in_path_order(link.batches.read, encoded), paths, return_exceptions)
 
     def read_many_into(self, reads: Iterable[tuple[PathName, Buffer, int]]) -> list[int]:
         """`read_into` for many `(path, buffer, offset)`. The buffers must not overlap."""
@@ -207,7 +207,7 @@ class Connection:
     def stat_many(self, paths: Iterable[PathName], *, return_exceptions: bool = False) -> list[Any]:
         """The attributes of many files. Follows symlinks."""
         link, wanted = self._link(), _items(paths)
-        found = link.batches.stat([_encode(link, path) for path in wanted])
+        found = _in_path_order(link.batches.stat, [_encode(link, path) for path in wanted])
         stats = [one if isinstance(one, OSError) else Stat._make(one) for one in found]
         return self._results(stats, wanted, return_exceptions)
 
@@ -444,6 +444,13 @@ def _encode(link: Link, path: PathName) -> bytes:
     if 0 in encoded:
         raise ValueError("embedded null byte")
     return link.prefix + b"/" + encoded if encoded or not link.prefix else link.prefix
+
+
+def _in_path_order(call: Callable[[list[Any]], list[T]], items: list[Any]) -> list[T]:
+    """A large batch takes several requests. Sorted, each of them meets only a few directories."""
+    order = sorted(range(len(items)), key=items.__getitem__)
+    results = dict(zip(order, call([items[at] for at in order]), strict=True))
+    return [results[at] for at in range(len(items))]
 
 
 def _items(batch: Iterable[T]) -> list[T]:

@@ -11,11 +11,12 @@ process dies.
 import copy
 import dataclasses
 import io
+import itertools
 import os
 import posixpath
+import sys
 import uuid
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -25,7 +26,7 @@ from torch.distributed.checkpoint.filesystem import FileSystemBase
 from torch.distributed.checkpoint.planner import LoadItemType
 
 from ._connection import Connection, connect
-from ._types import PathName
+from ._types import PathName, memory_of
 
 METADATA = ".metadata"
 DATA_SUFFIX = ".distcp"
@@ -33,11 +34,11 @@ DATA_SUFFIX = ".distcp"
 MARKER = ".pando-checkpoint"
 STAGING_SUFFIX = ".saving"
 WRITE_BUFFER_BYTES = 1 << 20
-# Smaller items are read in one batch, and larger ones by threads.
-SMALL_ITEM_BYTES_MAX = 1 << 20
-# The most bytes that a rank loads before it copies them into the state, except for a larger item.
-LOAD_STEP_BYTES = 128 << 20
-LOAD_THREADS = 4
+# Smaller items are read in batches, each of at most LOAD_STEP_BYTES.
+SMALL_ITEM_BYTES_MAX = 256 << 10
+LOAD_STEP_BYTES = 16 << 20
+# From this size on, reading a tensor in parallel is worth opening its file again.
+PARALLEL_ITEM_BYTES_MIN = 32 << 20
 
 
 class _DurableWriter(io.BufferedWriter):
@@ -190,7 +191,7 @@ class PandoWriter(FileSystemWriter):
 
 
 class PandoReader(FileSystemReader):
-    """Reads the small items of a checkpoint in batches, and the large ones in parallel."""
+    """Reads small items in batches, and large CPU tensors straight into their memory."""
 
     def __init__(self, path: PathName, *, fs: Connection | None = None, **options: Any) -> None:
         super().__init__("/", **options)
@@ -203,7 +204,6 @@ class PandoReader(FileSystemReader):
         return _Files.validate_checkpoint_id(checkpoint_id)
 
     def read_data(self, plan: Any, planner: Any) -> Any:
-        """Only the calling thread uses the planner."""
         transformed, plain = [], []
         for item in plan.items:
             stored = self.storage_data[item.storage_index]
@@ -212,24 +212,45 @@ class PandoReader(FileSystemReader):
             else:
                 plain.append((item, stored))
         plain.sort(key=lambda pair: (pair[1].relative_path, pair[1].offset))
-        with ThreadPoolExecutor(LOAD_THREADS) as threads:
-            for step in _steps(plain):
-                small = [pair for pair in step if pair[1].length <= SMALL_ITEM_BYTES_MAX]
-                large = [pair for pair in step if pair[1].length > SMALL_ITEM_BYTES_MAX]
-                loading = threads.map(lambda pair: self._load(*pair), large)
-                ranges = [(self._file(stored), stored.offset, stored.length) for _, stored in small]
-                for (item, _), data in zip(small, self.connection.read_many(ranges), strict=True):
-                    _commit(planner, item, _decode(item, io.BytesIO(data)))
-                for (item, _), value in zip(large, loading, strict=True):
-                    _commit(planner, item, value)
+        for step in _steps([pair for pair in plain if pair[1].length <= SMALL_ITEM_BYTES_MAX]):
+            ranges = [(self._file(stored), stored.offset, stored.length) for _, stored in step]
+            for (item, _), data in zip(step, self.connection.read_many(ranges), strict=True):
+                self._load(planner, item, io.BytesIO(data), None)
+        large = [pair for pair in plain if pair[1].length > SMALL_ITEM_BYTES_MAX]
+        for path, pairs in itertools.groupby(large, lambda pair: self._file(pair[1])):
+            with self.connection.open(path, "rb") as file:
+                for item, stored in pairs:
+                    self._load(planner, item, self._slice_file(file, stored), file)
         return super().read_data(dataclasses.replace(plan, items=transformed), planner)
 
     def _file(self, stored: Any) -> str:
         return posixpath.join(self.path, str(stored.relative_path))
 
-    def _load(self, item: Any, stored: Any) -> Any:
-        with self.connection.open(self._file(stored), "rb") as file:
-            return _decode(item, self._slice_file(file, stored))
+    def _load(self, planner: Any, item: Any, stream: Any, file: Any) -> None:
+        """`stream` has the item. If it is a part of an open file, that is `file`."""
+        if item.type == LoadItemType.BYTE_IO:
+            planner.load_bytes(item, io.BytesIO(stream.read(-1)))
+            return
+        target = planner.resolve_tensor(item).detach()
+        start = _start_of_same_layout(item, stream, target) if file else None
+        if start is None:
+            value = _decode(item, stream, "cpu")
+            if target.size() != value.size():
+                name = item.storage_index.fqn
+                raise ValueError(f"{name} has the size {value.size()}, not {target.size()}")
+            target.copy_(value)
+        else:
+            self._fill(target, file, self.storage_data[item.storage_index], start)
+        planner.commit_tensor(item, target)
+
+    def _fill(self, target: Any, file: Any, stored: Any, start: int) -> None:
+        if target.nbytes >= PARALLEL_ITEM_BYTES_MIN:
+            count = self.connection.read_into(self._file(stored), target, stored.offset + start)
+        else:
+            file.seek(stored.offset + start)
+            count = file.readinto(memory_of(target))
+        if count < target.nbytes:
+            raise EOFError(f"{self._file(stored)} is too short; load another checkpoint")
 
 
 def _steps(pairs: list[tuple[Any, Any]]) -> Iterator[list[tuple[Any, Any]]]:
@@ -244,23 +265,28 @@ def _steps(pairs: list[tuple[Any, Any]]) -> Iterator[list[tuple[Any, Any]]]:
     yield step
 
 
-def _decode(item: Any, stream: Any) -> Any:
-    if item.type == LoadItemType.BYTE_IO:
-        return io.BytesIO(stream.read(-1))
-    tensor = torch.load(stream, map_location="cpu", weights_only=True)
+def _decode(item: Any, stream: Any, device: str) -> Any:
+    stream.seek(0)
+    tensor = torch.load(stream, map_location=device, weights_only=True)
     for axis, (start, length) in enumerate(zip(item.storage_offsets, item.lengths, strict=True)):
         tensor = tensor.narrow(axis, start, length)
     return tensor
 
 
-def _commit(planner: Any, item: Any, value: Any) -> None:
-    if item.type == LoadItemType.BYTE_IO:
-        planner.load_bytes(item, value)
-        return
-    target = planner.resolve_tensor(item).detach()
-    if target.size() != value.size():
-        raise ValueError(
-            f"{item.storage_index.fqn} has the size {value.size()}, not {target.size()}"
-        )
-    target.copy_(value)
-    planner.commit_tensor(item, target)
+def _is_plain(tensor: Any) -> bool:
+    """Whether the tensor's memory is just its values in order."""
+    if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or tensor.is_quantized:
+        return False
+    return bool(tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
+
+
+def _start_of_same_layout(item: Any, stream: Any, target: Any) -> int | None:
+    """Where `stream` has the bytes of `target`, if they need no conversion."""
+    if not (target.is_cpu and _is_plain(target) and sys.byteorder == "little"):
+        return None
+    # For the device `meta`, PyTorch reads only the description, and notes where the values are.
+    saved = _decode(item, stream, "meta")
+    if not _is_plain(saved) or (saved.dtype, saved.size()) != (target.dtype, target.size()):
+        return None
+    start = getattr(saved.untyped_storage(), "_checkpoint_offset", None)
+    return None if start is None else int(start + saved.storage_offset() * saved.element_size())

@@ -72,6 +72,7 @@ def test_loader_gets_every_file_with_one_read_for_each_batch(fs, workers, monkey
     assert {p: data for batch in batches for p, data in batch} == {p: (8, files[p]) for p in files}
 
 
+@pytest.mark.parametrize("fs", ["socket"], indirect=True)
 def test_checkpoint_of_two_ranks_loads_on_one_and_with_pytorchs_reader(fs, local):
     def save_and_load():
         mesh = init_device_mesh("cpu", (2,))
@@ -80,7 +81,11 @@ def test_checkpoint_of_two_ranks_loads_on_one_and_with_pytorchs_reader(fs, local
             one["large"] = distribute_tensor(one["large"], mesh, [Shard(axis)], src_data_rank=None)
         dcp.save(saved, storage_writer=PandoWriter("run/3", fs=fs))
         dcp.load(loaded, storage_reader=PandoReader("run/3", fs=fs))
-        return torch.equal(loaded["large"].full_tensor(), state(3)["large"])
+        rows = {"rows": distribute_tensor(state(0)["large"], mesh, [Shard(0)], src_data_rank=None)}
+        dcp.save({"rows": state(3)["large"]}, storage_writer=PandoWriter("whole", fs=fs))
+        dcp.load(rows, storage_reader=PandoReader("whole", fs=fs))
+        both = (loaded["large"], rows["rows"])
+        return all(torch.equal(one.full_tensor(), state(3)["large"]) for one in both)
 
     assert on_ranks(2, save_and_load)
     assert loaded_step(storage_reader=PandoReader("pando://run/3", fs=fs)) == 3
@@ -89,6 +94,22 @@ def test_checkpoint_of_two_ranks_loads_on_one_and_with_pytorchs_reader(fs, local
     assert '"ranks":2' in harness.run("checkpoint", "list", local / "run", "--json").replace(
         " ", ""
     )
+
+
+@pytest.mark.parametrize("parallel_bytes", [1, 1 << 30])
+def test_large_tensor_is_read_in_place_unless_it_needs_a_conversion(
+    fs, monkeypatch, parallel_bytes
+):
+    monkeypatch.setattr("pando.dcp.PARALLEL_ITEM_BYTES_MIN", parallel_bytes)
+    saved = torch.rand(500, 500)
+    dcp.save({"w": saved}, storage_writer=PandoWriter("c", fs=fs))
+    for target in (torch.zeros(500, 500, dtype=torch.float64), torch.zeros(500, 500).T):
+        dcp.load({"w": target}, storage_reader=PandoReader("c", fs=fs))
+        assert torch.equal(target.float(), saved)
+    target = torch.zeros(500, 500)
+    monkeypatch.setattr(torch.Tensor, "copy_", lambda *_: pytest.fail("the tensor is copied"))
+    dcp.load({"w": target}, storage_reader=PandoReader("c", fs=fs))
+    assert torch.equal(target, saved)
 
 
 def test_each_moment_of_a_save_has_a_whole_checkpoint_or_none_before_the_first(fs, monkeypatch):
