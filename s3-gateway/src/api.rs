@@ -1,6 +1,7 @@
 //! The operations of S3: connects `s3s` to the keys, and each operation to its method.
 //!
-//! Not here: what objects are as files (`store`), and what is refused before `s3s` sees it (`wire`).
+//! Not here: what objects are as files (`store`), and what is refused before `s3s` sees it
+//! (`wire`).
 
 mod buckets;
 mod copy;

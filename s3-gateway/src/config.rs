@@ -36,6 +36,16 @@ impl GatewayConfig {
     pub fn new(meta: String, client: ClientConfig, listen: String) -> GatewayConfig {
         let (root, upload_expiry) = ("/".into(), UPLOAD_EXPIRY);
         let (https, region) = (None, None);
-        GatewayConfig { meta, client, root, listen, https, allow_remote: false, allow_public: false, region, upload_expiry }
+        GatewayConfig {
+            meta,
+            client,
+            root,
+            listen,
+            https,
+            allow_remote: false,
+            allow_public: false,
+            region,
+            upload_expiry,
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The S3 gateway: a bucket is a directory, and an object is a file.
 //!
-//! Not here: making keys (`metaserver`), and importing buckets. Invariant: the gateway keeps no state
-//! of its own, so any number of them can serve one tree beside its mounts.
+//! Not here: making keys (`metaserver`), and importing buckets. Invariant: the gateway keeps no
+//! state of its own, so any number of them can serve one tree beside its mounts.
 
 mod access;
 mod api;

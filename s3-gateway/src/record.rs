@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use pando_types::request::{Content, NamedInode};
-use pando_types::{Attr, FileKind, Timestamp, XattrName};
+use pando_types::{Attr, FileKind, InodeId, SlotId, Timestamp, XattrName};
 use serde::{Deserialize, Serialize};
 
 use crate::checksum::{Algorithm, ObjectChecksum, md5_hex};
@@ -81,6 +81,9 @@ pub(crate) struct ObjectRecord {
     pub public: PublicAccess,
     #[serde(skip_serializing_if = "is_default")]
     pub directory: Option<DirectoryRole>,
+    /// The bytes of an object whose key ends in a slash.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bytes: Vec<u8>,
     /// The location that a bucket was created with.
     #[serde(skip_serializing_if = "is_default")]
     pub location: Option<String>,
@@ -144,14 +147,20 @@ impl ObjectInode {
         self.record.directory == Some(DirectoryRole::Object)
     }
 
+    /// The slot whose files can share this file's bytes. The number of an inode in a snapshot does
+    /// not tell it. A file without stored bytes has nothing to share, so any slot will do.
+    pub fn slot_of_bytes(&self) -> SlotId {
+        let first = self.content.as_ref().and_then(|content| content.extents.first());
+        first.map_or(InodeId::ROOT.slot(), |extent| extent.segment.slot())
+    }
+
     pub fn size(&self) -> u64 {
-        if self.is_directory() { 0 } else { self.attr.size }
+        if self.is_directory() { self.record.bytes.len() as u64 } else { self.attr.size }
     }
 
     /// Without quotes. A made-up ETag has a `-`, by which SDKs know that it is no MD5.
     pub fn etag(&self, is_frozen: bool) -> String {
         match &self.record.etag {
-            _ if self.is_directory() => md5_hex(b""),
             Some(etag) => etag.clone(),
             None => {
                 // The number of an inode in a snapshot differs between gateways.

@@ -19,10 +19,16 @@ PACKAGES = {
     "test": BOTO,
     "bench": BOTO,
     "suite": [*BOTO, *"PyYAML munch gevent isodate requests pytz httplib2 lxml pytest".split()],  # noqa: SIM905
-    # These choose their own botocore. The connector's client is the part that needs no torch.
-    "clients": ["awscli", "boto3", "s3fs>=2025", "pyarrow", "s3torchconnectorclient"],
+    # s3fs needs an older botocore. The connector's client is the part that needs no torch.
+    "clients": [
+        "aiobotocore==3.10.0",
+        "boto3>=1.43.115,<1.43.118",
+        "s3fs==2026.9.0",
+        "pyarrow==27.0.0",
+        "s3torchconnectorclient==1.5.0",
+    ],
 }
-PROGRAMS = ["seaweedfs", "rclone", "s5cmd"]
+PROGRAMS = ["awscli", "seaweedfs", "rclone", "s5cmd"]
 
 
 def install(cache: Path, command: str) -> Path:

@@ -72,6 +72,7 @@ def peer(name: str, folder: Path) -> Iterator[Signer]:
     if name == "weed":
         command = ["weed", "server", f"-dir={data}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3"]
         command += ["-master.telemetry=false", "-volume.max=50", "-master.volumeSizeLimitMB=1024"]
+        command += ["-volume.minFreeSpace=100MiB"]
     key = Signer(f"http://127.0.0.1:{8333 if name == 'weed' else 8014}", *PEER_KEY)
     variables = {
         **os.environ,
@@ -85,16 +86,32 @@ def peer(name: str, folder: Path) -> Iterator[Signer]:
         except ConnectionError:
             return False
 
-    quiet = subprocess.DEVNULL
-    with subprocess.Popen(command, cwd=data, env=variables, stdout=quiet, stderr=quiet) as process:
+    def is_warm() -> bool:
+        """SeaweedFS answers some of its first concurrent writes with an error."""
+        try:
+            return (
+                load(key, [key.head("PUT", f"/bench/{n}", 4096) + bytes(4096) for n in range(99)])
+                > 0
+            )
+        except AssertionError:
+            return False
+
+    log = data.with_suffix(".log")
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(command, cwd=data, env=variables, stdout=output, stderr=output) as process,
+    ):
         try:
             harness.wait_until(name, has_bucket)
             if name == "weed":
                 setting = b"fs.configure -locationPrefix=/buckets/ -fsync -apply\n"
                 shell = ["weed", "shell", "-master=127.0.0.1:9333"]
                 subprocess.run(shell, input=setting, capture_output=True, check=True, timeout=60)
-            harness.wait_until(name, lambda: key.send("PUT", "/bench/first", b"x").status == 200)
+            harness.wait_until(name, is_warm)
             yield key
+        except AssertionError:
+            print(log.read_text(errors="replace")[-2000:])
+            raise
         finally:
             process.kill()
 

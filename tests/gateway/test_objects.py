@@ -94,7 +94,8 @@ class Objects(GatewayTest):
 
     def test_only_directories_made_for_keys_go_with_their_last_key(self):
         (self.folder / "own").mkdir()
-        self.put("marked/")
+        self.put("marked/", b"note")
+        self.assertEqual(self.get("marked/"), b"note")
         self.assertEqual(self.keys(Delimiter="/"), ["marked/"])
         for key in ("own/k", "marked/k", "implied/deep/k"):
             self.put(key)

@@ -76,13 +76,14 @@ impl Requester {
             origin: None,
             upload: old.upload.map(|_| String::new()),
             directory: None,
+            bytes: Vec::new(),
             ..old
         };
         if algorithm.is_some() && algorithm != record.checksum.as_ref().map(|checksum| checksum.algorithm) {
             let (md5, checksum) = bytes.hash(0..source.size(), algorithm).await?;
             record = ObjectRecord { etag: Some(md5), checksum, ..record.without_content() };
         }
-        let begin = self.begin_beside(&target, Some(source.attr.inode.slot()));
+        let begin = self.begin_beside(&target, Some(source.slot_of_bytes()));
         let draft = self.draft_copy((&source, &bytes), 0..source.size(), begin).await;
         self.put(&target, draft, &mut record).await?;
         let result = CopyObjectResult {
@@ -113,7 +114,7 @@ impl Requester {
             None => bytes.hash(range.clone(), upload.plan.algorithm).await?,
         };
         let mut record = ObjectRecord { etag: Some(md5), checksum, ..ObjectRecord::default() };
-        let begin = async { Ok(self.begin_draft(upload.directory.attr.inode, Some(source.attr.inode.slot())).await?) };
+        let begin = async { Ok(self.begin_draft(upload.directory.attr.inode, Some(source.slot_of_bytes())).await?) };
         let draft = self.draft_copy((&source, &bytes), range, begin).await?;
         self.put_part(&upload, &name, draft, &mut record).await?;
         let last_modified = Some(s3_time(Timestamp(record.mtime)));

@@ -103,7 +103,7 @@ impl Requester {
         require!(
             !target.key.is_directory,
             InvalidArgument,
-            "a key that ends in a slash is a directory, and has no bytes"
+            "a key that ends in a slash is a directory, and has no parts"
         );
         let algorithm = named_algorithm(&headers, "x-amz-checksum-algorithm")?;
         let is_composite = text(&headers, "x-amz-checksum-type")

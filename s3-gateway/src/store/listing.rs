@@ -1,7 +1,7 @@
 //! Lists a tree in the order of S3, where a directory sorts as its name and a slash.
 //!
-//! Directories return names in byte order, so `a` comes before `a-b` although `a/` comes after it. A
-//! directory is therefore held back until the next name is past it. Invariant: a page begins by
+//! Directories return names in byte order, so `a` comes before `a-b` although `a/` comes after it.
+//! A directory is therefore held back until the next name is past it. Invariant: a page begins by
 //! seeking, so its cost does not depend on its position.
 
 use std::collections::VecDeque;

@@ -1,7 +1,7 @@
 //! Reads the bytes of an object.
 //!
-//! Invariant: the last bytes of a range are returned only if the file still has the version that was
-//! looked up, so that no reader gets a mixture under one ETag.
+//! Invariant: the last bytes of a range are returned only if the file still has the version that
+//! was looked up, so that no reader gets a mixture under one ETag.
 
 use std::io;
 use std::ops::Range;
@@ -136,10 +136,9 @@ impl Requester {
             let mut object = self.object(bucket, key, true).await?;
             self.check(&object, READ).await?;
             let size = object.size();
-            let is_inline = |content: &pando_types::request::Content| content.extents.is_empty() && !content.more;
-            let inline =
-                object.content.take().map_or(Some(Vec::new()), |content| is_inline(&content).then_some(content.inline));
-            if let Some(mut bytes) = inline.filter(|_| size <= INLINE_BYTES_MAX as u64) {
+            let is_inline = object.content.as_ref().is_none_or(|content| content.extents.is_empty() && !content.more);
+            if is_inline && size <= INLINE_BYTES_MAX as u64 {
+                let mut bytes = object.content.take().map_or_else(|| object.record.bytes.clone(), |file| file.inline);
                 bytes.resize(size as usize, 0);
                 return Ok((object, ObjectBytes::Inline(bytes.into())));
             }

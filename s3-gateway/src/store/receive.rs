@@ -102,7 +102,8 @@ pub(super) async fn joined(hashing: JoinHandle<BodyHasher>) -> Result<BodyHasher
 }
 
 impl Requester {
-    /// Stores a body, and notes its ETag and checksum in `record`. Awaits `begin` if it needs a file.
+    /// Stores a body, and notes its ETag and checksum in `record`. Awaits `begin` if it needs a
+    /// file.
     pub async fn receive(
         &self,
         mut body: RequestBody,

@@ -1,7 +1,7 @@
 //! Multipart uploads: `BUCKET/.pando-s3/ID/` has one file for each part.
 //!
-//! Invariant: only a directory with the record of an upload is detached. Users cannot write records,
-//! so they cannot make the gateway remove another tree.
+//! Invariant: only a directory with the record of an upload is detached. Users cannot write
+//! records, so they cannot make the gateway remove another tree.
 
 use std::time::Duration;
 

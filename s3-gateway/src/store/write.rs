@@ -1,7 +1,7 @@
 //! Puts a draft at its key: makes the directories, checks the conditions, and gives the name.
 //!
-//! Invariant: conditions are checked against an inode and its version, and the servers give the name
-//! only if it still refers to those. Otherwise everything is checked again.
+//! Invariant: conditions are checked against an inode and its version, and the servers give the
+//! name only if it still refers to those. Otherwise everything is checked again.
 
 use std::ops::Range;
 
@@ -89,7 +89,7 @@ impl Requester {
         require!(
             !target.key.is_directory,
             InvalidArgument,
-            "a key that ends in a slash is a directory, and has no bytes"
+            "a key that ends in a slash is a directory, and has at most {SMALL_OBJECT_BYTES_MAX} bytes"
         );
         for _ in 0..ATTEMPTS_MAX {
             let mut path = self.writable_path(target).await?;
@@ -128,11 +128,9 @@ impl Requester {
     async fn install(&self, target: &WriteTarget<'_>, draft: &mut Draft, record: &mut ObjectRecord) -> ApiResult<()> {
         let key = &target.key;
         self.seal(draft, record).await?;
-        require!(
-            !key.is_directory || record.size == 0,
-            InvalidArgument,
-            "a key that ends in a slash is a directory, and has no bytes"
-        );
+        if let (true, Draft::Small(bytes)) = (key.is_directory, &*draft) {
+            record.bytes.clone_from(bytes);
+        }
         for _ in 0..ATTEMPTS_MAX {
             let mut path = self.writable_path(target).await?;
             let expected = self.expectation(&path, target).await?;
