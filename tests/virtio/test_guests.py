@@ -37,7 +37,7 @@ class Guests(unittest.TestCase):
         cls.tree = pando.mount / "shared"
         cls.tree.mkdir()
         fsx = shutil.which("fsx") or Path(os.environ["PANDO_CACHE"], "tools/bin/fsx")
-        initramfs = make_initramfs(pando.folder, [Path(fsx)])
+        initramfs = make_initramfs(pando.folder, [Path(fsx), Path("/usr/bin/flock")])
         first, cls.daemon = enter(device(pando, "/shared"))
         cached, _ = enter(device(pando, "/shared", "--cache", "3600"))
         second, _ = enter(device(pando, "/shared"))
@@ -82,8 +82,10 @@ class Guests(unittest.TestCase):
         self.two.run(r"printf '[weights]\nmapread=0\nmapwrite=0\n' >/tmp/direct.toml")
         fsx = f"fsx -N {FSX_OPERATIONS} -S 1 -P /tmp"
         self.two.begin(f"{fsx} -f /tmp/direct.toml /pando/fsx")
-        self.one.run(f"{fsx} /cached/fsx-mapped")
-        self.two.finish()
+        try:
+            self.one.run(f"{fsx} /cached/fsx-mapped")
+        finally:
+            self.two.finish()
 
     def test_lock_of_a_mount_holds_in_a_guest(self) -> None:
         with (self.tree / "lock").open("w") as held:
@@ -100,7 +102,10 @@ class Guests(unittest.TestCase):
     def test_daemon_killed_under_load_loses_nothing_that_was_acknowledged(self) -> None:
         load = self.tree / "load"
         load.mkdir()
-        self.one.run("seq 20000 >/tmp/source; exec 7>/pando/unsynced; echo lost >&7")
+        self.one.run("seq 20000 >/tmp/source; mkfifo /tmp/pipe")
+        # The shell's own writes would not do: each redirection closes a descriptor, which commits.
+        self.one.run("dd if=/tmp/pipe of=/pando/unsynced bs=5 conv=fsync 2>/tmp/error & writer=$!")
+        self.one.run("exec 7>/tmp/pipe; echo lost >&7; until test -s /pando/unsynced; do :; done")
         self.one.begin(
             "(cd /pando/load; i=0; until test -e stop; do i=$((i+1));"
             " dd if=/tmp/source of=$i bs=16k 2>/dev/null && echo $i; done; true)"
@@ -120,5 +125,5 @@ class Guests(unittest.TestCase):
         source = "".join(f"{number}\n" for number in range(1, 20001))
         for name in acknowledged:
             self.assertEqual((load / name).read_text(), source, name)
-        self.one.run("! echo more >&7")
-        self.one.run("exec 7>&-")
+        self.assertIn("Input/output", self.one.run("exec 7>&-; ! wait $writer && cat /tmp/error"))
+        self.assertEqual((self.tree / "unsynced").read_text(), "")
