@@ -2,6 +2,7 @@
 # mypy: disable-error-code="import-not-found, var-annotated"
 """One `pando up` for all tests. Each test has a directory of its own, on each transport."""
 
+import gc
 import tempfile
 from pathlib import Path
 
@@ -14,6 +15,8 @@ import pytest
 def up():
     with harness.up() as started:
         yield started
+        # Ends the sessions that are left while their server still answers.
+        gc.collect()
 
 
 @pytest.fixture

@@ -14,7 +14,10 @@ def filesystem(request, up):
     root = up.mount / f"fsspec {request.param}"
     root.mkdir()
     target = str(root) if request.param == "socket" else f"{up.address}/{root.name}"
-    yield fsspec.filesystem("pando", target=target, skip_instance_cache=True)
+    filesystem = fsspec.filesystem("pando", target=target)
+    yield filesystem
+    filesystem.connection.close()
+    filesystem.clear_instance_cache()
 
 
 class Fixtures(abstract.AbstractFixtures):
