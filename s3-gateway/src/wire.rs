@@ -34,6 +34,8 @@ impl Responder {
     pub async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
         let (head, incoming) = request.into_parts();
         let (is_head, waits_for_continue) = (head.method == Method::HEAD, head.headers.contains_key("expect"));
+        let query = head.uri.query().unwrap_or_default();
+        let is_for_attributes = query.split(['&', '=']).next() == Some("attributes");
         let body = SharedBody::new(incoming, chunking(&head.headers));
         let response = match guard::check(&head, &self.config) {
             Ok(()) => self.service.call(Request::from_parts(head, Body::http_body(body.clone()))).await.ok(),
@@ -47,6 +49,9 @@ impl Responder {
         if is_head && response.status() == StatusCode::OK && response.headers().contains_key("content-range") {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
+        if is_for_attributes {
+            unquote_etag(&mut response);
+        }
         add_request_id(&mut response);
         response
     }
@@ -55,6 +60,16 @@ impl Responder {
 fn chunking(headers: &HeaderMap) -> Option<chunks::ChunkCutter> {
     let kind = text(headers, "x-amz-content-sha256")?.strip_prefix("STREAMING-")?;
     Some(chunks::ChunkCutter::new(!kind.starts_with("UNSIGNED")))
+}
+
+/// GetObjectAttributes has its ETag without quotes, and `s3s` always writes them.
+fn unquote_etag(response: &mut Response<Body>) {
+    let Some(bytes) = response.body().bytes() else { return };
+    let xml = String::from_utf8_lossy(&bytes);
+    let Some((before, rest)) = xml.split_once("<ETag>") else { return };
+    let Some((etag, after)) = rest.split_once("</ETag>") else { return };
+    let etag = etag.replace("&quot;", "").replace('"', "");
+    *response.body_mut() = format!("{before}<ETag>{etag}</ETag>{after}").into_bytes().into();
 }
 
 fn add_request_id(response: &mut Response<Body>) {

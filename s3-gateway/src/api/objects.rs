@@ -184,6 +184,10 @@ impl Requester {
         let (mut record, checksums) =
             (headers::new_record(&headers)?, StatedChecksums::read(&headers, trailing_headers)?);
         let body = RequestBody { stream: input.body, length: input.content_length, checksums };
+        // A client that waits for "100 Continue" hears of a refusal before it sends the body.
+        if headers.contains_key("expect") && !body.is_large() {
+            self.writable_path(&target).await?;
+        }
         let draft = self.receive(body, &mut record, async { Box::pin(self.begin_beside(&target, None)).await }).await;
         self.put(&target, draft, &mut record).await?;
         let checksum_type = record.checksum.as_ref().and_then(|checksum| word(checksum.kind()));
