@@ -79,6 +79,9 @@ fn add_request_id(response: &mut Response<Body>) {
         && let Some(xml) = response.body().bytes()
         && let Some(begin) = xml.strip_suffix(b"</Error>")
     {
-        *response.body_mut() = [begin, format!("<RequestId>{id}</RequestId></Error>").as_bytes()].concat().into();
+        // AWS's C library recognises an empty object by this field.
+        let size = text(response.headers(), "content-range").and_then(|range| range.strip_prefix("bytes */"));
+        let size = size.map(|size| format!("<ActualObjectSize>{size}</ActualObjectSize>")).unwrap_or_default();
+        *response.body_mut() = [begin, format!("{size}<RequestId>{id}</RequestId></Error>").as_bytes()].concat().into();
     }
 }

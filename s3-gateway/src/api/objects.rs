@@ -47,6 +47,15 @@ fn part_range(object: &ObjectInode, number: i32) -> ApiResult<Range<u64>> {
     range.ok_or_else(|| refusal!(InvalidPart, "the object has no part {number}"))
 }
 
+fn invalid_range(size: u64) -> ApiError {
+    let mut error = refusal!(InvalidRange, "the range is outside of the object's {size} bytes");
+    let mut headers = HeaderMap::new();
+    set(&mut headers, "content-type", "application/xml");
+    set(&mut headers, "content-range", &format!("bytes */{size}"));
+    error.0.set_headers(headers);
+    error
+}
+
 /// The `response-*` parameters replace the stored headers.
 fn describe(object: &ObjectInode, query: &str, headers: &mut HeaderMap) {
     set(headers, "accept-ranges", "bytes");
@@ -86,7 +95,7 @@ impl Requester {
         let (range, checksum) = match (range, part) {
             (Some(_), Some(_)) => return Err(refusal!(InvalidRequest, "give a range or a part number, and not both")),
             (Some(range), None) => {
-                let outside = || refusal!(InvalidRange, "the range is outside of the object's {size} bytes");
+                let outside = || invalid_range(size);
                 (Some(range.check(size).ok().filter(|range| !range.is_empty()).ok_or_else(outside)?), None)
             }
             (None, Some(number)) => {
