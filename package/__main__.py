@@ -1,4 +1,4 @@
-"""`./dev package`: packs PANDO_BIN, and prints the paths of the .deb and the tarball."""
+"""`./dev package`: packs PANDO_BIN, and prints the paths of the .deb, the tarball and the wheel."""
 
 import argparse
 import os
@@ -11,6 +11,7 @@ from pathlib import Path
 from . import contents
 from .contents import write
 from .shell import output
+from .wheel import wheel
 
 
 def files_below(root: Path) -> list[str]:
@@ -60,7 +61,7 @@ def tarball(program: Path, version: str, level: int, scratch: Path) -> Path:
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="./dev package",
-        description="Makes a .deb and a tarball of the release build, or of PANDO_BIN.",
+        description="Makes a .deb, a tarball and a wheel of the release build, or of PANDO_BIN.",
     )
     usage = "where to put them (default: packages in the cache folder)"
     parser.add_argument("folder", nargs="?", type=Path, metavar="DIR", help=usage)
@@ -75,7 +76,7 @@ def main() -> None:
     version = output(program, "--version").split()[1]
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="pando-package-") as scratch:
-        for make in (deb, tarball):
+        for make in (deb, tarball, wheel):
             made = make(program, version, 1 if args.fast else 6, Path(scratch))
             print(shutil.move(made, folder / made.name))
 

@@ -37,7 +37,7 @@ def fill(root: Path, prefix: str, program: Path) -> None:
     (root / "usr/sbin").mkdir()
     for helper in ("mount.pando", "mount.fuse.pando"):
         (root / "usr/sbin" / helper).symlink_to(f"..{prefix.removeprefix('usr')}/bin/pando")
-    for unit in ("pando-server.service", "pando-mount@.service"):
+    for unit in ("pando-server.service", "pando-s3.service", "pando-mount@.service"):
         write(top / "lib/systemd/system" / unit, template(unit, prefix))
     write(root / "etc/pando/server.toml", output(program, "help", "config"))
     write(root / "etc/pando/mounts/local.conf", template("local.conf", prefix))

@@ -32,13 +32,13 @@ BUNDLED = {
 }
 
 
-def dependencies() -> list[dict[str, Any]]:
-    """Cargo's metadata of the crates below `pando`, with the whole workspace's features."""
+def dependencies(top: str = "pando") -> list[dict[str, Any]]:
+    """Cargo's metadata of the crates below `top`, with the whole workspace's features."""
     host = output("rustc", "--print", "host-tuple").strip()
     command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"]
     metadata = json.loads(output(*command))
     edges = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
-    pending = [crate["id"] for crate in metadata["packages"] if crate["name"] == "pando"]
+    pending = [crate["id"] for crate in metadata["packages"] if crate["name"] == top]
     reached = set()
     while pending:
         for edge in edges[pending.pop()]:
@@ -76,10 +76,10 @@ def texts(crate: dict[str, Any]) -> dict[str, str]:
 
 
 @cache
-def third_party() -> str:
+def third_party(top: str = "pando") -> str:
     """Each distinct text once, below the names of the crates that it covers."""
     covered = defaultdict(list)
-    for crate in dependencies():
+    for crate in dependencies(top):
         for name, text in texts(crate).items():
             covered[text].append(f"{crate['name']} {crate['version']} ({crate['license']}): {name}")
     rule = "=" * 80

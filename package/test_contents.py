@@ -25,7 +25,7 @@ class Contents(unittest.TestCase):
         # Neither the builder's umask nor its settings may show in the packages.
         builder = ["sh", "-c", 'umask 077; PANDO_TLS=/of/the/builder exec "$@"', "sh"]
         made = output(*builder, sys.executable, "-Bm", "package", "--fast", scratch)
-        cls.deb, cls.tarball = made.splitlines()
+        cls.deb, cls.tarball, _ = made.splitlines()
         output("dpkg-deb", "--raw-extract", cls.deb, scratch / "deb")
         output("tar", "-xf", cls.tarball, "-C", scratch)
         cls.roots = {"usr": scratch / "deb", "usr/local": Path(cls.tarball.removesuffix(".tar.gz"))}
@@ -35,7 +35,7 @@ class Contents(unittest.TestCase):
             program = root / prefix / "bin/pando"
             for helper in ("mount.pando", "mount.fuse.pando"):
                 self.assertTrue((root / "usr/sbin" / helper).samefile(program))
-            for unit in ("pando-server.service", "pando-mount@.service"):
+            for unit in ("pando-server.service", "pando-s3.service", "pando-mount@.service"):
                 text = (root / prefix / "lib/systemd/system" / unit).read_text()
                 path, *arguments = re.findall("ExecStart=(.*)", text)[0].split()
                 self.assertEqual(path, f"/{prefix}/bin/pando")

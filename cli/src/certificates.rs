@@ -49,12 +49,23 @@ fn ca_params() -> CertificateParams {
 
 /// Creates a certificate for a DNS name in `directory`. Returns its expiry time in RFC 3339 format.
 pub fn sign(ca_directory: &Path, directory: &Path, role: Role, name: &str, valid: Duration) -> anyhow::Result<String> {
+    sign_for_hosts(ca_directory, directory, role, (name, &[]), valid)
+}
+
+/// Like [`sign`]. The certificate also serves HTTPS under the names and addresses in `hosts`.
+pub fn sign_for_hosts(
+    ca_directory: &Path,
+    directory: &Path,
+    role: Role,
+    (name, hosts): (&str, &[String]),
+    valid: Duration,
+) -> anyhow::Result<String> {
     let (ca, ca_key) = open_ca(ca_directory)?;
-    let mut params = CertificateParams::new([name.to_owned()])?;
+    let mut params = CertificateParams::new([&[name.to_owned()], hosts].concat())?;
     params.distinguished_name.push(DnType::CommonName, role.name());
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if role == Role::Node {
+    if role == Role::Node || !hosts.is_empty() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     set_validity(&mut params, valid);

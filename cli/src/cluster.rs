@@ -7,6 +7,7 @@
 pub mod drain;
 pub mod lost_staging;
 pub mod project_target;
+pub mod query_target;
 pub mod store_move;
 pub mod tenants;
 
@@ -67,6 +68,15 @@ impl ClusterArgs {
     /// For a verb that declares these arguments itself.
     pub fn new(meta: Option<String>, data: Option<PathBuf>, certificates: TlsFlag) -> ClusterArgs {
         ClusterArgs { meta, data, certificates }
+    }
+
+    /// The addresses of a cluster in which a node answers.
+    pub async fn address(&self) -> anyhow::Result<String> {
+        Ok(self.must_reach().await?.address)
+    }
+
+    pub fn certificates(&self) -> &TlsFlag {
+        &self.certificates
     }
 
     /// Returns the address that was asked and the state of the cluster. Needs no majority.

@@ -74,15 +74,20 @@ fn with_lower_crates(filter: &str) -> String {
     added.collect::<String>() + filter
 }
 
+/// Silences `s3s`, which logs every 404 as an error, and signatures at lower levels.
+fn quiet(filter: &str) -> String {
+    format!("{filter},s3s=off")
+}
+
 pub fn start() -> anyhow::Result<()> {
     let chosen = match std::env::var("PANDO_LOG") {
-        Ok(text) => Some(EnvFilter::try_new(own_crates(&with_lower_crates(&text))).map_err(|e| {
+        Ok(text) => Some(EnvFilter::try_new(quiet(&own_crates(&with_lower_crates(&text)))).map_err(|e| {
             anyhow::anyhow!("PANDO_LOG is invalid ({e}); write it like `info` or `warn,pando_client=debug`")
         })?),
         Err(_) => None,
     };
     let fixed = chosen.is_some();
-    let filter = chosen.unwrap_or_else(|| EnvFilter::new(STARTING_FILTER));
+    let filter = chosen.unwrap_or_else(|| EnvFilter::new(quiet(STARTING_FILTER)));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| EscapedStderr).with_ansi(false);
     let builder = builder.with_filter_reloading();
     let handle = builder.reload_handle();
@@ -90,7 +95,7 @@ pub fn start() -> anyhow::Result<()> {
     if !fixed {
         let switch = move || {
             // This fails only if the subscriber has been dropped.
-            handle.reload(EnvFilter::new(SERVING_FILTER)).ok();
+            handle.reload(EnvFilter::new(quiet(SERVING_FILTER))).ok();
         };
         USE_SERVING_FILTER.set(Box::new(switch)).ok();
     }

@@ -12,5 +12,6 @@ pub mod remount;
 mod reservation;
 pub mod retry;
 pub mod serve;
+mod socket;
 pub mod target;
 pub mod unmount;

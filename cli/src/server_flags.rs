@@ -30,7 +30,7 @@ pub struct ServerFlags {
     /// Without certificates, permit a --listen address that other machines can reach, and trust
     /// every user who connects
     #[arg(long, env = "PANDO_ALLOW_REMOTE")]
-    allow_remote: bool,
+    pub allow_remote: bool,
     #[command(flatten)]
     pub certificates: TlsFlag,
     /// Where file bytes are stored: s3://BUCKET[/PREFIX] or file:///DIRECTORY

@@ -3,6 +3,7 @@
 //! Not here: the work itself (`pando_workflows`, `cluster/`, `mounting/`, `certificates.rs`).
 //! The doc comments of the clap types are the help texts.
 
+pub mod ask;
 pub mod cert;
 pub mod checkpoint;
 pub mod clone;
@@ -12,14 +13,21 @@ pub mod du;
 pub mod flush;
 pub mod fsck;
 pub mod gc;
+pub mod import;
+pub mod insight;
 pub mod man_pages;
+pub mod mcp;
 #[cfg(feature = "mount")]
 pub mod mount;
 pub mod node;
 pub mod qos;
+pub mod query;
 pub mod quota;
 #[cfg(feature = "mount")]
 pub mod remount;
+pub mod report;
+pub mod rm;
+pub mod s3;
 #[cfg(feature = "server")]
 pub mod server;
 pub mod session;
@@ -33,4 +41,6 @@ pub mod trash;
 pub mod umount;
 #[cfg(all(feature = "mount", feature = "server"))]
 pub mod up;
+#[cfg(feature = "mount")]
+pub mod virtio;
 pub mod warm;

@@ -10,6 +10,7 @@ mod convert;
 mod error;
 mod features;
 mod fusermount;
+mod guest;
 mod host_memory;
 mod limits;
 mod mount;
@@ -22,6 +23,7 @@ mod reply;
 mod warnings;
 
 pub use error::MountError;
+pub use guest::{GuestOptions, GuestSession};
 pub use host_memory::{protect_process, share_memory};
 pub use mount::{Mounted, mount};
 pub use mount_options::{MountOptions, Restriction};

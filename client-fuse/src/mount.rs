@@ -66,7 +66,7 @@ pub async fn mount(client: Client, mountpoint: &Path, options: MountOptions) -> 
 }
 
 /// Resolves the path of a directory, starting at `from`.
-async fn resolve_directory(client: &Client, from: InodeId, path: &str) -> Result<InodeId, MountError> {
+pub(crate) async fn resolve_directory(client: &Client, from: InodeId, path: &str) -> Result<InodeId, MountError> {
     let mut directory = from;
     for name in path.split('/').filter(|name| !name.is_empty()) {
         let found = match FileName::new(name.as_bytes()) {

@@ -7,9 +7,11 @@
 //! and rename never free an inode that this client has open. Returned attributes include this
 //! client's uncommitted writes.
 
+mod batches;
 mod config;
 mod handles;
 mod projects;
+mod remove_tree;
 mod snapshots;
 
 use std::path::Path;
@@ -128,7 +130,7 @@ impl Client {
         let namespace = Namespace::new(meta.clone(), config.sync_names);
         let files = Files::start(Arc::new(namespace.clone()), store.clone(), buffers, config.async_close);
         let locks = Locks::new(meta.clone(), namespace.clone(), files.clone());
-        let recalls = Arc::new(ClientRecalls::new(namespace.clone(), files.clone(), locks.clone()));
+        let recalls = ClientRecalls::new(namespace.clone(), files.clone(), locks.clone());
         let _registration = meta.handle_recalls(recalls.clone());
         let (totals, project_spaces) = (Mutex::default(), Recent::new(projects::DIRECTORIES_MAX));
         let shared = SharedClient { store, files, recalls, _registration, locks, totals, project_spaces };
@@ -142,6 +144,12 @@ impl Client {
     /// an open file's content map, and file locks.
     pub fn as_user(&self, user: User) -> Client {
         Client { namespace: self.namespace.as_user(user), shared: self.shared.clone() }
+    }
+
+    /// From here on `unlink`, `rmdir` and renames of empty files in delegated directories return
+    /// before they are durable, as creates do.
+    pub fn enable_async_names(&self) {
+        self.namespace.enable_async_names();
     }
 
     /// Subscribes to the host's memory pressure level.

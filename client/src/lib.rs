@@ -35,6 +35,8 @@ pub use pando_metaclient::{
     CertificateHolder, CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning,
 };
 pub use pando_metaclient::{Moment, RetryPolicy, SnapshotAncestor, meta, report};
+#[doc(hidden)]
+pub use pando_segments::{Environment, ForeignStore, ListedObject, ObjectPage, SegmentError};
 pub use pando_types::ErrorKind;
 pub use pando_types::command::AttrChange;
 pub use pando_types::command::{Create, NewNode};

@@ -6,12 +6,19 @@
 //! Invariant: a request about a locally created inode is sent only after its delegation's pending
 //! changes are delivered.
 
+mod adoption;
+mod async_names;
+mod batches;
 pub(crate) mod delegation;
+mod lookahead;
 mod name_hints;
+mod own_changes;
 mod projects;
+mod read_notes;
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
 use pando_metaclient::{BootInstant, Meta, Moment, Renamed, Unlinked};
@@ -25,6 +32,10 @@ use pando_types::{
 use crate::file::{Committed, Metadata};
 use delegation::{DelegatedLookup, Delegations, HeldDelegation, LocalOutcome};
 use name_hints::NameHints;
+use own_changes::OwnChanges;
+
+/// A listing of a delegated directory asks the shard for its page if more attributes are missing.
+const MISSING_ATTRS_MAX: usize = 8;
 
 /// The namespace of a client. Clones share the delegations and hints.
 #[derive(Clone)]
@@ -39,12 +50,26 @@ struct SharedNamespace {
     hints: NameHints,
     /// Whether delegations are turned off.
     sync_names: bool,
+    /// Whether delegations also remove and rename.
+    async_names: AtomicBool,
+    changes: OwnChanges,
+    scores: adoption::Scores,
+    lookahead: lookahead::Lookahead,
+    read_notes: read_notes::ReadNotes,
 }
 
 impl Namespace {
     pub(crate) fn new(meta: Meta, sync_names: bool) -> Namespace {
-        let shared =
-            SharedNamespace { delegations: Delegations::new(meta.clone()), hints: NameHints::new(), sync_names };
+        let shared = SharedNamespace {
+            delegations: Delegations::new(meta.clone()),
+            hints: NameHints::new(),
+            sync_names,
+            async_names: AtomicBool::new(false),
+            changes: OwnChanges::new(),
+            scores: adoption::Scores::new(),
+            lookahead: lookahead::Lookahead::new(),
+            read_notes: read_notes::ReadNotes::new(),
+        };
         Namespace { meta, shared: Arc::new(shared) }
     }
 
@@ -70,6 +95,32 @@ impl Namespace {
         &self.shared.hints
     }
 
+    fn changes(&self) -> &OwnChanges {
+        &self.shared.changes
+    }
+
+    /// Frees what was fetched ahead under these leases.
+    pub(crate) fn drop_ahead(&self, directories: &[InodeId]) {
+        self.shared.lookahead.drop_directories(directories);
+    }
+
+    /// Frees what was fetched ahead and is not being used, or all of it.
+    pub(crate) fn shrink_ahead(&self, drops_all: bool) {
+        self.shared.lookahead.shrink(drops_all);
+    }
+
+    /// Records that another client needs a directory, so that it is not asked for again soon.
+    pub(crate) fn note_recall(&self, directory: InodeId) {
+        self.shared.scores.pause(directory);
+    }
+
+    /// Gives back a delegation for which this client has no state.
+    pub(crate) async fn give_back_unknown(&self, directory: InodeId) {
+        // It could end a delegation that is being asked for meanwhile.
+        let _running = self.changes().of_inode(directory);
+        self.delegations().give_back_unknown(directory).await;
+    }
+
     /// The directory whose delegation or lease allows caching a lookup sent after `since`.
     pub(crate) fn covers_name(&self, parent: InodeId, name: &FileName, since: Moment) -> Option<InodeId> {
         self.active_delegation(parent).or_else(|| self.meta.covers_name(parent, name, since))
@@ -77,7 +128,9 @@ impl Namespace {
 
     /// Like [`Namespace::covers_name`], for the attributes of a directory or of a file in it.
     pub(crate) fn covers(&self, directory: InodeId, since: Moment) -> Option<InodeId> {
-        self.active_delegation(directory).or_else(|| self.meta.covers(directory, since).then_some(directory))
+        // Other clients can change the files of an adopted directory without recalling it.
+        let delegation = self.delegations().of(directory).filter(|held| !held.is_adopted && held.is_active());
+        delegation.map(|held| held.root).or_else(|| self.meta.covers(directory, since).then_some(directory))
     }
 
     fn active_delegation(&self, directory: InodeId) -> Option<InodeId> {
@@ -107,15 +160,22 @@ impl Namespace {
 
     /// The attributes of a name's inode. ENOENT, ENOTDIR.
     pub(crate) async fn lookup(&self, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
+        let mut known = None;
         if let Some(delegation) = self.delegations().of(parent) {
             match delegation.lookup(parent, name) {
                 Some(DelegatedLookup::Cached(attr)) => return Ok(attr),
                 Some(DelegatedLookup::Absent) => return Err(FsError::user(Errno::ENOENT)),
-                Some(DelegatedLookup::NameOnly(inode, _)) => return self.getattr(inode).await,
+                Some(DelegatedLookup::NameOnly(inode, _)) => known = Some(inode),
                 None => delegation.deliver().await,
             }
         }
-        let attr = self.meta.lookup(parent, name).await?;
+        let ahead = self.attr_ahead(parent, name).await.filter(|attr| known.is_none_or(|inode| inode == attr.inode));
+        let attr = match (ahead, known) {
+            (Some(attr), _) => attr,
+            (None, Some(inode)) => return self.getattr(inode).await.inspect(|attr| self.note_lookup(parent, attr)),
+            (None, None) => self.meta.lookup(parent, name).await?,
+        };
+        self.note_lookup(parent, &attr);
         let Some(delegation) = self.delegations().of(attr.inode) else { return Ok(attr) };
         match delegation.attr(attr.inode) {
             Some(cached) => Ok(cached),
@@ -147,10 +207,12 @@ impl Namespace {
     /// A page of a directory, in name order.
     pub(crate) async fn list(&self, directory: InodeId, request: ReadDir) -> Result<DirectoryPage, FsError> {
         if let Some(delegation) = self.delegations().of(directory) {
-            if let Some(page) = delegation.page(directory, &request) {
-                return if request.plus { self.fetch_missing_attrs(page).await } else { Ok(page) };
+            let missing = |page: &DirectoryPage| page.entries.iter().filter(|entry| entry.attr.is_none()).count();
+            match delegation.page(directory, &request) {
+                Some(page) if !request.plus => return Ok(page),
+                Some(page) if missing(&page) <= MISSING_ATTRS_MAX => return self.fetch_missing_attrs(page).await,
+                _ => delegation.deliver().await,
             }
-            delegation.deliver().await;
         }
         let mut page = self.meta.list(directory, request).await?;
         for entry in &mut page.entries {
@@ -173,6 +235,10 @@ impl Namespace {
 
     /// Creates a name and an inode. EEXIST, ENOENT, ENOTDIR.
     pub(crate) async fn create(&self, create: Create) -> Result<Attr, FsError> {
+        if create.node.kind() != FileKind::Directory {
+            self.count_change(create.parent, adoption::CREATE_SCORE).await;
+        }
+        let _running = self.changes().of_inode(create.parent);
         if let Some(delegation) = self.delegations().of(create.parent) {
             if let Some(attr) = self.create_locally(&delegation, &create).await? {
                 return Ok(attr);
@@ -209,7 +275,10 @@ impl Namespace {
                     delegation.deliver_soon();
                     return Ok(Some(attr));
                 }
-                LocalOutcome::Full => delegation.deliver().await,
+                LocalOutcome::Full => {
+                    delegation.deliver().await;
+                    self.delegations().unindex(delegation.shrink());
+                }
                 LocalOutcome::NeedsIds if delegation.reserve().await => {}
                 LocalOutcome::NeedsIds | LocalOutcome::Remote => return Ok(None),
             }
@@ -223,6 +292,13 @@ impl Namespace {
         name: &FileName,
         unheld: Option<InodeId>,
     ) -> Result<Unlinked, FsError> {
+        self.count_removal(parent).await;
+        let _running = self.changes().of_name(parent, name);
+        if let Some(inode) = unheld
+            && self.unlink_locally(parent, name, inode).await
+        {
+            return Ok(Unlinked { inode, held: false });
+        }
         self.deliver_for(&[parent]).await;
         let unlinked = self.meta.unlink(parent, name, unheld).await;
         if let Ok(unlinked) = &unlinked {
@@ -235,6 +311,10 @@ impl Namespace {
 
     /// Removes an empty directory. ENOTEMPTY, ENOTDIR.
     pub(crate) async fn rmdir(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
+        let _running = self.changes().of_name(parent, name);
+        if self.rmdir_locally(parent, name).await {
+            return Ok(());
+        }
         // The directory itself may be delegated and have undelivered names.
         self.delegations().deliver_all().await;
         let found = self.delegations().of(parent).and_then(|delegation| delegation.lookup(parent, name));
@@ -268,6 +348,13 @@ impl Namespace {
     pub(crate) async fn rename(&self, rename: Rename) -> Result<Renamed, FsError> {
         let (from, to) = ((rename.parent, rename.name.clone()), (rename.new_parent, rename.new_name.clone()));
         let exchange = rename.mode == RenameMode::Exchange;
+        if from.0 == to.0 {
+            self.count_removal(from.0).await;
+        }
+        let _running = (self.changes().of_name(from.0, &from.1), self.changes().of_name(to.0, &to.1));
+        if let Some(renamed) = self.rename_locally(&rename).await {
+            return Ok(renamed);
+        }
         // The replaced entry may be a delegated directory with undelivered names.
         self.delegations().deliver_all().await;
         let are_distinct = self.are_distinct(&rename);
@@ -321,6 +408,7 @@ impl Namespace {
 
     /// Creates a hard link. EEXIST, EMLINK, EPERM for a directory.
     pub(crate) async fn link(&self, target: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
+        let _running = (self.changes().of_inode(target), self.changes().of_inode(parent));
         self.deliver_for(&[target, parent]).await;
         self.evict(target);
         let attr = self.meta.link(target, parent, name).await;
@@ -338,6 +426,7 @@ impl Namespace {
         change: AttrChange,
         size: Option<u64>,
     ) -> Result<Attr, FsError> {
+        let _running = self.changes().of_inode(target);
         let Some(delegation) = self.delegations().of(target) else {
             return self.meta.setattr(target, change, size).await;
         };
@@ -371,6 +460,7 @@ impl Namespace {
 
     /// Shares a byte range of one file with another, and returns the target's attributes.
     pub(crate) async fn clone_range(&self, range: CloneRange) -> Result<Attr, FsError> {
+        let _running = self.changes().of_inode(range.to);
         self.deliver_for(&[range.from]).await;
         self.change_at_shard(range.to, self.meta.clone_range(range)).await
     }
@@ -390,7 +480,7 @@ impl Namespace {
     /// An extended attribute. ENODATA.
     pub(crate) async fn getxattr(&self, inode: InodeId, name: &XattrName) -> Result<Vec<u8>, FsError> {
         // A cached inode has no extended attributes: setting one evicts it.
-        if self.delegated_attr(inode).is_some() {
+        if self.delegated_attr(inode).is_some() || self.is_known_plain(inode) {
             return Err(FsError::user(Errno::ENODATA));
         }
         self.deliver_for(&[inode]).await;
@@ -399,7 +489,7 @@ impl Namespace {
 
     /// Names of the extended attributes.
     pub(crate) async fn listxattr(&self, inode: InodeId) -> Result<Vec<XattrName>, FsError> {
-        if self.delegated_attr(inode).is_some() {
+        if self.delegated_attr(inode).is_some() || self.is_known_plain(inode) {
             return Ok(Vec::new());
         }
         self.deliver_for(&[inode]).await;
@@ -414,6 +504,7 @@ impl Namespace {
         value: Vec<u8>,
         mode: XattrMode,
     ) -> Result<(), FsError> {
+        let _running = self.changes().of_inode(inode);
         self.deliver_for(&[inode]).await;
         self.evict(inode);
         self.meta.setxattr(inode, name, value, mode).await
@@ -421,6 +512,7 @@ impl Namespace {
 
     /// Removes an extended attribute. ENODATA.
     pub(crate) async fn removexattr(&self, inode: InodeId, name: &XattrName) -> Result<(), FsError> {
+        let _running = self.changes().of_inode(inode);
         self.deliver_for(&[inode]).await;
         self.meta.removexattr(inode, name).await
     }
@@ -484,8 +576,19 @@ impl Metadata for Namespace {
         })
     }
 
+    fn content_for_open(&self, inode: InodeId) -> BoxFuture<'_, Result<Content, FsError>> {
+        Box::pin(async move {
+            match self.content_ahead(inode).await {
+                Some(content) => Ok(content),
+                None => self.content(inode, 0).await,
+            }
+        })
+    }
+
     fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed> {
         Box::pin(async move {
+            let changes = self.changes();
+            let _running = changes.begin(commit.files.iter().map(|file| changes.inode(file.inode)).collect::<Vec<_>>());
             match self.commit_through_delegation(commit).await {
                 Ok(committed) => committed,
                 Err(commit) => self.commit_at_shard(commit).await,
@@ -507,6 +610,10 @@ impl Metadata for Namespace {
 
     fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
         Box::pin(self.meta.staged())
+    }
+
+    fn foreign_object(&self, id: SegmentId) -> BoxFuture<'_, Result<pando_types::foreign::ForeignObject, FsError>> {
+        Box::pin(self.meta.foreign_object(id))
     }
 
     fn shard(&self, inode: InodeId) -> ShardId {

@@ -10,6 +10,7 @@
 //! between calls.
 
 mod attributes;
+mod batch;
 mod names;
 mod open;
 mod walk;
@@ -24,6 +25,7 @@ use pando_types::{Attr, Errno, FileKind, FsError, InodeId, XattrName};
 
 use crate::client::Client;
 use crate::permission::{self, Protections};
+pub use batch::{ReadableFile, Shortcut};
 pub use open::{OpenOptions, PathFile};
 
 const DEFAULT_UMASK: u32 = 0o022;

@@ -3,13 +3,14 @@
 //! Not here: polling the shards (`metaclient`). Invariant: before a delegation is given back, the
 //! client tries to commit its closed files, and the front end drops the answers cached under it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use pando_metaclient::{BootInstant, RecallHandler};
 use pando_types::{InodeId, SessionId, ShardId};
 
 use crate::file::Files;
 use crate::file_locks::Locks;
+use crate::memory::pressure::Level;
 use crate::namespace::Namespace;
 use crate::namespace::delegation::HeldDelegation;
 
@@ -24,6 +25,7 @@ pub trait Keeper: Send + Sync {
 
 /// Applies recalls to the delegations, the file locks, the open files and the front end's cache.
 pub(crate) struct ClientRecalls {
+    this: Weak<ClientRecalls>,
     namespace: Namespace,
     files: Arc<Files>,
     locks: Arc<Locks>,
@@ -32,8 +34,8 @@ pub(crate) struct ClientRecalls {
 }
 
 impl ClientRecalls {
-    pub(crate) fn new(namespace: Namespace, files: Arc<Files>, locks: Arc<Locks>) -> ClientRecalls {
-        ClientRecalls { namespace, files, locks, keeper: OnceLock::new() }
+    pub(crate) fn new(namespace: Namespace, files: Arc<Files>, locks: Arc<Locks>) -> Arc<ClientRecalls> {
+        Arc::new_cyclic(|this| ClientRecalls { this: this.clone(), namespace, files, locks, keeper: OnceLock::new() })
     }
 
     /// Sets the front end's cache. Later calls have no effect.
@@ -50,7 +52,7 @@ impl ClientRecalls {
     }
 
     async fn give_back_unknown(self: Arc<Self>, directory: InodeId) {
-        self.namespace.delegations().give_back_unknown(directory).await;
+        self.namespace.give_back_unknown(directory).await;
         self.remove_ended_delegations();
     }
 
@@ -59,7 +61,7 @@ impl ClientRecalls {
     }
 
     /// Drops the leases on directories whose delegations end, and the answers cached under them.
-    fn invalidate(&self, directories: &[InodeId]) {
+    pub(crate) fn invalidate(&self, directories: &[InodeId]) {
         self.namespace.meta().leases().remove(directories);
         self.leases_recalled(directories);
     }
@@ -67,12 +69,14 @@ impl ClientRecalls {
 
 impl RecallHandler for ClientRecalls {
     fn leases_recalled(&self, directories: &[InodeId]) {
+        self.namespace.drop_ahead(directories);
         if let Some(keeper) = self.keeper.get().filter(|_| !directories.is_empty()) {
             keeper.drop_kept(directories);
         }
     }
 
     fn leases_lost(&self) {
+        self.namespace.shrink_ahead(true);
         if let Some(keeper) = self.keeper.get() {
             keeper.drop_all();
         }
@@ -82,10 +86,16 @@ impl RecallHandler for ClientRecalls {
         self.namespace.delegations().confirm(session, shard, sent);
         self.locks.shard_answered(session, shard, sent);
         self.remove_ended_delegations();
+        self.namespace.shrink_ahead(*self.files.pressure.borrow() != Level::Free);
+        let Some(this) = self.this.upgrade() else { return };
+        for delegation in self.namespace.delegations().idle().into_iter().filter(|idle| idle.begin_recall()) {
+            tokio::spawn(this.clone().give_back(delegation));
+        }
     }
 
     fn delegations_recalled(self: Arc<Self>, directories: Vec<InodeId>) {
         for directory in directories {
+            self.namespace.note_recall(directory);
             match self.namespace.delegations().with_root(directory) {
                 Some(delegation) if delegation.begin_recall() => drop(tokio::spawn(self.clone().give_back(delegation))),
                 // The shard repeats a recall until the delegation is back.

@@ -42,5 +42,8 @@ fn accepts_any_arguments(command: &Command) -> bool {
             | Command::ForgetSegments { .. }
             | Command::SetSnapshots(_)
             | Command::DropHistory { .. }
+            | Command::Purge { .. }
+            | Command::Repack(_)
+            | Command::SetAccessKey { .. }
     )
 }

@@ -60,7 +60,7 @@ impl Collectors {
             store: self.store.clone(),
             listing: Mutex::default(),
             history: Mutex::default(),
-            repacks: Mutex::default(),
+            repacks: Mutex::new(repack::Repacker::new(self.peers.clone())),
             cancel_history_scan: Notify::new(),
             trim_rate: self.trim_rate,
         });

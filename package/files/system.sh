@@ -20,12 +20,13 @@ set_up() {
 # Mounts first: they need the server to store what has been written.
 stop_units() {
   if has_systemd; then
-    systemctl stop 'pando-mount@*.service'
+    systemctl stop 'pando-mount@*.service' 'pando-s3.servic[e]'
     systemctl stop 'pando-server.servic[e]' # as a pattern, it may match nothing
   fi
 }
 
 disable_units() {
   rm -f /etc/systemd/system/*.wants/pando-server.service \
+    /etc/systemd/system/*.wants/pando-s3.service \
     /etc/systemd/system/*.wants/pando-mount@*.service
 }

@@ -34,12 +34,15 @@ struct CachedKey {
     requester: OnceCell<Arc<Requester>>,
 }
 
+/// A key with the time at which it was asked for.
+type DatedKey = (Instant, Arc<CachedKey>);
+
 pub(crate) struct AccessKeys {
     pub config: Arc<GatewayConfig>,
     meta: Meta,
     tenants: TenantClients,
     /// `None` stands for requests without a signature.
-    keys: Mutex<HashMap<Option<AccessKeyId>, (Instant, Arc<CachedKey>)>>,
+    keys: Mutex<HashMap<Option<AccessKeyId>, DatedKey>>,
     /// The roots that requests have used. Each is that of a key.
     roots: Mutex<HashSet<BucketRoot>>,
     upload_permits: Arc<Semaphore>,

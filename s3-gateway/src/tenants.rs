@@ -122,10 +122,13 @@ async fn publish(meta: Meta, mut all: Publish) -> Result<Vec<Result<Attr, Errno>
     Ok(results)
 }
 
+/// A client with the time of its last use.
+type UsedClient = (Arc<TenantClient>, Instant);
+
 pub(crate) struct TenantClients {
     config: Arc<GatewayConfig>,
-    /// Each with the time of its last use. A tenant needs a key to get here.
-    clients: Mutex<HashMap<Option<TenantName>, (Arc<TenantClient>, Instant)>>,
+    /// A tenant needs a key to get here.
+    clients: Mutex<HashMap<Option<TenantName>, UsedClient>>,
     connecting: tokio::sync::Mutex<()>,
     tasks: TaskTracker,
 }

@@ -5,7 +5,7 @@ import subprocess
 from dataclasses import dataclass
 
 # The help does not list these verbs.
-HIDDEN_VERBS = ("man-pages", "remount")
+HIDDEN_VERBS = ("man-pages", "remount", "virtio-device")
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,7 @@ class Program:
         self.path = path
         # By verb, such as "node drain", then by name. The verb "" has the global flags.
         self.flags: dict[str, dict[str, Flag]] = {}
-        # The verbs that have no verbs below them.
+        # The verbs that run without a verb below them.
         self.verbs: set[str] = set()
         for verb in ("", *HIDDEN_VERBS):
             self.read_help(verb)
@@ -46,7 +46,7 @@ class Program:
             for name in re.findall(r"(?:^|, )(--?[\w-]+)", entry.partition("\n")[0]):
                 self.flags[verb][name] = Flag(variable, default)
         listing = text.partition("\nCommands:")[2].partition("\n\n")[0]
-        for below in set(re.findall(r"\n  ([a-z-]+)", listing)) - {"help"}:
+        for below in set(re.findall(r"\n  ([a-z][a-z0-9-]*)", listing)) - {"help"}:
             self.read_help(f"{verb} {below}".strip())
-        if not listing:
+        if not listing or not re.search(r"Usage: .*COMMAND", text):
             self.verbs.add(verb)

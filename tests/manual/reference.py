@@ -16,10 +16,13 @@ COMMAND = re.compile(r"(?:^|[ (])pando ([^|;&)]*)")
 
 def verb_of(arguments: str, program: Program) -> str:
     """The verb that the arguments of a `pando` command begin with. It may not exist."""
-    words = list(takewhile(re.compile(r"[a-z][a-z-]*").fullmatch, arguments.split()))
+    words = list(takewhile(re.compile(r"[a-z][a-z0-9-]*").fullmatch, arguments.split()))
     if words[:1] == ["help"]:
         words = [] if words[1:] == ["config"] else words[1:]
-    return " ".join(words[: 1 if words and words[0] in program.verbs else 2])
+    if " ".join(words[:2]) in program.flags.keys() - program.verbs:
+        return " ".join(words[:3])
+    is_whole = words and words[0] in program.verbs and " ".join(words[:2]) not in program.verbs
+    return " ".join(words[: 1 if is_whole else 2])
 
 
 def flags_in(code: str) -> set[str]:
@@ -53,7 +56,9 @@ def check_settings(page: Page, program: Program, sources: Sources) -> Iterator[s
     for line in "".join(page.blocks("fstab")).splitlines():
         if refusal := program.refusal(line.split()[3]):
             yield refusal
-    for name in set(re.findall(r"(?<![\w/])pando\.(?!log|bash)\w+", " ".join(page.code()))):
+    for name in set(
+        re.findall(r"(?<![\w/.])pando\.(?!log|[cC]onnect|bash)\w+", " ".join(page.code()))
+    ):
         if f'"{name}"' not in sources.product:
             yield f"there is no attribute {name}"
 
@@ -68,7 +73,8 @@ def expand_verbs(cell: str, program: Program) -> Iterator[str]:
     for span in code_spans(cell):
         group, _, last = span.rpartition(" ")
         for name in (f"{group} {word}".strip() for word in last.split("/")):
-            yield from [verb for verb in program.verbs if verb.startswith(f"{name} ")] or [name]
+            below = [verb for verb in program.verbs if verb.startswith(f"{name} ")]
+            yield from below if below and name not in program.verbs else [name]
 
 
 def check_flags(page: Page, program: Program) -> Iterator[str]:
@@ -94,10 +100,11 @@ def check_flags(page: Page, program: Program) -> Iterator[str]:
 
 
 def check_complete(pages: dict[str, Page], program: Program, sources: Sources) -> Iterator[str]:
-    verbs, flags, environment, mount = (
-        pages[f"docs/reference/{name}.md"]
-        for name in ("verbs", "flags", "environment", "mount-options")
+    verbs, environment, mount = (
+        pages[f"docs/reference/{name}.md"] for name in ("verbs", "environment", "mount-options")
     )
+    parts = (pages[f"docs/reference/{part}flags.md"].text for part in ("", "verb-", "front-end-"))
+    flags = Page("docs/reference/flags.md", "\n".join(parts))
     listed = {verb_of(span.removeprefix("pando "), program) for span in verbs.column("verb")}
     yield from compare(verbs, listed, program.verbs)
     yield from check_flags(flags, program)

@@ -8,7 +8,7 @@ from .page import BLOCK, Page
 README_LINES_MAX = 90
 PAGE_LINES_MAX = 150
 COLUMNS_MAX = 100
-LANGUAGES = ("sh", "toml", "fstab", "rust", "text")
+LANGUAGES = ("sh", "toml", "fstab", "rust", "python", "text")
 DIARY = re.compile(
     r"\b(20\d\d-\d\d-\d\d|(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)\w* 20\d\d|now|today"
     r"|no longer|any ?more|was found|formerly|previously|currently|issue #?\d+)\b",

@@ -79,7 +79,8 @@ class Run:
     def _apply_load_and_faults(self) -> None:
         cluster = self._cluster
         cluster.start_founder()
-        mounts = [cluster.mount(point) for point in self._points]
+        first, *others = self._points
+        mounts = [cluster.mount(first, "--async-names"), *map(cluster.mount, others)]
         load = Load(self._journals, make_workers(self._points, self._seed))
         lengthen_log(self._points[0])
         for node in cluster.nodes[1:]:

@@ -9,7 +9,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dashmap::DashSet;
 use pando_client::{Client, HandleId};
@@ -37,10 +37,12 @@ mod probe;
 mod projects;
 mod read;
 mod recent_attrs;
+mod remove_tree;
 mod request;
 mod serve;
 mod setgid;
 mod snapshot_access;
+mod socket_ticket;
 mod squash;
 mod ttl;
 mod write_through;
@@ -65,6 +67,8 @@ pub struct Vfs {
     client: Client,
     config: VfsConfig,
     features: OnceLock<KernelFeatures>,
+    /// Set if the kernel takes no notifications.
+    fixed_ttl: OnceLock<Duration>,
     threads: CallingThreads,
     inodes: Inodes,
     directories: OpenDirectories,
@@ -83,6 +87,7 @@ pub struct Vfs {
     /// When a query about the root last timed out.
     root_timed_out: Mutex<Option<Instant>>,
     read_ahead_bytes: AtomicU64,
+    ticket_issuer: OnceLock<socket_ticket::TicketIssuer>,
     /// One permit for each read-ahead that may wait for a byte limit.
     limited_read_aheads: tokio::sync::Semaphore,
 }
@@ -93,6 +98,7 @@ impl Vfs {
         Arc::new(Vfs {
             client,
             features: OnceLock::new(),
+            fixed_ttl: OnceLock::new(),
             threads: CallingThreads::new(inspector),
             inodes: Inodes::new(config.root),
             directories: OpenDirectories::new(),
@@ -108,6 +114,7 @@ impl Vfs {
             abandoned: serve::AbandonedRequests::default(),
             root_timed_out: Mutex::default(),
             read_ahead_bytes: AtomicU64::new(0),
+            ticket_issuer: OnceLock::new(),
             limited_read_aheads: tokio::sync::Semaphore::new(crate::limits::LIMITED_READ_AHEADS_MAX),
             config,
         })
@@ -134,10 +141,16 @@ impl Vfs {
         self.kernel_cache.set_notifier(notifier, self.caches_directory_names().then(|| self.directory_names.clone()));
     }
 
+    /// For a kernel that takes no notifications: it caches names and attributes for `ttl`, without
+    /// a lease, and so misses the changes of others for that long. Call it before any request.
+    pub fn set_fixed_ttl(&self, ttl: Duration) {
+        let _ = self.fixed_ttl.set(ttl);
+    }
+
     /// Opens the session. With caches it takes leases, so that the kernel can keep names and
     /// attributes.
     pub async fn start_caching(&self) -> Result<(), FsError> {
-        match self.config.caches {
+        match self.config.caches && self.fixed_ttl.get().is_none() {
             true => self.client.keep(Arc::new(self.kernel_cache.clone())).await,
             // The servers know their mounts by their sessions.
             false => self.client.meta().join(InodeId::ROOT).await,
@@ -198,7 +211,7 @@ impl Vfs {
 
     /// Whether the mount caches the names of directories instead of the kernel.
     fn caches_directory_names(&self) -> bool {
-        !self.features().expire_only
+        !self.features().expire_only && self.fixed_ttl.get().is_none()
     }
 
     /// Closes the handle of a file and releases the locks that were taken through it.

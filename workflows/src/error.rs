@@ -7,10 +7,11 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pando_client::SegmentError;
 use pando_types::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED, USER_SNAPSHOTS_MAX};
 use pando_types::{FileName, FsError};
 
-use crate::limits::TRASH_SNAPSHOTS_MAX;
+use crate::limits::{REFRESH_KEYS_MAX, TRASH_SNAPSHOTS_MAX};
 
 pub(crate) type Result<T> = std::result::Result<T, WorkflowError>;
 
@@ -42,6 +43,17 @@ pub enum WorkflowError {
     NoPermission(PathBuf),
     #[error("{0} is not a directory; give a directory in a mount")]
     NotADirectory(PathBuf),
+
+    #[error("{0} does not end in a name; give the directory by its name")]
+    NoNameToRemove(PathBuf),
+    #[error("{0} is a directory; add -r to remove it with everything in it")]
+    NeedsRecursive(PathBuf),
+    #[error("a directory in {0} has snapshots, so nothing is removed; delete them first (`pando snapshot list`)")]
+    TreeHasSnapshots(PathBuf),
+    #[error("{0} contains the root of a tenant, so nothing is removed; delete the tenant first")]
+    TreeHasTenant(PathBuf),
+    #[error("no permission to remove all of {0}, so nothing is removed; `rm -r` removes the rest and names what stays")]
+    TreeNotRemovable(PathBuf),
 
     #[error("{0} is not in a mount of Pando, or is inside a snapshot")]
     SnapshotsUnsupported(PathBuf),
@@ -107,6 +119,21 @@ pub enum WorkflowError {
     QuotaInSnapshot(PathBuf),
     #[error("the mount of {0} is older than quotas and limits; mount it again with this pando")]
     MountWithoutQuotas(PathBuf),
+
+    /// The bucket of an import cannot be listed.
+    #[error("{0}")]
+    Bucket(#[from] SegmentError),
+    /// The message does not repeat the address, which may hold a secret.
+    #[error("the source of an import is a bucket; give s3://BUCKET or s3://BUCKET/PREFIX")]
+    NotABucket,
+    #[error("only root may import, because every mount reads the objects with its own credentials")]
+    ImportNotRoot,
+    #[error("there are no objects below {0}; give a bucket, or a folder in it, that has some")]
+    NothingToImport(String),
+    #[error("one refresh can compare {REFRESH_KEYS_MAX} keys; refresh the folders of the bucket one by one")]
+    TooManyKeys,
+    #[error("interrupted; the import is incomplete: run it again to continue")]
+    ImportCancelled,
 }
 
 /// Adds the action and the path to the error of a system call or of a call to the servers.

@@ -173,8 +173,10 @@ struct Import<'a> {
     counts: Mutex<ImportCounts>,
     /// Files that were counted as added, and then made way for a directory.
     displaced: Mutex<u64>,
-    on_event: Mutex<Box<dyn FnMut(ImportEvent<'_>) + Send + 'a>>,
+    on_event: Mutex<OnImportEvent<'a>>,
 }
+
+type OnImportEvent<'a> = Box<dyn FnMut(ImportEvent<'_>) + Send + 'a>;
 
 impl Import<'_> {
     async fn run(&self, mut pages: mpsc::Receiver<ListedPage>) -> Result<ImportCounts> {

@@ -1,4 +1,4 @@
-//! Tasks on whole trees: checkpoints, clones, snapshots, restore, trash, diff, warm and flush.
+//! Tasks on whole trees: checkpoints, clones, snapshots, restore, trash, diff, warm, flush, import.
 //!
 //! Every workflow takes paths in a mount, returns its result as a value, and reports progress to a
 //! callback. The async workflows also connect to the mount's cluster. They need root, and they make
@@ -17,9 +17,11 @@ pub mod du;
 mod error;
 mod file_walk;
 pub mod flush;
+pub mod import;
 mod limits;
 mod mount_path;
 pub mod project;
+pub mod remove;
 pub mod restore;
 pub mod schedule;
 pub mod snapshot;

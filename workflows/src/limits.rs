@@ -16,3 +16,15 @@ pub const TRASH_SNAPSHOTS_MAX: u32 = 1024;
 pub const SNAPSHOT_RETRY_TIME_MAX: Duration = Duration::from_secs(20);
 /// Projects whose paths are looked for in parallel, to hide the latency of the servers.
 pub const PATHS_PARALLEL_MAX: usize = 16;
+/// Pages of a bucket's listing that are published at once, and as many that wait.
+pub const IMPORT_PAGES_PARALLEL_MAX: usize = 8;
+/// Directories of one page that are filled at once, and files that a refresh removes at once.
+pub const IMPORT_DIRECTORIES_PARALLEL_MAX: usize = 32;
+/// Directories whose inodes an import remembers. Sorted keys need only the latest ones.
+pub const IMPORT_DIRECTORIES_REMEMBERED: usize = 64 << 10;
+/// Attempts to give a name to an imported file or directory while others change that name.
+pub const IMPORT_ATTEMPTS_MAX: u32 = 4;
+/// Most keys and folders of one refresh. Their hashes then take 2 GiB.
+pub const REFRESH_KEYS_MAX: usize = 1 << 28;
+/// The longest key that S3 allows, in bytes.
+pub const KEY_BYTES_MAX: usize = 1024;

@@ -48,6 +48,9 @@ pub struct MountFlags {
     /// faster, but a crash may lose the newest files
     #[arg(long, env = "PANDO_ASYNC_CLOSE", conflicts_with = "sync_names")]
     async_close: bool,
+    /// Let unlink, rmdir and renames of empty files return before they are durable
+    #[arg(long, env = "PANDO_ASYNC_NAMES", conflicts_with = "sync_names")]
+    pub async_names: bool,
     /// Disable the kernel's caching of names, attributes and content: for large trees with random
     /// access
     #[arg(long, env = "PANDO_NO_CACHE")]
@@ -70,9 +73,9 @@ pub struct MountFlags {
 }
 
 /// The ids that Linux shows for unmapped users (`/proc/sys/kernel/overflowuid`).
-const NOBODY: &str = "65534:65534";
+pub const NOBODY: &str = "65534:65534";
 
-fn memory(text: &str) -> Result<u64, String> {
+pub fn memory(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text)?;
     match bytes < BUFFER_BYTES_MIN {
         true => Err(format!("a mount needs at least {}", size::show(BUFFER_BYTES_MIN))),
@@ -80,7 +83,7 @@ fn memory(text: &str) -> Result<u64, String> {
     }
 }
 
-fn user(text: &str) -> Result<(u32, u32), String> {
+pub fn user(text: &str) -> Result<(u32, u32), String> {
     let ids = text.split_once(':').and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
     // -1 stands for "none" in system calls.
     ids.filter(|(uid, gid)| *uid != u32::MAX && *gid != u32::MAX)

@@ -64,6 +64,7 @@ const FLAGS: &[&str] = &[
     "staged",
     "sync_names",
     "async_close",
+    "async_names",
     "no_cache",
     "root_squash",
     "all_squash",

@@ -19,7 +19,7 @@ use crate::mounting::ready::ReadyMessage;
 use crate::mounting::reservation::MountReservation;
 use crate::mounting::retry::RetryFlags;
 use crate::mounting::target::MountTarget;
-use crate::mounting::{daemon, processes};
+use crate::mounting::{daemon, processes, socket};
 use crate::signals::StopSignal;
 use crate::{log, output, systemd};
 
@@ -68,6 +68,9 @@ pub async fn serve(
         // A server in this process answers immediately. The signal is handled after mounting.
         () = stop.wait(), if is_remote => bail!("stopped before {} was mounted", point.path().display()),
     };
+    if flags.async_names {
+        client.enable_async_names();
+    }
     if !is_remote && let Err(error) = own_empty_root(&client).await {
         tracing::warn!(%error, "cannot change the owner of the root directory");
     }
@@ -96,7 +99,9 @@ async fn serve_client(
     // Fill the statfs cache, which answers during an outage. Do not wait: a shard may be down.
     let statfs_client = client.clone();
     tokio::spawn(async move { statfs_client.statfs().await });
-    let mounted = pando_client_fuse::mount(client, point.path(), options).await?;
+    let squash = options.squash;
+    let mounted = pando_client_fuse::mount(client.clone(), point.path(), options).await?;
+    let _socket = socket::listen(client, squash, &mounted);
     let served = async {
         wait_for_answer(point.path()).await?;
         monitor.add(Arc::new(mounted.probe()));

@@ -1,4 +1,4 @@
-//! `pando cert ca|node|admin|client|show|revoke|revoked`: creates, shows and revokes certificates.
+//! `pando cert ca|node|admin|client|gateway|show|revoke|revoked`: manages certificates.
 
 mod revoke;
 mod show;
@@ -38,6 +38,15 @@ enum Verb {
         #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
         tenant: Option<TenantName>,
     },
+    /// Create a certificate for an S3 gateway, which may act for the tenants that have S3 keys
+    Gateway {
+        #[command(flatten)]
+        new: NewCertificate,
+        /// Names and addresses at which clients reach it over HTTPS, separated by commas
+        #[arg(long, value_name = "HOST,...", value_delimiter = ',', value_parser = host)]
+        #[arg(default_value = "localhost,127.0.0.1", env = "PANDO_CERT_HOSTS")]
+        hosts: Vec<String>,
+    },
     /// Withdraw the certificate of a client or an administrator; its mounts stop working
     Revoke(revoke::Revoke),
     /// List the revoked certificates
@@ -76,6 +85,7 @@ pub fn run(args: &CertArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         Verb::Node(new) => sign(new, Role::Node, None, as_json),
         Verb::Admin(new) => sign(new, Role::Admin, None, as_json),
         Verb::Client { new, tenant } => sign(new, Role::Client, tenant.as_ref(), as_json),
+        Verb::Gateway { new, hosts } => sign_gateway(new, hosts, as_json),
         Verb::Revoke(args) => block_on(revoke::run(args, as_json)),
         Verb::Revoked(cluster) => block_on(revoke::list(cluster, as_json)),
         Verb::Show { directory } => show::run(directory, as_json),
@@ -95,10 +105,34 @@ fn create_ca(directory: &Path, as_json: bool) -> anyhow::Result<()> {
 fn sign(args: &NewCertificate, role: Role, tenant: Option<&TenantName>, as_json: bool) -> anyhow::Result<()> {
     let name = tenant.map_or_else(|| role.name().to_owned(), CertificateHolder::name_of_tenant);
     let until = certificates::sign(&args.ca, &args.directory, role, &name, args.valid)?;
+    print_signed(args, (&name, role), tenant, &until, as_json)
+}
+
+/// The names of roles end in `.pando`, so a host must not.
+fn host(text: &str) -> Result<String, &'static str> {
+    let name = text.trim().trim_end_matches('.').to_ascii_lowercase();
+    let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-:".contains(c));
+    (is_name && !name.ends_with(".pando")).then_some(name).ok_or("give a host name or an IP address, outside of .pando")
+}
+
+fn sign_gateway(args: &NewCertificate, hosts: &[String], as_json: bool) -> anyhow::Result<()> {
+    let name = CertificateHolder::GATEWAY_NAME;
+    let until = certificates::sign_for_hosts(&args.ca, &args.directory, Role::Client, (name, hosts), args.valid)?;
+    print_signed(args, (name, Role::Client), None, &until, as_json)
+}
+
+fn print_signed(
+    args: &NewCertificate,
+    (name, role): (&str, Role),
+    tenant: Option<&TenantName>,
+    until: &str,
+    as_json: bool,
+) -> anyhow::Result<()> {
     let id = CertificateHolder::read(&TlsFiles::in_folder(&args.directory).cert)?.id.to_string();
     let shown = escape::shell(&args.directory);
     let text = format!("created a certificate for {name} in {shown}, valid until {until}; use it with --tls {shown}");
-    let json = json!({ "role": role.name(), "tenant": tenant, "id": id, "valid_until": until });
+    let role = if name == CertificateHolder::GATEWAY_NAME { name } else { role.name() };
+    let json = json!({ "role": role, "tenant": tenant, "id": id, "valid_until": until });
     let json = output::with_name(json, "folder", &args.directory);
     output::print(as_json, &json, &text)
 }

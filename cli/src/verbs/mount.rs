@@ -45,7 +45,7 @@ pub struct MountArgs {
     monitor: MonitorFlags,
 }
 
-fn with_ports(meta: &str) -> Result<String, String> {
+pub(super) fn with_ports(meta: &str) -> Result<String, String> {
     let (addresses, _) = meta.split_once('/').unwrap_or((meta, ""));
     let has_port = |address: &&str| {
         let parts = address.trim().rsplit_once(':');
@@ -57,17 +57,13 @@ fn with_ports(meta: &str) -> Result<String, String> {
     }
 }
 
-impl MountArgs {
-    /// The tenant of the flag. A certificate of another tenant would win, so it is refused.
-    fn tenant(&self, tls: Option<&Tls>) -> anyhow::Result<Option<TenantName>> {
-        match (&self.tenant, tls.and_then(|tls| tls.holder()?.tenant)) {
-            (Some(stated), Some(proven)) if *stated != proven => {
-                anyhow::bail!(
-                    "the certificate is for tenant {proven}, not {stated}; use another, or leave --tenant out"
-                )
-            }
-            _ => Ok(self.tenant.clone()),
+/// The tenant of the flag. A certificate of another tenant would win, so it is refused.
+pub(super) fn stated_tenant(stated: Option<&TenantName>, tls: Option<&Tls>) -> anyhow::Result<Option<TenantName>> {
+    match (stated, tls.and_then(|tls| tls.holder()?.tenant)) {
+        (Some(stated), Some(proven)) if *stated != proven => {
+            anyhow::bail!("the certificate is for tenant {proven}, not {stated}; use another, or leave --tenant out")
         }
+        _ => Ok(stated.cloned()),
     }
 }
 
@@ -95,7 +91,7 @@ pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         address: address.into(),
         directory: directory.into(),
         local: None,
-        tenant: args.tenant(tls.as_ref())?,
+        tenant: stated_tenant(args.tenant.as_ref(), tls.as_ref())?,
         tls,
         session_file,
     };

@@ -6,8 +6,9 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use pando_client::Tls;
+use pando_client::{ClientConfig, Tls};
 use pando_metaserver::{Config, MetadataServer};
+use pando_s3_gateway::{Gateway, GatewayConfig};
 use serde_json::json;
 
 use crate::data_directory::DataDirectory;
@@ -33,6 +34,9 @@ pub struct UpArgs {
     /// ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
+    /// Also serve the top directories as S3 buckets at HOST:PORT, like 127.0.0.1:9000
+    #[arg(long, value_name = "ADDRESS", env = "PANDO_S3")]
+    s3: Option<String>,
     #[command(flatten)]
     settings: ServerFlags,
     #[command(flatten)]
@@ -71,10 +75,21 @@ async fn start_and_serve(
     let server = MetadataServer::start(config).await?;
     drop(first_start);
     monitor.add(server.service());
+    let mut gateway = None;
     let served = async {
         let address = server.address().to_string();
         let _published = data.publish(&address, server.cluster())?;
-        let ready = ready(args, data, point, &address, as_json);
+        let mut ready = ready(args, data, point, &address, as_json);
+        if let Some(listen) = &args.s3 {
+            let client = ClientConfig { local: Some(server.local()), tls: tls.clone(), ..ClientConfig::default() };
+            let config = GatewayConfig {
+                allow_remote: args.settings.allow_remote,
+                ..GatewayConfig::new(address.clone(), client, listen.clone())
+            };
+            let url = gateway.insert(Gateway::start(config).await?).url();
+            ready.text.push(&format!("S3 is at {url}; get a key with `{} s3 key create {address}`", program()));
+            ready.json["s3_endpoint"] = url.into();
+        }
         let session_file = Some(data.session());
         let (source, retry) = (address.clone(), RetryFlags::default());
         let mount_source = MountSource {
@@ -90,6 +105,9 @@ async fn start_and_serve(
         serve(&args.mount, mount_source, point, &ready, &mut stop, &mut monitor).await
     };
     let served = served.await;
+    if let Some(gateway) = gateway {
+        gateway.stop().await;
+    }
     let stopped = server.shutdown().await;
     served?;
     Ok(stopped?)

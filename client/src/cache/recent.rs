@@ -18,7 +18,7 @@ struct Generations<K, V> {
     old: HashMap<K, V>,
 }
 
-impl<K: Hash + Eq, V: Copy> Recent<K, V> {
+impl<K: Hash + Eq, V: Clone> Recent<K, V> {
     /// Remembers at least the last `entries` keys, at most twice as many.
     pub(crate) fn new(entries: usize) -> Recent<K, V> {
         let generations = Mutex::new(Generations { young: HashMap::new(), old: HashMap::new() });
@@ -35,7 +35,7 @@ impl<K: Hash + Eq, V: Copy> Recent<K, V> {
 
     pub(crate) fn find(&self, key: &K) -> Option<V> {
         let generations = self.lock();
-        generations.young.get(key).or_else(|| generations.old.get(key)).copied()
+        generations.young.get(key).or_else(|| generations.old.get(key)).cloned()
     }
 
     /// Removes a key and returns its latest value.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 use pando_types::command::CloneRange;
+use pando_types::request::Content;
 use pando_types::{Attr, Errno, ErrorKind, FsError, InodeId};
 
 use crate::cache::local::LocalCopy;
@@ -27,7 +28,11 @@ impl Client {
             true => {}
             false => self.meta().join(inode).await?,
         }
-        self.shared.files.open(&self.namespace, inode, mode).await
+        let opened = self.shared.files.open(&self.namespace, inode, mode).await?;
+        if let Some(parent) = self.namespace.hints().parent(inode).filter(|_| mode.read && !mode.truncate) {
+            self.namespace.note_read(parent);
+        }
+        Ok(opened)
     }
 
     /// The attributes of an open file as its reads see it. Asks no server.
@@ -65,6 +70,17 @@ impl Client {
     /// the file.
     pub async fn read(&self, handle: HandleId, offset: u64, length: usize) -> Result<Bytes, FsError> {
         self.shared.files.read(handle, offset, length).await
+    }
+
+    /// Reads a file that was looked up, without opening it. `None` if that needs a handle.
+    pub(crate) async fn read_unopened(
+        &self,
+        attr: &Attr,
+        page: Option<&Content>,
+        offset: u64,
+        length: usize,
+    ) -> Result<Option<Bytes>, FsError> {
+        self.shared.files.read_unopened(attr, page, offset, length).await
     }
 
     /// Writes all of `data`, at the end of the file if the handle appends. Does not wait while

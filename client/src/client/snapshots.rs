@@ -80,6 +80,7 @@ impl Client {
         }
         self.shared.files.commit_closed().await?;
         self.namespace.flush().await?;
+        self.namespace.note_snapshot(directory);
         let name = create.name.clone();
         self.meta().create_snapshot(directory, name.clone(), create.uid).await?;
         let created = self.meta().lookup(create.parent, &name).await;

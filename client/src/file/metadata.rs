@@ -4,6 +4,7 @@
 
 use futures::future::BoxFuture;
 use pando_types::command::Commit;
+use pando_types::foreign::ForeignObject;
 use pando_types::request::{BandwidthGrant, Content, TakeBandwidth};
 use pando_types::{Attr, Errno, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
@@ -14,6 +15,10 @@ pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
 pub(crate) trait Metadata: Send + Sync + 'static {
     /// A page of a file's content map, with the attributes of the same moment.
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>>;
+    /// The first page for an open. It may have been fetched earlier, under a lease.
+    fn content_for_open(&self, inode: InodeId) -> BoxFuture<'_, Result<Content, FsError>> {
+        self.content(inode, 0)
+    }
     /// Adds stored bytes to files of one shard. After an error, the commit may or may not be
     /// applied.
     fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed>;
@@ -28,6 +33,10 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     /// The sessions that have staged segments, each with the location of its staging folder.
     fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
         Box::pin(async { Ok(Vec::new()) })
+    }
+    /// The imported object that a foreign segment stands for. ENOENT if no file has it any more.
+    fn foreign_object(&self, _segment: SegmentId) -> BoxFuture<'_, Result<ForeignObject, FsError>> {
+        Box::pin(async { Err(FsError::user(Errno::ENOENT)) })
     }
     /// The last known shard of an inode. One commit can only change files of one shard.
     fn shard(&self, inode: InodeId) -> ShardId;

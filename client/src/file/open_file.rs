@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use pando_types::request::Content;
 use pando_types::{FsError, InodeId};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -22,6 +23,8 @@ pub(crate) struct OpenFile {
     pub(crate) local: Mutex<Option<CachedCopy>>,
     /// The file's bytes may be committed while they are only on the staging disk.
     pub(crate) is_staged: AtomicBool,
+    /// The file may have bytes in an imported object, which a write must copy first.
+    pub(crate) is_imported: AtomicBool,
     failure: Mutex<Option<FsError>>,
     failures: AtomicU64,
     /// The number of the last failure that was reported to an operation by name (rename, link).
@@ -43,6 +46,7 @@ impl OpenFile {
             streams: Mutex::default(),
             local: Mutex::default(),
             is_staged: AtomicBool::new(false),
+            is_imported: AtomicBool::new(false),
             failure: Mutex::default(),
             failures: AtomicU64::new(0),
             reported_by_name: AtomicU64::new(0),
@@ -64,6 +68,14 @@ impl OpenFile {
             };
         }
         result
+    }
+
+    /// Adds the first page of the content map, which shows whether the file is imported.
+    pub(crate) fn insert_first_page(&self, page: &Content) {
+        if page.extents.iter().any(|extent| extent.segment.is_foreign()) {
+            self.is_imported.store(true, Ordering::Release);
+        }
+        self.with(|state| state.insert_page(0, page));
     }
 
     /// Whether there is nothing to commit, and nothing was lost.

@@ -126,7 +126,7 @@ impl Files {
         let traffic = Arc::<metrics::Traffic>::default();
         let area = |disk| StagingArea::start(disk, store.clone(), traffic.clone(), metadata.clone(), &budget);
         let staging = staging.map(area);
-        let segments = Segments::new(store, staging, traffic);
+        let segments = Segments::new(store, staging, traffic, metadata.clone());
         let packer = Packer::new(metadata.clone(), segments.clone());
         let chunks = ChunkCache::new(budget.clone(), buffer_bytes / CHUNK_SHARE);
         let files = Arc::new(Files {
@@ -181,10 +181,10 @@ impl Files {
                 self.table.file(inode, || self.new_file(attr, false)).0
             }
             None => {
-                let page = metadata.content(inode, 0).await?;
+                let page = metadata.content_for_open(inode).await?;
                 check_kind(page.attr.kind)?;
                 let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
-                file.with(|state| state.insert_page(0, &page));
+                file.insert_first_page(&page);
                 file
             }
         };
@@ -197,8 +197,7 @@ impl Files {
     /// Makes the latest commits of other clients visible in an open file.
     pub(crate) async fn refresh(&self, inode: InodeId) -> Result<(), FsError> {
         if let Some(file) = self.table.find(inode).filter(|_| self.metadata.delegated_attr(inode).is_none()) {
-            let page = self.metadata.content(inode, 0).await?;
-            file.with(|state| state.insert_page(0, &page));
+            file.insert_first_page(&self.metadata.content(inode, 0).await?);
         }
         Ok(())
     }
@@ -213,7 +212,7 @@ impl Files {
         Ok(self.opened(guard, file, mode))
     }
 
-    fn new_file(&self, attr: Attr, new: bool) -> OpenFile {
+    pub(super) fn new_file(&self, attr: Attr, new: bool) -> OpenFile {
         let inode = attr.inode;
         let state = FileState::new(attr, new, &self.budget, Some(self.unused.clone()));
         OpenFile::new(inode, state, self.uncommitted.clone())

@@ -10,6 +10,7 @@
 pub(super) mod chunks;
 pub(super) mod local_cache;
 pub(super) mod prefetch;
+mod unopened;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_metrics::{CLIENT, Wait};
 use pando_segments::SegmentError;
+use pando_types::limits::SEGMENT_BYTES_MAX;
 use pando_types::{Errno, Extent, FsError, InodeId, SegmentId};
 
 use crate::cache::local::PartialCopy;
@@ -60,9 +62,13 @@ enum ReadPart {
 
 /// Why a part cannot be read.
 enum ReadError {
-    /// The segment does not exist. The content map may be stale.
+    /// The segment or the imported object does not exist. The content map may be stale.
     Missing(SegmentError),
     Other(FsError),
+}
+
+fn missing_segment(error: &SegmentError) -> Option<SegmentId> {
+    if let SegmentError::Missing { segment, .. } = error { Some(*segment) } else { None }
 }
 
 impl Files {
@@ -130,12 +136,15 @@ impl Files {
             self.prefetch(file, offset, length);
             match self.fetch_parts(file, parts, since).await {
                 Ok(bytes) => return Ok(bytes),
-                // Another client may have overwritten the file, even repeatedly.
+                // Another client may have overwritten the file, or a server repacked it, even
+                // repeatedly.
                 Err(ReadError::Missing(error))
-                    if failed.is_none_or(|old| old != version && begun.elapsed() < CHANGING_TIME_MAX) =>
+                    if failed.is_none_or(|old| {
+                        old != (version, missing_segment(&error)) && begun.elapsed() < CHANGING_TIME_MAX
+                    }) =>
                 {
                     if !self.wait_if_staged(&error, begun).await? {
-                        failed = Some(version);
+                        failed = Some((version, missing_segment(&error)));
                     }
                     file.with(|state| state.forget_content());
                 }
@@ -254,7 +263,9 @@ impl Files {
                 // result.
             }
             let to = self.chunks.next_start(segment, at).map_or(end, |start| start.min(end));
-            let copy = if since.is_none() { self.shared_copy(file, segment) } else { None };
+            // Only an imported object has bytes beyond the size of a segment.
+            let is_cached = since.is_none() && to <= SEGMENT_BYTES_MAX as u64;
+            let copy = if is_cached { self.shared_copy(file, segment) } else { None };
             pieces.push(
                 self.fetch_part(file.inode, segment, at..to, copy)
                     .await
@@ -306,7 +317,7 @@ impl Files {
     }
 
     fn read_error(&self, file: &OpenFile, error: SegmentError) -> ReadError {
-        if matches!(error, SegmentError::Missing { .. }) {
+        if matches!(error, SegmentError::Missing { .. } | SegmentError::OriginalChanged { .. }) {
             return ReadError::Missing(error);
         }
         tracing::error!(file = self.metadata.path(file.inode), %error, "bytes of a file cannot be read");

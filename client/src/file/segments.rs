@@ -1,7 +1,9 @@
-//! Reads and writes segments wherever they are: on this machine's staging disk or in the store.
+//! Reads and writes segments wherever they are: on this machine's staging disk, in the store, or
+//! in the bucket that they were imported from.
 //!
 //! Not here: the staging disk itself (`segments/staging.rs`).
 
+mod foreign;
 pub(crate) mod staging;
 
 use std::collections::HashMap;
@@ -17,9 +19,10 @@ use pando_types::{FsError, InodeId, SegmentId, SessionId};
 use tokio::sync::mpsc;
 
 use crate::cache::recent::Recent;
-use crate::file::Files;
 use crate::file::metrics::{Traffic, count};
+use crate::file::segments::foreign::ForeignSegments;
 use crate::file::segments::staging::StagingArea;
+use crate::file::{Files, Metadata};
 
 /// The limit of concurrent checks whether the segments of a file are stored.
 const CHECKS_PARALLEL_MAX: usize = 8;
@@ -54,16 +57,23 @@ pub(crate) struct Segments {
     pub(crate) store: Store,
     pub(crate) staging: Option<Arc<StagingArea>>,
     pub(crate) traffic: Arc<Traffic>,
+    foreign: Arc<ForeignSegments>,
     stored: Arc<Recent<SegmentId, ()>>,
     lost: Arc<Recent<SessionId, Instant>>,
 }
 
 impl Segments {
-    pub(crate) fn new(store: Store, staging: Option<Arc<StagingArea>>, traffic: Arc<Traffic>) -> Segments {
+    pub(crate) fn new(
+        store: Store,
+        staging: Option<Arc<StagingArea>>,
+        traffic: Arc<Traffic>,
+        metadata: Arc<dyn Metadata>,
+    ) -> Segments {
         Segments {
             store,
             staging,
             traffic,
+            foreign: Arc::new(ForeignSegments::new(metadata)),
             stored: Arc::new(Recent::new(STORED_REMEMBERED)),
             lost: Arc::new(Recent::new(LOST_REMEMBERED)),
         }
@@ -102,14 +112,20 @@ impl Segments {
                 done => return done,
             }
         }
-        let found = self.store.read_around(id, range).await?;
+        let found = match id.is_foreign() {
+            true => Box::pin(self.foreign.read_around(id, range)).await?,
+            false => self.store.read_around(id, range).await?,
+        };
         count(&self.traffic.fetched, found.1.len());
         Ok(found)
     }
 
     /// As [`Store::block`].
     pub(crate) fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
-        self.disk(id).unwrap_or(&self.store).block(id, at)
+        match id.is_foreign() {
+            true => self.foreign.block(id, at),
+            false => self.disk(id).unwrap_or(&self.store).block(id, at),
+        }
     }
 
     /// As [`Store::delete`].
@@ -139,7 +155,7 @@ impl Segments {
     }
 
     async fn is_stored(&self, id: SegmentId) -> Result<bool, SegmentError> {
-        if self.stored.find(&id).is_some() {
+        if id.is_foreign() || self.stored.find(&id).is_some() {
             return Ok(true);
         }
         match self.store.read(id, 0..1).await {
@@ -152,7 +168,7 @@ impl Segments {
 
     /// Waits for a missing segment as long as the store may hide it; false if it is really gone.
     pub(crate) async fn appears(&self, id: SegmentId) -> Result<bool, SegmentError> {
-        if self.lost.find(&id.session).is_some_and(|since| since.elapsed() < LOST_TIME) {
+        if id.is_foreign() || self.lost.find(&id.session).is_some_and(|since| since.elapsed() < LOST_TIME) {
             return Ok(false);
         }
         let begun = Instant::now();

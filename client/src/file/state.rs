@@ -148,6 +148,11 @@ impl FileState {
         self.attr.size > 0 && self.pending.cut == Some(0)
     }
 
+    /// The offset from which the next commit drops the committed content.
+    pub(crate) fn pending_cut(&self) -> Option<u64> {
+        self.pending.cut
+    }
+
     /// Bytes written and not sealed.
     pub(crate) fn dirty_bytes(&self) -> u64 {
         self.dirty.written().bytes()

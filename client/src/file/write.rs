@@ -3,15 +3,18 @@
 //! Not here: uploading (`write/upload.rs`), committing (`commit.rs`).
 //!
 //! Invariants:
-//! - A write returns after one copy. It waits only for memory or for its project.
+//! - A write returns after one copy. It waits only for memory, for its project, or for the copy
+//!   of an imported file.
 //! - Memory is taken from the budget before it is used.
 
+mod copy_imported;
 mod fallocate;
 mod quota;
 mod set_attr;
 mod upload;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use pando_metaclient::clock::now;
@@ -77,6 +80,7 @@ impl Files {
         }
         let part = WritePart { offset, data, kill_privileges, is_first: true, is_last: true };
         let handle = match self.writable(id) {
+            Ok(handle) if handle.file.is_imported.load(Ordering::Acquire) => return None,
             Ok(handle) => handle,
             Err(error) => return Some(Err(error)),
         };
@@ -101,6 +105,7 @@ impl Files {
         kill_privileges: bool,
     ) -> Result<usize, FsError> {
         let handle = self.writable(id)?;
+        self.copy_imported(&handle.file).await?;
         self.admit(&handle, offset, data.len() as u64).await?;
         let _appending = (handle.mode.append && data.len() > STEP_BYTES).then(|| AppendGuard(&handle));
         let mut done = 0;

@@ -1,5 +1,5 @@
-//! The directories delegated to this client. The client creates such a directory, changes it
-//! locally, and returns it when another client accesses it.
+//! The directories delegated to this client. The client creates or adopts such a directory,
+//! changes it locally, and returns it when another client accesses it.
 //!
 //! Not here: which calls are answered locally (`namespace.rs`), the steps of a recall
 //! (`recalls.rs`).
@@ -15,6 +15,7 @@ mod tree;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use dashmap::DashMap;
 use pando_metaclient::{BootInstant, Meta};
@@ -24,12 +25,15 @@ use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use directory::{HeldDelegation, LocalOutcome};
 use lost_changes::LostChanges;
-pub(crate) use tree::DelegatedLookup;
+pub(crate) use tree::{DelegatedLookup, DelegatedTree};
 
 /// The most delegations of one client. Further directories are created without one.
 const DIRECTORIES_MAX: usize = 1024;
 /// The most inodes cached in all delegations together, at about 300 bytes each.
 const INODES_MAX: usize = 128 << 10;
+/// An adopted directory is given back after this long without a change, so that others need not
+/// recall it. So are the other delegations, once half of [`DIRECTORIES_MAX`] is in use.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// All delegations of a client.
 pub(crate) struct Delegations {
@@ -78,16 +82,79 @@ impl Delegations {
         self.meta.start_recall_loop(self.meta.shard(root));
     }
 
-    /// Records an inode created in a delegation, and evicts others if the cache is too large.
+    /// The connection that acts for no user.
+    pub(super) fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    /// Whether there is room for a directory with this many names.
+    pub(super) fn can_adopt(&self, names: usize) -> bool {
+        let roots = self.roots();
+        let adopted = roots.values().filter(|delegation| delegation.is_adopted);
+        roots.len() < DIRECTORIES_MAX
+            && adopted.map(|delegation| delegation.names()).sum::<usize>() + names <= INODES_MAX
+    }
+
+    /// Adds a delegation that is about to be asked for, so that a recall finds it. `None` if the
+    /// directory has one.
+    pub(super) fn begin_adoption(&self, root: InodeId) -> Option<Arc<HeldDelegation>> {
+        let delegation =
+            Arc::new(HeldDelegation::adopting(self.meta.clone(), root, self.meta.session()?, self.lost.clone()));
+        let mut roots = self.roots();
+        if roots.contains_key(&root) {
+            return None;
+        }
+        roots.insert(root, delegation.clone());
+        Some(delegation)
+    }
+
+    /// Runs a local change that takes an inode out of the cached tree, or of an inode that is not
+    /// in it. The inode is in the index from before the change until its delivery.
+    pub(super) fn while_indexed(
+        &self,
+        inode: InodeId,
+        delegation: &Arc<HeldDelegation>,
+        change: impl FnOnce() -> LocalOutcome<()>,
+    ) -> LocalOutcome<()> {
+        self.unindex_delivered(delegation);
+        // The entry stays locked, so that nobody sees the change without it.
+        let entry = self.by_inode.entry(inode);
+        let outcome = change();
+        if let (LocalOutcome::Done(()), dashmap::Entry::Vacant(entry)) = (&outcome, entry) {
+            entry.insert(delegation.clone());
+            self.inode_count.fetch_add(1, Ordering::Relaxed);
+        }
+        outcome
+    }
+
+    fn unindex_delivered(&self, delegation: &Arc<HeldDelegation>) {
+        for inode in delegation.take_delivered() {
+            let is_done =
+                |_: &InodeId, own: &Arc<HeldDelegation>| Arc::ptr_eq(own, delegation) && !own.has_inode(inode);
+            if self.by_inode.remove_if(&inode, is_done).is_some() {
+                self.inode_count.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Tidies the index, and returns the delegations that should be given back.
+    pub(crate) fn idle(&self) -> Vec<Arc<HeldDelegation>> {
+        let mut all: Vec<_> = self.roots().values().cloned().collect();
+        all.iter().for_each(|delegation| self.unindex_delivered(delegation));
+        let is_crowded = all.len() > DIRECTORIES_MAX / 2;
+        all.retain(|delegation| (is_crowded || delegation.is_adopted) && delegation.idle_time() > IDLE_TIME_MAX);
+        all
+    }
+
+    /// Records an inode created in a delegation, and evicts other delegations if all are too large.
     pub(crate) fn record_created(&self, inode: InodeId, delegation: &Arc<HeldDelegation>) {
         self.index(inode, delegation);
-        self.unindex(delegation.shrink());
         if self.inode_count.load(Ordering::Relaxed) > INODES_MAX {
             self.shrink();
         }
     }
 
-    fn index(&self, inode: InodeId, delegation: &Arc<HeldDelegation>) {
+    pub(super) fn index(&self, inode: InodeId, delegation: &Arc<HeldDelegation>) {
         if self.by_inode.insert(inode, delegation.clone()).is_none() {
             self.inode_count.fetch_add(1, Ordering::Relaxed);
         }
@@ -136,11 +203,23 @@ impl Delegations {
     }
 
     /// Delivers the last changes of a recalled delegation and gives it back.
-    pub(crate) async fn give_back(&self, delegation: &HeldDelegation) {
-        let evicted = delegation.give_back().await;
-        self.unindex(evicted);
-        self.unindex(vec![delegation.root]);
-        self.roots().remove(&delegation.root);
+    pub(crate) async fn give_back(&self, delegation: &Arc<HeldDelegation>) {
+        delegation.give_back().await;
+        self.forget(delegation);
+        let mut roots = self.roots();
+        if roots.get(&delegation.root).is_some_and(|held| Arc::ptr_eq(held, delegation)) {
+            roots.remove(&delegation.root);
+        }
+    }
+
+    /// Takes all inodes of an ended delegation out of the index.
+    pub(super) fn forget(&self, delegation: &Arc<HeldDelegation>) {
+        self.unindex_delivered(delegation);
+        for inode in delegation.update_tree(DelegatedTree::evict_everything).into_iter().chain([delegation.root]) {
+            if self.by_inode.remove_if(&inode, |_, own| Arc::ptr_eq(own, delegation)).is_some() {
+                self.inode_count.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
     }
 
     /// Gives back a delegation for which this client has no state.
@@ -163,10 +242,7 @@ impl Delegations {
             keep
         });
         invalidate(&ended.iter().map(|delegation| delegation.root).collect::<Vec<_>>());
-        for delegation in ended {
-            self.unindex(delegation.update_tree(|tree| tree.evict(delegation.root)));
-            self.unindex(vec![delegation.root]);
-        }
+        ended.iter().for_each(|delegation| self.forget(delegation));
     }
 
     /// Renews a shard's delegations after it answered a poll that `session` sent at `sent`. Ends

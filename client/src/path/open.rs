@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use pando_types::command::NewNode;
+use pando_types::command::{AttrChange, NewNode};
 use pando_types::{Attr, Errno, FileKind, FsError, InodeId};
 
 use super::walk::Follow;
@@ -165,6 +165,14 @@ impl PathFile {
             self.paths.clear_foreign_setgid(&self.stat().await?).await?;
         }
         client.write(self.handle, offset, data, !user.is_root()).await
+    }
+
+    /// Like ftruncate(2).
+    pub async fn truncate(&self, size: u64) -> Result<(), FsError> {
+        refuse_if(!self.is_writable, Errno::EINVAL)?;
+        self.paths.clear_foreign_setgid(&self.stat().await?).await?;
+        let change = AttrChange { kill_privileges: !self.paths.user.is_root(), ..AttrChange::default() };
+        self.paths.client.setattr(self.inode, change, Some(size), Some(self.handle)).await.map(drop)
     }
 
     /// Like fstat(2).

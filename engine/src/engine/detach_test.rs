@@ -1,5 +1,6 @@
 //! Removing a whole tree.
 
+use pando_types::command::RenameMode;
 use pando_types::limits::ENTRIES_PER_PURGE_MAX;
 use pando_types::{Command, Errno, Reply, ShardId, Snapshots};
 
@@ -19,6 +20,9 @@ fn detached_tree_is_gone_at_once_and_freed_step_by_step() {
     assert_eq!(world.run(detach(below)), Reply::Refused(Errno::ENOENT));
     assert_eq!(world.run(detach(top)), Reply::Done);
     assert_eq!((world.lookup(ROOT, "top"), world.attr(ROOT).unwrap().nlink), (None, 2));
+    world.dir(ROOT, "other");
+    assert_eq!(world.rename((ROOT, "other"), (below, "other"), RenameMode::Replace), Reply::Refused(Errno::ENOENT));
+    world.rmdir(ROOT, "other");
 
     let mut steps = 0;
     while let Some(directory) = read::detached(&world.view(), ShardId(0), 1).unwrap().pop() {

@@ -38,6 +38,8 @@ pub const DELEGATED: u8 = 16;
 /// The delegation began after the directory was made, so other clients may know its inode id. Set
 /// only together with [`DELEGATED`].
 pub const ADOPTED: u8 = 32;
+/// A directory without a name, whose tree is being removed.
+pub const DETACHED: u8 = 64;
 
 const HEAD_BYTES: usize = 88;
 
@@ -55,7 +57,7 @@ pub struct Head {
     pub rdev: u32,
     /// Number of xattr records.
     pub xattrs: u16,
-    /// `HAS_*` and `IS_*` bits, `DELEGATED` and `ADOPTED`.
+    /// `HAS_*` and `IS_*` bits, `DELEGATED`, `ADOPTED` and `DETACHED`.
     pub flags: u8,
     /// Bytes; directories: entries.
     pub size: u64,

@@ -13,7 +13,7 @@ use super::names::{self, DentryPosition};
 use super::{OpError, fragment, retag, unlink};
 use crate::effect::Effect;
 use crate::error::EngineError;
-use crate::keys::inode::Head;
+use crate::keys::inode::{DETACHED, Head};
 use crate::keys::{after, dentry, detached};
 use crate::kv::View;
 use crate::txn::Txn;
@@ -67,7 +67,8 @@ pub(super) fn mark<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), Eng
         return Ok(());
     }
     if names::existing_head(txn, id)?.directory(id) == id {
-        txn.inode_mut(id)?.head.parent = InodeId::ROOT;
+        let head = &mut txn.inode_mut(id)?.head;
+        (head.parent, head.flags) = (InodeId::ROOT, head.flags | DETACHED);
     }
     if !is_detached(txn, id)? {
         txn.put(detached::key(id), detached::encode(None));

@@ -10,7 +10,7 @@ use super::{OpError, delegation, fragment, orphan};
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
-use crate::keys::inode::Head;
+use crate::keys::inode::{DETACHED, Head};
 use crate::keys::{after, backlink};
 use crate::kv::View;
 use crate::txn::Txn;
@@ -232,7 +232,8 @@ pub(super) fn drop_link<V: View>(
     Ok(false)
 }
 
-/// Whether `id` is `ancestor` or a descendant of it. ELOOP if the tree is too deep.
+/// Whether `id` is `ancestor` or a descendant of it. ELOOP if the tree is too deep. ENOENT in a
+/// detached tree: a directory that moved into it would be purged without a check of permissions.
 pub(super) fn is_within<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ancestor: InodeId) -> Result<bool, OpError> {
     let mut at = id;
     for _ in 0..pando_types::limits::ANCESTORS_PER_RENAME_MAX {
@@ -242,19 +243,23 @@ pub(super) fn is_within<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ancestor: In
         if at == InodeId::ROOT {
             return Ok(false);
         }
-        at = stable_parent(txn, at)?;
+        let head = stable_head(txn, at)?;
+        if head.flags & DETACHED != 0 {
+            return Err(Errno::ENOENT.into());
+        }
+        at = head.parent;
     }
     Err(Errno::ELOOP.into())
 }
 
-/// The parent of a directory. It does not change before this change is decided.
-fn stable_parent<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<InodeId, OpError> {
+/// The head of a directory. Its parent does not change before this change is decided.
+fn stable_head<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, OpError> {
     if txn.owns(id.slot()) {
-        return if txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(existing_head(txn, id)?.parent) };
+        return if txn.locks().is_inode_locked(id) { Err(OpError::Busy) } else { Ok(existing_head(txn, id)?) };
     }
     match txn.remote.inode(id) {
         None => Err(OpError::Wants(vec![Want::Path(id)])),
         Some(None) => Err(OpError::Busy),
-        Some(Some(head)) => Ok(head.parent),
+        Some(Some(head)) => Ok(head),
     }
 }

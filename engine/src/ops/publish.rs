@@ -45,15 +45,17 @@ fn check<V: View>(
 ) -> Result<Option<(InodeId, Head)>, OpError> {
     names::require_reported(txn, position)?;
     names::directory(txn, position.parent)?;
-    let found =
-        names::entry(txn, position)?.map(|(id, _)| names::linked(txn, id).map(|head| (id, head))).transpose()?;
-    match (expected, found) {
-        (Expected::Nothing, Some(_)) => Err(Errno::EEXIST.into()),
-        (Expected::Content { .. }, None) => Err(Errno::ENOENT.into()),
-        (Expected::Content { inode, version }, Some((id, head))) if (id, head.version) != (inode, version) => {
-            Err(Errno::EAGAIN.into())
-        }
-        _ => Ok(found),
+    // The inode may be in another shard, so it is read only if the dentry does not decide.
+    let id = match (expected, names::entry(txn, position)?) {
+        (Expected::Nothing, Some(_)) => return Err(Errno::EEXIST.into()),
+        (Expected::Content { .. }, None) => return Err(Errno::ENOENT.into()),
+        (Expected::Content { inode, .. }, Some((id, _))) if id != inode => return Err(Errno::EAGAIN.into()),
+        (_, None) => return Ok(None),
+        (_, Some((id, _))) => id,
+    };
+    match (expected, names::linked(txn, id)?) {
+        (Expected::Content { version, .. }, head) if head.version != version => Err(Errno::EAGAIN.into()),
+        (_, head) => Ok(Some((id, head))),
     }
 }
 
@@ -63,6 +65,7 @@ pub(super) fn publish<V: View>(txn: &mut Txn<'_, V>, publish: &Publish) -> Resul
     let directory = names::directory(txn, publish.parent)?;
     extents::refuse_full_shard(txn)?;
     let (mut checked, mut amount, mut foreign_ids) = (Vec::new(), Amount::ZERO, BTreeSet::new());
+    let mut wants = Vec::new();
     for file in &publish.files {
         if let PublishedContent::Foreign(id, _) = file.content
             && (!foreign_ids.insert(id) || segments::is_known(txn, id)?)
@@ -76,8 +79,16 @@ pub(super) fn publish<V: View>(txn: &mut Txn<'_, V>, publish: &Publish) -> Resul
                 Ok(replaced.map(|(id, _)| id))
             }
             Err(OpError::Refused(errno)) => Err(errno),
+            // The other shards are asked for all files at once.
+            Err(OpError::Wants(more)) => {
+                wants.extend(more);
+                continue;
+            }
             Err(other) => return Err(other),
         });
+    }
+    if !wants.is_empty() {
+        return Err(OpError::Wants(wants));
     }
     Growth::new(directory.project, amount).require(txn)?;
     txn.keeps_orphans = true;

@@ -13,7 +13,7 @@ use pando_types::note::Note;
 use pando_types::request::{NameRead, NamedInode, ReadForeignObject, ReadNames};
 use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, InodeId, Reply, SegmentId};
 
-use super::{GETATTRS_MAX, Meta, Renamed, Unlinked};
+use super::{GETATTRS_MAX, LOOKUPS_MAX, Meta, Renamed, Unlinked};
 use crate::reply::FromReply;
 use crate::snapshot_inodes::is_snapshot_inode;
 
@@ -30,10 +30,7 @@ impl Meta {
             match read {
                 NameRead::Absent => Ok(None),
                 NameRead::Found(found) => Ok(Some(*found)),
-                NameRead::Skipped => match Box::pin(self.read_name(parent, &query.names[at], query)).await {
-                    Err(error) if error.errno == Errno::ENOENT => Ok(None),
-                    found => found.map(Some),
-                },
+                NameRead::Skipped => Box::pin(self.read_name(parent, &query.names[at], query)).await,
             }
         });
         complete.buffered(GETATTRS_MAX).boxed().try_collect().await
@@ -66,8 +63,27 @@ impl Meta {
         Ok(reads)
     }
 
-    async fn read_name(&self, parent: InodeId, name: &FileName, query: &ReadNames) -> Result<NamedInode, FsError> {
-        let attr = self.lookup(parent, name).await?;
+    async fn read_name(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        query: &ReadNames,
+    ) -> Result<Option<NamedInode>, FsError> {
+        for _ in 0..LOOKUPS_MAX {
+            let attr = match self.lookup(parent, name).await {
+                Err(error) if error.errno == Errno::ENOENT => return Ok(None),
+                attr => attr?,
+            };
+            match self.read_rest(attr, query).await {
+                // The name may have another inode by now.
+                Err(error) if error.errno == Errno::ENOENT => {}
+                found => return found.map(Some),
+            }
+        }
+        Err(FsError::unavailable("a name kept being replaced during its lookup"))
+    }
+
+    async fn read_rest(&self, attr: Attr, query: &ReadNames) -> Result<NamedInode, FsError> {
         let xattr = match &query.xattr {
             Some(name) => match self.getxattr(attr.inode, name).await {
                 Err(error) if error.errno == Errno::ENODATA => None,

@@ -1,7 +1,7 @@
 //! Scans all shards at the same time, preferring followers.
 //!
 //! Invariants: each slot is scanned once, also if its shard splits meanwhile. A scan sees the
-//! changes that were acknowledged before it began, and may see later ones.
+//! changes that the servers had before it began, and may see later ones. It recalls no delegation.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -7,6 +7,7 @@
 //! leaked segments spares it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,12 +15,14 @@ use pando_engine::read;
 use pando_segments::{Store, Writer};
 use pando_types::command::{MovedExtent, NewSegment, Repack};
 use pando_types::limits::{EXTENTS_PER_REPACK_MAX, SEGMENT_BYTES_MAX};
-use pando_types::{Command, Extent, FeatureLevel, FsError, InodeId, Reply, SegmentId, SessionId};
+use pando_types::request::{CloseSession, KeepAlive, OpenSession};
+use pando_types::{Command, Extent, FeatureLevel, FsError, InodeId, Reply, SegmentId, SessionId, ShardId};
 use tokio::time::Instant;
 use tracing::debug;
 
 use crate::cluster::store::NodeStore;
 use crate::leader::Leader;
+use crate::node::peers::PeerClient;
 use crate::tasks::Pace;
 
 /// The segment records that one round looks at: some tens of milliseconds of reading.
@@ -37,8 +40,8 @@ const SHARED_MAX: usize = 256 << 10;
 type Sparse = (SegmentId, u64);
 
 /// The progress of one shard through its segments.
-#[derive(Default)]
 pub(super) struct Repacker {
+    peers: Arc<PeerClient>,
     cursor: Option<SegmentId>,
     /// The sparse segments that the last round has found.
     waiting: Vec<Sparse>,
@@ -47,6 +50,10 @@ pub(super) struct Repacker {
 }
 
 impl Repacker {
+    pub fn new(peers: Arc<PeerClient>) -> Repacker {
+        Repacker { peers, cursor: None, waiting: Vec::new(), shared: HashSet::new() }
+    }
+
     /// In the background, repacks what was sparse a round ago and still is, because the rest of a
     /// segment often dies soon after its first half. Otherwise repacks all that is sparse.
     pub async fn run(&mut self, leader: &Leader, store: &NodeStore, pace: Pace) -> Result<(), FsError> {
@@ -54,7 +61,7 @@ impl Repacker {
             return Ok(());
         }
         if matches!(pace, Pace::Now) {
-            *self = Repacker::default();
+            *self = Repacker::new(self.peers.clone());
         }
         loop {
             let (shard, cursor) = (leader.replica.shard, self.cursor);
@@ -95,20 +102,16 @@ impl Repacker {
             if extents.is_empty() {
                 continue;
             }
-            let Reply::Session(session) = leader.replica.propose_in_background(Command::OpenSession).await? else {
-                return Err(FsError::unavailable("the shard has no session left for repacking"));
-            };
-            let mut copy = SegmentCopy {
-                leader,
-                store: store.opened()?,
-                session,
-                number: 0,
-                pace,
-                writer: Writer::new(),
-                moves: Vec::new(),
-            };
-            let copied = copy.all(extents).await;
-            leader.close_session(session).await?;
+            // As for a mount, shard 0 refuses the session if the store has moved, and refuses a
+            // move of the store while the session is open.
+            let request = OpenSession { client_key: 0, store_moves: Some(store.info().store_moves) };
+            let (store, session) = (store.opened()?, self.peers.ask_shard(ShardId(0), None, request).await?);
+            let (peers, writer, moves) = (&*self.peers, Writer::new(), Vec::new());
+            let copied =
+                SegmentCopy { leader, peers, store, session, number: 0, pace, writer, moves }.all(extents).await;
+            let closed = leader.close_session(session).await;
+            peers.ask_shard(ShardId(0), None, CloseSession { shard: ShardId(0), session }).await?;
+            closed?;
             copied?;
         }
         Ok(())
@@ -153,6 +156,7 @@ impl Repacker {
 /// Fills and commits new segments in one session.
 struct SegmentCopy<'a> {
     leader: &'a Leader,
+    peers: &'a PeerClient,
     store: Store,
     session: SessionId,
     number: u64,
@@ -163,6 +167,7 @@ struct SegmentCopy<'a> {
 
 impl SegmentCopy<'_> {
     async fn all(&mut self, by_segment: BTreeMap<SegmentId, Vec<(InodeId, Extent)>>) -> Result<(), FsError> {
+        self.leader.join_session(self.session).await?;
         for (id, extents) in by_segment {
             let from = extents.iter().map(|(_, extent)| extent.segment_offset).min().unwrap_or(0);
             let to = extents.iter().map(|(_, extent)| extent.segment_offset + extent.length).max().unwrap_or(0);
@@ -174,7 +179,7 @@ impl SegmentCopy<'_> {
                     continue;
                 }
             };
-            self.pause(to - from).await;
+            self.pause(to - from).await?;
             for (inode, extent) in extents {
                 let start = (extent.segment_offset - from) as usize;
                 // A copy, so that the whole old segment does not stay in memory.
@@ -200,18 +205,20 @@ impl SegmentCopy<'_> {
         let id = SegmentId::new(self.session, first.inode.slot(), self.number);
         let (object, length) = std::mem::replace(&mut self.writer, Writer::new()).finish();
         self.store.put(id, object).await?;
+        self.pause(length).await?;
         let repack = Repack { segment: NewSegment { id, length }, moves: std::mem::take(&mut self.moves) };
         match self.leader.replica.propose_in_background(Command::Repack(repack)).await? {
-            Reply::Done => self.pause(length).await,
-            reply => return Err(FsError::unavailable(format!("a repack was answered with {reply:?}"))),
+            Reply::Done => Ok(()),
+            reply => Err(FsError::unavailable(format!("a repack was answered with {reply:?}"))),
         }
-        Ok(())
     }
 
-    async fn pause(&self, bytes: u64) {
-        self.leader.clients.renew(self.session);
+    /// Keeps to the rate, and renews the session in both shards.
+    async fn pause(&self, bytes: u64) -> Result<(), FsError> {
         if matches!(self.pace, Pace::Background) {
             tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)).await;
         }
+        self.leader.clients.renew(self.session);
+        self.peers.ask_shard(ShardId(0), None, KeepAlive { shard: ShardId(0), session: self.session }).await
     }
 }

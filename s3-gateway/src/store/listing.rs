@@ -147,7 +147,7 @@ impl Requester {
                 continue;
             };
             let (is_directory, is_reached) = (inode.is_directory(), key.as_bytes() >= &bound[..]);
-            if !is_reached && !(is_directory && bound.starts_with(key.as_bytes())) {
+            if !(is_reached || is_directory && bound.starts_with(key.as_bytes())) {
                 continue;
             }
             let is_object = !is_directory || inode.is_directory_object();

@@ -8,6 +8,7 @@
 
 mod access_roles;
 mod access_snapshots;
+mod adoption;
 mod appends;
 mod bandwidth;
 mod certificates;
@@ -33,6 +34,7 @@ mod local_cache;
 mod local_files;
 mod lock_owners;
 mod logs;
+mod lookahead;
 mod malformed_requests;
 mod memory;
 mod monitoring;
@@ -51,6 +53,8 @@ mod qos;
 mod quotas;
 mod rebuilds;
 mod remount;
+mod remove_tree;
+mod repack;
 mod replica_comparison;
 mod rolling_restart;
 mod s3;

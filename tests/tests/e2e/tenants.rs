@@ -55,10 +55,10 @@ pub fn create_tenant(cluster: &Cluster, name: &str, root: &str) {
     cluster.cert(&["client", "ca", name, "--tenant", name]);
 }
 
-/// Waits until a mount fails with this errno.
+/// Waits until a mount fails with this errno, for the five seconds that are promised.
 fn wait_for_errno(mount: &Path, errno: i32) {
     let has_errno = || fs::metadata(mount.join("absent")).is_err_and(|error| error.raw_os_error() == Some(errno));
-    wait_for("the failure of a mount", DEADLINE, || has_errno().then_some(()));
+    wait_for("the failure of a mount", std::time::Duration::from_secs(5), || has_errno().then_some(()));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use pando_client::Client;
 use pando_metrics::Page;
-use pando_types::FsError;
+use pando_types::{FsError, InodeId};
 
 use super::Vfs;
 use crate::pando_attributes::MountReport;
@@ -32,6 +32,13 @@ impl MountProbe {
     pub fn add_metrics(&self, page: &mut Page) {
         if let Some(fs) = self.0.upgrade() {
             fs.report(&fs.client).add_metrics(page);
+        }
+    }
+
+    /// Makes the mount give out the tickets of its socket. Only the first call has an effect.
+    pub fn offer_tickets(&self, issuer: impl Fn(InodeId, u32) -> String + Send + Sync + 'static) {
+        if let Some(fs) = self.0.upgrade() {
+            let _ = fs.ticket_issuer.set(Box::new(issuer));
         }
     }
 

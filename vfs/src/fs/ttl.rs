@@ -125,6 +125,9 @@ impl KernelRequest {
         if self.fs.config.squash.is_some() || self.client.are_snapshots(parent) {
             return Duration::ZERO;
         }
+        if let Some(ttl) = self.fs.fixed_ttl.get() {
+            return *ttl;
+        }
         if self.fs.config.caches && self.client.is_frozen(parent) {
             return LEASE_TTL;
         }
@@ -136,6 +139,9 @@ impl KernelRequest {
     pub(super) fn attr_ttl(&self, inode: InodeId, since: Moment) -> Duration {
         if !self.fs.config.caches || self.client.is_ahead(inode) {
             return Duration::ZERO;
+        }
+        if let Some(ttl) = self.fs.fixed_ttl.get() {
+            return *ttl;
         }
         if self.client.is_frozen(inode) {
             return LEASE_TTL;

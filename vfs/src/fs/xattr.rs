@@ -4,11 +4,12 @@
 
 use pando_client::permission;
 use pando_types::command::XattrMode;
-use pando_types::pando_attributes::{PandoAttribute, VALUE_BYTES_MAX};
+use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, VALUE_BYTES_MAX};
 use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
 
 use super::KernelRequest;
+use super::socket_ticket::TICKET_ATTRIBUTE;
 use super::squash::Need;
 
 /// The reply to getxattr or listxattr.
@@ -38,6 +39,9 @@ impl KernelRequest {
                 return Ok(XattrReply::Size(VALUE_BYTES_MAX as u32));
             }
             return reply_for_buffer(self.fs.report(&self.client).attribute(attribute, inode).await?, size);
+        }
+        if name == TICKET_ATTRIBUTE {
+            return reply_for_buffer(self.socket_ticket(inode)?, size);
         }
         if let Some(attribute) = ProjectAttribute::from_name(name) {
             return reply_for_buffer(Box::pin(self.project_attribute(inode, attribute)).await?, size);
@@ -79,6 +83,9 @@ impl KernelRequest {
 
     /// `flags` is 0, `XATTR_CREATE` or `XATTR_REPLACE`.
     pub async fn setxattr(&self, inode: InodeId, name: &[u8], value: Vec<u8>, flags: i32) -> Result<(), FsError> {
+        if name == REMOVE_TREE.as_bytes() {
+            return Box::pin(self.remove_tree(inode)).await;
+        }
         self.require(Need::SetXattr(inode, name)).await?;
         self.clear_setgid_for_xattr(inode, name).await?;
         let name = supported_name(name)?;

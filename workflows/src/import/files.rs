@@ -16,7 +16,7 @@ use super::directories::NAME_OF_A_DIRECTORY;
 use super::record::ImportRecord;
 use super::{Import, NamedObjects, UMASK};
 use crate::error::{PathContext, Result};
-use crate::limits::{IMPORT_ATTEMPTS_MAX, IMPORT_CROSS_SHARD_FILES_MAX};
+use crate::limits::IMPORT_ATTEMPTS_MAX;
 
 /// The mode, the umask, the owner and the group of a file.
 type Permissions = (u32, u32, u32, u32);
@@ -56,17 +56,13 @@ impl Import<'_> {
     ) -> std::result::Result<NamedObjects, FsError> {
         let mut random = vec![[0; 16]; objects.len()];
         SystemRandom::new().fill(random.as_flattened_mut()).map_err(|_| FsError::bug("no random numbers"))?;
-        let mut batches = BTreeMap::<(Permissions, usize), (Vec<PublishedFile>, Vec<_>)>::new();
-        let (is_fragmented, mut replacements) = (self.meta.is_fragmented(parent), 0_usize);
+        let mut batches = BTreeMap::<Permissions, (Vec<PublishedFile>, Vec<_>)>::new();
         for (((name, object), found), random) in objects.into_iter().zip(found).zip(random) {
             let Some((expected, permissions)) = self.plan(&object, found.as_ref()) else { continue };
             let segment = SegmentId::foreign(parent.slot(), u128::from_le_bytes(random));
             match self.file_of(&object, name.clone(), expected, segment) {
                 Some(file) => {
-                    let may_cross = is_fragmented && expected != Expected::Nothing;
-                    replacements += usize::from(may_cross);
-                    let part = if may_cross { replacements.div_ceil(IMPORT_CROSS_SHARD_FILES_MAX) } else { 0 };
-                    let (files, sources) = batches.entry((permissions, part)).or_default();
+                    let (files, sources) = batches.entry(permissions).or_default();
                     files.push(file);
                     sources.push((name, object, expected));
                 }
@@ -74,7 +70,7 @@ impl Import<'_> {
             }
         }
         let mut again = NamedObjects::new();
-        for (((mode, umask, uid, gid), _), (files, sources)) in batches {
+        for ((mode, umask, uid, gid), (files, sources)) in batches {
             let results = self.meta.publish(Publish { parent, mode, umask, uid, gid, files }).await?;
             for ((name, object, expected), result) in sources.into_iter().zip(results) {
                 match result {

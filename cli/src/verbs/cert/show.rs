@@ -26,6 +26,8 @@ pub(super) fn run(directory: &Path, as_json: bool) -> anyhow::Result<()> {
     };
     let [from, until] = [info.valid_from, info.valid_until].map(|at| humantime::format_rfc3339_seconds(at).to_string());
     let holder = (!is_absent(&files.cert)).then(|| CertificateHolder::read(&files.cert)).transpose()?;
+    let is_gateway = holder.as_ref().is_some_and(|holder| holder.is_gateway);
+    let role = if is_gateway { CertificateHolder::GATEWAY_NAME } else { role };
     let id = holder.as_ref().map(|holder| holder.id.to_string());
     let tenant = holder.and_then(|holder| holder.tenant).map(|tenant| tenant.to_string());
     let json = json!({

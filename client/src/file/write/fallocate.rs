@@ -36,6 +36,7 @@ impl Files {
         if length == 0 {
             return Err(FsError::user(Errno::EINVAL));
         }
+        self.copy_imported(&handle.file).await?;
         if mode & PUNCH_HOLE != PUNCH_HOLE {
             self.check_space(end.saturating_sub(offset.max(handle.file.with(|state| state.size())))).await?;
             self.check_quota(&handle.file, offset, length).await?;

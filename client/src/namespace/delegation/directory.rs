@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use pando_metaclient::{BootInstant, Meta, clock};
 use pando_metrics::Wait;
-use pando_types::command::{AttrChange, Commit, Create, NewNode};
+use pando_types::command::{AttrChange, Commit, Create, NewNode, Rename};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, DELEGATION_TTL_MS, ENTRY_BYTES_MAX, INODES_PER_RESERVE_MAX};
 use pando_types::request::{DirectoryPage, ReadDir};
@@ -44,6 +44,8 @@ pub(crate) struct HeldDelegation {
     pub(crate) root: InodeId,
     /// The session that holds the delegation. The delegation ends with it.
     pub(crate) session: SessionId,
+    /// The directory is older than the delegation, which covers nothing below it.
+    pub(crate) is_adopted: bool,
     state: Mutex<DelegationState>,
     /// Held while a request is in progress, so that deliveries stay in order.
     sending: tokio::sync::Mutex<()>,
@@ -72,10 +74,18 @@ struct DelegationState {
     answered_count: u64,
     /// Whether a task is waiting to start the next delivery.
     is_delivery_scheduled: bool,
+    /// The inodes of undelivered removals and renames, with their change numbers.
+    moved: VecDeque<(u64, InodeId)>,
+    /// For each of them, the number of its last such change.
+    last_moves: HashMap<InodeId, u64>,
+    /// The change count at the last check for idleness, and since when it has that value.
+    idle_since: (u64, BootInstant),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
+    /// The delegation is being asked for, and the names are being listed.
+    Adopting,
     /// No inode ids are reserved yet, and no call is answered locally.
     New,
     Active,
@@ -98,7 +108,7 @@ pub(crate) enum LocalOutcome<T> {
     Done(T),
     /// Inode ids must be reserved first.
     NeedsIds,
-    /// The outbox is full and must be delivered first.
+    /// The outbox or the cache is full, so the outbox must be delivered first.
     Full,
     /// The caller must deliver the outbox and then send the change to the shard.
     Remote,
@@ -113,20 +123,35 @@ impl HeldDelegation {
         begun: BootInstant,
         lost: Arc<LostChanges>,
     ) -> HeldDelegation {
+        let (root, time) = (attr.inode, attr.ctime);
+        let mut delegation =
+            HeldDelegation { is_adopted: false, begun, ..HeldDelegation::adopting(meta, root, session, lost) };
+        let state = delegation.state.get_mut();
+        (state.phase, state.clock.0, state.tree) = (Phase::New, time, DelegatedTree::new(attr));
+        delegation
+    }
+
+    /// The delegation of an existing directory, before it is asked for.
+    pub(super) fn adopting(meta: Meta, root: InodeId, session: SessionId, lost: Arc<LostChanges>) -> HeldDelegation {
+        let begun = BootInstant::now();
         let state = DelegationState {
-            phase: Phase::New,
-            clock: (attr.ctime, BootInstant::now()),
+            phase: Phase::Adopting,
+            clock: (Timestamp(0), begun),
+            moved: VecDeque::new(),
+            last_moves: HashMap::new(),
+            idle_since: (0, begun),
             ids: 0..0,
             outbox: VecDeque::new(),
             pending_attrs: HashMap::new(),
             change_count: 0,
             answered_count: 0,
             is_delivery_scheduled: false,
-            tree: DelegatedTree::new(attr.clone()),
+            tree: DelegatedTree::default(),
         };
         HeldDelegation {
             meta,
-            root: attr.inode,
+            root,
+            is_adopted: true,
             session,
             state: Mutex::new(state),
             sending: tokio::sync::Mutex::default(),
@@ -136,6 +161,82 @@ impl HeldDelegation {
             confirmed_ms: AtomicU64::new(0),
             lost,
         }
+    }
+
+    /// Starts to answer from an adopted directory's names, if they are still current. `time` is
+    /// the shard's time of the adoption. Returns whether it does.
+    pub(crate) fn activate(&self, tree: DelegatedTree, time: Timestamp, is_current: impl FnOnce() -> bool) -> bool {
+        let mut state = self.lock();
+        let is_usable = state.phase == Phase::Adopting && is_current();
+        if is_usable {
+            (state.phase, state.clock, state.tree) = (Phase::Active, (time, BootInstant::now()), tree);
+        }
+        is_usable
+    }
+
+    /// The number of cached names.
+    pub(super) fn names(&self) -> usize {
+        self.lock().tree.len()
+    }
+
+    /// How long the calls of this function have found no new change.
+    pub(super) fn idle_time(&self) -> Duration {
+        let mut state = self.lock();
+        if state.idle_since.0 != state.change_count {
+            state.idle_since = (state.change_count, BootInstant::now());
+        }
+        state.idle_since.1.elapsed()
+    }
+
+    /// Removes a name of this inode locally. A directory must be cached and empty.
+    pub(crate) fn remove(&self, parent: InodeId, name: &FileName, inode: InodeId) -> LocalOutcome<()> {
+        let change = LocalChange::Remove { parent, name: name.clone(), inode };
+        self.change_name(inode, change, |tree, now| tree.remove(parent, name, inode, now))
+    }
+
+    /// Moves a name of this inode to a free name locally.
+    pub(crate) fn rename(&self, rename: &Rename, inode: InodeId) -> LocalOutcome<()> {
+        let change = LocalChange::Rename { rename: rename.clone(), inode };
+        self.change_name(inode, change, |tree, now| tree.rename(rename, inode, now))
+    }
+
+    fn change_name(
+        &self,
+        inode: InodeId,
+        change: LocalChange,
+        apply: impl FnOnce(&mut DelegatedTree, Timestamp) -> Option<()>,
+    ) -> LocalOutcome<()> {
+        let Some(mut state) = self.lock_if_active() else { return LocalOutcome::Remote };
+        if state.outbox.len() >= OUTBOX_MAX {
+            return LocalOutcome::Full;
+        }
+        let now = state.now();
+        if apply(&mut state.tree, now).is_none() {
+            return LocalOutcome::Remote;
+        }
+        state.push(now, change, None);
+        let number = state.change_count;
+        state.moved.push_back((number, inode));
+        state.last_moves.insert(inode, number);
+        LocalOutcome::Done(())
+    }
+
+    /// Takes the inodes whose removals and renames are all answered.
+    pub(super) fn take_delivered(&self) -> Vec<InodeId> {
+        let (state, mut inodes) = (&mut *self.lock(), Vec::new());
+        while let Some((number, inode)) = state.moved.pop_front_if(|(number, _)| *number <= state.answered_count) {
+            if state.last_moves.get(&inode) == Some(&number) {
+                state.last_moves.remove(&inode);
+                inodes.push(inode);
+            }
+        }
+        inodes
+    }
+
+    /// Whether an inode is cached, or has an undelivered removal or rename.
+    pub(super) fn has_inode(&self, inode: InodeId) -> bool {
+        let state = self.lock();
+        state.tree.has_inode(inode) || state.last_moves.contains_key(&inode)
     }
 
     fn lock(&self) -> MutexGuard<'_, DelegationState> {
@@ -178,13 +279,18 @@ impl HeldDelegation {
 
     /// Creates a name and an inode locally. EEXIST, EMLINK.
     pub(crate) fn create(&self, create: &Create) -> Result<LocalOutcome<Attr>, Errno> {
+        // The shard spreads the subdirectories of an old directory over its slots.
+        if self.is_adopted && matches!(create.node, NewNode::Directory { .. }) {
+            return Ok(LocalOutcome::Remote);
+        }
         if self.lock().phase == Phase::New {
             return Ok(LocalOutcome::NeedsIds);
         }
         let Some(mut state) = self.lock_if_active().filter(|state| state.tree.has_directory(create.parent)) else {
             return Ok(LocalOutcome::Remote);
         };
-        if state.outbox.len() >= OUTBOX_MAX {
+        // Names can be evicted only while all changes are delivered.
+        if state.outbox.len() >= OUTBOX_MAX || state.tree.len() > NAMES_MAX {
             return Ok(LocalOutcome::Full);
         }
         if state.ids.is_empty() {
@@ -221,7 +327,7 @@ impl HeldDelegation {
     /// Queues a commit behind the earlier changes. Returns it if the delegation accepts no commits.
     pub(crate) fn commit(&self, commit: Commit) -> Result<oneshot::Receiver<Committed>, Commit> {
         let mut state = self.lock();
-        if matches!(state.phase, Phase::New | Phase::Returning | Phase::Ended) {
+        if matches!(state.phase, Phase::Adopting | Phase::New | Phase::Returning | Phase::Ended) {
             return Err(commit);
         }
         let (sender, answer) = oneshot::channel();
@@ -378,18 +484,17 @@ impl HeldDelegation {
     /// Stops answering calls locally. Returns false if that had already stopped.
     pub(crate) fn begin_recall(&self) -> bool {
         let mut state = self.lock();
-        let first = matches!(state.phase, Phase::New | Phase::Active);
+        let first = matches!(state.phase, Phase::Adopting | Phase::New | Phase::Active);
         if first {
             state.phase = Phase::Recalled;
         }
         first
     }
 
-    /// Delivers all changes and gives the delegation back. Returns the inodes that were cached.
-    pub(crate) async fn give_back(&self) -> Vec<InodeId> {
+    /// Delivers all changes and gives the delegation back.
+    pub(crate) async fn give_back(&self) {
         let _sending = Wait::Metadata.during(self.sending.lock()).await;
         while !self.send_batch(true).await {}
-        self.lock().tree.evict(self.root)
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -444,7 +549,7 @@ impl HeldDelegation {
 }
 
 impl DelegationState {
-    /// Estimates the shard's time: the directory's creation time plus the time elapsed since.
+    /// Estimates the shard's time: that of the delegation's beginning plus the time elapsed since.
     fn now(&self) -> Timestamp {
         let (then, at) = self.clock;
         clock::corrected(then.plus(at.elapsed()))
@@ -497,6 +602,10 @@ impl DelegationState {
 
     /// Caches the attributes as of change `number`, then applies the later attribute changes again.
     fn record_commit(&mut self, number: u64, attr: &Attr) {
+        // The result lacks the time of a later rename.
+        if self.last_moves.get(&attr.inode).is_some_and(|moved| *moved > number) {
+            return self.tree.invalidate_attr(attr.inode);
+        }
         self.tree.update_attr(attr);
         for (_, time, change) in
             self.pending_attrs.get(&attr.inode).into_iter().flatten().filter(|(set, _, _)| *set > number)

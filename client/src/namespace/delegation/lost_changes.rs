@@ -51,6 +51,8 @@ pub(super) fn affected_inodes(change: &LocalChange) -> [Option<InodeId>; 2] {
     match change {
         LocalChange::Create { create, inode } => [Some(*inode), Some(create.parent)],
         LocalChange::SetAttr { inode, .. } => [Some(*inode), None],
+        LocalChange::Remove { parent, .. } => [Some(*parent), None],
+        LocalChange::Rename { rename, .. } => [Some(rename.parent), Some(rename.new_parent)],
         LocalChange::Commit(_) => [None, None],
     }
 }

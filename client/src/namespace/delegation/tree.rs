@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use pando_types::attr::MODE_BITS;
-use pando_types::command::{AttrChange, Create, NewNode, SetTime};
+use pando_types::command::{AttrChange, Create, NewNode, Rename, SetTime};
 use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, SUBDIRECTORIES_MAX};
 use pando_types::request::{DirectoryEntry, DirectoryPage, ReadDir};
 use pando_types::{Attr, Errno, FileKind, FileName, InodeId, Timestamp};
@@ -50,6 +50,14 @@ impl DelegatedTree {
         tree
     }
 
+    /// A directory with all its names. Their inodes are not cached, because others may know them.
+    pub(crate) fn existing(root: Attr, entries: Vec<DirectoryEntry>) -> DelegatedTree {
+        let (id, mut tree) = (root.inode, DelegatedTree::new(root));
+        tree.names = entries.len();
+        tree.directories.insert(id, entries.into_iter().map(|entry| (entry.name, (entry.inode, entry.kind))).collect());
+        tree
+    }
+
     fn insert(&mut self, attr: Attr) {
         if attr.kind == FileKind::Directory {
             self.directories.insert(attr.inode, Names::new());
@@ -66,6 +74,10 @@ impl DelegatedTree {
     /// Whether a directory is cached, with all of its names.
     pub(crate) fn has_directory(&self, inode: InodeId) -> bool {
         self.directories.contains_key(&inode)
+    }
+
+    pub(crate) fn has_inode(&self, inode: InodeId) -> bool {
+        self.inodes.contains_key(&inode)
     }
 
     /// The cached attributes of an inode, unless they are stale.
@@ -106,6 +118,39 @@ impl DelegatedTree {
         touch(parent, 1, i32::from(is_dir), now);
         self.insert(attr.clone());
         Ok(attr)
+    }
+
+    /// Removes a name of this inode, and evicts the inode. `None` if the shard must be asked.
+    pub(crate) fn remove(&mut self, parent: InodeId, name: &FileName, inode: InodeId, now: Timestamp) -> Option<()> {
+        let (_, kind) = *self.directories.get(&parent)?.get(name).filter(|(found, _)| *found == inode)?;
+        let is_dir = kind == FileKind::Directory;
+        if is_dir && !self.directories.get(&inode)?.is_empty() {
+            return None;
+        }
+        touch(self.inodes.get_mut(&parent)?, -1, -i32::from(is_dir), now);
+        self.directories.get_mut(&parent)?.remove(name);
+        self.names -= 1;
+        self.evict(inode);
+        // Directories that are made and removed again must not pile up.
+        if self.order.len() > 2 * self.directories.len() + DIR_ENTRIES_PER_PAGE_MAX {
+            self.order.retain(|directory| self.directories.contains_key(directory));
+        }
+        Some(())
+    }
+
+    /// Moves a name of this inode, which is no directory, to a free name. `None` if the shard must
+    /// be asked.
+    pub(crate) fn rename(&mut self, rename: &Rename, inode: InodeId, now: Timestamp) -> Option<()> {
+        let entry = *self.directories.get(&rename.parent)?.get(&rename.name).filter(|(found, _)| *found == inode)?;
+        let target =
+            self.directories.get_mut(&rename.new_parent).filter(|names| !names.contains_key(&rename.new_name))?;
+        target.insert(rename.new_name.clone(), entry);
+        self.directories.get_mut(&rename.parent)?.remove(&rename.name);
+        for (directory, entries) in [(rename.parent, -1), (rename.new_parent, 1)] {
+            self.inodes.get_mut(&directory).into_iter().for_each(|attr| touch(attr, entries, 0, now));
+        }
+        self.inodes.get_mut(&inode).into_iter().for_each(|attr| attr.ctime = now);
+        Some(())
     }
 
     /// Changes the attributes of a cached inode. `None` if the shard must be asked.
@@ -181,6 +226,11 @@ impl DelegatedTree {
             }
         }
         evicted
+    }
+
+    /// Evicts and returns all inodes.
+    pub(crate) fn evict_everything(&mut self) -> Vec<InodeId> {
+        std::mem::take(self).inodes.into_keys().collect()
     }
 
     /// Takes the oldest directory other than `root`, which is the least likely to get new names.

@@ -1,0 +1,47 @@
+//! Calls on many names of one directory, kept in step with open files and the front end's cache.
+//!
+//! They check no permissions.
+
+use pando_types::command::Publish;
+use pando_types::request::{NamedInode, ReadNames};
+use pando_types::{Attr, Errno, FileName, FsError, InodeId};
+
+use super::{Client, snapshots};
+
+impl Client {
+    /// Like [`crate::Meta::read_names`], with this client's uncommitted changes. A file that has
+    /// such changes comes without content, and must be opened.
+    pub async fn read_names(&self, parent: InodeId, query: ReadNames) -> Result<Vec<Option<NamedInode>>, FsError> {
+        if query.content {
+            self.namespace.note_read(parent);
+        }
+        let mut all = self.namespace.read_names(parent, query).await?;
+        for found in all.iter_mut().flatten() {
+            let (stored, is_ahead) = (found.attr.clone(), self.is_ahead(found.attr.inode));
+            found.attr = self.with_local_changes(stored.clone());
+            found.content.take_if(|_| is_ahead || found.attr.version != stored.version);
+        }
+        Ok(all)
+    }
+
+    /// Like [`crate::Meta::publish`]. Afterwards the front end has nothing outdated in its cache.
+    pub async fn publish(&self, publish: Publish) -> Result<Vec<Result<Attr, Errno>>, FsError> {
+        let (parent, names) = (publish.parent, publish.files.iter().map(|file| file.name.clone()).collect::<Vec<_>>());
+        names.iter().try_for_each(snapshots::check_link)?;
+        names.iter().for_each(|name| self.namespace.hints().forget(parent, name));
+        let leases = self.leases_of(parent, &names);
+        let results = self.namespace.publish(publish).await;
+        self.shared.recalls.invalidate(&[leases, self.leases_of(parent, &names)].concat());
+        results
+    }
+
+    /// The leases and delegations under which these names may be cached.
+    pub(super) fn leases_of(&self, parent: InodeId, names: &[FileName]) -> Vec<InodeId> {
+        let homes = names.iter().filter_map(|name| self.covers_name(parent, name, self.moment()));
+        let delegation = self.namespace.delegations().of(parent).map(|delegation| delegation.root);
+        let mut leases: Vec<InodeId> = homes.chain(delegation).chain([parent]).collect();
+        leases.sort_unstable();
+        leases.dedup();
+        leases
+    }
+}
