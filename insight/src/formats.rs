@@ -122,6 +122,16 @@ impl<F: Read> Read for BudgetedFile<'_, F> {
         self.left_bytes.set(left);
         Ok(count)
     }
+
+    /// The zip parser allocates what the zip64 end record claims: its size, and its entries.
+    fn read_exact(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        self.by_ref().take(buffer.len() as u64).read_exact(buffer)?;
+        let is_huge = |at: usize| buffer[at..].first_chunk().is_some_and(|field| u64::from_le_bytes(*field) > 1 << 20);
+        match buffer.len() == 56 && buffer.starts_with(b"PK\x06\x06") && [4, 24, 32].into_iter().any(is_huge) {
+            true => Err(invalid("its directory is too large")),
+            false => Ok(()),
+        }
+    }
 }
 
 impl<F: Seek> Seek for BudgetedFile<'_, F> {

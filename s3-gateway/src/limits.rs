@@ -6,6 +6,8 @@ use std::time::Duration;
 pub const CONNECTIONS_MAX: usize = 2048;
 /// Most large bodies that are received at once. Each holds about 2 MiB beside the file buffers.
 pub const UPLOADS_MAX: usize = 64;
+/// How many of them one tenant may have.
+pub const TENANT_UPLOADS_MAX: usize = UPLOADS_MAX * 3 / 4;
 /// Largest buffer of one connection, and so the most bytes in the headers of a request.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// A connection ends if it sends no headers, no part of a body, or takes no bytes for this long.

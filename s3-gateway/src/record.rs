@@ -164,8 +164,8 @@ impl ObjectInode {
             Some(etag) => etag.clone(),
             None => {
                 // The number of an inode in a snapshot differs between gateways.
-                let inode = if is_frozen { 0 } else { self.attr.inode.0 };
-                format!("{}-1", md5_hex(format!("{inode} {:?}", content_stamp(&self.attr)).as_bytes()))
+                let identity = if is_frozen { self.attr.ctime.0 as u64 } else { self.attr.inode.0 };
+                format!("{}-1", md5_hex(format!("{identity} {:?}", content_stamp(&self.attr)).as_bytes()))
             }
         }
     }

@@ -12,13 +12,14 @@ use pando_types::command::{Publish, PublishedFile};
 use pando_types::request::ReadNames;
 use pando_types::{Attr, Errno, FileName, FsError, InodeId};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::batch::Batches;
 use crate::config::GatewayConfig;
 use crate::error::unless;
-use crate::limits::TENANT_IDLE_MAX;
+use crate::limits::{TENANT_IDLE_MAX, TENANT_UPLOADS_MAX};
 use crate::record::{ObjectInode, record_name};
 
 /// The buffers of all clients, unless the settings name another size.
@@ -34,6 +35,8 @@ pub(crate) struct TenantClient {
     /// By directory, user and group.
     publishes: Batches<(InodeId, u32, u32), PublishedFile, Result<Attr, Errno>>,
     pub tasks: TaskTracker,
+    /// Slow uploads of one tenant leave room for those of the others.
+    pub upload_permits: Semaphore,
 }
 
 impl Drop for TenantClient {
@@ -150,7 +153,8 @@ impl TenantClients {
         let config = ClientConfig { memory_max: Some(memory_bytes), sync_names: true, ..self.config.client.clone() };
         let client = Client::connect_as(&self.config.meta, config, tenant.clone()).await?;
         let (lookups, publishes, tasks) = (Batches::default(), Batches::default(), self.tasks.clone());
-        let client = Arc::new(TenantClient { client, memory_bytes, lookups, publishes, tasks });
+        let upload_permits = Semaphore::new(TENANT_UPLOADS_MAX);
+        let client = Arc::new(TenantClient { client, memory_bytes, lookups, publishes, tasks, upload_permits });
         self.clients.lock().insert(tenant.clone(), (client.clone(), Instant::now()));
         Ok(client)
     }

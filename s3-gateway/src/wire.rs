@@ -59,7 +59,8 @@ impl Responder {
 
 fn chunking(headers: &HeaderMap) -> Option<chunks::ChunkCutter> {
     let kind = text(headers, "x-amz-content-sha256")?.strip_prefix("STREAMING-")?;
-    Some(chunks::ChunkCutter::new(!kind.starts_with("UNSIGNED")))
+    let body_bytes = text(headers, "x-amz-decoded-content-length").and_then(|size| size.parse().ok());
+    Some(chunks::ChunkCutter::new(!kind.starts_with("UNSIGNED")).within(body_bytes))
 }
 
 /// GetObjectAttributes has its ETag without quotes, and `s3s` always writes them.

@@ -108,6 +108,11 @@ class Objects(GatewayTest):
             self.s3.delete_bucket(Bucket=self.bucket)
         self.s3.delete_object(**self.at("marked/k"))
         self.s3.create_multipart_upload(**self.at("k"))
+        (self.folder / "own" / "link").symlink_to("nowhere")
+        with self.refused("BucketNotEmpty"):
+            self.s3.delete_bucket(Bucket=self.bucket)
+        self.assertEqual(len(self.s3.list_multipart_uploads(Bucket=self.bucket)["Uploads"]), 1)
+        (self.folder / "own" / "link").unlink()
         self.s3.delete_bucket(Bucket=self.bucket)
         self.assertFalse(self.folder.exists())
 

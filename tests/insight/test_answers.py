@@ -85,6 +85,9 @@ class Answers(unittest.TestCase):
         ]
         statements = [f"SELECT path FROM files a WHERE {condition}" for condition in conditions]
         statements.append(
+            "SELECT a.path, b.path FROM files a FULL JOIN files b ON b.path = a.path AND a.size > 9"
+        )
+        statements.append(
             "SELECT a.path, b.path FROM files a LEFT JOIN files b "
             "ON b.size = a.size AND b.uid = a.gid AND b.size > 0"
         )

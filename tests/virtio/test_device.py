@@ -80,6 +80,9 @@ class Working(DeviceTest):
         self.assertEqual((self.tree / "own").stat()[4:6], (1234, 56))
         with self.fails(errno.EACCES):
             guest.open(guest.lookup("secret"), os.O_RDONLY)
+        (self.tree / "program").touch(0o755)
+        with self.fails(errno.EACCES):
+            guest.open(guest.lookup("program"), os.O_RDWR | 0x20)  # FMODE_EXEC
         reader = guest.open(guest.lookup("public"), os.O_RDONLY)
         with self.fails(errno.EACCES):
             guest.call(Op.SETATTR, reader.inode, struct.pack("<IIQ72x", 8 | 64, 0, reader.handle))

@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 
 use libc::{EBADF, EIO, ENFILE, ESTALE};
 
-use crate::limits::{HANDLES_MAX, INODES_MAX};
+use crate::limits::{DIRECTORIES_MAX, HANDLES_MAX, INODES_MAX};
 use crate::wire::*;
 
 /// What the guest refers to.
@@ -165,6 +165,10 @@ impl GuestLedger {
     fn check_room(&self, opcode: u32) -> Result<(), ErrorNumber> {
         let adds_inode = matches!(opcode, LOOKUP | SYMLINK | MKNOD | MKDIR | CREATE | READDIRPLUS);
         let adds_handle = matches!(opcode, OPEN | OPENDIR | CREATE);
+        let directories = || self.handles.values().filter(|handle| handle.is_directory).count();
+        if opcode == OPENDIR && self.handles.len() >= DIRECTORIES_MAX && directories() >= DIRECTORIES_MAX {
+            return Err(ENFILE);
+        }
         match adds_inode && self.inodes.len() >= INODES_MAX || adds_handle && self.handles.len() >= HANDLES_MAX {
             true => Err(ENFILE),
             false => Ok(()),

@@ -44,3 +44,5 @@ pub(crate) const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// A socket's address holds 107 bytes, and the link's path is longer by its suffix.
 pub(crate) const SOCKET_PATH_BYTES_MAX: usize = 102;
+/// The directories that a guest may have open. Each keeps a page of up to 400 KiB.
+pub(crate) const DIRECTORIES_MAX: usize = 4096;

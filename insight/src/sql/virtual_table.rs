@@ -136,7 +136,7 @@ unsafe impl VTab for VirtualTable {
 
     fn open(&self) -> rusqlite::Result<TableCursor<'_>> {
         let (rows, snapshot) = (CursorRows::Ended, Value::Null);
-        Ok(TableCursor { base: Default::default(), table: self, rows, snapshot, row_id: 0 })
+        Ok(TableCursor { base: Default::default(), table: self, rows, snapshot, plan: 0 })
     }
 }
 
@@ -285,7 +285,7 @@ struct TableCursor<'a> {
     table: &'a VirtualTable,
     rows: CursorRows,
     snapshot: Value,
-    row_id: i64,
+    plan: usize,
 }
 
 // SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab_cursor`.
@@ -294,13 +294,12 @@ unsafe impl VTabCursor for TableCursor<'_> {
         let values = (0..values.len()).map(|at| values.get(at)).collect::<rusqlite::Result<Vec<Value>>>()?;
         let is_snapshot = |condition: &(usize, ConditionKind)| condition.1 == ConditionKind::Snapshot;
         let argument = self.table.plans.lock()[plan as usize].conditions.iter().position(is_snapshot);
-        (self.snapshot, self.row_id) = (argument.map_or(Value::Null, |at| values[at].clone()), 0);
+        (self.snapshot, self.plan) = (argument.map_or(Value::Null, |at| values[at].clone()), plan as usize);
         self.rows = self.table.start(plan as usize, values).map_err(|error| self.table.context.fail(error))?;
         Ok(())
     }
 
     fn next(&mut self) -> rusqlite::Result<()> {
-        self.row_id += 1;
         self.rows.advance().map_err(|error| self.table.context.fail(error))
     }
 
@@ -320,6 +319,16 @@ unsafe impl VTabCursor for TableCursor<'_> {
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {
-        Ok(self.row_id)
+        // A RIGHT JOIN must recognise a row in another read, which has another order.
+        let (page, row) = match &self.rows {
+            CursorRows::Streamed { page, at, .. } => (page, *at),
+            CursorRows::Indexed { index, at, .. } => {
+                let (_, page, row) = index.rows[*at];
+                (&index.pages[page as usize], row as usize)
+            }
+            CursorRows::Ended => return Ok(0),
+        };
+        let cell = |column: &&str| Value::Text(format!("{:?}", page.cell(row, column)));
+        Ok(hash(self.table.plans.lock()[self.plan].used.iter().map(cell)) as i64)
     }
 }

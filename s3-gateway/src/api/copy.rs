@@ -56,16 +56,18 @@ impl Requester {
 
     pub(super) async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Answer<CopyObjectOutput> {
         let S3Request { input, headers, .. } = request;
-        let target = WriteTarget::new(&input.bucket, &input.key, Conditions::read(&headers, ""))?;
+        let mut target = WriteTarget::new(&input.bucket, &input.key, Conditions::read(&headers, ""))?;
         let (source, bytes) = self.open_source(&input.copy_source, &headers).await?;
+        let is_itself = bucket_and_key(&input.copy_source)? == (&input.bucket, &input.key);
+        if is_itself && target.conditions.is_empty() {
+            // A change of metadata must not bring back bytes that were replaced meanwhile.
+            target.conditions.matching = Some(self.etag(&source));
+        }
         let (given, algorithm) =
             (headers::new_record(&headers)?, named_algorithm(&headers, "x-amz-checksum-algorithm")?);
         let (new_headers, new_tags) =
             (replaces(&headers, "x-amz-metadata-directive")?, replaces(&headers, "x-amz-tagging-directive")?);
-        let changes = new_headers
-            || new_tags
-            || algorithm.is_some()
-            || bucket_and_key(&input.copy_source)? != (&input.bucket, &input.key);
+        let changes = new_headers || new_tags || algorithm.is_some() || !is_itself;
         require!(changes, InvalidRequest, "a copy of an object to itself must replace its metadata");
         let old = source.record.clone();
         let mut record = ObjectRecord {

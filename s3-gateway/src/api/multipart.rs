@@ -2,6 +2,7 @@
 //!
 //! Invariant: the object remembers the id of its upload, so that a repeated completion finds it.
 
+use pando_types::{Errno, FsError};
 use s3s::S3Request;
 use s3s::dto::*;
 
@@ -193,9 +194,10 @@ impl Requester {
         upload: &Upload,
         target: &WriteTarget<'_>,
     ) -> ApiResult<ObjectRecord> {
-        let names =
+        let names: Vec<_> =
             named.iter().map(|part| part_name(part.part_number.unwrap_or_default())).collect::<ApiResult<_>>()?;
-        let found = crate::tenants::read_names(self.meta(), upload.directory.attr.inode, names, false).await?;
+        let read_parts = || crate::tenants::read_names(self.meta(), upload.directory.attr.inode, names.clone(), false);
+        let found = read_parts().await?;
         let mut parts = Vec::with_capacity(named.len());
         for (part, found) in named.iter().zip(found) {
             let missing = || refusal!(InvalidPart, "part {} was not uploaded", part.part_number.unwrap_or_default());
@@ -208,7 +210,16 @@ impl Requester {
         let sources: Vec<_> = parts.iter().map(|part| (part.attr.inode, 0..part.size())).collect();
         let draft = async {
             let mut file = self.begin_beside(target, Some(sources[0].0.slot())).await?;
-            match file.concatenate(&sources).await {
+            let joined = async {
+                file.concatenate(&sources).await?;
+                // A part that was replaced or removed meanwhile may have lost bytes.
+                let now = read_parts().await?.into_iter().map(|part| part.map(|part| part.attr.inode));
+                match now.eq(sources.iter().map(|source| Some(source.0))) {
+                    true => Ok(()),
+                    false => Err(FsError::from(Errno::EAGAIN)),
+                }
+            };
+            match joined.await {
                 Ok(()) => Ok(Draft::File(file)),
                 Err(error) => {
                     Draft::File(file).discard().await;

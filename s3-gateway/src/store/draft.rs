@@ -210,10 +210,18 @@ impl Drop for DraftFile {
 pub(super) async fn remove_abandoned(tenant: &TenantClient, parent: InodeId, name: &FileName) -> Result<(), FsError> {
     let Some(found) = tenant.lookup(parent, name, false).await? else { return Ok(()) };
     if found.is_directory() {
+        if !is_hidden_directory(&found) {
+            return Ok(());
+        }
         unless(&[Errno::ENOENT], tenant.client.unlink(found.attr.inode, &own_name(INNER_NAME)).await)?;
         unless(&[Errno::ENOENT], tenant.meta().rmdir(parent, name).await)?;
     } else {
         unless(&[Errno::ENOENT], tenant.client.unlink(parent, name).await)?;
     }
     Ok(())
+}
+
+/// Whether a directory is as the gateway makes them. A user can give another one the same name.
+pub(super) fn is_hidden_directory(found: &ObjectInode) -> bool {
+    found.is_directory() && found.attr.uid == 0 && found.attr.mode & 0o077 == 0
 }

@@ -117,7 +117,7 @@ impl Requester {
             body.finish(small.len() as u64, hasher, record)?;
             return Ok(Draft::Small(small));
         };
-        let _permit = self.upload_permits.acquire().await;
+        let _permits = (self.tenant.upload_permits.acquire().await, self.upload_permits.acquire().await);
         let mut file = begin.await?;
         let read = Box::pin(body.read_large(&mut file, [small.into(), more], hasher)).await;
         match read.and_then(|(size, hasher)| body.finish(size, hasher, record)) {

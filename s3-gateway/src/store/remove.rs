@@ -76,8 +76,12 @@ impl Requester {
         if !self.list(name, &ListQuery { prefix: "", delimiter: "", after: "", limit: 1 }).await?.entries.is_empty() {
             return Err(not_empty());
         }
-        let removed = self.remove_empty_tree(&self.root, &segment(name)?, &bucket, 0).await;
-        unless(&[Errno::ENOTEMPTY, Errno::EBUSY], removed)?.ok_or_else(not_empty)
+        // A request that is refused must not end the bucket's uploads, so a trial comes first.
+        for is_trial in [true, false] {
+            let removed = self.remove_empty_tree(&self.root, &segment(name)?, &bucket, 0, is_trial).await;
+            unless(&[Errno::ENOTEMPTY, Errno::EBUSY], removed)?.ok_or_else(not_empty)?;
+        }
+        Ok(())
     }
 
     async fn remove_empty_tree(
@@ -86,22 +90,29 @@ impl Requester {
         name: &FileName,
         directory: &ObjectInode,
         depth: usize,
+        is_trial: bool,
     ) -> Result<(), FsError> {
         self.check(directory, READ | EXECUTE).await?;
         let mut cursor = DirectoryCursor::new(directory, None);
         while let Some(page) = self.next_page(&mut cursor).await? {
             for (name, child) in page {
                 self.check_removal(directory, &child).await?;
-                if time_of_draft(&name).is_some() {
+                let (is_draft, is_hidden) = (time_of_draft(&name).is_some(), name.as_bytes() == HIDDEN.as_bytes());
+                if is_trial && (is_draft || is_hidden) {
+                    continue;
+                } else if is_draft {
                     remove_abandoned(&self.tenant, directory.attr.inode, &name).await?;
-                } else if name.as_bytes() == HIDDEN.as_bytes() {
+                } else if is_hidden {
                     self.end_uploads(directory, None).await?;
                 } else if child.is_directory() && depth < EMPTY_DEPTH_MAX {
-                    Box::pin(self.remove_empty_tree(directory, &name, &child, depth + 1)).await?;
+                    Box::pin(self.remove_empty_tree(directory, &name, &child, depth + 1, is_trial)).await?;
                 } else {
                     return Err(Errno::ENOTEMPTY.into());
                 }
             }
+        }
+        if is_trial {
+            return Ok(());
         }
         unless(&[Errno::ENOENT], self.meta().rmdir(parent.attr.inode, name).await).map(drop)
     }

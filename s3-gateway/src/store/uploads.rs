@@ -44,7 +44,7 @@ impl Requester {
     async fn uploads_directory(&self, bucket: &ObjectInode) -> Result<Option<ObjectInode>, FsError> {
         let found = self.child(bucket, &own_name(HIDDEN), false).await?;
         match found {
-            Some(found) if !found.is_directory() || found.attr.uid != 0 => Err(Errno::EACCES.into()),
+            Some(found) if !super::draft::is_hidden_directory(&found) => Err(Errno::EACCES.into()),
             found => Ok(found),
         }
     }

@@ -24,12 +24,18 @@ enum ChunkPosition {
 
 pub(super) struct ChunkCutter {
     is_signed: bool,
+    signed_bytes_max: u64,
     position: ChunkPosition,
 }
 
 impl ChunkCutter {
     pub fn new(is_signed: bool) -> ChunkCutter {
-        ChunkCutter { is_signed, position: ChunkPosition::Line(Vec::new()) }
+        ChunkCutter { is_signed, signed_bytes_max: SIGNED_CHUNK_BYTES_MAX, position: ChunkPosition::Line(Vec::new()) }
+    }
+
+    /// A request that names a small size is admitted with little memory, so it must keep to it.
+    pub fn within(self, body_bytes: Option<u64>) -> ChunkCutter {
+        ChunkCutter { signed_bytes_max: self.signed_bytes_max.min(body_bytes.unwrap_or(u64::MAX)), ..self }
     }
 
     /// Adds the output for the next bytes of the body. A signed body stays as it is.
@@ -50,8 +56,8 @@ impl ChunkCutter {
                                 emit(&[std::mem::take(line).into()]);
                                 ChunkPosition::Trailers
                             }
-                            size if is_signed && size > SIGNED_CHUNK_BYTES_MAX => {
-                                return Err("a signed chunk is above 16 MiB");
+                            size if is_signed && size > self.signed_bytes_max => {
+                                return Err("a signed chunk is above 16 MiB, or above the size of the object");
                             }
                             size => ChunkPosition::Data(size),
                         };

@@ -31,7 +31,7 @@ impl<'a> Need<'a> {
     /// The permission for open(2) with these flags.
     pub(super) fn open(inode: InodeId, flags: i32) -> Need<'a> {
         let access = match flags & libc::O_ACCMODE {
-            _ if flags & FMODE_EXEC != 0 => EXECUTE,
+            libc::O_RDONLY if flags & FMODE_EXEC != 0 => EXECUTE,
             libc::O_RDONLY => READ,
             libc::O_WRONLY => WRITE,
             _ => READ | WRITE,
