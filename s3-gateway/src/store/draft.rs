@@ -18,7 +18,7 @@ use super::read::OpenObject;
 use crate::error::unless;
 use crate::key::{draft_name, own_name};
 use crate::limits::{CLONE_BYTES_MAX, CLONES_MAX};
-use crate::record::{ObjectRecord, content_stamp, now, record_name};
+use crate::record::{ObjectInode, ObjectRecord, content_stamp, now, record_name};
 use crate::tenants::TenantClient;
 
 /// The name of a draft that has a directory of its own.
