@@ -164,8 +164,8 @@ impl Meta {
         self.change_names(Command::Detach { parent, name: name.clone(), directory }).await
     }
 
-    /// Creates a directory in the slot that `create` names, so that its files can share stored bytes
-    /// with other files of that slot. Only for root, or for a connection without a user.
+    /// Creates a directory in the slot that `create` names, so that its files can share stored
+    /// bytes with other files of that slot. Only for root, or for a connection without a user.
     pub async fn create_near(&self, create: pando_types::command::Create) -> Result<Attr, FsError> {
         self.change_names(Command::CreateNear(create)).await
     }
