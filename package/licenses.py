@@ -30,6 +30,8 @@ BUNDLED = {
         "zstd/lib/dictBuilder/divsufsort.h",
     ],
 }
+# These crates declare the MIT licence and ship no text. Their author ships it in another crate.
+TEXT_ELSEWHERE = dict.fromkeys(["base64-simd", "hex-simd", "vsimd"], "outref")
 
 
 def dependencies(top: str = "pando") -> list[dict[str, Any]]:
@@ -70,6 +72,9 @@ def texts(crate: dict[str, Any]) -> dict[str, str]:
     )
     if names:
         return {name: read_license(folder / name) for name in names}
+    if other := TEXT_ELSEWHERE.get(crate["name"]):
+        (source,) = (found for found in dependencies() if found["name"] == other)
+        return {f"{name} of {other}": text for name, text in texts(source).items()}
     if "Apache-2.0" in re.split(" OR |/", crate["license"] or ""):
         return {"used under Apache-2.0": APACHE.read_text()}
     sys.exit(f"{crate['name']} has no licence file; name its text in BUNDLED in {__file__}")

@@ -10,7 +10,8 @@ from .repository import Sources
 
 # Names from Linux and from libraries that the source code does not contain.
 FOREIGN_NAME = re.compile(
-    r"(O|F|FUSE)_\w+|\w+_PROXY|D_FILE_OFFSET_BITS|RequiresMountsFor|open_by_handle_at|no_slowdown"
+    r"(O|F|FUSE|CAP)_\w+|\w+_PROXY|D_FILE_OFFSET_BITS|RequiresMountsFor|open_by_handle_at"
+    r"|no_slowdown"
 )
 IDENTIFIER = re.compile(r"\b(?:[A-Za-z0-9]+(?:_[A-Za-z0-9]+)+|(?:[A-Z][a-z]+){2,})\b")
 

@@ -122,5 +122,5 @@ def check_complete(pages: dict[str, Page], program: Program, sources: Sources) -
     yield from compare(mount, set(), program.mount_options - options)
     if refusal := program.refusal(",".join(options)):
         yield f"{mount.path}: {refusal}"
-    attributes = set(re.findall(r'"(pando\.(?!log")[a-z_]+)"', sources.product))
+    attributes = set(re.findall(r'"(pando\.(?!log")[a-z][a-z_]*)"', sources.product))
     yield from compare(mount, mount.column("attribute"), attributes)
