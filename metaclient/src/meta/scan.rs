@@ -11,7 +11,7 @@ use pando_types::request::{
     AppliedIndex, Ask, InodeSum, NameRow, ReadApplied, ScanCursor, ScanFilter, ScanNames, ScanPage, SumInodes,
 };
 use pando_types::shard_map::ShardMap;
-use pando_types::{Errno, FsError, InodeId, ShardId, SlotId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId, ShardId, SlotId};
 
 use super::Meta;
 
@@ -23,6 +23,8 @@ const RANGES_MIN: u32 = 4;
 const USED_SLOT_MAX: u32 = 1024;
 /// A page is read at the lowest priority, so a busy node may take this long.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(20);
+/// How long a shard's leader is searched before the map is read again.
+const ROUTE_TIME_MAX: Duration = Duration::from_secs(3);
 /// The pause before the map is read again, while a shard splits.
 const SPLIT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -140,8 +142,20 @@ impl Meta {
         loop {
             let shard = scan.map.shard_of(slot).ok_or_else(|| FsError::bug("the shard map has a gap"))?.clone();
             let applied = match scan.applied.get(&shard.id) {
-                Some(applied) => *applied,
-                None => self.calls.ask(slot, ReadApplied { shard: shard.id }).await?,
+                Some(applied) => Ok(*applied),
+                None => {
+                    let (request, until) = (ReadApplied { shard: shard.id }, Instant::now() + ROUTE_TIME_MAX);
+                    connection.call_patiently(slot, request, ROUTE_TIME_MAX, until).await
+                }
+            };
+            let applied = match applied {
+                // After a split, the slot leads to a node that does not lead the shard of this map.
+                Err(error) if matches!(error.kind, ErrorKind::Unavailable) && Instant::now() < deadline => {
+                    tokio::time::sleep(SPLIT_PAUSE).await;
+                    scan.map = self.shard_map().await?;
+                    continue;
+                }
+                applied => applied?,
             };
             scan.applied.insert(shard.id, applied);
             let request = request(applied, cursor.clone());

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use pando_metrics::Wait;
 use pando_raft::{PeerAnswer, PeerError, Peers};
 use pando_rpc::{Pool, RpcError};
-use pando_types::request::{Answer, Ask, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
+use pando_types::request::{Answer, Ask, FileRequest, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{ErrorKind, FsError, NodeId, ShardId};
 use tokio::time::Instant;
@@ -127,7 +127,15 @@ impl PeerClient {
     /// A peer request names this node's cluster, so that a node of another cluster refuses it.
     fn message(&self, request: Request) -> RequestMessage {
         let cluster = if let Request::Peer(_) = request { self.cluster.tag } else { ClusterTag::UNKNOWN };
-        RequestMessage { cluster, level: self.cluster.level.present(), ..RequestMessage::unrouted(request) }
+        let mut message =
+            RequestMessage { cluster, level: self.cluster.level.present(), ..RequestMessage::unrouted(request) };
+        // A session is renewed only for a sender that has the current map.
+        if let Request::File(FileRequest::KeepAlive(_)) = message.request
+            && let Ok(map) = self.cluster.map()
+        {
+            message.epoch = map.epoch;
+        }
+        message
     }
 
     async fn send_to_shard(&self, shard: ShardId, hint: Option<NodeId>, request: Request) -> Result<Response, FsError> {

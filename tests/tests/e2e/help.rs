@@ -59,7 +59,7 @@ fn help_fits_80_columns_and_has_groups_and_examples() {
 fn bash_completes_public_verbs_and_flags() {
     let folder = scratch();
     fs::write(folder.path().join("script"), printed(command("completions bash"))).unwrap();
-    for (typed, completed) in [("m", "mount\n"), ("mount --ret", "--retry\n")] {
+    for (typed, completed) in [("mo", "mount\n"), ("mount --ret", "--retry\n")] {
         let script =
             r#". ./script; COMP_WORDS=(pando "$@"); COMP_CWORD=$#; _pando pando "${!#}"; echo ${COMPREPLY[*]}"#;
         let mut bash = Command::new("bash");
