@@ -97,12 +97,13 @@ class Cluster(Deployment):
         return node
 
     def wait_healthy(self) -> None:
-        """Waits until each shard has a leader, and a replica on each node."""
+        """Waits until each shard has a leader, and a voting replica on each node."""
 
         def is_healthy() -> bool:
             shards = json.loads(attempt("shard", "list", self.address, "--json").stdout or "[]")
             is_whole = all(s["leader"] and len(s["members"]) == len(self.nodes) for s in shards)
-            return bool(shards) and is_whole
+            status = json.loads(attempt("status", self.address, "--json").stdout or "{}")
+            return bool(shards) and is_whole and status.get("problems") == []
 
         wait_until("a healthy cluster", is_healthy)
 
