@@ -30,15 +30,17 @@ BUNDLED = {
         "zstd/lib/dictBuilder/divsufsort.h",
     ],
 }
+# These crates declare the MIT licence and ship no text. Their author ships it in another crate.
+TEXT_ELSEWHERE = dict.fromkeys(["base64-simd", "hex-simd", "vsimd"], "outref")
 
 
-def dependencies() -> list[dict[str, Any]]:
-    """Cargo's metadata of the crates below `pando`, with the whole workspace's features."""
+def dependencies(top: str = "pando") -> list[dict[str, Any]]:
+    """Cargo's metadata of the crates below `top`, with the whole workspace's features."""
     host = output("rustc", "--print", "host-tuple").strip()
     command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"]
     metadata = json.loads(output(*command))
     edges = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
-    pending = [crate["id"] for crate in metadata["packages"] if crate["name"] == "pando"]
+    pending = [crate["id"] for crate in metadata["packages"] if crate["name"] == top]
     reached = set()
     while pending:
         for edge in edges[pending.pop()]:
@@ -70,16 +72,19 @@ def texts(crate: dict[str, Any]) -> dict[str, str]:
     )
     if names:
         return {name: read_license(folder / name) for name in names}
+    if other := TEXT_ELSEWHERE.get(crate["name"]):
+        (source,) = (found for found in dependencies() if found["name"] == other)
+        return {f"{name} of {other}": text for name, text in texts(source).items()}
     if "Apache-2.0" in re.split(" OR |/", crate["license"] or ""):
         return {"used under Apache-2.0": APACHE.read_text()}
     sys.exit(f"{crate['name']} has no licence file; name its text in BUNDLED in {__file__}")
 
 
 @cache
-def third_party() -> str:
+def third_party(top: str = "pando") -> str:
     """Each distinct text once, below the names of the crates that it covers."""
     covered = defaultdict(list)
-    for crate in dependencies():
+    for crate in dependencies(top):
         for name, text in texts(crate).items():
             covered[text].append(f"{crate['name']} {crate['version']} ({crate['license']}): {name}")
     rule = "=" * 80
