@@ -58,6 +58,12 @@ pub fn name(text: &str) -> FileName {
 
 impl Client {
     pub async fn new(world: &Arc<World>, number: u64) -> Client {
+        Client::with_pollers(world, number, 1).await
+    }
+
+    /// Divides the shards among `pollers` tasks. A task polls its shards in rounds, so one slow
+    /// shard makes it silent for the others. A mount polls each shard by itself.
+    pub async fn with_pollers(world: &Arc<World>, number: u64, pollers: u64) -> Client {
         let (alive, is_alive) = watch::channel(true);
         let name = format!("client-{number}");
         let mut client = Client {
@@ -79,7 +85,9 @@ impl Client {
             Ok(Response::Session(session)) => client.session = session,
             other => panic!("{other:?}"),
         }
-        client._listening.spawn(listen(world.clone(), client.transport.clone(), client.session));
+        for poller in 0..pollers {
+            client._listening.spawn(listen(world.clone(), client.transport.clone(), client.session, (poller, pollers)));
+        }
         client
     }
 
@@ -295,7 +303,7 @@ impl Client {
 }
 
 /// Polls for recalls. A new leader delays changes for some seconds unless all clients have polled.
-async fn listen(world: Arc<World>, transport: SimTransport, session: SessionId) {
+async fn listen(world: Arc<World>, transport: SimTransport, session: SessionId, (poller, pollers): (u64, u64)) {
     let ask = async |node: NodeId, epoch, request| {
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
         let message =
@@ -306,7 +314,8 @@ async fn listen(world: Arc<World>, transport: SimTransport, session: SessionId) 
     loop {
         for node in world.nodes() {
             let Ok(Response::ShardMap(map)) = ask(node, MapEpoch(0), ReadShardMap.into()).await else { continue };
-            let asked = map.shards.iter().flat_map(|shard| shard.replicas.iter().map(|node| (shard.id, *node)));
+            let own = map.shards.iter().filter(|shard| u64::from(shard.id.0) % pollers == poller);
+            let asked = own.flat_map(|shard| shard.replicas.iter().map(|node| (shard.id, *node)));
             let asked = asked.map(|(shard, node)| {
                 let listener = listeners.get(&shard).copied().unwrap_or_default();
                 let recalls = PollRecalls { shard, session, listener, open: Vec::new() };

@@ -12,7 +12,6 @@ use pando_types::command::{Create, NewNode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::project::{Amount, Limit, ProjectChange, Quota};
 use pando_types::{Command, Errno, InodeId, NodeId, ProjectId, Reply, ShardId, Timestamp};
-use tokio::time::Instant;
 
 use crate::client::{Client, name};
 use crate::faults;
@@ -23,10 +22,8 @@ use crate::world::{World, with_timeout};
 
 const CLIENTS: u64 = 4;
 const STEPS: u64 = 25;
-/// A server waits this long for clients to say that a deleted file is closed. Then the file counts.
-const SILENCE_WAIT: Duration = Duration::from_secs(1);
-/// A simulated client polls all shards in one round, so it can be silent for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// One for each shard. A silent client keeps deleted files charged.
+const POLLERS: u64 = 8;
 
 /// What all clients know about the usage of the quota.
 #[derive(Default)]
@@ -37,18 +34,6 @@ struct Bounds {
     /// All growth that has begun, and all that is known to be refused or removed again.
     begun: Amount,
     gone: Amount,
-    /// When files were deleted, with their charges.
-    deleted: Vec<(Instant, Amount)>,
-}
-
-impl Bounds {
-    /// The deleted files that a silent client may have kept charged for a call that ends now.
-    fn kept_by_silence(&self, began: Instant) -> Amount {
-        let has_waited = began.elapsed() >= SILENCE_WAIT;
-        let recent =
-            self.deleted.iter().filter(|(time, _)| has_waited && *time <= began && began - *time < SILENCE_MAX);
-        recent.fold(Amount::ZERO, |sum, (_, charge)| sum + *charge)
-    }
 }
 
 /// A name that a client has made, and the charge of everything below it.
@@ -72,7 +57,7 @@ struct Worker {
 pub async fn under_faults(world: Arc<World>) {
     let random = &world.random;
     world.start_cluster(3, random.between(2, 3) as usize).await;
-    let mut client = Client::new(&world, CLIENTS).await;
+    let mut client = Client::with_pollers(&world, CLIENTS, POLLERS).await;
     let top = inode_of(&client.change(directory(InodeId::ROOT, "quota")).await);
     let outside = inode_of(&client.change(directory(InodeId::ROOT, "outside")).await);
     let mut inside = vec![top];
@@ -91,10 +76,10 @@ pub async fn under_faults(world: Arc<World>) {
     projects::wait_until_ready(&world).await;
 
     let used = Amount::inodes(inside.len() as u64);
-    let bounds = Arc::new(Mutex::new(Bounds { limit, lower: used, begun: used, ..Bounds::default() }));
+    let bounds = Arc::new(Mutex::new(Bounds { limit, lower: used, begun: used, gone: Amount::ZERO }));
     let mut working = Vec::new();
     for number in 0..CLIENTS {
-        let client = Client::new(&world, number).await;
+        let client = Client::with_pollers(&world, number, POLLERS).await;
         let worker = Worker { client, bounds: bounds.clone(), inside: inside.clone(), outside, items: Vec::new() };
         working.push(tokio::spawn(worker.run(number)));
     }
@@ -153,12 +138,10 @@ impl Worker {
             bounds.begun += amount;
             bounds.gone
         };
-        let began = Instant::now();
         let reply = self.client.change(command.clone()).await;
         let mut bounds = self.bounds.lock().unwrap();
         if reply == Reply::Refused(Errno::EDQUOT) || reply == Reply::Committed(vec![Err(Errno::EDQUOT)]) {
-            let upper = bounds.begun - gone_before + bounds.kept_by_silence(began);
-            let excess = (upper - bounds.limit).zip(amount, u64::min);
+            let excess = (bounds.begun - gone_before - bounds.limit).zip(amount, u64::min);
             assert_ne!(excess, Amount::ZERO, "{command:?} was refused, but {amount:?} fitted into {:?}", bounds.limit);
             bounds.gone += amount;
             return None;
@@ -197,9 +180,7 @@ impl Worker {
         }
         let reply = self.client.change(command).await;
         assert!(matches!(reply, Reply::Unlinked { .. } | Reply::Renamed { .. }), "{reply:?}");
-        let mut bounds = self.bounds.lock().unwrap();
-        bounds.gone += charge;
-        bounds.deleted.extend(is_file.then(|| (Instant::now(), charge)));
+        self.bounds.lock().unwrap().gone += charge;
     }
 
     /// Makes a file or a small tree outside, and renames it into the quota.
