@@ -53,7 +53,7 @@ def package_files(program: Path, scratch: Path) -> dict[str, bytes]:
     if not library.exists():
         sys.exit(f"there is no {library}; build it with: cargo build --workspace --lib --bins")
     output("strip", "--strip-all", "-o", stripped, library)
-    sources = sorted(path for path in (CHECKOUT / "python/pando").iterdir() if path.is_file())
+    sources = sorted(path for path in (CHECKOUT / "front-ends/python/pando").iterdir() if path.is_file())
     files = {f"pando/{path.name}": path.read_bytes() for path in sources}
     return {**files, "pando/_pando.abi3.so": stripped.read_bytes()}
 

@@ -1,4 +1,4 @@
-//! Limits of the command line tool. Those of the file system are in `types/src/limits.rs`.
+//! Limits of the command line tool. Those of the file system are in `lib/types/src/limits.rs`.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Inspects the threads that call the mount, through `/proc`.
 //!
-//! Not here: the use of these facts (`vfs/src/calling_thread.rs`).
+//! Not here: the use of these facts (`lib/vfs/src/calling_thread.rs`).
 //! Invariant: a thread that is not visible gives `None`, never the facts of another thread.
 
 use std::sync::LazyLock;

@@ -65,7 +65,7 @@ def check_messages(page: Page, sources: Sources) -> Iterator[str]:
 
 def check_crates(page: Page, sources: Sources) -> Iterator[str]:
     members = tomllib.loads(sources.texts["Cargo.toml"])["workspace"]["members"]
-    for crate in set(members) ^ page.column("crate"):
+    for crate in {posixpath.basename(member) for member in members} ^ page.column("crate"):
         yield f"{page.path}: the table and Cargo.toml differ in the crate {crate}"
 
 

@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # `mnt` is the mount point of `./dev up`.
 SKIPPED_FOLDERS = {".git", "target", "mnt", "__pycache__"}
 SOURCE = re.compile(r"dev|.*\.(rs|py|sh|toml|service|expected)")
-TEST_FILE = re.compile(r"^(tests|benches|fuzz)/|/tests/|_test\.rs$")
+TEST_FILE = re.compile(r"^(tests|benches)/|/tests/|_test\.rs$")
 TEST_MODULE = re.compile(r"^#\[cfg\(test\)\]\n(?:#.*\n)*mod \w+ \{", re.MULTILINE)
 TEST_FUNCTION = re.compile(r"#\[(?:tokio::)?test\b.*\n(?:\s*#.*\n)*\s*(?:async )?fn (\w+)")
 

@@ -21,7 +21,7 @@ WRONG_TEXTS = [
     ("<!-- not run: -->\n```sh\ntrue\n```", "a comment must be"),
     ("[x](docs/absent.md)", "is broken"),
     ("[x](docs/mount.md#absent)", "no heading #absent"),
-    ("`engine/src/absent.rs`", "no path"),
+    ("`lib/engine/src/absent.rs`", "no path"),
     ("`tests/absent/`", "no path"),
     ("`PANDO_ABSENT`", "has no PANDO_ABSENT"),
     ("`absent_test_name`", "has no absent_test_name"),

@@ -9,7 +9,7 @@ pub mod history;
 pub mod net;
 pub mod pando;
 pub mod port;
-#[path = "../../segments/tests/s3/mock.rs"]
+#[path = "../../lib/segments/tests/s3/mock.rs"]
 pub mod s3_mock;
 pub mod slow_proxy;
 pub mod spawn;

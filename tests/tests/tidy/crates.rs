@@ -24,17 +24,17 @@ pub fn check_manifest(folder: &str, manifest: &str) -> Vec<String> {
     let table: toml::Table = manifest.parse().unwrap();
     let layer = LAYERS.iter().find(|layer| layer.folder == folder).unwrap();
     for (name, value) in dependencies(&table) {
-        if let Some(crate_folder) = name.strip_prefix("pando-")
-            && !layer.may_import(crate_folder)
+        if let Some(imported) = name.strip_prefix("pando-")
+            && !layer.may_import(imported)
         {
-            findings.push(format!("{folder}/Cargo.toml: {folder} may not import {crate_folder}; see tidy/layers.rs"));
+            findings.push(format!("{folder}/Cargo.toml: {folder} may not import {imported}; see tidy/layers.rs"));
         }
         for (fenced, homes) in FENCES {
-            if family(&name, fenced) && !homes.contains(&folder) {
+            if family(&name, fenced) && !homes.contains(&layer.name()) {
                 findings.push(format!("{folder}/Cargo.toml: {name} belongs in {} only", homes.join(" and ")));
             }
         }
-        if PURE.contains(&folder) && IMPURE_CRATES.iter().any(|bad| family(&name, bad)) {
+        if PURE.contains(&layer.name()) && IMPURE_CRATES.iter().any(|bad| family(&name, bad)) {
             findings.push(format!("{folder}/Cargo.toml: {name} is not allowed in {folder}, which is pure"));
         }
         let shared = value.get("workspace").and_then(toml::Value::as_bool) == Some(true) || value.get("path").is_some();
@@ -85,30 +85,32 @@ pub fn check_members(workspace: &str) -> Vec<String> {
 fn bad_imports_are_found() {
     let rest = "[lints]\nworkspace = true\n";
     let check = |folder: &str, text: &str| check_manifest(folder, &format!("{text}\n{rest}")).join("\n");
-    assert_eq!(check("engine", "[dependencies]\npando-types.workspace = true\nrocksdb.workspace = true"), "");
+    assert_eq!(check("lib/engine", "[dependencies]\npando-types.workspace = true\nrocksdb.workspace = true"), "");
     for (folder, text, reason) in [
-        ("engine", "[dependencies]\npando-rpc.workspace = true", "may not import rpc"),
+        ("lib/engine", "[dependencies]\npando-rpc.workspace = true", "may not import rpc"),
         ("client", "[dev-dependencies]\npando-metaserver.workspace = true", "may not import metaserver"),
         ("client", "[target.'cfg(unix)'.dependencies]\npando-raft.workspace = true", "may not import raft"),
         ("metaserver", "[dependencies]\nopenraft.workspace = true", "belongs in raft only"),
         ("client", "[dev-dependencies]\nrocksdb.workspace = true", "belongs in engine and raft only"),
         ("cli", "[dependencies]\nfuser.workspace = true", "belongs in client-fuse and benches only"),
-        ("vfs", "[dependencies]\nfuser.workspace = true", "belongs in client-fuse and benches only"),
-        ("workflows", "[dependencies]\nclap.workspace = true", "belongs in cli only"),
-        ("rpc", "[dependencies]\nobject_store.workspace = true", "belongs in segments only"),
+        ("lib/vfs", "[dependencies]\nfuser.workspace = true", "belongs in client-fuse and benches only"),
+        ("lib/workflows", "[dependencies]\nclap.workspace = true", "belongs in cli only"),
+        ("lib/rpc", "[dependencies]\nobject_store.workspace = true", "belongs in segments only"),
         ("metaserver", "[dependencies]\nrustls.workspace = true", "belongs in insight and rpc and segments only"),
         ("client", "[dependencies]\ntokio-rustls.workspace = true", "belongs in rpc and s3-gateway only"),
         ("tests", "[dependencies]\nrcgen.workspace = true", "belongs in cli and rpc only"),
-        ("rpc", "[dependencies]\nanyhow.workspace = true", "belongs in cli"),
-        ("types", "[dependencies]\ntokio-util.workspace = true", "which is pure"),
-        ("engine", "[build-dependencies]\nrand.workspace = true", "which is pure"),
-        ("rpc", "[dependencies]\nbytes = \"1\"", "must be `workspace = true`"),
+        ("lib/rpc", "[dependencies]\nanyhow.workspace = true", "belongs in cli"),
+        ("lib/types", "[dependencies]\ntokio-util.workspace = true", "which is pure"),
+        ("lib/engine", "[build-dependencies]\nrand.workspace = true", "which is pure"),
+        ("lib/rpc", "[dependencies]\nbytes = \"1\"", "must be `workspace = true`"),
     ] {
         assert!(check(folder, text).contains(reason), "{folder}: {text} must be found: {reason}");
     }
-    assert!(check_manifest("rpc", "[dependencies]").concat().contains("[lints]"));
+    assert!(check_manifest("lib/rpc", "[dependencies]").concat().contains("[lints]"));
     assert!(
-        check_members("[workspace]\nmembers = [\"types\", \"utils\"]").concat().contains("utils is not in the table")
+        check_members("[workspace]\nmembers = [\"lib/types\", \"utils\"]")
+            .concat()
+            .contains("utils is not in the table")
     );
-    assert!(check_members("[workspace]\nmembers = [\"types\"]").concat().contains("rpc is not a member"));
+    assert!(check_members("[workspace]\nmembers = [\"lib/types\"]").concat().contains("rpc is not a member"));
 }

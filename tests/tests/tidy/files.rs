@@ -54,7 +54,6 @@ pub fn check_file(path: &str, text: &str, test: bool) -> Vec<String> {
 
 /// The rules that apply only to product code.
 fn check_product(path: &str, lines: &[(usize, &str)]) -> Vec<String> {
-    let folder = path.split('/').next().unwrap_or_default();
     let mut findings = Vec::new();
     let mut add = |words: &[&str], advice: &str| {
         findings.extend(named(lines, words).map(|(line, word)| format!("{path}:{line}: {word} {advice}")));
@@ -63,7 +62,7 @@ fn check_product(path: &str, lines: &[(usize, &str)]) -> Vec<String> {
     add(UNBOUNDED, "has no limit; use a bounded channel with its bound in limits.rs");
     add(&["pub fn get_", "pub async fn get_"], "says nothing; name what it returns");
     add(&["task_local!"], "hides an input; pass it as an argument");
-    if PURE.contains(&folder) {
+    if PURE.iter().any(|name| path.starts_with(&format!("lib/{name}/"))) {
         add(IMPURE_WORDS, "is a hidden input; it must come with the command");
     }
     if path == "client-fuse/src/adapter.rs" {
@@ -79,7 +78,7 @@ fn check_product(path: &str, lines: &[(usize, &str)]) -> Vec<String> {
 pub fn is_test(path: &str) -> bool {
     path.contains("/tests/")
         || path.ends_with("_test.rs")
-        || ["tests/", "benches/", "fuzz/"].iter().any(|top| path.starts_with(top))
+        || ["tests/", "benches/"].iter().any(|top| path.starts_with(top))
 }
 
 /// The files that this file declares as `#[cfg(test)]` modules.
@@ -197,7 +196,7 @@ fn bad_files_are_found() {
     finds(path, &format!("//! x\nf(); // {}\n", "a".repeat(93)), ":2: a comment line");
     finds(path, "//! x\ntokio::task_local! {\n", "as an argument");
     finds(path, "//! x\npub fn get_size() {}\n", "says nothing");
-    finds("engine/src/ops.rs", "//! x\nlet t = SystemTime::now();\n", "hidden input");
+    finds("lib/engine/src/ops.rs", "//! x\nlet t = SystemTime::now();\n", "hidden input");
     finds("client-fuse/src/adapter.rs", "//! x\n    if size > 0 {\n", "decides nothing");
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 /// One crate of the workspace.
 pub struct Layer {
     pub folder: &'static str,
-    /// The folders of the crates that it may import, or `all`.
+    /// The names of the crates that it may import, or `all`.
     pub imports: &'static str,
     /// Its rooms, top floor first. A room may import only rooms on lower floors.
     pub floors: &'static [&'static str],
@@ -27,7 +27,7 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "s3-gateway",
+        folder: "front-ends/s3-gateway",
         imports: "client types",
         floors: &[
             "server",
@@ -41,12 +41,12 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "virtio-fs",
+        folder: "front-ends/virtio-fs",
         imports: "client client-fuse",
         floors: &["daemon device", "backend", "relay", "chain ledger link", "error wire", "limits"],
     },
     Layer {
-        folder: "python",
+        folder: "front-ends/python",
         imports: "client mount-socket types",
         floors: &[
             "session system_calls",
@@ -58,7 +58,7 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "mount-socket",
+        folder: "front-ends/mount-socket",
         imports: "client types",
         floors: &["listener", "connection session", "messages peer ticket window", "limits"],
     },
@@ -74,7 +74,7 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "vfs",
+        folder: "lib/vfs",
         imports: "client metrics types",
         floors: &[
             "fs",
@@ -85,7 +85,7 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "insight",
+        folder: "front-ends/insight",
         imports: "client types",
         floors: &[
             "ask chart mcp reading worker",
@@ -99,7 +99,7 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "workflows",
+        folder: "lib/workflows",
         imports: "client types",
         floors: &[
             "remove restore trash",
@@ -126,7 +126,7 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "metaclient",
+        folder: "lib/metaclient",
         imports: "metrics rpc types",
         floors: &[
             "meta",
@@ -158,7 +158,7 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "rpc",
+        folder: "lib/rpc",
         imports: "types",
         floors: &["pool", "server", "frame local", "deadline error fault handler hello socket_owner tls"],
     },
@@ -179,14 +179,14 @@ pub const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        folder: "engine",
+        folder: "lib/engine",
         imports: "types",
         floors: &["engine", "ops", "digest fsck txn", "intent_locks read", "keys", "error", "access effect kv"],
     },
-    Layer { folder: "segments", imports: "metrics types", floors: &["store", "error writer", "faults format"] },
-    Layer { folder: "metrics", imports: "types", floors: &["series", "operation page", "slow_log timings wait"] },
+    Layer { folder: "lib/segments", imports: "metrics types", floors: &["store", "error writer", "faults format"] },
+    Layer { folder: "lib/metrics", imports: "types", floors: &["series", "operation page", "slow_log timings wait"] },
     Layer {
-        folder: "types",
+        folder: "lib/types",
         imports: "",
         floors: &[
             "request",
@@ -220,7 +220,7 @@ pub const LAYERS: &[Layer] = &[
     },
 ];
 
-/// Third-party crates, each with the only folders that may depend on it.
+/// Third-party crates, each with the only crates that may depend on it.
 pub const FENCES: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("rocksdb", &["engine", "raft"]),
@@ -241,12 +241,17 @@ pub const FENCES: &[(&str, &[&str])] = &[
     ("anyhow", &["cli", "tests", "benches"]),
 ];
 
-/// Folders whose code is a function of its input: no clock, no randomness, no network, no runtime.
+/// Crates whose code is a function of its input: no clock, no randomness, no network, no runtime.
 pub const PURE: &[&str] = &["types", "engine"];
 
 impl Layer {
-    pub fn may_import(&self, folder: &str) -> bool {
-        self.imports == "all" || self.imports.split(' ').any(|import| import == folder)
+    /// The last part of its folder.
+    pub fn name(&self) -> &'static str {
+        self.folder.rsplit('/').next().unwrap()
+    }
+
+    pub fn may_import(&self, name: &str) -> bool {
+        self.imports == "all" || self.imports.split(' ').any(|import| import == name)
     }
 
     /// The number of a room's floor, counted from the bottom.

@@ -1,0 +1,209 @@
+//! The names and text formats of the `pando.*` extended attributes.
+//!
+//! A mount computes these attributes on request. They are not stored, listed or writable.
+//! Not here: computing them (`lib/vfs/src/pando_attributes.rs`) and the system call that reads
+//! them.
+//! Invariant: scripts rely on the names and formats, so they never change.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::attr::Timestamp;
+use crate::ids::InodeId;
+
+/// Linux returns no larger value of an extended attribute.
+pub const VALUE_BYTES_MAX: usize = 64 << 10;
+
+/// Setting this attribute of a directory removes the directory with everything below it.
+pub const REMOVE_TREE: &str = "pando.remove";
+
+/// An extended attribute that a mount computes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PandoAttribute {
+    /// On a regular file: its [`StagedBytes`].
+    Staged,
+    /// On any file: the path of the mount's staging folder. Absent if the mount has none.
+    Staging,
+    /// On any file: the mount's metrics, in the Prometheus text format.
+    Metrics,
+    /// On the top directory of a snapshot: its [`SnapshotCreated`].
+    Created,
+    /// On any file: its [`FileOrigin`].
+    Origin,
+    /// On any file: the mount's [`RootUid`].
+    RootUid,
+}
+
+impl PandoAttribute {
+    const ALL: [Self; 6] = [Self::Staged, Self::Staging, Self::Metrics, Self::Created, Self::Origin, Self::RootUid];
+
+    /// The name to pass to getxattr(2).
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Staged => "pando.staged",
+            Self::Staging => "pando.staging",
+            Self::Metrics => "pando.metrics",
+            Self::Created => "pando.created",
+            Self::Origin => "pando.origin",
+            Self::RootUid => "pando.root_uid",
+        }
+    }
+
+    /// A second name that can be read while the servers are unreachable. The kernel checks no
+    /// permission for `system.*` names, so it does not ask for the file's mode first.
+    pub fn system_name(self) -> Option<&'static str> {
+        match self {
+            Self::Metrics => Some("system.pando.metrics"),
+            Self::Origin => Some("system.pando.origin"),
+            Self::Staged | Self::Staging | Self::Created | Self::RootUid => None,
+        }
+    }
+
+    /// The attribute that has this name or system name.
+    pub fn from_name(name: &[u8]) -> Option<PandoAttribute> {
+        let matches = |candidate: &str| candidate.as_bytes() == name;
+        Self::ALL
+            .into_iter()
+            .find(|attribute| matches(attribute.name()) || attribute.system_name().is_some_and(matches))
+    }
+}
+
+/// The value of an attribute does not have its format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the attribute {} has an unknown format; use the same version of pando as the mount", .0.name())]
+pub struct BadAttributeValue(pub PandoAttribute);
+
+/// The committed bytes of a file that are not in the object store. Format: `7`, or `7, 8 lost`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StagedBytes {
+    /// Bytes on a staging disk that wait for their upload.
+    pub staged: u64,
+    /// Bytes that were lost with a staging disk.
+    pub lost: u64,
+}
+
+impl StagedBytes {
+    /// Parses the value of `pando.staged`.
+    pub fn parse(value: &[u8]) -> Result<StagedBytes, BadAttributeValue> {
+        parse_text(PandoAttribute::Staged, value, |text| match text.split_once(", ") {
+            None => Some(StagedBytes { staged: number(text)?, lost: 0 }),
+            Some((staged, lost)) => {
+                Some(StagedBytes { staged: number(staged)?, lost: number(lost.strip_suffix(" lost")?)? })
+            }
+        })
+    }
+}
+
+impl fmt::Display for StagedBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.lost {
+            0 => write!(f, "{}", self.staged),
+            lost => write!(f, "{}, {lost} lost", self.staged),
+        }
+    }
+}
+
+/// The identity of a file and its cluster. Format: `17 meta-1:7420,meta-2:7420`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileOrigin {
+    /// The inode id that the mount uses for the file.
+    pub inode: InodeId,
+    /// The addresses of the cluster's nodes, separated by commas.
+    pub addresses: String,
+}
+
+impl FileOrigin {
+    /// Parses the value of `pando.origin`.
+    pub fn parse(value: &[u8]) -> Result<FileOrigin, BadAttributeValue> {
+        parse_text(PandoAttribute::Origin, value, |text| {
+            let (inode, addresses) = text.split_once(' ')?;
+            Some(FileOrigin { inode: InodeId(number(inode)?), addresses: addresses.to_owned() })
+        })
+    }
+}
+
+impl fmt::Display for FileOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.inode.0, self.addresses)
+    }
+}
+
+/// The creation time of a snapshot. Format: nanoseconds since 1970, in decimal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SnapshotCreated(pub Timestamp);
+
+impl SnapshotCreated {
+    /// Parses the value of `pando.created`.
+    pub fn parse(value: &[u8]) -> Result<SnapshotCreated, BadAttributeValue> {
+        parse_text(PandoAttribute::Created, value, number).map(|nanos| SnapshotCreated(Timestamp(nanos)))
+    }
+}
+
+impl fmt::Display for SnapshotCreated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0.0)
+    }
+}
+
+/// The uid that a mount maps root to; 0 if it does not squash. Format: decimal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RootUid(pub u32);
+
+impl RootUid {
+    /// Parses the value of `pando.root_uid`.
+    pub fn parse(value: &[u8]) -> Result<RootUid, BadAttributeValue> {
+        parse_text(PandoAttribute::RootUid, value, number).map(RootUid)
+    }
+}
+
+impl fmt::Display for RootUid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+fn parse_text<T>(
+    attribute: PandoAttribute,
+    value: &[u8],
+    parse: impl FnOnce(&str) -> Option<T>,
+) -> Result<T, BadAttributeValue> {
+    str::from_utf8(value).ok().and_then(parse).ok_or(BadAttributeValue(attribute))
+}
+
+fn number<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_written_and_parsed_in_their_released_formats() {
+        fn check<T: fmt::Display + fmt::Debug + PartialEq>(
+            value: T,
+            text: &str,
+            parse: fn(&[u8]) -> Result<T, BadAttributeValue>,
+        ) {
+            assert_eq!(value.to_string(), text);
+            assert_eq!(parse(text.as_bytes()), Ok(value));
+            for malformed in [&b""[..], b"x", b"\xff", b"7, 8"] {
+                assert!(parse(malformed).is_err(), "{malformed:?}");
+            }
+        }
+        check(StagedBytes { staged: 7, lost: 0 }, "7", StagedBytes::parse);
+        check(StagedBytes { staged: 7, lost: 8 }, "7, 8 lost", StagedBytes::parse);
+        check(FileOrigin { inode: InodeId(17), addresses: "a:1,b:2".into() }, "17 a:1,b:2", FileOrigin::parse);
+        check(SnapshotCreated(Timestamp(1_700_000_000_123)), "1700000000123", SnapshotCreated::parse);
+        check(RootUid(65534), "65534", RootUid::parse);
+    }
+
+    #[test]
+    fn only_metrics_and_origin_have_a_system_name() {
+        for attribute in PandoAttribute::ALL {
+            assert_eq!(PandoAttribute::from_name(attribute.name().as_bytes()), Some(attribute));
+            let expected = matches!(attribute, PandoAttribute::Metrics | PandoAttribute::Origin).then_some(attribute);
+            assert_eq!(PandoAttribute::from_name(format!("system.{}", attribute.name()).as_bytes()), expected);
+        }
+    }
+}

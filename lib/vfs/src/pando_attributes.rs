@@ -1,0 +1,56 @@
+//! Computes the `pando.*` extended attributes, in which a mount reports on itself and its files.
+//!
+//! Not here: their names and text formats (`lib/types/src/pando_attributes.rs`).
+//! Invariant: an attribute with a `system.` name needs no server.
+
+use std::os::unix::ffi::OsStrExt;
+
+use pando_client::{Client, Unstored};
+use pando_metrics::Page;
+use pando_types::pando_attributes::{FileOrigin, PandoAttribute, RootUid, SnapshotCreated, StagedBytes};
+use pando_types::{Errno, FsError, InodeId};
+
+use crate::config::VfsConfig;
+use crate::inodes::Inodes;
+
+/// The sources of a mount's attributes and metrics.
+pub(crate) struct MountReport<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) config: &'a VfsConfig,
+    pub(crate) inodes: &'a Inodes,
+    pub(crate) read_ahead_bytes: u64,
+}
+
+impl MountReport<'_> {
+    pub(crate) async fn attribute(&self, attribute: PandoAttribute, inode: InodeId) -> Result<Vec<u8>, FsError> {
+        let text = match attribute {
+            PandoAttribute::Metrics => {
+                let mut page = Page::default();
+                self.add_read_ahead(&mut page);
+                page.text().replace("# EOF\n", "") + &self.client.metrics(self.inodes.len())
+            }
+            PandoAttribute::Origin => FileOrigin { inode, addresses: self.client.meta().addresses() }.to_string(),
+            PandoAttribute::RootUid => RootUid(self.config.squash.map_or(0, |squash| squash.uid)).to_string(),
+            PandoAttribute::Created => SnapshotCreated(self.client.snapshot_created(inode).await?).to_string(),
+            PandoAttribute::Staged => {
+                let Unstored { staged, lost } = self.client.unstored(inode).await?;
+                StagedBytes { staged, lost }.to_string()
+            }
+            PandoAttribute::Staging => {
+                let folder = self.client.staging_folder().ok_or(Errno::ENODATA)?;
+                return Ok(folder.as_os_str().as_bytes().to_vec());
+            }
+        };
+        Ok(text.into_bytes())
+    }
+
+    /// Adds the series of `pando.metrics` to a scrape, without those of the object store.
+    pub(crate) fn add_metrics(&self, page: &mut Page) {
+        self.client.add_metrics(page, self.inodes.len());
+        self.add_read_ahead(page);
+    }
+
+    fn add_read_ahead(&self, page: &mut Page) {
+        page.number("read_ahead_bytes", "The kernel's read-ahead for newly opened files", self.read_ahead_bytes);
+    }
+}

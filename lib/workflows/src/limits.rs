@@ -1,0 +1,30 @@
+//! Limits of the workflows. Those of the file system are in `lib/types/src/limits.rs`.
+
+use std::time::Duration;
+
+/// Paths that wait for a worker thread. This keeps memory independent of the size of a tree.
+pub const WALK_QUEUE_MAX: usize = 1024;
+/// Files that are verified or flushed in parallel, to hide the latency of the object store.
+pub const WALK_THREADS: usize = 16;
+/// Paths that a restore resolves or replaces in parallel, to hide the latency of the servers.
+pub const RESTORE_PARALLEL_MAX: usize = 16;
+/// Longest line of a list of paths, in bytes: Linux opens no longer path (`PATH_MAX`).
+pub const LIST_LINE_BYTES_MAX: usize = 4096;
+/// Most snapshots of one trash. More would leave too few for the rest of the cluster.
+pub const TRASH_SNAPSHOTS_MAX: u32 = 1024;
+/// How long a snapshot is retried while a shard has no leader: several elections.
+pub const SNAPSHOT_RETRY_TIME_MAX: Duration = Duration::from_secs(20);
+/// Projects whose paths are looked for in parallel, to hide the latency of the servers.
+pub const PATHS_PARALLEL_MAX: usize = 16;
+/// Pages of a bucket's listing that are published at once, and as many that wait.
+pub const IMPORT_PAGES_PARALLEL_MAX: usize = 8;
+/// Directories of one page that are filled at once, and files that a refresh removes at once.
+pub const IMPORT_DIRECTORIES_PARALLEL_MAX: usize = 32;
+/// Directories whose inodes an import remembers. Sorted keys need only the latest ones.
+pub const IMPORT_DIRECTORIES_REMEMBERED: usize = 64 << 10;
+/// Attempts to give a name to an imported file or directory while others change that name.
+pub const IMPORT_ATTEMPTS_MAX: u32 = 4;
+/// Most keys and folders of one refresh. Their hashes then take 2 GiB.
+pub const REFRESH_KEYS_MAX: usize = 1 << 28;
+/// The longest key that S3 allows, in bytes.
+pub const KEY_BYTES_MAX: usize = 1024;
