@@ -69,7 +69,7 @@ def wheel(program: Path, version: str, level: int, scratch: Path) -> Path:
     files = package_files(program, scratch)
     tag, info = f"cp311-abi3-{platform_tag(scratch / LIBRARY)}", f"pando-{version}.dist-info"
     texts = {
-        "METADATA": METADATA.format(version=version) + (CHECKOUT / "docs/python.md").read_text(),
+        "METADATA": METADATA.format(version=version) + (CHECKOUT / "docs/use/python.md").read_text(),
         "WHEEL": f"Wheel-Version: 1.0\nGenerator: pando\nRoot-Is-Purelib: false\nTag: {tag}\n",
         "entry_points.txt": ENTRY_POINTS,
         "licenses/LICENSE": (CHECKOUT / "LICENSE").read_text(),

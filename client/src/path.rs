@@ -2,7 +2,7 @@
 //!
 //! Each call has the result and the errno of the same system call on a mount, in a process that has
 //! changed its root (`chroot`) to the same directory. The order of the checks is therefore the
-//! kernel's. `docs/library.md` lists the exceptions.
+//! kernel's. `docs/use/library.md` lists the exceptions.
 //!
 //! Not here: the permission rules (`permission.rs`), and calls by inode (`client.rs`).
 //!

@@ -14,7 +14,7 @@ install_files() {
   archive usr | tar -C / -xf -
   archive etc | tar -C / -xf - --skip-old-files
   set_up
-  echo "installed; the next steps are in /usr/local/share/doc/pando/docs/install.md"
+  echo "installed; the next steps are in /usr/local/share/doc/pando/docs/start/install.md"
 }
 
 remove_files() {

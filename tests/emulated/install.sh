@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# In a guest with systemd: follows docs/install.md with the .deb, then with the tarball.
+# In a guest with systemd: follows docs/start/install.md with the .deb, then with the tarball.
 set -Eeuo pipefail
 [ -d /payload ] || { echo "this is for the guests of ./dev package-test" >&2; exit 2; }
 export HOME=/root DEBIAN_FRONTEND=noninteractive SYSTEMD_PAGER='' SYSTEMD_COLORS=0

@@ -21,7 +21,7 @@ def main() -> int:
     args = parser.parse_args()
     pages, sources = repository.read()
     if unknown := set(args.pages) - set(pages):
-        parser.error(f"there is no page {min(unknown)}; name one like docs/mount.md")
+        parser.error(f"there is no page {min(unknown)}; name one like docs/use/mount.md")
     program = Program(os.path.abspath(os.environ["PANDO_BIN"]))
     findings = list(checks.of_manual(pages, program, sources))
     for page in pages.values():

@@ -23,7 +23,7 @@ def of_page(page: Page, pages: dict[str, Page], program: Program, sources: Sourc
 def of_manual(pages: dict[str, Page], program: Program, sources: Sources) -> Iterator[str]:
     yield from names.check_reachable(pages)
     yield from names.check_pages_in_sources(sources)
-    yield from names.check_promises(pages["docs/semantics.md"], sources)
-    yield from names.check_messages(pages["docs/errors.md"], sources)
+    yield from names.check_promises(pages["docs/reference/semantics.md"], sources)
+    yield from names.check_messages(pages["docs/operate/troubleshooting.md"], sources)
     yield from names.check_crates(pages["docs/internals/crates.md"], sources)
     yield from reference.check_complete(pages, program, sources)

@@ -10,7 +10,7 @@ from .program import Program
 from .repository import Sources
 
 # The flags in these pages include those of `./dev`.
-DEVELOPER_PAGES = ("docs/performance.md", "docs/soak.md")
+DEVELOPER_PAGES = ("docs/reference/performance.md", "docs/internals/soak.md")
 COMMAND = re.compile(r"(?:^|[ (])pando ([^|;&)]*)")
 
 
@@ -110,12 +110,12 @@ def check_complete(pages: dict[str, Page], program: Program, sources: Sources) -
     yield from check_flags(flags, program)
 
     variables = set(re.findall(r'"((?:PANDO|AWS)_\w+)"', sources.product))
-    text = flags.prose + environment.prose + pages["docs/object-store.md"].prose
+    text = flags.prose + environment.prose + pages["docs/operate/object-store.md"].prose
     yield from compare(environment, set(), variables - set(re.findall(r"\w+", text)))
 
     # `pando help config` does not print the keys of 0.1.0.
     old_keys = re.findall(r'"(cache_bytes|(?:labels|tls)\.\w+)"', sources.product)
-    configuration = pages["docs/configuration.md"]
+    configuration = pages["docs/reference/configuration.md"]
     yield from compare(configuration, configuration.column("key"), program.keys | set(old_keys))
 
     options = {span.partition("=")[0] for span in mount.column("option")}

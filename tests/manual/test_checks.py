@@ -20,7 +20,7 @@ WRONG_TEXTS = [
     ("```bash\npando status\n```", "fence each block"),
     ("<!-- not run: -->\n```sh\ntrue\n```", "a comment must be"),
     ("[x](docs/absent.md)", "is broken"),
-    ("[x](docs/mount.md#absent)", "no heading #absent"),
+    ("[x](docs/use/mount.md#absent)", "no heading #absent"),
     ("`lib/engine/src/absent.rs`", "no path"),
     ("`tests/absent/`", "no path"),
     ("`PANDO_ABSENT`", "has no PANDO_ABSENT"),
@@ -82,7 +82,7 @@ class Checks(unittest.TestCase):
         self.assertIn("a.md: no chain", finding)
 
     def test_missing_page_in_a_comment_is_found(self) -> None:
-        sources = repository.Sources(SOURCES.paths, {"a.rs": "// docs/mount.md, docs/absent.md"})
+        sources = repository.Sources(SOURCES.paths, {"a.rs": "// docs/use/mount.md, docs/absent.md"})
         (finding,) = names.check_pages_in_sources(sources)
         self.assertIn("no page docs/absent.md", finding)
 

@@ -1,6 +1,6 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, allow-untyped-decorators, allow-subclassing-any
 # mypy: disable-error-code="import-not-found, var-annotated"
-"""Runs the Python examples of docs/python.md in order, as one program."""
+"""Runs the Python examples of docs/use/python.md in order, as one program."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from pando import _mounts
 
-PAGE = Path(__file__).parents[2] / "docs/python.md"
+PAGE = Path(__file__).parents[2] / "docs/use/python.md"
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")

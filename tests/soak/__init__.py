@@ -1,1 +1,1 @@
-"""A cluster under load and faults, compared with a journal. See docs/soak.md."""
+"""A cluster under load and faults, compared with a journal. See docs/internals/soak.md."""

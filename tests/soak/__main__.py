@@ -20,7 +20,7 @@ OVERTIME_SECONDS = 1800
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="./dev soak", description="See docs/soak.md.")
+    parser = argparse.ArgumentParser(prog="./dev soak", description="See docs/internals/soak.md.")
     add = parser.add_argument
     add("minutes", metavar="MINUTES", type=float, help="0 runs each kind of fault once")
     add("--seed", type=int, default=random.randrange(10**6), help="chooses changes and faults")

@@ -1,4 +1,4 @@
-//! The counters and histograms of this process. docs/monitoring.md lists them.
+//! The counters and histograms of this process. docs/operate/monitoring.md lists them.
 //!
 //! Invariant: a released name keeps its meaning and its unit.
 

@@ -72,7 +72,7 @@ pub(super) fn no_majority(map: &ShardMap, nodes: &[NodeStatus], incompatible: &B
     let advice = match votes.iter().all(|votes| votes.lacking <= votes.silent.len()) {
         true if !silent.is_disjoint(incompatible) => "run the newest Pando on all nodes".to_owned(),
         true => format!("start {which}, or repair the network between the nodes"),
-        false => "read the logs of these nodes, then docs/recovery.md".to_owned(),
+        false => "read the logs of these nodes, then docs/operate/recovery.md".to_owned(),
     };
     Some(format!("{facts}, so {}; {advice}", clause("shard", shards, "has no majority", "have no majority")?))
 }
@@ -162,7 +162,7 @@ mod tests {
             ("udddd", "start 2 of them,"),
             ("uld", "node 2 has no working replica, node 3 does not answer"),
             ("uii", "node 1 is alive, nodes 2 and 3 run another version, so shard 0 has no majority; run the newest"),
-            ("ufl", "docs/recovery.md"),
+            ("ufl", "docs/operate/recovery.md"),
         ] {
             assert!(outage(states).contains(expected), "{states}: {}", outage(states));
         }

@@ -107,7 +107,7 @@ impl Step {
 }
 
 /// Renames, with one retry. If another mount has moved a directory in which this mount has an open
-/// file, the rename gives ESTALE until the path is looked up again (docs/semantics/mounts.md).
+/// file, the rename gives ESTALE until the path is looked up again (docs/reference/semantics.md).
 fn rename_with_retry(path: &Path, other: &Path) -> io::Result<()> {
     match fs::rename(path, other) {
         Err(error) if error.raw_os_error() == Some(libc::ESTALE) => {
@@ -167,7 +167,7 @@ impl Run {
                 let last = self.last[self.last.len().saturating_sub(12)..].join("\n");
                 panic!("the open file {path}: {error} after\n{last}")
             });
-            // A removed directory keeps its last known attributes (docs/semantics/mounts.md).
+            // A removed directory keeps its last known attributes (docs/reference/semantics.md).
             let is_gone = metadata.is_dir() && metadata.nlink() == 0;
             let expected = plain.metadata().unwrap();
             let (found, expected) = if is_gone {

@@ -72,20 +72,27 @@ fn pjdfstest_fails_in_the_listed_cases_only() {
     let new: Vec<String> = failed.difference(&expected()).map(|name| format!("{name}: {}", details(name))).collect();
     assert!(new.is_empty(), "{} failures that are not listed:\n{}", new.len(), new.join("\n"));
     let passing: Vec<String> = expected().difference(&failed).cloned().collect();
-    assert!(passing.is_empty(), "these pass; remove them from pjdfstest.expected and docs/semantics.md: {passing:?}");
+    assert!(
+        passing.is_empty(),
+        "these pass; remove them from pjdfstest.expected and docs/reference/semantics.md: {passing:?}"
+    );
     pando.fsck();
 }
 
 #[test]
 fn semantics_lists_exactly_the_known_failures() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs/semantics.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs/reference/semantics.md");
     let page = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let rows = page.lines().filter_map(|line| line.strip_prefix("| ")).filter_map(|row| row.split('|').next());
     let case = |cell: &str| cell.trim().trim_matches('`').to_owned();
     let is_case =
         |name: &String| name.contains("::") && name.chars().all(|c| c.is_ascii_alphanumeric() || "_:".contains(c));
     let listed: BTreeSet<String> = rows.map(case).filter(is_case).collect();
-    assert_eq!(listed, expected(), "docs/semantics.md lists the left, tests/tests/e2e/pjdfstest.expected the right");
+    assert_eq!(
+        listed,
+        expected(),
+        "docs/reference/semantics.md lists the left, tests/tests/e2e/pjdfstest.expected the right"
+    );
 }
 
 /// Enables every operation of fsx. Mapped reads and writes are on by default.

@@ -67,9 +67,9 @@ fn metrics_count_the_work_pass_promtool_and_are_documented() {
     let checked = promtool.args(["check", "metrics"]).stdin(File::open(scrape).unwrap()).output().unwrap();
     assert!(checked.status.success() && checked.stderr.is_empty(), "{}", text(&checked));
 
-    let page = include_str!("../../../docs/monitoring.md");
+    let page = include_str!("../../../docs/operate/monitoring.md");
     for name in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE pando_")?.split(' ').next()) {
-        assert!(page.contains(&format!("`{name}`")), "docs/monitoring.md lacks {name}");
+        assert!(page.contains(&format!("`{name}`")), "docs/operate/monitoring.md lacks {name}");
     }
 
     let mut top = Command::new(binary());

@@ -103,7 +103,7 @@ fn file_dropped_outside_the_runtime_is_committed_and_released() {
 #[test]
 fn example_of_the_manual_saves_a_file() {
     let (_, code) = include_str!("example.rs").split_once("\n\n").unwrap();
-    assert!(include_str!("../../../../docs/library.md").contains(&format!("```rust\n{code}```")));
+    assert!(include_str!("../../../../docs/use/library.md").contains(&format!("```rust\n{code}```")));
     let setup = Setup::start();
     setup.runtime.block_on(example::save_model(setup.cluster.address(0))).unwrap();
     assert_eq!(fs::read(setup.mount.join("team/model")).unwrap(), b"weights");

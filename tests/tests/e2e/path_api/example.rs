@@ -1,4 +1,4 @@
-//! The example of `docs/library.md`.
+//! The example of `docs/use/library.md`.
 
 use pando_client::path::{OpenOptions, PathClient, RenameMode, User};
 use pando_client::{Client, ClientConfig, FsError, InodeId};
