@@ -1,12 +1,19 @@
 """Runs all checks that need no mount."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
 
 from . import names, reference, style
 from .page import Page
 from .program import Program
 from .repository import Sources
+
+# Released versions send their users to these paths, so the paths must lead somewhere.
+KEPT_PAGES = {
+    "docs/install.md": "installed systemd units name it",
+    "docs/s3.md": "installed systemd units name it",
+    "docs/recovery.md": "messages of released versions name it",
+}
 
 
 def of_page(page: Page, pages: dict[str, Page], program: Program, sources: Sources) -> list[str]:
@@ -23,7 +30,20 @@ def of_page(page: Page, pages: dict[str, Page], program: Program, sources: Sourc
 def of_manual(pages: dict[str, Page], program: Program, sources: Sources) -> Iterator[str]:
     yield from names.check_reachable(pages)
     yield from names.check_pages_in_sources(sources)
-    yield from names.check_promises(pages["docs/reference/semantics.md"], sources)
-    yield from names.check_messages(pages["docs/operate/troubleshooting.md"], sources)
-    yield from names.check_crates(pages["docs/internals/crates.md"], sources)
-    yield from reference.check_complete(pages, program, sources)
+    for path, reason in KEPT_PAGES.items():
+        if path not in pages:
+            yield f"{path}: keep this page; {reason}"
+    # The pages that have a check of their own.
+    own_checks: dict[str, Callable[[Page], Iterator[str]]] = {
+        "docs/reference/semantics.md": lambda page: names.check_promises(page, sources),
+        "docs/operate/troubleshooting.md": lambda page: names.check_messages(page, sources),
+        "docs/internals/crates.md": lambda page: names.check_crates(page, sources),
+        "docs/reference/configuration.md": lambda page: reference.check_configuration(
+            page, pages, program, sources
+        ),
+    }
+    for path, check in own_checks.items():
+        if path in pages:
+            yield from check(pages[path])
+        else:
+            yield f"{path}: the page is missing"

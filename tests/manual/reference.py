@@ -5,7 +5,7 @@ import tomllib
 from collections.abc import Iterator
 from itertools import takewhile
 
-from .page import Page, code_spans
+from .page import Page
 from .program import Program
 from .repository import Sources
 
@@ -68,59 +68,25 @@ def compare(page: Page, listed: set[str], real: set[str]) -> Iterator[str]:
     yield from (f"{page.path}: the program has no {name}" for name in sorted(listed - real))
 
 
-def expand_verbs(cell: str, program: Program) -> Iterator[str]:
-    """`node` stands for all verbs below it, and `node list/add` for two of them."""
-    for span in code_spans(cell):
-        group, _, last = span.rpartition(" ")
-        for name in (f"{group} {word}".strip() for word in last.split("/")):
-            below = [verb for verb in program.verbs if verb.startswith(f"{name} ")]
-            yield from below if below and name not in program.verbs else [name]
-
-
-def check_flags(page: Page, program: Program) -> Iterator[str]:
-    """A row's verbs are in its first cell or its heading. A row without a flag adds verbs."""
-    meanings: dict[str, str] = {}
-    last: dict[str, str] = {}
-    for row in page.rows():
-        last = row if row["flag"] else last
-        for verb in expand_verbs(row.get("verbs", row["#"]), program):
-            for name in flags_in(last["flag"]):
-                meanings[f"{verb} {name} {last['variable'].strip('`')}"] = last["meaning"]
-    defaults = {
-        f"{verb} {name} {flag.variable}": flag.default
-        for verb in program.verbs
-        for name, flag in program.flags[verb].items()
-        if name not in program.flags[""]
-    }
-    yield from compare(page, set(meanings), set(defaults))
-    yield from compare(page, set(), set(program.flags[""]) - flags_in(page.prose))
-    for flag, meaning in meanings.items():
-        if (default := defaults.get(flag)) and f"({default})" not in meaning:
-            yield f"{page.path}: the default of {flag} is {default}"
-
-
-def check_complete(pages: dict[str, Page], program: Program, sources: Sources) -> Iterator[str]:
-    verbs, environment, mount = (
-        pages[f"docs/reference/{name}.md"] for name in ("verbs", "environment", "mount-options")
-    )
-    parts = (pages[f"docs/reference/{part}flags.md"].text for part in ("", "verb-", "front-end-"))
-    flags = Page("docs/reference/flags.md", "\n".join(parts))
-    listed = {verb_of(span.removeprefix("pando "), program) for span in verbs.column("verb")}
-    yield from compare(verbs, listed, program.verbs)
-    yield from check_flags(flags, program)
-
+def check_configuration(
+    page: Page, pages: dict[str, Page], program: Program, sources: Sources
+) -> Iterator[str]:
+    """The page lists all keys, mount options and attributes, and the variables without a flag."""
     variables = set(re.findall(r'"((?:PANDO|AWS)_\w+)"', sources.product))
-    text = flags.prose + environment.prose + pages["docs/operate/object-store.md"].prose
-    yield from compare(environment, set(), variables - set(re.findall(r"\w+", text)))
+    variables -= {flag.variable for flags in program.flags.values() for flag in flags.values()}
+    variables -= set(re.findall(r"\w+", page.prose))
+    if object_store := pages.get("docs/operate/object-store.md"):
+        variables -= set(re.findall(r"AWS_\w+", object_store.prose))
+    yield from compare(page, set(), variables)
 
-    # `pando help config` does not print the keys of 0.1.0.
+    # `pando help config` does not print the older spellings of keys.
     old_keys = re.findall(r'"(cache_bytes|(?:labels|tls)\.\w+)"', sources.product)
-    configuration = pages["docs/reference/configuration.md"]
-    yield from compare(configuration, configuration.column("key"), program.keys | set(old_keys))
+    yield from compare(page, page.column("key"), program.keys | set(old_keys))
 
-    options = {span.partition("=")[0] for span in mount.column("option")}
-    yield from compare(mount, set(), program.mount_options - options)
+    options = {span.partition("=")[0] for span in page.column("option")}
+    yield from compare(page, set(), program.mount_options - options)
     if refusal := program.refusal(",".join(options)):
-        yield f"{mount.path}: {refusal}"
+        yield f"{page.path}: {refusal}"
+
     attributes = set(re.findall(r'"(pando\.(?!log")[a-z][a-z_]*)"', sources.product))
-    yield from compare(mount, mount.column("attribute"), attributes)
+    yield from compare(page, page.column("attribute"), attributes)

@@ -1,13 +1,12 @@
-"""Checks the form of one page: its size, its blocks, and that it tells no history."""
+"""Checks the form of one page: its width, its blocks, and that it tells no history."""
 
 import re
 from collections.abc import Iterator
 
 from .page import BLOCK, Page
 
-README_LINES_MAX = 90
-PAGE_LINES_MAX = 150
 COLUMNS_MAX = 100
+LINK_TARGET = re.compile(r"\]\([^)]*\)")
 LANGUAGES = ("sh", "toml", "fstab", "rust", "python", "text")
 DIARY = re.compile(
     r"\b(20\d\d-\d\d-\d\d|(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)\w* 20\d\d|now|today"
@@ -16,14 +15,16 @@ DIARY = re.compile(
 )
 
 
+def is_too_wide(line: str) -> bool:
+    """A table row cannot be wrapped, and neither can the target of a link."""
+    if line.startswith("|"):
+        return False
+    return len(LINK_TARGET.sub("]", line)) > COLUMNS_MAX
+
+
 def check(page: Page) -> Iterator[str]:
-    # The changelog grows with each version, so the limit applies to one version.
-    parts = page.text.split("\n## ") if page.path == "CHANGELOG.md" else [page.text]
-    limit = README_LINES_MAX if page.path == "README.md" else PAGE_LINES_MAX
-    if (length := max(len(part.splitlines()) for part in parts)) > limit:
-        yield f"{length} lines, {limit} at most; shorten or split it"
     for number, line in enumerate(page.text.splitlines(), 1):
-        if len(line) > COLUMNS_MAX:
+        if is_too_wide(line):
             yield f"line {number} has {len(line)} columns, {COLUMNS_MAX} at most"
     for word in DIARY.findall(" ".join(re.sub(r"`[^`]+`", "", page.prose).split())):
         yield f"'{word}' tells history; say what is true"

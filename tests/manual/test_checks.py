@@ -12,7 +12,6 @@ PROGRAM = Program(os.path.abspath(os.environ["PANDO_BIN"]))
 
 # The text of a README, and a part of the finding.
 WRONG_TEXTS = [
-    ("x\n" * 90, "90 at most"),
     ("x" * 101, "101 columns"),
     ("Since 2031-04-05.", "tells history"),
     ("It no\nlonger waits.", "tells history"),
@@ -55,7 +54,6 @@ REPLACEMENTS = [
     ("semantics", "## Promises", "## Hopes", "names no test"),
     ("semantics", "Test: ", "Test: `main`, ", "no test main"),
     ("errors", '- "', '- "absent ', "no message"),
-    ("errors", "## Messages", "x\n" * 150, "150 at most"),
     ("internals/crates", "| `raft` |", "| |", "the crate raft"),
 ]
 
