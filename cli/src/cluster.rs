@@ -50,7 +50,8 @@ pub struct ClusterArgs {
     /// HOST:PORT of metadata servers, or a mount point [default: the server that runs on --data]
     #[arg(value_name = "META", env = "PANDO_META")]
     meta: Option<String>,
-    /// Data directory [default: ~/.local/share/pando]
+    /// Data directory of a server on this machine; used if no META is given [default:
+    /// ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]

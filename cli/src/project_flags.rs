@@ -24,10 +24,11 @@ pub struct QuotaFlags {
     /// Hard limit on files and directories, like 5M (five million); `none` removes it
     #[arg(long, value_name = "COUNT", value_parser = count::<u64>, env = "PANDO_QUOTA_INODES")]
     inodes: Option<Setting<u64>>,
-    /// Limit on bytes that may be passed for the grace time; `none` removes it
+    /// Soft limit on bytes: usage may exceed it for the time of --grace; `none` removes it
     #[arg(long, value_name = "SIZE", value_parser = bytes, env = "PANDO_QUOTA_SOFT_BYTES")]
     soft_bytes: Option<Setting<u64>>,
-    /// Limit on files and directories that may be passed for the grace time; `none` removes it
+    /// Soft limit on files and directories: usage may exceed it for the time of --grace; `none`
+    /// removes it
     #[arg(long, value_name = "COUNT", value_parser = count::<u64>, env = "PANDO_QUOTA_SOFT_INODES")]
     soft_inodes: Option<Setting<u64>>,
     /// Time above a soft limit after which that limit is hard [default: 7days, or the current
@@ -75,10 +76,10 @@ pub struct QosFlags {
     /// Limit on bytes per second that all clients write, like 1G; `none` removes it
     #[arg(long, value_name = "SIZE", value_parser = bytes, env = "PANDO_QOS_WRITE")]
     write: Option<Setting<u64>>,
-    /// Share of a busy server, from 1 to 1000; others have 1; `none` removes it
+    /// Get N times the usual share of a busy shard, from 1 to 1000; `none` removes it
     #[arg(long, value_name = "N", value_parser = count::<u32>, env = "PANDO_QOS_WEIGHT")]
     weight: Option<Setting<u32>>,
-    /// Metadata operations per second that are served before all others; `none` removes it
+    /// Metadata operations per second that each shard serves before all others; `none` removes it
     #[arg(long, value_name = "COUNT", value_parser = count::<u32>, env = "PANDO_QOS_RESERVE")]
     reserve: Option<Setting<u32>>,
 }

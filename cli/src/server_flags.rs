@@ -40,7 +40,7 @@ pub struct ServerFlags {
     /// ~/.aws/credentials
     #[arg(long, value_name = "URL", env = "PANDO_S3_ENDPOINT")]
     pub s3_endpoint: Option<String>,
-    /// Memory for the state database, like 2G [default: 256M]
+    /// Memory for the cache of the metadata database, like 2G; at least 4M [default: 256M]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_CACHE_MEMORY")]
     cache_memory: Option<u64>,
     /// Limit on the records per second that each shard frees after snapshots are deleted [default:
@@ -50,7 +50,7 @@ pub struct ServerFlags {
     /// Nodes of the cluster to join, as HOST:PORT, separated by commas
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "PANDO_JOIN")]
     join: Vec<String>,
-    /// File with the token of the cluster to join
+    /// File with the token of the cluster to join, as `pando node token` prints it
     #[arg(long, value_name = "FILE", env = "PANDO_TOKEN_FILE")]
     token_file: Option<PathBuf>,
     /// Zone of this node: replicas are spread over zones, racks and machines
@@ -65,7 +65,8 @@ pub struct ServerFlags {
     /// Replicas per shard of a new cluster, once it has enough nodes: 1, 3, 5 or 7 [default: 3]
     #[arg(long, value_name = "COUNT", value_parser = replicas, env = "PANDO_REPLICAS")]
     replicas: Option<u8>,
-    /// Confirm every read with a majority: for virtual machines that may be paused or migrated
+    /// Confirm every read with a majority of the replicas. Set this if the server runs in a virtual
+    /// machine that may be paused or migrated
     #[arg(long, env = "PANDO_CONFIRM_READS")]
     confirm_reads: bool,
 }

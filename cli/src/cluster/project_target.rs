@@ -21,7 +21,8 @@ const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 // The flags that reach the servers. A doc comment here would become the help text of the verbs.
 #[derive(Debug, clap::Args)]
 struct AccessFlags {
-    /// Data directory, if neither DIR nor META is given [default: ~/.local/share/pando]
+    /// Data directory of a server on this machine; used if neither DIR nor META is given [default:
+    /// ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
@@ -46,7 +47,7 @@ pub struct ProjectTarget {
     /// A directory in a mount; with --tenant, HOST:PORT of metadata servers or a mount point
     #[arg(value_name = "DIR")]
     directory: Option<PathBuf>,
-    /// The root directory of this tenant, instead of DIR
+    /// Use the root directory of this tenant; DIR then only selects the cluster
     #[arg(long, value_name = "NAME", env = "PANDO_TARGET_TENANT")]
     tenant: Option<TenantName>,
     #[command(flatten)]

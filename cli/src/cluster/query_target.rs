@@ -34,12 +34,13 @@ pub struct QueryTarget {
     /// on --data]
     #[arg(long, value_name = "META", env = "PANDO_META")]
     meta: Option<String>,
-    /// Data directory [default: ~/.local/share/pando]
+    /// Data directory of a server on this machine; used if no META is given [default:
+    /// ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
     certificates: TlsFlag,
-    /// See only what this user can list: a name, or UID:GID[,GID..]; for root
+    /// Show only what this user can list: a name, or UID:GID[,GID..]. Only root may give this
     #[arg(long = "as", value_name = "USER", env = "PANDO_AS")]
     user: Option<String>,
 }
@@ -47,10 +48,10 @@ pub struct QueryTarget {
 // A doc comment here would become the help text of the verbs.
 #[derive(Debug, Default, clap::Args)]
 pub struct QueryLimitFlags {
-    /// End a query after this time [default: 10m; 1m for mcp]
+    /// End a query after this time [default: 10m, but 1m for `pando mcp`]
     #[arg(long, value_name = "DURATION", value_parser = duration, env = "PANDO_QUERY_TIME_MAX")]
     time_max: Option<Duration>,
-    /// End a query that needs more memory [default: 1G]
+    /// End a query that needs more memory than this; at least 64M [default: 1G]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_QUERY_MEMORY_MAX")]
     memory_max: Option<u64>,
 }

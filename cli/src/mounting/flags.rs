@@ -12,8 +12,8 @@ use crate::output::size;
 /// The flags that `pando mount` and `pando up` share.
 #[derive(Debug, clap::Args)]
 pub struct MountFlags {
-    /// Memory limit for file data buffers, like 2G; the mount uses less under memory pressure
-    /// [default: a small share of the host's memory]
+    /// Memory limit for file data buffers, like 2G; at least 64M. The mount uses less under memory
+    /// pressure [default: 2% of the memory, between 512M and 16G, but at most a quarter of it]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
     memory_max: Option<u64>,
     /// Cache files in this directory on a local disk; with `-o ro`, as root, the kernel reads the
@@ -41,14 +41,16 @@ pub struct MountFlags {
     /// Record the host's memory state and the mount's reaction in this file, twice a second
     #[arg(long, value_name = "FILE", env = "PANDO_MEMORY_LOG")]
     memory_log: Option<PathBuf>,
-    /// Commit every new name to the servers before the call returns, also in new directories
+    /// Make every new name durable before its call returns, also in a directory that only this
+    /// mount uses
     #[arg(long, env = "PANDO_SYNC_NAMES")]
     sync_names: bool,
-    /// In new directories, store files of up to 1 MiB shortly after `close`: archives unpack
-    /// faster, but a crash may lose the newest files
+    /// In a directory that only this mount uses, store new files of up to 1 MiB shortly after
+    /// `close` returns: archives unpack faster, but a crash may lose the newest files
     #[arg(long, env = "PANDO_ASYNC_CLOSE", conflicts_with = "sync_names")]
     async_close: bool,
-    /// Let unlink, rmdir and renames of empty files return before they are durable
+    /// In a directory that only this mount uses, let unlink, rmdir and renames of empty files
+    /// return before they are durable
     #[arg(long, env = "PANDO_ASYNC_NAMES", conflicts_with = "sync_names")]
     pub async_names: bool,
     /// Disable the kernel's caching of names, attributes and content: for large trees with random

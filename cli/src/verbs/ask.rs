@@ -10,24 +10,24 @@ use serde_json::json;
 use crate::cluster::query_target::{self, QueryLimitFlags, QueryTarget, TIME_DEFAULT};
 use crate::output::{self, Text, rows};
 
-/// Ask in words, through a language model of your choice
+/// Ask a question about the files in plain words, through a language model of your choice
 ///
 /// The model gets the question and the schema, and answers with a query. A key for its endpoint is
 /// taken from PANDO_MODEL_KEY.
 #[derive(Debug, clap::Args)]
 pub struct AskArgs {
-    /// For example "which checkpoints of run-7 can go?"
+    /// The question, for example "which checkpoints of run-7 can go?"
     #[arg(value_name = "QUESTION")]
     question: String,
     #[command(flatten)]
     target: QueryTarget,
-    /// An OpenAI-compatible endpoint, like http://127.0.0.1:8080/v1
+    /// The model's OpenAI-compatible endpoint, like http://127.0.0.1:8080/v1
     #[arg(long, value_name = "URL", env = "PANDO_MODEL_ENDPOINT", hide_env_values = true)]
     endpoint: Option<String>,
     /// The model's name, if the endpoint has several
     #[arg(long, value_name = "NAME", env = "PANDO_MODEL")]
     model: Option<String>,
-    /// Send the first 200 rows to the model, and print its summary
+    /// Send the first 200 rows of the result to the model, and print its summary
     #[arg(long, alias = "summarize", env = "PANDO_SUMMARISE")]
     summarise: bool,
     /// Allow an endpoint on another machine without TLS

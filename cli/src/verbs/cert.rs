@@ -34,7 +34,7 @@ enum Verb {
     Client {
         #[command(flatten)]
         new: NewCertificate,
-        /// Confine its holder to the tree of this tenant
+        /// Confine the holder of the certificate to the tree of this tenant
         #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
         tenant: Option<TenantName>,
     },
@@ -42,7 +42,7 @@ enum Verb {
     Gateway {
         #[command(flatten)]
         new: NewCertificate,
-        /// Names and addresses at which clients reach it over HTTPS, separated by commas
+        /// Names and addresses at which clients reach the gateway over HTTPS, separated by commas
         #[arg(long, value_name = "HOST,...", value_delimiter = ',', value_parser = host)]
         #[arg(default_value = "localhost,127.0.0.1", env = "PANDO_CERT_HOSTS")]
         hosts: Vec<String>,

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::output::{self, escape, file_walk, human, size};
 
-/// Show the bytes and inodes of a tree; at once if it has a quota or is a tenant's root
+/// Show the bytes and inodes of a tree; this needs no walk if the tree has a quota or is a tenant's
+/// root
 #[derive(Debug, clap::Args)]
 pub struct DuArgs {
     /// A directory in a mount

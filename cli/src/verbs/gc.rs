@@ -18,8 +18,8 @@ pub struct GcArgs {
     /// Time limit in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_GC_TIMEOUT")]
     timeout: u64,
-    /// Give up the staged data of a lost machine, named as in `pando status`; files that need this
-    /// data become unreadable
+    /// Declare a staging directory lost, named as in `pando status`; files whose bytes were only
+    /// there become unreadable
     #[arg(long, value_name = "HOST:FOLDER", env = "PANDO_GC_GIVE_UP")]
     give_up: Option<String>,
 }

@@ -32,14 +32,14 @@ enum InsightAction {
 struct InsightReadArgs {
     #[command(flatten)]
     target: QueryTarget,
-    /// Keep running, and look for new and changed files again and again
+    /// Keep running, and look for new and changed files after each --interval
     #[arg(long, env = "PANDO_INSIGHT_FOLLOW")]
     follow: bool,
     /// The pause between two rounds of --follow
     #[arg(long, value_name = "DURATION", value_parser = query_target::duration, default_value = "5m")]
     #[arg(env = "PANDO_INSIGHT_INTERVAL")]
     interval: Duration,
-    /// Other files get a checksum, for `report duplicates`, from this size on
+    /// Give files of any format a checksum for `report duplicates` if they have at least this size
     #[arg(long, value_name = "SIZE", value_parser = size::parse, default_value = "1M", env = "PANDO_INSIGHT_MIN_SIZE")]
     min_size: u64,
     /// Count the samples of tar files exactly, which reads nearly all their bytes

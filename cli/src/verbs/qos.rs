@@ -27,11 +27,11 @@ enum Verb {
         #[command(flatten)]
         policy: QosFlags,
     },
-    /// Show the policy of a directory, and those of the directories above it
+    /// Show the limits and shares of a directory, and those of the directories above it
     Get(ProjectTarget),
-    /// List the policies at and below a directory, or in a whole cluster
+    /// List the limits and shares at and below a directory, or in a whole cluster
     List(ProjectScope),
-    /// Remove the whole policy of a directory
+    /// Remove all rate limits and shares of a directory
     Clear(ProjectTarget),
 }
 

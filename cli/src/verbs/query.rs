@@ -13,7 +13,7 @@ use crate::cluster::query_target::{QueryLimitFlags, QueryTarget, TIME_DEFAULT};
 use crate::output::rows::CsvFlag;
 use crate::output::{self, Text};
 
-/// Ask in SQL what is in the file system
+/// Run an SQL query over the metadata of the file system
 #[derive(Debug, clap::Args)]
 pub struct QueryArgs {
     /// One SELECT in SQLite's dialect; @FILE reads it from a file, and - from standard input
@@ -24,7 +24,7 @@ pub struct QueryArgs {
     /// Print the tables and their columns
     #[arg(long, env = "PANDO_SCHEMA")]
     schema: bool,
-    /// The value of a parameter :NAME; may be repeated
+    /// Give the parameter :NAME of the statement a value; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = argument, env = "PANDO_QUERY_SET")]
     set: Vec<(String, Value)>,
     #[command(flatten)]

@@ -22,7 +22,7 @@ pub struct QuotaArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Set or change limits; a large tree is counted in the background
+    /// Set or change the quota of a directory; a large tree is counted in the background
     Set {
         #[command(flatten)]
         target: ProjectTarget,
@@ -35,7 +35,7 @@ enum Verb {
     List(ProjectScope),
     /// Count everything again and compare it with the usage; exit with 1 if they differ
     Check(check::CheckArgs),
-    /// Remove all limits of a directory
+    /// Remove the quota of a directory
     Clear(ProjectTarget),
 }
 

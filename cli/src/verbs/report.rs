@@ -12,36 +12,39 @@ use crate::cluster::query_target::{QueryLimitFlags, QueryTarget, TIME_DEFAULT};
 use crate::output::rows::{self, CsvFlag};
 use crate::output::{self, Text, size};
 
-/// Show who uses the space, what grew, and what is cold or stored twice
+/// Show who uses the space, what grew, and what is unused or stored twice
 #[derive(Debug, clap::Args)]
 pub struct ReportArgs {
-    /// The report; without it, all are listed
+    /// Name of the report; without it, the reports are listed
     #[arg(value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
     target: QueryTarget,
-    /// The most rows [default: 20]
+    /// Print at most this many rows [default: 20]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_LIMIT")]
     limit: Option<u32>,
-    /// directories, growth: how many levels down [default: 1]
+    /// For the reports `directories` and `growth`: show this many levels of directories [default:
+    /// 1]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_DEPTH")]
     depth: Option<u32>,
-    /// cold, checkpoints: unused for this many days [default: 30, 7]
+    /// For the reports `cold` and `checkpoints`: list what was not used for this many days
+    /// [default: 30 for `cold`, 7 for `checkpoints`]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_DAYS")]
     days: Option<u32>,
-    /// checkpoints: leave out this many of the newest of each run [default: 3]
+    /// For the report `checkpoints`: leave out the newest N checkpoints of each run [default: 3]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_KEEP")]
     keep: Option<u32>,
-    /// largest, duplicates: leave out smaller files [default: 0, 1M]
+    /// For the reports `largest` and `duplicates`: leave out files below this size [default: 0 for
+    /// `largest`, 1M for `duplicates`]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_REPORT_MIN_SIZE")]
     min_size: Option<u64>,
-    /// growth: the name or path of the earlier snapshot
+    /// For the report `growth`: the name or path of the earlier snapshot
     #[arg(long, value_name = "SNAPSHOT", env = "PANDO_REPORT_FROM")]
     from: Option<String>,
-    /// growth: the later snapshot [default: the live tree]
+    /// For the report `growth`: the later snapshot [default: the current state]
     #[arg(long, value_name = "SNAPSHOT", env = "PANDO_REPORT_TO")]
     to: Option<String>,
-    /// duplicates: read all bytes of the candidates
+    /// For the report `duplicates`: read and compare all bytes of the files that may be equal
     #[arg(long, env = "PANDO_REPORT_VERIFY")]
     verify: bool,
     /// Print the report's SQL, which `pando query @FILE` runs

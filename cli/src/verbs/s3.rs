@@ -45,7 +45,7 @@ pub struct S3Args {
     /// Permit the ACLs public-read and public-read-write, and serve unsigned requests under them
     #[arg(long, env = "PANDO_S3_ALLOW_PUBLIC")]
     allow_public: bool,
-    /// Refuse signatures for other regions [default: accept all]
+    /// Accept only requests that are signed for this region [default: any region]
     #[arg(long, value_name = "NAME", env = "PANDO_S3_REGION")]
     region: Option<String>,
     /// End a multipart upload after this time without a new part, like 12h [default: 7d]

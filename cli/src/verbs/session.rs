@@ -21,7 +21,7 @@ enum Verb {
     List {
         #[command(flatten)]
         cluster: ClusterArgs,
-        /// Only the sessions of this tenant
+        /// List only the sessions of this tenant
         #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
         tenant: Option<TenantName>,
     },

@@ -25,7 +25,8 @@ enum Verb {
     Create {
         #[command(flatten)]
         one: OneTenant,
-        /// Its root directory, as a path in the cluster; it is made if missing [default: /NAME]
+        /// The tenant's root directory, as a path from the root of the file system, without a mount
+        /// point; it is created if missing [default: /NAME]
         #[arg(long, value_name = "PATH", env = "PANDO_TENANT_ROOT")]
         root: Option<PathBuf>,
         #[command(flatten)]

@@ -16,7 +16,7 @@ pub struct UmountArgs {
     /// until they are closed; unstored data may be lost
     #[arg(long)]
     force: bool,
-    /// Seconds to wait for the serving process
+    /// Seconds to wait until the mount's process has ended
     #[arg(long, value_name = "SECONDS", default_value_t = 300, env = "PANDO_UMOUNT_TIMEOUT")]
     timeout: u64,
 }

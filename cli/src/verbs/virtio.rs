@@ -35,12 +35,13 @@ pub struct VirtioArgs {
     #[arg(long, value_name = "SECONDS", default_value = "0", env = "PANDO_GUEST_CACHE",
         value_parser = clap::value_parser!(u32).range(..=SECONDS_MAX))]
     cache: u32,
-    /// A guest cannot interrupt a wait for a file lock, so the wait fails with ENOLCK after this
-    /// long
+    /// Time limit for a guest's wait for a file lock, which then fails with ENOLCK; a guest cannot
+    /// interrupt such a wait itself
     #[arg(long, value_name = "SECONDS", default_value = "300", env = "PANDO_LOCK_WAIT",
         value_parser = clap::value_parser!(u32).range(1..=SECONDS_MAX))]
     lock_wait: u32,
-    /// Memory limit for file data buffers, like 2G [default: a small share of the host's memory]
+    /// Memory limit for file data buffers, like 2G; at least 64M [default: 2% of the memory,
+    /// between 512M and 16G, but at most a quarter of it]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
     memory_max: Option<u64>,
     /// Map the guest's root to this user and group, like 1000:100; without a value, to nobody

@@ -16,7 +16,7 @@ pub(super) struct Revoke {
     certificate: PathBuf,
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Take the certificate off the list, so that it works again unless it has expired
+    /// Undo a revocation, so that the certificate works again unless it has expired
     #[arg(long, env = "PANDO_CERT_UNDO")]
     undo: bool,
 }

@@ -35,14 +35,15 @@ pub struct NewKey {
     /// The user whose file permissions the key has [default: yours]
     #[arg(long, value_name = "UID", env = "PANDO_S3_KEY_UID")]
     uid: Option<u32>,
-    /// The group of its new files [default: the number of --uid, or yours]
+    /// The group of the files that the key creates [default: the same number as --uid; without
+    /// --uid, your group]
     #[arg(long, value_name = "GID", env = "PANDO_S3_KEY_GID")]
     gid: Option<u32>,
-    /// Further groups, separated by commas
+    /// Supplementary groups of that user, separated by commas
     #[arg(long, value_name = "GID,...", value_delimiter = ',', env = "PANDO_S3_KEY_GROUPS")]
     groups: Vec<u32>,
-    /// Directory of its buckets, within the tenant [default: the tenant's top, or the gateway's
-    /// --root]
+    /// Directory whose subdirectories are the key's buckets; with --tenant, a path within the
+    /// tenant [default: the tenant's root, or the gateway's --root]
     #[arg(long, value_name = "DIR", value_parser = super::root, env = "PANDO_S3_KEY_ROOT")]
     root: Option<String>,
 }
