@@ -17,9 +17,8 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from pando.dcp import PandoReader, PandoWriter
 
-from . import environment
 from .ranks import on_ranks
-from .support import content
+from .support import content, wheel_path
 
 MIB = 1 << 20
 RUNS = 3
@@ -131,7 +130,7 @@ def start():
     program = "import time; t = time.perf_counter(); import pando; print(time.perf_counter() - t)"
     runs = [float(subprocess.check_output([sys.executable, "-c", program])) for _ in range(RUNS)]
     print(f"import pando: {statistics.median(runs) * 1000:.1f} ms (bound 50 ms)")
-    print(f"wheel: {(environment.home() / 'pando.whl').stat().st_size / 1e6:.1f} MB (bound 15 MB)")
+    print(f"wheel: {wheel_path().stat().st_size / 1e6:.1f} MB (bound 15 MB)")
 
 
 def main():

@@ -3,12 +3,23 @@
 """One `pando up` for all tests. Each test has a directory of its own, on each transport."""
 
 import gc
+import re
 import tempfile
 from pathlib import Path
 
 import harness
 import pando
 import pytest
+
+# These are slow, because each name is synced. They run when a file or a filter is named.
+SLOW_TESTS = re.compile(r"::Test(Copy|Get|Put)::.*in process")
+
+
+def pytest_collection_modifyitems(config, items):
+    if config.args_source == config.ArgsSource.TESTPATHS and not config.option.keyword:
+        slow = [item for item in items if SLOW_TESTS.search(item.nodeid)]
+        config.hook.pytest_deselected(items=slow)
+        items[:] = [item for item in items if item not in slow]
 
 
 @pytest.fixture(scope="session")

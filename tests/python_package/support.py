@@ -6,9 +6,16 @@ import multiprocessing
 import os
 import random
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+import pando
 from harness.program import WAIT_SECONDS
+
+
+def wheel_path() -> Path:
+    """The wheel that the package under test was installed from."""
+    return Path(pando.__file__).parents[1] / "pando.whl"
 
 
 def content(seed: object, size: int) -> bytes:

@@ -12,8 +12,7 @@ import zipfile
 import pando
 import pytest
 
-from . import environment
-from .support import content, in_child, outcome
+from .support import content, in_child, outcome, wheel_path
 
 FILES = {f"f{number}": content(number, 9000 * number) for number in range(8)}
 
@@ -63,7 +62,7 @@ def test_child_reads_an_inherited_file_but_leaves_the_parents_writes_alone(up, l
 
 
 def test_wheel_is_small_and_its_import_loads_no_large_library():
-    path = environment.home() / "pando.whl"
+    path = wheel_path()
     assert path.stat().st_size < 15_000_000
     assert "pando/py.typed" in zipfile.ZipFile(path).namelist()
     program = "import sys, pando; print(*sys.modules)"

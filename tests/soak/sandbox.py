@@ -32,6 +32,11 @@ def check_requirements() -> None:
 
 def run(command: list[str], limit_seconds: float) -> bool:
     """Runs a command in a new sandbox and says whether it succeeded."""
+    return call(command, limit_seconds) == 0
+
+
+def call(command: list[str], limit_seconds: float) -> int:
+    """Runs a command in a new sandbox and returns its exit code."""
     die_with_parent = ["setpriv", "--pdeathsig=KILL"]
     unshare = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc", "--propagation=private"]
     # Process 1 is a shell that never touches a mount, so it can always be killed.
@@ -39,7 +44,7 @@ def run(command: list[str], limit_seconds: float) -> bool:
     env = {k: v for k, v in os.environ.items() if k == "PANDO_LOG" or not k.startswith("PANDO_")}
     whole = [*die_with_parent, *unshare, *init, *command]
     try:
-        return subprocess.call(whole, env=env, timeout=limit_seconds, start_new_session=True) == 0
+        return subprocess.call(whole, env=env, timeout=limit_seconds, start_new_session=True)
     except subprocess.TimeoutExpired:
         raise SoakError(f"the run did not end within {limit_seconds:.0f} s") from None
 

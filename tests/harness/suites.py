@@ -1,0 +1,138 @@
+"""The Python test suites, and the one command that runs them.
+
+usage: python3 -BP -m harness.suites SUITE [PYTEST ARGS]
+       python3 -BP -m harness.suites --install SUITE...
+
+Set PYTHONPATH to the checkout and its tests/, PANDO_CACHE to the folder for installed libraries,
+and PANDO_BIN to the program. Node ids are relative to the checkout, and replace the suite's files.
+The exit code is pytest's. `--install` also makes the wheel, if PANDO_BIN is set and a suite needs
+it: that step asks cargo for the licences, and so should run as the user who builds.
+"""
+
+import os
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from package.shell import CHECKOUT
+
+from . import libraries
+
+
+@dataclass(frozen=True)
+class PythonSuite:
+    # Relative to the checkout.
+    files: tuple[str, ...]
+    # Keys of `libraries.GROUPS`, besides pytest.
+    groups: tuple[str, ...] = ()
+    needs_program: bool = True
+    # The native Python module beside the program.
+    needs_module: bool = False
+    needs_root: bool = True
+    # Part of the full run.
+    is_default: bool = True
+    # A Python module that makes namespaces, and runs its arguments in them as a command.
+    wrapper: str | None = None
+
+
+def _files(*patterns: str, without: tuple[str, ...] = ()) -> tuple[str, ...]:
+    paths = (path for pattern in patterns for path in sorted(CHECKOUT.glob(pattern)))
+    names = (str(path.relative_to(CHECKOUT)) for path in paths)
+    return tuple(name for name in names if name not in without)
+
+
+_TORCH_FILES = ("tests/python_package/test_torch.py", "tests/python_package/test_examples.py")
+
+SUITES: dict[str, PythonSuite] = {
+    "checks": PythonSuite(
+        _files(*(f"tests/{tool}/test_*.py" for tool in ("soak", "compat", "runner", "harness"))),
+        needs_program=False,
+        needs_root=False,
+    ),
+    "manual-checks": PythonSuite(_files("tests/manual/test_*.py")),
+    "package": PythonSuite(_files("package/test_*.py"), needs_module=True, needs_root=False),
+    "container": PythonSuite(_files("tests/container/test_*.py"), wrapper="container"),
+    "virtio": PythonSuite(("tests/virtio/test_device.py",)),
+    "import": PythonSuite(_files("tests/imports/test_*.py")),
+    "gateway": PythonSuite(_files("tests/gateway/test_*.py"), groups=("boto3",)),
+    "insight": PythonSuite(_files("tests/insight/test_*.py"), groups=("mcp",)),
+    "python": PythonSuite(
+        _files("tests/python_package/test_*.py", without=_TORCH_FILES),
+        groups=("fsspec", "numpy"),
+        needs_module=True,
+    ),
+    "torch": PythonSuite(_TORCH_FILES, groups=libraries.TORCH_GROUPS, needs_module=True),
+    "guests": PythonSuite(("tests/virtio/test_guests.py",), is_default=False),
+}
+
+
+def _refuse(problem: str) -> NoReturn:
+    print(problem, file=sys.stderr)
+    # The code that pytest has for a wrong command line.
+    sys.exit(4)
+
+
+def _find(name: str) -> PythonSuite:
+    if name not in SUITES:
+        _refuse(f"there is no suite '{name}'; name one of: {', '.join(SUITES)}")
+    return SUITES[name]
+
+
+def _install(suite: PythonSuite) -> list[Path]:
+    """Returns further folders for the module path."""
+    libraries.install(["pytest", *suite.groups])
+    imports_pando = any(file.startswith("tests/python_package/") for file in suite.files)
+    if imports_pando and os.environ.get("PANDO_BIN"):
+        return [libraries.install_wheel()]
+    return []
+
+
+def _missing_precondition(suite: PythonSuite) -> str | None:
+    if suite.needs_root and os.geteuid() != 0:
+        return "needs root"
+    if suite.needs_root and not os.path.exists("/dev/fuse"):
+        return "needs /dev/fuse"
+    return None
+
+
+def _from_callers_folder(argument: str) -> str:
+    """pytest runs in the checkout, where a report must not land."""
+    option, _, path = argument.partition("=")
+    if option in ("--junitxml", "--junit-xml") and path:
+        return f"{option}={os.path.abspath(path)}"
+    return argument
+
+
+def _run(suite: PythonSuite, arguments: list[str]) -> NoReturn:
+    if suite.needs_program and not os.path.isfile(os.environ.get("PANDO_BIN", "")):
+        _refuse("this suite tests the program; set PANDO_BIN to its path")
+    variables = libraries.variables(*_install(suite))
+    # The plugins that come with the libraries of one suite must not change another.
+    variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    python = [str(libraries.python()), "-P", "-m"]
+    command = [*python, "pytest", "-c", "tests/pytest.ini", f"--rootdir={CHECKOUT}"]
+    command += ["-o", f"testpaths={' '.join(suite.files)}"]
+    command += map(_from_callers_folder, arguments)
+    if reason := _missing_precondition(suite):
+        command.append(f"--skip-all={reason}")
+    elif suite.wrapper:
+        command = [*python, suite.wrapper, *command]
+    os.chdir(CHECKOUT)
+    os.execve(command[0], command, variables)
+
+
+def main(arguments: list[str]) -> None:
+    if not arguments or arguments[0] in ("-h", "--help"):
+        print(f"{__doc__}\nsuites: {', '.join(SUITES)}")
+    elif not os.environ.get("PANDO_CACHE"):
+        _refuse("set PANDO_CACHE to the folder for installed libraries")
+    elif arguments[0] == "--install":
+        for name in arguments[1:]:
+            _install(_find(name))
+    else:
+        _run(_find(arguments[0]), arguments[1:])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
