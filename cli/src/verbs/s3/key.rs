@@ -32,7 +32,7 @@ pub struct NewKey {
     /// Confine the key to the tree of this tenant
     #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
     tenant: Option<TenantName>,
-    /// The user whose file permissions the key has [default: yours]
+    /// The user whose file permissions the key has [default: your user]
     #[arg(long, value_name = "UID", env = "PANDO_S3_KEY_UID")]
     uid: Option<u32>,
     /// The group of the files that the key creates [default: the same number as --uid; without
