@@ -52,6 +52,7 @@ def tarball(program: Path, version: str, level: int, scratch: Path) -> Path:
     contents.fill(top, "usr/local", program)
     write(top / "FILES", "".join(f"{name}\n" for name in files_below(top)))
     write(top / "install.sh", contents.script("install.sh"), 0o755)
+    write(top / "README", contents.template("README", "usr/local"))
     result = Path(f"{top}.tar.gz")
     options = ["--owner=root:0", "--group=root:0", "--sort=name", f"-Igzip -{level}"]
     output("tar", *options, "-cf", result, top.name, cwd=scratch)

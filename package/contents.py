@@ -41,6 +41,7 @@ def fill(root: Path, prefix: str, program: Path) -> None:
         write(top / "lib/systemd/system" / unit, template(unit, prefix))
     write(root / "etc/pando/server.toml", output(program, "help", "config"))
     write(root / "etc/pando/mounts/local.conf", template("local.conf", prefix))
+    write(root / "etc/pando/s3.conf", template("s3.conf", prefix))
     write(root / "etc/logrotate.d/pando", template("logrotate", prefix))
     completions = {
         "bash": "bash-completion/completions/pando",
