@@ -1,4 +1,4 @@
-"""`./dev manual`: checks the pages against PANDO_BIN, and prints the findings."""
+"""`./dev test manual`: checks the pages against PANDO_BIN, and prints the findings."""
 
 import argparse
 import os
@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from soak.waiting import SoakError
 
-from . import checks, examples, repository
+from . import checks, commands, examples, repository
 from .program import Program
 
 # Examples mostly wait for servers, so more pages than cores can run at once.
@@ -15,14 +15,19 @@ PAGES_IN_PARALLEL = 4
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="./dev manual", description="Checks the manual.")
+    parser = argparse.ArgumentParser(prog="./dev test manual", description="Checks the manual.")
     parser.add_argument("pages", nargs="*", metavar="PAGE", help="run only these pages' examples")
     parser.add_argument("--no-examples", action="store_true", help="run no examples")
+    parser.add_argument("--write", action="store_true", help=f"only generate {commands.PATH}")
     args = parser.parse_args()
+    program = Program(os.path.abspath(os.environ["PANDO_BIN"]))
+    if args.write:
+        (repository.ROOT / commands.PATH).write_text(commands.generate(program))
+        print(f"manual: wrote {commands.PATH}")
+        return 0
     pages, sources = repository.read()
     if unknown := set(args.pages) - set(pages):
         parser.error(f"there is no page {min(unknown)}; name one like docs/use/mount.md")
-    program = Program(os.path.abspath(os.environ["PANDO_BIN"]))
     findings = list(checks.of_manual(pages, program, sources))
     for page in pages.values():
         findings += checks.of_page(page, pages, program, sources)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from itertools import chain
 
-from . import names, reference, style
+from . import commands, names, reference, style
 from .page import Page
 from .program import Program
 from .repository import Sources
@@ -35,6 +35,7 @@ def of_manual(pages: dict[str, Page], program: Program, sources: Sources) -> Ite
             yield f"{path}: keep this page; {reason}"
     # The pages that have a check of their own.
     own_checks: dict[str, Callable[[Page], Iterator[str]]] = {
+        commands.PATH: lambda page: commands.check(page, program),
         "docs/reference/semantics.md": lambda page: names.check_promises(page, sources),
         "docs/operate/troubleshooting.md": lambda page: names.check_messages(page, sources),
         "docs/internals/crates.md": lambda page: names.check_crates(page, sources),

@@ -16,6 +16,10 @@ def code_spans(text: str) -> list[str]:
     return [" ".join(span.split()) for span in re.findall(r"`([^`]+)`", text)]
 
 
+def anchor(title: str) -> str:
+    return re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
+
+
 @dataclass(frozen=True)
 class Page:
     # Relative to the root of the repository.
@@ -37,7 +41,7 @@ class Page:
 
     def anchors(self) -> set[str]:
         titles = re.findall(r"^#+ (.*)", re.sub(r"\]\(.*?\)", "", self.prose), re.MULTILINE)
-        return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+        return {anchor(title) for title in titles}
 
     def items(self, title: str) -> list[str]:
         """The list items of the section `## title`, each as one line."""

@@ -11,6 +11,8 @@ from .repository import Sources
 
 # The flags in these pages include those of `./dev`.
 DEVELOPER_PAGES = ("docs/reference/performance.md", "docs/internals/soak.md")
+# These have the usual variables of S3, and the variables for tests.
+OTHER_PAGES_OF_VARIABLES = ("docs/operate/object-store.md", "docs/internals/")
 COMMAND = re.compile(r"(?:^|[ (])pando ([^|;&)]*)")
 
 
@@ -39,7 +41,7 @@ def check_commands(page: Page, program: Program, sources: Sources) -> Iterator[s
             if verb not in program.flags:
                 yield f"there is no verb `pando {verb}`"
                 continue
-            for flag in flags_in(arguments) - set(program.flags[verb]):
+            for flag in flags_in(arguments) - program.flags[verb]:
                 yield f"`pando {verb}` has no flag {flag}"
         for flag in flags_in(code) - all_flags if code.startswith("--") else ():
             in_tools = any(f'"{flag}"' in text for text in sources.texts.values())
@@ -73,10 +75,11 @@ def check_configuration(
 ) -> Iterator[str]:
     """The page lists all keys, mount options and attributes, and the variables without a flag."""
     variables = set(re.findall(r'"((?:PANDO|AWS)_\w+)"', sources.product))
-    variables -= {flag.variable for flags in program.flags.values() for flag in flags.values()}
+    variables -= program.variables
     variables -= set(re.findall(r"\w+", page.prose))
-    if object_store := pages.get("docs/operate/object-store.md"):
-        variables -= set(re.findall(r"AWS_\w+", object_store.prose))
+    for path, other in pages.items():
+        if path.startswith(OTHER_PAGES_OF_VARIABLES):
+            variables -= set(re.findall(r"\w+", other.prose))
     yield from compare(page, set(), variables)
 
     # `pando help config` does not print the older spellings of keys.

@@ -2,8 +2,9 @@
 
 import os
 import unittest
+from unittest import mock
 
-from . import checks, examples, names, repository
+from . import checks, commands, examples, help_text, names, repository
 from .page import Page
 from .program import Program
 
@@ -13,6 +14,7 @@ PROGRAM = Program(os.path.abspath(os.environ["PANDO_BIN"]))
 # The text of a README, and a part of the finding.
 WRONG_TEXTS = [
     ("x" * 101, "101 columns"),
+    ("x" * 98 + "[x](LICENSE)", "110 columns"),
     ("Since 2031-04-05.", "tells history"),
     ("It no\nlonger waits.", "tells history"),
     ("    pando status", "fence each block"),
@@ -38,22 +40,18 @@ WRONG_TEXTS = [
 
 # A page below docs/, a text in it, its replacement, and a part of the finding.
 REPLACEMENTS = [
-    ("reference/verbs", "`pando trash end DIR`", "", "add trash end"),
-    ("reference/flags", "`--force`", "`--wait`", "add umount --force"),
-    ("reference/flags", "| `top` |", "| `top`, `gc` |", "has no gc --interval"),
-    ("reference/flags", "PANDO_RACK", "PANDO_ZONE", "add up --rack PANDO_RACK"),
-    ("reference/flags", "(16G)", "(8G)", "is 16G"),
-    ("reference/flags", "`--json`", "", "add --json"),
-    ("reference/environment", "`PANDO_LOG`", "", "add PANDO_LOG"),
-    ("reference/mount-options", "`sync_names`", "", "add sync_names"),
-    ("reference/mount-options", "`lazytime`", "`absent`", "`absent`"),
-    ("reference/mount-options", "`pando.created`", "", "add pando.created"),
-    ("configuration", "`trim_rate`", "", "add trim_rate"),
-    ("configuration", "`trim_rate`", "`absent`", "has no absent"),
-    ("semantics", "Test: ", "", "names no test"),
-    ("semantics", "## Promises", "## Hopes", "names no test"),
-    ("semantics", "Test: ", "Test: `main`, ", "no test main"),
-    ("errors", '- "', '- "absent ', "no message"),
+    ("reference/commands", "### pando gc", "", "run `./dev test manual --write`"),
+    ("reference/commands", "`16G`", "`8G`", "run `./dev test manual --write`"),
+    ("reference/configuration", "`PANDO_IN_BACKGROUND`", "", "add PANDO_IN_BACKGROUND"),
+    ("reference/configuration", "`sync_names`", "", "add sync_names"),
+    ("reference/configuration", "`lazytime`", "`absent`", "`absent`"),
+    ("reference/configuration", "`pando.created`", "", "add pando.created"),
+    ("reference/configuration", "`trim_rate`", "", "add trim_rate"),
+    ("reference/configuration", "`trim_rate`", "`absent`", "has no absent"),
+    ("reference/semantics", "Test: ", "", "names no test"),
+    ("reference/semantics", "## Promises", "## Hopes", "names no test"),
+    ("reference/semantics", "Test: ", "Test: `main`, ", "no test main"),
+    ("operate/troubleshooting", "\n## ", '\n"absent words"\n## ', "no message"),
     ("internals/crates", "| `raft` |", "| |", "the crate raft"),
 ]
 
@@ -75,12 +73,52 @@ class Checks(unittest.TestCase):
                 findings += checks.of_manual(PAGES | {path: page}, PROGRAM, SOURCES)
                 self.assertIn(expected, "\n".join(findings))
 
+    def test_long_pages_table_rows_and_link_targets_pass(self) -> None:
+        for text in ("x\n" * 1000, f"| {'x' * 200} |", "x" * 97 + "[x](LICENSE)"):
+            with self.subTest(text[:5]):
+                page = Page("README.md", f"# Pando\n\n{text}\n")
+                self.assertEqual(checks.of_page(page, PAGES, PROGRAM, SOURCES), [])
+
+    def test_missing_pages_are_findings(self) -> None:
+        findings = "\n".join(checks.of_manual({}, PROGRAM, SOURCES))
+        for name in ("install", "s3", "recovery"):
+            self.assertIn(f"docs/{name}.md: keep this page", findings)
+        for name in ("commands", "configuration", "semantics"):
+            self.assertIn(f"docs/reference/{name}.md: the page is missing", findings)
+
+    def test_verb_without_a_topic_is_found(self) -> None:
+        with mock.patch.object(commands, "TOPICS", commands.TOPICS[:-1]):
+            findings = "\n".join(commands.check(PAGES[commands.PATH], PROGRAM))
+        self.assertIn("differ in the verb completions", findings)
+
+    def test_generated_page_has_every_parameter_of_every_verb(self) -> None:
+        groups = commands.shared_groups(PROGRAM)
+        self.assertEqual([group.title for group in groups], list(commands.SHARED_GROUPS))
+        for verb in PROGRAM.verbs:
+            listed = commands.own_parameters(verb, PROGRAM, groups)
+            for group in groups:
+                if verb in group.verbs:
+                    listed += group.parameters
+            self.assertCountEqual(listed, PROGRAM.helps[verb].parameters, verb)
+
+    def test_generated_page_ignores_the_callers_variables(self) -> None:
+        with mock.patch.dict(os.environ, COLUMNS="30", PANDO_META="meta-9:1", HOME="/elsewhere"):
+            program = Program(PROGRAM.path)
+        self.assertEqual(commands.generate(program), commands.generate(PROGRAM))
+
+    def test_wrapped_help_is_split_into_meaning_default_and_variable(self) -> None:
+        entry = "--log <FILE>\n  Log to\n  FILE [default: a\n  b]\n  \n  [env: PANDO_X=]\n\n"
+        expected = help_text.Parameter("--log FILE", "Log to FILE.", "a b", "PANDO_X")
+        self.assertEqual(help_text.parse_parameter(entry), expected)
+
     def test_page_that_only_links_to_itself_is_unreachable(self) -> None:
         (finding,) = names.check_reachable(PAGES | {"a.md": Page("a.md", "[a](a.md)")})
         self.assertIn("a.md: no chain", finding)
 
     def test_missing_page_in_a_comment_is_found(self) -> None:
-        sources = repository.Sources(SOURCES.paths, {"a.rs": "// docs/use/mount.md, docs/absent.md"})
+        sources = repository.Sources(
+            SOURCES.paths, {"a.rs": "// docs/use/mount.md, docs/absent.md"}
+        )
         (finding,) = names.check_pages_in_sources(sources)
         self.assertIn("no page docs/absent.md", finding)
 
