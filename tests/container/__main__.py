@@ -6,9 +6,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from soak import sandbox
-from soak.sandbox import tool
-from soak.waiting import SoakError
+from harness import sandbox
+from harness.sandbox import tool
+from harness.waiting import HarnessError
 
 # The tests take seconds; this ends one that hangs.
 RUN_SECONDS_MAX = 300
@@ -16,7 +16,6 @@ RUN_SECONDS_MAX = 300
 
 def run_in_pod(scratch: str, program: str, *command: str) -> int:
     sandbox.prepare(Path(scratch))
-    tool("ip", "link", "set", "lo", "up")
     # Done before the user namespace begins, so that its root cannot undo it.
     tool("umount", "--lazy", "/sys")
     tool("mount", "-t", "sysfs", "-o", "ro", "sysfs", "/sys")
@@ -27,7 +26,7 @@ def run_in_pod(scratch: str, program: str, *command: str) -> int:
 
 def main(*arguments: str) -> int:
     if not arguments:
-        raise SoakError("name a command; the tests start with: ./dev test container")
+        raise HarnessError("name a command; the tests start with: ./dev test container")
     if arguments[0] == "--inside":
         return run_in_pod(*arguments[1:])
     sandbox.check_requirements()
@@ -39,5 +38,5 @@ def main(*arguments: str) -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main(*sys.argv[1:]))
-    except SoakError as error:
+    except HarnessError as error:
         sys.exit(str(error))

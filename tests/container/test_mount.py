@@ -2,36 +2,36 @@
 
 import errno
 import fcntl
-import json
 import mmap
 import os
 import signal
 import subprocess
 import tempfile
 import unittest
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from soak.process import Process
-from soak.sandbox import tool
+import harness
+from harness.sandbox import tool
 
-from .sidecar import MEMORY_LIMIT_BYTES, PANDO, SERVER, TIMEOUT_SECONDS, Sidecar, wait_until
+from .sidecar import MEMORY_LIMIT_BYTES, Sidecar
 
+TIMEOUT_SECONDS = 30
 CONTENT = os.urandom(3 << 20)
 
 
+def wait_until(goal: str, holds: Callable[[], object]) -> None:
+    harness.wait_until(goal, holds, TIMEOUT_SECONDS)
+
+
 class MountInContainer(unittest.TestCase):
+    address: str
+
     @classmethod
     def setUpClass(cls) -> None:
-        folder = Path(tempfile.mkdtemp())
-        config = folder / "server.toml"
-        config.write_text(f'data = "{folder}/data"\nobject_store = "file://{tempfile.mkdtemp()}"\n')
-        command = [PANDO, "server", f"--config={config}", f"--listen={SERVER}"]
-        server = Process(command, folder / "server.log")
-        server.start()
-        cls.addClassCleanup(server.kill)
-        server.wait_ready()
+        cls.address = cls.enterClassContext(harness.cluster(nodes=1)).address
 
     def setUp(self) -> None:
         self.point = Path(tempfile.mkdtemp())
@@ -42,21 +42,20 @@ class MountInContainer(unittest.TestCase):
         tool("sync", self.file)
 
     def mount(self, *flags: str) -> Sidecar:
-        sidecar = Sidecar(self.point, *flags)
+        sidecar = self.enterContext(Sidecar(self.address, self.point, *flags))
         # Shown only if the test fails.
         self.addCleanup(lambda: print(sidecar.log.read_text()))
-        self.addCleanup(sidecar.stop)
         return sidecar
 
     def remount_as_dataset(self) -> Path:
         """Returns the folder of the local cache."""
         cache = Path(tempfile.mkdtemp())
-        self.assertEqual(self.sidecar.stop(), 0)
+        self.sidecar.stop(TIMEOUT_SECONDS)
         self.sidecar = self.mount("-oro", f"--local-cache={cache}")
         return cache
 
     def metric(self, name: str) -> int:
-        return int(json.loads(tool(PANDO, "top", "--json", self.point))[name])
+        return int(harness.ask("top", self.point)[name])
 
     def assert_unmounted(self) -> None:
         self.assertNotIn(str(self.point), Path("/proc/self/mounts").read_text())
@@ -64,24 +63,24 @@ class MountInContainer(unittest.TestCase):
     def test_sigterm_unmounts_and_keeps_written_and_mapped_bytes(self) -> None:
         with self.file.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
             mapping[:6] = b"mapped"
-        self.assertEqual(self.sidecar.stop(), 0)
+        self.sidecar.stop(TIMEOUT_SECONDS)
         self.assert_unmounted()
         self.mount()
         self.assertTrue(self.file.read_bytes() == b"mapped" + CONTENT[6:])
 
     def test_restart_after_sigkill_replaces_the_dead_mount(self) -> None:
-        self.sidecar.stop(signal.SIGKILL)
+        self.sidecar.kill()
         with self.assertRaises(OSError) as raised:
             os.statvfs(self.point)
         self.assertEqual(raised.exception.errno, errno.ENOTCONN)
         restarted = self.mount()
         self.assertTrue(self.file.read_bytes() == CONTENT)
-        self.assertEqual(restarted.stop(), 0)
+        restarted.stop(TIMEOUT_SECONDS)
         self.assert_unmounted()
 
     def test_umount_from_outside_ends_the_container(self) -> None:
-        tool(PANDO, "umount", f"--timeout={TIMEOUT_SECONDS}", self.point)
-        self.assertEqual(self.sidecar.wait(), 0)
+        harness.run("umount", f"--timeout={TIMEOUT_SECONDS}", self.point)
+        self.assertEqual(self.sidecar.wait(TIMEOUT_SECONDS), 0)
         self.assert_unmounted()
 
     def wait_for_lock(self) -> "subprocess.Popen[bytes]":
@@ -119,13 +118,13 @@ class MountInContainer(unittest.TestCase):
         # A change of the memory level sets the read-ahead again.
         self.sidecar.set_group_file("memory.current", MEMORY_LIMIT_BYTES)
         wait_until("memory pressure", lambda: self.metric("memory_level"))
-        tool(PANDO, "warm", self.file)
+        harness.run("warm", self.file)
         for _ in range(3):
             with self.file.open("rb") as file:
                 self.assertTrue(file.read() == CONTENT)
                 with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapping:
                     self.assertTrue(mapping[:] == CONTENT)
-        self.assertEqual(self.sidecar.stop(), 0)
+        self.sidecar.stop(TIMEOUT_SECONDS)
         lines = self.sidecar.log.read_text().splitlines()
         for topic in ("read-ahead", "passthrough", "descriptors"):
             self.assertEqual(sum(topic in line for line in lines), 1, f"{topic} in {lines}")
@@ -137,7 +136,7 @@ class MountInContainer(unittest.TestCase):
         with ThreadPoolExecutor(16) as writers:
             list(writers.map(Path.write_bytes, shards, shards.values()))
         cache = self.remount_as_dataset()
-        tool(PANDO, "warm", folder)
+        harness.run("warm", folder)
         wait_until("the copies", lambda: not list(cache.glob("*/part-*")))
         copies = set(cache.glob("*/*"))
         self.assertGreaterEqual(len(copies), len(shards))

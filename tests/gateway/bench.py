@@ -250,7 +250,7 @@ def main() -> None:
                     )
         large_objects(pando, key, sizes.large_mib * MIB)
         completion(pando, key, sizes.parts)
-        memory(key, gateway.process.pid, sizes.upload_mib * MIB)
+        memory(key, gateway.pid, sizes.upload_mib * MIB)
 
 
 if __name__ == "__main__":

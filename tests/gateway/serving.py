@@ -39,7 +39,7 @@ def boto(key: Signer, verify: str | None = None) -> Any:
     )
 
 
-def start_gateway(pando: harness.Deployment, *flags: object) -> harness.Service:
+def start_gateway(pando: harness.Deployment, *flags: object) -> harness.Process:
     return pando.service("s3", pando.address, "--listen", "127.0.0.1:0", *flags)
 
 

@@ -47,12 +47,12 @@ class Users(GatewayTest):
     def test_a_secret_is_never_stored_or_listed_and_a_revoked_key_stops(self):
         key = self.other_key()
         self.assertEqual(self.status(key, "PUT", "k"), 200)
-        listed = self.pando.run("s3", "key", "list", self.pando.address, "--json")
+        listed = harness.run("s3", "key", "list", self.pando.address, "--json")
         self.assertIn(key.access_key, listed)
         self.assertNotIn(key.secret_key, listed + self.pando.process.log.read_text())
         for path in self.pando.data.rglob("*.log"):
             self.assertNotIn(key.secret_key.encode(), path.read_bytes())
-        self.pando.run("s3", "key", "revoke", key.access_key, self.pando.address)
+        harness.run("s3", "key", "revoke", key.access_key, self.pando.address)
         harness.wait_until("the refusal", lambda: self.status(key, "GET", "k") == 403)
 
     def test_public_acls_open_only_what_they_name(self):
@@ -76,7 +76,7 @@ class Users(GatewayTest):
             (("--listen", "127.0.0.1:0", "--root", "/absent"), "does not exist"),
             (("--https-cert", os.devnull, "--https-key", os.devnull), "no certificate"),
         ):
-            done = self.pando.attempt("s3", self.pando.address, *flags)
+            done = harness.attempt("s3", self.pando.address, *flags)
             self.assertEqual(done.returncode, 1)
             self.assertIn(reason, done.stderr)
 

@@ -222,7 +222,7 @@ class Objects(GatewayTest):
     def test_snapshots_are_read_only_keys_that_are_listed_on_request(self):
         data = os.urandom(MIB)
         self.put("d/k", data)
-        self.pando.run("snapshot", "create", self.folder, "before")
+        harness.run("snapshot", "create", self.folder, "before")
         self.put("d/k", b"new")
         self.assertEqual(self.keys(), ["d/k"])
         self.assertEqual(self.keys(Prefix=".snap/"), [".snap/before/d/k"])
@@ -236,7 +236,7 @@ class Objects(GatewayTest):
         self.assertEqual(self.get("d/k"), data)
 
     def test_a_full_quota_answers_quota_exceeded(self):
-        self.pando.run("quota", "set", self.folder, "--bytes", "1M")
+        harness.run("quota", "set", self.folder, "--bytes", "1M")
         with self.refused("QuotaExceeded"):
             self.put("k", bytes(8 * MIB))
         self.assertEqual(os.listdir(self.folder), [])

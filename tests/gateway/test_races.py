@@ -63,4 +63,4 @@ class Races(unittest.TestCase):
         s3.rename_object(Bucket="data", Key="last/k", RenameSource="8/k")
         self.assertEqual((mount / "data/last/k").read_bytes(), data)
         self.assertEqual(list(mount.rglob(".pando-s3*")), [])
-        self.assertTrue(pando.ask("fsck", pando.address)["clean"])
+        self.assertTrue(harness.ask("fsck", pando.address)["clean"])

@@ -1,132 +1,159 @@
-"""File systems in temporary folders: `pando up`, and a cluster of three nodes."""
+"""The processes of one file system, and what an administrator asks it.
+
+Subclasses say how the servers start. Everything here works with each release of the program.
+"""
 
 import itertools
-import json
-import shutil
-import tempfile
+import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from .program import Service, Variables, ask, attempt, run, wait_until
+from .process import Mount, Process
+from .program import Program, Variables
+from .waiting import expect, retry
+
+REPLICAS = 3
 
 
-@contextmanager
-def folder() -> Iterator[Path]:
-    """A temporary folder that other users can enter."""
-    path = Path(tempfile.mkdtemp(prefix="pando-test-"))
-    path.chmod(0o755)
-    try:
-        yield path
-    finally:
-        shutil.rmtree(path, ignore_errors=True)
+@dataclass(frozen=True)
+class Shard:
+    id: int
+    leader: int | None
+    term: int
+    members: list[int]
+    applied: dict[int, int]
 
 
 class Deployment:
-    """`address` is the META argument of verbs. `objects` is the folder of the store."""
-
-    run = staticmethod(run)
-    ask = staticmethod(ask)
-    attempt = staticmethod(attempt)
+    # The META argument of verbs.
     address: str
+    # The folder of the store.
     objects: Path
 
-    def __init__(self, root: Path) -> None:
-        self.folder = root
+    def __init__(self, folder: Path, program: Program) -> None:
+        self.folder = folder
+        self.logs = folder
+        # Runs the verbs, and each process that is started without a program of its own.
+        self.program = program
+        # By their numbers, from 1.
+        self.servers: dict[int, Process] = {}
+        self.mounts: dict[Path, Mount] = {}
         self._numbers = itertools.count(1)
 
-    def service(self, *words: object, env: Variables = None) -> Service:
-        """Starts a verb that prints a line of JSON when it is ready. Use it in a `with`."""
-        return Service(self.folder / f"service-{next(self._numbers)}.log", *words, env=env)
+    @property
+    def meta(self) -> list[str]:
+        """The arguments by which a verb finds the cluster."""
+        return [self.address]
 
-    def mount_service(self, *flags: object, below: str = "", env: Variables = None) -> Service:
-        """Like `mounted`, for tests that kill the mount."""
+    def service(self, *words: object) -> Process:
+        """Starts a verb that prints a line of JSON when it is ready. Use it in a `with`."""
+        log = self.logs / f"service-{next(self._numbers)}.log"
+        service = Process(self.program.command(*words, "--json"), log)
+        service.start()
+        return service
+
+    def mount_at(
+        self, point: Path, *flags: object, below: str = "", env: Variables = None
+    ) -> Mount:
+        """Mounts the directory `below`, like `/team`."""
+        command = self.program.command("mount", self.address + below, point, *flags, env=env)
+        mount = Mount(command, self.logs / f"{point.name}.log", point)
+        mount.start()
+        self.mounts[point] = mount
+        return mount
+
+    def mount_service(self, *flags: object, below: str = "", env: Variables = None) -> Mount:
+        """A mount at a new place. Use it in a `with`."""
         point = self.folder / f"mnt-{next(self._numbers)}"
-        words = ("mount", self.address + below, point, *flags)
-        return Service(point.with_suffix(".log"), *words, env=env, mount=point)
+        return self.mount_at(point, *flags, below=below, env=env)
 
     @contextmanager
     def mounted(self, *flags: object, below: str = "", env: Variables = None) -> Iterator[Path]:
-        """Another mount, of the directory `below`, like `/team`."""
-        with self.mount_service(*flags, below=below, env=env) as service:
-            assert service.mount
-            yield service.mount
+        with self.mount_service(*flags, below=below, env=env) as mount:
+            yield mount.point
 
+    def processes(self) -> list[Process]:
+        return [*self.mounts.values(), *self.servers.values()]
 
-class Up(Deployment):
-    """`pando up`. It keeps its address when `process` is stopped and started."""
+    def check_alive(self) -> None:
+        for process in self.processes():
+            process.check_alive()
 
-    def __init__(self, root: Path, flags: tuple[object, ...], env: Variables) -> None:
-        super().__init__(root)
-        self.mount, self.data = root / "mnt", root / "data"
-        self.objects = self.data / "objects"
-        words = ("up", self.mount, "--data", self.data, *flags)
-        self.process = Service(root / "up.log", *words, env=env, mount=self.mount)
-        self.address = self.process.ready["address"]
+    def wait_ready(self) -> None:
+        for server in self.servers.values():
+            server.wait_ready()
 
+    def stop(self) -> None:
+        for process in self.processes():
+            process.stop()
+        self.servers = {}
+        self.mounts = {}
 
-@contextmanager
-def up(*flags: object, env: Variables = None) -> Iterator[Up]:
-    with folder() as root:
-        started = Up(root, flags, env)
-        with started.process:
-            yield started
+    def kill(self) -> None:
+        """Kills all processes at the same moment. Fails if one had ended by itself."""
+        try:
+            self.check_alive()
+        finally:
+            for process in reversed(self.processes()):
+                process.send(signal.SIGKILL)
+            for process in self.processes():
+                process.kill()
+            self.servers = {}
+            self.mounts = {}
 
+    def ask(self, verb: str) -> Any:
+        """Runs a verb once and returns its JSON. Raises NotYetError if it prints none."""
+        self.check_alive()
+        return self.program.ask(*verb.split(), *self.meta)
 
-class Cluster(Deployment):
-    """Servers without a mount. A node keeps its address when it is stopped and started."""
+    def ask_until_answered(self, verb: str) -> Any:
+        return retry(f"`pando {verb}`", lambda: self.ask(verb))
 
-    def __init__(self, root: Path) -> None:
-        super().__init__(root)
-        self.nodes: list[Service] = []
-        self.objects = root / "objects"
-        self.objects.mkdir()
+    def shards(self) -> list[Shard]:
+        return [
+            Shard(
+                id=shard["id"],
+                leader=shard["leader"],
+                term=max((replica["term"] for replica in shard["replicas"]), default=0),
+                members=sorted(shard["members"]),
+                applied={replica["node"]: replica["applied"] for replica in shard["replicas"]},
+            )
+            for shard in self.ask_until_answered("shard list")
+        ]
 
-    def add_node(self, *flags: object, env: Variables = None) -> Service:
-        data = self.folder / f"node-{len(self.nodes) + 1}"
-        config = data.with_suffix(".toml")
-        config.write_text(f'data = "{data}"\nlisten = "127.0.0.1:0"\n')
-        role = ["--object-store", f"file://{self.objects}"]
-        if self.nodes:
-            role = ["--join", self.address, "--token-file", f"{self.folder}/node-1/TOKEN"]
-        words = ("server", "--config", config, "--machine", data.name, *role, *flags)
-        node = Service(data.with_suffix(".log"), *words, env=env)
-        config.write_text(f'data = "{data}"\nlisten = "{node.ready["address"]}"\n')
-        self.nodes.append(node)
-        self.address = ",".join(each.ready["address"] for each in self.nodes)
-        return node
+    def wait_healthy(self) -> list[Shard]:
+        """Waits until all replicas are there and have caught up, and no problem is left."""
+        goals: dict[int, int] = {}
+        replicas = min(REPLICAS, len(self.servers))
 
-    def wait_healthy(self) -> None:
-        """Waits until each shard has a leader, and a voting replica on each node."""
+        def attempt() -> list[Shard]:
+            shards = self.shards()
+            expect(shards, "there is no shard")
+            for shard in shards:
+                goal = goals.setdefault(shard.id, max([1, *shard.applied.values()]))
+                expect(shard.leader in shard.members and len(shard.members) == replicas, shard)
+                expect(all(shard.applied.get(node, 0) >= goal for node in shard.members), shard)
+            status = self.ask("status")
+            expect(not status["problems"], status["problems"])
+            self.expect_placement(shards, status)
+            return shards
 
-        def is_healthy() -> bool:
-            shards = json.loads(attempt("shard", "list", self.address, "--json").stdout or "[]")
-            is_whole = all(s["leader"] and len(s["members"]) == len(self.nodes) for s in shards)
-            status = json.loads(attempt("status", self.address, "--json").stdout or "{}")
-            return bool(shards) and is_whole and status.get("problems") == []
+        self.wait_ready()
+        return retry("a healthy cluster", attempt)
 
-        wait_until("a healthy cluster", is_healthy)
+    def expect_placement(self, shards: list[Shard], status: Any) -> None:
+        """Part of health: each server has a replica of each shard."""
+        for shard in shards:
+            expect(shard.members == sorted(self.servers), shard)
 
     def split(self, shards: int) -> None:
         """Splits until there are so many shards."""
 
-        def has_enough() -> bool:
-            self.wait_healthy()
-            count = len(ask("shard", "list", self.address))
-            if count < shards:
-                attempt("shard", "split", (count - 1) // 2, self.address)
-            return count >= shards
+        def attempt() -> None:
+            while (count := len(self.wait_healthy())) < shards:
+                self.ask(f"shard split {(count - 1) // 2}")
 
-        wait_until("the splits", has_enough)
-
-
-@contextmanager
-def cluster(
-    *flags: object, nodes: int = 3, shards: int = 1, env: Variables = None
-) -> Iterator[Cluster]:
-    with folder() as root, ExitStack() as stack:
-        started = Cluster(root)
-        for _ in range(nodes):
-            stack.callback(started.add_node(*flags, env=env).kill)
-        started.split(shards)
-        yield started
+        retry("the splits", attempt)

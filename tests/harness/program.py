@@ -1,129 +1,119 @@
-"""The program under test: its verbs, and the processes that keep running."""
+"""A `pando` program and its verbs. The functions at the end use `$PANDO_BIN`."""
 
 import json
 import os
-import socket
+import re
 import subprocess
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any
 
-# Generous, because tests share their machine with builds.
-WAIT_SECONDS = 120
-STOP_SECONDS = 30
+from .waiting import WAIT_SECONDS, HarnessError, expect, retry
 
-T = TypeVar("T")
 Variables = Mapping[str, str] | None
+Completed = subprocess.CompletedProcess[str]
+
+# Twice the time for which a verb retries by itself.
+VERB_SECONDS = 60
+# The program would take these for flags.
+_CALLERS_SETTINGS = {item for item in os.environ.items() if item[0].startswith("PANDO_")}
+
+
+class HangError(HarnessError):
+    """A verb does not end."""
+
+
+def environment(*kept: str) -> dict[str, str]:
+    """Without the caller's settings, except the named ones. Those that a test has set stay."""
+    dropped = {(name, value) for name, value in _CALLERS_SETTINGS if name not in kept}
+    return dict(os.environ.items() - dropped)
+
+
+class Program:
+    def __init__(
+        self, path: str | Path, variables: Variables = None, verb_seconds: float = VERB_SECONDS
+    ) -> None:
+        self.path = str(path)
+        # For each process of the program.
+        self._variables = variables or {}
+        self._verb_seconds = verb_seconds
+
+    @cached_property
+    def version(self) -> str:
+        return self.run("--version").split()[1]
+
+    def command(self, *words: object, env: Variables = None) -> list[str]:
+        variables = {**self._variables, **(env or {})}
+        settings = [f"{name}={value}" for name, value in variables.items()]
+        prefix = ["env", *settings] if settings else []
+        return [*prefix, self.path, *map(str, words)]
+
+    def attempt(self, *words: object, stdin: str = "") -> Completed:
+        """Runs a verb that may fail."""
+        command = self.command(*words)
+        try:
+            return subprocess.run(
+                command,
+                input=stdin,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                env=environment(),
+                timeout=self._verb_seconds,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            raise HangError(f"`{' '.join(command)}` does not end") from None
+
+    def run(self, *words: object, stdin: str = "") -> str:
+        """Runs a verb that must succeed, and returns its output."""
+        done = self.attempt(*words, stdin=stdin)
+        if done.returncode != 0:
+            raise HarnessError(_describe(done))
+        return done.stdout
+
+    def ask(self, *words: object) -> Any:
+        """The JSON of a verb, also if it reports problems. Raises NotYetError if there is none."""
+        done = self.attempt(*words, "--json")
+        if done.returncode not in (0, 1):
+            raise HarnessError(_describe(done))
+        expect(done.stdout, done.stderr.strip())
+        return json.loads(done.stdout)
+
+    def ask_until_answered(self, *words: object) -> Any:
+        return retry(f"`{' '.join(self.command(*words))}`", lambda: self.ask(*words))
+
+    def refusal(self, about: str, *words: object) -> str:
+        """Requires that a verb fails with one line that matches a pattern, and returns it."""
+        done = self.attempt(*words)
+        lines = done.stderr.splitlines()
+        if done.returncode != 1 or len(lines) != 1 or not re.search(about, lines[0]):
+            raise HarnessError(f"expected one sentence with '{about}', but {_describe(done)}")
+        return lines[0]
+
+
+def _describe(done: Completed) -> str:
+    return f"`{' '.join(done.args)}` exited with {done.returncode}: {done.stderr or done.stdout}"
 
 
 def program() -> str:
     return os.path.abspath(os.environ["PANDO_BIN"])
 
 
-def _environment(more: Variables) -> dict[str, str]:
-    """Without the caller's own settings, which would act as flags."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("PANDO_")}
-    return {**kept, **(more or {})}
+def under_test(env: Variables = None) -> Program:
+    # The limit is generous, because tests share their machine with builds.
+    return Program(program(), env, verb_seconds=WAIT_SECONDS)
 
 
-def attempt(
-    *words: object, env: Variables = None, stdin: str = ""
-) -> subprocess.CompletedProcess[str]:
-    """Runs a verb that may fail."""
-    return subprocess.run(
-        [program(), *map(str, words)],
-        input=stdin,
-        capture_output=True,
-        text=True,
-        errors="replace",
-        env=_environment(env),
-        timeout=WAIT_SECONDS,
-        check=False,
-    )
+def attempt(*words: object, env: Variables = None, stdin: str = "") -> Completed:
+    return under_test(env).attempt(*words, stdin=stdin)
 
 
 def run(*words: object, env: Variables = None, stdin: str = "") -> str:
-    """Runs a verb that must succeed, and returns its output."""
-    done = attempt(*words, env=env, stdin=stdin)
-    if done.returncode != 0:
-        raise AssertionError(f"{done.args} exited with {done.returncode}: {done.stderr}")
-    return done.stdout
+    return under_test(env).run(*words, stdin=stdin)
 
 
 def ask(*words: object, env: Variables = None) -> Any:
-    """Like `run`, with `--json`."""
+    """The JSON of a verb that must succeed."""
     return json.loads(run(*words, "--json", env=env))
-
-
-def wait_until(what: str, check: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
-    """Returns the first true result of `check`."""
-    deadline = time.monotonic() + seconds
-    while not (result := check()):
-        if time.monotonic() > deadline:
-            raise AssertionError(f"waited {seconds} s for {what}")
-        time.sleep(0.02)
-    return result
-
-
-def free_port() -> int:
-    """For programs that cannot take port 0. Another process may take the port first."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
-class Service:
-    """A verb that keeps running. `ready` is the first line of JSON that it prints."""
-
-    def __init__(
-        self, log: Path, *words: object, env: Variables = None, mount: Path | None = None
-    ) -> None:
-        self.log, self.words, self.env, self.mount = log, words, env, mount
-        self.start()
-
-    def start(self, *more: object) -> None:
-        """Also starts it again after `stop` or `kill`. Later flags cannot repeat earlier ones."""
-        output = self.log.with_suffix(".out")
-        with output.open("wb") as out, self.log.open("ab") as errors:
-            self.process = subprocess.Popen(
-                [program(), *map(str, (*self.words, *more)), "--json"],
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=errors,
-                env=_environment(self.env),
-            )
-
-        def first_line() -> str | None:
-            line, end, _ = output.read_text().partition("\n")
-            if not end and self.process.poll() is not None:
-                raise AssertionError(f"{self.words} ended at its start: {self.log.read_text()}")
-            return line if end else None
-
-        try:
-            self.ready: dict[str, Any] = json.loads(wait_until(f"{self.words}", first_line))
-        except BaseException:
-            self.kill()
-            raise
-
-    def kill(self) -> None:
-        self.process.kill()
-        if self.mount:
-            subprocess.run(["umount", "-ncil", self.mount], capture_output=True, check=False)
-        self.process.wait()
-
-    def stop(self) -> int:
-        """Sends SIGTERM, and SIGKILL if that does not help. Returns the exit status."""
-        self.process.terminate()
-        try:
-            return self.process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
-            return -9
-        finally:
-            self.kill()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()

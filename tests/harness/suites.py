@@ -5,8 +5,8 @@ usage: python3 -BP -m harness.suites SUITE [PYTEST ARGS]
 
 Set PYTHONPATH to the checkout and its tests/, PANDO_CACHE to the folder for installed libraries,
 and PANDO_BIN to the program. Node ids are relative to the checkout, and replace the suite's files.
-The exit code is pytest's. `--install` also makes the wheel, if PANDO_BIN is set and a suite needs
-it: that step asks cargo for the licences, and so should run as the user who builds.
+The exit code is pytest's. `--install` also makes the wheel, if a suite needs it and its module
+is built: that step asks cargo for the licences, and so should run as the user who builds.
 """
 
 import os
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from package.shell import CHECKOUT
+from package.wheel import LIBRARY
 
 from . import libraries
 
@@ -79,11 +80,15 @@ def _find(name: str) -> PythonSuite:
     return SUITES[name]
 
 
+def _has_module() -> bool:
+    return Path(os.environ.get("PANDO_BIN", "")).parent.joinpath(LIBRARY).exists()
+
+
 def _install(suite: PythonSuite) -> list[Path]:
     """Returns further folders for the module path."""
     libraries.install(["pytest", *suite.groups])
     imports_pando = any(file.startswith("tests/python_package/") for file in suite.files)
-    if imports_pando and os.environ.get("PANDO_BIN"):
+    if imports_pando and _has_module():
         return [libraries.install_wheel()]
     return []
 
@@ -107,9 +112,13 @@ def _from_callers_folder(argument: str) -> str:
 def _run(suite: PythonSuite, arguments: list[str]) -> NoReturn:
     if suite.needs_program and not os.path.isfile(os.environ.get("PANDO_BIN", "")):
         _refuse("this suite tests the program; set PANDO_BIN to its path")
+    if suite.needs_module and not _has_module():
+        _refuse(f"this suite needs {LIBRARY} beside PANDO_BIN; build the native module")
     variables = libraries.variables(*_install(suite))
     # The plugins that come with the libraries of one suite must not change another.
     variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    # Each test chooses its own time-outs.
+    variables.pop("PANDO_TIME_SCALE", None)
     python = [str(libraries.python()), "-P", "-m"]
     command = [*python, "pytest", "-c", "tests/pytest.ini", f"--rootdir={CHECKOUT}"]
     command += ["-o", f"testpaths={' '.join(suite.files)}"]

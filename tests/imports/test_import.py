@@ -94,7 +94,7 @@ class ImportTest(unittest.TestCase):
         stored = json.loads(os.getxattr(self.top / "a0", "trusted.pando.s3"))
         self.assertEqual(stored, {**record, "origin": "s3://data/a0"})
         self.assertEqual(self.run_import(), {"unchanged": len(files)})
-        self.pando.run("flush", self.top)
+        harness.run("flush", self.top)
 
     def test_prefix_is_a_folder_and_files_belong_to_the_owner_of_the_target(self):
         self.objects |= {"a b+/": b"", "a b+/d/in": b"in", "a b+c": b"out"}
@@ -266,8 +266,8 @@ class ImportTest(unittest.TestCase):
         content = noise(300_000)
         self.objects |= {"file": content, "cut": content}
         self.run_import()
-        self.pando.run("snapshot", "create", self.top, "before")
-        self.pando.run("clone", self.top / "file", self.top / "copy")
+        harness.run("snapshot", "create", self.top, "before")
+        harness.run("clone", self.top / "file", self.top / "copy")
         os.truncate(self.top / "cut", 70_000)
         (self.top / "file").unlink()
         self.assertEqual(self.bucket.reads, [])
@@ -288,7 +288,7 @@ class ImportTest(unittest.TestCase):
                         self.assertTrue(file.read() == content)
                 return not self.bucket.reads
 
-            self.pando.run("warm", mount / self.name)
+            harness.run("warm", mount / self.name)
             harness.wait_until("the cache", is_read_without_the_bucket)
 
     def test_mount_without_the_profile_names_it_and_reads_once_it_has_it(self):
@@ -302,7 +302,7 @@ class ImportTest(unittest.TestCase):
         with self.pando.mount_service(
             env={**others, "AWS_SHARED_CREDENTIALS_FILE": str(of_mount)}
         ) as mount:
-            file = mount.mount / self.name / "file"
+            file = mount.point / self.name / "file"
             self.assert_io_error(
                 file.read_bytes, "s3://data/file cannot be read with the profile", mount.log
             )

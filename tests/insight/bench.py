@@ -111,7 +111,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3, help="of each run of creates")
     options = parser.parse_args()
     with harness.cluster(nodes=1) as cluster:
-        address, pid = cluster.address, cluster.nodes[0].process.pid
+        address, pid = cluster.address, cluster.servers[1].pid
         start, fill = time.monotonic(), Path(harness.program()).with_name("pando-fill")
         subprocess.run([fill, address, str(options.files)], check=True)
         print(f"{options.files:,} files made in {time.monotonic() - start:.0f} s", flush=True)

@@ -109,8 +109,9 @@ class Access(unittest.TestCase):
         for role in ("node", "admin"):
             harness.run("cert", role, keys / "ca", keys / role)
         harness.run("cert", "client", keys / "ca", keys / "a", "--tenant", "a")
-        cluster = harness.Cluster(keys)
-        self.addCleanup(cluster.add_node("--tls", keys / "node").kill)
+        cluster = harness.Cluster(keys, harness.under_test())
+        self.addCleanup(cluster.kill)
+        cluster.add_node("--tls", keys / "node")
         admin, tenant = ("--tls", keys / "admin"), ("--tls", keys / "a")
         for name in "ab":
             harness.run("tenant", "create", name, cluster.address, *admin)

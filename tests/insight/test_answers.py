@@ -57,7 +57,7 @@ class Answers(unittest.TestCase):
             with cluster.mounted() as mount:
                 grow(mount, seed=6, directories=8, files=30)
                 expected = [[path] for path in walk(mount, "")]
-            cluster.nodes[1].kill()
+            cluster.servers[2].kill()
             self.assertCountEqual(rows(cluster.address, "SELECT path FROM files"), expected)
 
     def test_conditions_and_joins_equal_those_of_a_plain_table(self) -> None:

@@ -81,4 +81,4 @@ class Contents(unittest.TestCase):
             settle(path.parent)
             sql = "SELECT parameters FROM contents"
             harness.wait_until("the note", lambda: rows(path.parent, sql) == [[9]])
-            self.assertEqual(service.stop(), 0)
+            service.stop(seconds=30)

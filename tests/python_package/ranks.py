@@ -8,7 +8,7 @@ import tempfile
 
 import torch
 import torch.distributed as dist
-from harness.program import WAIT_SECONDS
+from harness.waiting import WAIT_SECONDS
 
 
 def _rank(rank, count, meeting, results, call, arguments):

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pando
-from harness.program import WAIT_SECONDS
+from harness.waiting import WAIT_SECONDS
 
 
 def wheel_path() -> Path:

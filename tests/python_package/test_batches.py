@@ -204,14 +204,13 @@ def test_waiting_call_lets_other_threads_run_and_ends_at_a_signal(is_mounted):
         previous = signal.signal(signal.SIGUSR1, interrupt)
         # The timer's thread needs the GIL.
         timer = threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGUSR1))
-        up.process.process.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, up.process.process.pid, os.WSTOPPED)
+        up.process.pause()
         try:
             with pytest.raises(InterruptedError, match="by the handler"):
                 timer.start()
                 fs.read_many(["f"])
         finally:
-            up.process.process.send_signal(signal.SIGCONT)
+            up.process.resume()
             timer.join()
             signal.signal(signal.SIGUSR1, previous)
         assert fs.read_many(["f"]) == [b"1"]

@@ -118,7 +118,7 @@ def test_user_above_the_limit_of_connections_uses_system_calls(up, local):
 def test_connection_follows_a_mount_that_is_started_again(up, local):
     (local / "f").write_text("f")
     with up.mount_service(below=f"/{local.name}") as service:
-        fs = pando.connect(service.mount)
+        fs = pando.connect(service.point)
         assert fs.read("f") == b"f"
         service.stop()
         service.start()

@@ -9,7 +9,7 @@ import warnings
 
 import harness
 import pando
-from harness.program import WAIT_SECONDS
+from harness.waiting import WAIT_SECONDS
 from pando.torch import FileDataset
 from torch.utils.data import DataLoader
 

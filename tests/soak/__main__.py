@@ -9,10 +9,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from . import sandbox
+from harness import sandbox
+from harness.waiting import HarnessError
+
 from .faults import FAULTS
 from .run import Run
-from .waiting import SoakError
 
 MINUTES_MAX = 24 * 60
 # Time for the first round of faults and the final check. Each step has a shorter limit of its own.
@@ -36,7 +37,7 @@ def parse_arguments() -> argparse.Namespace:
 def supervise(args: argparse.Namespace) -> bool:
     program = shutil.which(os.environ.get("PANDO_BIN", ""))
     if program is None:
-        raise SoakError("PANDO_BIN names no program; unset it and run ./dev soak")
+        raise HarnessError("PANDO_BIN names no program; unset it and run ./dev soak")
     sandbox.check_requirements()
     folder = Path(tempfile.mkdtemp(prefix="pando-soak-")).resolve()
     # Nodes restart from a copy, so a build during the run does not mix two programs.
@@ -64,7 +65,7 @@ def main() -> int:
             return int(not run.execute())
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         return int(not supervise(args))
-    except SoakError as error:
+    except HarnessError as error:
         sys.exit(f"soak: {error}")
     except KeyboardInterrupt:
         sys.exit("soak: interrupted")

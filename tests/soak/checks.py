@@ -8,9 +8,10 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+from harness.waiting import HarnessError, expect
+
 from .journal import History
 from .tree import DIRECTORIES, describe, require_same
-from .waiting import SoakError, expect
 
 Check = Callable[[], None]
 
@@ -34,7 +35,7 @@ def check_listing(path: Path, names: list[str]) -> None:
     expected, found = Counter(names), Counter(os.listdir(path))
     if found != expected:
         missing, extra = list(expected - found), list(found - expected)
-        raise SoakError(
+        raise HarnessError(
             f"{path}: {len(missing)} missing {missing[:5]}, {len(extra)} extra {extra[:5]}"
         )
 
@@ -62,20 +63,20 @@ def check_locks(history: History) -> None:
     """A value that was written twice shows a lock held twice, or a write lost under it."""
     for name, values in history.counts.items():
         if twice := [value for value, times in Counter(values).items() if times > 1]:
-            raise SoakError(f"{name}: {len(twice)} values were written twice: {twice[:5]}")
+            raise HarnessError(f"{name}: {len(twice)} values were written twice: {twice[:5]}")
 
 
 def check_fsck(report: dict[str, Any], members: dict[int, list[int]]) -> None:
     """The report is clean and has equal digests of the given nodes of each shard."""
     if not report["clean"]:
-        raise SoakError(f"fsck: {report}")
+        raise HarnessError(f"fsck: {report}")
     if "replicas" not in report:
-        raise SoakError("the fsck of this program does not compare replicas")
+        raise HarnessError("the fsck of this program does not compare replicas")
     expect(report["links_agree"], "links between shards kept changing")
     compared = {}
     for shard in report["replicas"]:
         digests = {each["node"]: each["digest"] for each in shard["digests"] if each["digest"]}
         if len(set(digests.values())) > 1:
-            raise SoakError(f"replicas differ: {shard}")
+            raise HarnessError(f"replicas differ: {shard}")
         compared[shard["shard"]] = sorted(digests)
     expect(compared == members, f"fsck compared {compared} instead of {members}")

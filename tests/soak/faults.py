@@ -12,9 +12,10 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
+from harness.waiting import HarnessError, expect, retry
+
 from .cluster import Cluster, Node
 from .host import CLIENT_IP
-from .waiting import SoakError, expect, retry
 
 T = TypeVar("T")
 
@@ -63,14 +64,13 @@ class FaultContext:
             time.sleep(self.random.uniform(0, 0.5))
             node.kill()
             node.start()
-            node.wait_ready()
 
 
 def kill(context: FaultContext) -> None:
     node = context.victim("kill")
     node.kill()
     context.hold()
-    node.start()
+    node.launch()
 
 
 def kill_all(context: FaultContext) -> None:
@@ -78,7 +78,7 @@ def kill_all(context: FaultContext) -> None:
     for node in context.cluster.nodes:
         node.kill()
     for node in context.cluster.nodes:
-        node.start()
+        node.launch()
 
 
 def pause(context: FaultContext) -> None:
@@ -118,7 +118,6 @@ def maintain(cluster: Cluster, node: Node) -> None:
     retry(f"the drain of {node}", drained)
     node.stop()
     node.start()
-    node.wait_ready()
     cluster.ask_until_answered(f"node undrain {node.id}")
 
 
@@ -196,7 +195,7 @@ def lose_log(context: FaultContext) -> None:
     node.kill()
     for folder in folders:
         shutil.rmtree(node.data / folder)
-    node.start()
+    node.launch()
 
 
 def flip_bit(context: FaultContext) -> None:
@@ -205,13 +204,13 @@ def flip_bit(context: FaultContext) -> None:
     node.kill()
     files = [file for file in node.raft_log_files() if file.stat().st_size]
     if not files:
-        raise SoakError(f"{node} has no log file to damage")
+        raise HarnessError(f"{node} has no log file to damage")
     content = bytearray(files[-1].read_bytes())
     offset = context.random.randrange(len(content))
     content[offset] ^= 1 << context.random.randrange(8)
     files[-1].write_bytes(content)
     context.log(f"  byte {offset} of {len(content)} in {files[-1].name}")
-    node.start()
+    node.launch()
 
 
 # The first round has this order: a drain while there is one shard, the rest with two.

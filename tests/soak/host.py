@@ -9,8 +9,8 @@ import sys
 import time
 from pathlib import Path
 
-from .sandbox import tool
-from .waiting import SoakError
+from harness.sandbox import tool
+from harness.waiting import HarnessError
 
 SUBNET = "10.7.0"
 CLIENT_IP = f"{SUBNET}.254"
@@ -20,8 +20,7 @@ FILLER_BYTES = 8 << 20
 
 
 def make_bridge() -> None:
-    commands = f"""link set lo up
-        link add name switch address 02:00:00:00:00:fe type bridge
+    commands = f"""link add name switch address 02:00:00:00:00:fe type bridge
         addr add {CLIENT_IP}/24 dev switch
         link set switch up"""
     tool("ip", "-batch", "-", stdin=commands)
@@ -31,7 +30,7 @@ def faketime_library() -> Path:
     for pattern in ("lib*/faketime", "lib/*/faketime"):
         for library in Path("/usr").glob(f"{pattern}/libfaketimeMT.so.1"):
             return library
-    raise SoakError("libfaketimeMT.so.1 not found; install libfaketime")
+    raise HarnessError("libfaketimeMT.so.1 not found; install libfaketime")
 
 
 class Host:
@@ -83,7 +82,7 @@ class Host:
         shown = tool(*self.command(sys.executable, "-Sc", script)).split()
         for (clock, offset), seconds in zip(offsets.items(), shown, strict=True):
             if not before[clock] - 1 < float(seconds) - offset < time.clock_gettime(clock) + 1:
-                raise SoakError(f"libfaketime does not move clock {clock} by {offset} s")
+                raise HarnessError(f"libfaketime does not move clock {clock} by {offset} s")
 
     def cut(self, peers: list[str], *, incoming: bool, outgoing: bool) -> None:
         """Drops packets between this host and the addresses."""
@@ -106,7 +105,7 @@ class Host:
             if error.errno != errno.ENOSPC:
                 raise
         else:
-            raise SoakError(f"the disk of {self.name} did not fill up")
+            raise HarnessError(f"the disk of {self.name} did not fill up")
 
     def free_disk(self) -> None:
         self._resize_disk(DISK_BYTES)

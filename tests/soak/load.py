@@ -6,7 +6,8 @@ import time
 import traceback
 from pathlib import Path
 
-from .waiting import SoakError, expect, retry
+from harness.waiting import HarnessError, expect, retry
+
 from .workers import Worker
 
 
@@ -17,6 +18,7 @@ class Load:
         context = multiprocessing.get_context("fork")
         self._stopping = context.Event()
         self._steps = {name: context.RawValue("Q") for name in workers}
+        self._wakeups = {name: context.Semaphore(0) for name in workers}
         self._processes = [
             context.Process(target=self._work, args=(name, worker), name=name, daemon=True)
             for name, worker in workers.items()
@@ -37,16 +39,22 @@ class Load:
                     self._steps[name].value += 1
                     if self._steps[name].value % worker.burst == 0:
                         # Workers of one kind wake at the same moment, so that they collide.
-                        time.sleep(-time.monotonic() % worker.interval_seconds)
+                        pause = -time.monotonic() % worker.interval_seconds
+                        self._wakeups[name].acquire(timeout=pause)
         except Exception:
             report = f"{name} at {time.strftime('%T', time.gmtime())}: {traceback.format_exc()}"
             (self._journals / f"{name}.error").write_text(report)
             sys.exit(1)
 
+    def _wake(self) -> None:
+        """Ends one pause of each worker early."""
+        for wakeup in self._wakeups.values():
+            wakeup.release()
+
     def _check_alive(self) -> None:
         if failed := [process.name for process in self._processes if process.exitcode]:
             reports = "".join(path.read_text() for path in self._journals.glob("*.error"))
-            raise SoakError(f"the load failed in {', '.join(failed)}\n{reports}")
+            raise HarnessError(f"the load failed in {', '.join(failed)}\n{reports}")
 
     def wait_for_progress(self) -> None:
         """Waits until every worker has finished another step."""
@@ -57,6 +65,7 @@ class Load:
             stuck = [name for name, steps in self._steps.items() if steps.value == before[name]]
             expect(not stuck, f"{stuck} hang")
 
+        self._wake()
         retry("progress of the load", attempt)
 
     def stop(self) -> None:
@@ -67,5 +76,6 @@ class Load:
             expect(not running, f"{running} hang")
 
         self._stopping.set()
+        self._wake()
         retry("the end of the load", attempt)
         self._check_alive()

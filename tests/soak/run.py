@@ -8,13 +8,16 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from . import checks, sandbox
-from .cluster import REPLICAS, Cluster
+from harness import sandbox
+from harness.deployment import REPLICAS
+from harness.waiting import HarnessError, expect, retry
+
+from . import checks
+from .cluster import Cluster
 from .faults import FAULTS, FaultContext
 from .journal import History
 from .load import Load
 from .tree import DIRECTORIES
-from .waiting import SoakError, expect, retry
 from .workers import make_workers
 
 # Long enough for an election. The first round uses it, to be quick.
@@ -57,7 +60,7 @@ class Run:
             self._apply_load_and_faults()
             self._compare_under_each_leader()
             self._check_health()
-        except (SoakError, OSError) as error:
+        except (HarnessError, OSError) as error:
             self._log(f"FAILED: {error}")
             self._finish()
             for node in self._cluster.nodes:
@@ -80,7 +83,7 @@ class Run:
         cluster = self._cluster
         cluster.start_founder()
         first, *others = self._points
-        mounts = [cluster.mount(first, "--async-names"), *map(cluster.mount, others)]
+        mounts = [cluster.mount_at(first, "--async-names"), *map(cluster.mount_at, others)]
         load = Load(self._journals, make_workers(self._points, self._seed))
         lengthen_log(self._points[0])
         for node in cluster.nodes[1:]:
@@ -111,8 +114,10 @@ class Run:
         FAULTS[kind](
             FaultContext(self._cluster, random, turn, hold_seconds, directories, self._log)
         )
+        ended = time.monotonic()
         self._cluster.wait_healthy()
         load.wait_for_progress()
+        self._log(f"  recovered in {time.monotonic() - ended:.1f} s")
         self._history.catch_up(self._journals)
         checks.check_locks(self._history)
 
@@ -120,7 +125,7 @@ class Run:
         """No thread has panicked, fsck is clean, and all replicas have equal digests."""
 
         def fsck() -> None:
-            members = {shard.id: sorted(shard.members) for shard in self._cluster.wait_healthy()}
+            members = {shard.id: shard.members for shard in self._cluster.wait_healthy()}
             report = self._cluster.ask("fsck")
             checks.check_fsck(report, members)
             self._log(
@@ -131,7 +136,7 @@ class Run:
         for process in self._cluster.processes():
             _, found, rest = process.log.read_text(errors="replace").partition("panicked at")
             if found:
-                raise SoakError(f"{process.log.stem} panicked at{rest:.400}")
+                raise HarnessError(f"{process.log.stem} panicked at{rest:.400}")
         retry("digests of all replicas", fsck)
 
     def _compare_under_each_leader(self) -> None:
@@ -142,7 +147,7 @@ class Run:
             self._log(f"compare everything; leader of each shard: {leaders}")
             self._cluster.make_leaders(leaders)
             point = self._folder / f"check{turn}"
-            mount = self._cluster.mount(point, "--no-cache", "-o", "ro")
+            mount = self._cluster.mount_at(point, "--no-cache", "-o", "ro")
             left = checks.all_checks(point, self._history)
             while left:
                 done = retry("steady leaders", partial(self._compare_batch, left, leaders))

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from harness.waiting import HarnessError
+
 from .checks import all_checks, check_fsck
 from .journal import Change, History
 from .load import Load
-from .waiting import SoakError
 from .workers import Follower, appended_file, make_workers
 
 
@@ -33,7 +34,7 @@ class ComparisonTest(unittest.TestCase):
             check()
 
     def assert_noticed(self, message: str) -> None:
-        self.assertRaisesRegex(SoakError, message, self.compare)
+        self.assertRaisesRegex(HarnessError, message, self.compare)
 
     def paths(self, kind: str) -> list[Path]:
         names = self.history.names
@@ -81,14 +82,14 @@ class ComparisonTest(unittest.TestCase):
     def test_editor_notices_a_loss_before_it_overwrites_it(self) -> None:
         for path in self.paths("file"):
             path.write_text("stale")
-        with self.assertRaisesRegex(SoakError, "expected file"):
+        with self.assertRaisesRegex(HarnessError, "expected file"):
             for _ in range(100):
                 self.workers["editor0"].step()
 
     def test_zeros_seen_by_a_follower_fail_the_load(self) -> None:
         (self.root / appended_file(0)).write_bytes(b"a\0")
         load = Load(self.folder / "journals", {"follower": Follower(self.root)})
-        with self.assertRaisesRegex(SoakError, "zero bytes"):
+        with self.assertRaisesRegex(HarnessError, "zero bytes"):
             for _ in range(3):
                 load.wait_for_progress()
 
@@ -103,6 +104,6 @@ class FsckTest(unittest.TestCase):
         members = {0: [1, 2, 3]}
         check_fsck(fsck_report("aaa"), members)
         unchecked = fsck_report("aaa") | {"links_agree": False}
-        self.assertRaises(SoakError, check_fsck, unchecked, members)
+        self.assertRaises(HarnessError, check_fsck, unchecked, members)
         for bad in (fsck_report("aab"), fsck_report("aa"), fsck_report("aaa", clean=False)):
-            self.assertRaises(SoakError, check_fsck, bad, members)
+            self.assertRaises(HarnessError, check_fsck, bad, members)

@@ -5,7 +5,7 @@ import os
 import stat
 from pathlib import Path
 
-from .waiting import SoakError
+from harness.waiting import HarnessError
 
 # Directories below the root are spread over the shards.
 DIRECTORIES = [f"d{number}" for number in range(16)]
@@ -38,4 +38,4 @@ def describe(path: Path) -> str | None:
 
 def require_same(subject: object, expected: object, found: object) -> None:
     if found != expected:
-        raise SoakError(f"{subject}: expected {expected!s:.300}, found {found!s:.300}")
+        raise HarnessError(f"{subject}: expected {expected!s:.300}, found {found!s:.300}")

@@ -13,10 +13,11 @@ from pathlib import Path
 from random import Random
 from typing import BinaryIO, Protocol
 
+from harness.waiting import HarnessError
+
 from . import tree
 from .journal import Change, History
 from .tree import DIRECTORIES, require_same
-from .waiting import SoakError
 
 # Bounds the tree, and with it the time of the final check.
 NAMES_PER_WORKER_MAX = 750
@@ -201,7 +202,7 @@ class Follower:
 
     def step(self) -> None:
         if self._file and b"\0" in self._file.read():
-            raise SoakError(f"{self._file.name}: zero bytes before offset {self._file.tell()}")
+            raise HarnessError(f"{self._file.name}: zero bytes before offset {self._file.tell()}")
         path = self._root / appended_file(self._next)
         if path.exists():
             if self._file:

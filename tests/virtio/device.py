@@ -11,7 +11,7 @@ _numbers = itertools.count(1)
 
 
 @contextmanager
-def device(pando: harness.Up, below: str, *flags: object) -> Iterator[tuple[Path, harness.Service]]:
+def device(pando: harness.Up, below: str, *flags: object) -> Iterator[tuple[Path, harness.Process]]:
     """The socket and the daemon. Disconnect the front end first: the device process then ends."""
     socket = pando.folder / f"device-{next(_numbers)}"
     with pando.service("virtio", "--socket", socket, pando.address + below, *flags) as daemon:

@@ -4,7 +4,6 @@ import errno
 import fcntl
 import os
 import random
-import signal
 import stat
 import struct
 import unittest
@@ -34,10 +33,6 @@ class DeviceTest(unittest.TestCase):
     def start(self, *flags: object) -> Driver:
         self.socket, self.daemon = self.enterContext(device(self.pando, self.below, *flags))
         return self.enterContext(Driver(self.socket))
-
-    def pause(self) -> None:
-        self.daemon.process.send_signal(signal.SIGSTOP)
-        os.waitpid(self.daemon.process.pid, os.WUNTRACED)
 
     def restart(self) -> None:
         self.daemon.kill()
@@ -89,7 +84,7 @@ class Working(DeviceTest):
         self.assertEqual((self.tree / "public").read_text(), "kept")
 
     def test_tenant_sees_only_its_tree(self) -> None:
-        self.pando.run("tenant", "create", "guests", self.pando.address)
+        harness.run("tenant", "create", "guests", self.pando.address)
         self.below = ""
         guest = self.start("--tenant", "guests")
         with self.fails(errno.ENOENT):
@@ -139,7 +134,7 @@ class Working(DeviceTest):
             (self.pando.folder / "no/folder", "", "cannot use"),
             (self.pando.folder / "free", "/absent", "there is no directory"),
         ]:
-            done = self.pando.attempt("virtio", "--socket", socket, self.pando.address + below)
+            done = harness.attempt("virtio", "--socket", socket, self.pando.address + below)
             self.assertEqual((done.returncode, done.stderr.count("\n")), (1, 1), done.stderr)
             self.assertIn(words, done.stderr)
         self.assertEqual((self.pando.folder / "plain").read_text(), "kept")
@@ -242,13 +237,13 @@ class Misbehaving(DeviceTest):
         for size in range(20):
             (self.tree / str(size)).write_bytes(bytes(size))
         guest = self.start()
-        self.pause()
+        self.daemon.pause()
         slots = [guest.begin(Op.LOOKUP, ROOT, name(str(size))) for size in range(20)]
         for _ in range(20):
             guest.offer(slots[0])
         with self.fails(errno.ENOSYS):
             guest.call(999, ROOT)
-        self.daemon.process.send_signal(signal.SIGCONT)
+        self.daemon.resume()
         self.assertEqual([first(guest.result(slot), 48) for slot in slots], list(range(20)))
         guest.size(ROOT)
 
@@ -285,7 +280,7 @@ class Misbehaving(DeviceTest):
             again = second.open(second.lookup("a"))
             second.result(second.begin_flock(again))
             self.assertEqual(second.read(again), b"last words")
-        self.assertEqual(self.daemon.stop(), 0)
+        self.daemon.stop(seconds=30)
         harness.wait_until("the end of the device process", lambda: not self.socket.exists())
 
 
@@ -299,7 +294,7 @@ class Restarting(DeviceTest):
         guest.close_file(closed)
         guest.write(synced, b"2")
         guest.fsync(synced)
-        self.pause()
+        self.daemon.pause()
         query = guest.begin(Op.LOOKUP, ROOT, name("closed"))
         change = guest.begin(Op.UNLINK, ROOT, name("closed"))
         with self.fails(errno.ENOSYS):
@@ -340,7 +335,7 @@ class Restarting(DeviceTest):
         guest = self.start()
         file = guest.create("a")
         guest.write(file, b"before ")
-        self.assertEqual(self.daemon.stop(), 0)
+        self.daemon.stop(seconds=30)
         body = struct.pack("<QQI20x", file.handle, 7, 5) + b"after"
         waiting = guest.begin(Op.WRITE, file.inode, body)
         self.daemon.start()
@@ -365,7 +360,7 @@ class Restarting(DeviceTest):
 
     def test_restart_ends_locks_listings_and_snapshot_numbers_with_errors(self) -> None:
         (self.tree / "a").write_text("then")
-        self.pando.run("snapshot", "create", self.tree, "s")
+        harness.run("snapshot", "create", self.tree, "s")
         guest = self.start()
         frozen = guest.lookup("a", guest.lookup("s", guest.lookup(".snap")))
         locked, listing = guest.open(guest.lookup("a")), guest.open(ROOT, 0, Op.OPENDIR)
@@ -385,7 +380,7 @@ class Restarting(DeviceTest):
     def test_daemon_for_another_directory_is_refused(self) -> None:
         guest = self.start()
         self.daemon.kill()
-        done = self.pando.attempt("virtio", "--socket", self.socket, self.pando.address)
+        done = harness.attempt("virtio", "--socket", self.socket, self.pando.address)
         self.assertIn("has mounted another directory", done.stderr)
         self.daemon.start()
         guest.create("still served")

@@ -26,7 +26,7 @@ FSX_OPERATIONS = 1500
 
 class Guests(unittest.TestCase):
     tree: Path
-    daemon: harness.Service
+    daemon: harness.Process
     one: Guest
     two: Guest
 

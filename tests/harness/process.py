@@ -1,0 +1,141 @@
+"""A verb that keeps running, with its log. It can be started again after it has ended."""
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+from pathlib import Path
+from typing import Any, Self
+
+from .program import environment
+from .waiting import WAIT_SECONDS, HarnessError, expect, retry
+
+# What every release prints when it serves: a sentence, or with `--json` its first object.
+READY_LINE = re.compile(r"^(.*is ready at.*|\{.*\})\n", re.MULTILINE)
+OUTPUT_CHARACTERS_SHOWN = 2000
+
+
+def free_port() -> int:
+    """For programs that cannot take port 0. Another process may take the port first."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+class Process:
+    def __init__(self, command: list[str], log: Path) -> None:
+        self.command = command
+        self.log = log
+        # None before the start, and after an end that the test has asked for.
+        self._child: subprocess.Popen[bytes] | None = None
+        self._log_offset = 0
+
+    def launch(self) -> None:
+        """Starts the process without waiting for it."""
+        env = environment("PANDO_LOG")
+        with self.log.open("ab") as log:
+            self._log_offset = log.tell()
+            self._child = subprocess.Popen(
+                self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env
+            )
+
+    def start(self) -> None:
+        self.launch()
+        try:
+            self.wait_ready()
+        except BaseException:
+            self.kill()
+            raise
+
+    @property
+    def pid(self) -> int:
+        assert self._child, f"{self.log.stem} does not run"
+        return self._child.pid
+
+    @property
+    def ready(self) -> Any:
+        """The JSON that a verb with `--json` has printed when it became ready."""
+        line = READY_LINE.search(self.output())
+        assert line, f"{self.log.stem} is not ready"
+        return json.loads(line[0])
+
+    def output(self) -> str:
+        """The output of the process since its last start."""
+        with self.log.open("rb") as log:
+            log.seek(self._log_offset)
+            return log.read().decode(errors="replace")
+
+    def _last_output(self) -> str:
+        return self.output()[-OUTPUT_CHARACTERS_SHOWN:]
+
+    def check_alive(self) -> None:
+        if self._child and (code := self._child.poll()) is not None:
+            raise HarnessError(f"{self.log.stem} exited with {code}: {self._last_output()}")
+
+    def is_ready(self) -> bool:
+        self.check_alive()
+        return bool(READY_LINE.search(self.output()))
+
+    def wait_ready(self) -> None:
+        retry(f"the start of {self.log.stem}", lambda: expect(self.is_ready(), self._last_output()))
+
+    def send(self, number: signal.Signals) -> None:
+        """Sends a signal, unless the process has ended."""
+        if self._child:
+            self._child.send_signal(number)
+
+    def pause(self) -> None:
+        """Returns when all its threads have stopped."""
+        self.send(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+    def resume(self) -> None:
+        self.send(signal.SIGCONT)
+
+    def wait(self, seconds: float = WAIT_SECONDS) -> int:
+        """Waits for an expected end, and returns the exit code."""
+        assert self._child, f"{self.log.stem} does not run"
+        try:
+            code = self._child.wait(seconds)
+        except subprocess.TimeoutExpired:
+            raise HarnessError(f"{self.log.stem} does not end: {self._last_output()}") from None
+        self._child = None
+        return code
+
+    def stop(self, seconds: float = WAIT_SECONDS) -> None:
+        """Sends SIGTERM and requires a clean exit."""
+        self.send(signal.SIGTERM)
+        if (code := self.wait(seconds)) != 0:
+            raise HarnessError(f"{self.log.stem} exited with {code}: {self._last_output()}")
+
+    def kill(self) -> None:
+        if self._child:
+            self.send(signal.SIGKILL)
+            self.wait()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Ends the process in order, with any exit code."""
+        try:
+            if self._child:
+                self.send(signal.SIGTERM)
+                self.wait()
+        finally:
+            self.kill()
+
+
+class Mount(Process):
+    """`pando mount` or `pando up`. A kill leaves no dead mount."""
+
+    def __init__(self, command: list[str], log: Path, point: Path) -> None:
+        super().__init__(command, log)
+        self.point = point
+
+    def kill(self) -> None:
+        super().kill()
+        # This fails if the process has not mounted yet, or has unmounted.
+        subprocess.run(["umount", "-ncil", self.point], capture_output=True, check=False)
