@@ -32,7 +32,7 @@ def rows(pando: str, *verb: str) -> Iterator[str]:
     text = run(pando, *verb, "--help")
     yield "\t".join([" ".join(verb) or TOP, *options(text)])
     commands = text.partition("Commands:")[2].partition("Options:")[0]
-    for name in re.findall(r"^  ([a-z][a-z-]*) ", commands, re.MULTILINE):
+    for name in re.findall(r"^  ([a-z][a-z0-9-]*) ", commands, re.MULTILINE):
         if name != "help":
             yield from rows(pando, *verb, name)
 
