@@ -21,7 +21,7 @@ PIECE_BYTES = 1000
 
 def pattern(name: str, size: int) -> bytes:
     """Bytes that differ for each name and for each piece, so that misplaced bytes show."""
-    mark = zlib.crc32(name.encode())
+    mark = zlib.crc32(os.fsencode(name))
     pieces = (b"%08x %d " % (mark, offset) for offset in range(0, size, PIECE_BYTES))
     return b"".join((piece * PIECE_BYTES)[:PIECE_BYTES] for piece in pieces)[:size]
 
