@@ -27,9 +27,9 @@ def parse_arguments() -> argparse.Namespace:
         own.add_argument("--keep", action="store_true", help="keep the logs of a run that passes")
         return own
 
-    check = command("check", "./dev compat [VERSION...] [--seed N] [--keep]")
+    check = command("check", "./dev test compat [VERSION...] [--seed N] [--keep]")
     check.add_argument("versions", metavar="VERSION", nargs="*", help="default: all releases")
-    upgrade = command("upgrade", "./dev upgrade OLD [NEW] [--seed N] [--keep]")
+    upgrade = command("upgrade", "./dev test upgrade OLD [NEW] [--seed N] [--keep]")
     upgrade.add_argument("new", help=argparse.SUPPRESS)
     for each, chosen in ((check, "the moments of the kills"), (upgrade, "the load")):
         seed = random.randrange(10**6)

@@ -89,7 +89,7 @@ def main(folder: str, target: str, *arguments: str) -> int:
     except (SoakError, OSError) as error:
         say(f"FAILED: {str(error).strip()}")
         return 1
-    say(f"passed in {time.monotonic() - begun:.0f} s")
+    say(f"passed in {time.monotonic() - begun:.0f} s, with {sandbox.cpu_seconds():.0f} s of CPU")
     return 0
 
 

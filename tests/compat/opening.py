@@ -14,6 +14,8 @@ from .deployment import Deployment, OneNode, ThreeNodes
 from .jobs import ROOT, require, say
 from .manifest import Manifest
 from .program import Program
+from .records import kinds
+from .records.sets import AFTER, BEFORE
 from .stored import StoredData
 
 # The session of a dead mount ends 30 s after the start of the servers, and its locks with it.
@@ -28,8 +30,9 @@ def one_node(path: str, folder: str) -> None:
     recorded = Path(identity["object_store"].removeprefix("file://"))
     require(not recorded.exists(), f"{recorded} exists, so the data would not count as moved")
     data.start(node)
-    say(f"{data.compare(node.point)} names are equal")
-    tree, third = change_and_upgrade(node, data)
+    tree = data.compare(node.point)
+    say(f"{len(tree)} names and both snapshots are equal")
+    tree, third = change_and_upgrade(node, data, tree)
     node.stop()
     require(not recorded.exists(), f"the recorded place of the store was made: {recorded}")
 
@@ -38,6 +41,8 @@ def one_node(path: str, folder: str) -> None:
     left_behind = manifest.scan(node.folder)
     moved.start()
     compare_again(moved, data, tree, third)
+    if data.facts:
+        kinds.check_after_the_sessions(moved)
     content.write(moved.point / "after-the-move", 2_000_000)
     moved.stop()
     manifest.require_equal("the old place", left_behind, manifest.scan(node.folder))
@@ -51,15 +56,16 @@ def three_nodes(path: str, folder: str) -> None:
     data.start(cluster)
     check_locks_are_held(cluster.point, begun)
     check_cache(cluster)
-    say(f"{data.compare(cluster.point)} names are equal, and each renamed file exists once")
+    tree = data.compare(cluster.point)
+    say(f"{len(tree)} names and both snapshots are equal, and each renamed file exists once")
     stored.wait_until_nothing_is_staged(cluster)
-    # This mount has neither folder of the client, so all its bytes come from the store.
+    # This mount has neither folder of the client, so the next scan reads all bytes from the store.
     cluster.unmount(cluster.point)
     cluster.mount(cluster.point)
-    data.compare(cluster.point)
-    say("the staged files are in the store")
-    tree, third = change_and_upgrade(cluster, data)
+    tree, third = change_and_upgrade(cluster, data, tree)
     retry("the end of the dead mounts' locks", lambda: take_locks(cluster.point))
+    if data.facts:
+        kinds.check_after_the_sessions(cluster)
     cluster.stop()
     cluster.start()
     compare_again(cluster, data, tree, third)
@@ -106,23 +112,29 @@ def check_cache(cluster: ThreeNodes) -> None:
     say(f"the old cache is {'used' if used else 'dropped'}")
 
 
-def change_and_upgrade(deployment: Deployment, data: StoredData) -> tuple[Manifest, Manifest]:
-    """Writes at both levels. Returns the tree and the new snapshot `third`."""
+def change_and_upgrade(
+    deployment: Deployment, data: StoredData, tree: Manifest
+) -> tuple[Manifest, Manifest]:
+    """Writes at both levels. Returns the changed tree and the new snapshot `third`."""
     root = deployment.point
     stored.require_schedules(deployment.program, root)
-    change(root, "before", data.is_cluster)
-    proj = manifest.scan(root / "proj")
+    if data.facts:
+        kinds.resume_work(deployment)
+        kinds.use(deployment, data.facts, BEFORE)
+        say("the settings hold, the moves and purges have ended, and keys, uploads and notes work")
+    tree = change(root, tree, BEFORE, data.is_cluster)
     content.make_snapshot(root / "proj", "third")
     third = manifest.scan(root / "proj/.snap/third")
+    proj = {path.removeprefix("proj/"): tree[path] for path in tree if path.startswith("proj/")}
     manifest.require_equal("the snapshot third", third, proj)
     say("raised from level {} to {}".format(*deployment.upgrade()))
-    change(root, "after", data.is_cluster)
-    return manifest.scan(root), third
+    if data.facts:
+        kinds.use(deployment, data.facts, AFTER)
+    return change(root, tree, AFTER, data.is_cluster), third
 
 
-def change(root: Path, label: str, is_cluster: bool) -> None:
-    """Changes old records and adds new ones. Requires that no other name changes."""
-    before = manifest.scan(root)
+def change(root: Path, before: Manifest, label: str, is_cluster: bool) -> Manifest:
+    """Changes old records and adds new ones. Requires that no other name has changed."""
     new = {f"{name}-{label}": size for name, size in NEW_FILES.items()}
     if is_cluster:
         new[f"{stored.FRAGMENTED_DIRECTORY}/{label}"] = 100
@@ -141,18 +153,22 @@ def change(root: Path, label: str, is_cluster: bool) -> None:
     for name, written in expected.items():
         require((root / name).read_bytes() == written, f"{name} has other bytes than were written")
     touched = {*expected, removed, renamed}
-    found = manifest.differences(before, manifest.scan(root))
-    wrong = touched ^ (found.keys() - map(os.path.dirname, touched))
+    after = stored.scan(root)
+    found = manifest.differences(before, after)
+    changed = {name for name in found if not kinds.is_changed_by_use(name)}
+    wrong = touched ^ (changed - set(map(os.path.dirname, touched)))
     require(not wrong, {name: found.get(name, "has not changed") for name in wrong})
+    return after
 
 
 def compare_again(
     deployment: Deployment, data: StoredData, tree: Manifest, third: Manifest
 ) -> None:
     root = deployment.point
-    manifest.require_equal("the tree after the restart", tree, manifest.scan(root))
+    data.compare(root, tree)
     manifest.require_equal("the snapshot third", third, manifest.scan(root / "proj/.snap/third"))
-    data.compare_snapshots(root)
+    if data.facts:
+        kinds.check_unchanged(deployment, data.facts)
     deployment.fsck()
     previous, level = deployment.upgrade()
     require(previous == level, f"the restart has lowered the level to {previous}")

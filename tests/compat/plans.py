@@ -2,18 +2,15 @@
 
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
-from . import kills, offline, opening, rolling, store
+from . import kills, listings, offline, opening, python_api, rolling, store
 from .deployment import FIRST_RELEASE
 from .jobs import Job, require, say
 from .program import Program
 from .stored import ARCHIVE, CLUSTER_FOLDER
 
 HERE = Path(__file__).resolve().parent
-# The rounds of three nodes mostly wait for elections, so several jobs share them.
-CLUSTER_KILL_JOBS = 3
 
 
 def releases() -> list[str]:
@@ -21,28 +18,26 @@ def releases() -> list[str]:
 
 
 def check(program: Program, versions: list[str], seed: int) -> list[Job]:
+    """The jobs that wait longest come first."""
+    # The folder of the coming release has only the lists.
+    stored = [version for version in versions if (HERE / version / "VERSION").exists()]
     jobs = []
-    for version in versions:
-        one, three = HERE / version, HERE / version / CLUSTER_FOLDER
-        # The folder of the coming release has only the lists.
-        if not any((one / name).exists() for name in ("VERSION", ARCHIVE)):
-            continue
-        jobs.append(Job(f"{version} three nodes", opening.three_nodes, [program.path, str(three)]))
-        # A program migrates nothing in the data of its own version.
-        if version != program.version:
-            jobs += kill_jobs(program, version, seed)
-        jobs.append(Job(f"{version} one node", opening.one_node, [program.path, str(one)]))
-    return [*jobs, Job("interface", check_lists, [program.path, *versions])]
-
-
-def kill_jobs(program: Program, version: str, seed: int) -> Iterator[Job]:
-    one, three = HERE / version, HERE / version / CLUSTER_FOLDER
-    rounds = kills.plan(f"{seed} {version} three")
-    for part in range(CLUSTER_KILL_JOBS):
-        arguments = [program.path, str(three), *rounds[part::CLUSTER_KILL_JOBS]]
-        yield Job(f"{version} three nodes killed {part + 1}", kills.run, arguments)
-    arguments = [program.path, str(one), *kills.plan(f"{seed} {version} one")]
-    yield Job(f"{version} one node killed", kills.run, arguments)
+    for nodes, function, folder in (
+        ("three nodes", opening.three_nodes, CLUSTER_FOLDER),
+        ("one node", opening.one_node, "."),
+    ):
+        for version in stored:
+            name = f"{version} {nodes}"
+            arguments = [program.path, str(HERE / version / folder)]
+            jobs.append(Job(name, function, arguments))
+            # A program migrates nothing in the data of its own version.
+            if version != program.version:
+                jobs.append(Job(f"{name} killed", kills.run, [*arguments, f"{seed} {name}"]))
+    jobs.append(Job("interface", check_lists, [program.path, *versions]))
+    files = [HERE / version / listings.FILE for version in versions]
+    if recorded := [str(file) for file in files if file.exists()]:
+        jobs.append(Job("listings", listings.check, [program.path, *recorded]))
+    return jobs
 
 
 def check_lists(path: str, *versions: str) -> None:
@@ -54,6 +49,11 @@ def check_lists(path: str, *versions: str) -> None:
 
     for version in versions:
         say(f"{version}: {run('flags', HERE / version / 'flags.tsv')}")
+        if (file := HERE / version / python_api.FILE).exists():
+            released = python_api.load(file.read_text())
+            broken = list(python_api.differences(released, python_api.read()))
+            require(not broken, "\n  ".join([f"the Python API of {version} has changed:", *broken]))
+            say(f"{version}: {len(released)} names of the Python API are kept")
     say(run("interface", *(HERE / version / "interface.tsv" for version in versions)))
 
 
@@ -61,6 +61,8 @@ def store_missing(program: Program, release: Path) -> list[Job]:
     """The files of a release never change, so only missing ones are written."""
     arguments = [program.path, str(release)]
     jobs = [Job("lists", store.lists, arguments)]
+    if not (release / listings.FILE).exists():
+        jobs.append(Job("listings", listings.store, arguments))
     if not (release / ARCHIVE).exists():
         jobs.append(Job("one node", store.one_node, arguments))
     if not (release / CLUSTER_FOLDER / ARCHIVE).exists():

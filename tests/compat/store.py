@@ -2,29 +2,37 @@
 
 import contextlib
 import fcntl
+import json
 import os
 import re
 import shutil
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
+from typing import TypeVar
 
 from soak.sandbox import tool
-from soak.waiting import SoakError, expect, retry
+from soak.waiting import TIMEOUT_SECONDS, SoakError, expect, retry
 
-from . import content, manifest, stored, storm
+from . import content, manifest, python_api, stored, storm
 from .deployment import Deployment, OneNode, ThreeNodes
 from .jobs import ROOT, require, say
+from .kills import seconds_until
 from .program import Program
+from .records import imported, kinds, proof, settings, unfinished
+from .records.sets import AFTER, EARLY, LATE, RecordSet
 from .stored import CLUSTER_PATH, StoredData
+
+D = TypeVar("D", bound=Deployment)
 
 FRAGMENTED_FILES = 80
 # An inode number is a slot and a sequence number.
 SEQUENCE_BITS = 44
 CACHED_BYTES = 300_000
 STAGED_SIZES = (20_000, 300_000, 3_000_000)
-STORMS_MAX = 20
+ATTEMPTS_MAX = 20
 # A leader logs one of these for a change that it finds decided, but not completed, in its state.
 HALF_DONE_LINE = re.compile("had lost its coordinator|finished by another leader")
 HALF_DONE_MIN = 2
@@ -33,7 +41,7 @@ NOT_STORED = "RESERVE"
 
 
 def lists(path: str, release: str) -> None:
-    """Writes those of the version, the flags and the interface that the release lacks."""
+    """Writes those of the lists that the release lacks. The Python API is this checkout's."""
     commands = {
         "VERSION": [path, "--version"],
         "flags.tsv": [sys.executable, "-BPm", "compat.flags", path],
@@ -42,44 +50,101 @@ def lists(path: str, release: str) -> None:
     for name, command in commands.items():
         if not Path(release, name).exists():
             Path(release, name).write_text(tool(*command))
+    if not Path(release, python_api.FILE).exists():
+        Path(release, python_api.FILE).write_text(python_api.dump(python_api.read()))
 
 
 def one_node(path: str, release: str) -> None:
-    node, result = OneNode(ROOT / "written", Program(path)), ROOT / "result"
-    result.mkdir()
+    node = OneNode(ROOT / "written", Program(path))
+    imported.serve_bucket()
     node.create()
-    write_early(node, result)
-    node.start()
-    with only_in_the_log(node):
-        content.write_late(node.point)
-        manifest.save(manifest.scan(node.point), result / "tree.jsonl")
-        node.kill()
-    pack(node, result)
-    reopen(StoredData(result), node.program).stop()
-    publish(result, Path(release))
+    write_all(node, ROOT / "result", kill_one_node)
+    publish(ROOT / "result", Path(release))
 
 
 def three_nodes(path: str, release: str) -> None:
-    cluster, result = ThreeNodes(CLUSTER_PATH, Program(path)), ROOT / "result/cluster"
-    result.mkdir(parents=True)
+    cluster = ThreeNodes(CLUSTER_PATH, Program(path))
+    imported.serve_bucket()
+    create_with_moved_store(cluster)
+    write_all(cluster, ROOT / "result/cluster", kill_three_nodes)
+    publish(ROOT / "result/cluster", Path(release, stored.CLUSTER_FOLDER))
+
+
+def create_with_moved_store(cluster: ThreeNodes) -> None:
+    """The shard map and the file FORMAT get their new fields only when the store has moved."""
+    final = cluster.objects
+    cluster.objects = cluster.folder / "former-objects"
     cluster.create()
-    write_early(cluster, result)
-    early = CLUSTER_PATH.rename(ROOT / "early")
-    for attempt in range(1, STORMS_MAX + 1):
-        tool("cp", "-a", early, CLUSTER_PATH)
-        write_until_killed(cluster, result)
-        pack(cluster, result)
-        count = count_half_done(StoredData(result), cluster.program)
-        say(f"kill {attempt} left {count} renames that are decided and not completed")
-        if count >= HALF_DONE_MIN:
-            publish(result, Path(release, stored.CLUSTER_FOLDER))
+    cluster.unmount(cluster.point)
+    shutil.copytree(cluster.objects, final)
+    cluster.ask_until_answered(f"cluster move-store file://{final}")
+    cluster.stop()
+    shutil.rmtree(cluster.objects)
+    cluster.objects = final
+    cluster.start()
+    identity = (cluster.folder / "node-1/FORMAT").read_text()
+    require("store_moves = 1" in identity, f"the store has not moved: {identity}")
+
+
+def write_all(deployment: D, result: Path, write_and_kill: Callable[[D, Path], None]) -> None:
+    result.mkdir(parents=True)
+    early = RecordSet(deployment, EARLY)
+    late = RecordSet(deployment, LATE)
+    write_early(deployment, result)
+    facts = {EARLY: kinds.write(early)}
+    early_trees = unfinished.directories(early)
+
+    def stop_during_work() -> list[str]:
+        kinds.begin_work(early)
+        stop_at_once(deployment)
+        return proof.missing(deployment.folder, early_trees)
+
+    def kill_during_work() -> list[str]:
+        with only_in_the_log(deployment):
+            unfinished.check_finished(early)
+            facts[LATE] = kinds.write(late)
+            facts["settings"] = settings.read(deployment)
+            late_trees = unfinished.directories(late)
+            content.write_late(deployment.point)
+            write_and_kill(deployment, result)
+        (result / stored.FACTS).write_text(json.dumps(facts, indent=1) + "\n")
+        pack(deployment, result)
+        data = StoredData(result)
+        missing = missing_after_replay(data, deployment.program, late_trees)
+        return missing or reopen(data, deployment.program)
+
+    deployment.stop()
+    repeat_until_complete("stop", deployment, stop_during_work)
+    repeat_until_complete("kill", deployment, kill_during_work)
+
+
+def repeat_until_complete(name: str, deployment: Deployment, step: Callable[[], list[str]]) -> None:
+    """Runs a step, each time from the same data, until it says that no record is missing."""
+    saved = ROOT / f"before-the-{name}"
+    tool("cp", "-a", deployment.folder, saved)
+    for attempt in range(1, ATTEMPTS_MAX + 1):
+        deployment.start()
+        deployment.wait_healthy()
+        missing = step()
+        say(f"{name} {attempt} lacks {', '.join(missing) or 'nothing'}")
+        if not missing:
             return
-        shutil.rmtree(CLUSTER_PATH)
-    raise SoakError(f"no kill left {HALF_DONE_MIN} renames half done")
+        shutil.rmtree(deployment.folder)
+        tool("cp", "-a", saved, deployment.folder)
+    raise SoakError(f"no {name} has left all records")
+
+
+def stop_at_once(deployment: Deployment) -> None:
+    """The servers write their state. Mounts of their own are killed, so their sessions stay."""
+    servers = list(deployment.servers.values())
+    with ThreadPool(len(servers)) as pool:
+        pool.map(lambda server: server.stop(), servers)
+    deployment.servers = {}
+    deployment.kill()
 
 
 def write_early(deployment: Deployment, result: Path) -> None:
-    """Writes the changes that reach the state's files, and stops the servers."""
+    """Writes the files that reach the state, and the manifests of the snapshots."""
     root = deployment.point
     content.write_every_kind(root)
     content.write_across_shards(root)
@@ -88,7 +153,6 @@ def write_early(deployment: Deployment, result: Path) -> None:
     content.write_history(root, deployment.program)
     for name in content.SNAPSHOTS:
         manifest.save(manifest.scan(root / "proj/.snap" / name), result / f"snapshot-{name}.jsonl")
-    deployment.stop()
 
 
 def write_fragmented(cluster: ThreeNodes) -> None:
@@ -115,25 +179,29 @@ def only_in_the_log(deployment: Deployment) -> Iterator[None]:
     require(not added, f"the last changes have reached the state: {added}")
 
 
-def write_until_killed(cluster: ThreeNodes, result: Path) -> None:
-    cluster.start()
-    cluster.wait_healthy()
+def kill_one_node(node: OneNode, result: Path) -> None:
+    manifest.save(stored.scan(node.point), result / "tree.jsonl")
+    kinds.begin_work(RecordSet(node, LATE))
+    node.kill()
+
+
+def kill_three_nodes(cluster: ThreeNodes, result: Path) -> None:
     root = cluster.point
-    with only_in_the_log(cluster), contextlib.ExitStack() as held:
-        content.write_late(root)
+    with contextlib.ExitStack() as held:
         (root / stored.STAGED_DIRECTORY).mkdir()
         flags = (*stored.CLIENT_FLAGS, "--staged", f"/{stored.STAGED_DIRECTORY}")
         client = cluster.mount(ROOT / "client", *flags).point
         fill_cache(root, client)
         hold_locks([root, client], held)
         points = [cluster.mount(ROOT / f"storm{number}").point for number in range(storm.MOUNTS)]
-        tree = manifest.scan(root)
+        tree = stored.scan(root)
         stage(cluster, client, held)
         # Only the staging mount can read these files.
         staged = stored.STAGED_DIRECTORY
         tree[staged] = manifest.describe(client / staged)
         tree |= {f"{staged}/{name}": each for name, each in manifest.scan(client / staged).items()}
         renames = storm.Storm(points)
+        kinds.begin_work(RecordSet(cluster, LATE))
         cluster.kill()
     manifest.save(tree, result / "tree.jsonl")
     manifest.save(renames.acknowledged(), result / "renamed.jsonl")
@@ -200,24 +268,35 @@ def pack(deployment: Deployment, result: Path) -> None:
     tool("tar", "-C", deployment.folder, *options, "-cf", result / stored.ARCHIVE, *names)
 
 
-def reopen(data: StoredData, program: Program) -> Deployment:
-    """Requires that the program that wrote the data finds what the manifests say."""
-    deployment = data.unpack(program)
-    data.start(deployment)
-    data.compare(deployment.point)
-    deployment.fsck()
-    return deployment
+def missing_after_replay(
+    data: StoredData, program: Program, trees: dict[str, set[int]]
+) -> list[str]:
+    """Starts and stops a copy. Work that is left then was also left in the stored data."""
+    copy = data.unpack(program)
+    copy.launch()
+    servers = copy.servers.values()
+    seconds_until(lambda: all(server.is_ready() for server in servers), TIMEOUT_SECONDS)
+    stop_at_once(copy)
+    return proof.missing(copy.folder, trees)
 
 
-def count_half_done(data: StoredData, program: Program) -> int:
-    """Opens a copy, and counts the changes of several shards that its leaders have to complete."""
+def reopen(data: StoredData, program: Program) -> list[str]:
+    """Requires that the program finds what it has stored. Says if too few renames are half done."""
     os.environ["PANDO_LOG"] = "error,pando_metaserver=info"
-    cluster = reopen(data, program)
-    stored.wait_until_nothing_is_staged(cluster)
-    servers = list(cluster.servers.values())
-    cluster.stop()
+    copy = data.unpack(program)
+    data.start(copy)
+    data.compare(copy.point)
+    copy.fsck()
+    stored.wait_until_nothing_is_staged(copy)
+    kinds.resume_work(copy)
+    kinds.use(copy, data.facts, AFTER)
+    servers = list(copy.servers.values())
+    copy.stop()
     del os.environ["PANDO_LOG"]
-    return sum(len(HALF_DONE_LINE.findall(server.output())) for server in servers)
+    half_done = sum(len(HALF_DONE_LINE.findall(server.output())) for server in servers)
+    if data.is_cluster and half_done < HALF_DONE_MIN:
+        return ["renames that are decided and not completed"]
+    return []
 
 
 def publish(result: Path, folder: Path) -> None:

@@ -1,0 +1,44 @@
+"""The settings of a cluster as its verbs show them, and their comparison with stored answers."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from ..deployment import Deployment
+from ..jobs import require
+from .sets import Facts
+
+VERBS = ("quota list", "qos list", "tenant list", "s3 key list", "cert revoked")
+# These keys follow the files and the background work. `pando quota check` verifies the usage.
+NOT_SETTINGS = {"used", "counting", "moving"}
+
+
+def read(deployment: Deployment) -> Facts:
+    return {verb: _without_usage(deployment.ask_until_answered(verb)) for verb in VERBS}
+
+
+def _without_usage(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_without_usage(each) for each in value]
+    if isinstance(value, dict):
+        return {key: _without_usage(each) for key, each in value.items() if key not in NOT_SETTINGS}
+    return value
+
+
+def differences(stored: Any, found: Any, path: str = "") -> Iterator[str]:
+    """Keys that only `found` has are no difference."""
+    if isinstance(stored, dict) and isinstance(found, dict):
+        for key, value in stored.items():
+            if key in found:
+                yield from differences(value, found[key], f"{path}.{key}")
+            else:
+                yield f"{path}.{key} is missing"
+    elif isinstance(stored, list) and isinstance(found, list) and len(stored) == len(found):
+        for index, value in enumerate(stored):
+            yield from differences(value, found[index], f"{path}[{index}]")
+    elif stored != found:
+        yield f"{path} is {found} instead of {stored}"
+
+
+def check(deployment: Deployment, stored: Facts) -> None:
+    wrong = list(differences(stored, read(deployment)))
+    require(not wrong, f"the settings differ: {'; '.join(wrong)}")
