@@ -39,7 +39,9 @@ def make_tree(top: Path) -> None:
 
 
 def call(*words: object) -> None:
-    subprocess.run([*map(str, words)], check=True, stdout=subprocess.DEVNULL, timeout=600)
+    # awscli is a Python program with a botocore of its own.
+    command = ["env", "--unset=PYTHONPATH", *map(str, words)]
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=600)
 
 
 def awscli(key: Signer, bucket: str, source: Path, back: Path) -> None:

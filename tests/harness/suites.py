@@ -81,7 +81,8 @@ def _find(name: str) -> PythonSuite:
 
 
 def _has_module() -> bool:
-    return Path(os.environ.get("PANDO_BIN", "")).parent.joinpath(LIBRARY).exists()
+    program = os.environ.get("PANDO_BIN")
+    return bool(program and Path(program).with_name(LIBRARY).exists())
 
 
 def _install(suite: PythonSuite) -> list[Path]:
