@@ -1,18 +1,20 @@
 """Records or checks the verbs, flags and environment variables of the program PANDO.
 
 flags.py PANDO         prints them, one verb a line
-flags.py PANDO FILE    names those of FILE that PANDO does not accept
+flags.py PANDO FILE... names those of the files that PANDO does not accept
 """
 
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 TOP = "(top)"
 
 
+@cache
 def run(pando: str, *args: str) -> str:
     env = {"PATH": "/usr/bin:/bin", "HOME": "/nonexistent"}
     done = subprocess.run(
@@ -56,10 +58,11 @@ def main() -> int:
         case [pando]:
             print(*rows(pando), sep="\n")
             return 0
-        case [pando, file]:
-            released = Path(file).read_text().splitlines()
+        case [pando, *files]:
+            released = [row for file in files for row in Path(file).read_text().splitlines()]
             gone = [item for row in released for item in missing(pando, row)]
-            print(f"{len(released)} verbs, {len(gone)} verbs or flags are gone", *gone, sep="\n")
+            verbs = {row.partition("\t")[0] for row in released}
+            print(f"{len(verbs)} verbs, {len(gone)} verbs or flags are gone", *gone, sep="\n")
             return int(bool(gone))
         case _:
             sys.exit(__doc__)

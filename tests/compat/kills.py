@@ -51,11 +51,12 @@ def seconds_until(ended: Callable[[], bool], limit_seconds: float) -> float | No
     return time.monotonic() - begun
 
 
-def evict_dead_sessions(deployment: Deployment) -> None:
-    """A purge waits for them. The jobs without kills let them expire, which takes 30 s."""
-    sessions = sorted(each["session"] for each in deployment.ask_until_answered("session list"))
-    for session in sessions[:-1]:
-        deployment.program.attempt("session", "evict", session, *deployment.meta)
+def evict_oldest_session(deployment: Deployment) -> None:
+    """A purge waits for this dead mount. The job without kills lets it expire, which takes 30 s."""
+    sessions = [each["session"] for each in deployment.ask_until_answered("session list")]
+    if sessions:
+        # It fails if the session has just expired.
+        deployment.program.attempt("session", "evict", min(sessions), *deployment.meta)
 
 
 class Killer:
@@ -84,6 +85,8 @@ class Killer:
         deployment.launch()
         deployment.wait_ready()
         deployment.wait_healthy()
+        if self._data.facts and self._data.is_cluster:
+            evict_oldest_session(deployment)
         for share in upgrade_shares:
             acknowledged = self._upgrade_and_kill(deployment, share)
             if self._restart(deployment, acknowledged):
@@ -108,9 +111,10 @@ class Killer:
         deployment.upgrade()
         self._data.compare(deployment.point)
         if self._data.facts:
-            evict_dead_sessions(deployment)
+            kinds.check_unchanged(deployment, self._data.facts)
             kinds.resume_work(deployment)
             kinds.use(deployment, self._data.facts, AFTER)
+            kinds.check_work_finished(deployment)
         deployment.fsck()
         deployment.kill()
 

@@ -33,6 +33,7 @@ def one_node(path: str, folder: str) -> None:
     tree = data.compare(node.point)
     say(f"{len(tree)} names and both snapshots are equal")
     tree, third = change_and_upgrade(node, data, tree)
+    check_work_finished(node, data)
     node.stop()
     require(not recorded.exists(), f"the recorded place of the store was made: {recorded}")
 
@@ -41,8 +42,6 @@ def one_node(path: str, folder: str) -> None:
     left_behind = manifest.scan(node.folder)
     moved.start()
     compare_again(moved, data, tree, third)
-    if data.facts:
-        kinds.check_after_the_sessions(moved)
     content.write(moved.point / "after-the-move", 2_000_000)
     moved.stop()
     manifest.require_equal("the old place", left_behind, manifest.scan(node.folder))
@@ -64,12 +63,17 @@ def three_nodes(path: str, folder: str) -> None:
     cluster.mount(cluster.point)
     tree, third = change_and_upgrade(cluster, data, tree)
     retry("the end of the dead mounts' locks", lambda: take_locks(cluster.point))
-    if data.facts:
-        kinds.check_after_the_sessions(cluster)
+    check_work_finished(cluster, data)
     cluster.stop()
     cluster.start()
     compare_again(cluster, data, tree, third)
     cluster.stop()
+
+
+def check_work_finished(deployment: Deployment, data: StoredData) -> None:
+    if data.facts:
+        kinds.check_work_finished(deployment)
+        say("the moves and purges have ended, and the usage is exact")
 
 
 def is_locked(path: Path) -> bool:
@@ -119,9 +123,10 @@ def change_and_upgrade(
     root = deployment.point
     stored.require_schedules(deployment.program, root)
     if data.facts:
+        kinds.check_unchanged(deployment, data.facts)
         kinds.resume_work(deployment)
         kinds.use(deployment, data.facts, BEFORE)
-        say("the settings hold, the moves and purges have ended, and keys, uploads and notes work")
+        say("the settings hold, and keys, uploads, imports and notes work")
     tree = change(root, tree, BEFORE, data.is_cluster)
     content.make_snapshot(root / "proj", "third")
     third = manifest.scan(root / "proj/.snap/third")

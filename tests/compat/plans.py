@@ -48,12 +48,12 @@ def check_lists(path: str, *versions: str) -> None:
         return done.stdout.strip()
 
     for version in versions:
-        say(f"{version}: {run('flags', HERE / version / 'flags.tsv')}")
         if (file := HERE / version / python_api.FILE).exists():
             released = python_api.load(file.read_text())
             broken = list(python_api.differences(released, python_api.read()))
             require(not broken, "\n  ".join([f"the Python API of {version} has changed:", *broken]))
             say(f"{version}: {len(released)} names of the Python API are kept")
+    say(run("flags", *(HERE / version / "flags.tsv" for version in versions)))
     say(run("interface", *(HERE / version / "interface.tsv" for version in versions)))
 
 

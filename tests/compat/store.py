@@ -290,6 +290,8 @@ def reopen(data: StoredData, program: Program) -> list[str]:
     stored.wait_until_nothing_is_staged(copy)
     kinds.resume_work(copy)
     kinds.use(copy, data.facts, AFTER)
+    kinds.check_unchanged(copy, data.facts)
+    kinds.check_work_finished(copy)
     servers = list(copy.servers.values())
     copy.stop()
     del os.environ["PANDO_LOG"]

@@ -42,17 +42,9 @@ def resume_work(deployment: Deployment) -> None:
 
 
 def check_unchanged(deployment: Deployment, facts: Facts) -> None:
-    """The checks that change nothing."""
     settings.check(deployment, facts["settings"])
     for records in _sets(deployment):
-        unfinished.check_finished(records)
         notes.check(records, facts[records.label])
-
-    def attempt() -> None:
-        report = deployment.ask("quota check")
-        expect(report["clean"], report)
-
-    retry("usage that equals a count of the files", attempt)
 
 
 def use(deployment: Deployment, facts: Facts, stage: str) -> None:
@@ -67,7 +59,6 @@ def use(deployment: Deployment, facts: Facts, stage: str) -> None:
         if stage == AFTER:
             projects.check_tenant_mount(records)
             snapshot_owner.delete(records)
-    check_unchanged(deployment, facts)
 
 
 def is_changed_by_use(path: str) -> bool:
@@ -77,7 +68,14 @@ def is_changed_by_use(path: str) -> bool:
     return label in SETS and is_changed
 
 
-def check_after_the_sessions(deployment: Deployment) -> None:
-    """The sessions of the dead mounts must have ended."""
+def check_work_finished(deployment: Deployment) -> None:
+    """A purge and a reservation can wait for the session of a dead mount to end."""
     for records in _sets(deployment):
+        unfinished.check_finished(records)
         projects.check_reservation_ended(records)
+
+    def attempt() -> None:
+        report = deployment.ask("quota check")
+        expect(report["clean"], report)
+
+    retry("usage that equals a count of the files", attempt)

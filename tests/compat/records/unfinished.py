@@ -9,7 +9,7 @@ import threading
 import time
 from pathlib import Path
 
-from soak.waiting import expect, retry
+from soak.waiting import NotYetError, expect, retry
 
 from .. import content
 from ..jobs import require
@@ -25,6 +25,8 @@ PENDING = "pending"
 DETACHED = "detached"
 # The time for a rename to reach the servers.
 HEAD_START_SECONDS = 0.02
+# A purge can wait 45 s for a dead session and the next scan, and each question starts a program.
+POLL_SECONDS = 1
 
 
 def _moved_trees(records: RecordSet) -> list[str]:
@@ -96,4 +98,11 @@ def check_finished(records: RecordSet) -> None:
             expect(quota["bytes"]["used"] == len(held) * FILE_BYTES, quota)
             expect(not quota["counting"] and not quota["moving"], quota)
 
-    retry("the end of the moves and the purge", attempt)
+    def attempt_slowly() -> None:
+        try:
+            attempt()
+        except NotYetError:
+            time.sleep(POLL_SECONDS)
+            raise
+
+    retry("the end of the moves and the purge", attempt_slowly)
