@@ -20,6 +20,10 @@ from package.wheel import LIBRARY
 
 from . import libraries
 
+MEMORY_FOLDER = "/dev/shm"
+# With less, as in a container, the suites work on disk.
+MEMORY_FREE_BYTES_MIN = 4 << 30
+
 
 @dataclass(frozen=True)
 class PythonSuite:
@@ -33,6 +37,9 @@ class PythonSuite:
     needs_root: bool = True
     # Part of the full run.
     is_default: bool = True
+    # Its temporary folders are in memory, because it would mostly wait for fsync. Suites that test
+    # local caches stay on the disk, whose behaviour they need.
+    in_memory: bool = False
     # A Python module that makes namespaces, and runs its arguments in them as a command.
     wrapper: str | None = None
 
@@ -56,14 +63,17 @@ SUITES: dict[str, PythonSuite] = {
     "container": PythonSuite(_files("tests/container/test_*.py"), wrapper="container"),
     "virtio": PythonSuite(("tests/virtio/test_device.py",)),
     "import": PythonSuite(_files("tests/imports/test_*.py")),
-    "gateway": PythonSuite(_files("tests/gateway/test_*.py"), groups=("boto3",)),
-    "insight": PythonSuite(_files("tests/insight/test_*.py"), groups=("mcp",)),
+    "gateway": PythonSuite(_files("tests/gateway/test_*.py"), groups=("boto3",), in_memory=True),
+    "insight": PythonSuite(_files("tests/insight/test_*.py"), groups=("mcp",), in_memory=True),
     "python": PythonSuite(
         _files("tests/python_package/test_*.py", without=_TORCH_FILES),
         groups=("fsspec", "numpy"),
+        in_memory=True,
         needs_module=True,
     ),
-    "torch": PythonSuite(_TORCH_FILES, groups=libraries.TORCH_GROUPS, needs_module=True),
+    "torch": PythonSuite(
+        _TORCH_FILES, groups=libraries.TORCH_GROUPS, needs_module=True, in_memory=True
+    ),
     "guests": PythonSuite(("tests/virtio/test_guests.py",), is_default=False),
 }
 
@@ -102,6 +112,14 @@ def _missing_precondition(suite: PythonSuite) -> str | None:
     return None
 
 
+def _can_work_in_memory() -> bool:
+    if not os.access(MEMORY_FOLDER, os.W_OK):
+        return False
+    space = os.statvfs(MEMORY_FOLDER)
+    has_room = space.f_bavail * space.f_frsize >= MEMORY_FREE_BYTES_MIN
+    return has_room and not space.f_flag & os.ST_NOEXEC
+
+
 def _from_callers_folder(argument: str) -> str:
     """pytest runs in the checkout, where a report must not land."""
     option, _, path = argument.partition("=")
@@ -120,6 +138,8 @@ def _run(suite: PythonSuite, arguments: list[str]) -> NoReturn:
     variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     # Each test chooses its own time-outs.
     variables.pop("PANDO_TIME_SCALE", None)
+    if suite.in_memory and _can_work_in_memory():
+        variables.setdefault("TMPDIR", MEMORY_FOLDER)
     python = [str(libraries.python()), "-P", "-m"]
     command = [*python, "pytest", "-c", "tests/pytest.ini", f"--rootdir={CHECKOUT}"]
     command += ["-o", f"testpaths={' '.join(suite.files)}"]
