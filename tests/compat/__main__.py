@@ -9,8 +9,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from soak import sandbox
-from soak.waiting import SoakError
+from harness import sandbox
+from harness.waiting import HarnessError
 
 from . import jobs, plans
 from .jobs import Job, require
@@ -68,7 +68,7 @@ def run(args: argparse.Namespace) -> None:
     try:
         planned = plan(args, folder)
         keep = True
-        failed = jobs.run_all(folder, planned)
+        failed = jobs.run_all(folder, planned, args.keep)
         require(not failed, f"FAILED: {', '.join(failed)}")
         keep = args.keep
     finally:
@@ -83,7 +83,7 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         run(parse_arguments())
-    except SoakError as error:
+    except HarnessError as error:
         sys.exit(f"compat: {error}")
     except KeyboardInterrupt:
         sys.exit("compat: interrupted")

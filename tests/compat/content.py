@@ -4,8 +4,8 @@ import os
 import zlib
 from pathlib import Path
 
-from soak.sandbox import tool
-from soak.waiting import NotYetError, retry
+from harness.sandbox import tool
+from harness.waiting import NotYetError, retry
 
 from .program import Program
 

@@ -5,6 +5,7 @@ So stored data names nothing of the machine that wrote it, and jobs can run side
 
 import importlib
 import os
+import shutil
 import socket
 import sys
 import time
@@ -14,9 +15,9 @@ from dataclasses import dataclass
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
-from soak import sandbox
-from soak.sandbox import tool
-from soak.waiting import SoakError
+from harness import sandbox
+from harness.sandbox import tool
+from harness.waiting import HarnessError
 
 # The working directory of each job. It shows the job's folder, which is kept after a failure.
 ROOT = Path("/run/compat")
@@ -30,7 +31,7 @@ JOBS_PER_CORE = 4
 @dataclass(frozen=True)
 class Job:
     name: str
-    # A function of a module of this package. It raises SoakError to fail.
+    # A function of a module of this package. It raises HarnessError to fail.
     function: Callable[..., None]
     arguments: list[str]
 
@@ -42,11 +43,11 @@ def say(text: str) -> None:
 
 def require(condition: object, otherwise: object) -> None:
     if not condition:
-        raise SoakError(otherwise)
+        raise HarnessError(otherwise)
 
 
-def run_all(folder: Path, jobs: list[Job]) -> list[str]:
-    """Returns the names of the jobs that have failed."""
+def run_all(folder: Path, jobs: list[Job], keep: bool = False) -> list[str]:
+    """Returns the names of the jobs that have failed. Their folders are always kept."""
 
     def run(job: Job) -> bool:
         own = folder / job.name.replace(" ", "-")
@@ -54,7 +55,11 @@ def run_all(folder: Path, jobs: list[Job]) -> list[str]:
         target = f"{job.function.__module__}:{job.function.__name__}"
         python = [sys.executable, "-BP", "-m", "compat.jobs", str(own), target, *job.arguments]
         command = ["unshare", "--uts", "env", f"COMPAT_JOB={job.name}", *python]
-        return sandbox.run(command, JOB_SECONDS_MAX)
+        has_passed = sandbox.run(command, JOB_SECONDS_MAX)
+        if has_passed and not keep:
+            # This takes seconds on some disks, so it is done while other jobs wait.
+            shutil.rmtree(own)
+        return has_passed
 
     with ThreadPool(JOBS_PER_CORE * len(os.sched_getaffinity(0))) as pool:
         passed = pool.map(run, jobs, chunksize=1)
@@ -86,7 +91,7 @@ def main(folder: str, target: str, *arguments: str) -> int:
         enter(Path(folder))
         getattr(importlib.import_module(module), function)(*arguments)
         require_no_panic()
-    except (SoakError, OSError) as error:
+    except (HarnessError, OSError) as error:
         say(f"FAILED: {str(error).strip()}")
         return 1
     say(f"passed in {time.monotonic() - begun:.0f} s, with {sandbox.cpu_seconds():.0f} s of CPU")

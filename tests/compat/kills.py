@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
-from soak.waiting import TIMEOUT_SECONDS
+from harness.waiting import WAIT_SECONDS
 
 from .deployment import Deployment
 from .jobs import require, say
@@ -51,12 +51,11 @@ def seconds_until(ended: Callable[[], bool], limit_seconds: float) -> float | No
     return time.monotonic() - begun
 
 
-def evict_oldest_session(deployment: Deployment) -> None:
-    """A purge waits for this dead mount. The job without kills lets it expire, which takes 30 s."""
-    sessions = [each["session"] for each in deployment.ask_until_answered("session list")]
-    if sessions:
+def evict_all_sessions(deployment: Deployment) -> None:
+    """A purge waits for the dead mounts. The job without kills lets their sessions expire."""
+    for session in deployment.ask_until_answered("session list"):
         # It fails if the session has just expired.
-        deployment.program.attempt("session", "evict", min(sessions), *deployment.meta)
+        deployment.program.attempt("session", "evict", session["session"], *deployment.meta)
 
 
 class Killer:
@@ -64,7 +63,7 @@ class Killer:
         """The first copy measures both steps, and is killed at the answer of its upgrade."""
         self._data = data
         self._program = program
-        self._start_seconds = self._upgrade_seconds = float(TIMEOUT_SECONDS)
+        self._start_seconds = self._upgrade_seconds = float(WAIT_SECONDS)
         self._outcomes: Counter[str] = Counter()
         deployment = data.unpack(program)
         require(self._start(deployment, 1), "the servers do not start")
@@ -85,8 +84,6 @@ class Killer:
         deployment.launch()
         deployment.wait_ready()
         deployment.wait_healthy()
-        if self._data.facts and self._data.is_cluster:
-            evict_oldest_session(deployment)
         for share in upgrade_shares:
             acknowledged = self._upgrade_and_kill(deployment, share)
             if self._restart(deployment, acknowledged):
@@ -107,6 +104,8 @@ class Killer:
         return is_raised
 
     def _require_whole(self, deployment: Deployment) -> None:
+        if self._data.facts and self._data.is_cluster:
+            evict_all_sessions(deployment)
         self._data.mount(deployment)
         deployment.upgrade()
         self._data.compare(deployment.point)

@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from harness.program import VERB_SECONDS
+from harness.waiting import expect, retry
 from insight import samples
-from soak.cluster import COMMAND_SECONDS
-from soak.waiting import expect, retry
 
 from . import content, listing_forms
 from .deployment import OneNode
@@ -99,9 +99,7 @@ def _run_each(program: Program, lines: str) -> Iterator[tuple[str, str]]:
     for words in map(str.strip, lines.splitlines()):
         if words.endswith(" -z"):
             # The exact names are not UTF-8.
-            fields = subprocess.check_output(
-                program.command(*words.split()), timeout=COMMAND_SECONDS
-            )
+            fields = subprocess.check_output(program.command(*words.split()), timeout=VERB_SECONDS)
             yield words, f"{fields!r}\n"
             continue
         text = program.run(*words.split())

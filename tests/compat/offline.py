@@ -2,7 +2,7 @@
 
 import re
 
-from soak.waiting import expect, retry
+from harness.waiting import expect, retry
 
 from . import manifest
 from .deployment import NODES, Deployment, OneNode, ThreeNodes

@@ -6,8 +6,8 @@ import time
 import tomllib
 from pathlib import Path
 
-from soak.sandbox import tool
-from soak.waiting import NotYetError, retry
+from harness.sandbox import tool
+from harness.waiting import NotYetError, retry
 
 from . import content, manifest, stored
 from .deployment import Deployment, OneNode, ThreeNodes

@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 
-from soak.waiting import expect, retry
+from harness.waiting import expect, retry
 
 from .deployment import NODES, ThreeNodes
 from .jobs import ROOT, require, say

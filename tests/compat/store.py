@@ -13,8 +13,8 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import TypeVar
 
-from soak.sandbox import tool
-from soak.waiting import TIMEOUT_SECONDS, SoakError, expect, retry
+from harness.sandbox import tool
+from harness.waiting import WAIT_SECONDS, HarnessError, expect, retry
 
 from . import content, manifest, python_api, stored, storm
 from .deployment import Deployment, OneNode, ThreeNodes
@@ -131,7 +131,7 @@ def repeat_until_complete(name: str, deployment: Deployment, step: Callable[[], 
             return
         shutil.rmtree(deployment.folder)
         tool("cp", "-a", saved, deployment.folder)
-    raise SoakError(f"no {name} has left all records")
+    raise HarnessError(f"no {name} has left all records")
 
 
 def stop_at_once(deployment: Deployment) -> None:
@@ -275,7 +275,7 @@ def missing_after_replay(
     copy = data.unpack(program)
     copy.launch()
     servers = copy.servers.values()
-    seconds_until(lambda: all(server.is_ready() for server in servers), TIMEOUT_SECONDS)
+    seconds_until(lambda: all(server.is_ready() for server in servers), WAIT_SECONDS)
     stop_at_once(copy)
     return proof.missing(copy.folder, trees)
 

@@ -5,8 +5,8 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from soak.sandbox import tool
-from soak.waiting import expect, retry
+from harness.sandbox import tool
+from harness.waiting import expect, retry
 
 from . import manifest, storm
 from .content import SNAPSHOTS

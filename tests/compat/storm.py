@@ -8,7 +8,7 @@ import os
 import threading
 from pathlib import Path
 
-from soak.waiting import expect, retry
+from harness.waiting import expect, retry
 
 from . import content, manifest
 from .jobs import require

@@ -1,6 +1,6 @@
 """All kinds of records together: the order of writing them, and the order of checking them."""
 
-from soak.waiting import expect, retry
+from harness.waiting import expect, retry
 
 from ..deployment import Deployment
 from . import buckets, imported, notes, projects, repacked, settings, snapshot_owner, unfinished

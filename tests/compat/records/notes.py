@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from harness.waiting import expect, retry
 from insight import samples
-from soak.waiting import expect, retry
 
 from .. import content
 from ..jobs import require

@@ -2,7 +2,7 @@
 
 import os
 
-from soak.waiting import expect, retry
+from harness.waiting import expect, retry
 
 from .. import content
 from ..jobs import require

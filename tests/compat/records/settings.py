@@ -6,6 +6,7 @@ from typing import Any
 from ..deployment import Deployment
 from ..jobs import require
 from .sets import Facts
+from .unfinished import is_moved_tree
 
 VERBS = ("quota list", "qos list", "tenant list", "s3 key list", "cert revoked")
 # These keys follow the files and the background work. `pando quota check` verifies the usage.
@@ -13,7 +14,10 @@ NOT_SETTINGS = {"used", "counting", "moving"}
 
 
 def read(deployment: Deployment) -> Facts:
-    return {verb: _without_usage(deployment.ask_until_answered(verb)) for verb in VERBS}
+    answers = {verb: _without_usage(deployment.ask_until_answered(verb)) for verb in VERBS}
+    quotas = answers["quota list"]["quotas"]
+    quotas[:] = [quota for quota in quotas if not is_moved_tree(quota["directory"])]
+    return answers
 
 
 def _without_usage(value: Any) -> Any:

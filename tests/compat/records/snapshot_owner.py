@@ -2,7 +2,7 @@
 
 import os
 
-from soak.sandbox import tool
+from harness.sandbox import tool
 
 from .. import content
 from ..jobs import require

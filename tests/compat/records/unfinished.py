@@ -9,7 +9,7 @@ import threading
 import time
 from pathlib import Path
 
-from soak.waiting import NotYetError, expect, retry
+from harness.waiting import NotYetError, expect, retry
 
 from .. import content
 from ..jobs import require
@@ -31,6 +31,11 @@ POLL_SECONDS = 1
 
 def _moved_trees(records: RecordSet) -> list[str]:
     return [RENAMED, PENDING] if records.label == LATE else [RENAMED]
+
+
+def is_moved_tree(directory: str) -> bool:
+    """A tree is a project of its own, and is listed among the quotas, until its move ends."""
+    return os.path.basename(directory) in (RENAMED, PENDING)
 
 
 def _bottom(tree: Path) -> Path:
@@ -91,6 +96,8 @@ def check_finished(records: RecordSet) -> None:
         quotas = {
             each["directory"]: each for each in records.deployment.ask("quota list")["quotas"]
         }
+        moving = [name for name in quotas if is_moved_tree(name) and records.label in name]
+        expect(not moving, f"{moving} is still being moved")
         for purpose, held in names.items():
             quota = quotas[f"/{records.name(purpose)}"]
             # A tree has its top, the directories below it and one file.
