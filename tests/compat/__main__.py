@@ -10,11 +10,11 @@ import time
 from pathlib import Path
 
 from harness import sandbox
+from harness.program import Program
 from harness.waiting import HarnessError
 
 from . import jobs, plans
 from .jobs import Job, require
-from .program import Program
 
 
 def parse_arguments() -> argparse.Namespace:

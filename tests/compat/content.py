@@ -4,10 +4,9 @@ import os
 import zlib
 from pathlib import Path
 
+from harness.program import Program
 from harness.sandbox import tool
 from harness.waiting import NotYetError, retry
-
-from .program import Program
 
 # Both sides of the limits for bytes in the inode, and packed and streamed files.
 SIZES = (0, 1, 100, 4096, 4097, 10_000, 16_384, 16_385, 100_000, 1 << 20, 5_000_001)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from harness.program import VERB_SECONDS
+from harness.program import VERB_SECONDS, Program
 from harness.waiting import expect, retry
 from insight import samples
 
@@ -15,7 +15,6 @@ from . import content, listing_forms
 from .deployment import OneNode
 from .interface import key_paths
 from .jobs import ROOT, require, say
-from .program import Program
 
 FILE = "listings.txt"
 # These show ages, so they run as soon as their subject exists.

@@ -2,12 +2,12 @@
 
 import re
 
+from harness.program import Program
 from harness.waiting import expect, retry
 
 from . import manifest
 from .deployment import NODES, Deployment, OneNode, ThreeNodes
 from .jobs import ROOT, say
-from .program import Program
 from .traffic import Traffic
 
 # What the status says about a node that it takes for dead.

@@ -6,6 +6,7 @@ import time
 import tomllib
 from pathlib import Path
 
+from harness.program import Program
 from harness.sandbox import tool
 from harness.waiting import NotYetError, retry
 
@@ -13,7 +14,6 @@ from . import content, manifest, stored
 from .deployment import Deployment, OneNode, ThreeNodes
 from .jobs import ROOT, require, say
 from .manifest import Manifest
-from .program import Program
 from .records import kinds
 from .records.sets import AFTER, BEFORE
 from .stored import StoredData

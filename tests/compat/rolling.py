@@ -2,12 +2,12 @@
 
 from collections import Counter, defaultdict
 
+from harness.program import Program
 from harness.waiting import expect, retry
 
 from .deployment import NODES, ThreeNodes
 from .jobs import ROOT, require, say
 from .offline import require_directories_refused
-from .program import Program
 from .traffic import Traffic
 
 

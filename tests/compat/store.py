@@ -13,6 +13,7 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import TypeVar
 
+from harness.program import Program
 from harness.sandbox import tool
 from harness.waiting import WAIT_SECONDS, HarnessError, expect, retry
 
@@ -20,7 +21,6 @@ from . import content, manifest, python_api, stored, storm
 from .deployment import Deployment, OneNode, ThreeNodes
 from .jobs import ROOT, require, say
 from .kills import seconds_until
-from .program import Program
 from .records import imported, kinds, proof, settings, unfinished
 from .records.sets import AFTER, EARLY, LATE, RecordSet
 from .stored import CLUSTER_PATH, StoredData

@@ -5,7 +5,7 @@ import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from soak.waiting import SoakError
+from harness.waiting import HarnessError
 
 from . import checks, commands, examples, repository
 from .program import Program
@@ -42,5 +42,5 @@ def main() -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except SoakError as error:
+    except HarnessError as error:
         sys.exit(f"manual: {error}")

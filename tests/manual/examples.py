@@ -4,8 +4,8 @@ import shlex
 import tempfile
 from pathlib import Path
 
-from soak import sandbox
-from soak.waiting import SoakError
+from harness import sandbox
+from harness.waiting import HarnessError
 
 from .page import BLOCK, SETUP, Page
 
@@ -38,6 +38,6 @@ def run(page: Page, program: str) -> list[str]:
             if sandbox.run(call, PAGE_SECONDS_MAX):
                 return []
             reason = "an example failed"
-        except SoakError as error:
+        except HarnessError as error:
             reason = str(error)
         return [f"{page.path}: {reason}:\n{''.join(output.readlines()[-OUTPUT_LINES_SHOWN:])}"]

@@ -14,7 +14,6 @@ from .host import Host, make_bridge
 
 NODES = 4
 PORT = 7420
-COMMAND_SECONDS = 60
 
 
 class Node(Process):

@@ -10,7 +10,6 @@ from gateway.signing import Answer, Signer
 from .. import content
 from ..deployment import Deployment
 from ..jobs import require
-from ..program import Service
 from .sets import AFTER, BEFORE, Facts, RecordSet, address_of
 
 ADDRESS = "127.0.0.1:9000"
@@ -27,8 +26,7 @@ UPLOADS = {BEFORE: [100_000], AFTER: [5 << 20, 100]}
 @contextlib.contextmanager
 def gateway(deployment: Deployment) -> Iterator[None]:
     words = ("s3", address_of(deployment), "--listen", ADDRESS, "--upload-expiry", UPLOAD_EXPIRY)
-    service = Service("gateway", deployment.program.command(*words))
-    service.wait_ready()
+    service = deployment.service(*words)
     yield
     service.stop()
 

@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from harness import Mount
+
 from .. import content
 from ..jobs import ROOT, require
-from ..program import Mount
 from .sets import RecordSet, address_of
 
 # Usage stays below the soft limits, because the grace time would run out in stored data.
@@ -52,8 +53,9 @@ def _evict_a_mount(records: RecordSet) -> None:
 def _mount_tenant(records: RecordSet) -> Mount:
     point = ROOT / records.name("tenant")
     words = ("mount", address_of(records.deployment), point, "--tenant", records.name("tenant"))
-    mount = Mount(point, records.deployment.program.command(*words))
-    mount.wait_ready()
+    point.mkdir(exist_ok=True)
+    mount = Mount(records.deployment.program.command(*words), ROOT / f"{point.name}.log", point)
+    mount.start()
     return mount
 
 
