@@ -16,9 +16,7 @@ use crate::faults;
 use crate::random_faults::work_during;
 use crate::world::{World, address, with_timeout};
 
-/// Programs of level 1 cannot connect, so until there is a level 3 it is simulated as one that
-/// changes nothing but its number.
-const NEW: FeatureLevel = FeatureLevel(if FeatureLevel::NEWEST.0 > 3 { FeatureLevel::NEWEST.0 } else { 3 });
+const NEW: FeatureLevel = FeatureLevel::NEWEST;
 const OLD: FeatureLevel = FeatureLevel(NEW.0 - 1);
 
 /// A rolling upgrade. One run in three ends with both programs, whose replicas must be identical.
