@@ -16,7 +16,6 @@ use crate::node::LocalNode;
 mod disk_space;
 mod queue;
 mod sessions;
-pub(crate) mod turn;
 
 /// Admits a client's command.
 pub(crate) fn admit_change(

@@ -8,16 +8,14 @@
 //! - `projects`: the table of projects, quotas over all shards, and moves between projects.
 //! - `status`: reports on the cluster, and compares replicas.
 //! - `cross_shard`: changes, fragments and snapshots that involve several shards.
-//! - `qos`: fetches the operations of limits from shard 0, and reports who is busy.
-//! - `admission`: queues or refuses work before it reaches the log.
-//! - `bandwidth`: grants the bytes of byte limits to clients.
+//! - `qos`: finds a request's queue, carries the grants of limits, and reports who is busy.
+//! - `admission`: refuses work before it reaches the log.
 //! - `placement`: where directories, replicas and leaders go.
 //! - `collect`: garbage collection.
 //! - `node`: the replicas of this node, and calls to other nodes.
 //! - `leader`: a shard leader's memory of its clients.
 //! - `replica`: one Raft group and its engine.
-//! - `scheduler`: the order in which one shard's requests start.
-//! - `bandwidth_ledger`: the arithmetic of byte limits.
+//! - `scheduler`: the order in which one shard's requests start, and the rate limiter.
 //! - `cluster`, `tasks`: the shard map, clock, feature level and store; background tasks.
 //!
 //! Invariants: a change is answered only after its log entry is durable and applied; a read sees
@@ -25,8 +23,6 @@
 
 mod access_keys;
 mod admission;
-mod bandwidth;
-mod bandwidth_ledger;
 mod cluster;
 mod collect;
 mod cross_shard;

@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::leader::Leader;
 use crate::replica::Replica;
-use crate::scheduler::ledger::Ledger;
 use disk_space::DiskSpace;
 use peers::PeerClient;
 use replicas::RunningReplicas;
@@ -26,6 +25,7 @@ pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
 pub(crate) mod peers;
 pub(crate) mod project_memory;
+pub(crate) mod qos_memory;
 pub(crate) mod replicas;
 pub(crate) mod routing;
 
@@ -51,11 +51,9 @@ pub(crate) struct LocalNode {
     pub disk_space: Option<DiskSpace>,
     /// The configured rate of history collection, for the status.
     pub trim_rate: u32,
-    /// The operations handed out to shards. Used while this node leads shard 0.
-    pub operations_ledger: parking_lot::Mutex<Ledger>,
     /// Bounds the samples of activity that are taken at the same time.
     pub activity_samples: tokio::sync::Semaphore,
-    pub bandwidth: crate::bandwidth_ledger::NodeBandwidth,
+    pub qos: qos_memory::QosMemory,
 }
 
 impl LocalNode {

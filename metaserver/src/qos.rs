@@ -1,6 +1,9 @@
-//! The parts of QoS that span shards: fetching the operations of limits, and reporting activity.
+//! The parts of QoS that know the node and speak to other shards: a request's queue, the grants of
+//! operations and bytes, and reports of activity.
 //!
-//! Not here: the order of one shard's requests (`scheduler/`), limits on bytes.
+//! Not here: the decisions, which need no cluster (`scheduler/`).
 
 pub(crate) mod activity;
-pub(crate) mod grants;
+pub(crate) mod bandwidth;
+pub(crate) mod operations;
+pub(crate) mod turn;

@@ -1,7 +1,8 @@
 //! Gives the requests to one shard their turns: fair between tenants, and within their limits.
 //!
+//! This room holds all decisions of QoS, also the rate limiter of shard 0, and sends no message.
 //! This file does the waiting and waking; `scheduler/fair_queue.rs` decides. Not here: the class of
-//! a request (`admission/turn.rs`), the timer and the messages to shard 0 (`qos/grants.rs`).
+//! a request (`qos/turn.rs`), the timer and the messages to shard 0 (`qos/operations.rs`).
 //!
 //! Invariants: a request waits here for at most [`WAIT_MAX`], and has had no effect if it is then
 //! held back. Only the monotonic clock is used.
@@ -28,12 +29,15 @@ use project_cache::ProjectCache;
 use samples::Samples;
 
 mod class;
+pub(crate) mod commits;
 mod cost;
 mod fair_queue;
-pub(crate) mod ledger;
 mod project_cache;
+pub(crate) mod rate_limiter;
 pub(crate) mod samples;
 mod stock;
+mod token_bucket;
+pub(crate) mod transfers;
 mod waiters;
 
 /// A request is held back after this. It is well below the 3 s after which clients repeat it.

@@ -6,6 +6,7 @@
 pub mod bytes;
 pub mod cluster;
 pub mod history;
+pub mod needs;
 pub mod net;
 pub mod pando;
 pub mod port;

@@ -13,9 +13,10 @@ use pando_types::project::{Activity, ActivitySample, ClusterActivity, ProjectId,
 use pando_types::request::SampleActivity;
 use pando_types::{Errno, ErrorKind, FsError, NodeId, ShardId};
 
-use crate::bandwidth::{self, BandwidthFigures};
+use super::bandwidth;
 use crate::node::LocalNode;
 use crate::scheduler::samples::OpenSample;
+use crate::scheduler::transfers::BandwidthFigures;
 
 /// Counts the work of this node's shards for [`ACTIVITY_SAMPLE_MS`].
 pub(crate) async fn sample_node(node: &LocalNode) -> Result<Box<ActivitySample>, FsError> {

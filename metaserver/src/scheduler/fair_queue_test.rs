@@ -1,4 +1,4 @@
-//! Tests of the fair queue, with stocks and the ledger, on a model of shards in virtual time.
+//! Tests of the fair queue, with stocks and the limiter, on a model of shards in virtual time.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use pando_types::limits::REQUESTS_PER_QUEUE_MAX;
 use pando_types::project::{Project, QosPolicy};
 
 use super::*;
-use crate::scheduler::ledger::{Ledger, even_share};
+use crate::scheduler::rate_limiter::{RateLimiter, even_share};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -209,12 +209,12 @@ fn single_class_without_a_limit_is_never_queued() {
     }
 }
 
-/// Shards with endless capacity that fetch operations from one ledger every 5 ms.
+/// Shards with endless capacity that fetch operations from one limiter every 5 ms.
 struct Limited {
     table: Arc<Projects>,
     shards: Vec<FairQueue<Class>>,
     /// `None` while shard 0 has no leader.
-    ledger: Option<Ledger>,
+    limiter: Option<RateLimiter>,
     now: Instant,
     /// The share of grants that never arrive, in percent.
     lost_percent: u64,
@@ -223,8 +223,8 @@ struct Limited {
 
 impl Limited {
     fn new(shards: usize, rows: &[(u64, QosPolicy)]) -> Limited {
-        let (shards, ledger) = ((0..shards).map(|_| FairQueue::default()).collect(), Some(Ledger::default()));
-        Limited { table: table(1, rows), shards, ledger, now: Instant::now(), lost_percent: 0, random: Random(1) }
+        let (shards, limiter) = ((0..shards).map(|_| FairQueue::default()).collect(), Some(RateLimiter::default()));
+        Limited { table: table(1, rows), shards, limiter, now: Instant::now(), lost_percent: 0, random: Random(1) }
     }
 
     /// Runs for `time`. `load` names the shards and owners that have endless work in each tick.
@@ -242,8 +242,10 @@ impl Limited {
                     *done.entry((at, owner)).or_default() += 1;
                 }
                 let wants = queue.wants(count);
-                let grants = match &mut self.ledger {
-                    Some(ledger) => ledger.grant(&self.table, &wants, now),
+                let grants = match &mut self.limiter {
+                    Some(limiter) => {
+                        wants.iter().map(|want| limiter.grant_operations(&self.table, want, now)).collect::<Vec<_>>()
+                    }
                     None => wants.iter().map(|want| even_share(want, count, Duration::ZERO)).collect(),
                 };
                 for (want, grant) in wants.iter().zip(&grants) {
@@ -343,10 +345,10 @@ fn failovers_and_lost_grants_cause_no_burst_and_no_stop() {
     limited.run(5 * SECOND, |_| Vec::new());
     assert!(limited.sum(SECOND, all) <= 650, "idle time is not saved up");
 
-    (limited.ledger, limited.shards[0]) = (None, FairQueue::default());
+    (limited.limiter, limited.shards[0]) = (None, FairQueue::default());
     assert!((300..=650).contains(&limited.sum(SECOND, all)), "shards go on without shard 0");
-    limited.ledger = Some(Ledger::default());
-    assert!((450..=650).contains(&limited.sum(SECOND, all)), "a new ledger allows only a small burst");
+    limited.limiter = Some(RateLimiter::default());
+    assert!((450..=650).contains(&limited.sum(SECOND, all)), "a new limiter allows only a small burst");
 
     limited.lost_percent = 20;
     assert!((1000..=5100).contains(&limited.sum(10 * SECOND, all)));

@@ -1,5 +1,5 @@
 //! The operations that one shard may still start under one limit. It fetches them in batches from
-//! the leader of shard 0 (`ledger.rs`).
+//! the leader of shard 0 (`rate_limiter.rs`).
 //!
 //! Invariants: a stock starts empty, so a new leader cannot burst. An idle stock yields at most one
 //! small batch. A debt is at most one second of the limit.

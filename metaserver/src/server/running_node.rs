@@ -98,9 +98,8 @@ impl RunningNode {
                 nodes_low_on_space,
                 disk_space,
                 trim_rate,
-                operations_ledger: Default::default(),
                 activity_samples: tokio::sync::Semaphore::new(pando_types::limits::ACTIVITY_SAMPLES_MAX),
-                bandwidth: Default::default(),
+                qos: Default::default(),
             });
             if let Err(error) = join::start_replicas(&node, &membership).await {
                 if let Err(error) = node.shutdown().await {
@@ -122,8 +121,8 @@ impl RunningNode {
         tasks.spawn(outcome::run(node.clone()));
         tasks.spawn(clock_survey::run(node.clone()));
         tasks.spawn(compare::run(node.clone(), compare::INTERVAL));
-        tasks.spawn(crate::qos::grants::run(node.clone()));
-        tasks.spawn(crate::bandwidth::run(node.clone()));
+        tasks.spawn(crate::qos::operations::run(node.clone()));
+        tasks.spawn(crate::qos::bandwidth::run(node.clone()));
         tasks.spawn(fragments::run(node.clone()));
         tasks.spawn(snapshots::run(node.clone()));
         tasks.spawn(schedules::run(node.clone()));

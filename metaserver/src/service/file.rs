@@ -9,11 +9,11 @@ use pando_types::request::{ApplyChange, ChangesPage, FileRequest, FindBlocker, I
 use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId};
 
 use super::{answer, read_shard, session};
-use crate::admission::turn;
 use crate::node::LocalNode;
 use crate::placement::slots;
 use crate::projects::{charge, room, usage};
-use crate::{admission, bandwidth, cross_shard, scan};
+use crate::qos::{bandwidth, turn};
+use crate::{admission, cross_shard, scan};
 
 pub(super) async fn read_inode(
     node: &LocalNode,

@@ -20,7 +20,7 @@ use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
 use crate::status::node_report;
-use crate::{bandwidth, qos, store_move, tenants};
+use crate::{qos, store_move, tenants};
 
 pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerRequest) -> Result<Response, FsError> {
     match request {
@@ -40,9 +40,11 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::ReadNodeReport(request) => {
             answer(request, |r| async move { Ok(Box::new(node_report::collect(node, r.epoch).await)) }).await
         }
-        PeerRequest::FetchOperations(request) => answer(request, |r| ready(qos::grants::answer(node, &r.wants))).await,
+        PeerRequest::FetchOperations(request) => {
+            answer(request, |r| ready(qos::operations::answer(node, &r.wants))).await
+        }
         PeerRequest::SampleActivity(request) => answer(request, |_| qos::activity::sample_node(node)).await,
-        PeerRequest::ReportCommitted(request) => answer(request, |r| bandwidth::record_committed(node, r)).await,
+        PeerRequest::ReportCommitted(request) => answer(request, |r| qos::bandwidth::record_committed(node, r)).await,
         PeerRequest::ListSegments(request) => answer(request, |r| store_move::list_segments(node, r)).await,
         PeerRequest::ReadTallies(request) => answer(request, |r| usage::of_shard(node, r)).await,
         PeerRequest::LocateDirectory(request) => answer(request, |r| nesting::parent(node, r.directory)).await,

@@ -18,9 +18,9 @@ use pando_types::request::{
 use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, ProjectId, SessionId, ShardId};
 
 use super::{answer, file, read_shard};
-use crate::admission::turn;
 use crate::node::LocalNode;
 use crate::projects::usage;
+use crate::qos::turn;
 use crate::status;
 use crate::tenants::Tenant;
 use crate::tenants::inodes::{live, unused_id};

@@ -67,7 +67,7 @@ async fn read_led(
     if replica.shard == ShardId(0) {
         problems.extend(snapshot_usage::problem(replica).await?);
         problems.extend(super::quotas::problems(&replica.summary().projects));
-        problems.extend(crate::bandwidth::problems(node));
+        problems.extend(crate::qos::bandwidth::problems(node));
         let (sessions, staged) =
             replica.read(|view| Ok((read::sessions(view, replica.shard)?.len(), read::staged(view)?))).await?;
         let staged: BTreeSet<String> = staged.into_iter().map(|(_, place)| place).collect();

@@ -147,14 +147,14 @@ pub const LAYERS: &[Layer] = &[
             "access_keys",
             "scan store_move tenants upgrade",
             "projects",
-            "cross_shard qos status",
-            "admission bandwidth collect placement",
+            "cross_shard status",
+            "admission collect placement qos",
             "node",
             "leader",
             "replica",
             "scheduler",
             "cluster",
-            "bandwidth_ledger tasks",
+            "tasks",
         ],
     },
     Layer {
@@ -216,7 +216,7 @@ pub const LAYERS: &[Layer] = &[
     Layer {
         folder: "tests",
         imports: "all",
-        floors: &["cluster", "history net pando tree", "bytes port slow_proxy spawn sys tools"],
+        floors: &["cluster", "needs", "history net pando tree", "bytes port slow_proxy spawn sys tools"],
     },
 ];
 

@@ -1,7 +1,8 @@
 //! Byte limits on the servers: shard 0 grants bytes to clients, and shards report their commits.
 //!
 //! File content does not pass the servers, so a limit binds only clients that ask. Not here: the
-//! arithmetic (`bandwidth_ledger.rs`). Invariant: nothing is logged, so a new leader starts afresh.
+//! arithmetic (`scheduler/rate_limiter.rs`).
+//! Invariant: nothing is logged, so a new leader starts afresh.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use pando_types::request::{BandwidthGrant, ReportCommitted, TakeBandwidth};
 use pando_types::{Command, Errno, FsError, InodeId, ProjectId, SessionId, ShardId};
 use tokio::time::Instant;
 
-pub(crate) use crate::bandwidth_ledger::BandwidthFigures;
-use crate::bandwidth_ledger::BandwidthLedger;
 use crate::node::LocalNode;
 use crate::replica::Replica;
+use crate::scheduler::rate_limiter::RateLimiter;
+use crate::scheduler::transfers::{BandwidthFigures, TransferTotals};
 
-/// How often commits are reported and the ledger is swept.
+/// How often commits are reported and the rate limiter is swept.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Answers a client's request for bytes.
@@ -32,12 +33,13 @@ pub(crate) async fn take(
     // A leader that has been replaced must not grant the same bytes as its successor.
     replica.read(|_| Ok(())).await?;
     let table = replica.summary().projects.clone();
-    Ok(node.bandwidth.ledger.lock().take(&table, client, &request, Instant::now()))
+    node.qos.transfers.lock().record(&table, &request);
+    Ok(node.qos.limiter.lock().grant_bytes(&table, client, &request, Instant::now()))
 }
 
 /// The running totals of each project that has had transfers. Empty unless this node leads shard 0.
 pub(crate) fn figures(node: &LocalNode) -> BTreeMap<ProjectId, BandwidthFigures> {
-    node.bandwidth.ledger.lock().figures().clone()
+    node.qos.transfers.lock().figures().clone()
 }
 
 /// A sentence for each write limit that clients ignore.
@@ -54,10 +56,9 @@ fn ignored(project: ProjectId) -> String {
 
 /// Counts the bytes that a client's command commits, if any project has a write limit.
 pub(crate) fn count_commit(node: &LocalNode, command: &Command) {
-    if matches!(command, Command::Commit(_) | Command::Deliver(_))
-        && node.bandwidth.has_write_limits.load(Ordering::Relaxed)
+    if matches!(command, Command::Commit(_) | Command::Deliver(_)) && node.qos.has_write_limits.load(Ordering::Relaxed)
     {
-        node.bandwidth.unreported.lock().add(command);
+        node.qos.unreported.lock().add(command);
     }
 }
 
@@ -67,35 +68,43 @@ pub(crate) async fn record_committed(node: &LocalNode, report: ReportCommitted) 
         return Err(FsError::user(Errno::E2BIG));
     }
     let table = node.leading_replica(ShardId(0))?.summary().projects.clone();
-    let mut ledger = node.bandwidth.ledger.lock();
-    report.bytes.into_iter().for_each(|(project, bytes)| ledger.committed(&table, project, bytes));
+    let mut transfers = node.qos.transfers.lock();
+    report.bytes.into_iter().for_each(|(project, bytes)| transfers.committed(&table, project, bytes));
     Ok(())
 }
 
-/// Reports this node's commits and sweeps its ledger, until the task is cancelled.
+/// Reports this node's commits and sweeps its rate limiter, until the task is cancelled.
 pub(crate) async fn run(node: Arc<LocalNode>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let has_write_limits = node.leaders().first().is_some_and(|leader| {
             leader.replica.summary().projects.rows.values().any(|project| project.qos.write_bytes.is_some())
         });
-        node.bandwidth.has_write_limits.store(has_write_limits, Ordering::Relaxed);
+        node.qos.has_write_limits.store(has_write_limits, Ordering::Relaxed);
         if let Err(error) = report_commits(&node).await {
             tracing::debug!(%error, "cannot report committed bytes; they are not compared with their limits");
         }
-        let table = node.leading_replica(ShardId(0)).map(|replica| replica.summary().projects.clone());
-        let mut ledger = node.bandwidth.ledger.lock();
-        match table {
-            Ok(table) => {
-                ledger.sweep(&table, Instant::now()).into_iter().for_each(|id| tracing::warn!("{}", ignored(id)))
-            }
-            Err(_) => *ledger = BandwidthLedger::default(),
-        }
+        sweep(&node);
+    }
+}
+
+fn sweep(node: &LocalNode) {
+    let Ok(replica) = node.leading_replica(ShardId(0)) else {
+        *node.qos.limiter.lock() = RateLimiter::default();
+        *node.qos.transfers.lock() = TransferTotals::default();
+        return;
+    };
+    let table = replica.summary().projects.clone();
+    let now = Instant::now();
+    node.qos.limiter.lock().sweep(&table, now);
+    let found = node.qos.transfers.lock().sweep(&table, now);
+    for project in found {
+        tracing::warn!("{}", ignored(project));
     }
 }
 
 async fn report_commits(node: &LocalNode) -> Result<(), FsError> {
-    let unreported = std::mem::take(&mut node.bandwidth.unreported.lock().0);
+    let unreported = std::mem::take(&mut node.qos.unreported.lock().0);
     if unreported.is_empty() {
         return Ok(());
     }

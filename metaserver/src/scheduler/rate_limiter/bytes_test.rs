@@ -1,4 +1,4 @@
-//! Tests of the ledger with simulated clients, in steps of a millisecond.
+//! Tests of byte limits with simulated clients, in steps of a millisecond.
 
 use pando_types::request::BandwidthUse;
 
@@ -10,7 +10,7 @@ const INNER: ProjectId = ProjectId(11);
 
 /// Clients that use each grant as soon as they may, and ask again two milliseconds later.
 struct Simulation {
-    ledger: BandwidthLedger,
+    limiter: RateLimiter,
     table: Projects,
     now: Instant,
     /// Each client's project, and the time and size of its next transfer.
@@ -23,7 +23,7 @@ impl Simulation {
         table.edit(OUTER, |project| project.qos.write_bytes = outer);
         table.edit(INNER, |project| (project.parent, project.qos.write_bytes) = (OUTER, inner));
         let clients = clients.iter().map(|project| (*project, now, 0)).collect();
-        Simulation { ledger: BandwidthLedger::default(), table, now, clients }
+        Simulation { limiter: RateLimiter::default(), table, now, clients }
     }
 
     /// The bytes of each client in the next seconds.
@@ -34,12 +34,12 @@ impl Simulation {
                 sums[at] += *bytes;
                 let used = BandwidthUse { bytes: *bytes, ..BandwidthUse::default() };
                 let request = TakeBandwidth { project: *project, direction: Direction::Write, wanted: u64::MAX, used };
-                let grant = self.ledger.take(&self.table, SessionId(at as u64 + 1), &request, self.now);
+                let grant = self.limiter.grant_bytes(&self.table, SessionId(at as u64 + 1), &request, self.now);
                 assert!(grant.share.is_some_and(|share| share > 0));
                 (*due, *bytes) = (self.now + Duration::from_micros(grant.after_us + 2000), grant.bytes);
             }
             if step % 1000 == 999 {
-                self.ledger.sweep(&self.table, self.now);
+                self.limiter.sweep(&self.table, self.now);
             }
             self.now += Duration::from_millis(1);
         }
@@ -86,7 +86,7 @@ fn changed_limit_is_in_force_after_a_second() {
 fn new_leader_or_long_pause_allows_a_burst_of_less_than_half_a_second() {
     let mut simulation = Simulation::new(Some(100 * MB), None, &[OUTER; 4]);
     simulation.run(3);
-    simulation.ledger = BandwidthLedger::default();
+    simulation.limiter = RateLimiter::default();
     assert!(simulation.run(1).iter().sum::<u64>() <= 150 * MB);
     simulation.now += Duration::from_secs(3600);
     assert!(simulation.run(1).iter().sum::<u64>() <= 150 * MB);
@@ -99,29 +99,9 @@ fn more_clients_than_bytes_keep_to_the_limit() {
 }
 
 #[test]
-fn transfers_without_a_limit_count_for_all_projects_above() {
-    let Simulation { mut ledger, table, now, .. } = Simulation::new(Some(MB), None, &[]);
-    let used = BandwidthUse { bytes: 7, held_back: 1, waited_us: 5 };
-    let request = TakeBandwidth { project: INNER, direction: Direction::Read, wanted: 1, used };
-    assert_eq!(ledger.take(&table, SessionId(1), &request, now).share, None);
-    let waited = Duration::from_micros(5);
-    let expected = BandwidthFigures { read_bytes: 7, held_back: 1, waited, ..BandwidthFigures::default() };
-    assert_eq!(*ledger.figures(), BTreeMap::from([(OUTER, expected), (INNER, expected)]));
-}
-
-#[test]
-fn lasting_excess_of_commits_is_reported_once_and_one_large_commit_is_not() {
-    let Simulation { mut ledger, table, mut now, .. } = Simulation::new(Some(MB), None, &[]);
-    ledger.sweep(&table, now);
-    let mut window = |bytes: u64| {
-        ledger.committed(&table, INNER, bytes);
-        now += commits::WINDOW;
-        (ledger.sweep(&table, now), ledger.figures().get(&OUTER).is_some_and(|figures| figures.ignored_limit))
-    };
-    for bytes in [600 * MB, 90 * MB, 90 * MB, 120 * MB] {
-        assert_eq!(window(bytes), (vec![], false));
-    }
-    assert_eq!(window(120 * MB), (vec![OUTER], true));
-    assert_eq!(window(120 * MB), (vec![], true));
-    assert_eq!(window(60 * MB), (vec![], false));
+fn direction_without_a_limit_has_no_share() {
+    let Simulation { mut limiter, table, now, .. } = Simulation::new(Some(MB), None, &[]);
+    let request =
+        TakeBandwidth { project: INNER, direction: Direction::Read, wanted: 1, used: BandwidthUse::default() };
+    assert_eq!(limiter.grant_bytes(&table, SessionId(1), &request, now).share, None);
 }

@@ -1,6 +1,7 @@
 //! Drives the schedulers of a node: their timer, and their batches of operations from shard 0.
 //!
-//! Not here: how much is asked for (`scheduler/stock.rs`) and granted (`scheduler/ledger.rs`).
+//! Not here: how much is asked for (`scheduler/stock.rs`) and granted
+//! (`scheduler/rate_limiter.rs`).
 //! Invariants: a node has at most one request in progress, for all its shards. It sends none, and
 //! runs no timer, while no limit is in use and no request waits.
 
@@ -16,7 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::node::LocalNode;
-use crate::scheduler::{Scheduler, ledger};
+use crate::scheduler::Scheduler;
+use crate::scheduler::rate_limiter::even_share;
 
 const TICK: Duration = Duration::from_millis(5);
 /// Without an answer of shard 0 after this, each shard takes an even part of each limit.
@@ -30,7 +32,9 @@ pub(crate) fn answer(node: &LocalNode, wants: &[OperationsWant]) -> Result<Vec<O
         return Err(FsError::user(Errno::E2BIG));
     }
     let table = node.leading_replica(ShardId(0))?.summary().projects.clone();
-    Ok(node.operations_ledger.lock().grant(&table, wants, Instant::now()))
+    let now = Instant::now();
+    let mut limiter = node.qos.limiter.lock();
+    Ok(wants.iter().map(|want| limiter.grant_operations(&table, want, now)).collect())
 }
 
 /// Runs until it is dropped.
@@ -86,7 +90,7 @@ async fn fetch(node: &LocalNode, wanted: Vec<(Arc<Scheduler>, OperationsWant)>, 
             debug!(?failure, "shard 0 grants no operations; each shard takes an even part of the limits");
             tokio::time::sleep_until(begun + FAILURE_PAUSE).await;
             let silence = begun.elapsed().min(ANSWER_TIME_MAX);
-            wants.iter().map(|want| ledger::even_share(want, shards, silence)).collect()
+            wants.iter().map(|want| even_share(want, shards, silence)).collect()
         }
     };
     for ((scheduler, want), grant) in wanted.iter().zip(&grants) {
