@@ -20,7 +20,7 @@ use futures::stream::{self, StreamExt};
 use pando_metaclient::{BootInstant, Meta};
 use pando_metrics::Wait;
 use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
-use pando_types::limits::{LOCKS_PER_FILE_MAX, SESSION_TTL_MS};
+use pando_types::limits::LOCKS_PER_FILE_MAX;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -29,7 +29,10 @@ use crate::file::Files;
 use crate::namespace::Namespace;
 
 /// A shard that answered within this time has not ended the session. The margin is for clock drift.
-const CONFIRMATION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS / 10 * 9);
+fn confirmation_ttl() -> Duration {
+    pando_metaclient::time_scale::session_ttl() / 10 * 9
+}
+
 /// A file without locks is handed back after this time. Other clients then need no recall, and do
 /// not wait if this client dies.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -354,7 +357,7 @@ impl Locks {
             .lock()
             .get(&self.meta.shard(inode))
             .and_then(|at| *at)
-            .is_some_and(|at| at.elapsed() < CONFIRMATION_TTL)
+            .is_some_and(|at| at.elapsed() < confirmation_ttl())
     }
 
     /// Records that a shard answered a request sent at `sent`, and starts sweeping its files.

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pando_rpc::{Access, Pool, Role, Tls};
-use pando_types::limits::SESSION_TTL_MS;
 use pando_types::{FeatureLevel, NodeId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -58,7 +57,7 @@ impl MetadataServer {
     pub fn start(config: Config) -> BoxFuture<'static, Result<MetadataServer, ServerError>> {
         Box::pin(async move {
             let data = config.data.clone();
-            let started = MetadataServer::start_with_ttl(config, Duration::from_millis(SESSION_TTL_MS)).await;
+            let started = MetadataServer::start_with_ttl(config, pando_rpc::time_scale::session_ttl()).await;
             started.map_err(|error| reserve::explain(error, data))
         })
     }

@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt};
 use pando_engine::keys::slots::Slots;
 use pando_engine::read;
 use pando_segments::{SegmentError, Store};
-use pando_types::limits::{SEGMENTS_PER_REQUEST_MAX, SESSION_TTL_MS, STORE_URL_BYTES_MAX};
+use pando_types::limits::{SEGMENTS_PER_REQUEST_MAX, STORE_URL_BYTES_MAX};
 use pando_types::request::{ListSegments, MountInfo, MoveStore, StoreCheck};
 use pando_types::shard_map::{MovedStore, SlotRange};
 use pando_types::{Errno, FeatureLevel, FsError, SegmentId, SessionId, ShardId};
@@ -49,7 +49,7 @@ pub(crate) async fn run(node: &LocalNode, request: MoveStore) -> Result<StoreChe
     let term = root.group.term();
     let (sessions, staged) = root.read(|view| Ok((read::sessions(view, root.shard)?, read::staged(view)?))).await?;
     if !sessions.is_empty() {
-        let (count, seconds) = (sessions.len(), SESSION_TTL_MS / 1000);
+        let (count, seconds) = (sessions.len(), pando_rpc::time_scale::session_ttl().as_secs());
         let why = format!(
             "the store cannot move while mounts use it (sessions: {count}); unmount everywhere, wait {seconds} s \
              for mounts that were killed, and copy the last objects"

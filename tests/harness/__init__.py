@@ -10,7 +10,7 @@ In `setUpClass`, use `cls.enterClassContext(harness.up())`. Everything lives in 
 and listens on loopback. Leaving the context ends the processes and removes the mounts.
 
 A test that would wait out one of the program's long time-outs divides them all, as with
-`harness.up(env={"PANDO_TIME_SCALE": "10"})`. The soak and the compatibility tests build on the
+`harness.up(env={"PANDO_TIME_SCALE": "4"})`. The soak and the compatibility tests build on the
 same classes, inside a `sandbox`.
 """
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::net::Net;
 use crate::pando::{DEADLINE, binary, run, scratch, start_ready, text, wait_for};
 use crate::port::Port;
-use crate::sys;
+use crate::{needs, sys};
 
 /// The number in an environment variable, or `default` if it is not set.
 pub fn number(variable: &str, default: usize) -> usize {
@@ -62,10 +62,11 @@ impl Cluster {
         Cluster::start_nodes(nodes, None, false, lines)
     }
 
-    /// Starts a cluster on a private network whose links can be cut (see [`Cluster::net`]). Fails
-    /// if this machine cannot create such a network.
-    pub fn start_on_net(nodes: usize) -> Result<Cluster, String> {
-        Ok(Cluster::start_nodes(nodes, Some(Net::new(nodes + 1)?), false, ""))
+    /// Starts a cluster on a private network whose links can be cut (see [`Cluster::net`]). Skips
+    /// the test if this machine cannot create such a network.
+    pub fn start_on_net(nodes: usize) -> Cluster {
+        let net = Net::new(nodes + 1).unwrap_or_else(|why| needs::skip(format_args!("network namespaces: {why}")));
+        Cluster::start_nodes(nodes, Some(net), false, "")
     }
 
     fn start_nodes(nodes: usize, net: Option<Net>, tls: bool, lines: &str) -> Cluster {

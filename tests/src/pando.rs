@@ -26,6 +26,14 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 /// How long a process may run before it counts as hung and is killed.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
+/// Divides the long time-outs in the processes that get [`short_times`].
+pub const TIME_SCALE: u32 = 4;
+
+/// The variables of a test that waits for a long time-out. All its processes need them.
+pub fn short_times() -> Vec<(String, String)> {
+    vec![("PANDO_TIME_SCALE".into(), TIME_SCALE.to_string())]
+}
+
 /// The ordinary folder that replaces the mount, if `PANDO_E2E_DIR` is set.
 pub fn plain_dir() -> Option<PathBuf> {
     std::env::var_os("PANDO_E2E_DIR").map(PathBuf::from)

@@ -49,9 +49,7 @@ mod tests {
             .env(BEFORE, BootInstant::now().0.as_secs().to_string())
             .output()
             .unwrap();
-        if output.stderr.starts_with(b"unshare:") {
-            return eprintln!("skipped: this host has no time namespaces");
-        }
+        assert!(!output.stderr.starts_with(b"unshare:"), "SKIPPED: this test needs time namespaces");
         assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
     }
 }

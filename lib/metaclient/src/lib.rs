@@ -27,6 +27,7 @@ pub mod snapshot_inodes;
 pub use boot_clock::BootInstant;
 pub use leases::{HeldLeases, Moment};
 pub use meta::Meta;
+pub use pando_rpc::time_scale;
 pub use pando_rpc::{CertificateHolder, CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
 pub use recall_handler::{RecallHandler, RecallRegistration};
 pub use reply::{Renamed, Unlinked};

@@ -40,7 +40,7 @@ impl Default for RetryPolicy {
     /// silent server is abandoned after 3 s. No backoff is longer than an election.
     fn default() -> RetryPolicy {
         RetryPolicy {
-            deadline: Duration::from_secs(30),
+            deadline: pando_rpc::time_scale::scaled(Duration::from_secs(30)),
             attempt: Duration::from_secs(3),
             backoff_first: Duration::from_millis(5),
             backoff_max: Duration::from_millis(200),

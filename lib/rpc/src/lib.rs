@@ -14,6 +14,7 @@ mod local;
 mod pool;
 mod server;
 mod socket_owner;
+pub mod time_scale;
 mod tls;
 
 pub use deadline::Deadline;

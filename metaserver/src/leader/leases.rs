@@ -16,7 +16,7 @@ use std::time::Duration;
 use pando_engine::{Kv, read};
 use pando_metrics::Wait;
 use pando_types::caller::TenantId;
-use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX, SESSION_TTL_MS};
+use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX};
 use pando_types::{Command, FsError, InodeId, Reply, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -336,7 +336,7 @@ impl Leader {
     /// Whether a live session may not have contacted this leader yet.
     pub(crate) fn is_new_leader(&self) -> bool {
         let leader_since = self.leases.leader_since.lock();
-        leader_since.is_none_or(|(_, since)| since.elapsed() <= Duration::from_millis(SESSION_TTL_MS))
+        leader_since.is_none_or(|(_, since)| since.elapsed() <= pando_rpc::time_scale::session_ttl())
     }
 
     /// Grants a lease if the client polls for recalls and no change conflicts with it.

@@ -2,13 +2,14 @@
 //!
 //! The list of sessions is replicated, but the time of their last request is not (`clients.rs`), so
 //! a new leader gives every session a full TTL. Invariants: a session ends only through the log; it
-//! expires only after this leader has seen [`SESSION_TTL_MS`] of silence.
+//! expires only after this leader has seen [`session_ttl`] of silence.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use pando_engine::keys::session;
 use pando_engine::{ReadError, View, read};
+use pando_rpc::time_scale::session_ttl;
 use pando_types::caller::TenantId;
 use pando_types::limits::SESSION_TTL_MS;
 use pando_types::{Command, FsError, Reply, SessionId, ShardId};
@@ -57,7 +58,8 @@ impl Leader {
         }
         let open_sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
         if open_sessions.binary_search(&session).is_err() {
-            return Err(FsError::stale(format!("session {session} has ended after {SESSION_TTL_MS} ms of silence")));
+            let silence_ms = session_ttl().as_millis();
+            return Err(FsError::stale(format!("session {session} has ended after {silence_ms} ms of silence")));
         }
         self.clients.add_session(session);
         Ok(())

@@ -9,7 +9,8 @@ use std::process::{Child, Command, Output};
 use pando_client::{InodeId, Meta, Pool, RetryPolicy, Tls};
 use pando_rpc::RpcError;
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, start_ready, text};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, scratch, start_ready, text};
 use pando_tests::port::Port;
 use pando_types::request::{ReadMountInfo, RequestMessage};
 use tokio::runtime::Runtime;
@@ -104,9 +105,7 @@ fn assert_allowed(output: Output) {
 
 #[test]
 fn other_local_users_see_the_status_and_nothing_else() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     for uid in [0, ALICE] {
         let (port, mut owner, bob) = (Port::free(), User::new(uid), User::new(BOB));
         let address = port.address();
@@ -125,9 +124,7 @@ fn other_local_users_see_the_status_and_nothing_else() {
 
 #[test]
 fn allow_remote_trusts_every_user() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (port, mut root) = (Port::free(), User::new(0));
     root.serve(&format!("--listen {} --allow-remote", port.address())).unwrap();
     assert_allowed(User::new(BOB).run(&format!("fsck {}", port.address())));
@@ -135,9 +132,7 @@ fn allow_remote_trusts_every_user() {
 
 #[test]
 fn node_sends_its_token_only_to_a_server_of_its_own_user() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (port, mut alice) = (Port::free(), User::new(ALICE));
     alice.serve(&format!("--listen {}", port.address())).unwrap();
     let message = User::new(0).join(&alice, &port.address()).unwrap_err();
@@ -147,9 +142,7 @@ fn node_sends_its_token_only_to_a_server_of_its_own_user() {
 
 #[test]
 fn client_refuses_another_users_server_at_a_known_address() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (port, pool, runtime) = (Port::free(), Pool::new(), Runtime::new().unwrap());
     let message = RequestMessage::unrouted(ReadMountInfo);
     let ask_server_of = |uid| {
@@ -166,9 +159,7 @@ fn client_refuses_another_users_server_at_a_known_address() {
 
 #[test]
 fn client_certificate_cannot_give_up_staged_bytes_of_another_session() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (cluster, staging_disk) = (Cluster::start_with_tls(1), "lost:/disk#1");
     Runtime::new().unwrap().block_on(async {
         let pool = Pool::new().with_tls(Some(Tls::read(&cluster.certificates("client")).unwrap()));

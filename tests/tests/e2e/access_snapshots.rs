@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, run, text, wait_for};
 use pando_types::limits::SNAPSHOTS_PER_USER_MAX;
 
 use crate::access_roles::{ALICE, BOB, Program};
@@ -27,9 +28,7 @@ fn assert_refused(result: Result<String, String>, reason: &str) {
 
 #[test]
 fn verbs_on_squashed_and_read_only_mounts_are_refused_and_change_nothing() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     for flag in ["--root-squash=65534:65534", "--all-squash=65534:65534", "-oro"] {
         setup.add_mount(&[flag]);
@@ -63,9 +62,7 @@ fn verbs_on_squashed_and_read_only_mounts_are_refused_and_change_nothing() {
 
 #[test]
 fn refused_restore_leaves_no_snapshot_and_no_directory() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let root = |script: &str| shell(setup.mount(0), 0, script);
     root("mkdir d; touch d/f; mkdir .snap/s; $PANDO trash keep . 1day; rm -r d; mkdir new new/.snap/x").unwrap();
@@ -82,9 +79,7 @@ fn refused_restore_leaves_no_snapshot_and_no_directory() {
 
 #[test]
 fn closed_directory_is_reported_as_missing_permission() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     shell(setup.mount(0), 0, "mkdir -m 700 closed; mkdir closed/.snap/s").unwrap();
     setup.add_mount(&["--root-squash=65534:65534"]);
@@ -95,9 +90,7 @@ fn closed_directory_is_reported_as_missing_permission() {
 
 #[test]
 fn snapshot_keeps_the_protection_of_a_closed_parent() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     setup.add_mount(&[&format!("--all-squash={BOB}:{BOB}")]);
     let user = |uid, script: &str| shell(setup.mount(0), uid, script);
@@ -126,9 +119,7 @@ fn snapshot_keeps_the_protection_of_a_closed_parent() {
 
 #[test]
 fn acl_of_a_directory_decides_who_makes_and_deletes_its_snapshots() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let user = |uid, script: &str| shell(setup.mount(0), uid, script);
     user(0, &format!("mkdir -m 750 d; chgrp {BOB} d; setfacl -m u:{ALICE}:rwx d; mkdir d/.snap/s")).unwrap();
@@ -141,9 +132,7 @@ fn acl_of_a_directory_decides_who_makes_and_deletes_its_snapshots() {
 
 #[test]
 fn one_user_cannot_take_all_snapshots() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let user = |uid, script: &str| shell(setup.mount(0), uid, script);
     user(0, "mkdir -m 777 a b").unwrap();

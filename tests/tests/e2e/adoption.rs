@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pando_tests::bytes::Random;
-use pando_tests::pando::{DEADLINE, Options, Pando, plain_dir, wait_for};
+use pando_tests::cluster::number;
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Options, Pando, wait_for};
 use pando_tests::sys;
 
 use crate::assert_errno;
@@ -39,9 +41,7 @@ fn old_directory(files: usize) -> SingleServer {
 
 #[test]
 fn changes_in_an_old_directory_share_requests_and_another_mount_sees_them_all() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = old_directory(600);
     let (own, other) = (setup.mount(0).join("d"), setup.mount(1).join("d"));
     let before = requests(setup.mount(0));
@@ -61,9 +61,7 @@ fn changes_in_an_old_directory_share_requests_and_another_mount_sees_them_all() 
 
 #[test]
 fn holder_of_an_old_directory_sees_what_another_mount_does_through_open_descriptors() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = old_directory(50);
     let (own, other) = (setup.mount(0).join("d"), setup.mount(1).join("d"));
     let (file, directory) =
@@ -81,9 +79,7 @@ fn holder_of_an_old_directory_sees_what_another_mount_does_through_open_descript
 
 #[test]
 fn async_names_keep_open_files_and_refuse_what_the_server_would() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = old_directory(0);
     let top = setup.mount(0).join("new");
     fs::create_dir_all(top.join("full")).unwrap();
@@ -132,10 +128,8 @@ fn run_steps(folder: &Path, begun: &AtomicUsize, durable: &AtomicUsize) -> io::R
 
 #[test]
 fn crash_with_async_names_leaves_a_state_that_existed_with_all_that_was_synced() {
-    if plain_dir().is_some() {
-        return;
-    }
-    let mut random = Random::new(std::process::id().into());
+    needs::pando();
+    let mut random = Random::new(number("PANDO_SEED", 1) as u64);
     let mut pando = Pando::up_with(Options { args: vec!["--async-names".into()], ..Options::default() });
     // Odd rounds run in a directory that the previous process has made.
     for round in 0..6 {

@@ -7,7 +7,8 @@ use std::path::Path;
 use std::thread;
 
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, plain_dir, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, wait_for};
 use pando_tests::sys;
 
 use crate::assert_same_bytes;
@@ -76,9 +77,7 @@ fn race(mounts: &[&Path; 2], name: &str, count: usize, length: impl Fn(usize) ->
 
 #[test]
 fn appends_from_two_mounts_are_kept_whole_and_in_order() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let (one, other) = (cluster.mount(), cluster.mount());
     let mounts = [one.as_path(), other.as_path()];
@@ -96,9 +95,7 @@ fn appends_from_two_mounts_are_kept_whole_and_in_order() {
 
 #[test]
 fn append_after_remote_truncate_goes_to_the_new_end() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let paths = [cluster.mount().join("log"), cluster.mount().join("log")];
     for length in [100, 100_000] {

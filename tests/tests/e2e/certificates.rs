@@ -3,16 +3,15 @@
 use std::fs;
 
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_for};
 use serde_json::Value;
 
 use crate::faults::assert_one_line_error;
 
 #[test]
 fn certificate_expiry_is_announced_until_renewal() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start_with_tls(1);
     let renew = |cluster: &Cluster, role: &str, valid: &str| {
         cluster.cert(&[role, "ca", valid, "--valid", valid]);

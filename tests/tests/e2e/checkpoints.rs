@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text};
 
 use crate::faults;
 use crate::single_server::SingleServer;
@@ -24,9 +25,7 @@ fn checkpoint(verb: &str, path: &Path, arguments: &[&str]) -> Output {
 
 #[test]
 fn checkpoint_is_published_atomically_verified_and_pruned() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     for step in ["one", "two"] {
         let path = |rank: u64| setup.mount(rank as usize % 2).join(step);
@@ -67,9 +66,7 @@ fn checkpoint_is_published_atomically_verified_and_pruned() {
 /// Names in delegated directories reach the servers with a delay; `done` must wait for them.
 #[test]
 fn files_of_a_done_rank_survive_a_crash_of_its_mount() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(2);
     let path = |mount: usize| setup.mount(mount).join("step");
     let staging = String::from_utf8(checkpoint("begin", &path(0), &[]).stdout).unwrap();
@@ -89,9 +86,7 @@ fn files_of_a_done_rank_survive_a_crash_of_its_mount() {
 
 #[test]
 fn restarted_job_begins_a_new_checkpoint_attempt() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let path = setup.mount(0).join("step");
     let rank = |rank: u32, text: &str, seconds: &str| {
@@ -125,9 +120,7 @@ fn restarted_job_begins_a_new_checkpoint_attempt() {
 /// Kubernetes operators set the rank for a whole pod, and torchrun restarts workers inside the pod.
 #[test]
 fn worker_restarted_in_its_pod_begins_a_new_checkpoint_attempt() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let path = setup.mount(0).join("step");
     let script = r#"worker() { TORCHELASTIC_RUN_ID=job sh -c "$1; exit \$?"; sleep 0.1; }
@@ -141,9 +134,7 @@ fn worker_restarted_in_its_pod_begins_a_new_checkpoint_attempt() {
 
 #[test]
 fn warm_fills_the_local_cache() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (folder, lists) = (scratch(), scratch());
     let mut setup = SingleServer::start(1);
     setup.add_mount(&["--local-cache", folder.path().to_str().unwrap()]);

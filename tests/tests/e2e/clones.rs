@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use pando_tests::bytes::{Random, seeded};
 use pando_tests::cluster::{Cluster, number};
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, text, wait_for};
 use pando_tests::{sys, tree};
 
 use crate::assert_errno;
@@ -96,9 +97,7 @@ fn tree_on_four_shards(nodes: usize) -> (Cluster, PathBuf) {
 
 #[test]
 fn clone_equals_its_source_and_is_independent_of_it() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (cluster, root) = tree_on_four_shards(1);
     let (tree, copy) = (root.join("tree"), root.join("copy"));
     let (source, target) = (tree.to_str().unwrap(), copy.to_str().unwrap());
@@ -156,9 +155,7 @@ fn clone_equals_its_source_and_is_independent_of_it() {
 
 #[test]
 fn next_clone_removes_the_leftovers_of_a_killed_clone() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let root = setup.mount(0);
     make_tree(root);
@@ -187,9 +184,7 @@ fn next_clone_removes_the_leftovers_of_a_killed_clone() {
 
 #[test]
 fn snapshot_diff_lists_added_removed_changed_and_renamed_paths() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (_cluster, root) = tree_on_four_shards(1);
     let tree = root.join("tree");
     let directory = tree.to_str().unwrap();
@@ -257,9 +252,7 @@ fn snapshot_diff_lists_added_removed_changed_and_renamed_paths() {
 
 #[test]
 fn snapshot_restore_undoes_random_changes() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start_in_memory(1);
     make_tree(setup.mount(0));
     let tree = setup.mount(0).join("tree");
@@ -311,9 +304,7 @@ fn snapshot_restore_undoes_random_changes() {
 
 #[test]
 fn snapshot_restore_keeps_hard_links() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let tree = setup.mount(0).join("tree");
     fs::create_dir_all(tree.join("sub")).unwrap();
@@ -342,9 +333,7 @@ fn snapshot_restore_keeps_hard_links() {
 
 #[test]
 fn snapshot_schedule_survives_leader_changes() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let tree = cluster.mount().join("tree");
     fs::create_dir(&tree).unwrap();
@@ -376,9 +365,7 @@ fn snapshot_schedule_survives_leader_changes() {
 
 #[test]
 fn trash_restores_deleted_files_and_directories() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start_in_memory(1);
     make_tree(setup.mount(0));
     let tree = setup.mount(0).join("tree");
@@ -411,9 +398,7 @@ fn trash_restores_deleted_files_and_directories() {
 
 #[test]
 fn clone_and_restore_are_complete_while_leaders_are_killed() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (mut cluster, root) = tree_on_four_shards(3);
     let (tree, copy) = (root.join("tree"), root.join("copy"));
     let (source, target) = (tree.to_str().unwrap(), copy.to_str().unwrap());

@@ -1,7 +1,7 @@
 //! Mounts of one tree are coherent: a change on one mount is visible to the next call on another.
 //!
 //! Random calls run one after the other on two mounts, and are compared with the same calls in an
-//! ordinary folder. `PANDO_SECONDS=N` sets the duration, and `PANDO_SEED=N` repeats a run.
+//! ordinary folder. `PANDO_SECONDS=N` sets the duration, and `PANDO_SEED=N` the changes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use pando_tests::bytes::Random;
-use pando_tests::pando::{plain_dir, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::wait_for;
 use pando_tests::sys;
 
 use crate::single_server::SingleServer;
@@ -194,12 +195,10 @@ impl Run {
 }
 
 fn assert_mounts_agree(arguments: &[&str], wide: bool) {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seconds = Duration::from_secs(number("PANDO_SECONDS").unwrap_or(5));
-    let seed = number("PANDO_SEED").unwrap_or_else(|| u64::from(std::process::id()));
+    let seed = number("PANDO_SEED").unwrap_or(1);
     println!("PANDO_SEED={seed}");
     let setup = SingleServer::start_with(2, arguments);
     let plain = tempfile::tempdir().unwrap();
@@ -238,9 +237,7 @@ fn mounts_without_caches_agree() {
 /// During a rename, Linux cannot update its cache for a directory that has moved before.
 #[test]
 fn directory_renamed_by_another_mount_can_be_renamed_again() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     let (here, there) = (setup.mount(0), setup.mount(1));
     ["a", "b", "c", "a/moved", "a/moved/in"].iter().for_each(|name| fs::create_dir(here.join(name)).unwrap());
@@ -269,9 +266,7 @@ fn time_lookups(directory: &Path, count: u32) -> Duration {
 
 #[test]
 fn lookups_in_an_unchanged_directory_need_no_server() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(2);
     let directory = setup.mount(0).join("d");
     fs::create_dir(&directory).unwrap();
@@ -294,9 +289,7 @@ fn lookups_in_an_unchanged_directory_need_no_server() {
 
 #[test]
 fn paused_mount_delays_a_writer_only_until_its_lease_expires() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     let (here, there) = (setup.mount(0).join("f"), setup.mount(1).join("f"));
     fs::write(&here, "one").unwrap();
@@ -314,9 +307,7 @@ fn paused_mount_delays_a_writer_only_until_its_lease_expires() {
 
 #[test]
 fn moved_directory_is_found_while_another_program_waits_in_its_old_parent() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start_with(3, &["--sync-names"]);
     let [here, mover, frozen] = [0, 1, 2].map(|mount| setup.mount(mount));
     ["old/moved", "new", "third/d"].iter().for_each(|path| fs::create_dir_all(mover.join(path)).unwrap());

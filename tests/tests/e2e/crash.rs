@@ -20,11 +20,11 @@ use load::Writer;
 
 const KILLS: u32 = 32;
 
-/// The seed of this run; set `PANDO_E2E_SEED` to repeat a run.
+/// The seed of this run; set `PANDO_SEED` for another run.
 fn seed() -> u64 {
-    let given = std::env::var("PANDO_E2E_SEED").ok().and_then(|text| text.parse().ok());
-    let seed = given.unwrap_or_else(|| u64::from(std::process::id()));
-    eprintln!("PANDO_E2E_SEED={seed}");
+    let given = std::env::var("PANDO_SEED").ok().and_then(|text| text.parse().ok());
+    let seed = given.unwrap_or(1);
+    eprintln!("PANDO_SEED={seed}");
     seed
 }
 

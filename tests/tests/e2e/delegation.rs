@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Options, Pando, TIME_SCALE, binary, run, text, wait_for};
 use pando_tests::sys;
 
 use crate::assert_same_bytes;
@@ -50,9 +51,7 @@ fn stat_fields(path: &Path) -> [i128; 9] {
 /// Without fsync the name would be sent some milliseconds later, which is after the kill.
 #[test]
 fn fsync_makes_the_name_of_an_empty_file_durable() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     for round in 1..=3 {
         let folder = setup.mount(round - 1).join(format!("new-{round}"));
@@ -70,9 +69,7 @@ fn fsync_makes_the_name_of_an_empty_file_durable() {
 
 #[test]
 fn directory_fsync_after_async_close_fails_until_the_store_is_back() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     setup.add_mount(&["--async-close"]);
     let folder = setup.mount(1).join("new");
@@ -90,9 +87,7 @@ fn directory_fsync_after_async_close_fails_until_the_store_is_back() {
 
 #[test]
 fn attributes_are_unchanged_by_the_recall_of_a_delegation() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     let (a, b) = (setup.mount(0).join("new"), setup.mount(1).join("new"));
     fs::create_dir(&a).unwrap();
@@ -113,9 +108,7 @@ fn attributes_are_unchanged_by_the_recall_of_a_delegation() {
 
 #[test]
 fn other_mount_sees_all_of_a_delegated_directory_at_once() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     let (a, b) = (setup.mount(0), setup.mount(1));
     for round in 0..10 {
@@ -138,9 +131,7 @@ fn other_mount_sees_all_of_a_delegated_directory_at_once() {
 /// Other mounts also do not wait long for the dead mount.
 #[test]
 fn synced_delegated_directory_survives_a_crash_of_its_mount() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(2);
     fill(&setup.mount(0).join("new"), 30);
     fs::File::open(setup.mount(0).join("new/deep")).unwrap().sync_all().unwrap();
@@ -153,9 +144,7 @@ fn synced_delegated_directory_survives_a_crash_of_its_mount() {
 /// When the mount resumes, it sees the changes that others have made.
 #[test]
 fn delegation_of_a_paused_mount_is_revoked() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     let (a, b) = (setup.mount(0).join("new"), setup.mount(1).join("new"));
     fill(&a, 30);
@@ -174,9 +163,7 @@ fn delegation_of_a_paused_mount_is_revoked() {
 
 #[test]
 fn delegated_changes_reach_a_restarted_server() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(2);
     let folder = setup.mount(0).join("new");
     fs::create_dir(&folder).unwrap();
@@ -242,9 +229,7 @@ fn file_after_async_close_is_always_complete_on_its_own_mount() {
 #[test]
 fn create_write_and_fsync_cost_one_log_entry() {
     const FILES: u64 = 100;
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let pando = Pando::up();
     let folder = pando.path("new");
     fs::create_dir(&folder).unwrap();
@@ -262,9 +247,7 @@ fn create_write_and_fsync_cost_one_log_entry() {
 /// The closed file exists only in the mount's memory.
 #[test]
 fn umount_is_refused_while_closed_files_cannot_be_stored() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start_with(2, &["--async-close"]);
     let (file, objects) = (setup.mount(0).join("new/file"), setup.objects());
     let away = objects.with_extension("away");
@@ -284,18 +267,24 @@ fn umount_is_refused_while_closed_files_cannot_be_stored() {
     assert_same_bytes(&fs::read(setup.mount(1).join("new/file")).unwrap(), &seeded(1, 100_000));
 }
 
+fn sessions(setup: &SingleServer) -> usize {
+    std::thread::sleep(Duration::from_millis(200));
+    let mut list = Command::new(binary());
+    list.args(["--json", "session", "list", setup.address()]);
+    serde_json::from_slice::<Vec<serde_json::Value>>(&run(list, DEADLINE).stdout).unwrap().len()
+}
+
 /// The delegation ends with the session.
 #[test]
 fn mount_whose_session_expired_sees_changes_in_its_delegated_directory() {
-    if plain_dir().is_some() {
-        return;
-    }
-    let setup = SingleServer::start(2);
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
     let (here, there) = (setup.mount(0).join("d"), setup.mount(1).join("d"));
     fs::create_dir(&here).unwrap();
     fs::write(here.join("mine"), "1").unwrap();
+    assert_eq!(sessions(&setup), 2);
     setup.signal_mount(0, libc::SIGSTOP);
-    std::thread::sleep(Duration::from_secs(34));
+    wait_for("the end of the paused mount's session", DEADLINE, || (sessions(&setup) == 1).then_some(()));
     fs::write(there.join("theirs"), "2").unwrap();
     setup.signal_mount(0, libc::SIGCONT);
     wait_for("the other mount's file", DEADLINE, || here.join("theirs").exists().then_some(()));
@@ -303,7 +292,7 @@ fn mount_whose_session_expired_sees_changes_in_its_delegated_directory() {
     for round in 0.. {
         let names: Vec<_> = fs::read_dir(&here).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert!(names.iter().any(|name| name == "theirs"), "after {:?}: {names:?}", begun.elapsed());
-        if begun.elapsed() > Duration::from_secs(12) {
+        if begun.elapsed() > Duration::from_secs(12) / TIME_SCALE {
             fs::write(here.join("later"), round.to_string()).unwrap();
             assert_same_bytes(&fs::read(there.join("later")).unwrap(), round.to_string().as_bytes());
             return;

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pando_tests::cluster::{Cluster, number};
-use pando_tests::pando::{Pando, plain_dir, run, scratch, text};
-use pando_tests::{sys, tools};
+use pando_tests::needs;
+use pando_tests::pando::{Pando, run, scratch, text};
+use pando_tests::tools;
 
 use crate::TestDir;
 
@@ -37,7 +38,7 @@ fn config() -> String {
 #[test]
 fn pjdfstest_fails_in_the_listed_cases_only() {
     let program = tools::find("pjdfstest");
-    assert!(sys::is_root(), "pjdfstest needs root");
+    needs::root();
     let users = fs::read_to_string("/etc/passwd").unwrap();
     assert!(
         users.lines().any(|line| line.starts_with("tests:")),
@@ -132,9 +133,7 @@ fn fsx_finds_no_difference() {
 
 #[test]
 fn fsx_finds_no_difference_on_three_nodes() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
     fsx(&mount, number("PANDO_FSX_RUNS", 3), 3_000);

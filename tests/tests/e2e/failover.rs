@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::{Cluster, number};
-use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, run, text, wait_for};
 
 use crate::assert_same_bytes;
 
@@ -97,9 +98,7 @@ fn work(dir: &Path, stop: &AtomicBool) -> Acknowledged {
 
 #[test]
 fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let nodes = number("PANDO_NODES", 3);
     let mut cluster = Cluster::start(nodes);
     let mount = cluster.mount();
@@ -140,9 +139,7 @@ fn killed_and_paused_leaders_cause_no_error_and_no_loss() {
 
 #[test]
 fn stopping_leader_hands_over_its_shard() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     cluster.envs = vec![("PANDO_LOG", "info".into())];
     for node in 0..3 {
@@ -167,9 +164,7 @@ fn stopping_leader_hands_over_its_shard() {
 
 #[test]
 fn join_needs_the_token_and_a_matching_configuration() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     assert_eq!(cluster.replicas(), [1]);
     let refusal = |cluster: &mut Cluster, change: &dyn Fn(String) -> String| {
@@ -220,9 +215,7 @@ fn join_needs_the_token_and_a_matching_configuration() {
 
 #[test]
 fn drained_node_can_be_removed_and_lost_node_replaced() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
     for n in 0..20 {
@@ -269,9 +262,7 @@ fn drained_node_can_be_removed_and_lost_node_replaced() {
 /// A first node that starts without its data founds a new, empty cluster.
 #[test]
 fn mounts_ignore_a_first_node_that_lost_its_disk() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let root = cluster.mount();
     fs::write(root.join("file"), "before").unwrap();

@@ -8,7 +8,8 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use pando_tests::bytes::{digest, seeded};
-use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, scratch, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Options, Pando, binary, run, scratch, text, wait_for};
 use pando_tests::s3_mock::{self, Mock};
 use pando_tests::sys;
 use pando_tests::tree::{self, Detail};
@@ -69,9 +70,7 @@ fn is_segment(path: &Path) -> bool {
 
 #[test]
 fn damaged_segment_fails_only_reads_of_its_file() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut pando = Pando::up();
     fs::create_dir(pando.path("folder")).unwrap();
     // Each file is synced separately to get its own segment. The largest one will be damaged.
@@ -119,9 +118,7 @@ fn damaged_segment_fails_only_reads_of_its_file() {
 
 #[test]
 fn data_directory_in_use_is_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let pando = Pando::up();
     fs::write(pando.path("file"), b"x").unwrap();
     let second = Pando::prepare(Options { data: Some(pando.data().to_owned()), ..Options::default() });
@@ -132,9 +129,7 @@ fn data_directory_in_use_is_refused() {
 
 #[test]
 fn mount_point_must_be_an_empty_directory() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let pando = Pando::prepare(Options::default());
     fs::write(pando.path("precious"), b"x").unwrap();
     assert_mentions(&up_refused(&pando), &["empty"]);
@@ -155,9 +150,7 @@ fn mount_point_must_be_an_empty_directory() {
 
 #[test]
 fn wrong_usage_is_exit_code_two() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     for args in [&["up", "--no-such-flag"][..], &["nonsense"], &["mount"], &["up", "a", "b"], &[]] {
         let mut command = Command::new(binary());
         command.args(args);
@@ -169,9 +162,7 @@ fn wrong_usage_is_exit_code_two() {
 
 #[test]
 fn unknown_settings_are_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let scratch = scratch();
     let config = scratch.path().join("server.toml");
     fs::write(&config, "no_such_key = 1\n").unwrap();
@@ -185,9 +176,7 @@ fn unknown_settings_are_refused() {
 
 #[test]
 fn data_of_another_version_is_refused_and_unchanged() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut pando = Pando::up();
     fs::write(pando.path("file"), b"x").unwrap();
     pando.stop();
@@ -214,9 +203,7 @@ fn find(folder: &Path, name: &str) -> Option<PathBuf> {
 
 #[test]
 fn foreign_data_directory_is_refused_and_unchanged() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let pando = Pando::prepare(Options::default());
     fs::create_dir(pando.data()).unwrap();
     fs::write(pando.data().join("thesis.txt"), b"precious").unwrap();
@@ -227,9 +214,7 @@ fn foreign_data_directory_is_refused_and_unchanged() {
 
 #[test]
 fn missing_object_store_is_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut pando = Pando::up();
     fs::write(pando.path("file"), seeded(1, 100_000)).unwrap();
     pando.stop();
@@ -246,9 +231,7 @@ fn missing_object_store_is_refused() {
 
 #[test]
 fn unreachable_s3_store_is_reported() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let hangs_up = Mock::start(|_| String::new());
     let args = ["--object-store", "s3://bucket", "--s3-endpoint", &hangs_up.url()].map(Into::into).to_vec();
     let envs = [("AWS_ACCESS_KEY_ID", "KEYIDKEYID"), ("AWS_SECRET_ACCESS_KEY", "SECRETSECRET")];
@@ -263,9 +246,7 @@ fn unreachable_s3_store_is_reported() {
 
 #[test]
 fn s3_endpoint_without_a_bucket_is_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let hangs_up = Mock::start(|_| String::new());
     let args = ["--s3-endpoint", &hangs_up.url()].map(Into::into).to_vec();
     let pando = Pando::prepare(Options { args, envs: s3_mock::variables(&[]), ..Options::default() });
@@ -312,9 +293,8 @@ fn fill(pando: &Pando) -> (Vec<(PathBuf, u64)>, io::Error) {
 
 #[test]
 fn full_disk_fails_writes_and_loses_no_acknowledged_file() {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let scratch = scratch();
     let disk = SmallDisk::new(scratch.path().join("disk"), 64 << 20);
     let mut pando = Pando::up_with(Options { data: Some(disk.0.join("data")), ..Options::default() });
@@ -346,9 +326,8 @@ fn full_disk_fails_writes_and_loses_no_acknowledged_file() {
 
 #[test]
 fn full_disk_at_the_first_start_is_reported() {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let scratch = scratch();
     let disk = SmallDisk::new(scratch.path().join("disk"), 1 << 20);
     let mut ballast = File::create(disk.0.join("ballast")).unwrap();
@@ -359,9 +338,7 @@ fn full_disk_at_the_first_start_is_reported() {
 
 #[test]
 fn killed_mount_does_not_hang_its_users() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut pando = Pando::up();
     let file = File::create(pando.path("file")).unwrap();
     let reader = std::thread::spawn(move || {

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use pando_client::{Meta, RetryPolicy};
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, text, wait_for};
 use pando_types::command::{Create, NewNode};
 use pando_types::{FileName, InodeId};
 
@@ -104,9 +105,7 @@ fn listed(dir: &Path) -> BTreeSet<String> {
 
 #[test]
 fn directory_is_fragmented_under_load_without_visible_change() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let dirs = [cluster.mount(), cluster.mount()].map(|mount| mount.join("shared"));
     fs::create_dir(&dirs[0]).unwrap();

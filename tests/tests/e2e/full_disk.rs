@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, Options, Pando, plain_dir, run, scratch, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Options, Pando, run, scratch, text, wait_for};
 use pando_tests::sys;
 
 use crate::faults::{SmallDisk, assert_one_line_error, is_full_or_failed};
 use crate::{assert_errno, assert_same_bytes};
 
 fn on_small_disk(test: impl FnOnce(&mut Pando, &SmallDisk)) {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let scratch = scratch();
     let disk = SmallDisk::new(scratch.path().join("disk"), 96 << 20);
     test(&mut Pando::up_with(Options { data: Some(disk.0.join("data")), ..Options::default() }), &disk);
@@ -155,9 +155,8 @@ impl Drop for Ballast {
 
 #[test]
 fn full_object_store_accepts_files_after_space_is_freed() {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let scratch = scratch();
     let disk = SmallDisk::new(scratch.path().join("disk"), 32 << 20);
     fs::create_dir(disk.0.join("objects")).unwrap();
@@ -180,9 +179,8 @@ fn full_object_store_accepts_files_after_space_is_freed() {
 /// The server must keep space for its log, or it could not delete files either.
 #[test]
 fn nearly_full_disk_allows_reading_and_deleting() {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let scratch = scratch();
     let disk = SmallDisk::new(scratch.path().join("disk"), 400 << 20);
     let mut pando = Pando::up_with(Options { data: Some(disk.0.join("data")), ..Options::default() });
@@ -215,9 +213,8 @@ fn nearly_full_disk_allows_reading_and_deleting() {
 
 #[test]
 fn server_with_a_full_disk_resumes_after_space_is_freed() {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let scratch = scratch();
     let disk = SmallDisk::new(scratch.path().join("disk"), 100 << 20);
     let pando = Pando::up_with(Options { data: Some(disk.0.join("data")), ..Options::default() });
@@ -235,9 +232,8 @@ fn server_with_a_full_disk_resumes_after_space_is_freed() {
 
 #[test]
 fn node_with_a_full_disk_rejoins_after_space_is_freed() {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let mut cluster = Cluster::start(1);
     cluster.add("");
     let disk = SmallDisk::new(cluster.data(2), 64 << 20);

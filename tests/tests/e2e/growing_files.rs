@@ -6,7 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use pando_tests::pando::{plain_dir, scratch};
+use pando_tests::needs;
+use pando_tests::pando::scratch;
 use pando_tests::sys::{self, Mapping};
 
 use crate::assert_same_bytes;
@@ -16,9 +17,7 @@ const LOAD_TIME: Duration = Duration::from_secs(3);
 
 /// A mount to write on, and two to read on: without and with a local cache.
 fn on_each_reading_mount(case: impl Fn(&File, &std::path::Path)) {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let cache = scratch();
     let mut setup = SingleServer::start(2);
     setup.add_mount(&["--local-cache", cache.path().to_str().unwrap()]);

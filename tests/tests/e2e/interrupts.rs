@@ -7,7 +7,8 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, text, wait_for};
 use pando_tests::{spawn, sys};
 
 use crate::faults::segments_below;
@@ -59,9 +60,7 @@ fn add_mount_in_pid_namespace(setup: &mut SingleServer) {
 
 #[test]
 fn flock_from_outside_the_pid_namespace_excludes_others_and_its_wait_can_be_killed() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     add_mount_in_pid_namespace(&mut setup);
     let holder = File::create(setup.mount(1).join("lock")).unwrap();
@@ -79,9 +78,7 @@ fn flock_from_outside_the_pid_namespace_excludes_others_and_its_wait_can_be_kill
 
 #[test]
 fn without_servers_signals_end_programs_and_df_answers() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     add_mount_in_pid_namespace(&mut setup);
     (0..2).for_each(|mount| _ = sys::statvfs(setup.mount(mount)).unwrap());
@@ -103,9 +100,7 @@ fn without_servers_signals_end_programs_and_df_answers() {
 
 #[test]
 fn ctrl_c_ends_lookups_and_listings_with_and_without_a_handler() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     setup.kill_server();
     for script in ["exec ls $0", "exec ls $0/a", "exec touch $0/b"] {
@@ -118,9 +113,7 @@ fn ctrl_c_ends_lookups_and_listings_with_and_without_a_handler() {
 
 #[test]
 fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start_with(2, &["--sync-names"]);
     let (here, there) = (setup.mount(0).to_owned(), setup.mount(1).to_owned());
     // Each script stops itself before the call that is to wait.
@@ -158,9 +151,7 @@ fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
 
 #[test]
 fn sigterm_ends_a_read_that_waits_for_the_store() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(2);
     fs::write(setup.mount(0).join("file"), seeded(1, 1 << 20)).unwrap();
     // Opening a pipe blocks like a store that does not answer.

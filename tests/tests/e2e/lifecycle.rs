@@ -11,6 +11,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
+use pando_tests::needs;
 use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, text, wait_for};
 use pando_tests::sys::{self, time};
 use pando_tests::tree::{self, Detail};
@@ -131,9 +132,7 @@ fn umount(dir: &Path) -> Output {
 
 #[test]
 fn umount_ends_the_process_and_loses_nothing() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut pando = Pando::up();
     fs::write(pando.path("file"), seeded(1, 100_000)).unwrap();
     let output = umount(pando.mount());
@@ -148,9 +147,7 @@ fn umount_ends_the_process_and_loses_nothing() {
 
 #[test]
 fn dead_mount_point_is_freed() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     // `pando umount` frees it.
     let mut pando = Pando::up();
     fs::write(pando.path("file"), b"kept").unwrap();
@@ -171,9 +168,7 @@ fn dead_mount_point_is_freed() {
 
 #[test]
 fn daemon_returns_when_the_mount_answers() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let pando = Pando::prepare(Options::default());
     let mut command = pando.command();
     command.arg("--daemon");
@@ -204,9 +199,7 @@ fn scopeguard(action: impl FnMut()) -> impl Drop {
 
 #[test]
 fn fsck_and_gc_print_json_with_and_without_a_running_server() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut pando = Pando::up();
     tree::make_small_files(pando.mount(), 20);
     for running in [true, false] {
@@ -222,9 +215,7 @@ fn fsck_and_gc_print_json_with_and_without_a_running_server() {
 
 #[test]
 fn gc_deletes_the_segments_of_removed_files() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let pando = Pando::up();
     let dir = pando.path("dir");
     fs::create_dir(&dir).unwrap();
@@ -245,9 +236,7 @@ fn gc_deletes_the_segments_of_removed_files() {
 /// The mount has no unsaved data, so it need not wait.
 #[test]
 fn umount_does_not_wait_long_for_a_dead_server() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     fs::write(setup.mount(0).join("file"), "x").unwrap();
     setup.kill_server();

@@ -16,7 +16,8 @@ use pando_rpc::Pool;
 use pando_tests::bytes::Random;
 use pando_tests::cluster::{Cluster, number};
 use pando_tests::history::{Answer, Call, Event, File, check};
-use pando_tests::pando::{DEADLINE, plain_dir, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, wait_for};
 use pando_types::command::{Create, NewNode, Rename, RenameMode};
 use pando_types::request::{InodeQuery, InodeRef, Located, Lookup, RequestMessage, Response};
 use pando_types::shard_map::ClusterTag;
@@ -260,10 +261,6 @@ const FAULTS_SHORT: usize = 4;
 const CUT_SECONDS: usize = 3;
 
 impl Fault {
-    fn needs_net(self) -> bool {
-        !matches!(self, Fault::Killed | Fault::Paused)
-    }
-
     /// Whether the leader loses contact with its majority.
     fn isolates(self) -> bool {
         matches!(self, Fault::CutOff | Fault::IncomingCut | Fault::OutgoingCut)
@@ -386,18 +383,12 @@ fn round(cluster: &mut Cluster, round: usize, fault: Fault, seed: u64) {
 
 #[test]
 fn history_is_linearizable_under_kills_pauses_and_partitions() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let nodes = number("PANDO_NODES", 3);
-    let mut cluster = Cluster::start_on_net(nodes).unwrap_or_else(|why| {
-        println!("no links are cut here: {why}");
-        Cluster::start(nodes)
-    });
+    let mut cluster = Cluster::start_on_net(nodes);
     split(&cluster, 0);
-    let faults: Vec<Fault> = FAULTS.into_iter().filter(|fault| cluster.net().is_some() || !fault.needs_net()).collect();
-    for n in 0..number("PANDO_FAULTS", FAULTS_SHORT.min(faults.len())) {
-        round(&mut cluster, n, faults[n % faults.len()], (number("PANDO_SEED", 1) + n) as u64 * 100);
+    for n in 0..number("PANDO_FAULTS", FAULTS_SHORT) {
+        round(&mut cluster, n, FAULTS[n % FAULTS.len()], (number("PANDO_SEED", 1) + n) as u64 * 100);
     }
     cluster.fsck();
 }

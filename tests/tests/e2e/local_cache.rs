@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{plain_dir, scratch, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{scratch, wait_for};
 use pando_tests::sys;
 
 use crate::single_server::SingleServer;
@@ -30,16 +31,6 @@ pub fn wait_for_copies(folder: &Path, count: usize) {
     wait_for("copies", Duration::from_secs(20), || (copies(folder).len() == count).then_some(()));
 }
 
-/// Whether the kernel is older than FUSE passthrough; if so, says that the test is skipped.
-pub fn skipped_without_passthrough() -> bool {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let is_older = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok()).lt([6, 9]);
-    if is_older {
-        println!("skipped: needs Linux 6.9");
-    }
-    is_older
-}
-
 /// Opens a file with passthrough, which is proved by a read while the mount's process is paused.
 pub fn open_with_passthrough(setup: &SingleServer, path: &Path) -> File {
     wait_for("the kernel reads the copy", Duration::from_secs(20), || {
@@ -60,9 +51,7 @@ pub fn open_with_passthrough(setup: &SingleServer, path: &Path) -> File {
 
 #[test]
 fn corrupt_local_copy_is_never_returned_as_data() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     let mut setup = SingleServer::start(0);
     let options = ["--local-cache", folder.path().to_str().unwrap(), "-oro", "--no-passthrough"];
@@ -89,10 +78,8 @@ fn corrupt_local_copy_is_never_returned_as_data() {
 
 #[test]
 fn local_copy_is_read_by_passthrough_and_is_never_stale_at_open() {
-    if plain_dir().is_some() || skipped_without_passthrough() {
-        return;
-    }
-    assert!(sys::is_root(), "only root may have the kernel read copies");
+    needs::pando();
+    needs::passthrough();
     let folder = scratch();
     let mut setup = SingleServer::start(0);
     let cache = ["--local-cache", folder.path().to_str().unwrap(), "-oro"];

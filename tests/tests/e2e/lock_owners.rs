@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pando_tests::pando::plain_dir;
+use pando_tests::needs;
 
 use crate::programs::python;
 use crate::single_server::SingleServer;
@@ -24,9 +24,7 @@ def fork(work):
 
 /// Runs a script with two paths of one empty file: on one mount, then on two.
 fn on_one_and_two_mounts(script: &str) {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     for other in [0, 1] {
         let [here, there] = [0, other].map(|mount| setup.mount(mount).join(format!("file-{other}")));

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, Pando, binary, plain_dir, run, scratch, start_ready, text, wait_exit, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Pando, binary, run, scratch, start_ready, text, wait_exit, wait_for};
 use pando_tests::sys;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -24,9 +25,7 @@ fn rotate(log: &Path, pid: u32) {
 
 #[test]
 fn server_of_the_example_configuration_rotates_its_log() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     let path = |name: &str| folder.path().join(name);
     let command = |line: &str| {
@@ -56,8 +55,9 @@ fn server_of_the_example_configuration_rotates_its_log() {
 
 #[test]
 fn sighup_reopens_the_log_of_a_mount_and_leaves_it_mounted() {
+    needs::pando();
     let mut pando = Pando::up();
-    let Some(pid) = pando.pid() else { return };
+    let pid = pando.pid().unwrap();
     rotate(&pando.folder().join("err-1.log"), pid);
     fs::write(pando.path("file"), "kept").unwrap();
     pando.stop();
@@ -77,9 +77,7 @@ fn sighup_reopens_the_log_of_a_mount_and_leaves_it_mounted() {
 
 #[test]
 fn failover_costs_one_line_in_the_log_of_a_mount() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let (mount, leader) = (cluster.mount(), cluster.leader());
     cluster.kill(leader);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-use pando_tests::pando::plain_dir;
+use pando_tests::needs;
 use pando_tests::sys;
 
 use crate::adoption::requests;
@@ -22,9 +22,7 @@ fn filled() -> SingleServer {
 
 #[test]
 fn first_reads_of_many_files_of_a_directory_take_few_requests() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = filled();
     let before = requests(setup.mount(1));
     for number in 0..FILES {
@@ -37,9 +35,7 @@ fn first_reads_of_many_files_of_a_directory_take_few_requests() {
 
 #[test]
 fn files_that_were_fetched_ahead_show_the_changes_of_this_mount_and_of_another() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = filled();
     let path = |mount: usize, number: usize| setup.mount(mount).join(format!("d/{number:03}"));
     (0..100).for_each(|number| drop(fs::read(path(1, number)).unwrap()));

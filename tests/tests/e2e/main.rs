@@ -1,8 +1,8 @@
 //! End-to-end tests with real `pando` processes, mounts and programs; one module for each area.
 //!
 //! Each test asserts something that a user would notice. Tests that only need a file system also
-//! run in an ordinary folder (`PANDO_E2E_DIR=DIR`), which shows that ext4 passes them. Device
-//! nodes, other users and mounts need root.
+//! run in an ordinary folder (`PANDO_E2E_DIR=DIR`), which shows that ext4 passes them. Other
+//! tests begin with their preconditions (`tests/src/needs.rs`).
 
 #![allow(clippy::unwrap_used)]
 

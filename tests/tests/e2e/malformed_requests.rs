@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::plain_dir;
+use pando_tests::needs;
 use pando_types::command::Decide;
 use pando_types::intent::IntentId;
 use pando_types::request::{ApplyChange, RequestMessage};
@@ -72,9 +72,7 @@ fn resident_bytes(pid: u32) -> u64 {
 
 #[test]
 fn random_bytes_to_the_port_of_a_server_do_no_harm() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
     fs::write(mount.join("before"), "x").unwrap();

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::number;
-use pando_tests::pando::{binary, plain_dir, scratch, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{binary, scratch, wait_for};
 use pando_tests::slow_proxy::SlowProxy;
 use pando_tests::{spawn, sys};
 
@@ -62,14 +63,8 @@ impl Drop for Cgroup {
 /// 64 writers and 64 readers at once over a store with 50 ms latency and 10 MB/s.
 #[test]
 fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
-    if plain_dir().is_some() {
-        return;
-    }
-    assert!(sys::is_root(), "needs root for a control group");
-    let Some(group) = Cgroup::new(LIMIT_BYTES) else {
-        println!("skipped: no memory controller here");
-        return;
-    };
+    needs::pando();
+    let group = Cgroup::new(LIMIT_BYTES).unwrap_or_else(|| needs::skip("root, and a memory controller"));
     let server = S3Server::start();
     let proxy = SlowProxy::open(server.port(), Duration::from_millis(50), 10_000_000);
     let store = format!("object_store = \"s3://bucket\"\ns3_endpoint = \"http://127.0.0.1:{}\"", proxy.port());
@@ -162,14 +157,9 @@ fn save_and_load(path: &Path, mib: u64) -> Duration {
 /// log.
 #[test]
 fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let group_mib = number("PANDO_GROUP_MIB", 512) as u64;
-    let Some(group) = Cgroup::new(group_mib * MIB) else {
-        println!("skipped: no memory controller here");
-        return;
-    };
+    let group = Cgroup::new(group_mib * MIB).unwrap_or_else(|| needs::skip("root, and a memory controller"));
     let mib = number("PANDO_CHECKPOINT_MIB", 512) as u64;
     let folder = scratch();
     let record = std::env::var_os("PANDO_MEMORY_RECORD").map_or(folder.path().join("memory"), PathBuf::from);
@@ -193,10 +183,8 @@ fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
 
 #[test]
 fn read_ahead_starts_lower_in_a_cgroup_with_a_limit() {
-    let Some(group) = Cgroup::new(2048 * MIB).filter(|_| plain_dir().is_none()) else {
-        println!("skipped: needs a mount and a control group");
-        return;
-    };
+    needs::pando();
+    let group = Cgroup::new(2048 * MIB).unwrap_or_else(|| needs::skip("root, and a memory controller"));
     let mut setup = SingleServer::start(0);
     setup.add_mount_with_command(group.command(binary()), &[]);
     let device = fs::metadata(setup.mount(0)).unwrap().dev();
@@ -218,9 +206,7 @@ fn without_prune_idle_inodes_are_evicted_by_name() {
 /// Each inode that the kernel caches also uses memory of the mount. With 64 MiB for buffers, the
 /// limit is 65,536 inodes.
 fn assert_idle_inodes_are_evicted(pando: Command) {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     const FILES: usize = 70_000;
     let mut setup = SingleServer::start_in_memory(0);
     setup.add_mount_with_command(pando, &["--memory-max", "64MiB"]);

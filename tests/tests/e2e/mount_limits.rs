@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, start_ready, text, wait_exit};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, scratch, start_ready, text, wait_exit};
 use pando_tests::sys;
 
 use crate::local_cache::wait_for_copies;
@@ -45,9 +46,7 @@ fn pando_after(script: &str) -> Command {
 
 #[test]
 fn descriptor_limit_is_raised_and_a_shortage_deletes_no_copies() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     const FILES: usize = 70;
     let (cache, mut setup) = (scratch(), SingleServer::start(1));
     let options = ["--no-cache", "--local-cache", cache.path().to_str().unwrap()];
@@ -66,9 +65,7 @@ fn descriptor_limit_is_raised_and_a_shortage_deletes_no_copies() {
 
 #[test]
 fn daemon_warns_once_on_the_terminal_and_in_its_log() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     let script = "mount -o remount,bind,ro /sys
         mount -t tmpfs none /proc/sys/fs; mkdir /proc/sys/fs/fuse; echo 60 > /proc/sys/fs/fuse/max_request_timeout
@@ -88,9 +85,7 @@ fn daemon_warns_once_on_the_terminal_and_in_its_log() {
 
 #[test]
 fn root_can_close_a_file_of_a_users_mount_but_not_open_one() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     // The device and the program are bound where a user can reach them, as on a usual system.
     let script = r#"mkdir home; mount -t tmpfs -o uid=1000,mode=755 none home; cd home
         mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse
@@ -107,9 +102,7 @@ fn root_can_close_a_file_of_a_users_mount_but_not_open_one() {
 
 #[test]
 fn overlay_can_be_mounted_over_a_dataset_mount() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let script = "mkdir plain; mount -t tmpfs none plain; cd plain; mkdir upper work merged
         $PANDO up --data ../data mnt --daemon -o ro --local-cache cache
         mount -t overlay -o lowerdir=mnt,upperdir=upper,workdir=work none merged
@@ -119,9 +112,7 @@ fn overlay_can_be_mounted_over_a_dataset_mount() {
 
 #[test]
 fn copies_that_the_kernel_refuses_are_read_through_the_page_cache() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     // Two overlay layers reach the kernel's stacking limit, so it refuses passthrough.
     let script = "mount -t tmpfs none $0; cd $0; mkdir a b upper work one cache
@@ -154,9 +145,7 @@ fn truncation_by_root_without_cap_fsetid_clears_setuid() {
 
 #[test]
 fn file_handle_of_a_directory_opens_on_a_fresh_mount_of_a_subdirectory() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (setup, folder) = (SingleServer::start(1), scratch());
     fs::create_dir_all(setup.mount(0).join("top/a/b")).unwrap();
     // struct file_handle: capacity in bytes, type, content.

@@ -6,9 +6,9 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Command;
 
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text};
 use pando_tests::port::Port;
-use pando_tests::sys;
 
 use crate::single_server::SingleServer;
 
@@ -34,9 +34,8 @@ set -x
 "#;
 
 fn script(lines: &str) {
-    if !sys::is_root() || plain_dir().is_some() {
-        return;
-    }
+    needs::root();
+    needs::pando();
     let (folder, port) = (scratch(), Port::free());
     let mut command = Command::new("unshare");
     command.args(["--mount", "--pid", "--mount-proc", "--kill-child", "bash", "-c", &format!("{PRELUDE}{lines}")]);
@@ -229,9 +228,7 @@ fn commands_in_hints_are_quoted_for_the_shell() {
 
 #[test]
 fn server_and_mount_tell_systemd_when_they_are_ready() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     let path = folder.path().join("notify").display().to_string();
     let addresses = [("", SocketAddr::from_pathname(&path)), ("@", SocketAddr::from_abstract_name(&path))];

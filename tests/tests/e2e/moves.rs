@@ -7,7 +7,8 @@ use std::process::{Command, Output};
 use pando_client::{FileName, InodeId, Meta, RetryPolicy};
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, Options, Pando, plain_dir, run, scratch, text};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Options, Pando, run, scratch, text};
 use pando_tests::tree::{self, Detail};
 use pando_types::Errno;
 
@@ -53,9 +54,7 @@ fn on(data: &Path) -> Pando {
 
 #[test]
 fn moved_or_copied_data_directory_uses_its_own_objects_and_leaves_the_old_place_alone() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (mut original, disk) = (Pando::up(), scratch());
     let (copied, renamed) = (disk.path().join("copied"), disk.path().join("renamed twice"));
     write(original.mount(), 1);
@@ -82,9 +81,7 @@ fn moved_or_copied_data_directory_uses_its_own_objects_and_leaves_the_old_place_
 
 #[test]
 fn copy_whose_objects_are_a_link_to_those_of_a_running_server_is_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (mut original, linked) = (Pando::up(), scratch());
     original.stop();
     copy(&original.data().join("meta"), &linked.path().join("meta"));
@@ -96,9 +93,7 @@ fn copy_whose_objects_are_a_link_to_those_of_a_running_server_is_refused() {
 
 #[test]
 fn copy_of_a_data_directory_on_a_shared_store_is_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (server, disk) = (S3Server::start(), scratch());
     let mut original = Pando::up_with(server.options(SECRET));
     write(original.mount(), 1);
@@ -126,9 +121,7 @@ fn copy_of_a_data_directory_on_a_shared_store_is_refused() {
 
 #[test]
 fn single_node_follows_its_store_into_a_bucket_and_does_not_return_when_it_is_renamed() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (server, disk) = (S3Server::start(), scratch());
     let mut pando = Pando::up_with(Options { envs: S3Server::envs(SECRET), ..Options::default() });
     write(pando.mount(), 1);
@@ -152,9 +145,7 @@ fn single_node_follows_its_store_into_a_bucket_and_does_not_return_when_it_is_re
 
 #[test]
 fn cluster_follows_a_moved_store_only_if_it_is_complete() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     assert_done(&cluster.verb(&["shard", "split", "0"]));
     cluster.wait_healthy();

@@ -8,7 +8,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_for};
 use pando_tests::sys::{self, Mapping};
 
 use crate::assert_same_bytes;
@@ -69,9 +70,7 @@ pub fn copies_use_the_page_cache(setup: &SingleServer, cache: &Path) {
 
 #[test]
 fn without_passthrough_copies_are_cached_and_can_be_mapped() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let cache = scratch();
     let setup = start_with_mount_lacking(
         "passthrough,direct-io-mmap",
@@ -82,9 +81,7 @@ fn without_passthrough_copies_are_cached_and_can_be_mapped() {
 
 #[test]
 fn without_direct_io_mmap_mappings_and_writes_see_each_other() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = start_with_mount_lacking("direct-io-mmap", &[]);
     let (path, mut content) = (setup.mount(1).join("file"), seeded(1, 10_000));
     let (both, write_only) = (open_read_write(&path), File::options().write(true).open(&path).unwrap());
@@ -102,9 +99,7 @@ fn without_direct_io_mmap_mappings_and_writes_see_each_other() {
 
 #[test]
 fn without_direct_io_mmap_followers_of_a_cached_writer_read_no_zeros() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = start_with_mount_lacking("direct-io-mmap", &[]);
     let path = setup.mount(1).join("log");
     let (writer, end) = (open_read_write(&path), Instant::now() + Duration::from_secs(2));
@@ -129,9 +124,7 @@ fn without_direct_io_mmap_followers_of_a_cached_writer_read_no_zeros() {
 
 #[test]
 fn without_direct_io_mmap_a_lock_makes_remote_writes_visible() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = start_with_mount_lacking("direct-io-mmap", &[]);
     fs::write(setup.mount(0).join("counter"), [0]).unwrap();
     let files = [0, 1].map(|mount| open_read_write(&setup.mount(mount).join("counter")));
@@ -148,9 +141,7 @@ fn without_direct_io_mmap_a_lock_makes_remote_writes_visible() {
 
 #[test]
 fn without_expire_only_directories_in_use_and_nested_mounts_survive_a_recall() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = start_with_mount_lacking("expire-only", &[]);
     let (there, here) = (setup.mount(0), setup.mount(1));
     let (job, nested) = (here.join("job"), here.join("job/tmp"));
@@ -171,9 +162,7 @@ fn without_expire_only_directories_in_use_and_nested_mounts_survive_a_recall() {
 
 #[test]
 fn without_expire_only_directories_are_cached_and_changes_seen_at_once() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = start_with_mount_lacking("expire-only", &["--sync-names"]);
     for (mount, top) in [(0, "remote"), (1, "local")] {
         let (changed, seen) = (setup.mount(mount).join(top), setup.mount(1).join(top));
@@ -193,9 +182,7 @@ fn without_expire_only_directories_are_cached_and_changes_seen_at_once() {
 
 #[test]
 fn reading_a_file_with_two_names_does_not_ask_the_server_for_each_read() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     fs::write(setup.mount(0).join("one"), seeded(1, 1 << 16)).unwrap();
     fs::hard_link(setup.mount(0).join("one"), setup.mount(0).join("two")).unwrap();

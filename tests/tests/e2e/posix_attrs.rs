@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use pando_tests::needs;
 use pando_tests::pando::{run, text};
 use pando_tests::sys::{self, as_user, time};
 
@@ -53,9 +54,7 @@ fn modes_are_kept_and_the_umask_is_applied() {
 
 #[test]
 fn owners_are_kept_and_a_change_clears_suid() {
-    if !sys::is_root() {
-        return;
-    }
+    needs::root();
     let test_dir = TestDir::new("owners");
     let file = test_dir.path("file");
     File::create(&file).unwrap();
@@ -221,9 +220,7 @@ fn extended_attributes_are_kept() {
 
 #[test]
 fn file_capabilities_are_kept_and_a_write_clears_them() {
-    if !sys::is_root() {
-        return;
-    }
+    needs::root();
     let test_dir = TestDir::new("capability");
     let file = test_dir.path("file");
     fs::write(&file, b"x").unwrap();
@@ -241,9 +238,7 @@ fn file_capabilities_are_kept_and_a_write_clears_them() {
 
 #[test]
 fn acls_grant_and_deny_access_and_are_inherited() {
-    if !sys::is_root() {
-        return;
-    }
+    needs::root();
     let test_dir = TestDir::new("acl");
     let file = test_dir.path("file");
     fs::write(&file, b"secret").unwrap();
@@ -275,9 +270,7 @@ fn acls_grant_and_deny_access_and_are_inherited() {
 
 #[test]
 fn permission_bits_are_enforced_for_other_users() {
-    if !sys::is_root() {
-        return;
-    }
+    needs::root();
     let test_dir = TestDir::new("permissions");
     let (file, dir) = (test_dir.path("file"), test_dir.path("dir"));
     fs::write(&file, b"x").unwrap();
@@ -317,9 +310,7 @@ fn permission_bits_are_enforced_for_other_users() {
 
 #[test]
 fn new_files_inherit_the_group_of_a_setgid_directory() {
-    if !sys::is_root() {
-        return;
-    }
+    needs::root();
     let test_dir = TestDir::new("sgid");
     let dir = test_dir.path("dir");
     fs::create_dir(&dir).unwrap();
@@ -337,9 +328,7 @@ fn new_files_inherit_the_group_of_a_setgid_directory() {
 
 #[test]
 fn sticky_directories_protect_names() {
-    if !sys::is_root() {
-        return;
-    }
+    needs::root();
     let test_dir = TestDir::new("sticky");
     let dir = test_dir.path("dir");
     fs::create_dir(&dir).unwrap();

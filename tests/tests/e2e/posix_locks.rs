@@ -6,7 +6,8 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use pando_tests::pando::{plain_dir, run, text};
+use pando_tests::needs;
+use pando_tests::pando::{run, text};
 use pando_tests::{spawn, sys};
 
 use crate::TestDir;
@@ -80,20 +81,19 @@ fn on_one_and_two_mounts(name: &str, case: impl Fn(&mut LockProcess, &mut LockPr
     let path = test_dir.path("file");
     std::fs::write(&path, [0; 100]).unwrap();
     case(&mut LockProcess::open(&path), &mut LockProcess::open(&path));
-    if let Some((_wired, [a, b])) = two_mounts() {
+    if !test_dir.is_plain() {
+        let (_wired, [a, b]) = two_mounts();
         case(&mut LockProcess::open(&a), &mut LockProcess::open(&b));
     }
 }
 
 /// Starts two mounts, and returns the path of one file on each.
-fn two_mounts() -> Option<(SingleServer, [PathBuf; 2])> {
-    if plain_dir().is_some() {
-        return None;
-    }
+fn two_mounts() -> (SingleServer, [PathBuf; 2]) {
+    needs::pando();
     let setup = SingleServer::start(2);
     let paths = [0, 1].map(|mount| setup.mount(mount).join("file"));
     std::fs::write(&paths[0], [0; 100]).unwrap();
-    Some((setup, paths))
+    (setup, paths)
 }
 
 #[test]
@@ -224,14 +224,16 @@ fn signal_interrupts_a_lock_wait() {
     let path = test_dir.path("file");
     std::fs::write(&path, [0; 100]).unwrap();
     waits(&path, &path);
-    if let Some((_wired, [a, b])) = two_mounts() {
+    if !test_dir.is_plain() {
+        let (_wired, [a, b]) = two_mounts();
         waits(&a, &b);
     }
 }
 
+/// The one test that waits for the real end of a session; the others scale it.
 #[test]
 fn locks_of_a_killed_mount_end_with_its_session() {
-    let Some((mut setup, [a, b])) = two_mounts() else { return };
+    let (mut setup, [a, b]) = two_mounts();
     let (mut a, mut b) = (LockProcess::open(&a), LockProcess::open(&b));
     a.assert_result("flock(EX)", "None");
     b.assert_result("flock(EX|NB)", "EAGAIN");
@@ -257,7 +259,7 @@ for i in range(200):
 
 #[test]
 fn writes_under_a_lock_are_visible_to_the_next_holder() {
-    let Some((_wired, paths)) = two_mounts() else { return };
+    let (_wired, paths) = two_mounts();
     std::thread::scope(|scope| {
         for path in [&paths[0], &paths[1], &paths[0]] {
             scope.spawn(|| python(COUNT, &[path]));
@@ -276,7 +278,7 @@ for i in range(40):
 
 #[test]
 fn sqlite_from_two_mounts_loses_no_update() {
-    let Some((setup, _)) = two_mounts() else { return };
+    let (setup, _) = two_mounts();
     let paths = [0, 1].map(|mount| setup.mount(mount).join("data.db"));
     let begin = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1])
 db.execute('create table c (n)'); db.execute('create table t (v)'); db.execute('insert into c values (0)'); db.commit()";

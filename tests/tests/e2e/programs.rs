@@ -7,6 +7,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use pando_tests::bytes::{difference, seeded};
+use pando_tests::needs;
 use pando_tests::pando::{run, scratch, scratch_in_memory, text};
 use pando_tests::tree::{self, Detail};
 
@@ -42,10 +43,6 @@ pub fn python(script: &str, args: &[&Path]) -> String {
 }
 
 /// Whether a program is installed.
-fn installed(program: &str) -> bool {
-    std::env::var_os("PATH").is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()))
-}
-
 /// Creates a bare clone of this repository or, without `.git`, of one commit of the source tree.
 fn repository(scratch: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -185,10 +182,7 @@ pub fn tar_agrees(dir: &Path, scratch: &Path, files: usize) {
 
 #[test]
 fn second_rsync_transfers_nothing() {
-    if !installed("rsync") {
-        eprintln!("skipped: rsync is not installed");
-        return;
-    }
+    needs::program("rsync");
     let test_dir = TestDir::new("rsync");
     let scratch = scratch();
     let source = scratch.path().join("tree");

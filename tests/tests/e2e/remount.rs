@@ -6,10 +6,11 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{binary, plain_dir, run, scratch, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{binary, run, scratch, text, wait_for};
 use pando_tests::sys;
 
-use crate::local_cache::{SIZE, open_with_passthrough, skipped_without_passthrough, wait_for_copies};
+use crate::local_cache::{SIZE, open_with_passthrough, wait_for_copies};
 use crate::single_server::SingleServer;
 use crate::{assert_errno, assert_same_bytes};
 
@@ -39,9 +40,8 @@ fn assert_fails(output: Output, words: &str) {
 
 #[test]
 fn mount_helper_is_silent_and_remounts_with_its_fstab_options() {
-    if !sys::is_root() || plain_dir().is_some() {
-        return;
-    }
+    needs::root();
+    needs::pando();
     let (setup, folder) = (SingleServer::start(0), scratch());
     let dir = folder.path().join("mount");
     let options = format!("_netdev,memory_max=64M,log={}", folder.path().join("log").display());
@@ -56,9 +56,8 @@ fn mount_helper_is_silent_and_remounts_with_its_fstab_options() {
 
 #[test]
 fn remount_switches_between_read_only_and_writable() {
-    if !sys::is_root() || plain_dir().is_some() {
-        return;
-    }
+    needs::root();
+    needs::pando();
     let setup = SingleServer::start(1);
     let (dir, path) = (setup.mount(0), setup.mount(0).join("file"));
     let open = File::create(&path).unwrap();
@@ -77,9 +76,9 @@ fn remount_switches_between_read_only_and_writable() {
 
 #[test]
 fn write_after_remount_goes_to_the_file_and_not_to_its_local_copy() {
-    if !sys::is_root() || plain_dir().is_some() || skipped_without_passthrough() {
-        return;
-    }
+    needs::root();
+    needs::pando();
+    needs::passthrough();
     let cache = scratch();
     let mut setup = SingleServer::start_with(1, &["-oro", "--local-cache", cache.path().to_str().unwrap()]);
     setup.add_mount(&[]);

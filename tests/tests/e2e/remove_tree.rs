@@ -7,7 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{Pando, plain_dir, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{Pando, text, wait_for};
 use pando_tests::sys;
 
 use crate::assert_errno;
@@ -22,9 +23,7 @@ fn inodes(mount: &Path) -> u64 {
 
 #[test]
 fn tree_over_shards_and_fragments_is_gone_for_all_mounts_and_is_freed() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let succeed = |cluster: &Cluster, args: &[&str]| {
         let output = cluster.verb(args);
@@ -57,9 +56,8 @@ fn tree_over_shards_and_fragments_is_gone_for_all_mounts_and_is_freed() {
 
 #[test]
 fn user_removes_a_tree_only_if_rm_could_remove_all_of_it() {
-    if plain_dir().is_some() || !sys::is_root() {
-        return;
-    }
+    needs::pando();
+    needs::root();
     let pando = Pando::up();
     fs::create_dir_all(pando.path("home/top/deep/inner")).unwrap();
     ["home", "home/top", "home/top/deep"].iter().for_each(|path| chown(pando.path(path), Some(1000), None).unwrap());
@@ -81,9 +79,7 @@ fn user_removes_a_tree_only_if_rm_could_remove_all_of_it() {
 
 #[test]
 fn rm_refuses_with_a_sentence_and_follows_no_link() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let pando = Pando::up();
     fs::create_dir_all(pando.path("d/e")).unwrap();
     std::os::unix::fs::symlink("d", pando.path("link")).unwrap();

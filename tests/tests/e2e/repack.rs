@@ -5,7 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use pando_tests::bytes::{Random, seeded};
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, text};
 use pando_tests::sys;
 
 use crate::assert_same_bytes;
@@ -17,9 +18,7 @@ const SLACK_BYTES: usize = FILE_BYTES + (256 << 10);
 
 #[test]
 fn store_stays_within_twice_the_live_bytes_under_random_overwrites_and_deletions() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (setup, mut random) = (SingleServer::start_in_memory(2), Random::new(7));
     let path = |mount: usize, number: usize| setup.mount(mount).join(number.to_string());
     let mut files: Vec<Vec<u8>> = (0..4).map(|number| seeded(number, FILE_BYTES)).collect();

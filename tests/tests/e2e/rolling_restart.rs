@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{plain_dir, scratch};
+use pando_tests::needs;
+use pando_tests::pando::scratch;
 use pando_tests::tree::{self, Detail};
 
 use crate::programs::{command, python, run_ok};
@@ -58,9 +59,7 @@ impl Drop for StopOnDrop<'_> {
 
 #[test]
 fn rolling_restart_and_power_loss_do_not_disturb_git_tar_and_checkpoints() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
     let scratch = scratch();

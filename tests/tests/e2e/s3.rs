@@ -9,7 +9,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, Options, Pando, plain_dir, run, scratch, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Options, Pando, run, scratch, wait_for};
 use pando_tests::port::Port;
 use pando_tests::tree::{self, Detail};
 use pando_tests::{s3_mock, spawn, sys, tools};
@@ -92,9 +93,7 @@ impl Drop for S3Server {
 
 #[test]
 fn tar_sqlite_and_large_files_work_over_s3() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let server = S3Server::start();
     let mut pando = Pando::up_with(server.options(SECRET));
     let (dir, local) = (pando.path("work"), scratch());
@@ -121,9 +120,7 @@ fn tar_sqlite_and_large_files_work_over_s3() {
 
 #[test]
 fn wrong_s3_credentials_and_bucket_are_reported() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let server = S3Server::start();
     let pando = Pando::prepare(server.options("wrong-secret-pando"));
     let message = faults::assert_one_line_error(&run(pando.command(), DEADLINE), 1);
@@ -146,9 +143,7 @@ fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 
 #[test]
 fn store_outage_gives_eio_and_keeps_the_old_content() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut server = S3Server::start();
     let mut pando = Pando::up_with(server.options(SECRET));
     let paths: Vec<PathBuf> = ["packed", "large"].iter().map(|name| pando.path(name)).collect();
@@ -182,9 +177,7 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
 
 #[test]
 fn write_survives_a_short_store_outage() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut server = S3Server::start();
     let pando = Pando::up_with(server.options(SECRET));
     server.stop();

@@ -4,7 +4,8 @@ use std::fs;
 use std::process::Command;
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, Options, Pando, binary, plain_dir, run, scratch, start_ready, wait_exit};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, Options, Pando, binary, run, scratch, start_ready, wait_exit};
 use pando_tests::sys;
 
 use crate::assert_same_bytes;
@@ -34,9 +35,7 @@ fn read_elsewhere(pando: &Pando, variables: &[(&str, &str)]) -> Result<Vec<u8>, 
 
 #[test]
 fn mount_learns_the_endpoint_and_refuses_another_bucket_or_bad_credentials() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (server, other) = (S3Server::start(), S3Server::start());
     let mut pando = Pando::up_with(options(&server));
     fs::write(pando.path("file"), seeded(1, 100_000)).unwrap();
@@ -59,9 +58,7 @@ fn mount_learns_the_endpoint_and_refuses_another_bucket_or_bad_credentials() {
 
 #[test]
 fn bucket_without_an_identity_object_gets_one() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let server = S3Server::start();
     let mut pando = Pando::up_with(options(&server));
     let identity = server.bucket().join(pando.json("status")["cluster"].as_str().unwrap()).join("IDENTITY");
@@ -79,9 +76,7 @@ fn bucket_without_an_identity_object_gets_one() {
 
 #[test]
 fn without_ca_certificates_http_works_and_https_says_what_to_install() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (server, empty) = (S3Server::start(), scratch());
     let mut options = options(&server);
     options.envs.push(("SSL_CERT_FILE".into(), "/dev/null".into()));

@@ -4,7 +4,7 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
-use pando_tests::pando::plain_dir;
+use pando_tests::needs;
 use pando_tests::sys::{self, as_user};
 
 use crate::TestDir;
@@ -34,9 +34,7 @@ fn mode(path: &Path) -> u32 {
 
 #[test]
 fn change_by_a_user_outside_the_group_clears_setgid() {
-    if !sys::is_root() {
-        return;
-    }
+    needs::root();
     let test_dir = TestDir::new("setgid_changes");
     let changes: [fn(&Path); 8] = [
         |path| writer(path).write_all_at(b"x", 0).unwrap(),
@@ -68,9 +66,8 @@ fn change_by_a_user_outside_the_group_clears_setgid() {
 
 #[test]
 fn write_by_squashed_root_clears_setuid_and_setgid() {
-    if !sys::is_root() || plain_dir().is_some() {
-        return;
-    }
+    needs::root();
+    needs::pando();
     let mut setup = SingleServer::start(1);
     setup.add_mount(&["--root-squash"]);
     let [path, squashed] = [0, 1].map(|mount| setup.mount(mount).join("file"));

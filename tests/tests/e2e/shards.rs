@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 
 use pando_client::{Meta, RetryPolicy};
 use pando_tests::cluster::{Cluster, number};
-use pando_tests::pando::{DEADLINE, plain_dir, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, text, wait_for};
 use pando_tests::sys;
 use pando_types::{Errno, FileName, InodeId};
 
@@ -120,9 +121,7 @@ pub fn split(cluster: &Cluster, shard: usize) {
 
 #[test]
 fn cross_shard_changes_are_atomic_during_splits_and_leader_failures() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let nodes = number("PANDO_NODES", 3);
     let mut cluster = Cluster::start(nodes);
     let mount = cluster.mount();
@@ -167,9 +166,7 @@ fn cross_shard_changes_are_atomic_during_splits_and_leader_failures() {
 
 #[test]
 fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
     for n in 0..20 {
@@ -236,9 +233,7 @@ fn replicas_of_two_shards_move_to_a_new_node_and_bad_requests_are_refused() {
 /// Of two concurrent renames of directories into each other, at most one may succeed.
 #[test]
 fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let mounts = [cluster.mount(), cluster.mount()];
     for n in 0..12 {
@@ -268,9 +263,7 @@ fn directories_moved_into_each_other_across_shards_never_form_a_cycle() {
 #[test]
 fn cross_shard_rename_is_atomic_for_readers() {
     const FILES: usize = 60;
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
     let dirs: Vec<PathBuf> = (0..8).map(|n| mount.join(format!("dir{n}"))).collect();
@@ -345,9 +338,7 @@ fn watch_renames(address: &str, files: usize, newest_first: bool, stop: &AtomicB
 
 #[test]
 fn cluster_with_spare_nodes_splits_once_automatically() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(6);
     let mount = cluster.mount();
     for n in 0..40 {
@@ -374,9 +365,7 @@ fn find(folder: &Path, name: &str) -> Vec<PathBuf> {
 /// A file is created under a path that another mount has just moved, replaced or removed.
 #[test]
 fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     split(&cluster, 0);
     let (one, other) = (cluster.mount(), cluster.mount());
@@ -426,9 +415,7 @@ fn create_in_a_directory_moved_by_another_mount_is_refused_or_reachable() {
 
 #[test]
 fn replica_built_from_an_image_reuses_no_inode_id() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
     let dirs: Vec<PathBuf> = (0..8).map(|n| mount.join(format!("dir{n}"))).collect();

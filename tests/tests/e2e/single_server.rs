@@ -9,7 +9,10 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, scratch_in_memory, start_ready, text, wait_exit};
+use pando_tests::needs;
+use pando_tests::pando::{
+    DEADLINE, binary, run, scratch, scratch_in_memory, short_times, start_ready, text, wait_exit,
+};
 use pando_tests::port::Port;
 use pando_tests::sys;
 
@@ -41,6 +44,13 @@ impl SingleServer {
     /// store. All processes get the variables `envs`.
     pub fn start_with_store(store: Option<String>, envs: Vec<(String, String)>) -> SingleServer {
         SingleServer::start_in(scratch(), store, envs)
+    }
+
+    /// Starts a server and mounts whose sessions and retries end sooner.
+    pub fn start_with_short_times(mounts: usize) -> SingleServer {
+        let mut setup = SingleServer::start_with_store(None, short_times());
+        (0..mounts).for_each(|_| setup.add_mount(&[]));
+        setup
     }
 
     /// Starts a server whose data is on a tmpfs, where fsync is fast.
@@ -180,9 +190,7 @@ impl Drop for SingleServer {
 
 #[test]
 fn mount_refuses_another_cluster_at_its_server_address() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     fs::write(setup.mount(0).join("here"), b"x").unwrap();
     setup.kill_server();
@@ -198,9 +206,7 @@ fn mount_refuses_another_cluster_at_its_server_address() {
 
 #[test]
 fn open_sees_a_file_closed_on_another_mount() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     let (a, b) = (setup.mount(0), setup.mount(1));
     for (round, length) in [100usize, 50_000, 6 << 20, 10].into_iter().enumerate() {
@@ -228,9 +234,7 @@ fn open_sees_a_file_closed_on_another_mount() {
 
 #[test]
 fn copy_shares_the_stored_bytes() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     // All files below one top-level directory are in the same slot.
     let [here, there] = [0, 1].map(|mount| setup.mount(mount).join("job"));
@@ -258,9 +262,7 @@ fn copy_shares_the_stored_bytes() {
 
 #[test]
 fn disjoint_ranges_from_two_mounts_are_all_kept() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     use std::os::unix::fs::FileExt;
     let setup = SingleServer::start(2);
     let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join("file")).unwrap();
@@ -287,9 +289,7 @@ fn disjoint_ranges_from_two_mounts_are_all_kept() {
 
 #[test]
 fn operations_wait_for_a_restarting_server() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     let dir = setup.mount(0).to_owned();
     fs::write(dir.join("before"), seeded(1, 100_000)).unwrap();
@@ -318,9 +318,7 @@ fn operations_wait_for_a_restarting_server() {
 /// Each commit replaces a small file's whole content, but must keep the other mount's changes.
 #[test]
 fn changes_of_a_small_file_by_two_mounts_are_all_kept() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     use std::os::unix::fs::FileExt;
     let setup = SingleServer::start(2);
     fs::write(setup.mount(0).join("file"), [0; 100]).unwrap();
@@ -341,19 +339,17 @@ fn changes_of_a_small_file_by_two_mounts_are_all_kept() {
 
 #[test]
 fn mount_without_a_server_is_refused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let scratch = scratch();
     let dir = scratch.path().join("mnt");
     let mut command = Command::new(binary());
     let closed = Port::free();
-    command.arg("mount").arg(closed.address()).arg(&dir);
+    command.arg("mount").arg(closed.address()).arg(&dir).envs(short_times());
     let message = crate::faults::assert_one_line_error(&run(command, DEADLINE), 1);
     assert!(message.contains(&closed.address()), "{message}");
     assert!(!sys::is_mounted(&dir));
     // A mount whose server never returns still exits on SIGTERM.
-    let mut setup = SingleServer::start(1);
+    let mut setup = SingleServer::start_with_short_times(1);
     fs::write(setup.mount(0).join("file"), b"x").unwrap();
     setup.kill_server();
     let (dir, child) = &mut setup.mounts[0];
@@ -365,9 +361,7 @@ fn mount_without_a_server_is_refused() {
 /// Runs `pando` directly with the arguments of mount(8), which only searches system folders.
 #[test]
 fn mount_helper_applies_its_options() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     fs::write(setup.mount(0).join("file"), b"text").unwrap();
     let (dir, log) = (setup.scratch.path().join("fstab"), setup.scratch.path().join("log"));
@@ -393,9 +387,7 @@ fn mount_helper_applies_its_options() {
 /// The mount sees nothing above the directory, and other mounts see its changes.
 #[test]
 fn subdirectory_can_be_mounted_as_the_root() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let whole = setup.mount(0);
     fs::create_dir_all(whole.join("team/data/deep")).unwrap();

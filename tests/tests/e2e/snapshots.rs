@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::{Cluster, number};
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, text, wait_for};
 use pando_tests::{sys, tree};
 
 use crate::assert_errno;
@@ -27,9 +28,7 @@ fn read_tree(root: &Path) -> BTreeMap<std::path::PathBuf, tree::Node> {
 
 #[test]
 fn snapshot_is_immutable_and_its_deletion_frees_space() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(2);
     let (own, other) = (setup.mount(0), setup.mount(1));
     let dir = own.join("dir");
@@ -119,9 +118,7 @@ fn snapshot_is_immutable_and_its_deletion_frees_space() {
 /// exactly once.
 #[test]
 fn snapshot_across_shards_is_atomic_and_causally_consistent() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     const DIRS: usize = 8;
     const TOKENS: usize = 6;
     let mut cluster = Cluster::start(3);
@@ -185,9 +182,7 @@ fn snapshot_across_shards_is_atomic_and_causally_consistent() {
 
 #[test]
 fn open_snapshot_file_is_unaffected_by_an_overwrite() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start(1);
     let (file, content) = (setup.mount(0).join("file"), seeded(3, 6 << 20));
     fs::write(&file, &content).unwrap();
@@ -203,9 +198,7 @@ fn open_snapshot_file_is_unaffected_by_an_overwrite() {
 /// The database is open in WAL mode, and git has just changed the repository.
 #[test]
 fn sqlite_database_and_git_repository_are_consistent_in_a_snapshot() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let setup = SingleServer::start_in_memory(1);
     let dir = setup.mount(0).join("work");
     fs::create_dir(&dir).unwrap();
@@ -246,9 +239,7 @@ print(git('-C', '.snap/now/repo', '-c', 'safe.directory=*', 'log', '--oneline').
 /// git and cargo do not know about the snapshots. Each snapshot must contain all earlier commits.
 #[test]
 fn git_repository_is_consistent_in_snapshots_taken_under_load() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     const COMMITS: usize = 25;
     let setup = SingleServer::start_in_memory(1);
     let repo = setup.mount(0).join("repo");

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use pando_tests::pando::plain_dir;
+use pando_tests::needs;
 
 use crate::single_server::SingleServer;
 
@@ -58,9 +58,7 @@ fn assert_rights_of_user_1000(mount: &Path, user: u32) {
 
 #[test]
 fn root_squash_gives_root_the_rights_of_the_squash_user() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     assert_eq!(shell_output(setup.mount(0), 0, PREPARE), "");
     setup.add_mount(&["--root-squash=1000:1000"]);
@@ -79,9 +77,7 @@ fn root_squash_gives_root_the_rights_of_the_squash_user() {
 
 #[test]
 fn all_squash_gives_every_user_the_rights_of_the_squash_user() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut setup = SingleServer::start(1);
     assert_eq!(shell_output(setup.mount(0), 0, PREPARE), "");
     setup.add_mount(&["--all-squash=1000:1000"]);

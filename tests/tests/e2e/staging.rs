@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use pando_tests::bytes::seeded;
-use pando_tests::pando::{DEADLINE, binary, plain_dir, run, scratch, text};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text};
 
 use crate::faults::SmallDisk;
 use crate::single_server::SingleServer;
@@ -23,9 +24,7 @@ fn flush(path: &Path) -> Output {
 
 #[test]
 fn staged_bytes_survive_a_mount_crash_and_reach_the_store() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     let mut setup = SingleServer::start(1);
     fs::create_dir(setup.mount(0).join("steps")).unwrap();
@@ -55,9 +54,7 @@ fn staged_bytes_survive_a_mount_crash_and_reach_the_store() {
 
 #[test]
 fn give_up_needs_a_dead_mount_and_flush_reports_the_lost_bytes() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     let mut setup = SingleServer::start(1);
     // `status` shows this name escaped on one line, and `gc` takes it as shown.
@@ -93,11 +90,9 @@ fn give_up_needs_a_dead_mount_and_flush_reports_the_lost_bytes() {
 
 #[test]
 fn umount_reports_bytes_that_are_only_staged() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
-    let mut setup = SingleServer::start(0);
+    let mut setup = SingleServer::start_with_short_times(0);
     setup.add_mount(&["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
     fs::rename(setup.objects(), setup.objects().with_extension("away")).unwrap();
     fs::write(setup.mount(0).join("file"), seeded(1, 1 << 20)).unwrap();
@@ -108,9 +103,7 @@ fn umount_reports_bytes_that_are_only_staged() {
 
 #[test]
 fn full_staging_and_cache_disk_causes_no_error() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let folder = scratch();
     let disk = SmallDisk::new(folder.path().join("disk"), 10 << 20);
     let folder = |name: &str| disk.0.join(name).display().to_string();

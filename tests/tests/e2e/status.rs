@@ -5,7 +5,8 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, run, text, wait_for};
 use pando_tests::port::Port;
 use serde_json::{Value, json};
 
@@ -40,9 +41,7 @@ fn expect(cluster: &Cluster, line: &str, code: i32, words: &str, time_max: Durat
 
 #[test]
 fn status_without_a_majority_names_the_nodes_within_a_second() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();
     fs::create_dir(mount.join("below")).unwrap();
@@ -85,13 +84,8 @@ fn status_without_a_majority_names_the_nodes_within_a_second() {
 
 #[test]
 fn status_of_a_cut_off_node_blames_the_network() {
-    if plain_dir().is_some() {
-        return;
-    }
-    let cluster = match Cluster::start_on_net(3) {
-        Ok(cluster) => cluster,
-        Err(why) => return eprintln!("skipped: {why}"),
-    };
+    needs::pando();
+    let cluster = Cluster::start_on_net(3);
     let net = cluster.net().unwrap();
     for other in [1, 2] {
         net.cut(0, other);
@@ -108,9 +102,7 @@ fn status_of_a_cut_off_node_blames_the_network() {
 
 #[test]
 fn drain_waits_and_removed_nodes_report_their_removal() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     cluster.stop(2);
     expect(&cluster, "node remove 3 @1", 0, "removed", DEADLINE);
@@ -129,9 +121,7 @@ fn drain_waits_and_removed_nodes_report_their_removal() {
 
 #[test]
 fn status_gives_the_reason_of_a_node_that_runs_and_cannot_take_part() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(3);
     // Without its disk the first node founds another cluster.
     cluster.kill(0);
@@ -143,9 +133,7 @@ fn status_gives_the_reason_of_a_node_that_runs_and_cannot_take_part() {
 
 #[test]
 fn wrong_addresses_and_ids_are_refused_at_once() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (cluster, closed) = (Cluster::start(1), Port::free());
     for verb in ["status", "fsck"] {
         expect(&cluster, &format!("{verb} {}", closed.address()), 1, "Connection refused", SECOND);
@@ -160,9 +148,7 @@ fn wrong_addresses_and_ids_are_refused_at_once() {
 
 #[test]
 fn status_shows_the_level_and_the_versions_of_nodes_and_mounts() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let (mut cluster, version) = (Cluster::start(3), env!("CARGO_PKG_VERSION"));
     (0..2).for_each(|_| fs::write(cluster.mount().join("file"), "x").unwrap());
     // A new leader learns the versions from the mounts.

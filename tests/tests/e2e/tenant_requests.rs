@@ -9,7 +9,8 @@ use std::time::Duration;
 use pando_client::{Pool, Tls};
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, plain_dir, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, wait_for};
 use pando_tests::tree::{self, Detail};
 use pando_types::command::{
     AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, Rename, RenameMode,
@@ -331,9 +332,7 @@ fn check_sessions(red: &RawClient, blue: &RawClient, of_blue: Targets) {
 
 #[test]
 fn requests_for_another_tenants_inodes_snapshots_and_sessions_are_answered_like_absent_ones() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start_with_tls(3);
     admin(&cluster, "shard split 0");
     cluster.wait_healthy();

@@ -10,7 +10,8 @@ use pando_client::path::{PathClient, User};
 use pando_client::{Client, ClientConfig, InodeId, Tls};
 use pando_tests::bytes::seeded;
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, run, text, wait_for};
 use pando_tests::sys;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -63,9 +64,7 @@ fn wait_for_errno(mount: &Path, errno: i32) {
 
 #[test]
 fn tenants_see_only_their_own_tree_and_can_use_every_verb_in_it() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start_with_tls(1);
     let whole = cluster.mount();
     fs::create_dir_all(whole.join("teams/red/old")).unwrap();
@@ -132,9 +131,7 @@ fn tenants_see_only_their_own_tree_and_can_use_every_verb_in_it() {
 
 #[test]
 fn tenant_without_certificates_is_confined_and_deleted_only_when_unused() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start(1);
     let whole = cluster.mount();
     fs::write(whole.join("file"), "").unwrap();
@@ -189,9 +186,7 @@ fn tenant_without_certificates_is_confined_and_deleted_only_when_unused() {
 
 #[test]
 fn evicted_and_revoked_mounts_fail_and_revocation_survives_a_restart() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start_with_tls(1);
     create_tenant(&cluster, "red", "/red");
     for folder in ["lost", "renewed"] {

@@ -6,15 +6,14 @@ use std::thread;
 
 use pando_rpc::TlsFiles;
 use pando_tests::cluster::Cluster;
-use pando_tests::pando::{DEADLINE, plain_dir, run, text, wait_for};
+use pando_tests::needs;
+use pando_tests::pando::{DEADLINE, run, text, wait_for};
 
 use crate::faults::assert_one_line_error;
 
 #[test]
 fn certificate_roles_are_enforced_and_renewal_needs_no_remount() {
-    if plain_dir().is_some() {
-        return;
-    }
+    needs::pando();
     let mut cluster = Cluster::start_with_tls(3);
     let mount = cluster.mount();
     fs::write(mount.join("file"), b"before").unwrap();

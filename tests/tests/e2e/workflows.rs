@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use pando_client::Change;
+use pando_tests::needs;
 use pando_tests::pando::{DEADLINE, Pando};
-use pando_tests::sys;
 use pando_workflows::warm::{WarmSelection, warm};
 use pando_workflows::{
     CloneCounts, CloneWatch, FileCounts, WalkEvent, WorkflowError, checkpoint, clone, diff, flush, restore, schedule,
@@ -17,11 +17,13 @@ use pando_workflows::{
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// A new file system with the file `tree/a`, or `None` where the workflows cannot run.
-fn start() -> Option<Pando> {
-    let pando = Some(Pando::up()).filter(|pando| !pando.is_plain() && sys::is_root())?;
+fn start() -> Pando {
+    needs::pando();
+    needs::root();
+    let pando = Pando::up();
     fs::create_dir(pando.path("tree")).unwrap();
     fs::write(pando.path("tree/a"), "old").unwrap();
-    Some(pando)
+    pando
 }
 
 /// Requires `Send`, which a server needs to spawn a workflow.
@@ -31,7 +33,7 @@ fn run<T>(workflow: impl Future<Output = T> + Send) -> T {
 
 #[test]
 fn restore_reverts_the_changes_that_diff_reports() {
-    let Some(pando) = start() else { return };
+    let pando = start();
     let (tree, name) = (pando.path("tree"), OsStr::new("s"));
     snapshot::create(&tree, name).unwrap();
     assert!(matches!(snapshot::create(&tree, name), Err(WorkflowError::SnapshotExists { .. })));
@@ -51,7 +53,7 @@ fn restore_reverts_the_changes_that_diff_reports() {
 
 #[test]
 fn cancelled_clone_leaves_nothing_and_can_be_repeated() {
-    let Some(pando) = start() else { return };
+    let pando = start();
     let (tree, copy) = (pando.path("tree"), pando.path("copy"));
     let cancelled = CloneWatch { cancel: Box::pin(async {}), ..CloneWatch::default() };
     assert!(matches!(run(clone::clone(&tree, &copy, None, cancelled)), Err(WorkflowError::CloneCancelled)));
@@ -65,7 +67,7 @@ fn cancelled_clone_leaves_nothing_and_can_be_repeated() {
 
 #[test]
 fn trash_lists_and_restores_a_deleted_file() {
-    let Some(pando) = start() else { return };
+    let pando = start();
     let tree = run(trash::keep(&pando.path("tree"), 2 * HOUR, HOUR, None)).unwrap();
     assert_eq!(run(schedule::list(&tree, None)).unwrap()[0].keep, 3);
     fs::remove_file(tree.join("a")).unwrap();
@@ -79,7 +81,7 @@ fn trash_lists_and_restores_a_deleted_file() {
 
 #[test]
 fn warm_and_flush_count_files_and_report_failures() {
-    let Some(pando) = start() else { return };
+    let pando = start();
     let (tree, failed) = (pando.path("tree"), Mutex::new(Vec::new()));
     let on_event = |event: WalkEvent<'_>| {
         if let WalkEvent::Failed { path, .. } = event {
@@ -94,7 +96,7 @@ fn warm_and_flush_count_files_and_report_failures() {
 
 #[test]
 fn checkpoint_counts_leave_out_the_marker_file() {
-    let Some(pando) = start() else { return };
+    let pando = start();
     let path = pando.path("step-1");
     fs::write(checkpoint::begin(&path, None).unwrap().join("0.pt"), "weights").unwrap();
     checkpoint::done(&path, 0, 1, None).unwrap();
@@ -113,7 +115,7 @@ fn checkpoint_on_a_local_disk_can_be_verified() {
 /// By bytes, `d.txt` sorts between `d` and `d/x`.
 #[test]
 fn trash_lists_only_the_top_of_a_deleted_tree() {
-    let Some(pando) = start() else { return };
+    let pando = start();
     let [directory, inside, beside] = ["tree/d", "tree/d/x", "tree/d.txt"].map(|path| pando.path(path));
     fs::create_dir(&directory).unwrap();
     fs::write(&inside, "").and_then(|()| fs::write(&beside, "")).unwrap();

@@ -299,7 +299,7 @@ impl StagingArea {
             if now < left {
                 (left, since) = (now, Instant::now());
             }
-            if left == 0 || since.elapsed() > FLUSH_STALL_MAX {
+            if left == 0 || since.elapsed() > pando_metaclient::time_scale::scaled(FLUSH_STALL_MAX) {
                 self.unregister_stored().await;
                 return left;
             }

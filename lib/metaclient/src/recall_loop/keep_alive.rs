@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use pando_types::limits::SESSION_TTL_MS;
+use pando_rpc::time_scale::session_ttl;
 use pando_types::request::KeepAlive;
 use pando_types::{ShardId, SlotId};
 
@@ -17,14 +17,16 @@ use crate::retry::CallFailure;
 use crate::session::ClientSession;
 
 /// Two of three keep-alives may be lost.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(SESSION_TTL_MS / 3);
+fn interval() -> Duration {
+    session_ttl() / 3
+}
 
 /// Renews the session periodically, until it ends or the connection is dropped.
 pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<ClientSession>) {
     let connection = Arc::downgrade(connection);
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
+            tokio::time::sleep(interval()).await;
             let Some(connection) = connection.upgrade().filter(|_| !session.has_ended()) else { return };
             renew_all(&connection, &session).await;
         }
@@ -41,7 +43,7 @@ pub(super) async fn renew_all(connection: &Arc<ClusterConnection>, session: &Arc
 /// split, or if a cross-shard change left an orphan there.
 async fn renew(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>, shard: ShardId, slot: SlotId) {
     let mut message = connection.message(KeepAlive { shard, session: session.id });
-    let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
+    let deadline = Instant::now() + interval();
     match connection.send(slot, &mut message, deadline).await {
         Ok(_) => {
             session.mark_joined(shard);
