@@ -5,15 +5,15 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness.program import Program
 from harness.sandbox import tool
 from harness.waiting import expect, retry
 
 from . import manifest, storm
 from .content import SNAPSHOTS
 from .deployment import Deployment, OneNode, ThreeNodes
-from .jobs import ROOT, require, say
+from .jobs import ROOT, require
 from .manifest import Manifest
-from .program import Program
 from .records import imported, kinds
 from .records.sets import Facts
 
@@ -34,9 +34,6 @@ STAGED_DIRECTORY = "staged"
 FRAGMENTED_DIRECTORY = "proj/fragmented"
 # One mount held a lock on the first file, and two mounts on the second.
 LOCKED_FILES = ("locked/by-one", "locked/by-two")
-# A diff of snapshots asks for the parent of each changed directory. It fails with these words if
-# that parent is in another shard and has no version in the snapshot, as in the cluster of 0.2.0.
-KNOWN_FAULT = "a name kept being replaced during its lookup"
 
 
 @dataclass(frozen=True)
@@ -95,11 +92,7 @@ def require_schedules(program: Program, root: Path) -> None:
     schedules = program.ask("snapshot", "schedule", root / "proj")["schedules"]
     found = [(schedule["every"], schedule["keep"]) for schedule in schedules]
     require(found == [(3600, 24)], f"the schedules of proj are {schedules}")
-    listed = program.attempt("trash", "list", root / "clone-of-a")
-    if KNOWN_FAULT in listed.stderr:
-        say(f"KNOWN FAULT: {listed.stderr.strip()}")
-    else:
-        require(listed.returncode == 0, f"`pando trash list`: {listed.stderr}")
+    program.run("trash", "list", root / "clone-of-a")
 
 
 def wait_until_nothing_is_staged(deployment: Deployment) -> None:

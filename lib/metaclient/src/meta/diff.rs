@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
-use pando_types::request::{ChangesPage, DirectoryEntry, ListChanges};
+use pando_types::request::{ChangesPage, DirectoryEntry, ListChanges, ReadParent};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, Generation, InodeId, Timestamp};
 
 use super::Meta;
@@ -149,8 +149,10 @@ impl Meta {
         while !next.is_empty() {
             next.retain(|directory| all.insert(*directory) && *directory != InodeId::ROOT);
             let parents = stream::iter(std::mem::take(&mut next)).map(|directory| async move {
-                match self.parent(self.in_same_snapshot(top, directory)?).await {
-                    Ok(parent) => Ok(self.decode_snapshot_inode(parent.inode).map(|(_, parent)| parent)),
+                // Only the id is read: a parent in another shard may have no version in the
+                // snapshot, and so no attributes.
+                match self.query(self.in_same_snapshot(top, directory)?, ReadParent).await {
+                    Ok(parent) => Ok(self.decode_snapshot_inode(parent.id()).map(|(_, parent)| parent)),
                     // The directory is outside the snapshot, so its history is incomplete.
                     Err(error) if matches!(error.errno, Errno::ENOENT | Errno::ENOTDIR) => Ok(None),
                     Err(error) => Err(error),
