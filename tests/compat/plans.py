@@ -4,13 +4,16 @@ import subprocess
 import sys
 from pathlib import Path
 
+from harness.program import Program
+
 from . import kills, listings, offline, opening, python_api, rolling, store
 from .deployment import FIRST_RELEASE
 from .jobs import Job, require, say
-from .program import Program
 from .stored import ARCHIVE, CLUSTER_FOLDER
 
 HERE = Path(__file__).resolve().parent
+# The rounds of three nodes mostly wait for elections, so several jobs share them.
+CLUSTER_KILL_JOBS = 2
 
 
 def releases() -> list[str]:
@@ -32,7 +35,11 @@ def check(program: Program, versions: list[str], seed: int) -> list[Job]:
             jobs.append(Job(name, function, arguments))
             # A program migrates nothing in the data of its own version.
             if version != program.version:
-                jobs.append(Job(f"{name} killed", kills.run, [*arguments, f"{seed} {name}"]))
+                rounds = kills.plan(f"{seed} {name}")
+                parts = CLUSTER_KILL_JOBS if folder == CLUSTER_FOLDER else 1
+                for part in range(parts):
+                    share = [*arguments, *rounds[part::parts]]
+                    jobs.append(Job(f"{name} killed {part + 1}", kills.run, share))
     jobs.append(Job("interface", check_lists, [program.path, *versions]))
     files = [HERE / version / listings.FILE for version in versions]
     if recorded := [str(file) for file in files if file.exists()]:
