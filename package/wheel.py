@@ -51,9 +51,11 @@ def package_files(program: Path, scratch: Path) -> dict[str, bytes]:
     """The files of the package `pando` by their installed paths."""
     library, stripped = program.with_name(LIBRARY), scratch / LIBRARY
     if not library.exists():
-        sys.exit(f"there is no {library}; build it with: cargo build --workspace --lib --bins")
+        sys.exit(f"there is no {library}; build it with: ./dev cargo build")
     output("strip", "--strip-all", "-o", stripped, library)
-    sources = sorted(path for path in (CHECKOUT / "front-ends/python/pando").iterdir() if path.is_file())
+    sources = sorted(
+        path for path in (CHECKOUT / "front-ends/python/pando").iterdir() if path.is_file()
+    )
     files = {f"pando/{path.name}": path.read_bytes() for path in sources}
     return {**files, "pando/_pando.abi3.so": stripped.read_bytes()}
 
@@ -69,7 +71,8 @@ def wheel(program: Path, version: str, level: int, scratch: Path) -> Path:
     files = package_files(program, scratch)
     tag, info = f"cp311-abi3-{platform_tag(scratch / LIBRARY)}", f"pando-{version}.dist-info"
     texts = {
-        "METADATA": METADATA.format(version=version) + (CHECKOUT / "docs/use/python.md").read_text(),
+        "METADATA": METADATA.format(version=version)
+        + (CHECKOUT / "docs/use/python.md").read_text(),
         "WHEEL": f"Wheel-Version: 1.0\nGenerator: pando\nRoot-Is-Purelib: false\nTag: {tag}\n",
         "entry_points.txt": ENTRY_POINTS,
         "licenses/LICENSE": (CHECKOUT / "LICENSE").read_text(),

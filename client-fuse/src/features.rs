@@ -1,7 +1,7 @@
 //! Negotiates the optional FUSE features with the running kernel.
 //!
 //! `PANDO_FUSE_WITHOUT` disables features, so that each fallback can be tested on any kernel.
-//! Not here: the fallbacks (`pando-vfs`); docs/start/kernels.md lists them.
+//! Not here: the fallbacks (`pando-vfs`); docs/start/install.md lists them.
 
 use std::path::Path;
 

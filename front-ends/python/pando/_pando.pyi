@@ -1,4 +1,4 @@
-"""The native module (front-ends/python/src). A batch call gives a value or an OSError for each argument."""
+"""The native module (`../src`). A batch call gives a value or an OSError for each argument."""
 
 from pathlib import Path
 from typing import Any

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use pando_client::{Meta, Pool};
@@ -49,7 +50,12 @@ struct GatewayTasks {
 
 impl Gateway {
     /// Returns when the gateway accepts requests.
-    pub async fn start(config: GatewayConfig) -> Result<Gateway, GatewayError> {
+    pub fn start(config: GatewayConfig) -> BoxFuture<'static, Result<Gateway, GatewayError>> {
+        // Boxed, so that the serving loop is compiled here, and not with the caller's settings.
+        Box::pin(Gateway::listen(config))
+    }
+
+    async fn listen(config: GatewayConfig) -> Result<Gateway, GatewayError> {
         let (config, tasks) = (Arc::new(config), GatewayTasks::default());
         let certificate = config.https.clone().map(HttpsCertificate::read).transpose()?;
         let cannot_listen = |error| GatewayError::Listen(config.listen.clone(), error);

@@ -7,7 +7,7 @@
 //! `PANDO_SEEDS=1000` sets the number of seeds of each test. This command traces one run:
 //!
 //! ```text
-//! PANDO_SEED=7 PANDO_SIM_TRACE=1 cargo nextest run -E 'binary(sim)' --no-capture one_run
+//! PANDO_SEED=7 PANDO_SIM_TRACE=1 ./dev test sim one_run --no-capture
 //! ```
 
 // The future of a request to a node is nested deeply.

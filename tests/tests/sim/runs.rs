@@ -65,10 +65,7 @@ impl Run {
         let digest = stdout.lines().find_map(|line| line.split_once("digest ")).map(|(_, digest)| digest.to_owned());
         match digest.filter(|_| status.success()) {
             Some(digest) => Digest(format!("digest {digest}")),
-            None => panic!(
-                "{SCENARIO}={} {SEED}={} cargo nextest run --cargo-profile quick --workspace -E 'binary(sim)' {TEST}\n{stderr}",
-                self.scenario, self.seed
-            ),
+            None => panic!("{SCENARIO}={} {SEED}={} ./dev test sim {TEST}\n{stderr}", self.scenario, self.seed),
         }
     }
 }

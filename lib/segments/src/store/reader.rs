@@ -58,19 +58,22 @@ impl Reader {
     }
 
     /// Reads the whole blocks around a range. Returns their offset and their bytes.
-    pub(crate) async fn read_around(
-        self: &Arc<Self>,
+    pub(crate) fn read_around<'a>(
+        self: &'a Arc<Self>,
         id: SegmentId,
         key: Path,
         range: Range<u64>,
-    ) -> Result<(u64, Bytes), SegmentError> {
-        match self.read_once(id, &key, &range).await {
-            Err(SegmentError::Corrupt { .. }) => {
-                self.forget(id);
-                self.read_once(id, &key, &range).await
+    ) -> BoxFuture<'a, Result<(u64, Bytes), SegmentError>> {
+        // Boxed, so that each crate that reads a file does not compile the store's retries again.
+        Box::pin(async move {
+            match self.read_once(id, &key, &range).await {
+                Err(SegmentError::Corrupt { .. }) => {
+                    self.forget(id);
+                    self.read_once(id, &key, &range).await
+                }
+                done => done,
             }
-            done => done,
-        }
+        })
     }
 
     /// The block that holds a byte, if the segment's checks are in the cache.

@@ -1,0 +1,123 @@
+"""The command of each kind of step: installing, building, linting and testing.
+
+Invariant: every cargo command has the features of the whole workspace, so nothing is built twice.
+"""
+
+import json
+import os
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from harness.suites import SUITES
+
+from package.shell import CHECKOUT
+
+from .search import Target
+from .steps import Step
+
+DEV = str(CHECKOUT / "dev")
+PYTHON = (sys.executable, "-BP", "-m")
+BUILD = "build"
+SETUP = "setup"
+# Cargo takes the features from the selected packages, and these two depend on all others. They
+# have no library, so `--lib` selects nothing of them.
+FEATURE_PACKAGES = ("pando", "pando-benches")
+# `.config/nextest.toml` says how many of these slots each test takes.
+SLOTS_PER_CORE = 6
+# proptest takes a random seed otherwise.
+FIXED_SEEDS = {"PROPTEST_RNG_SEED": "1"}
+
+
+def built_program(profile: str = "quick") -> str:
+    return str(Path(os.environ["CARGO_TARGET_DIR"], profile, "pando").absolute())
+
+
+def program_variables() -> dict[str, str]:
+    return {"PANDO_BIN": os.environ.get("PANDO_BIN") or built_program()}
+
+
+def _selection(targets: Iterable[Target], *more_packages: str) -> list[str]:
+    libraries = {target.package for target in targets if target.kind == "lib"}
+    others = {target.package for target in targets if target.kind == "test"}
+    words = [f"--package={name}" for name in sorted({*FEATURE_PACKAGES, *libraries, *others})]
+    words += [f"--package={name}" for name in more_packages]
+    words += sorted({"--lib" if t.kind == "lib" else f"--{t.kind}={t.name}" for t in targets})
+    return words
+
+
+def dev(name: str, *arguments: str, repeat: str | None = None) -> Step:
+    """A step that the script itself carries out."""
+    return Step(name, [DEV, *arguments], repeat or " ".join(arguments))
+
+
+def setup() -> Step:
+    return Step(SETUP, [DEV, "setup"], "setup", is_test=False)
+
+
+def build_program(*, module: bool, tests: Iterable[Target] = ()) -> Step:
+    """The program, and in the same call of cargo the Python module and programs of tests."""
+    words = _selection([target for target in tests if target.kind == "test"])
+    if module:
+        words = [*_selection([], "pando-python"), "--lib"]
+    arguments = ["cargo", "build", "--locked", "--bin=pando", *words]
+    return Step(BUILD, [DEV, *arguments], " ".join(arguments), is_test=False)
+
+
+def build_tests(targets: Sequence[Target]) -> Step:
+    arguments = ["cargo", "test", "--locked", "--no-run", *_selection(targets)]
+    return Step("build tests", [DEV, *arguments], "cargo test --no-run", is_test=False)
+
+
+def nextest(
+    name: str,
+    targets: Sequence[Target],
+    folder: Path,
+    *,
+    expression: str | None = None,
+    arguments: Sequence[str] = (),
+    variables: Mapping[str, str] = {},
+    after: Sequence[str] = (),
+) -> Step:
+    """Runs the tests of `targets`, or those of them that nextest's `expression` selects."""
+    report = folder / f"{name}.xml"
+    settings = folder / f"{name}.toml"
+    # Without these settings nextest writes into the checkout.
+    settings.write_text(
+        f"store.dir = {json.dumps(str(folder))}\n"
+        f"profile.default.junit.path = {json.dumps(str(report))}\n"
+    )
+    slots = SLOTS_PER_CORE * len(os.sched_getaffinity(0))
+    command = [DEV, "cargo", "nextest", "run", "--locked", *_selection(targets)]
+    command += [f"--tool-config-file=dev:{settings}", "--profile=weighted"]
+    command += ["-E", expression or " | ".join(f"binary_id(={t.binary_id})" for t in targets)]
+    if "--no-capture" not in arguments:
+        # The summary shows the output of failures, and tells skipped tests from them.
+        command += [f"--test-threads={slots}", "--failure-output=never"]
+        command += ["--final-status-level=none"]
+    variables = {**FIXED_SEEDS, **program_variables(), **variables}
+    unset = {key: value for key, value in variables.items() if not os.environ.get(key)}
+    return Step(name, [*command, *arguments], f"test {name}", after, unset, report=report)
+
+
+def install_libraries(suites: Sequence[str], *, wheel: bool) -> Step:
+    """Runs as the user, so that root never writes the environment. The wheel needs the build."""
+    command = [*PYTHON, "harness.suites", "--install", *suites]
+    repeat = f"test {suites[-1]}"
+    if wheel:
+        return Step("wheel", command, repeat, [BUILD], program_variables(), is_test=False)
+    return Step("libraries", command, repeat, variables={"PANDO_BIN": ""}, is_test=False)
+
+
+def pytest(name: str, folder: Path, arguments: Sequence[str] = ()) -> Step:
+    suite = SUITES[name]
+    report = folder / f"{name}.xml"
+    return Step(
+        name,
+        [*PYTHON, "harness.suites", name, f"--junitxml={report}", *arguments],
+        f"test {name}",
+        after=[BUILD] if suite.needs_program else [],
+        variables=program_variables(),
+        as_root=suite.needs_root,
+        report=report,
+    )

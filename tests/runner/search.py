@@ -1,0 +1,111 @@
+"""Finds the tests that a filter names by reading the source, so that only these are built.
+
+A test's name is its file and its function, as in `tests/tests/e2e/quotas.rs::hard_limit`.
+"""
+
+import ast
+import re
+import tomllib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness.suites import SUITES
+
+from package.shell import CHECKOUT
+
+TEST_FUNCTION = re.compile(r"^ *#\[(?:tokio::)?test\b.*\n(?: *#.*\n)* *(?:async )?fn (\w+)", re.M)
+
+
+@dataclass(frozen=True, order=True)
+class Target:
+    """A program that cargo builds from tests."""
+
+    package: str
+    # `lib`, `bin` or `test`.
+    kind: str
+    name: str
+
+    @property
+    def binary_id(self) -> str:
+        """Its name in nextest's filters and reports."""
+        if self.kind == "lib":
+            return self.package
+        if self.kind == "bin":
+            return f"{self.package}::bin/{self.name}"
+        return f"{self.package}::{self.name}"
+
+
+@dataclass(frozen=True)
+class RustTest:
+    target: Target
+    file: str
+    function: str
+
+    @property
+    def name(self) -> str:
+        return f"{self.file}::{self.function}"
+
+
+@dataclass(frozen=True)
+class PythonTest:
+    suite: str
+    # pytest's node id.
+    name: str
+
+
+def matches(pattern: str, name: str) -> bool:
+    """Whether the parts of `pattern` between `::` or `/` occur in `name`, in their order.
+
+    So a path of modules that nextest prints finds its file too. The module `tests` is in no path.
+    """
+    if "::" not in pattern:
+        return pattern in name
+    position = 0
+    for part in re.split(r"::|/", pattern):
+        if part == "tests":
+            continue
+        position = name.find(part, position)
+        if position < 0:
+            return False
+        position += len(part)
+    return True
+
+
+def _target(crate: Path, package: str, file: Path) -> Target | None:
+    folder, first, *_ = *file.relative_to(crate).parts, ""
+    if folder == "src":
+        return Target(package, "lib" if (crate / "src/lib.rs").exists() else "bin", package)
+    if folder == "tests":
+        return Target(package, "test", first.removesuffix(".rs"))
+    return None
+
+
+def rust_tests() -> Iterator[RustTest]:
+    for member in tomllib.loads((CHECKOUT / "Cargo.toml").read_text())["workspace"]["members"]:
+        crate = CHECKOUT / member
+        package = tomllib.loads((crate / "Cargo.toml").read_text())["package"]["name"]
+        for file in sorted(crate.rglob("*.rs")):
+            if target := _target(crate, package, file):
+                for function in TEST_FUNCTION.findall(file.read_text()):
+                    yield RustTest(target, str(file.relative_to(CHECKOUT)), function)
+
+
+def _python_names(body: list[ast.stmt], prefix: str) -> Iterator[str]:
+    for node in body:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            if node.name.startswith("test"):
+                yield f"{prefix}::{node.name}"
+        elif isinstance(node, ast.ClassDef):
+            own = list(_python_names(node.body, f"{prefix}::{node.name}"))
+            # A class may inherit all its tests from a library.
+            if not own and node.name.startswith("Test"):
+                own = [f"{prefix}::{node.name}"]
+            yield from own
+
+
+def python_tests() -> Iterator[PythonTest]:
+    for name, suite in SUITES.items():
+        for file in suite.files:
+            for test in _python_names(ast.parse((CHECKOUT / file).read_text()).body, file):
+                yield PythonTest(name, test)
