@@ -1,10 +1,11 @@
-//! Measures read-ahead against a slow store, and small writes, through a mount in this process.
+//! Measures read-ahead and small files against a slow store, and small writes, through a mount in
+//! this process.
 //!
 //! Not here: comparisons with other file systems (`load.rs`).
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,14 @@ pub const AHEAD: &str = "read, 1 ms to the store";
 pub const PIECES: &str = "128 KiB pieces, two at a time, 1 ms to the store";
 /// Includes Python's own buffering.
 pub const PYTHON: &str = "write of 1,000 bytes each, Python";
+/// Each name with the time that is added to an upload. S3 takes about 45 ms to answer one.
+const TAR: [(&str, Duration); 2] = [
+    ("tar -x of 16 KiB files", Duration::ZERO),
+    ("tar -x of 16 KiB files, 45 ms to the store", Duration::from_millis(45)),
+];
+const TAR_FILES: u64 = 200;
+/// Too large to be kept with the metadata, so each file needs the store.
+const TAR_FILE_BYTES: usize = 16 << 10;
 const LATENCY: Duration = Duration::from_millis(1);
 const PIECE_BYTES: u64 = 128 << 10;
 const FILE_MIB: usize = 1024;
@@ -59,7 +68,7 @@ async fn streams(results: &mut Results, folder: &Path, mib: usize) -> Result<()>
 
     let path = folder.join("mount");
     fs::create_dir(&path)?;
-    let (client, mounted) = mounted(&running, store, &path).await?;
+    let (client, mounted) = mounted(&running, store.clone(), &path).await?;
     let file = path.join("file");
     let plain = folder.join("python");
     let (ours, local) = spawn_blocking(move || {
@@ -76,7 +85,47 @@ async fn streams(results: &mut Results, folder: &Path, mib: usize) -> Result<()>
     let file = path.join("file");
     results.add(AHEAD, "MiB/s", PANDO, spawn_blocking(move || read(&file, mib)).await??);
     unmount(&client, &mounted).await?;
+
+    let archive = make_archive(folder)?;
+    for (index, (metric, latency)) in TAR.into_iter().enumerate() {
+        let faults = StoreFaults::new();
+        if !latency.is_zero() {
+            faults.inject(StoreOperation::Put, Fault::Slow(latency), u32::MAX);
+        }
+        let (client, mounted) = self::mounted(&running, store.clone().with_faults(faults), &path).await?;
+        let archive = archive.clone();
+        let target = path.join(index.to_string());
+        results.add(metric, "files/s", PANDO, spawn_blocking(move || unpack(&archive, &target)).await??);
+        unmount(&client, &mounted).await?;
+    }
     running.stop().await
+}
+
+fn make_archive(folder: &Path) -> Result<PathBuf> {
+    let tree = folder.join("tree");
+    fs::create_dir(&tree)?;
+    for number in 0..TAR_FILES {
+        fs::write(tree.join(number.to_string()), seeded(number, TAR_FILE_BYTES))?;
+    }
+    let archive = folder.join("tree.tar");
+    tar(&archive, folder, &["--create", "tree"])?;
+    Ok(archive)
+}
+
+/// Returns the files a second.
+fn unpack(archive: &Path, target: &Path) -> Result<f64> {
+    fs::create_dir(target)?;
+    let begun = Instant::now();
+    tar(archive, target, &["--extract", "--no-same-owner"])?;
+    Ok(TAR_FILES as f64 / begun.elapsed().as_secs_f64())
+}
+
+fn tar(archive: &Path, directory: &Path, arguments: &[&str]) -> Result<()> {
+    let mut tar = Command::new("tar");
+    tar.arg("--file").arg(archive).arg("--directory").arg(directory).args(arguments);
+    let output = run(tar, PROGRAM_TIME_MAX);
+    ensure!(output.status.success(), "tar: {}", text(&output));
+    Ok(())
 }
 
 async fn mounted(running: &Running, store: Store, path: &Path) -> Result<(Client, Mounted)> {
