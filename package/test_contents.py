@@ -1,4 +1,4 @@
-"""Packs PANDO_BIN and checks the contents. `./dev package-test` installs and uses them."""
+"""Packs PANDO_BIN and checks the contents. `./dev test package-install` installs them."""
 
 import gzip
 import re
@@ -54,6 +54,20 @@ class Contents(unittest.TestCase):
         self.assertIn(f"PANDO_META={server['listen']}\n", mount)
         known = re.findall(r"PANDO_\w+", output(root / "usr/bin/pando", "help", "mount"))
         self.assertLessEqual(set(re.findall(r"PANDO_\w+", mount)), set(known))
+
+    def test_gateway_has_example_settings_that_fit_the_program(self):
+        for root in self.roots.values():
+            settings = (root / "etc/pando/s3.conf").read_text()
+            self.assertNotIn("@PREFIX@", settings)
+        root = self.roots["usr"]
+        known = re.findall(r"PANDO_\w+", output(root / "usr/bin/pando", "help", "s3"))
+        self.assertLessEqual(set(re.findall(r"PANDO_\w+", settings)), set(known))
+        self.assertIn("/etc/pando/s3.conf", (root / "DEBIAN/conffiles").read_text().split())
+
+    def test_tarball_has_a_readme_that_is_not_installed(self):
+        root = self.roots["usr/local"]
+        self.assertIn("install.sh", (root / "README").read_text())
+        self.assertNotIn("README", (root / "FILES").read_text().split())
 
     def test_man_pages_and_completions_describe_the_flags(self) -> None:
         for prefix, root in self.roots.items():

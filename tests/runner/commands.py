@@ -46,9 +46,9 @@ def _selection(targets: Iterable[Target], *more_packages: str) -> list[str]:
     return words
 
 
-def dev(name: str, *arguments: str, repeat: str | None = None) -> Step:
+def dev(name: str, *arguments: str) -> Step:
     """A step that the script itself carries out."""
-    return Step(name, [DEV, *arguments], repeat or " ".join(arguments))
+    return Step(name, [DEV, *arguments], " ".join(arguments))
 
 
 def setup() -> Step:

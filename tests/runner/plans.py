@@ -4,6 +4,7 @@ Invariant: a plan builds only what its tests need, and goes from cheap steps to 
 """
 
 import os
+import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -66,7 +67,9 @@ def _targets(*suites: str) -> list[Target]:
 
 
 def _lints() -> list[Step]:
-    return [commands.dev(name, "lint", name) for name in LINTERS]
+    """cargo-deny takes long to build, so it runs only where it is installed."""
+    names = [name for name in LINTERS if name != "deny" or shutil.which("cargo-deny")]
+    return [commands.dev(name, "lint", name) for name in names]
 
 
 def script(name: str, arguments: Sequence[str]) -> list[str]:

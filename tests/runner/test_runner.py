@@ -11,6 +11,11 @@ from runner.reports import Verdict
 from runner.steps import Run, Step, summary
 
 
+@pytest.fixture(autouse=True)
+def target_folder(monkeypatch):
+    monkeypatch.setenv("CARGO_TARGET_DIR", "/target")
+
+
 def names(*patterns, suite=None):
     return [test.name for test in plans.find(patterns, suite)]
 
@@ -77,7 +82,7 @@ def test_full_run_has_every_program_of_tests_once(tmp_path):
     filters = [step.command[step.command.index("-E") + 1] for step in steps if "-E" in step.command]
     chosen = re.findall(r"binary_id\(=(.*?)\)", " ".join(filters))
     assert sorted(chosen) == sorted({test.target.binary_id for test in search.rust_tests()})
-    assert {*plans.LINTERS, "manual", "compat", "soak", "fuzz", "torch"} <= {s.name for s in steps}
+    assert {"fmt", "clippy", "compat", "soak", "fuzz", "torch"} <= {step.name for step in steps}
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from harness import Mount
+from harness.waiting import expect, retry
 
 from .. import content
 from ..jobs import ROOT, require
@@ -82,16 +83,24 @@ def check_tenant_mount(records: RecordSet) -> None:
 
 
 def check_enforced(records: RecordSet) -> None:
-    _check_inode_quota(records.path("quota") / "inner")
+    _check_inode_quota(records, records.path("quota") / "inner")
     large = records.path("tenant") / "too-large"
     _require_refused(large, lambda path: content.write(path, TENANT_BYTES))
     large.unlink()
     _check_rate_limit(records.path("limited"))
 
 
-def _check_inode_quota(directory: Path) -> None:
+def _check_inode_quota(records: RecordSet, directory: Path) -> None:
     """Exactly the free inodes can be used. The directory itself counts as one."""
-    free = QUOTA_INODES - 1 - len(os.listdir(directory))
+    used = 1 + len(os.listdir(directory))
+
+    def only_names_are_charged() -> None:
+        quota = records.deployment.program.ask("quota", "get", directory)["quota"]
+        expect(quota["inodes"]["used"] == used, quota)
+
+    # A deleted file stays charged while a dead mount, which might have it open, has its session.
+    retry("the freeing of the files of an earlier check", only_names_are_charged)
+    free = QUOTA_INODES - used
     fitting = [directory / f"fits-{number}" for number in range(free)]
     for path in fitting:
         path.touch()

@@ -9,14 +9,15 @@ use std::fmt::Debug;
 
 use bytes::{BufMut, BytesMut};
 use libfuzzer_sys::fuzz_target;
-use pando_types::request::{ApplyChange, RequestMessage, Response, ResponseMessage};
-use pando_types::acl::Acl;
 use pando_engine::keys::{self, KeyKind};
-use pando_fuzz::{seed_with, memory, samples};
+use pando_fuzz::{memory, samples, seed_with};
+use pando_types::acl::Acl;
 use pando_types::limits::FRAME_BYTES_MAX;
+use pando_types::request::{ApplyChange, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::ShardMap;
-use pando_types::{FeatureLevel, Format, 
-    Command, Errno, FsError, Generation, InodeId, LogEntry, NodeId, Reply, SegmentId, SessionId, codec,
+use pando_types::{
+    Command, Errno, FeatureLevel, Format, FsError, Generation, InodeId, LogEntry, NodeId, Reply, SegmentId, SessionId,
+    codec,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -121,8 +122,9 @@ macro_rules! round_trip {
 
 fn value(kind: KeyKind, bytes: &[u8]) {
     use keys::{
-        counter, dentry::Dentry, file_lock::FileLocks, history, inode::Inode, intent, moving, op_result::OpResults, orphan::Orphan, schedule, segment, session,
-        shard, shard_map, slots::Slots, snapshot_name, snapshot_owner, snapshots, staged, usage::SlotUsage, xattr,
+        counter, dentry::Dentry, file_lock::FileLocks, history, inode::Inode, intent, moving, op_result::OpResults,
+        orphan::Orphan, schedule, segment, session, shard, shard_map, slots::Slots, snapshot_name, snapshot_owner,
+        snapshots, staged, usage::SlotUsage, xattr,
     };
     match kind {
         KeyKind::Counter => round_trip!(bytes, counter::decode, |next: &u64| counter::encode(*next)),
@@ -154,7 +156,9 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Staged => round_trip!(bytes, staged::decode, |place: &String| staged::encode(place)),
         KeyKind::Snapshots => round_trip!(bytes, snapshots::decode, snapshots::encode),
         KeyKind::History | KeyKind::HistoryIndex => drop(history::decode(bytes)),
-        KeyKind::SnapshotName => drop((snapshot_name::decode(bytes, &[1; 17]), snapshot_name::decode(b"directory", bytes))),
+        KeyKind::SnapshotName => {
+            drop((snapshot_name::decode(bytes, &[1; 17]), snapshot_name::decode(b"directory", bytes)))
+        }
         KeyKind::Projects => round_trip!(bytes, keys::projects::decode, keys::projects::encode),
         KeyKind::Account => round_trip!(bytes, keys::account::Account::decode, keys::account::Account::encode),
         KeyKind::Reservation => drop(keys::reservation::Reservation::decode(bytes)),

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use pando_engine::kv::mem::MemKv;
 use pando_engine::{Engine, Kv, View, keys};
 use pando_types::command::{
-    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename, RenameMode, XattrMode,
+    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename,
+    RenameMode, XattrMode,
 };
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
-use pando_types::{Format, FeatureLevel, 
-    Command, Envelope, Extent, FileName, FileRange, Generation, InodeId, LogEntry, OpId, SegmentId, SessionId, ShardId,
-    Schedule, SlotId, Snapshot, Snapshots, Timestamp, XattrName, codec,
+use pando_types::{
+    Command, Envelope, Extent, FeatureLevel, FileName, FileRange, Format, Generation, InodeId, LogEntry, OpId,
+    Schedule, SegmentId, SessionId, ShardId, SlotId, Snapshot, Snapshots, Timestamp, XattrName, codec,
 };
 
 /// The shard of all samples.
@@ -25,7 +26,12 @@ const ROOT: InodeId = InodeId::ROOT;
 /// An entry with one command of the client.
 pub fn entry(sequence: u64, command: Command) -> LogEntry {
     let envelope = Envelope { op: OpId { session: SESSION, sequence }, acked: 0, command };
-    LogEntry { time: Timestamp(1000), generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands: vec![envelope] }
+    LogEntry {
+        time: Timestamp(1000),
+        generation: Generation::FIRST,
+        level: FeatureLevel::NEWEST,
+        commands: vec![envelope],
+    }
 }
 
 /// The entry that opens the client's session.
@@ -35,7 +41,12 @@ pub fn opening() -> LogEntry {
 
 fn leader_entry(command: Command) -> LogEntry {
     let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command };
-    LogEntry { time: Timestamp(1000), generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands: vec![envelope] }
+    LogEntry {
+        time: Timestamp(1000),
+        generation: Generation::FIRST,
+        level: FeatureLevel::NEWEST,
+        commands: vec![envelope],
+    }
 }
 
 /// A client's commands, in an order in which most of them succeed.
@@ -72,7 +83,8 @@ pub fn commands() -> Vec<Command> {
         mode: RenameMode::Replace,
         unheld: None,
     };
-    let (generation, range) = (Generation::FIRST, CloneRange { from: file, from_offset: 0, to: link, to_offset: 0, length: 3 });
+    let (generation, range) =
+        (Generation::FIRST, CloneRange { from: file, from_offset: 0, to: link, to_offset: 0, length: 3 });
     let owner = Owner { session: SESSION, id: 7 };
     let lock = Lock { owner, flavour: Flavour::Range, start: 1, end: 9, exclusive: true, pid: 5 };
     let delivered = LocalChange::Create { create: make("n", NewNode::File), inode: InodeId(9) };
