@@ -1,4 +1,4 @@
-"""The commands behind `./dev kernels` and `./dev package-test`."""
+"""The commands behind `./dev test kernels` and `./dev test package-install`."""
 
 import argparse
 import os

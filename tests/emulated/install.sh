@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # In a guest with systemd: follows docs/start/install.md with the .deb, then with the tarball.
 set -Eeuo pipefail
-[ -d /payload ] || { echo "this is for the guests of ./dev package-test" >&2; exit 2; }
+[ -d /payload ] || { echo "this is for the guests of ./dev test package-install" >&2; exit 2; }
 export HOME=/root DEBIAN_FRONTEND=noninteractive SYSTEMD_PAGER='' SYSTEMD_COLORS=0
 trap 'echo "FAILED in line $LINENO: $BASH_COMMAND"; journalctl -n 40 -u "pando*"' ERR
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # In a guest: runs the end-to-end tests that the arguments select.
 set -eu
-[ -d /payload ] || { echo "this is for the guests of ./dev kernels" >&2; exit 2; }
+[ -d /payload ] || { echo "this is for the guests of ./dev test kernels" >&2; exit 2; }
 export PATH=/payload:/usr/sbin:/usr/bin HOME=/root PANDO_BIN=/payload/pando PANDO_FSX_RUNS=1
 mount -t proc proc /proc
 mount -t sysfs sys /sys

@@ -1,1 +1,1 @@
-"""Tests and measurements of the S3 gateway; see `./dev gateway --help`."""
+"""Tests and measurements of the S3 gateway; see `./dev test --help`."""

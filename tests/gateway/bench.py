@@ -212,7 +212,7 @@ def memory(key: Signer, pid: int, size: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser("./dev gateway bench", description=__doc__)
+    parser = argparse.ArgumentParser("./dev bench gateway", description=__doc__)
     parser.add_argument("--requests", type=int, default=3000, help="of 4 KiB in each turn")
     parser.add_argument("--keys", type=int, default=20_000, help="listed; the bound names 1000000")
     parser.add_argument("--parts", type=int, default=10_000)

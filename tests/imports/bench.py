@@ -61,7 +61,7 @@ def rate(work: Callable[[], int], keys: int) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="./dev import bench", description=__doc__)
+    parser = argparse.ArgumentParser(prog="./dev bench import", description=__doc__)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--per-directory", type=int, default=1000, help="keys in each directory")
     parser.add_argument("--page-ms", type=int, nargs="+", default=[0, 100], help="time for a page")

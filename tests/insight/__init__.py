@@ -1,1 +1,1 @@
-"""End-to-end tests and the benchmark of Data Insight. `./dev insight` runs them."""
+"""End-to-end tests and the benchmark of Data Insight. `./dev test insight` runs them."""

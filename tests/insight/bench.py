@@ -106,7 +106,7 @@ def measure_statements(address: str, scratch: Path) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="./dev insight bench", description=__doc__)
+    parser = argparse.ArgumentParser(prog="./dev bench insight", description=__doc__)
     parser.add_argument("--files", type=int, default=1_000_000)
     parser.add_argument("--seconds", type=float, default=3, help="of each run of creates")
     options = parser.parse_args()

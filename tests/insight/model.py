@@ -50,7 +50,7 @@ def ask_all(port: int) -> bool:
 
 
 def main() -> bool:
-    parser = argparse.ArgumentParser(prog="./dev insight model", description=__doc__)
+    parser = argparse.ArgumentParser(prog="./dev test insight-model", description=__doc__)
     parser.add_argument("model", help="an instruct model as a GGUF file")
     parser.add_argument("--server", default="llama-server", help="the program of llama.cpp")
     options, port = parser.parse_args(), harness.free_port()

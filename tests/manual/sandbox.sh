@@ -3,7 +3,7 @@
 # Makes the machine that the manual's examples assume, and runs COMMANDS until one fails.
 # The functions are for the `setup:` lines of the pages.
 set -euo pipefail
-[ "$PPID $$" = "1 2" ] || { echo "this changes mounts; run ./dev manual instead" >&2; exit 2; }
+[ "$PPID $$" = "1 2" ] || { echo "this changes mounts; run ./dev test manual instead" >&2; exit 2; }
 exec </dev/null >>"$2" 2>&1
 export PATH=/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/srv/home
 

@@ -1,1 +1,1 @@
-"""The tests and the benchmark of the Python package: `./dev python`."""
+"""The tests and the benchmark of the Python package: `./dev test python`."""

@@ -1,6 +1,6 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, allow-untyped-decorators, allow-subclassing-any
 # mypy: disable-error-code="import-not-found, var-annotated"
-"""`./dev python bench`: the package beside plain calls on the same mount, medians of three."""
+"""`./dev bench python`: the package beside plain calls on the same mount, medians of three."""
 
 import argparse
 import os
@@ -134,7 +134,7 @@ def start():
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="./dev python bench", description=__doc__)
+    parser = argparse.ArgumentParser(prog="./dev bench python", description=__doc__)
     parser.add_argument("--large-mib", type=int, default=1024)
     parser.add_argument("--files", type=int, default=5000)
     parser.add_argument("--stats", type=int, default=10_000)

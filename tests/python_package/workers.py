@@ -1,6 +1,6 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, allow-untyped-decorators, allow-subclassing-any
 # mypy: disable-error-code="import-not-found, var-annotated"
-"""`./dev python workers`: starts DataLoaders again and again while the parent reads."""
+"""`./dev test python-workers`: starts DataLoaders again and again while the parent reads."""
 
 import argparse
 import resource
@@ -50,7 +50,7 @@ def run(fs, starts, workers):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="./dev python workers", description=__doc__)
+    parser = argparse.ArgumentParser(prog="./dev test python-workers", description=__doc__)
     parser.add_argument("--starts", type=int, default=100)
     parser.add_argument("--workers", type=int, default=8)
     args = parser.parse_args()

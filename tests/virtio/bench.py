@@ -61,7 +61,7 @@ def measure(guest: Guest, work: dict[str, tuple[int, str]]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="./dev virtio bench", description=__doc__)
+    parser = argparse.ArgumentParser(prog="./dev bench virtio", description=__doc__)
     parser.add_argument("--files", type=int, default=1000, help="files to create and stat")
     parser.add_argument("--mebibytes", type=int, default=256, help="size of the large file")
     parser.add_argument(

@@ -1,6 +1,6 @@
 //! `pando-fill META FILES`: fills an empty file system with small files, as fast as it takes them.
 //!
-//! The tree is `/set-N/part-N/file-N.EXTENSION`, with ten owners. `./dev insight bench` uses it.
+//! The tree is `/set-N/part-N/file-N.EXTENSION`, with ten owners. `./dev bench insight` uses it.
 
 use anyhow::{Context, Result};
 use futures::stream::{self, StreamExt, TryStreamExt};
