@@ -160,7 +160,7 @@ pub const LAYERS: &[Layer] = &[
     Layer {
         folder: "lib/rpc",
         imports: "types",
-        floors: &["pool", "server", "frame local", "deadline error fault handler hello socket_owner tls"],
+        floors: &["pool", "server", "frame local", "deadline error fault handler hello socket_owner time_scale tls"],
     },
     Layer {
         folder: "raft",
