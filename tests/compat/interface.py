@@ -223,8 +223,12 @@ def cluster_verbs(recorder: Recorder, address: str) -> None:
 
     start_node(recorder, "second", f'join=["{address}"]\ntoken_file="{Path.cwd()}/first/TOKEN"')
     recorder.verb("node token --data first")
-    for words in ("status", "fsck", "gc", "node list", "node add", "shard move 0 1 2"):
+    for words in ("status", "fsck", "gc", "node list", "node add"):
         recorder.verb(f"{words} {address}")
+    if not recorder.verb(f"shard move 0 1 2 {address}"):
+        # On a busy machine the cluster has had the time to move the shard by itself.
+        wait_for_status('"ok"')
+        recorder.verb(f"shard move 0 2 1 {address}")
     for words in ("shard split 0", "shard list", "shard fragment /p", "node drain 2"):
         wait_for_status('"ok"')
         recorder.verb(f"{words} {address}")

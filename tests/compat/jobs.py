@@ -24,8 +24,8 @@ ROOT = Path("/run/compat")
 HOST_NAME = "compat"
 # Each step has a shorter limit of its own.
 JOB_SECONDS_MAX = 1800
-# Jobs mostly wait for elections and leases.
-JOBS_PER_CORE = 4
+# Jobs mostly wait for elections and leases, but the full run has other suites beside them.
+JOBS_PER_CORE = 2
 
 
 @dataclass(frozen=True)

@@ -106,17 +106,15 @@ def full(folder: Path) -> Plan:
         after = [build.name, BUILD, SETUP] if suite == "e2e" else [build.name]
         return commands.nextest(suite, targets, folder, expression=selected, after=after)
 
-    cheap = [*_lints(), python.pop("checks"), build, rust("unit"), rust("model")]
+    cheap = [*_lints(), python.pop("checks"), build, *map(rust, ("unit", "model", "sim"))]
     program = [commands.build_program(module=True), commands.install_libraries(names, wheel=True)]
     downloads = [commands.install_libraries(names, wheel=False)]
-    # The soak and the Python suites mostly wait. The simulation and the fuzzers only compute, and
-    # measure no real time, so they yield to all others.
-    computing = [rust("sim"), replace(_script_step("fuzz"), after=[])]
-    computing = [replace(step, command=["nice", "-n19", *step.command]) for step in computing]
     scripts = [_script_step(name) for name in ("manual", "compat", "soak")]
+    fuzz = replace(_script_step("fuzz"), after=[])
     return [
         [[*cheap, commands.setup(), *program], downloads],
-        [[rust("e2e")], list(python.values()), scripts, computing],
+        # Each of these waits for much of its time, so together they fill the cores.
+        [[rust("e2e")], [*python.values(), fuzz], scripts],
     ]
 
 
