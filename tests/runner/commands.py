@@ -29,19 +29,14 @@ SLOTS_PER_CORE = 6
 FIXED_SEEDS = {"PROPTEST_RNG_SEED": "1"}
 
 
-def built_program(profile: str = "quick") -> str:
-    return str(Path(os.environ["CARGO_TARGET_DIR"], profile, "pando").absolute())
-
-
 def program_variables() -> dict[str, str]:
-    return {"PANDO_BIN": os.environ.get("PANDO_BIN") or built_program()}
+    built = Path(os.environ["CARGO_TARGET_DIR"], "quick/pando").absolute()
+    return {"PANDO_BIN": os.environ.get("PANDO_BIN") or str(built)}
 
 
-def _selection(targets: Iterable[Target], *more_packages: str) -> list[str]:
-    libraries = {target.package for target in targets if target.kind == "lib"}
-    others = {target.package for target in targets if target.kind == "test"}
-    words = [f"--package={name}" for name in sorted({*FEATURE_PACKAGES, *libraries, *others})]
-    words += [f"--package={name}" for name in more_packages]
+def _selection(targets: Sequence[Target], *more_packages: str) -> list[str]:
+    packages = {*FEATURE_PACKAGES, *more_packages, *(target.package for target in targets)}
+    words = [f"--package={name}" for name in sorted(packages)]
     words += sorted({"--lib" if t.kind == "lib" else f"--{t.kind}={t.name}" for t in targets})
     return words
 
@@ -56,7 +51,7 @@ def setup() -> Step:
 
 
 def build_program(*, module: bool, tests: Iterable[Target] = ()) -> Step:
-    """The program, and in the same call of cargo the Python module and programs of tests."""
+    """The program, and in the same call of cargo the Python module or programs of tests."""
     words = _selection([target for target in tests if target.kind == "test"])
     if module:
         words = [*_selection([], "pando-python"), "--lib"]

@@ -73,7 +73,9 @@ def _lints() -> list[Step]:
 
 
 def script(name: str, arguments: Sequence[str]) -> list[str]:
-    return [DEV, *SCRIPTS[name].command, *(SCRIPTS[name].fixed or ()), *arguments]
+    has_seed = any(word.startswith("--seed") for word in arguments)
+    fixed = () if has_seed else SCRIPTS[name].fixed or ()
+    return [DEV, *SCRIPTS[name].command, *arguments, *fixed]
 
 
 def _script_step(name: str) -> Step:
