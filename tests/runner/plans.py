@@ -114,9 +114,10 @@ def full(folder: Path) -> Plan:
     scripts = [_script_step(name) for name in ("manual", "compat", "soak")]
     fuzz = replace(_script_step("fuzz"), after=[])
     return [
-        [[*cheap, commands.setup(), *program], downloads],
-        # Each of these waits for much of its time, so together they fill the cores.
-        [[rust("e2e")], [*python.values(), fuzz], scripts],
+        [[*cheap, fuzz, commands.setup(), *program], downloads],
+        # Both lanes wait for much of their time, so together they fill the cores. More lanes only
+        # starve the tests that measure real time.
+        [[rust("e2e")], [*python.values(), *scripts]],
     ]
 
 

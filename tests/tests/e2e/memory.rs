@@ -173,8 +173,11 @@ fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
     wait_for("smaller buffers", Duration::from_secs(30), || {
         // Fill the cgroup to 90 %, including the mount's current memory.
         let _rest = MemoryHog::start(&group, group_mib * 9 / 10 - memory(&setup, "VmRSS:") / MIB);
-        std::thread::sleep(Duration::from_millis(1200));
-        samples(&record).last().is_some_and(|sample| sample[1] > 0 && sample[2] < LIMIT_BYTES / 2).then_some(())
+        // On a busy machine the hog needs seconds to touch all its memory.
+        (0..8).find_map(|_| {
+            std::thread::sleep(Duration::from_millis(1200));
+            samples(&record).last().is_some_and(|sample| sample[1] > 0 && sample[2] < LIMIT_BYTES / 2).then_some(())
+        })
     });
     println!("{alone:?} alone, {squeezed:?} beside the neighbour, {} MiB at most", memory(&setup, "VmHWM:") / MIB);
     assert!(!group.killed(), "a process was killed");
