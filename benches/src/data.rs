@@ -31,12 +31,12 @@ pub const PIECES: &str = "128 KiB pieces, two at a time, 1 ms to the store";
 pub const PYTHON: &str = "write of 1,000 bytes each, Python";
 /// Each name with the time that is added to an upload. S3 takes about 45 ms to answer one.
 const TAR: [(&str, Duration); 2] = [
-    ("tar -x of 16 KiB files", Duration::ZERO),
-    ("tar -x of 16 KiB files, 45 ms to the store", Duration::from_millis(45)),
+    ("tar -x of 64 KiB files", Duration::ZERO),
+    ("tar -x of 64 KiB files, 45 ms to the store", Duration::from_millis(45)),
 ];
 const TAR_FILES: u64 = 200;
 /// Too large to be kept with the metadata, so each file needs the store.
-const TAR_FILE_BYTES: usize = 16 << 10;
+const TAR_FILE_BYTES: usize = 64 << 10;
 const LATENCY: Duration = Duration::from_millis(1);
 const PIECE_BYTES: u64 = 128 << 10;
 const FILE_MIB: usize = 1024;
