@@ -103,8 +103,8 @@ fn mount_with_little_memory_and_a_slow_store_serves_all_readers_and_writers() {
     assert!(samples.len() > 10 && samples.iter().all(|sample| sample[3] <= sample[2] && sample[2] <= LIMIT_BYTES / 4));
 }
 
-/// A memory figure of the first mount from proc(5), in bytes: `VmRSS:` is current, `VmHWM:` is
-/// peak.
+/// A memory figure of the first mount from proc(5), in bytes: `RssAnon:` is what it has allocated
+/// now, `VmHWM:` is the peak of all its pages.
 fn memory(setup: &SingleServer, line: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", setup.mount_pid(0))).unwrap();
     let text = status.lines().find_map(|text| text.strip_prefix(line)?.trim().strip_suffix(" kB")?.parse().ok());
@@ -171,8 +171,9 @@ fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
     let squeezed = save_and_load(&setup.mount(0).join("squeezed"), mib);
     drop(hog);
     wait_for("smaller buffers", Duration::from_secs(30), || {
-        // Fill the cgroup to 90 %, including the mount's current memory.
-        let _rest = MemoryHog::start(&group, group_mib * 9 / 10 - memory(&setup, "VmRSS:") / MIB);
+        // Fill the cgroup to 90 %; the mount gives way above 85 %. The pages of its program do not
+        // count, because the kernel can drop them.
+        let _rest = MemoryHog::start(&group, group_mib * 9 / 10 - memory(&setup, "RssAnon:") / MIB);
         // On a busy machine the hog needs seconds to touch all its memory.
         (0..8).find_map(|_| {
             std::thread::sleep(Duration::from_millis(1200));
