@@ -1,9 +1,13 @@
 #!/usr/bin/env bash
-# Cargo's RUSTC_WORKSPACE_WRAPPER in `./dev`: compiles test programs without optimization.
+# Cargo's RUSTC_WORKSPACE_WRAPPER in `./dev`: settings for tests that no cargo profile can express.
 #
-# Optimizing them takes minutes and saves seconds, and a cargo profile cannot single them out. The
-# libraries that they link, `pando`, the simulation and the model test stay optimized.
-if [[ " $* " == *" --test "* && "$CARGO_CRATE_NAME" != @(sim|model) ]]; then
+# Test programs are not optimized: that takes minutes and saves seconds. The libraries that they
+# link stay optimized, and so do the programs that compute much themselves.
+if [[ " $* " == *" --test "* && "$CARGO_CRATE_NAME" != @(sim|model|pando_tests) ]]; then
   exec "$@" -C opt-level=0
+fi
+# The tests start their `pando` thousands of times. At a fixed address it needs no relocations.
+if [[ "${CARGO_BIN_NAME:-}" == pando && " $* " == *" debug-assertions=on "* ]]; then
+  exec "$@" -C relocation-model=static
 fi
 exec "$@"
