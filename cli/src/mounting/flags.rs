@@ -49,8 +49,8 @@ pub struct MountFlags {
     /// `close` returns: archives unpack faster, but a crash may lose the newest files
     #[arg(long, env = "PANDO_ASYNC_CLOSE", conflicts_with = "sync_names")]
     async_close: bool,
-    /// In a directory that only this mount uses, let unlink, rmdir and renames of empty files
-    /// return before they are durable
+    /// In any directory that only this mount uses, let creates, unlink, rmdir and renames of empty
+    /// files return before they are durable; O_EXCL then is no lock between mounts
     #[arg(long, env = "PANDO_ASYNC_NAMES", conflicts_with = "sync_names")]
     pub async_names: bool,
     /// Disable the kernel's caching of names, attributes and content: for large trees with random

@@ -1,4 +1,5 @@
-//! Asks for the delegation of an existing directory in which this client keeps changing names.
+//! Asks for the delegation of an existing directory in which this client keeps changing names,
+//! if the client has asynchronous names.
 //!
 //! Not here: using and returning a delegation (`delegation.rs`). Invariant: a delegation becomes
 //! active only with a listing that no change of this client has overlapped.
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::ReadDir;
-use pando_types::{Errno, FeatureLevel, FsError, InodeId};
+use pando_types::{Errno, FsError, InodeId};
 
 use super::Namespace;
 use super::delegation::{DelegatedTree, HeldDelegation};
@@ -63,10 +64,11 @@ impl Namespace {
     /// Counts a change that is about to be made in a directory, and may get its delegation first.
     /// The top of the tree is everybody's, and is never asked for.
     pub(super) async fn count_change(&self, directory: InodeId, score: u64) {
-        let is_possible = !self.shared.sync_names
+        // Other clients use an old directory too, and would see a late create break `O_EXCL`.
+        let is_possible = self.has_async_names()
+            && !self.shared.sync_names
             && self.delegations().of(directory).is_none()
             && self.meta.leases().are_enabled()
-            && self.meta.level() >= FeatureLevel::ADOPTION
             && directory != self.meta.root()
             && !is_snapshot_inode(directory)
             && !self.meta.is_fragmented(directory);

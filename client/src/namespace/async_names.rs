@@ -21,7 +21,7 @@ impl Namespace {
         self.shared.async_names.store(true, Ordering::Relaxed);
     }
 
-    fn has_async_names(&self) -> bool {
+    pub(super) fn has_async_names(&self) -> bool {
         self.shared.async_names.load(Ordering::Relaxed) && self.meta.level() >= FeatureLevel::ADOPTION
     }
 
@@ -34,9 +34,7 @@ impl Namespace {
 
     /// Counts a removal or a rename toward the delegation of its directory.
     pub(super) async fn count_removal(&self, parent: InodeId) {
-        if self.has_async_names() {
-            self.count_change(parent, REMOVAL_SCORE).await;
-        }
+        self.count_change(parent, REMOVAL_SCORE).await;
     }
 
     /// The delegation that has a name, and its inode, if changes of it can be local.

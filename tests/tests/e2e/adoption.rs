@@ -160,3 +160,37 @@ fn crash_with_async_names_leaves_a_state_that_existed_with_all_that_was_synced()
         pando.fsck();
     }
 }
+
+/// A create that returned before the servers have it could also succeed on another mount.
+#[test]
+fn without_async_names_each_create_in_an_old_directory_is_durable_when_it_returns() {
+    needs::pando();
+    let mut setup = SingleServer::start(2);
+    fs::create_dir(setup.mount(1).join("claims")).unwrap();
+    let claims = setup.mount(0).join("claims");
+    let before = requests(setup.mount(0));
+    for job in 0..300 {
+        File::create_new(claims.join(job.to_string())).unwrap();
+    }
+    assert!(requests(setup.mount(0)) - before >= 300);
+    setup.kill_mount(0);
+    assert_eq!(names(&setup.mount(1).join("claims")).len(), 300);
+}
+
+#[test]
+fn other_mount_sees_the_size_of_a_file_that_has_left_an_old_directory() {
+    needs::pando();
+    let setup = old_directory(50);
+    let (own, other) = (setup.mount(0), setup.mount(1));
+    fs::create_dir(other.join("out")).unwrap();
+    fs::hard_link(other.join("d/old-48"), other.join("out/linked")).unwrap();
+    (0..40).for_each(|number| fs::remove_file(own.join(format!("d/old-{number}"))).unwrap());
+    fs::rename(own.join("d/old-49"), own.join("d/renamed")).unwrap();
+    fs::remove_file(own.join("d/old-48")).unwrap();
+    fs::rename(own.join("d/renamed"), own.join("out/moved")).unwrap();
+    for name in ["out/moved", "out/linked"] {
+        assert_eq!(fs::metadata(other.join(name)).unwrap().len(), 0);
+        fs::write(own.join(name), "bytes").unwrap();
+        assert_eq!(fs::metadata(other.join(name)).unwrap().len(), 5, "{name}");
+    }
+}

@@ -324,10 +324,15 @@ impl HeldDelegation {
         LocalOutcome::Done(attr)
     }
 
-    /// Queues a commit behind the earlier changes. Returns it if the delegation accepts no commits.
+    /// Queues a commit behind the earlier changes. Returns it if the delegation accepts no commits,
+    /// or does not cache all its files.
     pub(crate) fn commit(&self, commit: Commit) -> Result<oneshot::Receiver<Committed>, Commit> {
         let mut state = self.lock();
         if matches!(state.phase, Phase::Adopting | Phase::New | Phase::Returning | Phase::Ended) {
+            return Err(commit);
+        }
+        // A file that was only renamed or unlinked here may have a name that other clients cache.
+        if !commit.files.iter().all(|file| state.tree.has_inode(file.inode)) {
             return Err(commit);
         }
         let (sender, answer) = oneshot::channel();

@@ -74,7 +74,10 @@ pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> T
             Touched { removed: target.map(|target| target.inode), ..directories(leased.collect()) }
         }
         Touches::Committed(commits) => files(commits.iter().map(|file| file.inode).collect()),
-        Touches::Delivered(delivery) if read::is_delegated_to(view, delivery.directory, by) => Touched::default(),
+        // No lease covers a delegated directory, but its files may have names elsewhere by now.
+        Touches::Delivered(delivery) if read::is_delegated_to(view, delivery.directory, by) => {
+            files(delivery.changes.iter().flat_map(committed_files).collect())
+        }
         Touches::Delivered(delivery) => delivered(&delivery.changes),
         Touches::Wanted(wants) => {
             let mut touched = Touched::default();
@@ -90,6 +93,14 @@ pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> T
             touched
         }
     }
+}
+
+fn committed_files(delivered: &Delivered) -> impl Iterator<Item = InodeId> {
+    let files = match &delivered.change {
+        LocalChange::Commit(commit) => commit.files.as_slice(),
+        _ => &[],
+    };
+    files.iter().map(|file| file.inode)
 }
 
 fn delivered(changes: &[Delivered]) -> Touched {
