@@ -21,6 +21,9 @@ use std::time::SystemTime;
 
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
+use pando_types::pando_attributes::PandoAttribute;
+use rustix::fs::getxattr;
+use rustix::io::Errno;
 
 use clock::FileClock;
 
@@ -127,12 +130,25 @@ pub fn done(path: &Path, rank: u32, ranks: u32, since: Option<SystemTime>) -> io
 /// Marks a rank as done. Returns the number of ranks that are done.
 fn mark_done(attempt: &Path, rank: u32, ranks: u32) -> io::Result<u32> {
     sync(&attempt.join(FILES))?;
+    refuse_lost_files(&attempt.join(FILES))?;
     let marks = attempt.join(RANKS);
     fs::create_dir_all(&marks)?;
     count_done(&marks, ranks)?;
     File::create(marks.join(format!("{rank}-of-{ranks}")))?;
     sync(&marks)?;
     count_done(&marks, ranks)
+}
+
+/// Only this rank's mount knows that a file has lost bytes, and another mount may publish.
+fn refuse_lost_files(directory: &Path) -> io::Result<()> {
+    let mut count = [0; 20];
+    match getxattr(directory, PandoAttribute::Lost.name(), &mut count) {
+        Ok(length) if count[..length] == *b"0" => Ok(()),
+        Ok(_) => Err(io::Error::other("a file of the checkpoint has lost bytes; write it again or remove it")),
+        // Other file systems and older mounts do not have the attribute.
+        Err(Errno::OPNOTSUPP | Errno::NODATA) => Ok(()),
+        Err(errno) => Err(errno.into()),
+    }
 }
 
 fn refused(kind: ErrorKind, reason: &str) -> io::Error {

@@ -3,14 +3,15 @@
 //!
 //! Not here: buffering and storing bytes (`file/`), delegations (`namespace/`).
 //!
-//! Invariants: a rename or link is sent only after the bytes of its source are committed. Unlink
-//! and rename never free an inode that this client has open. Returned attributes include this
-//! client's uncommitted writes.
+//! Invariants: a rename or link is sent only after the bytes of its source are committed, and never
+//! if some are lost. Unlink and rename never free an inode that this client has open. Returned
+//! attributes include this client's uncommitted writes.
 
 mod batches;
 mod config;
 mod handles;
 mod projects;
+mod publishing;
 mod remove_tree;
 mod snapshots;
 
@@ -25,7 +26,7 @@ use pando_types::caller::User;
 use pando_types::command::{AttrChange, Create, NewNode, Rename, RenameMode, XattrMode};
 use pando_types::project::TenantName;
 use pando_types::request::{DirectoryPage, ReadDir, Totals};
-use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
+use pando_types::{Attr, Errno, FileName, FsError, InodeId, XattrName};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -271,6 +272,9 @@ impl Client {
             return Ok(attr);
         }
         let attr = self.namespace.setattr(inode, change, size).await?;
+        if let Some(size) = size {
+            self.shared.files.losses.replace_range(inode, size, u64::MAX);
+        }
         Ok(self.with_local_changes(attr))
     }
 
@@ -302,6 +306,7 @@ impl Client {
         let unlinked = self.namespace.unlink(parent, name, unlink_guard.inode()).await?;
         drop(unlink_guard);
         self.shared.files.lost_name(unlinked.inode, unlinked.held);
+        self.forget_loss_if_gone(unlinked.inode).await;
         Ok(unlinked.inode)
     }
 
@@ -324,9 +329,9 @@ impl Client {
         mode: RenameMode,
     ) -> Result<Renamed, FsError> {
         snapshots::check_rename(name, new_name)?;
-        self.commit_before_rename(parent, name).await?;
+        self.prepare_rename(parent, name).await?;
         if mode == RenameMode::Exchange {
-            self.commit_before_rename(new_parent, new_name).await?;
+            self.prepare_rename(new_parent, new_name).await?;
         }
         self.namespace.hints().forget(new_parent, new_name);
         let (old, new) = (name.clone(), new_name.clone());
@@ -341,14 +346,16 @@ impl Client {
         }
         if let Some(replaced) = renamed.replaced.filter(|_| mode == RenameMode::Replace) {
             self.shared.files.replaced(replaced, renamed.held);
+            self.forget_loss_if_gone(replaced).await;
         }
+        self.shared.files.note_directory(renamed.inode, new_parent);
         Ok(renamed)
     }
 
     /// Creates a hard link, after committing the file's bytes.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         snapshots::check_link(name)?;
-        self.shared.files.commit_inode(inode).await?;
+        self.prepare_file(inode).await?;
         let attr = self.namespace.link(inode, parent, name).await?;
         self.namespace.hints().record(parent, name, &attr);
         Ok(self.with_local_changes(attr))
@@ -427,6 +434,7 @@ impl Client {
     pub async fn sync_directory(&self, inode: InodeId) -> Result<(), FsError> {
         let _expedite = self.namespace.expedite(inode);
         self.shared.files.commit_closed().await?;
+        self.refuse_lost_after_close(inode).await?;
         self.namespace.sync(inode).await
     }
 
@@ -471,20 +479,6 @@ impl Client {
             CAPABILITY => self.shared.files.commit_inode(inode).await,
             name if name.starts_with(ACL_PREFIX) => self.shared.files.commit_attributes(inode).await,
             _ => Ok(()),
-        }
-    }
-
-    /// Commits the file with this name or, for a directory, every file that may be below it.
-    async fn commit_before_rename(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
-        if !self.shared.files.any_uncommitted() {
-            return Ok(());
-        }
-        let attr = self.namespace.lookup(parent, name).await?;
-        match attr.kind {
-            FileKind::Directory => {
-                self.shared.files.commit_all(self.namespace.hints().may_be_below(attr.inode, self.meta().root())).await
-            }
-            _ => self.shared.files.commit_inode(attr.inode).await,
         }
     }
 }

@@ -5,6 +5,7 @@
 //! - `write.rs` buffers and uploads bytes, `commit.rs` makes them part of the file, and `read.rs`
 //!   reads them.
 //! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
+//! - `losses.rs` remembers the files whose bytes had to be dropped.
 //! - `reclaim.rs` frees memory, and `projects.rs` keeps to byte limits.
 //!
 //! Not here: names and directories (`namespace.rs`).
@@ -14,6 +15,7 @@
 
 mod commit;
 pub(crate) mod handle;
+mod losses;
 mod memory_wait;
 mod metadata;
 mod metrics;

@@ -648,6 +648,10 @@ impl Metadata for Namespace {
         Box::pin(self.meta.take_bandwidth(request))
     }
 
+    fn directory(&self, inode: InodeId) -> Option<InodeId> {
+        self.hints().parent(inode)
+    }
+
     fn path(&self, inode: InodeId) -> String {
         self.hints().path(inode, self.meta.root())
     }

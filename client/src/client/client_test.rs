@@ -14,7 +14,7 @@ use pando_types::request::{
     Request, RequestMessage, Response, ResponseMessage, StatusRequest,
 };
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, NodeId, Reply, SessionId};
+use pando_types::{Command, FileKind, NodeId, Reply, SessionId};
 use tempfile::TempDir;
 
 use crate::file::BUFFER_BYTES_MIN;

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - Bytes are stored before they are committed.
 //! - One inode has at most one commit in progress.
-//! - Every failure is reported.
+//! - Every failure is reported. A loss of bytes is reported by every later call (`losses.rs`).
 //! - Committing a clean file costs nothing.
 
 pub(super) mod inline_mover;
@@ -28,6 +28,7 @@ use crate::detached::detached;
 use crate::file::Files;
 use crate::file::commit::packer::{AppliedCommit, CommitOutcome, CommitQueue};
 use crate::file::handle::HandleId;
+use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
 use crate::file::open_table::AfterClose;
 use crate::file::state::sealed::{BlockStatus, SealedBlock};
@@ -73,11 +74,12 @@ impl Files {
             return Ok(());
         }
         handle.report_failure()?;
-        handle.file.with(|state| state.writes_are_complete(Some(id)));
-        if handle.file.is_clean() || self.table.is_orphan(handle.file.inode) || self.close_later(&handle.file) {
-            return Ok(());
+        let file = &handle.file;
+        file.with(|state| state.writes_are_complete(Some(id)));
+        if !file.is_clean() && !self.table.is_orphan(file.inode) && !self.close_later(file) {
+            handle.mark_reported(self.commit(file).await)?;
         }
-        handle.mark_reported(self.commit(&handle.file).await)
+        self.losses.check_writer(&handle)
     }
 
     /// Schedules a background commit of a small file, if the file was created in a delegated
@@ -93,6 +95,7 @@ impl Files {
         if !self.table.begin_close(inode) {
             return false;
         }
+        file.with(|state| state.is_closed_early = true);
         let (files, file) = (Arc::downgrade(self), file.clone());
         tokio::spawn(async move {
             let _permit = permit;
@@ -124,12 +127,16 @@ impl Files {
     pub(crate) async fn fsync(self: &Arc<Self>, id: HandleId) -> Result<(), FsError> {
         let handle = self.handle(id)?;
         handle.report_failure()?;
-        if handle.file.is_clean() {
-            return Ok(());
+        if !handle.file.is_clean() {
+            // The kernel sends an fsync only after the running writes of the file have ended.
+            handle.file.with(|state| state.writes_are_complete(None));
+            handle.mark_reported(self.commit(&handle.file).await)?;
         }
-        // The kernel sends an fsync only after the running writes of the file have ended.
-        handle.file.with(|state| state.writes_are_complete(None));
-        handle.mark_reported(self.commit(&handle.file).await)
+        if handle.mode.write {
+            return self.losses.check_writer(&handle);
+        }
+        // A handle that cannot write asks for the bytes of others, whenever they were written.
+        Box::pin(self.refuse_lost(handle.file.inode)).await
     }
 
     /// Commits an inode if it has uncommitted changes. Called before an operation on its name.
@@ -372,7 +379,7 @@ fn is_small(state: &FileState) -> bool {
 
 fn next_step(state: &mut FileState, inline_max: usize, append_deadline: Instant) -> Result<Step, FsError> {
     if state.lost {
-        return Err(FsError::unavailable("bytes written to this file were lost; truncate it and write them again"));
+        return Err(lost_bytes());
     }
     if state.is_clean() {
         return Ok(Step::Nothing);

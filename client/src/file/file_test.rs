@@ -20,6 +20,8 @@ use crate::file::{Buffers, Files};
 
 #[path = "write/append_test.rs"]
 mod append;
+#[path = "losses_test.rs"]
+mod losses;
 
 const MIB: usize = 1 << 20;
 const READ_WRITE: OpenMode = OpenMode {

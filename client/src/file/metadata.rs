@@ -45,6 +45,10 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     fn delegated_attr(&self, _inode: InodeId) -> Option<Attr> {
         None
     }
+    /// The directory in which the inode was last seen, unless it was seen in several.
+    fn directory(&self, _inode: InodeId) -> Option<InodeId> {
+        None
+    }
     /// The last known path of the inode, for messages.
     fn path(&self, inode: InodeId) -> String {
         format!("inode {inode}")

@@ -9,6 +9,7 @@ use pando_types::request::Content;
 use pando_types::{FsError, InodeId};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::file::losses::lost_bytes;
 use crate::file::read::local_cache::CachedCopy;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
@@ -126,7 +127,17 @@ impl OpenFile {
 
     pub(crate) fn last_failure(&self) -> FsError {
         let failure = self.failure.lock();
-        failure.clone().unwrap_or_else(|| FsError::unavailable("bytes written to this file were lost"))
+        failure.clone().unwrap_or_else(lost_bytes)
+    }
+
+    /// The last handle is closed, so the changes that are still uncommitted are lost.
+    pub(crate) fn close(&self, has_name: bool) {
+        if !has_name {
+            self.lock().forget_loss();
+        } else if !self.is_clean() {
+            let error = self.last_failure();
+            self.lock().record_loss(error);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, FileState> {

@@ -2,7 +2,7 @@
 //!
 //! Not here: reading (`read.rs`), writing (`write.rs`), committing (`commit.rs`).
 //!
-//! Invariant: the state of a file is dropped after its last close.
+//! Invariant: the state of a file is dropped after its last close. Only a loss outlasts it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,6 +21,7 @@ use crate::file::commit::inline_mover::InlineMover;
 use crate::file::commit::packer::Packer;
 use crate::file::commit::writeback;
 use crate::file::handle::{FileHandle, HandleId, OpenMode, Opened};
+use crate::file::losses::Losses;
 use crate::file::metadata::Metadata;
 use crate::file::open_file::OpenFile;
 use crate::file::open_table::{AfterClose, OpenTable, UnlinkGuard};
@@ -90,6 +91,7 @@ pub(crate) struct Files {
     /// The latest sample of the host's memory.
     signals: Mutex<MemorySignals>,
     pub(super) table: Arc<OpenTable>,
+    pub(crate) losses: Arc<Losses>,
     handles: DashMap<HandleId, Arc<FileHandle>>,
     last_handle: AtomicU64,
     pub(super) uploads: Arc<Semaphore>,
@@ -139,6 +141,7 @@ impl Files {
             pressure: watch::Sender::new(Level::Free),
             signals: Mutex::default(),
             table: Arc::default(),
+            losses: Arc::default(),
             handles: DashMap::new(),
             last_handle: AtomicU64::new(0),
             uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
@@ -162,6 +165,7 @@ impl Files {
         files
     }
 
+    /// Opens an existing file.
     ///
     /// The request goes through `metadata`, which acts for the calling user.
     pub(crate) async fn open(
@@ -214,7 +218,7 @@ impl Files {
 
     pub(super) fn new_file(&self, attr: Attr, new: bool) -> OpenFile {
         let inode = attr.inode;
-        let state = FileState::new(attr, new, &self.budget, Some(self.unused.clone()));
+        let state = FileState::new(attr, new, &self.budget, Some(self.unused.clone()), self.losses.clone());
         OpenFile::new(inode, state, self.uncommitted.clone())
     }
 
@@ -229,7 +233,11 @@ impl Files {
         guard.inode = None;
         file.is_staged.fetch_or(mode.staged, Ordering::Relaxed);
         let inode = file.inode;
-        let (attr, version) = file.with(|state| (state.attr(), state.version()));
+        let directory = if mode.write { self.metadata.directory(inode) } else { None };
+        let (attr, version) = file.with(|state| {
+            state.directory = directory.or(state.directory);
+            (state.attr(), state.version())
+        });
         // The kernel updates its cached pages after writes on this mount. Writes of other clients
         // only show as a new version.
         let keep_cache = self.kernel_versions.find(&inode) == Some(version) && file.is_clean();

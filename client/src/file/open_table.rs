@@ -185,11 +185,13 @@ fn release_open(entries: &mut TableState, inode: InodeId) -> AfterClose {
     if entry.opens > 0 {
         return AfterClose::Open;
     }
-    let removed = entries.open.remove(&inode);
-    match removed.is_some_and(|e| e.orphan) {
-        true => AfterClose::Orphan,
-        false => AfterClose::Closed,
+    let is_orphan = entry.orphan;
+    // The table is locked, so a rename finds either the open file or its loss.
+    if let Some(file) = &entry.file {
+        file.close(!is_orphan);
     }
+    entries.open.remove(&inode);
+    if is_orphan { AfterClose::Orphan } else { AfterClose::Closed }
 }
 
 /// See [`OpenTable::block_opens`].

@@ -79,15 +79,24 @@ impl Segments {
         }
     }
 
-    /// Makes a segment durable: on the staging disk if `staged` is set and the disk has space,
+    /// Makes a segment with bytes of these files durable: on the staging disk if that has space,
     /// otherwise in the store.
-    pub(crate) async fn put(&self, id: SegmentId, object: Vec<Bytes>, staged: bool) -> Result<(), SegmentError> {
-        if staged
-            && let Some(staging) = &self.staging
-            && staging.stage(id, object.clone()).await
+    pub(crate) async fn stage(
+        &self,
+        id: SegmentId,
+        object: Vec<Bytes>,
+        files: Vec<InodeId>,
+    ) -> Result<(), SegmentError> {
+        if let Some(staging) = &self.staging
+            && staging.stage(id, object.clone(), files).await
         {
             return Ok(());
         }
+        self.put(id, object).await
+    }
+
+    /// Makes a segment durable in the store.
+    pub(crate) async fn put(&self, id: SegmentId, object: Vec<Bytes>) -> Result<(), SegmentError> {
         let length = object.iter().map(Bytes::len).sum();
         self.store.put(id, object).await?;
         count(&self.traffic.stored, length);

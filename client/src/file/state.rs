@@ -17,8 +17,9 @@ mod commit;
 mod content;
 pub(super) mod dirty;
 mod in_doubt;
+mod lost;
 pub(super) mod pending;
-mod quota;
+pub(super) mod quota;
 pub(super) mod sealed;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use pando_types::request::Content;
 use pando_types::{Attr, Extent, InodeId, SegmentId, Timestamp};
 use tokio::sync::mpsc;
 
+use crate::file::losses::Losses;
 use crate::file::state::appended::UnfinishedAppend;
 pub(crate) use crate::file::state::commit::{CommitScope, PreparedCommit};
 use crate::file::state::content::{CommittedRange, ContentMap};
@@ -95,6 +97,11 @@ pub(crate) struct FileState {
     pub(crate) changed: Option<(Instant, Instant)>,
     /// Pending bytes were lost: nothing more is committed until the file is emptied.
     pub(crate) lost: bool,
+    losses: Arc<Losses>,
+    /// The directory that has the file's name, if the file is written and that is known.
+    pub(crate) directory: Option<InodeId>,
+    /// A `close` has returned without waiting for the changes that are uncommitted now.
+    pub(crate) is_closed_early: bool,
 }
 
 impl FileState {
@@ -104,6 +111,7 @@ impl FileState {
         new: bool,
         budget: &Arc<Budget>,
         unused: Option<mpsc::Sender<SegmentId>>,
+        losses: Arc<Losses>,
     ) -> FileState {
         let mut content = ContentMap::empty(attr.version);
         if !new {
@@ -124,6 +132,9 @@ impl FileState {
             unused,
             changed: None,
             lost: false,
+            losses,
+            directory: None,
+            is_closed_early: false,
         }
     }
 
@@ -253,14 +264,17 @@ impl FileState {
         now: Timestamp,
         kill_privileges: bool,
     ) {
+        let end = offset + data.len() as u64;
         self.dirty.write(offset, data, grant);
-        self.pending.write(offset + data.len() as u64, now, kill_privileges);
+        self.pending.write(end, now, kill_privileges);
+        self.losses.replace_range(self.inode, offset, end);
     }
 
     /// Sets the size. A size of zero makes a file usable again after it has lost bytes.
     pub(crate) fn truncate(&mut self, size: u64, now: Timestamp, kill_privileges: bool) {
         self.lost &= size != 0;
         self.refusal = None;
+        self.losses.replace_range(self.inode, size, u64::MAX);
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);
         }
@@ -280,6 +294,7 @@ impl FileState {
         self.dirty.remove(from, to);
         self.sealed.remove(from, to);
         self.pending.punch(from, to, now, false);
+        self.losses.replace_range(self.inode, from, to);
     }
 
     /// Extends the file to `size` if it is shorter.
@@ -407,23 +422,6 @@ impl FileState {
     /// Whether the next commit changes the content, and not only attributes.
     pub(crate) fn has_pending_content(&self) -> bool {
         self.pending.content
-    }
-
-    /// Drops all uncommitted changes, and refuses new ones until the file is truncated to zero.
-    pub(crate) fn mark_lost(&mut self) {
-        self.discard();
-        self.lost = true;
-    }
-
-    /// Drops all uncommitted changes.
-    pub(crate) fn discard(&mut self) {
-        self.pending = PendingChange::default();
-        self.active = None;
-        self.dirty.clear();
-        self.sealed.clear();
-        self.content.forget(self.attr.version);
-        self.changed = None;
-        self.observe_deferred();
     }
 
     /// Records the time of a change, for write-back.

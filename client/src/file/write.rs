@@ -24,6 +24,7 @@ use pando_types::{Errno, FsError};
 use crate::file::Files;
 use crate::file::handle::{FileHandle, HandleId};
 use crate::file::metrics::count;
+use crate::file::state::quota::exceeded;
 use crate::file::state::sealed::SealedBlock;
 use crate::memory::budget::{MemoryGrant, Purpose};
 
@@ -163,7 +164,7 @@ impl Files {
                 return Err(handle.file.last_failure());
             }
             if !append && state.continues_refused(handle.id, part.offset) {
-                return Err(quota::exceeded());
+                return Err(exceeded());
             }
             if append && state.is_appended_by_another(handle.id) {
                 return Ok(StepResult::OtherAppend);

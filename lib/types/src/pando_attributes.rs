@@ -32,10 +32,13 @@ pub enum PandoAttribute {
     Origin,
     /// On any file: the mount's [`RootUid`].
     RootUid,
+    /// On any file: how many files at or below it lack bytes that were written through this mount.
+    Lost,
 }
 
 impl PandoAttribute {
-    const ALL: [Self; 6] = [Self::Staged, Self::Staging, Self::Metrics, Self::Created, Self::Origin, Self::RootUid];
+    const ALL: [Self; 7] =
+        [Self::Staged, Self::Staging, Self::Metrics, Self::Created, Self::Origin, Self::RootUid, Self::Lost];
 
     /// The name to pass to getxattr(2).
     pub fn name(self) -> &'static str {
@@ -46,6 +49,7 @@ impl PandoAttribute {
             Self::Created => "pando.created",
             Self::Origin => "pando.origin",
             Self::RootUid => "pando.root_uid",
+            Self::Lost => "pando.lost",
         }
     }
 
@@ -55,7 +59,7 @@ impl PandoAttribute {
         match self {
             Self::Metrics => Some("system.pando.metrics"),
             Self::Origin => Some("system.pando.origin"),
-            Self::Staged | Self::Staging | Self::Created | Self::RootUid => None,
+            Self::Staged | Self::Staging | Self::Created | Self::RootUid | Self::Lost => None,
         }
     }
 

@@ -36,6 +36,7 @@ impl MountReport<'_> {
                 let Unstored { staged, lost } = self.client.unstored(inode).await?;
                 StagedBytes { staged, lost }.to_string()
             }
+            PandoAttribute::Lost => self.client.count_lost_files(inode).await?.to_string(),
             PandoAttribute::Staging => {
                 let folder = self.client.staging_folder().ok_or(Errno::ENODATA)?;
                 return Ok(folder.as_os_str().as_bytes().to_vec());

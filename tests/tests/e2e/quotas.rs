@@ -1,13 +1,15 @@
 //! Quotas as their users see them: the verbs, `df`, `du`, and what `mv`, `ln` and `rm` do.
 //!
-//! Not here: refused writes (`quotas/writes.rs`), several mounts and servers (`quotas/cluster.rs`).
+//! Not here: refused writes (`quotas/writes.rs`), the calls after dropped bytes
+//! (`quotas/losses.rs`), several mounts and servers (`quotas/cluster.rs`).
 
 mod cluster;
+mod losses;
 mod verbs;
 mod writes;
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

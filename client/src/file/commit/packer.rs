@@ -199,7 +199,12 @@ impl Packer {
             }
         }
         let (object, length) = writer.finish();
-        if let Err(error) = self.segments.put(id, object, kind == CommitQueue::Staged).await {
+        let stored = if kind == CommitQueue::Staged {
+            self.segments.stage(id, object, batch.iter().map(|item| item.inode).collect()).await
+        } else {
+            self.segments.put(id, object).await
+        };
+        if let Err(error) = stored {
             return Err((batch, error.into()));
         }
         let mut bases = bases.into_iter();

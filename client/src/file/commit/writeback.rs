@@ -69,6 +69,7 @@ pub(crate) async fn run(files: Weak<Files>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(files) = files.upgrade() else { return };
         files.retry_failed_blocks();
+        files.record_staging_losses().await;
         for file in files.due_for_writeback(Instant::now()) {
             let files = files.clone();
             // The handles report any failure.

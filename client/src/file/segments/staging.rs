@@ -26,7 +26,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store, StoreConfig};
 use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX};
-use pando_types::{Format, FsError, SegmentId, SessionId};
+use pando_types::{Format, FsError, InodeId, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
@@ -90,6 +90,10 @@ pub(crate) struct StagingArea {
 #[derive(Default)]
 struct DiskIndex {
     segments: BTreeMap<SegmentId, DiskSegment>,
+    /// The files that have bytes in each segment that this process has staged.
+    files: BTreeMap<SegmentId, Vec<InodeId>>,
+    /// The same for the segments that could not be read back, until their files have been told.
+    lost: BTreeMap<SegmentId, Vec<InodeId>>,
     bytes: u64,
 }
 
@@ -204,7 +208,7 @@ impl StagingArea {
     }
 
     /// Stages a segment and uploads it in the background. Returns false if it cannot be staged.
-    pub(crate) async fn stage(&self, id: SegmentId, object: Vec<Bytes>) -> bool {
+    pub(crate) async fn stage(&self, id: SegmentId, object: Vec<Bytes>, files: Vec<InodeId>) -> bool {
         // Both steps run concurrently: the registration only has to come before the commit.
         let written = self.write(id, object, true);
         let (written, registered) = futures::join!(written, self.register(id.session));
@@ -214,7 +218,7 @@ impl StagingArea {
         }
         let is_staged = written && registered.is_ok();
         if is_staged {
-            self.lock().segments.entry(id).and_modify(|segment| segment.is_complete = true);
+            self.lock().complete(id, files);
             self.added.notify_one();
         }
         is_staged
@@ -266,6 +270,16 @@ impl StagingArea {
     /// The local store that holds the segment, if it is on this disk.
     pub(crate) fn find(&self, id: SegmentId) -> Option<&Store> {
         self.lock().segments.get(&id).map(|segment| self.disk.store(segment.is_staged))
+    }
+
+    /// Records that a lost segment had bytes of these files.
+    pub(crate) fn note_lost(&self, id: SegmentId, files: Vec<InodeId>) {
+        self.lock().lost.entry(id).or_default().extend(files);
+    }
+
+    /// Takes the segments that were lost since the last call, with their files.
+    pub(crate) fn take_lost(&self) -> BTreeMap<SegmentId, Vec<InodeId>> {
+        std::mem::take(&mut self.lock().lost)
     }
 
     /// Uploads a segment and deletes it from the disk.
@@ -356,6 +370,8 @@ impl StagingArea {
                     // The file stays on the disk, so that an operator can try to recover data from
                     // it.
                     tracing::error!(%error, "staged bytes are lost; the file ranges that need them cannot be read");
+                    let files = self.lock().files.remove(&id).unwrap_or_default();
+                    self.note_lost(id, files);
                     self.lock().remove(id);
                 }
                 Err(error) => {
@@ -378,7 +394,15 @@ impl DiskIndex {
         self.segments.insert(id, segment);
     }
 
+    fn complete(&mut self, id: SegmentId, files: Vec<InodeId>) {
+        if let Some(segment) = self.segments.get_mut(&id) {
+            segment.is_complete = true;
+            self.files.insert(id, files);
+        }
+    }
+
     fn remove(&mut self, id: SegmentId) -> Option<DiskSegment> {
+        self.files.remove(&id);
         let segment = self.segments.remove(&id)?;
         self.bytes -= segment.bytes;
         Some(segment)

@@ -263,3 +263,26 @@ async fn segment_of_every_version_is_found_and_a_folder_of_an_unknown_version_is
     let refusal = StagingDisk::open(&config, "c").await.err().unwrap().detail;
     assert!(refusal.contains("has format version 99") && segment.exists(), "{refusal}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn file_whose_staged_segment_is_lost_fails_fsync_and_is_not_published() {
+    let setup = setup().await;
+    setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
+    let client = setup.staging_client().await;
+    let handle = client.open_for_test(FILE, STAGED).await.unwrap().handle;
+    client.write(handle, 0, &[1; 100_000], false).await.unwrap();
+    client.fsync(handle).await.unwrap();
+    let disk = client.segments.staging.as_ref().unwrap();
+    for segment in setup.server.segments_of(FILE) {
+        disk.find(segment).unwrap().delete(segment).await.unwrap();
+    }
+    setup.faults.clear();
+    setup.eventually_stored().await;
+    for _ in 0..2 {
+        assert_eq!(client.fsync(handle).await.unwrap_err().errno, Errno::EIO);
+        assert!(client.refuse_lost(FILE).await.is_err());
+    }
+    client.release(handle).await;
+    write(&client, &[2; 100_000]).await.unwrap();
+    client.refuse_lost(FILE).await.unwrap();
+}

@@ -181,7 +181,9 @@ impl FileState {
 
     pub(super) fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
         self.sealed.remove_blocks(active.sequence);
+        self.losses.note_commit(&attr);
         self.set_committed(&active.pending, attr);
+        self.is_closed_early &= !self.is_clean();
         self.observe_deferred();
         // Count the age of the remaining changes from the latest change.
         self.changed = self.changed.filter(|_| !self.is_clean()).map(|(_, last)| (last, last));

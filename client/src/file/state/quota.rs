@@ -5,9 +5,16 @@
 
 use pando_metaclient::clock::now;
 use pando_types::command::AttrChange;
+use pando_types::{Errno, ErrorKind, FsError};
 
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
+
+/// The error of a write or a commit that does not fit.
+pub(crate) fn exceeded() -> FsError {
+    let detail = "a quota is full; delete files or raise it; `pando quota get` shows it".into();
+    FsError { kind: ErrorKind::User, errno: Errno::EDQUOT, detail }
+}
 
 /// Changes that were dropped because a quota has refused them.
 #[derive(Clone, Copy)]
@@ -60,7 +67,7 @@ impl FileState {
     pub(crate) fn drop_refused(&mut self, last_handle: HandleId) {
         let AttrChange { mode, uid, gid, .. } = self.pending.change;
         self.refusal = Some(Refusal { last_handle, was_replacing: self.is_replacing() });
-        self.discard();
+        self.discard(exceeded());
         self.lost = false;
         self.pending.set(&AttrChange { mode, uid, gid, ..AttrChange::default() }, now());
     }

@@ -11,7 +11,7 @@ const NOW: Timestamp = Timestamp(77);
 const MIB: u64 = 1 << 20;
 
 fn new(budget: &Arc<Budget>) -> FileState {
-    FileState::new(attr(InodeId(9)), true, budget, None)
+    FileState::new(attr(InodeId(9)), true, budget, None, Arc::default())
 }
 
 fn write(state: &mut FileState, budget: &Arc<Budget>, offset: u64, data: &[u8]) {

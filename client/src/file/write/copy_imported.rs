@@ -101,7 +101,7 @@ impl Files {
         let mut writer = Writer::new();
         writer.push(inode, piece.offset, bytes);
         let segment = self.metadata.segment_id(inode).await?;
-        self.segments.put(segment, writer.finish().0, false).await?;
+        self.segments.put(segment, writer.finish().0).await?;
         Ok(Extent { segment, segment_offset: 0, ..piece })
     }
 

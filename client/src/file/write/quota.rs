@@ -7,19 +7,14 @@
 
 use std::sync::Arc;
 
-use pando_types::{Errno, ErrorKind, FsError};
+use pando_types::FsError;
 
 use crate::file::Files;
 use crate::file::handle::FileHandle;
 use crate::file::open_file::OpenFile;
 use crate::file::projects::{ANSWER_TIME_MAX, KnownAccount, ProjectAccount};
 use crate::file::state::FileState;
-
-/// The error of a write or a commit that does not fit.
-pub(super) fn exceeded() -> FsError {
-    let detail = "a quota is full; delete files or raise it; `pando quota get` shows it".into();
-    FsError { kind: ErrorKind::User, errno: Errno::EDQUOT, detail }
-}
+use crate::file::state::quota::exceeded;
 
 /// The range that a write covers. An append has no offset.
 fn range(state: &FileState, offset: Option<u64>, length: u64) -> (u64, u64) {

@@ -62,7 +62,11 @@ impl Files {
             }
             permit = self.upload_permit(false).await;
         }
-        self.segments.put(id, object, is_staged).await?;
+        if is_staged {
+            self.segments.stage(id, object, vec![file.inode]).await?;
+        } else {
+            self.segments.put(id, object).await?;
+        }
         drop(permit);
         block.stored(location);
         Ok(())

@@ -81,10 +81,8 @@ fn assert_refused_commits_keep_the_content(team: &Path, directory: &Path) {
         if at % 2 == 0 {
             assert_errno(file.sync_all(), libc::EDQUOT);
             assert_eq!(file.metadata().unwrap().len(), 3);
-            sys::close(file).unwrap();
-        } else {
-            assert_errno(sys::close(file), libc::EDQUOT);
         }
+        assert_errno(sys::close(file), libc::EDQUOT);
         assert_same_bytes(&fs::read(&path).unwrap(), b"old");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600 + at as u32);
         fs::remove_file(&filler).unwrap();

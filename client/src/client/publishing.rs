@@ -1,0 +1,96 @@
+//! Prepares the calls that publish a file: commits its bytes, and refuses one that has lost some.
+//!
+//! Not here: remembering the losses (`file/losses.rs`).
+//! Invariant: a loss is looked for after the commit, which may itself drop bytes.
+
+use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
+use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
+
+use super::Client;
+
+impl Client {
+    /// Prepares the file with this name or, for a directory, every file below it.
+    pub(super) async fn prepare_rename(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
+        let files = &self.shared.files;
+        if !files.any_uncommitted() && files.losses.is_empty() {
+            return Ok(());
+        }
+        let attr = self.namespace.lookup(parent, name).await?;
+        if attr.kind != FileKind::Directory {
+            return self.prepare_file(attr.inode).await;
+        }
+        files.commit_all(self.namespace.hints().may_be_below(attr.inode, self.meta().root())).await?;
+        for inode in Box::pin(self.losses_below(attr.inode)).await? {
+            Box::pin(files.refuse_lost(inode)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn prepare_file(&self, inode: InodeId) -> Result<(), FsError> {
+        self.shared.files.commit_inode(inode).await?;
+        Box::pin(self.shared.files.refuse_lost(inode)).await
+    }
+
+    /// Fails if a file of this directory has lost bytes after its `close` had returned.
+    pub(super) async fn refuse_lost_after_close(&self, directory: InodeId) -> Result<(), FsError> {
+        let files = &self.shared.files;
+        let lost = files.losses.select(|loss| loss.is_after_close && loss.directory.is_none_or(|own| own == directory));
+        for (inode, _) in lost {
+            Box::pin(files.refuse_lost(inode)).await?;
+        }
+        Ok(())
+    }
+
+    /// Frees the record of a file that has lost a name. If that fails, a later rename frees it.
+    pub(super) async fn forget_loss_if_gone(&self, inode: InodeId) {
+        if !self.shared.files.losses.is_empty() {
+            let _ = Box::pin(self.shared.files.loss_of(inode)).await;
+        }
+    }
+
+    /// How many files at or below an inode lack bytes that were written through this client.
+    pub async fn count_lost_files(&self, top: InodeId) -> Result<u64, FsError> {
+        let mut count = 0;
+        for inode in self.losses_below(top).await? {
+            if self.shared.files.loss_of(inode).await?.is_some() {
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    /// The files at or below an inode that have a recorded loss.
+    async fn losses_below(&self, top: InodeId) -> Result<Vec<InodeId>, FsError> {
+        let may_be_below = self.namespace.hints().may_be_below(top, self.meta().root());
+        let mut lost = self.shared.files.losses.select(|_| true);
+        lost.sort_by_key(|(_, directory)| *directory);
+        let mut found = Vec::new();
+        for files in lost.chunk_by(|one, other| one.1 == other.1) {
+            let inodes = files.iter().map(|(inode, _)| *inode);
+            match files[0].1 {
+                Some(directory) if may_be_below(directory) && self.is_within(directory, top).await? => {
+                    found.extend(inodes);
+                }
+                Some(_) => found.extend(inodes.filter(|inode| *inode == top)),
+                None => found.extend(inodes.filter(|inode| may_be_below(*inode))),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether a directory is `top`, or lies below it.
+    async fn is_within(&self, directory: InodeId, top: InodeId) -> Result<bool, FsError> {
+        let mut at = directory;
+        for _ in 0..ANCESTORS_PER_RENAME_MAX {
+            if at == top || at == self.meta().root() {
+                break;
+            }
+            match self.namespace.parent(at).await {
+                Ok(parent) => at = parent.inode,
+                Err(error) if matches!(error.errno, Errno::ENOENT | Errno::ESTALE) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(at == top)
+    }
+}

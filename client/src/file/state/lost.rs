@@ -1,0 +1,75 @@
+//! Drops a file's uncommitted changes, and records which bytes the file lacks then.
+//!
+//! Not here: the calls that report a loss (`file/losses.rs`).
+//! Invariant: no accepted byte is dropped without a record.
+
+use std::time::Instant;
+
+use pando_types::{FsError, SegmentId};
+
+use crate::file::losses::{self, CommittedState, Loss};
+use crate::file::state::FileState;
+use crate::file::state::pending::PendingChange;
+use crate::range_set::RangeSet;
+
+impl FileState {
+    /// Drops all uncommitted changes, and refuses new ones until the file is truncated to zero.
+    pub(crate) fn mark_lost(&mut self) {
+        self.discard(losses::lost_bytes());
+        self.lost = true;
+    }
+
+    /// Drops all uncommitted changes. The calls that need them fail with `error`.
+    pub(super) fn discard(&mut self, error: FsError) {
+        self.record_loss(error);
+        self.pending = PendingChange::default();
+        self.active = None;
+        self.dirty.clear();
+        self.sealed.clear();
+        self.content.forget(self.attr.version);
+        self.changed = None;
+        self.observe_deferred();
+    }
+
+    /// Records all uncommitted changes of the content as lost.
+    pub(crate) fn record_loss(&self, error: FsError) {
+        let mut ranges = self.dirty.written().clone();
+        for piece in self.sealed.iter() {
+            ranges.insert(piece.offset, piece.offset + piece.length);
+        }
+        for pending in self.active.iter().map(|active| &active.pending).chain([&self.pending]) {
+            // Without its truncation or its hole, the file shows old bytes there.
+            if let Some(cut) = pending.cut {
+                ranges.insert(cut, self.attr.size);
+            }
+            for (from, to) in pending.punched.iter() {
+                ranges.insert(from, to);
+            }
+        }
+        let loss = Loss {
+            ranges,
+            error,
+            time: Instant::now(),
+            committed: CommittedState::of(&self.attr),
+            directory: self.directory,
+            is_after_close: self.is_closed_early,
+        };
+        self.losses.record(self.inode, loss);
+    }
+
+    /// The uncommitted ranges whose bytes lie in a segment.
+    pub(crate) fn ranges_in(&self, segment: SegmentId) -> RangeSet {
+        let mut ranges = RangeSet::default();
+        for piece in self.sealed.iter() {
+            if piece.block.location().is_some_and(|location| location.segment == segment) {
+                ranges.insert(piece.offset, piece.offset + piece.length);
+            }
+        }
+        ranges
+    }
+
+    /// Ends the record of a file that has neither a name nor a handle.
+    pub(crate) fn forget_loss(&self) {
+        self.losses.forget(self.inode);
+    }
+}
