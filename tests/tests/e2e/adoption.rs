@@ -180,17 +180,25 @@ fn without_async_names_each_create_in_an_old_directory_is_durable_when_it_return
 #[test]
 fn other_mount_sees_the_size_of_a_file_that_has_left_an_old_directory() {
     needs::pando();
-    let setup = old_directory(50);
-    let (own, other) = (setup.mount(0), setup.mount(1));
-    fs::create_dir(other.join("out")).unwrap();
-    fs::hard_link(other.join("d/old-48"), other.join("out/linked")).unwrap();
-    (0..40).for_each(|number| fs::remove_file(own.join(format!("d/old-{number}"))).unwrap());
-    fs::rename(own.join("d/old-49"), own.join("d/renamed")).unwrap();
-    fs::remove_file(own.join("d/old-48")).unwrap();
-    fs::rename(own.join("d/renamed"), own.join("out/moved")).unwrap();
-    for name in ["out/moved", "out/linked"] {
-        assert_eq!(fs::metadata(other.join(name)).unwrap().len(), 0);
-        fs::write(own.join(name), "bytes").unwrap();
-        assert_eq!(fs::metadata(other.join(name)).unwrap().len(), 5, "{name}");
+    for is_linked in [false, true] {
+        let setup = old_directory(50);
+        let (own, other) = (setup.mount(0), setup.mount(1));
+        fs::create_dir(other.join("out")).unwrap();
+        if is_linked {
+            fs::hard_link(other.join("d/old-49"), other.join("out/file")).unwrap();
+        }
+        (0..40).for_each(|number| fs::remove_file(own.join(format!("d/old-{number}"))).unwrap());
+        if is_linked {
+            fs::remove_file(own.join("d/old-49")).unwrap();
+            File::open(own.join("d")).unwrap().sync_all().unwrap();
+        } else {
+            fs::rename(own.join("d/old-49"), own.join("d/renamed")).unwrap();
+            fs::rename(own.join("d/renamed"), own.join("out/file")).unwrap();
+        }
+        // The first call gets the lease, and the kernel keeps the answer to the second.
+        let size = || fs::metadata(other.join("out/file")).unwrap().len();
+        assert_eq!([size(), size()], [0, 0]);
+        File::options().write(true).open(own.join("out/file")).unwrap().write_all_at(b"bytes", 0).unwrap();
+        assert_eq!(size(), 5, "linked: {is_linked}");
     }
 }
