@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use pando_client::SegmentError;
 use pando_types::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED, USER_SNAPSHOTS_MAX};
+use pando_types::project::{Amount, TenantName};
 use pando_types::{FileName, FsError};
 
 use crate::limits::{REFRESH_KEYS_MAX, TRASH_SNAPSHOTS_MAX};
@@ -98,6 +99,17 @@ pub enum WorkflowError {
          end its schedule, if any; nothing was changed"
     )]
     RestoreBlocked(FileName),
+    #[error("the restore would remove the root of the tenant {0}; delete the tenant first; nothing was changed")]
+    RestoreBlockedByTenant(TenantName),
+    /// By this much.
+    #[error(
+        "the restored files would exceed a quota by {} bytes and {} inodes; raise it, or delete other \
+         files; nothing was changed", .0.bytes, .0.inodes
+    )]
+    RestoreExceedsQuota(Amount),
+    /// `before` is the snapshot of the state before the restore.
+    #[error("{cause}; the restore is incomplete: run it again to continue, or restore {before}")]
+    RestoreIncomplete { before: String, cause: Box<WorkflowError> },
 
     #[error("the interval between snapshots must be between 1 second and 136 years")]
     InvalidInterval,

@@ -1,19 +1,25 @@
 //! Restores a directory from a snapshot. Only the differences are touched, and no data is copied.
 //!
-//! Invariants: the previous state is saved as a snapshot first. Each file is replaced atomically.
-//! An interrupted restore can be run again. All changes address inodes below the directory's inode,
-//! so a concurrent rename or a symbolic link cannot redirect them.
+//! Invariants: the previous state is saved as a snapshot first. A restore that is refused has
+//! changed no file. Each file is replaced atomically, if its quota has room for both versions. An
+//! interrupted restore can be run again. All changes address inodes below the directory's inode, so
+//! a concurrent rename or a symbolic link cannot redirect them.
 
-use std::collections::{BTreeSet, HashSet};
+mod quotas;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
+use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_client::{Change, CloneProgress, Detail, Difference, Others, Tls};
-use pando_types::{FileKind, FileName, FsError, InodeId};
+use pando_types::project::ProjectReport;
+use pando_types::{Errno, FileKind, FileName, FsError, InodeId, ProjectId};
 
+use self::quotas::{ProjectChanges, Removal, choose_removal};
 use crate::clone::{ClonedTree, clone};
 use crate::clone_directory::CloneDirectory;
 use crate::clone_watch::{CloneCounts, CloneWatch};
@@ -38,8 +44,13 @@ pub async fn restore(directory: &Path, name: &OsStr, tls: Option<&Tls>, watch: C
     snapshot::existing_path(directory, name)?;
     let top = MountPath::connect(directory, tls).await?;
     must_be_writable(&top.path)?;
+    let projects = match top.meta.list_projects().await {
+        // The servers are older than projects.
+        Err(error) if error.errno == Errno::EOPNOTSUPP => Vec::new(),
+        listed => listed.context("find the quotas of", &top.path)?,
+    };
     let before = save_current_state(&top.path)?;
-    let restore = Restore { top: &top, name, before: &before, progress: CloneProgress::default() };
+    let restore = Restore { top: &top, name, before: &before, projects, progress: CloneProgress::default() };
     let work = async {
         let differences = restore.differences().await?;
         let result = watch.run(&restore.progress, restore.revert(&differences)).await;
@@ -74,6 +85,51 @@ fn save_current_state(directory: &Path) -> Result<String> {
     }
 }
 
+/// The paths that a restore changes, relative to its directory.
+struct RestorePlan {
+    /// Files and trees that the snapshot does not have.
+    added: Vec<PathBuf>,
+    /// Files that differ from the snapshot.
+    changed: Vec<PathBuf>,
+    /// Files and trees that only the snapshot has.
+    missing: Vec<PathBuf>,
+    /// The top, the parents of all the above, and directories whose attributes differ.
+    touched_directories: BTreeSet<PathBuf>,
+}
+
+impl RestorePlan {
+    fn of(differences: &[Difference]) -> RestorePlan {
+        let touched_directories = BTreeSet::from([PathBuf::new()]);
+        let mut plan = RestorePlan { added: Vec::new(), changed: Vec::new(), missing: Vec::new(), touched_directories };
+        for difference in differences {
+            let path = PathBuf::from(OsStr::from_bytes(&difference.path));
+            plan.touched_directories.extend(path.parent().map(Path::to_owned));
+            match (&difference.change, difference.kind) {
+                (Change::Added, _) => plan.added.push(path),
+                (Change::Changed, FileKind::Directory) => _ = plan.touched_directories.insert(path),
+                (Change::Changed, _) => plan.changed.push(path),
+                _ => plan.missing.push(path),
+            }
+        }
+        plan
+    }
+}
+
+/// The paths to copy that belong to one project. Their copies are made in a directory of that
+/// project, so that no rename crosses its boundary.
+struct CopyGroup {
+    directory: PathBuf,
+    paths: Vec<PathBuf>,
+}
+
+/// A restore that has passed its checks.
+struct Prepared {
+    groups: Vec<CopyGroup>,
+    removal: Removal,
+    /// The copies of each group, if they fit beside the present files.
+    copies: Vec<CloneDirectory>,
+}
+
 /// A restore in progress. The paths that its methods take are relative to `top`.
 struct Restore<'a> {
     top: &'a MountPath,
@@ -81,6 +137,7 @@ struct Restore<'a> {
     name: &'a OsStr,
     /// The snapshot of the state before the restore.
     before: &'a str,
+    projects: Vec<ProjectReport>,
     progress: CloneProgress,
 }
 
@@ -95,39 +152,44 @@ impl Restore<'_> {
 
     /// Reverts the differences. Returns the number of removed files and trees.
     async fn revert(&self, differences: &[Difference]) -> Result<u64> {
-        let (mut added, mut to_clone) = (Vec::new(), Vec::new());
-        let mut touched_directories = BTreeSet::from([PathBuf::new()]);
-        for difference in differences {
-            let path = PathBuf::from(OsStr::from_bytes(&difference.path));
-            touched_directories.extend(path.parent().map(Path::to_owned));
-            match (&difference.change, difference.kind) {
-                (Change::Added, _) => added.push(path),
-                (Change::Changed, FileKind::Directory) => _ = touched_directories.insert(path),
-                _ => to_clone.push(path),
+        let plan = RestorePlan::of(differences);
+        let prepared = self.prepare(&plan).await;
+        // A refusal leaves no snapshot either.
+        let before = self.top.path.join(SNAPSHOTS).join(self.before);
+        let Prepared { groups, removal, copies } = prepared.inspect_err(|_| snapshot::delete_temporary(&before))?;
+        let changes = async {
+            // Remove before the renames, because an added file may have a name that is restored.
+            self.remove(&plan.added).await?;
+            if removal == Removal::AddedAndChanged {
+                self.remove(&plan.changed).await?;
             }
-        }
-        let temporary = self.prepare(&added).await?;
-        // Remove first, because an added file may have a name that is to be restored.
-        for path in &added {
-            let (parent, name) = self.parent_and_name(path).await?;
-            self.top.meta.remove_tree(parent, &name).await.context("remove", &self.top.path.join(path))?;
-        }
-        self.clone_from_snapshot(temporary, &to_clone).await?;
-        for path in touched_directories {
-            let live = self.top.inode_below(&path).await?;
-            let result = self.top.meta.copy_attributes(self.snapshot_inode(&path).await?, live).await;
-            result.context("restore the attributes of", &self.top.path.join(path))?;
-        }
-        Ok(added.len() as u64)
+            let copies = if removal == Removal::Nothing { copies } else { self.copy(&groups).await? };
+            for (group, temporary) in groups.iter().zip(copies) {
+                self.publish(group, temporary).await?;
+            }
+            self.restore_attributes(&plan.touched_directories).await
+        };
+        let incomplete =
+            |cause| WorkflowError::RestoreIncomplete { before: self.before.into(), cause: Box::new(cause) };
+        changes.await.map_err(incomplete)?;
+        Ok(plan.added.len() as u64)
     }
 
-    /// The steps that can be refused, before any file is touched. A refusal leaves no snapshot.
-    async fn prepare(&self, added: &[PathBuf]) -> Result<CloneDirectory> {
-        let result = self.check_removable(added).await.and_then(|()| CloneDirectory::create_in(&self.top.path));
-        result.inspect_err(|_| snapshot::delete_temporary(&self.top.path.join(SNAPSHOTS).join(self.before)))
+    /// The steps that can be refused. They change no file.
+    async fn prepare(&self, plan: &RestorePlan) -> Result<Prepared> {
+        self.check_removable(&plan.added).await?;
+        let (groups, removal) = self.split_by_project(plan).await?;
+        // This shows that the caller may restore, even if the copies come later or are not needed.
+        match CloneDirectory::create_in(&self.top.path) {
+            Err(WorkflowError::Io { source, .. }) if source.kind() == ErrorKind::QuotaExceeded => {}
+            probe => drop(probe?),
+        }
+        let copies = if removal == Removal::Nothing { self.copy(&groups).await? } else { Vec::new() };
+        Ok(Prepared { groups, removal, copies })
     }
 
-    /// Fails if one of the trees contains a directory with a snapshot, which cannot be removed.
+    /// Fails if one of the trees contains a tenant's root or a directory with a snapshot, which
+    /// cannot be removed.
     async fn check_removable(&self, trees: &[PathBuf]) -> Result<()> {
         const ACTION: &str = "list the snapshots below";
         if trees.is_empty() {
@@ -138,31 +200,106 @@ impl Restore<'_> {
             to_remove.insert(self.top.inode_below(path).await?);
         }
         for named in self.top.meta.snapshots_of_directories(Vec::new()).await.context(ACTION, &self.top.path)? {
-            let mut ancestor = named.snapshot.directory;
-            while ancestor != self.top.meta.root() && ancestor != self.top.inode {
-                if to_remove.contains(&ancestor) {
-                    return Err(WorkflowError::RestoreBlocked(named.name));
-                }
-                ancestor = self.top.meta.parent(ancestor).await.context(ACTION, &self.top.path)?.inode;
+            if self.is_in_trees(named.snapshot.directory, &to_remove).await? {
+                return Err(WorkflowError::RestoreBlocked(named.name));
+            }
+        }
+        for report in &self.projects {
+            if let Some(tenant) = &report.project.tenant
+                && self.is_in_trees(report.id.directory(), &to_remove).await?
+            {
+                return Err(WorkflowError::RestoreBlockedByTenant(tenant.clone()));
             }
         }
         Ok(())
     }
 
-    /// Clones `paths` into `temporary`, named by their indexes, and renames each to its path.
-    async fn clone_from_snapshot(&self, temporary: CloneDirectory, paths: &[PathBuf]) -> Result<()> {
-        let into = temporary.inode(self.top).await?;
-        let name = |index: usize| FileName::new(index.to_string().as_bytes()).expect("digits are a valid name");
-        let sources = stream::iter(0..paths.len())
-            .map(|index| async move { self.snapshot_inode(&paths[index]).await.map(|inode| (inode, name(index))) });
-        let sources = sources.buffered(RESTORE_PARALLEL_MAX).try_collect().await?;
-        let result = self.top.meta.clone_trees(sources, into, Others::Joined, &self.progress).await;
-        result.context("restore", &self.top.path)?;
-        let renames = stream::iter(0..paths.len()).map(|index| async move {
-            let target = self.parent_and_name(&paths[index]).await?;
-            self.top.meta.replace((into, name(index)), target).await.context("restore", &paths[index])
+    async fn is_in_trees(&self, directory: InodeId, tops: &HashSet<InodeId>) -> Result<bool> {
+        let mut ancestor = directory;
+        while ancestor != self.top.meta.root() && ancestor != self.top.inode {
+            if tops.contains(&ancestor) {
+                return Ok(true);
+            }
+            ancestor = self.top.meta.parent(ancestor).await.context("look at the tree below", &self.top.path)?.inode;
+        }
+        Ok(false)
+    }
+
+    /// Groups the paths to copy by their project, and chooses what has to be removed first.
+    async fn split_by_project(&self, plan: &RestorePlan) -> Result<(Vec<CopyGroup>, Removal)> {
+        let restored = [plan.changed.as_slice(), &plan.missing].concat();
+        if self.projects.is_empty() {
+            let group = CopyGroup { directory: PathBuf::new(), paths: restored };
+            return Ok((vec![group], Removal::Nothing));
+        }
+        let mut changes: BTreeMap<ProjectId, ProjectChanges> = BTreeMap::new();
+        let mut project_of = HashMap::new();
+        let mut groups: BTreeMap<ProjectId, CopyGroup> = BTreeMap::new();
+        for path in &plan.touched_directories {
+            let directory = self.top.inode_below(path).await?;
+            let project = self.top.meta.project_id(directory).await.context("find the quota of", path)?;
+            project_of.insert(path.as_path(), project);
+            changes.entry(project).or_default().directory.get_or_insert(directory);
+            groups.entry(project).or_insert_with(|| CopyGroup { directory: path.clone(), paths: Vec::new() });
+        }
+        let project = |path: &Path| project_of[path.parent().unwrap_or(path)];
+        for (path, inode) in self.resolve_all(Path::new(""), &plan.added).await? {
+            changes.entry(project(path)).or_default().added.push(inode);
+        }
+        for (path, inode) in self.resolve_all(Path::new(""), &plan.changed).await? {
+            changes.entry(project(path)).or_default().changed.push(inode);
+        }
+        for (path, inode) in self.resolve_all(&self.snapshot_path(), &restored).await? {
+            changes.entry(project(path)).or_default().restored.push(inode);
+            groups.entry(project(path)).and_modify(|group| group.paths.push(path.into()));
+        }
+        let removal = choose_removal(&self.top.meta, &changes).await.context("check the quotas of", &self.top.path)?;
+        let removal = removal.map_err(WorkflowError::RestoreExceedsQuota)?;
+        Ok((groups.into_values().filter(|group| !group.paths.is_empty()).collect(), removal))
+    }
+
+    async fn remove(&self, paths: &[PathBuf]) -> Result<()> {
+        for path in paths {
+            let (parent, name) = self.parent_and_name(path).await?;
+            self.top.meta.remove_tree(parent, &name).await.context("remove", &self.top.path.join(path))?;
+        }
+        Ok(())
+    }
+
+    /// Clones the paths of each group into a temporary directory, named by their indexes.
+    async fn copy(&self, groups: &[CopyGroup]) -> Result<Vec<CloneDirectory>> {
+        let mut copies = Vec::new();
+        for CopyGroup { directory, paths } in groups {
+            let temporary = CloneDirectory::create_in(&self.top.path.join(directory))?;
+            let into = temporary.inode(self.top).await?;
+            let resolved = self.resolve_all(&self.snapshot_path(), paths).await?;
+            let sources = resolved.iter().enumerate().map(|(index, (_, inode))| (*inode, copy_name(index))).collect();
+            let result = self.top.meta.clone_trees(sources, into, Others::Joined, &self.progress).await;
+            result.context("restore", &self.top.path)?;
+            copies.push(temporary);
+        }
+        Ok(copies)
+    }
+
+    /// Renames each copy of a group to its path.
+    async fn publish(&self, group: &CopyGroup, temporary: CloneDirectory) -> Result<()> {
+        let from = temporary.inode(self.top).await?;
+        let renames = stream::iter(0..group.paths.len()).map(|index| async move {
+            let path = &group.paths[index];
+            let target = self.parent_and_name(path).await?;
+            self.top.meta.replace((from, copy_name(index)), target).await.context("restore", path)
         });
         renames.buffer_unordered(RESTORE_PARALLEL_MAX).try_collect().await
+    }
+
+    async fn restore_attributes(&self, directories: &BTreeSet<PathBuf>) -> Result<()> {
+        for path in directories {
+            let live = self.top.inode_below(path).await?;
+            let old = self.top.inode_below(&self.snapshot_path().join(path)).await?;
+            let result = self.top.meta.copy_attributes(old, live).await;
+            result.context("restore the attributes of", &self.top.path.join(path))?;
+        }
+        Ok(())
     }
 
     async fn parent_and_name(&self, path: &Path) -> Result<(InodeId, FileName)> {
@@ -170,7 +307,20 @@ impl Restore<'_> {
         Ok((self.top.inode_below(path.parent().unwrap_or(path)).await?, name.context("restore", path)?))
     }
 
-    async fn snapshot_inode(&self, path: &Path) -> Result<InodeId> {
-        self.top.inode_below(&Path::new(SNAPSHOTS).join(self.name).join(path)).await
+    /// Each of `paths` with its inode below the directory `base`, in their order.
+    async fn resolve_all<'p>(&self, base: &Path, paths: &'p [PathBuf]) -> Result<Vec<(&'p Path, InodeId)>> {
+        let inodes = stream::iter(0..paths.len()).map(|index| async move {
+            let path = paths[index].as_path();
+            Ok((path, self.top.inode_below(&base.join(path)).await?))
+        });
+        inodes.buffered(RESTORE_PARALLEL_MAX).try_collect().await
     }
+
+    fn snapshot_path(&self) -> PathBuf {
+        Path::new(SNAPSHOTS).join(self.name)
+    }
+}
+
+fn copy_name(index: usize) -> FileName {
+    FileName::new(index.to_string().as_bytes()).expect("digits are a valid name")
 }

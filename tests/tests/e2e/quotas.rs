@@ -5,6 +5,7 @@
 
 mod cluster;
 mod losses;
+mod restores;
 mod verbs;
 mod writes;
 

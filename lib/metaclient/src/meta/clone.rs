@@ -88,6 +88,28 @@ impl Meta {
         cloning.remove_temporary_directories().await
     }
 
+    /// The live inode of an inode in a snapshot. Any other inode is its own original.
+    #[doc(hidden)]
+    pub fn original_of(&self, inode: InodeId) -> InodeId {
+        self.decode_snapshot_inode(inode).map_or(inode, |(_, original)| original)
+    }
+
+    /// The live file of a file in a snapshot, if it still has a name and is unchanged.
+    #[doc(hidden)]
+    pub async fn unchanged_original(&self, in_snapshot: InodeId) -> Result<Option<InodeId>, FsError> {
+        let original = self.original_of(in_snapshot);
+        let live = match self.getattr(original).await {
+            Ok(live) if live.nlink > 0 => live,
+            Ok(_) => return Ok(None),
+            Err(error) if error.errno == Errno::ENOENT => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let compared = |attr: &Attr| (attr.version, attr.mtime, attr.mode, attr.uid, attr.gid);
+        let is_unchanged = compared(&self.getattr(in_snapshot).await?) == compared(&live)
+            && !self.xattrs_differ(in_snapshot, original).await?;
+        Ok(is_unchanged.then_some(original))
+    }
+
     /// Renames a finished copy to its final name, replacing any existing entry.
     pub async fn replace(
         &self,
@@ -216,39 +238,42 @@ impl TreeClone<'_> {
     async fn create_hard_links(&self) -> Result<(), FsError> {
         let linked = std::mem::take(&mut *self.linked.lock());
         for (original, mut links) in linked {
-            // The parents already have their final times, which are restored after each new name.
-            let first = match self.others {
-                Others::Joined if self.is_unchanged(original).await? => original,
-                _ => {
-                    let Some((parent, name)) = links.pop() else { continue };
-                    let before = self.meta.getattr(parent).await?;
-                    self.clone_files(parent, vec![(name.clone(), original)]).await?;
-                    self.restore_mtime(&before).await?;
-                    self.meta.lookup(parent, &name).await?.inode
+            if let Some(live) = self.original_to_join(original).await? {
+                match self.link_all(live, &links).await {
+                    // The original belongs to another project, so the first link has failed.
+                    Err(error) if error.errno == Errno::EXDEV => {}
+                    linked => {
+                        linked?;
+                        continue;
+                    }
                 }
-            };
-            for (parent, name) in links {
-                let before = self.meta.getattr(parent).await?;
-                self.meta.link(first, parent, &name).await?;
-                self.restore_mtime(&before).await?;
-                self.progress.files.fetch_add(1, Ordering::Relaxed);
             }
+            // The parents already have their final times, which are restored after each new name.
+            let Some((parent, name)) = links.pop() else { continue };
+            let before = self.meta.getattr(parent).await?;
+            self.clone_files(parent, vec![(name.clone(), original)]).await?;
+            self.restore_mtime(&before).await?;
+            self.link_all(self.meta.lookup(parent, &name).await?.inode, &links).await?;
         }
         Ok(())
     }
 
-    /// Whether the live file still has a name and is unchanged since the snapshot.
-    async fn is_unchanged(&self, original: InodeId) -> Result<bool, FsError> {
-        let live = match self.meta.getattr(original).await {
-            Ok(live) if live.nlink > 0 => live,
-            Ok(_) => return Ok(false),
-            Err(error) if error.errno == Errno::ENOENT => return Ok(false),
-            Err(error) => return Err(error),
-        };
-        let original_attr = self.meta.getattr(self.meta.in_same_snapshot(self.source, original)?).await?;
-        let compared = |attr: &Attr| (attr.version, attr.mtime, attr.mode, attr.uid, attr.gid);
-        Ok(compared(&original_attr) == compared(&live)
-            && !self.meta.xattrs_differ(original_attr.inode, original).await?)
+    /// The live original, if the copies of a hard-linked file are to be links to it.
+    async fn original_to_join(&self, original: InodeId) -> Result<Option<InodeId>, FsError> {
+        if self.others == Others::Apart {
+            return Ok(None);
+        }
+        self.meta.unchanged_original(self.meta.in_same_snapshot(self.source, original)?).await
+    }
+
+    async fn link_all(&self, file: InodeId, links: &[(InodeId, FileName)]) -> Result<(), FsError> {
+        for (parent, name) in links {
+            let before = self.meta.getattr(*parent).await?;
+            self.meta.link(file, *parent, name).await?;
+            self.restore_mtime(&before).await?;
+            self.progress.files.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     async fn restore_mtime(&self, before: &Attr) -> Result<(), FsError> {
