@@ -97,6 +97,32 @@ class Answers(unittest.TestCase):
                 self.assertTrue(expected)
                 self.assertCountEqual(rows(where, sql), expected)
 
+    def test_outer_joins_keep_equal_rows_of_each_table(self) -> None:
+        top = self.mount / "joined"
+        for name in ("step-1", "step-2", "\\xff", os.fsdecode(b"\xff")):
+            write(top / name / "a", b"x")
+        os.link(top / "\\xff/a", top / "\\xff/link")
+        os.link(top / "\\xff/a", top / os.fsdecode(b"\xff/link"))
+        settle(top)
+        for name in ("step-1", "step-2", "."):
+            (top / name / (".snap/all" if name == "." else ".snap/same")).mkdir()
+        for table, column, where in (
+            ("files", "size", top),
+            ("files_at('all')", "size", top),
+            ("directories", "uid", top),
+            ("checkpoints", "bytes", top),
+            ("snapshots", "name", top),
+            ("usage", "uid", self.mount / "tree"),
+        ):
+            keys = "WITH k(key) AS (VALUES (61001), (-1))"
+            select, on = f"{keys} SELECT key, t.{column} FROM", f"ON t.{column} = key"
+            with self.subTest(table):
+                expected = rows(where, f"{select} {table} t LEFT JOIN k {on}")
+                right = rows(where, f"{select} k RIGHT JOIN {table} t {on}")
+                self.assertCountEqual(right, expected)
+                full = rows(where, f"{select} k FULL JOIN {table} t {on}")
+                self.assertCountEqual([row for row in full if row[1] is not None], expected)
+
     def test_owners_equal_a_walk_from_sums_and_from_names(self) -> None:
         for top in (self.mount, self.mount / "tree"):
             expected: Counter[tuple[str, str]] = Counter()

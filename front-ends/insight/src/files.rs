@@ -23,6 +23,7 @@ use crate::tree::{self, DirectoryTree, LIST};
 
 /// One name. Only the walk of a tree gives directories.
 pub(crate) struct FileRow {
+    pub parent: InodeId,
     pub directory: Arc<str>,
     pub name: FileName,
     pub attr: Attr,
@@ -68,7 +69,16 @@ async fn to_files(asker: &Asker, tree: &DirectoryTree, rows: Vec<NameRow>) -> Re
             _ => None,
         };
         let (directory, may_have_acl, storage) = (directory.path.clone(), found.has_acl, found.storage);
-        files.push(FileRow { directory, name, attr: found.attr, is_first: true, may_have_acl, storage, description });
+        files.push(FileRow {
+            parent,
+            directory,
+            name,
+            attr: found.attr,
+            is_first: true,
+            may_have_acl,
+            storage,
+            description,
+        });
     }
     Ok(files)
 }
@@ -121,7 +131,16 @@ async fn list_page(asker: Asker, listing: Listing, is_deep: bool) -> Result<List
     let (mut rows, mut lookups) = (Vec::new(), Vec::new());
     let row = |name, attr, may_have_acl| {
         let directory = listing.path.clone();
-        FileRow { directory, name, attr, is_first: true, may_have_acl, storage: 0, description: None }
+        FileRow {
+            parent: listing.inode,
+            directory,
+            name,
+            attr,
+            is_first: true,
+            may_have_acl,
+            storage: 0,
+            description: None,
+        }
     };
     for DirectoryEntry { name, inode, attr, is_plain, .. } in page.entries {
         match attr {

@@ -9,6 +9,7 @@ mod snapshots;
 mod usage;
 
 use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +42,27 @@ const READ_BYTES: usize = 4 << 20;
 pub(crate) trait RowPage: Send + Sync {
     fn rows(&self) -> usize;
     fn cell(&self, row: usize, column: &str) -> Value;
+    /// A number that differs between the rows of a table, and is the same in each read of it.
+    fn row_id(&self, row: usize) -> i64;
+}
+
+/// A row that can be told from all others of its table, whichever columns a statement uses.
+trait KeyedRow: Send + Sync {
+    fn key(&self) -> impl Hash;
+}
+
+/// A row as a pair of its key and the rest.
+impl<K: Hash + Send + Sync, V: Send + Sync> KeyedRow for (K, V) {
+    fn key(&self) -> impl Hash {
+        &self.0
+    }
+}
+
+impl KeyedRow for files::FileRow {
+    fn key(&self) -> impl Hash {
+        // Two different paths can have the same text, because bytes are escaped in it.
+        (self.parent, &self.name)
+    }
 }
 
 pub(crate) type RowPages = Box<dyn Iterator<Item = Result<Arc<dyn RowPage>>> + Send>;
@@ -48,7 +70,7 @@ pub(crate) type RowPages = Box<dyn Iterator<Item = Result<Arc<dyn RowPage>>> + S
 /// Rows of any type, with the function that gives their cells.
 struct TypedPage<T, F>(Vec<T>, F);
 
-impl<T: Send + Sync, F: Fn(&T, &str) -> Value + Send + Sync> RowPage for TypedPage<T, F> {
+impl<T: KeyedRow, F: Fn(&T, &str) -> Value + Send + Sync> RowPage for TypedPage<T, F> {
     fn rows(&self) -> usize {
         self.0.len()
     }
@@ -56,12 +78,15 @@ impl<T: Send + Sync, F: Fn(&T, &str) -> Value + Send + Sync> RowPage for TypedPa
     fn cell(&self, row: usize, column: &str) -> Value {
         self.1(&self.0[row], column)
     }
+
+    fn row_id(&self, row: usize) -> i64 {
+        let mut hasher = DefaultHasher::new();
+        self.0[row].key().hash(&mut hasher);
+        hasher.finish() as i64
+    }
 }
 
-fn one_page<T: Send + Sync + 'static>(
-    rows: Vec<T>,
-    cell: impl Fn(&T, &str) -> Value + Send + Sync + 'static,
-) -> RowPages {
+fn one_page<T: KeyedRow + 'static>(rows: Vec<T>, cell: impl Fn(&T, &str) -> Value + Send + Sync + 'static) -> RowPages {
     Box::new(std::iter::once(Ok(Arc::new(TypedPage(rows, cell)) as Arc<dyn RowPage>)))
 }
 

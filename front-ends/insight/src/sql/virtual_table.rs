@@ -136,7 +136,7 @@ unsafe impl VTab for VirtualTable {
 
     fn open(&self) -> rusqlite::Result<TableCursor<'_>> {
         let (rows, snapshot) = (CursorRows::Ended, Value::Null);
-        Ok(TableCursor { base: Default::default(), table: self, rows, snapshot, plan: 0 })
+        Ok(TableCursor { base: Default::default(), table: self, rows, snapshot })
     }
 }
 
@@ -285,7 +285,6 @@ struct TableCursor<'a> {
     table: &'a VirtualTable,
     rows: CursorRows,
     snapshot: Value,
-    plan: usize,
 }
 
 // SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab_cursor`.
@@ -294,7 +293,7 @@ unsafe impl VTabCursor for TableCursor<'_> {
         let values = (0..values.len()).map(|at| values.get(at)).collect::<rusqlite::Result<Vec<Value>>>()?;
         let is_snapshot = |condition: &(usize, ConditionKind)| condition.1 == ConditionKind::Snapshot;
         let argument = self.table.plans.lock()[plan as usize].conditions.iter().position(is_snapshot);
-        (self.snapshot, self.plan) = (argument.map_or(Value::Null, |at| values[at].clone()), plan as usize);
+        self.snapshot = argument.map_or(Value::Null, |at| values[at].clone());
         self.rows = self.table.start(plan as usize, values).map_err(|error| self.table.context.fail(error))?;
         Ok(())
     }
@@ -328,7 +327,6 @@ unsafe impl VTabCursor for TableCursor<'_> {
             }
             CursorRows::Ended => return Ok(0),
         };
-        let cell = |column: &&str| Value::Text(format!("{:?}", page.cell(row, column)));
-        Ok(hash(self.table.plans.lock()[self.plan].used.iter().map(cell)) as i64)
+        Ok(page.row_id(row))
     }
 }

@@ -84,7 +84,8 @@ pub(super) async fn read(tables: &Tables, request: &TableRequest) -> Result<RowP
     let has_totals = request.uses(&["files", "bytes", "total_files", "total_size", "total_bytes", "written_at"]);
     let all = if has_totals { totals(tables, request.uses(&["written_at"])).await? } else { Vec::new() };
     let (tree, owners) = (tables.tree().await?.clone(), tables.owners.clone());
-    Ok(one_page((0..tree.directories.len()).collect(), move |at: &usize, column| {
+    let rows = tree.directories.iter().map(|directory| directory.attr.inode).zip(0..).collect();
+    Ok(one_page(rows, move |(_, at): &(InodeId, usize), column| {
         let directory = &tree.directories[*at];
         match (column, all.get(*at).filter(|_| directory.is_open)) {
             ("path", _) => string(&directory.path),
@@ -154,8 +155,13 @@ pub(super) async fn checkpoints(tables: &Tables) -> Result<RowPages> {
 pub(super) async fn activity(tables: &Tables) -> Result<RowPages> {
     let sample = tables.asker().await?.meta.activity().await?.sample;
     let tree = tables.tree().await?;
-    let rows = sample.directories.into_iter().filter_map(|(inode, work)| Some((tree.open(inode)?.path.clone(), work)));
-    Ok(one_page(rows.collect(), |(path, work), column| match column {
+    let mut rows = Vec::new();
+    for (inode, work) in sample.directories {
+        if let Some(directory) = tree.open(inode) {
+            rows.push((inode, (directory.path.clone(), work)));
+        }
+    }
+    Ok(one_page(rows, |(_, (path, work)), column| match column {
         "directory" => string(path),
         "operations" => count(work.operations),
         _ => count(work.waited_us / 1000),

@@ -3,6 +3,7 @@
 //! These are the snapshots of open directories, and those of directories above the top, which its
 //! `.snap` shows. Rows have the paths that the files would have in the live tree.
 
+use std::hash::Hash;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
@@ -10,7 +11,7 @@ use pando_client::permission::{check_snapshot_entry, closed_ancestors};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::{Attr, FileName, InodeId, Timestamp};
 
-use super::{RowPages, Tables, one_page, seconds, string};
+use super::{KeyedRow, RowPages, Tables, one_page, seconds, string};
 use crate::connection::unless_gone;
 use crate::error::{Result, failed};
 use crate::files::{self, FilePages};
@@ -22,6 +23,12 @@ struct VisibleSnapshot {
     directory_path: Arc<str>,
     name: FileName,
     created: Timestamp,
+}
+
+impl KeyedRow for VisibleSnapshot {
+    fn key(&self) -> impl Hash {
+        (self.directory, &self.name)
+    }
 }
 
 impl VisibleSnapshot {
