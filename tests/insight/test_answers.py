@@ -243,9 +243,36 @@ class Answers(unittest.TestCase):
         found = [(row["path"], row["bytes"]) for row in report(top, "checkpoints")]
         self.assertEqual(found, [("/runs/a/checkpoint-200", 2), ("/runs/a/checkpoint-100", 1)])
         sql = "SELECT name, step, is_published, newer FROM checkpoints WHERE run = '/runs/b'"
-        self.assertCountEqual(rows(top, sql), [["best", None, 1, 0], ["step_1", 1, 0, 1]])
+        self.assertCountEqual(rows(top, sql), [["best", None, 1, 0], ["step_1", 1, 0, 0]])
         written = rows(top, "SELECT unixepoch() - written_at FROM checkpoints WHERE step = 1")
         self.assertEqual(round(written[0][0] / DAY), 90)
+
+    def test_newest_checkpoint_by_step_time_or_marker_is_never_listed(self) -> None:
+        top = self.mount / "resumed"
+        ages = {
+            "copied": {"checkpoint-1000": 30, "checkpoint-500": 29, "checkpoint-600": 28},
+            "restarted": {"step-1": 30, "step-9": 29, "step-2": 28},
+            "mixed": {"epoch-3": 30, "step-500": 29},
+            "crashed": {"step-1": 30},
+            "future": {"step-1": 30, "step-2": -400},
+        }
+        for run, checkpoints in ages.items():
+            for name, days in checkpoints.items():
+                write(top / run / name / "weights", b"x", days)
+        (top / "crashed/step-2").mkdir()
+        for name in ("step-7", "step-2"):
+            path = top / "published" / name
+            write(Path(harness.run("checkpoint", "begin", path).strip()) / "weights", b"x")
+            harness.run("checkpoint", "done", path, "--rank=0", "--ranks=1")
+        write(top / "published/step-7/eval.json", b"x")
+        settle(top)
+        expected = ["copied/checkpoint-500", "restarted/step-1", "published/step-7"]
+        for keep in (0, 1):
+            found = report(top, "checkpoints", "--keep", keep, "--days=0")
+            paths = [row["path"].removeprefix("/resumed/") for row in found]
+            self.assertCountEqual(paths, expected)
+        pruned = harness.run("checkpoint", "prune", top / "published", "--keep=1", "--dry-run")
+        self.assertEqual(("step-7" in pruned, "step-2" in pruned), (True, False))
 
     def test_hot_names_the_busy_directory(self) -> None:
         path, stop = write(self.mount / "busy/file", b""), threading.Event()

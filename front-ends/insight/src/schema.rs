@@ -76,7 +76,7 @@ const CHECKPOINTS: &[SchemaColumn] = &[
     ("step", INTEGER, "the number at the end of the name"),
     ("owner", TEXT, ""),
     ("is_published", INTEGER, "1 if made by pando checkpoint, 0 if known by its name"),
-    ("newer", INTEGER, "how many of its run were written later"),
+    ("newer", INTEGER, "how many of its run are surely newer; never delete one with 0"),
     ("files", INTEGER, ""),
     ("bytes", INTEGER, ""),
     ("written_at", INTEGER, ""),

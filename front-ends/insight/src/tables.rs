@@ -3,6 +3,7 @@
 //! Not here: SQLite (`sql.rs`). Invariants: no server is asked before a table is read. Conditions
 //! only save work: SQLite checks them again.
 
+mod checkpoint_order;
 mod directories;
 mod file_cells;
 mod snapshots;

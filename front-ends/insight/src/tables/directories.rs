@@ -1,14 +1,16 @@
 //! The tables with a row for each of some directories: `directories`, `checkpoints`, `activity`.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::stream::TryStreamExt;
 use pando_client::checkpoint::MARKER_FILE;
+use pando_types::limits::CLOCK_STANDSTILL_MAX_MS;
 use pando_types::request::ScanFilter;
 use pando_types::{InodeId, Timestamp};
 use rusqlite::types::Value;
 
+use super::checkpoint_order::{CheckpointAge, count_newer, split_step};
 use super::usage::{UsageSum, server_sums};
 use super::{RowPages, TableRequest, Tables, count, file_cells, one_page, seconds, string};
 use crate::error::Result;
@@ -25,7 +27,8 @@ struct DirectoryTotals {
     written_at: Option<Timestamp>,
     tree_written_at: Option<Timestamp>,
     tree_read_at: Option<Timestamp>,
-    has_marker: bool,
+    /// The mtime of the marker of a checkpoint.
+    published_at: Option<Timestamp>,
 }
 
 /// In the order of the tree. Times and markers are known only with `needs_names`.
@@ -65,7 +68,9 @@ async fn add_names(tables: &Tables, all: &mut [DirectoryTotals]) -> Result<()> {
                     totals.own.add(UsageSum::of(&found.attr));
                 }
                 totals.written_at = totals.written_at.max(Some(found.attr.mtime));
-                totals.has_marker |= row.name.as_bytes() == MARKER_FILE.as_bytes();
+                if row.name.as_bytes() == MARKER_FILE.as_bytes() {
+                    totals.published_at = Some(found.attr.mtime);
+                }
             }
         }
     }
@@ -104,10 +109,10 @@ pub(super) async fn read(tables: &Tables, request: &TableRequest) -> Result<RowP
     }))
 }
 
-/// A name without the number at its end, and that number.
-fn split_step(name: &str) -> (&str, Option<u64>) {
-    let stem = name.trim_end_matches(|character: char| character.is_ascii_digit());
-    (stem, name[stem.len()..].parse().ok())
+/// The time from which a file's time is taken for that of a wrong clock, as in `checkpoint prune`.
+fn horizon() -> Timestamp {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp(0).plus(now + 2 * Duration::from_millis(CLOCK_STANDSTILL_MAX_MS))
 }
 
 fn is_checkpoint_name(name: &str) -> bool {
@@ -123,16 +128,21 @@ pub(super) async fn checkpoints(tables: &Tables) -> Result<RowPages> {
     for (at, directory) in tree.directories.iter().enumerate() {
         let is_inside = directory.parent.is_some_and(|parent| is_part[parent]);
         let is_hidden = directory.parent.is_some() && name_of(directory).starts_with('.');
-        let is_one = directory.is_open && (all[at].has_marker || is_checkpoint_name(name_of(directory)));
+        let is_one = directory.is_open && (all[at].published_at.is_some() || is_checkpoint_name(name_of(directory)));
         is_part[at] = is_inside || is_hidden || is_one;
         if is_one && !is_inside && !is_hidden {
             runs.entry(directory.parent).or_default().push(at);
         }
     }
     let mut rows = Vec::new();
-    for mut run in runs.into_values() {
-        run.sort_by_key(|at| Reverse((all[*at].tree_written_at, split_step(name_of(&tree.directories[*at])).1)));
-        rows.extend(run.into_iter().zip(0_u64..));
+    for run in runs.into_values() {
+        let age = |at: &usize| CheckpointAge {
+            name: name_of(&tree.directories[*at]),
+            published_at: all[*at].published_at,
+            written_at: all[*at].tree_written_at,
+        };
+        let newer = count_newer(&run.iter().map(age).collect::<Vec<_>>(), horizon());
+        rows.extend(run.into_iter().zip(newer));
     }
     Ok(one_page(rows, move |(at, newer): &(usize, u64), column| {
         let (directory, totals) = (&tree.directories[*at], &all[*at]);
@@ -142,7 +152,7 @@ pub(super) async fn checkpoints(tables: &Tables) -> Result<RowPages> {
             "name" => string(name_of(directory)),
             "step" => split_step(name_of(directory)).1.map_or(Value::Null, count),
             "owner" => owners.of(directory.attr.uid),
-            "is_published" => count(totals.has_marker),
+            "is_published" => count(totals.published_at.is_some()),
             "newer" => count(*newer),
             "files" => count(totals.tree.inodes),
             "bytes" => count(totals.tree.bytes),
