@@ -123,6 +123,42 @@ class Answers(unittest.TestCase):
                 full = rows(where, f"{select} k FULL JOIN {table} t {on}")
                 self.assertCountEqual([row for row in full if row[1] is not None], expected)
 
+    def test_dates_as_text_compare_like_times(self) -> None:
+        top = self.mount / "dated"
+        for name, seconds in (("old", 1_500_000_000), ("edge", 1_577_836_800)):
+            os.utime(write(top / name, b"x"), (seconds, seconds))
+        write(top / "new", b"x")
+        settle(top)
+        day = "'2020-01-01'"
+        renamed = "SELECT name n, mtime t FROM files LIMIT 9"
+        redefined = "SELECT date(f.mtime, 'auto') AS mtime"
+        conditions = {
+            f"mtime < {day}": "old",
+            f'{day} >= /* it\'s */ f."MTIME"': "edge old",
+            "mtime = '2020-01-01T02:00:00+02:00'": "edge",
+            "mtime < :day": "old",
+            "mtime > datetime('now', '-30 days')": "new",
+            "mtime > strftime('%s', 'now', '-30 days')": "new",
+            f"mtime < {day} OR name = 'new'": "new old",
+            f"NOT (mtime IS NOT {day}) AND ctime > {day} AND ctime IS NOT NULL": "edge",
+            f"mtime NOT BETWEEN '2017-01-01' AND {day}": "new",
+            f"mtime IN ({day}, 1500000000)": "edge old",
+            f"mtime IN (SELECT {day})": "edge",
+            f"CASE WHEN coalesce(mtime, 0) + 1 <= {day} THEN 1 END": "old",
+            f"name IN (SELECT name FROM files GROUP BY 1 HAVING max(mtime) < {day})": "old",
+            f"name IN (SELECT n FROM ({renamed}) WHERE t < {day})": "old",
+            f"(SELECT max(written_at) FROM directories) < {day} OR name = 'old'": "old",
+            f"EXISTS (SELECT 1 FROM ({redefined}) WHERE mtime = {day})": "edge",
+            "name || ''' or mtime < x' = 'new'' or mtime < x'": "new",
+        }
+        for condition, expected in conditions.items():
+            with self.subTest(condition):
+                sql = f"SELECT name FROM files f WHERE {condition} ORDER BY 1"
+                found = rows(top, sql, "--set", "day=2020-01-01")
+                self.assertEqual(" ".join(name for (name,) in found), expected)
+        answer = harness.ask("query", f"SELECT sum(mtime<{day}) FROM files", top)
+        self.assertEqual(answer, {"columns": [f"sum(mtime<{day})"], "rows": [[1]]})
+
     def test_owners_equal_a_walk_from_sums_and_from_names(self) -> None:
         for top in (self.mount, self.mount / "tree"):
             expected: Counter[tuple[str, str]] = Counter()
@@ -319,6 +355,13 @@ class Answers(unittest.TestCase):
             (("query", "SELECT * FROM files_at('never')"), "no snapshot 'never'"),
             (("query", "SELECT * FROM files_at"), "needs a snapshot"),
             (("query", "SELECT colour FROM files"), "no such column: colour"),
+            (("query", "SELECT 1 FROM files WHERE mtime < 'yesterday'"), "not a date"),
+            (("query", "SELECT 1 FROM files WHERE size < 0 OR ctime > '2020'"), "not a date"),
+            (("query", "SELECT 1 FROM directories WHERE mtime IN ('2020-02-31')"), "not a date"),
+            (
+                ("query", "WITH t(a) AS (SELECT mtime FROM files) SELECT 1 FROM t WHERE a < 'x'"),
+                "use unixepoch",
+            ),
             (("query", "SELECT :x"), ":x has no value"),
             (("report", "growth"), "needs 'from'"),
             (("report", "owners", "--days=1"), "does not take 'days'"),

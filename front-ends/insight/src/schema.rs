@@ -16,6 +16,12 @@ pub(crate) struct SchemaTable {
 pub(crate) const INTEGER: &str = "INTEGER";
 pub(crate) const TEXT: &str = "TEXT";
 
+/// Whether a name is that of a column with seconds since 1970, in any table.
+pub(crate) fn is_time(name: &str) -> bool {
+    let mut columns = TABLES.iter().flat_map(|table| table.columns);
+    (name.ends_with("time") || name.ends_with("_at")) && columns.any(|column| column.0 == name)
+}
+
 const FILES: &[SchemaColumn] = &[
     ("path", TEXT, "from the root of the file system"),
     ("directory", TEXT, "path of its directory"),
@@ -127,8 +133,8 @@ pub(crate) const TABLES: &[SchemaTable] = &[
 
 const FUNCTIONS: &str = "\
 The dialect is SQLite, and only one SELECT. Times are seconds since 1970: compare with
-unixepoch('now', '-7 days'), show with datetime(mtime, 'unixepoch'). A snapshot is given by its name
-or its path. Further functions:
+unixepoch('now', '-7 days') or '2020-01-31' (UTC), show with datetime(mtime, 'unixepoch'). A
+snapshot is given by its name or its path. Further functions:
   ancestor(path, top, n)  path cut to n names below top; NULL if it is not in top
   sha256(path)            reads the whole file; NULL if it cannot be opened
 ";

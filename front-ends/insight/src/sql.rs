@@ -2,6 +2,8 @@
 //!
 //! Invariant: SQLite's authorizer decides what is allowed, never a look at the text.
 
+mod times;
+mod tokens;
 mod virtual_table;
 
 use std::panic::AssertUnwindSafe;
@@ -56,9 +58,9 @@ pub(crate) fn run(
     send: &mut dyn FnMut(WorkerMessage) -> Result<()>,
 ) -> Result<RowCount> {
     let (connection, context) = open(tables).map_err(failed)?;
-    let mut statement = prepare(&connection, query)?;
+    let (mut statement, names) = prepare(&connection, query)?;
     let columns = statement.column_count();
-    send(WorkerMessage::Columns(statement.column_names().map(str::to_owned).collect()))?;
+    send(WorkerMessage::Columns(names))?;
     let explain = |error: rusqlite::Error| match (context.cause.lock().take(), error.sqlite_error_code()) {
         (Some(cause), _) => cause,
         (None, Some(ErrorCode::OutOfMemory)) => InsightError::Memory,
@@ -118,6 +120,11 @@ fn add_functions(connection: &Connection, context: &Arc<StatementContext>) -> ru
         let levels = call.get::<i64>(2)?.max(0) as usize;
         Ok(path.zip(top).and_then(|(path, top)| text::ancestor(&path, &top, levels).map(str::to_owned)))
     })?;
+    let dates = AssertUnwindSafe((Connection::open_in_memory()?, context.clone()));
+    connection.create_scalar_function(times::FUNCTION, 1, FunctionFlags::SQLITE_DETERMINISTIC, move |call| {
+        let (calendar, context) = &*dates;
+        times::to_seconds(calendar, call.get(0)?).map_err(|error| context.fail(error))
+    })?;
     let context = AssertUnwindSafe(context.clone());
     connection.create_scalar_function("sha256", 1, FunctionFlags::SQLITE_UTF8, move |call| {
         let Some(path) = call.get::<Option<String>>(0)? else { return Ok(None) };
@@ -125,7 +132,14 @@ fn add_functions(connection: &Connection, context: &Arc<StatementContext>) -> ru
     })
 }
 
-fn prepare<'a>(connection: &'a Connection, query: &SqlQuery) -> Result<Statement<'a>> {
+/// The statement to run, and the names that its columns have in the statement as it was written.
+fn prepare<'a>(connection: &'a Connection, query: &SqlQuery) -> Result<(Statement<'a>, Vec<String>)> {
+    let names = prepare_exactly(connection, query)?.column_names().map(str::to_owned).collect();
+    let converted = SqlQuery { sql: times::convert_dates(&query.sql), ..query.clone() };
+    Ok((prepare_exactly(connection, &converted)?, names))
+}
+
+fn prepare_exactly<'a>(connection: &'a Connection, query: &SqlQuery) -> Result<Statement<'a>> {
     let refused = |text: &str| InsightError::Statement(text.to_owned());
     if query.sql.len() > SQL_BYTES_MAX || query.sql.contains('\0') {
         return Err(refused("the statement is longer than 64 KiB, or has a NUL; write a plain, shorter one"));

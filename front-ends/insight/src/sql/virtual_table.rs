@@ -15,7 +15,7 @@ use rusqlite::types::Value;
 use rusqlite::vtab::{Context, Filters, IndexConstraintOp, IndexInfo, Module, VTab, VTabConnection, VTabCursor};
 use rusqlite::{Connection, ffi};
 
-use super::StatementContext;
+use super::{StatementContext, times};
 use crate::error::Result;
 use crate::schema::{INTEGER, SchemaTable, TEXT};
 use crate::tables::{RowPage, RowPages, TableRequest};
@@ -147,6 +147,11 @@ impl VirtualTable {
             return Ok(CursorRows::Ended);
         }
         let plan = &mut self.plans.lock()[plan];
+        for ((column, _), value) in plan.conditions.iter().zip(&values) {
+            if let Some((name, _, _)) = self.table.columns.get(*column) {
+                times::check_condition(name, value)?;
+            }
+        }
         let Some(last) = plan.last.replace(values.clone()) else { return self.stream(plan, &values) };
         let mut is_same_snapshot = true;
         for at in (0..values.len()).filter(|at| last[*at] != values[*at]) {
