@@ -343,6 +343,20 @@ class Answers(unittest.TestCase):
         self.assertEqual(len(chart.findall("{*}g/{*}rect")), 2)
         self.assertEqual(rows(top, "SELECT count(sha256(path)) FROM files"), [[2]])
 
+    def test_csv_has_no_formulas_unless_it_is_exact(self) -> None:
+        top = self.mount / "formulas"
+        names = ["=1+1", "+1", "-5", "@a", "\t=1", " =1", '=a,"b"']
+        for name in (*names, "a=1"):
+            write(top / name, b"")
+        settle(top)
+        sql = 'SELECT name AS "=name", -5 AS n FROM files'
+        for flag, mark in (("--csv", "'"), ("--csv-exact", "")):
+            found = list(csv.reader(io.StringIO(harness.run("query", sql, top, flag))))
+            self.assertEqual(found[0], [mark + "=name", "n"])
+            cells = [*(mark + name for name in names), "a=1"]
+            self.assertCountEqual(found[1:], [[cell, "-5"] for cell in cells])
+        self.assertIn("\"'", harness.run("query", "SELECT char(13, 61) AS a", top, "--csv"))
+
     def test_saved_report_runs_as_a_query(self) -> None:
         text = "\ufeff" + harness.run("report", "owners", "--sql").replace("\n", "\r\n")
         with harness.folder() as folder:

@@ -1,6 +1,7 @@
 //! Prints the rows of a query: as a table, as CSV, or as JSON.
 //!
-//! Invariant: CSV and JSON have all rows and exact values, and take little memory.
+//! Invariants: CSV and JSON have all rows and exact numbers, and take little memory. No text in
+//! CSV begins like a formula, unless the exact form is asked for.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -17,13 +18,18 @@ const TABLE_BYTES_MAX: usize = 64 << 20;
 const COLUMN_CHARACTERS_MAX: usize = 120;
 /// Output is held back up to here, so that most failures leave no half answer.
 const HELD_BYTES_MAX: usize = 1 << 20;
+/// A spreadsheet may take a cell that begins with one of these for a formula.
+const FORMULA_STARTS: [char; 6] = ['=', '+', '-', '@', '\t', '\r'];
 
 // A doc comment here would become the help text of the verbs.
 #[derive(Debug, clap::Args)]
 pub struct CsvFlag {
-    /// Print CSV, with a line of column names
+    /// Print CSV, with a line of column names; text that begins like a formula gets a ' in front
     #[arg(long, env = "PANDO_CSV")]
     csv: bool,
+    /// Print CSV with all text unchanged, for programs; do not open it in a spreadsheet
+    #[arg(long, env = "PANDO_CSV_EXACT")]
+    csv_exact: bool,
 }
 
 impl CsvFlag {
@@ -35,10 +41,10 @@ impl CsvFlag {
         as_json: bool,
         has_units: bool,
     ) -> anyhow::Result<()> {
-        match (self.csv, as_json) {
+        match (self.csv || self.csv_exact, as_json) {
             (true, true) => anyhow::bail!("--csv and --json are two output formats; give one of them"),
             (false, false) => print_table(&collect(runner, query).await?, has_units),
-            _ => stream(runner, query, as_json).await,
+            _ => stream(runner, query, as_json, self.csv_exact).await,
         }
     }
 }
@@ -48,7 +54,7 @@ pub async fn collect(runner: &QueryRunner, query: &SqlQuery) -> anyhow::Result<Q
     Ok(runner.collect(query, TABLE_ROWS_MAX, TABLE_BYTES_MAX).await?)
 }
 
-async fn stream(runner: &QueryRunner, query: &SqlQuery, as_json: bool) -> anyhow::Result<()> {
+async fn stream(runner: &QueryRunner, query: &SqlQuery, as_json: bool, is_exact: bool) -> anyhow::Result<()> {
     let (mut held, mut separator, mut written) = (String::new(), "", Ok(()));
     let is_terminal = io::stdout().is_terminal();
     let take = |part| {
@@ -59,8 +65,10 @@ async fn stream(runner: &QueryRunner, query: &SqlQuery, as_json: bool) -> anyhow
             (AnswerPart::Row(row), true) => {
                 held.extend([std::mem::replace(&mut separator, ","), &escape::json(&row.into())])
             }
-            (AnswerPart::Columns(names), false) => held = csv_line(names.into_iter().map(Value::from), is_terminal),
-            (AnswerPart::Row(row), false) => held += &csv_line(row.into_iter(), is_terminal),
+            (AnswerPart::Columns(names), false) => {
+                held = csv_line(names.into_iter().map(Value::from), is_terminal, is_exact)
+            }
+            (AnswerPart::Row(row), false) => held += &csv_line(row.into_iter(), is_terminal, is_exact),
         }
         if held.len() >= HELD_BYTES_MAX {
             written = io::stdout().write_all(std::mem::take(&mut held).as_bytes());
@@ -75,12 +83,17 @@ async fn stream(runner: &QueryRunner, query: &SqlQuery, as_json: bool) -> anyhow
     }
 }
 
-fn csv_line(values: impl Iterator<Item = Value>, is_terminal: bool) -> String {
+fn csv_line(values: impl Iterator<Item = Value>, is_terminal: bool, is_exact: bool) -> String {
     let field = |value: Value| match value {
         Value::Null => String::new(),
         Value::String(text) => {
-            let text = if is_terminal { escape::line(&text) } else { text };
-            if text.is_empty() || text.contains([',', '"', '\n', '\r']) {
+            let mut text = if is_terminal { escape::line(&text) } else { text };
+            if !is_exact && text.trim_start_matches([' ', '\n']).starts_with(FORMULA_STARTS) {
+                text.insert(0, '\'');
+            }
+            // Some spreadsheets also begin a new cell at these characters.
+            let may_be_split = !is_exact && text.contains([';', '\t']);
+            if text.is_empty() || may_be_split || text.contains([',', '"', '\n', '\r']) {
                 format!("\"{}\"", text.replace('"', "\"\""))
             } else {
                 text

@@ -48,10 +48,10 @@ pub struct ReportArgs {
     #[arg(long, env = "PANDO_REPORT_VERIFY")]
     verify: bool,
     /// Print the report's SQL, which `pando query @FILE` runs
-    #[arg(long, env = "PANDO_REPORT_SQL", conflicts_with_all = ["svg", "csv"])]
+    #[arg(long, env = "PANDO_REPORT_SQL", conflicts_with_all = ["svg", "csv", "csv_exact"])]
     sql: bool,
     /// Print a bar chart in SVG
-    #[arg(long, env = "PANDO_REPORT_SVG", conflicts_with = "csv")]
+    #[arg(long, env = "PANDO_REPORT_SVG", conflicts_with_all = ["csv", "csv_exact"])]
     svg: bool,
     #[command(flatten)]
     format: CsvFlag,
