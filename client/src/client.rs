@@ -233,6 +233,7 @@ impl Client {
         Box::pin(async move {
             let files = self.shared.files.shutdown().await;
             let names = self.namespace.flush().await;
+            self.namespace.report_last_reads().await;
             self.meta().close().await;
             files.and(names)
         })

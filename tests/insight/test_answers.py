@@ -29,13 +29,22 @@ def space(status: os.stat_result) -> int:
     return status.st_size if stat.S_ISREG(status.st_mode) else 0
 
 
+def next_second() -> int:
+    """Waits for a time that is later than all changes so far, and earlier than all that follow."""
+    moment = int(time.time() + 0.2) + 1
+    time.sleep(moment + 0.2 - time.time())
+    return moment
+
+
 class Answers(unittest.TestCase):
+    cluster: harness.Cluster
     mount: Path
     address: str
 
     @classmethod
     def setUpClass(cls) -> None:
         cluster = cls.enterClassContext(harness.cluster(shards=4))
+        cls.cluster = cluster
         cls.address, cls.mount = cluster.address, cls.enterClassContext(cluster.mounted())
         grow(cls.mount / "tree", seed=1)
         for number in range(40):
@@ -231,20 +240,49 @@ class Answers(unittest.TestCase):
             rows(top / "new", "SELECT path FROM snapshots"), [["/growing/new/.snap/friday"]]
         )
 
+    def cold_since(self, top: Path, moment: int) -> list[list[object]]:
+        """The report as it will be 30 days after a moment, since no test can set a ctime."""
+        sql = harness.run("report", "cold", "--sql")
+        self.assertIn("unixepoch()", sql)
+        return rows(top, "\n" + sql.replace("unixepoch()", str(moment + 30 * DAY)))
+
     def test_cold_leaves_out_what_was_written_or_read(self) -> None:
+        top = self.mount / "cold"
         for number in range(8):
-            write(self.mount / f"cold/read-{number}/file", b"x", days_ago=50)
-        write(self.mount / "cold/old/file", b"xx", days_ago=50)
-        write(self.mount / "cold/mixed/old", b"x", days_ago=50)
-        write(self.mount / "cold/mixed/new", b"x", days_ago=5)
-        settle(self.mount / "cold")
-        self.assertEqual(len(report(self.mount / "cold", "cold")), 9)
-        for path in (self.mount / "cold").glob("read-*/file"):
+            write(top / f"read-{number}/file", b"x", days_ago=50)
+        write(top / "old/file", b"xx", days_ago=50)
+        write(top / "mixed/old", b"x", days_ago=50)
+        write(top / "mixed/new", b"x", days_ago=50)
+        settle(top)
+        self.assertEqual(report(top, "cold"), [], "the files have just arrived")
+        moment = next_second()
+        write(top / "mixed/new", b"x", days_ago=5)
+        settle(top)
+        self.assertEqual(len(self.cold_since(top, moment)), 9)
+        for path in top.glob("read-*/file"):
             path.read_bytes()
-        harness.wait_until("the notes", lambda: len(report(self.mount / "cold", "cold")) == 1, 60)
-        (old,) = report(self.mount / "cold", "cold")
-        day = time.strftime("%F", time.gmtime((self.mount / "cold/old/file").stat().st_mtime))
-        self.assertEqual([old[key] for key in ("path", "bytes", "written")], ["/cold/old", 2, day])
+        harness.wait_until("the notes", lambda: len(self.cold_since(top, moment)) == 1, 60)
+        (old,) = self.cold_since(top, moment)
+        day = time.strftime("%F", time.gmtime((top / "old/file").stat().st_mtime))
+        self.assertEqual([old[0], old[3], old[4]], ["/cold/old", 2, day])
+
+    def test_cold_notices_reads_through_snapshots_and_links_before_an_unmount(self) -> None:
+        top = self.mount / "used"
+        for name in ("plain", "pinned", "seen", "unseen", "unused"):
+            write(top / name / "file", b"x", days_ago=50)
+        for name in ("seen", "unseen"):
+            (top / f"{name}-subset").mkdir()
+            os.link(top / name / "file", top / f"{name}-subset/file")
+        settle(top)
+        (top / ".snap/pin").mkdir()
+        moment = next_second()
+        self.assertEqual(len(self.cold_since(top, moment)), 5)
+        with self.cluster.mounted("-o", "ro") as job:
+            (job / "used/seen/file").stat()
+            for name in ("plain", ".snap/pin/pinned", "seen-subset", "unseen-subset"):
+                (job / "used" / name / "file").read_bytes()
+        self.assertEqual([row[0] for row in self.cold_since(top, moment)], ["/used/unused"])
+        self.assertEqual(self.cold_since(top / "seen", moment), [])
 
     def test_duplicates_are_narrowed_by_checksum_and_bytes(self) -> None:
         top, content = self.mount / "twice", os.urandom(MIB)

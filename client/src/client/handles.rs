@@ -29,8 +29,11 @@ impl Client {
             false => self.meta().join(inode).await?,
         }
         let opened = self.shared.files.open(&self.namespace, inode, mode).await?;
-        if let Some(parent) = self.namespace.hints().parent(inode).filter(|_| mode.read && !mode.truncate) {
-            self.namespace.note_read(parent);
+        if mode.read && !mode.truncate {
+            // An open does not say which name of a file with hard links was used.
+            for parent in self.namespace.hints().parents(inode) {
+                self.namespace.note_read(parent);
+            }
         }
         Ok(opened)
     }

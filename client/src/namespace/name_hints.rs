@@ -89,6 +89,11 @@ impl NameHints {
         parents.next().filter(|first| parents.all(|other| other == *first))
     }
 
+    /// All directories in which an inode has been seen. One may be listed twice.
+    pub(crate) fn parents(&self, inode: InodeId) -> Vec<InodeId> {
+        self.lock().iter().flat_map(|table| table.parents(inode)).collect()
+    }
+
     /// Removes the hint for a name that is about to change.
     pub(crate) fn forget(&self, parent: InodeId, name: &FileName) {
         self.remove(&(parent, name.clone()));

@@ -73,6 +73,7 @@ const DIRECTORIES: &[SchemaColumn] = &[
     ("total_bytes", INTEGER, "in its whole tree, like pando du"),
     ("read_at", INTEGER, "a mount last opened one of its files for reading; NULL if never"),
     ("written_at", INTEGER, "newest mtime of its files"),
+    ("used_at", INTEGER, "last read, change or arrival of its files; use this to find unused data"),
 ];
 
 const CHECKPOINTS: &[SchemaColumn] = &[

@@ -25,6 +25,8 @@ struct DirectoryTotals {
     own: UsageSum,
     tree: UsageSum,
     written_at: Option<Timestamp>,
+    /// The last change of any kind to its files, or read in a directory that links to one of them.
+    files_used_at: Option<Timestamp>,
     tree_written_at: Option<Timestamp>,
     tree_read_at: Option<Timestamp>,
     /// The mtime of the marker of a checkpoint.
@@ -56,17 +58,28 @@ async fn totals(tables: &Tables, needs_names: bool) -> Result<Vec<DirectoryTotal
 }
 
 async fn add_names(tables: &Tables, all: &mut [DirectoryTotals]) -> Result<()> {
-    let (tree, mut seen) = (tables.tree().await?, std::collections::HashSet::<InodeId>::new());
+    let tree = tables.tree().await?;
+    // For each file with several names: the last read in any of its directories, and its names.
+    let mut linked_read_at = HashMap::<InodeId, Option<Timestamp>>::new();
+    let mut linked_names = Vec::new();
     let open = tree.clone();
     let is_open = move |parent| open.open(parent).is_some();
     let mut pages = tree::scan(&tables.asker().await?.meta, ScanFilter::FILES, false, false, is_open);
     while let Some(page) = pages.try_next().await? {
         for rows in page.chunk_by(|a, b| a.parent == b.parent) {
-            let Some(totals) = tree.position(rows[0].parent).map(|at| &mut all[at]) else { continue };
+            let Some(at) = tree.position(rows[0].parent) else { continue };
+            let totals = &mut all[at];
             for (row, found) in rows.iter().filter_map(|row| Some((row, row.found.as_ref()?))) {
-                if found.attr.nlink == 1 || seen.insert(row.inode) {
+                if found.attr.nlink == 1 || !linked_read_at.contains_key(&row.inode) {
                     totals.own.add(UsageSum::of(&found.attr));
                 }
+                if found.attr.nlink != 1 {
+                    let read_at = linked_read_at.entry(row.inode).or_default();
+                    *read_at = tree.directories[at].read_at.max(*read_at);
+                    linked_names.push((at, row.inode));
+                }
+                // `tar x` and `cp -a` set an old mtime, but no program can set the ctime.
+                totals.files_used_at = totals.files_used_at.max(Some(found.attr.ctime));
                 totals.written_at = totals.written_at.max(Some(found.attr.mtime));
                 if row.name.as_bytes() == MARKER_FILE.as_bytes() {
                     totals.published_at = Some(found.attr.mtime);
@@ -74,7 +87,15 @@ async fn add_names(tables: &Tables, all: &mut [DirectoryTotals]) -> Result<()> {
             }
         }
     }
+    for (at, inode) in linked_names {
+        all[at].files_used_at = all[at].files_used_at.max(linked_read_at[&inode]);
+    }
     Ok(())
+}
+
+/// The latest sign that a directory is in use. Its own ctime shows that it was moved into place.
+fn used_at(directory: &TreeDirectory, totals: &DirectoryTotals) -> Option<Timestamp> {
+    Some(directory.attr.ctime).max(directory.read_at).max(totals.written_at).max(totals.files_used_at)
 }
 
 fn name_of(directory: &TreeDirectory) -> &str {
@@ -86,8 +107,9 @@ fn time(time: Option<Timestamp>) -> Value {
 }
 
 pub(super) async fn read(tables: &Tables, request: &TableRequest) -> Result<RowPages> {
-    let has_totals = request.uses(&["files", "bytes", "total_files", "total_size", "total_bytes", "written_at"]);
-    let all = if has_totals { totals(tables, request.uses(&["written_at"])).await? } else { Vec::new() };
+    let needs_names = request.uses(&["written_at", "used_at"]);
+    let has_totals = needs_names || request.uses(&["files", "bytes", "total_files", "total_size", "total_bytes"]);
+    let all = if has_totals { totals(tables, needs_names).await? } else { Vec::new() };
     let (tree, owners) = (tables.tree().await?.clone(), tables.owners.clone());
     let rows = tree.directories.iter().map(|directory| directory.attr.inode).zip(0..).collect();
     Ok(one_page(rows, move |(_, at): &(InodeId, usize), column| {
@@ -104,6 +126,7 @@ pub(super) async fn read(tables: &Tables, request: &TableRequest) -> Result<RowP
             ("total_size", Some(totals)) => count(totals.tree.size),
             ("total_bytes", Some(totals)) => count(totals.tree.bytes),
             ("written_at", Some(totals)) => time(totals.written_at),
+            ("used_at", Some(totals)) => time(used_at(directory, totals)),
             (other, _) => file_cells::attribute(&directory.attr, other, &owners).unwrap_or(Value::Null),
         }
     }))
