@@ -14,7 +14,7 @@ from harness.suites import SUITES
 
 from package.shell import CHECKOUT
 
-from . import plans
+from . import plans, search
 from .plans import RUST_SUITES, SCRIPTS, Plan
 from .reports import Verdict
 from .steps import Run, summary
@@ -73,6 +73,9 @@ def plan_of(command: str, arguments: list[str], folder: Path) -> Plan:
         return plans.full(folder)
     if arguments == ["lint"]:
         return plans.lint()
+    if arguments[0] in SUITES and arguments[1:] == ["--list"]:
+        print(*(t.name for t in search.python_tests() if t.suite == arguments[0]), sep="\n")
+        return []
     if arguments[0] in SUITES:
         return plans.python_suite(arguments[0], arguments[1:], folder)
     return plan_of_filters(arguments, folder)
@@ -103,11 +106,14 @@ def main(command: str, *words: str) -> int:
     arguments = list(words)
     if command == "check" and arguments:
         refuse("./dev check has no arguments; ./dev test FILTER runs single tests")
-    if arguments[:1] in (["-h"], ["--help"]):
+    has_own_help = bool(arguments) and arguments[0] in (*SUITES, *SCRIPTS)
+    if not has_own_help and {"-h", "--help"}.intersection(arguments):
         print(usage())
         return 0
     if arguments and arguments[0] in SCRIPTS:
         os.execv(CHECKOUT / "dev", plans.script(arguments[0], arguments[1:]))
+    if not has_own_help:
+        arguments = [search.from_checkout(word) for word in arguments]
     os.chdir(CHECKOUT)
     folder = Path(tempfile.mkdtemp(prefix="pando-run-"))
     logs = None if arguments else folder

@@ -54,6 +54,13 @@ class PythonTest:
     name: str
 
 
+def from_checkout(word: str) -> str:
+    """A path as the shell completes it, made relative to the checkout. Other filters stay."""
+    if word.startswith(("/", "./", "../")) and Path(word).resolve().is_relative_to(CHECKOUT):
+        return str(Path(word).resolve().relative_to(CHECKOUT))
+    return word
+
+
 def matches(pattern: str, name: str) -> bool:
     """Whether the parts of `pattern` between `::` or `/` occur in `name`, in their order.
 

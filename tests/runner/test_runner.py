@@ -61,6 +61,13 @@ def test_filter_may_be_a_name_a_file_or_a_path_of_modules(pattern):
     assert names(pattern) == ["tests/tests/tidy/main.rs::workspace_is_tidy"]
 
 
+def test_path_may_be_given_as_the_shell_completes_it(monkeypatch):
+    monkeypatch.chdir(CHECKOUT / "lib")
+    for word in ("./engine/src/", "../lib/engine/src", f"{CHECKOUT}/lib/engine/src"):
+        assert search.from_checkout(word) == "lib/engine/src"
+    assert search.from_checkout("/memory.rs") == "/memory.rs"
+
+
 def test_filter_finds_both_languages_and_a_suite_narrows_it():
     assert {name.partition("::")[0][-3:] for name in names("quota")} == {".rs", ".py"}
     assert all(name.startswith("tests/tests/sim/") for name in names("quota", suite="sim"))
