@@ -83,6 +83,8 @@ def record(program: Program) -> dict[str, str]:
     node = OneNode(ROOT / "listed", program)
     node.create()
     os.environ["PANDO_DATA"] = str(node.data)
+    # The files can be given old times, but not an old ctime, and so count as used today.
+    os.environ["PANDO_REPORT_DAYS"] = "0"
     _write_snapshots(node)
     outputs = dict(_run_each(program, OF_SNAPSHOTS))
     _write_checkpoints(node)
