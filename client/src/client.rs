@@ -246,6 +246,7 @@ impl Client {
         }
         let attr = self.namespace.lookup(parent, name).await?;
         self.namespace.hints().record(parent, name, &attr);
+        self.shared.files.losses.note_found(&attr, parent);
         Ok(self.with_local_changes(attr))
     }
 

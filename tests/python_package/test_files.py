@@ -3,10 +3,13 @@
 """Open files behave as Python's own on a local disk."""
 
 import errno
+import functools
 import random
 import subprocess
 import sys
 
+import harness
+import pando
 import pytest
 
 from .support import content, outcome
@@ -69,3 +72,22 @@ def test_file_outlives_its_connection_and_is_stored_at_the_exit(up, local):
     """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert (done.stderr, (local / "left open").read_text()) == (b"", "buffered")
+
+
+def test_file_whose_bytes_a_quota_has_dropped_is_not_synced_or_renamed():
+    # A cluster of its own, because a quota adds requests to those that other tests count.
+    with harness.up() as up:
+        team = up.mount / "team"
+        team.mkdir()
+        harness.run("quota", "set", team, "--bytes", "1M")
+        with pando.connect(f"{up.address}/team") as fs:
+            fs.write("good", b"good")
+            file = fs.open("new", "wb", buffering=0)
+            file.write(content(1, 600_000))
+            (team / "filler").write_bytes(bytes(900_000))
+            sync = functools.partial(fs.sync, file)
+            for call in (sync, sync, file.close, lambda: fs.rename("new", "good")):
+                with pytest.raises(OSError, match="quota") as refusal:
+                    call()
+                assert refusal.value.errno == errno.EDQUOT
+            assert fs.read("good") == b"good"

@@ -3,6 +3,8 @@
 //! Not here: remembering the losses (`file/losses.rs`).
 //! Invariant: a loss is looked for after the commit, which may itself drop bytes.
 
+use std::ops::Range;
+
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
@@ -46,6 +48,16 @@ impl Client {
         if !self.shared.files.losses.is_empty() {
             let _ = Box::pin(self.shared.files.loss_of(inode)).await;
         }
+    }
+
+    /// Records that a front end has accepted bytes of an open file, and could not pass them on.
+    pub fn record_loss(&self, inode: InodeId, range: Range<u64>, error: Option<&FsError>) {
+        self.shared.files.record_unwritten(inode, range, error);
+    }
+
+    /// Ends the loss of a file, whose user takes it as it is. ENODATA if it has none.
+    pub fn accept_loss(&self, inode: InodeId) -> Result<(), FsError> {
+        self.shared.files.accept_loss(inode)
     }
 
     /// How many files at or below an inode lack bytes that were written through this client.

@@ -4,9 +4,10 @@
 //! memory (`open_file.rs`).
 //!
 //! Invariant: reporting a loss does not end it. It ends when each lost range has been truncated or
-//! written again, or when the file is gone.
+//! written again, when the file is gone, or when its user accepts it.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
@@ -98,6 +99,13 @@ impl Losses {
     /// Records the result of this client's commit.
     pub(super) fn note_commit(&self, attr: &Attr) {
         self.update(attr.inode, |loss| loss.committed = CommittedState::of(attr));
+    }
+
+    /// Records in which directory a file was found, since another client may have moved it.
+    pub(crate) fn note_found(&self, attr: &Attr, directory: InodeId) {
+        if attr.nlink == 1 {
+            self.update(attr.inode, |loss| loss.directory = Some(directory));
+        }
     }
 
     pub(super) fn forget(&self, inode: InodeId) {
@@ -267,6 +275,25 @@ impl Files {
             };
             self.losses.record(inode, loss);
         }
+        Ok(())
+    }
+
+    /// See [`crate::Client::record_loss`].
+    pub(crate) fn record_unwritten(&self, inode: InodeId, range: Range<u64>, error: Option<&FsError>) {
+        let error = error.filter(|error| matches!(error.errno, Errno::EDQUOT | Errno::ENOSPC));
+        let error = error.cloned().unwrap_or_else(lost_bytes);
+        let mut ranges = RangeSet::default();
+        ranges.insert(range.start, range.end);
+        self.table.with(inode, |file| file.with(|state| state.record_ranges(ranges, error)));
+        // The kernel still shows the bytes in its pages.
+        self.kernel_versions.remove(&inode);
+    }
+
+    /// See [`crate::Client::accept_loss`].
+    pub(crate) fn accept_loss(&self, inode: InodeId) -> Result<(), FsError> {
+        self.losses.find(inode).ok_or(Errno::ENODATA)?;
+        tracing::warn!(file = self.metadata.path(inode), "a user has accepted this file without its lost bytes");
+        self.losses.forget(inode);
         Ok(())
     }
 

@@ -104,7 +104,7 @@ pub(crate) struct Files {
     pub(super) inline_mover: Arc<InlineMover>,
     pub(super) chunks: Arc<ChunkCache>,
     /// The version of each file's pages that the kernel may still have.
-    kernel_versions: Recent<InodeId, u64>,
+    pub(super) kernel_versions: Recent<InodeId, u64>,
     unused: mpsc::Sender<SegmentId>,
     pub(super) orphans: ClosedOrphans,
     pub(super) projects: ProjectAccounts,

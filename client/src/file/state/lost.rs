@@ -46,6 +46,11 @@ impl FileState {
                 ranges.insert(from, to);
             }
         }
+        self.record_ranges(ranges, error);
+    }
+
+    /// Records these ranges as lost.
+    pub(crate) fn record_ranges(&self, ranges: RangeSet, error: FsError) {
         let loss = Loss {
             ranges,
             error,

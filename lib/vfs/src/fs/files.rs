@@ -165,11 +165,34 @@ impl KernelRequest {
             self.note_extended(args.inode, args.offset + written as u64);
         }
         self.note_changed([args.inode]);
-        Some(result.map(|n| n as u32))
+        let result = result.map(|n| n as u32);
+        self.note_unwritten_page(args, data.len(), &result);
+        Some(result)
     }
 
     /// Fails with EINTR if `cancelled` completes before the client has accepted the bytes.
     pub(super) async fn write_until(
+        &self,
+        args: WriteArgs,
+        data: &[u8],
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<u32, FsError> {
+        let result = self.write_or_cancel(args, data, cancelled).await;
+        self.note_unwritten_page(args, data.len(), &result);
+        result
+    }
+
+    /// The kernel drops a dirty page whose write fails, and tells one caller at most. The program
+    /// has stored these bytes in its mapping long before, so they are lost.
+    fn note_unwritten_page(&self, args: WriteArgs, length: usize, result: &Result<u32, FsError>) {
+        let written = result.as_ref().map_or(0, |written| u64::from(*written));
+        if args.from_page && written < length as u64 {
+            let range = args.offset + written..args.offset + length as u64;
+            self.client.record_loss(args.inode, range, result.as_ref().err());
+        }
+    }
+
+    async fn write_or_cancel(
         &self,
         args: WriteArgs,
         data: &[u8],

@@ -103,6 +103,10 @@ impl KernelRequest {
     }
 
     pub async fn removexattr(&self, inode: InodeId, name: &[u8]) -> Result<(), FsError> {
+        if PandoAttribute::from_name(name) == Some(PandoAttribute::Lost) {
+            self.require(Need::open(inode, libc::O_WRONLY)).await?;
+            return self.client.accept_loss(inode);
+        }
         self.require(Need::SetXattr(inode, name)).await?;
         let name = supported_name(name)?;
         self.fs.inodes.invalidate_xattrs(inode);

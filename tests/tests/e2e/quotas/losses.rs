@@ -126,3 +126,55 @@ fn rank_with_a_lost_file_is_not_done() {
     write(files.join("rank-0"), b"anew").unwrap();
     pando_client::checkpoint::done(&step, 0, 2, None).unwrap();
 }
+
+/// The kernel writes the pages later, and the mount refuses them at once.
+#[test]
+fn mapped_bytes_that_a_quota_refuses_are_lost() {
+    let pando = up(&[]);
+    let team = limit(pando.path("team"), "--bytes 1M");
+    let new = team.join("new");
+    for is_synced in [false, true] {
+        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&new).unwrap();
+        file.set_len(2 * MIB as u64).unwrap();
+        file.sync_all().unwrap();
+        let mut mapping = sys::Mapping::new(&file, 2 * MIB, libc::PROT_WRITE, libc::MAP_SHARED).unwrap();
+        mapping.bytes_mut().fill(7);
+        if is_synced {
+            assert!(mapping.sync().is_err());
+            assert_errno(file.sync_all(), libc::EDQUOT);
+        }
+        drop(mapping);
+        // The kernel may report the failed page first, as EIO.
+        assert!(sys::close(file).is_err());
+        assert_errno(fs::rename(&new, team.join("good")), libc::EDQUOT);
+        fs::remove_file(&new).unwrap();
+    }
+}
+
+#[test]
+fn user_who_may_write_a_file_can_accept_its_loss() {
+    pando_tests::needs::root();
+    let pando = up(&[]);
+    let team = limit(pando.path("team"), "--bytes 6M");
+    let path = team.join("file");
+    lose_bytes(&mut File::create(&path).unwrap(), &team, 100);
+    assert_errno(sys::as_user(1000, 1000, &[], || sys::removexattr(&path, "pando.lost")), libc::EACCES);
+    assert_errno(fs::rename(&path, team.join("kept")), libc::EDQUOT);
+    sys::removexattr(&path, "pando.lost").unwrap();
+    assert_errno(sys::removexattr(&path, "pando.lost"), libc::ENODATA);
+    fs::rename(&path, team.join("kept")).unwrap();
+}
+
+#[test]
+fn loss_follows_a_file_that_another_mount_has_moved() {
+    pando_tests::needs::pando();
+    let setup = SingleServer::start(2);
+    let (team, other) = (limit(setup.mount(0).join("team"), "--bytes 6M"), setup.mount(1).join("team"));
+    fs::create_dir(team.join("from")).unwrap();
+    fs::create_dir(team.join("to")).unwrap();
+    lose_bytes(&mut File::create(team.join("from/file")).unwrap(), &team, 100);
+    fs::rename(other.join("from/file"), other.join("to/file")).unwrap();
+    assert!(team.join("to/file").exists());
+    assert_errno(fs::rename(team.join("to"), team.join("published")), libc::EDQUOT);
+    fs::rename(team.join("from"), team.join("published")).unwrap();
+}
