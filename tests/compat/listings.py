@@ -83,8 +83,6 @@ def record(program: Program) -> dict[str, str]:
     node = OneNode(ROOT / "listed", program)
     node.create()
     os.environ["PANDO_DATA"] = str(node.data)
-    # The files can be given old times, but not an old ctime, and so count as used today.
-    os.environ["PANDO_REPORT_DAYS"] = "0"
     _write_snapshots(node)
     outputs = dict(_run_each(program, OF_SNAPSHOTS))
     _write_checkpoints(node)
@@ -103,13 +101,17 @@ def _run_each(program: Program, lines: str) -> Iterator[tuple[str, str]]:
             fields = subprocess.check_output(program.command(*words.split()), timeout=VERB_SECONDS)
             yield words, f"{fields!r}\n"
             continue
-        text = program.run(*words.split())
+        arguments = words.split()
+        if words.startswith("report cold"):
+            # The files can be given old times, but not an old ctime, and so count as used today.
+            arguments += ["--days", "0"]
+        text = program.run(*arguments)
         if words in ONLY_THE_FIRST_LINE:
             yield words, text.splitlines(keepends=True)[0]
             continue
         yield words, text
         if not words.endswith(" --csv"):
-            answer = json.loads(program.run(*words.split(), "--json"))
+            answer = json.loads(program.run(*arguments, "--json"))
             keys = set(key_paths(answer))
             if isinstance(answer, dict):
                 # The rows of a report are lists, so the place of a column is its key.
