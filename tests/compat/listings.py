@@ -105,6 +105,8 @@ def _run_each(program: Program, lines: str) -> Iterator[tuple[str, str]]:
         if words.startswith("report cold"):
             # The files can be given old times, but not an old ctime, and so count as used today.
             arguments += ["--days", "0"]
+            # The report counts in whole seconds.
+            time.sleep(1)
         text = program.run(*arguments)
         if words in ONLY_THE_FIRST_LINE:
             yield words, text.splitlines(keepends=True)[0]
