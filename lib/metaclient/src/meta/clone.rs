@@ -88,16 +88,10 @@ impl Meta {
         cloning.remove_temporary_directories().await
     }
 
-    /// The live inode of an inode in a snapshot. Any other inode is its own original.
-    #[doc(hidden)]
-    pub fn original_of(&self, inode: InodeId) -> InodeId {
-        self.decode_snapshot_inode(inode).map_or(inode, |(_, original)| original)
-    }
-
     /// The live file of a file in a snapshot, if it still has a name and is unchanged.
     #[doc(hidden)]
     pub async fn unchanged_original(&self, in_snapshot: InodeId) -> Result<Option<InodeId>, FsError> {
-        let original = self.original_of(in_snapshot);
+        let original = self.live_inode(in_snapshot);
         let live = match self.getattr(original).await {
             Ok(live) if live.nlink > 0 => live,
             Ok(_) => return Ok(None),

@@ -132,7 +132,7 @@ impl ChargeCounter<'_> {
         let mut linked = HashMap::new();
         let mut slots = HashSet::new();
         walk(self.meta, tops, |attr| {
-            slots.insert(self.meta.original_of(attr.inode).slot());
+            slots.insert(self.meta.live_inode(attr.inode).slot());
             if is_linked(attr) {
                 linked.insert(attr.inode, charge(attr));
             } else {
