@@ -182,7 +182,8 @@ fn other_mount_sees_the_size_of_a_file_that_has_left_an_old_directory() {
     needs::pando();
     for is_linked in [false, true] {
         let setup = old_directory(50);
-        let (own, other) = (setup.mount(0), setup.mount(1));
+        let own = setup.mount(0);
+        let other = setup.mount(1);
         fs::create_dir(other.join("out")).unwrap();
         if is_linked {
             fs::hard_link(other.join("d/old-49"), other.join("out/file")).unwrap();

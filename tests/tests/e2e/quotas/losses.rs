@@ -21,7 +21,8 @@ fn lost_files(path: &Path) -> String {
 fn file_with_dropped_bytes_is_never_synced_closed_or_published() {
     let pando = up(&[]);
     let team = limit(pando.path("team"), "--bytes 6M");
-    let (good, step) = (team.join("good"), team.join("step"));
+    let good = team.join("good");
+    let step = team.join("step");
     let new = step.join("rank/new");
     fs::create_dir_all(step.join("rank")).unwrap();
     write(&good, b"good").unwrap();
@@ -59,7 +60,8 @@ fn file_with_dropped_bytes_is_never_synced_closed_or_published() {
 fn loss_ends_when_the_bytes_are_truncated_or_written_again() {
     let pando = up(&[]);
     let team = limit(pando.path("team"), "--bytes 6M");
-    let (new, published) = (team.join("new"), team.join("published"));
+    let new = team.join("new");
+    let published = team.join("published");
     let repairs: [&dyn Fn(&File); 4] = [
         &|file| file.set_len(0).unwrap(),
         &|file| file.write_all_at(&[7; 100], 0).unwrap(),
@@ -102,7 +104,8 @@ fn another_mount_ends_a_loss_only_by_writing_the_lost_range() {
     pando_tests::needs::pando();
     let setup = SingleServer::start(2);
     let team = limit(setup.mount(0).join("team"), "--bytes 6M");
-    let (own, other) = (team.join("shared"), setup.mount(1).join("team/shared"));
+    let own = team.join("shared");
+    let other = setup.mount(1).join("team/shared");
     let mut file = File::create(&own).unwrap();
     file.seek(SeekFrom::Start(MIB as u64)).unwrap();
     lose_bytes(&mut file, &team, 100 * KIB);
@@ -169,7 +172,8 @@ fn user_who_may_write_a_file_can_accept_its_loss() {
 fn loss_follows_a_file_that_another_mount_has_moved() {
     pando_tests::needs::pando();
     let setup = SingleServer::start(2);
-    let (team, other) = (limit(setup.mount(0).join("team"), "--bytes 6M"), setup.mount(1).join("team"));
+    let team = limit(setup.mount(0).join("team"), "--bytes 6M");
+    let other = setup.mount(1).join("team");
     fs::create_dir(team.join("from")).unwrap();
     fs::create_dir(team.join("to")).unwrap();
     lose_bytes(&mut File::create(team.join("from/file")).unwrap(), &team, 100);
