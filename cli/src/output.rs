@@ -10,6 +10,7 @@ pub mod human;
 pub mod nodes;
 pub mod progress;
 pub mod projects;
+pub mod reported_files;
 pub mod rows;
 pub mod size;
 

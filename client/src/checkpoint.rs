@@ -25,6 +25,7 @@ use pando_types::pando_attributes::PandoAttribute;
 use rustix::fs::getxattr;
 use rustix::io::Errno;
 
+use crate::unnoted;
 use clock::FileClock;
 
 mod clock;
@@ -232,7 +233,7 @@ pub fn list(directory: &Path) -> io::Result<(Vec<Checkpoint>, Vec<Staged>)> {
             let done = fs::read_dir(path.join(RANKS)).map_or(0, Iterator::count) as u32;
             staged.push(Staged { path: directory.join(name), done, directory: path });
         } else if parse_deleted(&path).is_none()
-            && let Ok(mark) = File::open(path.join(MARKER_FILE))
+            && let Ok(mark) = unnoted::open(&path.join(MARKER_FILE))
             && let Ok(text) = input::read_text(mark, SETTINGS_FILE_BYTES_MAX)
         {
             // Another process may be deleting it.

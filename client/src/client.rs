@@ -111,7 +111,7 @@ impl Client {
             }
             let info = meta.mount_info().await?;
             let mut buffers = buffers(&config);
-            buffers.local = config.local_cache.as_ref().map(|local| open_cache(local, &info.cluster)).transpose()?;
+            buffers.local = config.local_cache.as_ref().map(|local| open_cache(local, &info)).transpose()?;
             if let Some(staging) = &config.staging {
                 buffers.staging = Some(StagingDisk::open(staging, &info.cluster).await?);
             }

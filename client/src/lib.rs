@@ -17,6 +17,8 @@ pub mod path;
 pub mod permission;
 mod range_set;
 mod recalls;
+#[doc(hidden)]
+pub mod unnoted;
 
 pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{Client, ClientConfig, DirectorySpace, Space, Usage};

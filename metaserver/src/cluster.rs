@@ -1,13 +1,14 @@
 //! The cluster as this process knows it: its identity, time, feature level and object store, and
 //! the newest shard map seen.
 //!
-//! Not here: changing the map (`placement/`). Invariant: the map's epoch never decreases.
+//! Not here: changing the map (`placement/`). Invariant: the map's epoch never decreases within an
+//! incarnation.
 
 use std::sync::Arc;
 
 use pando_types::request::{MountInfo, Secret};
 use pando_types::shard_map::{ClusterTag, ShardMap};
-use pando_types::{FsError, NodeId};
+use pando_types::{FsError, Incarnation, NodeId};
 use tokio::sync::{Mutex, Notify, RwLock, watch};
 
 use clock::Clock;
@@ -19,6 +20,17 @@ pub(crate) mod clock;
 pub(crate) mod known_tenants;
 pub(crate) mod level;
 pub(crate) mod store;
+
+/// Whether this node's data directory has gone back to an earlier state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Restored {
+    /// It has not, or the cluster has begun a new incarnation since.
+    No,
+    /// The cluster must begin an incarnation that is later than this one.
+    Pending { previous: Incarnation },
+    /// The cluster's level was too low for that, so mounts get this incarnation from this node.
+    Alone(Incarnation),
+}
 
 /// The knowledge about the cluster that all replicas of a node share.
 pub(crate) struct Cluster {
@@ -43,6 +55,7 @@ pub(crate) struct Cluster {
     /// Held while a snapshot is created, so that only one is created at a time.
     pub snapshot_lock: Mutex<()>,
     pub tenants: KnownTenants,
+    restored: parking_lot::RwLock<Restored>,
     map: watch::Sender<Option<Arc<ShardMap>>>,
 }
 
@@ -61,6 +74,7 @@ impl Cluster {
             schedulers_need_ticks: Arc::default(),
             snapshot_lock: Mutex::default(),
             tenants: KnownTenants::default(),
+            restored: parking_lot::RwLock::new(Restored::No),
             map: watch::Sender::new(None),
         }
     }
@@ -68,10 +82,31 @@ impl Cluster {
     /// The store's location for mounts and new nodes. Fails until this node has followed a move.
     pub fn mount_info(&self) -> Result<MountInfo, FsError> {
         let info = self.store.info();
-        match self.map().is_ok_and(|map| map.store_moves() > info.store_moves) {
-            true => Err(FsError::unavailable("this server is changing to the new object store")),
-            false => Ok(info),
+        if self.map().is_ok_and(|map| map.store_moves() > info.store_moves) {
+            return Err(FsError::unavailable("this server is changing to the new object store"));
         }
+        let incarnation = match (self.incarnation().unwrap_or_default(), self.restored()) {
+            (Incarnation::FIRST, Restored::Alone(own)) => own,
+            (of_cluster, _) => of_cluster,
+        };
+        Ok(MountInfo { incarnation, ..info })
+    }
+
+    /// The incarnation in the newest map.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.map.borrow().as_ref().map(|map| map.incarnation)
+    }
+
+    pub fn restored(&self) -> Restored {
+        *self.restored.read()
+    }
+
+    pub fn set_restored(&self, restored: Restored) {
+        *self.restored.write() = restored;
+    }
+
+    pub fn is_incarnation_pending(&self) -> bool {
+        matches!(self.restored(), Restored::Pending { .. })
     }
 
     /// The newest map.
@@ -82,7 +117,8 @@ impl Cluster {
     /// Stores `map` if it is newer than the current one.
     pub fn adopt(&self, map: ShardMap) {
         self.map.send_if_modified(|known| {
-            let newer = known.as_ref().is_none_or(|known| known.epoch < map.epoch);
+            let newer =
+                known.as_ref().is_none_or(|known| (known.incarnation, known.epoch) < (map.incarnation, map.epoch));
             if newer {
                 *known = Some(Arc::new(map));
             }

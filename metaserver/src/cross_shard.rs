@@ -4,9 +4,11 @@
 
 mod attempt;
 pub(crate) mod change;
+pub(crate) mod cut_off;
 pub(crate) mod fragments;
 pub(crate) mod outcome;
 mod predict;
 pub(crate) mod purge;
+pub(crate) mod removed;
 pub(crate) mod schedules;
 pub(crate) mod snapshots;

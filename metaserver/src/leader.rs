@@ -21,6 +21,7 @@ use hot_directories::HotDirectories;
 use leases::Leases;
 use load::Load;
 use open_files::OpenFiles;
+use stalled::StalledWork;
 
 mod change;
 mod clients;
@@ -35,7 +36,8 @@ mod recall_queue;
 mod recalls;
 mod sessions;
 mod snapshot_reads;
-mod sweep;
+pub(crate) mod stalled;
+pub(crate) mod sweep;
 
 pub(crate) use change::final_reply;
 
@@ -48,6 +50,7 @@ pub(crate) struct Leader {
     pub load: Load,
     /// The shard may have detached directories.
     pub has_detached: AtomicBool,
+    pub stalled: StalledWork,
     leases: Leases,
     delegation_waits: DelegationWaits,
     lock_waits: LockWaits,
@@ -62,6 +65,7 @@ impl Leader {
             hot_directories: HotDirectories::default(),
             load: Load::default(),
             has_detached: AtomicBool::new(true),
+            stalled: StalledWork::default(),
             leases: Leases::default(),
             delegation_waits: DelegationWaits::default(),
             lock_waits: LockWaits::default(),

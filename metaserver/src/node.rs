@@ -21,6 +21,7 @@ use disk_space::DiskSpace;
 use peers::PeerClient;
 use replicas::RunningReplicas;
 
+pub(crate) mod attached;
 pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
 pub(crate) mod peers;
@@ -43,6 +44,7 @@ pub(crate) struct LocalNode {
     pub kv: Arc<AnyKv>,
     pub running: RunningReplicas,
     pub projects: project_memory::ProjectMemory,
+    pub attached: attached::AttachedDirectories,
     /// The loads of all shards. Kept current while this node leads a shard.
     pub loads: watch::Sender<Arc<Loads>>,
     /// The nodes whose disks are nearly full. Kept current while this node leads a shard.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pando_raft::Host;
 use pando_rpc::{Access, Pool, Role, Tls};
 use pando_types::{FeatureLevel, NodeId};
 use tokio_util::sync::CancellationToken;
@@ -37,6 +38,7 @@ mod last_map;
 mod ownership;
 mod removal;
 mod reserve;
+mod restored;
 pub(crate) mod running_node;
 mod small_file;
 mod storage;
@@ -76,6 +78,10 @@ impl MetadataServer {
         let service = Arc::new(Service::default());
         let rpc = pando_rpc::RpcServer::bind(&config.listen, access(&config, tls), service.clone()).await?;
         let address = config.advertise.clone().unwrap_or_else(|| rpc.address().to_string());
+        // A copy without a log is rebuilt from the other nodes, so the cluster does not go back.
+        if !directory.is_fresh() && ownership::is_taking_over(&config.data) && Host::exists(&directory.log())? {
+            restored::record(&config.data, directory.identity().level)?;
+        }
         let (store_use, joined) = StoreUse::start(&config, &mut directory, &pool, &address).await?;
         let (Identity { node, cluster, .. }, level) = (directory.identity(), recorded_level(&directory));
 

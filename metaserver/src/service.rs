@@ -18,6 +18,7 @@ use parking_lot::RwLock;
 
 use crate::access_keys::KeyTenants;
 use crate::collect::{Collector, Collectors};
+use crate::incarnation;
 use crate::leader::leases::scope;
 use crate::node::LocalNode;
 
@@ -82,6 +83,7 @@ impl Service {
         let (epoch, node) = (message.epoch, &*self.node()?);
         check_cluster(node, &message)?;
         node.cluster.level.check()?;
+        incarnation::check(node, caller, &message)?;
         // Only the nodes of this cluster may raise its level.
         if matches!(message.request, Request::Peer(_)) && message.cluster == node.cluster.tag {
             node.cluster.level.raise(message.level)?;

@@ -192,5 +192,6 @@ fn map_of_groups(node: &LocalNode) -> Option<ShardMap> {
         next_node: NodeId(0),
         cluster: node.cluster.tag,
         store: None,
+        incarnation: Default::default(),
     })
 }

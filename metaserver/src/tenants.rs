@@ -6,6 +6,7 @@
 
 pub(crate) mod commands;
 pub(crate) mod inodes;
+pub(crate) mod links;
 pub(crate) mod snapshots;
 pub(crate) mod withdraw;
 

@@ -235,6 +235,16 @@ class Objects(GatewayTest):
         self.s3.copy_object(**self.at("d/k"), CopySource=f"{self.bucket}/.snap/before/d/k")
         self.assertEqual(self.get("d/k"), data)
 
+    def test_a_directory_with_a_quota_outlives_its_last_key(self):
+        for name, keys in {"implied": ["k"], "marked": ["k", ""]}.items():
+            for key in keys:
+                self.put(f"{name}/{key}", b"")
+            harness.run("quota", "set", self.folder / name, "--bytes", "1M")
+            for key in keys:
+                self.s3.delete_object(**self.at(f"{name}/{key}"))
+            with self.refused("QuotaExceeded"):
+                self.put(f"{name}/large", bytes(8 * MIB))
+
     def test_a_full_quota_answers_quota_exceeded(self):
         harness.run("quota", "set", self.folder, "--bytes", "1M")
         with self.refused("QuotaExceeded"):

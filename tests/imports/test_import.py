@@ -178,6 +178,15 @@ class ImportTest(unittest.TestCase):
         status = (self.top / "changed").stat()
         self.assertEqual((status.st_mode, status.st_uid, status.st_gid), (0o100660, 7, 8))
 
+    def test_refresh_keeps_an_emptied_directory_that_has_a_quota(self):
+        self.objects |= {"limited/f": b"x", "plain/f": b"x", "stays": b"x"}
+        self.run_import()
+        harness.run("quota", "set", self.top / "limited", "--bytes", "1M")
+        del self.objects["limited/f"], self.objects["plain/f"]
+        self.run_import("--refresh")
+        self.assertEqual(sorted(os.listdir(self.other)), ["limited", "stays"])
+        self.assertEqual(os.listdir(self.other / "limited"), [])
+
     def test_failed_listing_removes_nothing(self):
         self.objects |= {f"{n}": b"x" for n in range(6)}
         self.bucket.page_keys = 2

@@ -284,6 +284,20 @@ class Answers(unittest.TestCase):
         self.assertEqual([row[0] for row in self.cold_since(top, moment)], ["/used/unused"])
         self.assertEqual(self.cold_since(top / "seen", moment), [])
 
+    def test_cold_is_not_warmed_by_flushing_listing_or_describing(self) -> None:
+        top = self.mount / "tended"
+        write(top / "read/file", b"x", days_ago=50)
+        write(top / "run/step-1/weights", b"x", days_ago=50)
+        write(top / "run/step-1/.pando-checkpoint", b"1", days_ago=50)
+        settle(top)
+        moment = next_second()
+        with self.cluster.mounted() as job:
+            harness.run("flush", job / "tended")
+            self.assertIn("step-1", harness.run("checkpoint", "list", job / "tended/run"))
+            harness.run("insight", "read", job / "tended")
+            (job / "tended/read/file").read_bytes()
+        self.assertEqual([row[0] for row in self.cold_since(top, moment)], ["/tended/run/step-1"])
+
     def test_duplicates_are_narrowed_by_checksum_and_bytes(self) -> None:
         top, content = self.mount / "twice", os.urandom(MIB)
         write(top / "a/original", content)

@@ -213,6 +213,32 @@ impl Cluster {
         Ok(())
     }
 
+    /// Founds a new and empty cluster of one node again, at an older feature level.
+    pub fn refound_at_level(&mut self, level: u16) {
+        self.stop(0);
+        let data = self.data(0);
+        let usable = "the scratch folder is usable";
+        for folder in ["log", "state"] {
+            fs::remove_dir_all(data.join(folder)).expect(usable);
+            fs::create_dir(data.join(folder)).expect(usable);
+        }
+        fs::remove_file(data.join("MAP")).expect(usable);
+        fs::write(data.join("FOUNDING"), "").expect(usable);
+        let format = fs::read_to_string(data.join("FORMAT")).expect(usable);
+        let newest = format!("level = {}", pando_client::FeatureLevel::NEWEST);
+        fs::write(data.join("FORMAT"), format.replace(&newest, &format!("level = {level}"))).expect(usable);
+        self.start_node(0);
+        self.wait_healthy();
+    }
+
+    /// The files of the segments in the cluster's store, sorted.
+    pub fn segments(&self) -> Vec<PathBuf> {
+        let children = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut segments: Vec<_> = children(self.root.join("objects")).flat_map(children).flat_map(children).collect();
+        segments.sort();
+        segments
+    }
+
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) {
         if let Some(mut child) = self.members[node].child.take() {

@@ -4,17 +4,23 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
+use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail, ensure};
 use pando_client::project::{ProjectChange, ProjectReport, QosPolicy, Quota};
 use pando_client::{Create, Errno, FileKind, FileName, InodeId, Meta, NewNode, TenantName};
 
 use super::AdminConnection;
-use crate::output::escape;
 use crate::output::human::count;
+use crate::output::{self, escape, reported_files};
 
 /// The mode of the directories that are made for a tenant.
 const ROOT_MODE: u32 = 0o755;
+/// How long the creation of a tenant waits for its count and for the search for hard links.
+const LINK_SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
+const COUNT_POLL: Duration = Duration::from_millis(20);
+/// `pando fsck` names the rest.
+const LINKS_SHOWN_MAX: usize = 10;
 
 /// The tenants that the caller may see, by name.
 pub async fn list(connection: &AdminConnection) -> anyhow::Result<Vec<ProjectReport>> {
@@ -66,6 +72,38 @@ pub async fn create(
             Err(error)
         }
     }
+}
+
+/// Names the files of a new tenant that also have names outside of it.
+pub async fn warn_of_crossing_links(
+    connection: &AdminConnection,
+    name: &TenantName,
+    root: &Path,
+) -> anyhow::Result<()> {
+    let meta = &connection.meta;
+    let directory = find(connection, name).await?.id.directory();
+    if connection.watch(meta.getattr(directory)).await?.size == 0 {
+        return Ok(());
+    }
+    let deadline = Instant::now() + LINK_SEARCH_TIME_MAX;
+    let search = async {
+        while find(connection, name).await.ok()?.project.state.is_counting() {
+            tokio::time::sleep(COUNT_POLL).await;
+        }
+        meta.links_between_tenants(LINK_SEARCH_TIME_MAX).await.ok()
+    };
+    let Ok(Some(mut files)) = tokio::time::timeout_at(deadline.into(), search).await else {
+        output::report("hard links out of the tenant are not checked yet; run `pando fsck` once its state is ready");
+        return Ok(());
+    };
+    files.retain(|file| file.paths.iter().any(|path| path.starts_with(root)));
+    for file in files.iter().take(LINKS_SHOWN_MAX) {
+        output::report(&reported_files::crossing_link(file));
+    }
+    if files.len() > LINKS_SHOWN_MAX {
+        output::report(&format!("`pando fsck` names all {} such files", files.len()));
+    }
+    Ok(())
 }
 
 /// Stores those settings of a directory that differ.

@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use pando_client::Comparison;
+use pando_client::meta::checks::{FsckReport, ReportedFile, StoreReport};
+use pando_client::{Comparison, Errno, FsError, Meta};
 use serde_json::{Value, json};
 
 use crate::cluster::{AdminConnection, ClusterArgs};
-use crate::output;
 use crate::output::human::count;
+use crate::output::{self, reported_files};
 
 /// Check the metadata and compare its replicas; also works on a stopped server's data
 #[derive(Debug, clap::Args)]
@@ -18,46 +19,88 @@ pub struct FsckArgs {
     /// Time limit in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_FSCK_TIMEOUT")]
     timeout: u64,
+    /// Also ask the object store for every object that is in use, and name the files that lack one
+    #[arg(long, env = "PANDO_FSCK_STORE")]
+    store: bool,
+}
+
+/// The results of all checks.
+struct Findings {
+    metadata: FsckReport,
+    comparisons: Vec<Comparison>,
+    crossing_links: Vec<ReportedFile>,
+    /// `None` without `--store`.
+    store: Option<StoreReport>,
 }
 
 /// The exit code is 1 if the check finds damage.
 pub async fn run(args: &FsckArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = AdminConnection::open_or_start(&args.cluster).await?;
-    let (start, time_max) = (Instant::now(), Duration::from_secs(args.timeout));
-    let checked = connection.watch(async {
-        let report = connection.meta.fsck(time_max).await?;
-        Ok((report, connection.meta.compare_replicas(time_max.saturating_sub(start.elapsed())).await?))
-    });
-    let checked = checked.await;
+    let findings = connection.watch(check(&connection.meta, args)).await;
     connection.close().await?;
-    let (mut report, comparisons) = checked?;
-    report.problems.extend(comparisons.iter().filter_map(Comparison::problem));
-    let clean = report.problems.is_empty();
-    let links_agree = report.names_of_others == report.links_from_others;
-    let json = json!({
-        "clean": clean,
-        "links_agree": links_agree,
-        "inodes": report.inodes,
-        "problems": report.problems,
-        "orphans": report.orphans,
-        "dead_segments": report.dead_segments,
+    let findings = findings?;
+    let is_clean = findings.metadata.problems.is_empty();
+    output::print(as_json, &to_json(&findings), to_text(&findings))?;
+    Ok(ExitCode::from(u8::from(!is_clean)))
+}
+
+async fn check(meta: &Meta, args: &FsckArgs) -> Result<Findings, FsError> {
+    let start = Instant::now();
+    let time_left = || Duration::from_secs(args.timeout).saturating_sub(start.elapsed());
+    let mut metadata = meta.fsck(time_left()).await?;
+    let comparisons = meta.compare_replicas(time_left()).await?;
+    metadata.problems.extend(comparisons.iter().filter_map(Comparison::problem));
+    let crossing_links = match meta.links_between_tenants(time_left()).await {
+        // Servers of an older release cannot search, and damage that stops the search comes first.
+        Err(error) if error.errno == Errno::EOPNOTSUPP || !metadata.problems.is_empty() => Vec::new(),
+        found => found?,
+    };
+    let store = if args.store { Some(meta.check_store(time_left()).await?) } else { None };
+    let lost = store.iter().flat_map(|store| &store.lost_files).flat_map(reported_files::names);
+    metadata.problems.extend(lost.map(|name| format!("the store lacks bytes of {name}")));
+    Ok(Findings { metadata, comparisons, crossing_links, store })
+}
+
+fn to_json(Findings { metadata, comparisons, crossing_links, store }: &Findings) -> Value {
+    let mut json = json!({
+        "clean": metadata.problems.is_empty(),
+        "links_agree": metadata.names_of_others == metadata.links_from_others,
+        "inodes": metadata.inodes,
+        "problems": metadata.problems,
+        "orphans": metadata.orphans,
+        "dead_segments": metadata.dead_segments,
         "replicas": comparisons.iter().map(as_value).collect::<Vec<_>>(),
+        "crossing_links": reported_files::as_json(crossing_links),
     });
-    let mut text: output::Text = report.problems.iter().collect();
-    if clean && !links_agree {
+    if let Some(store) = store {
+        json["segments"] = store.segments.into();
+        json["lost_files"] = reported_files::as_json(&store.lost_files).into();
+    }
+    json
+}
+
+fn to_text(Findings { metadata, comparisons, crossing_links, store }: &Findings) -> output::Text {
+    let is_clean = metadata.problems.is_empty();
+    let mut text: output::Text = metadata.problems.iter().collect();
+    if is_clean && metadata.names_of_others != metadata.links_from_others {
         text.push("links between shards were not checked, as they kept changing; run fsck again under less load");
     }
-    text.push(coverage(&comparisons));
+    for file in crossing_links {
+        text.push(&reported_files::crossing_link(file));
+    }
+    text.push(coverage(comparisons));
+    if let Some(store) = store {
+        text.push(&format!("{} checked in the store", count(store.segments, "segment")));
+    }
     text.push(&format!(
         "{}: {} checked, {}; waiting to be collected: {}, {}",
-        if clean { "clean" } else { "DAMAGED" },
-        count(report.inodes, "inode"),
-        count(report.problems.len() as u64, "problem"),
-        count(report.orphans, "orphan"),
-        count(report.dead_segments, "dead segment")
+        if is_clean { "clean" } else { "DAMAGED" },
+        count(metadata.inodes, "inode"),
+        count(metadata.problems.len() as u64, "problem"),
+        count(metadata.orphans, "orphan"),
+        count(metadata.dead_segments, "dead segment")
     ));
-    output::print(as_json, &json, &text)?;
-    Ok(ExitCode::from(u8::from(!clean)))
+    text
 }
 
 fn as_value(comparison: &Comparison) -> Value {

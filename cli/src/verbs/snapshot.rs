@@ -1,5 +1,6 @@
 //! `pando snapshot ...`: creates, lists, compares, restores and deletes snapshots of a directory.
 
+mod cut_off;
 mod delete;
 mod diff;
 mod schedule;
@@ -79,6 +80,8 @@ enum Verb {
     Schedule(schedule::ScheduleArgs),
     /// Delete snapshots; their space is freed in the background
     Delete(delete::DeleteArgs),
+    /// List, copy or delete the snapshots of removed directories, to which no path leads
+    CutOff(cut_off::CutOffArgs),
 }
 
 pub fn run(args: &SnapshotArgs, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -93,6 +96,7 @@ pub fn run(args: &SnapshotArgs, as_json: bool) -> anyhow::Result<ExitCode> {
             block_on(restore(directory, name, to.as_deref(), certificates.read()?.as_ref(), as_json))?;
         }
         Verb::Schedule(args) => block_on(schedule::run(args, as_json))?,
+        Verb::CutOff(args) => block_on(cut_off::run(args, as_json))?,
         Verb::Delete(args) => return delete::run(args, as_json),
     }
     Ok(ExitCode::SUCCESS)

@@ -89,6 +89,7 @@ async fn perform(connection: &AdminConnection, verb: &Verb) -> anyhow::Result<(V
             let root = root.clone().unwrap_or_else(|| Path::new("/").join(name.as_str()));
             let apply = |quota, qos| Ok((settings.quota.apply(quota)?, settings.qos.apply(qos)?));
             tenants::create(connection, name, &root, apply).await?;
+            tenants::warn_of_crossing_links(connection, name, &root).await?;
             let (json, mut text) = show(connection, name).await?;
             text.push(&format!(
                 "try next: `pando cert client CA OUT --tenant {name}`, or `pando mount --tenant {name}`"

@@ -23,11 +23,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pando_types::limits::SEGMENT_BYTES_MAX;
-use pando_types::{Format, InodeId, SegmentId};
+use pando_types::{Format, Incarnation, InodeId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
+use crate::cache::incarnation;
 use crate::cache::pages::ChecksummedFile;
 use crate::range_set::RangeSet;
 
@@ -122,14 +123,16 @@ pub(crate) struct PartialCopy {
 }
 
 impl DiskCache {
-    /// Opens the cache of a cluster, with the complete copies of earlier mounts. Does blocking I/O.
-    pub(crate) fn open(config: &LocalCache, cluster: &str) -> io::Result<Arc<DiskCache>> {
+    /// Opens the cache of a cluster, with the complete copies of earlier mounts of the same
+    /// incarnation. Does blocking I/O.
+    pub(crate) fn open(config: &LocalCache, cluster: &str, present: Incarnation) -> io::Result<Arc<DiskCache>> {
         let folder = config.folder.join(cluster);
         let lock = create_and_lock(&folder)?;
         let unknown = crate::folder_version::unknown(&folder, Format::CacheFolder)?;
         if let Some(why) = &unknown {
             tracing::warn!(folder = %folder.display(), "{why}; the cache is emptied");
         }
+        incarnation::enter(&folder, present)?;
         let mut index = CacheIndex::default();
         for entry in fs::read_dir(&folder)? {
             let entry = entry?;
@@ -139,6 +142,7 @@ impl DiskCache {
                     let cached = Cached::Complete { checked: Checked::Never, open: Weak::new() };
                     index.insert(content, content.disk_bytes(), cached);
                 }
+                None if name == incarnation::NAME => {}
                 None if name == "lock" || name.ends_with(".crc") && entry.path().with_extension("").exists() => {}
                 _ => ChecksummedFile::remove(&entry.path()),
             }
@@ -530,8 +534,13 @@ mod tests {
         let copy = folder.join(str::from_utf8(Format::CacheFolder.only().golden).unwrap());
         fs::create_dir(&folder).unwrap();
         fs::write(&copy, vec![0; 0x10000]).unwrap();
-        let is_indexed =
-            || DiskCache::open(&config, "c").unwrap().lock().entries.contains_key(&Owner::File(InodeId(5)));
+        let is_indexed = || {
+            DiskCache::open(&config, "c", Incarnation::FIRST)
+                .unwrap()
+                .lock()
+                .entries
+                .contains_key(&Owner::File(InodeId(5)))
+        };
         assert!(is_indexed());
         fs::write(folder.join("VERSION"), "99\n").unwrap();
         assert!(!is_indexed() && !copy.exists() && !folder.join("VERSION").exists());
@@ -545,6 +554,7 @@ mod tests {
         DiskCache::open(
             &LocalCache { folder: folder.into(), bytes_max: copies * ChecksummedFile::disk_bytes(SIZE) },
             "cluster",
+            Incarnation::FIRST,
         )
         .unwrap()
     }
@@ -590,7 +600,11 @@ mod tests {
         );
         fill(&cache, content(2, 7)).await;
         assert_eq!(cache.folder.metadata().unwrap().permissions().mode() & 0o777, 0o700);
-        let refused = DiskCache::open(&LocalCache { folder: folder.path().into(), bytes_max: SIZE }, "cluster");
+        let refused = DiskCache::open(
+            &LocalCache { folder: folder.path().into(), bytes_max: SIZE },
+            "cluster",
+            Incarnation::FIRST,
+        );
         assert!(refused.err().unwrap().to_string().contains("another mount"));
         drop(cache);
         let cache = open(folder.path(), 3);

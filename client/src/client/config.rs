@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pando_metaclient::{Local, RetryPolicy, Tls};
 use pando_types::FsError;
+use pando_types::request::MountInfo;
 
 use crate::cache::local::{DiskCache, LocalCache};
 use crate::file::segments::staging::Staging;
@@ -40,8 +41,8 @@ pub struct ClientConfig {
     pub async_close: bool,
 }
 
-pub(super) fn open_cache(config: &LocalCache, cluster: &str) -> Result<Arc<DiskCache>, FsError> {
-    DiskCache::open(config, cluster).map_err(|error| {
+pub(super) fn open_cache(config: &LocalCache, info: &MountInfo) -> Result<Arc<DiskCache>, FsError> {
+    DiskCache::open(config, &info.cluster, info.incarnation).map_err(|error| {
         let folder = config.folder.display();
         FsError::unavailable(format!("the local cache {folder} cannot be used: {error}"))
     })

@@ -23,12 +23,7 @@ const CLONE_BYTES_MIN: u64 = 1 << 20;
 impl Client {
     /// Opens a regular file. Reads see everything that was committed before the open.
     pub async fn open(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
-        match is_snapshot_inode(inode) {
-            true if mode.write => return Err(FsError::user(Errno::EROFS)),
-            true => {}
-            false => self.meta().join(inode).await?,
-        }
-        let opened = self.shared.files.open(&self.namespace, inode, mode).await?;
+        let opened = self.open_unnoted(inode, mode).await?;
         if mode.read && !mode.truncate {
             // An open does not say which name of a file with hard links was used.
             for parent in self.namespace.hints().parents(inode) {
@@ -36,6 +31,17 @@ impl Client {
             }
         }
         Ok(opened)
+    }
+
+    /// Like [`Self::open`], but `pando report cold` does not count it as a use of the file.
+    #[doc(hidden)]
+    pub async fn open_unnoted(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
+        match is_snapshot_inode(inode) {
+            true if mode.write => return Err(FsError::user(Errno::EROFS)),
+            true => {}
+            false => self.meta().join(inode).await?,
+        }
+        self.shared.files.open(&self.namespace, inode, mode).await
     }
 
     /// The attributes of an open file as its reads see it. Asks no server.

@@ -8,7 +8,7 @@ use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 use pando_types::acl::{ACCESS_XATTR, Acl};
 use pando_types::caller::User;
 use pando_types::limits::{ANCESTORS_PER_RENAME_MAX, DIR_ENTRIES_PER_PAGE_MAX};
-use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
+use pando_types::{Attr, Errno, FeatureLevel, FileKind, FileName, FsError, InodeId, XattrName};
 
 use super::Client;
 use crate::permission::{self, CHANGE_NAMES, READ};
@@ -21,6 +21,7 @@ impl Client {
     /// the same time for any tree. For others it first lists the tree, to check their permissions.
     ///
     /// EACCES, EPERM; ENOTEMPTY if a directory in it has snapshots; EBUSY for a tenant's root.
+    /// EOPNOTSUPP if the tree must be removed name by name.
     pub async fn remove_tree(
         &self,
         user: &User,
@@ -38,12 +39,21 @@ impl Client {
             permission::check_sticky(user, &above, &top)?;
             self.check_tree(user, directory).await?;
         }
-        self.refuse_kept_directories(directory).await?;
+        if self.meta().level() < FeatureLevel::REMOVED_TREES {
+            self.refuse_kept_directories(directory).await?;
+        }
         self.namespace.hints().forget(parent, name);
         let leases = self.leases_of(parent, std::slice::from_ref(name));
         let detached = self.namespace.detach(parent, name, directory).await;
         self.shared.recalls.invalidate(&leases);
-        detached
+        match detached {
+            // The engine cannot lock the paths of so many snapshots.
+            Err(error) if error.errno == Errno::E2BIG => {
+                self.refuse_kept_directories(directory).await?;
+                Err(Errno::EOPNOTSUPP.into())
+            }
+            detached => detached,
+        }
     }
 
     async fn require(&self, user: &User, attr: &Attr, wanted: u32) -> Result<(), FsError> {
@@ -85,6 +95,14 @@ impl Client {
 
     /// Refuses a tree with a directory that `rmdir` refuses even when it is empty.
     async fn refuse_kept_directories(&self, top: InodeId) -> Result<(), FsError> {
+        match self.meta().as_user(User::ROOT).check_removable(&[top]).await {
+            Err(error) if error.errno == Errno::EOPNOTSUPP => self.refuse_listed_directories(top).await,
+            checked => checked,
+        }
+    }
+
+    /// The same for servers of 0.2.0, with the snapshots and tenants that this client can list.
+    async fn refuse_listed_directories(&self, top: InodeId) -> Result<(), FsError> {
         let meta = self.meta();
         let snapshots = meta.snapshots_of_directories(Vec::new()).await?;
         let mut kept: Vec<_> = snapshots.iter().map(|named| (named.snapshot.directory, Errno::ENOTEMPTY)).collect();

@@ -125,7 +125,7 @@ async fn read_file(
         return Ok(None);
     }
     let mode = OpenMode { read: true, ..OpenMode::default() };
-    let Some(opened) = unless_gone(client.open(row.attr.inode, mode).await)? else { return Ok(None) };
+    let Some(opened) = unless_gone(client.open_unnoted(row.attr.inode, mode).await)? else { return Ok(None) };
     let (handle, size, runtime) = (opened.handle, opened.attr.size, Handle::current());
     let mut file = ClientFile {
         client: client.clone(),

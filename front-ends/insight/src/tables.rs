@@ -236,7 +236,7 @@ impl Tables {
             }
             let client = self.client.get_or_try_init(|| async { connection::client(self.scope()?).await }).await?;
             let mode = OpenMode { read: true, ..OpenMode::default() };
-            let Some(opened) = unless_gone(client.open(attr.inode, mode).await)? else { return Ok(None) };
+            let Some(opened) = unless_gone(client.open_unnoted(attr.inode, mode).await)? else { return Ok(None) };
             let (mut digest, mut offset) = (ring::digest::Context::new(&ring::digest::SHA256), 0);
             loop {
                 let bytes = client.read(opened.handle, offset, READ_BYTES).await?;

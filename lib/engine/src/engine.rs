@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::keys::{level, projects, snapshots};
+use crate::keys::{detached, level, projects, snapshots};
 use pando_types::{Envelope, FeatureLevel, Generation, LogEntry, Projects, Reply, ShardId, Snapshots, Timestamp};
 
 use crate::effect::Effect;
@@ -28,6 +28,7 @@ pub struct Engine<K: Kv> {
     locks: Arc<IntentLocks>,
     snapshots: Arc<Snapshots>,
     projects: Arc<Projects>,
+    detached_count: u64,
     applied: Option<Vec<u8>>,
     halted: bool,
 }
@@ -56,9 +57,22 @@ impl<K: Kv> Engine<K> {
         let level = stored_level(&view, shard)?;
         let projects = view.get(&projects::key(shard))?.map(|value| projects::decode(&value)).transpose()?;
         let projects = Arc::new(projects.unwrap_or_default());
+        let detached_count = detached::count(&view, &slots)?;
         drop(view);
         let snapshots = Arc::new(snapshots.unwrap_or_default());
-        Ok(Engine { kv, shard, state, level, slots, locks, snapshots, projects, applied, halted: false })
+        Ok(Engine {
+            kv,
+            shard,
+            state,
+            level,
+            slots,
+            locks,
+            snapshots,
+            projects,
+            detached_count,
+            applied,
+            halted: false,
+        })
     }
 
     /// The mark stored with the last batch.
@@ -129,6 +143,7 @@ impl<K: Kv> Engine<K> {
         self.locks = finished.locks;
         self.snapshots = finished.snapshots;
         self.projects = finished.projects;
+        self.detached_count = finished.detached_count;
         self.applied = Some(mark.to_vec());
         Ok(Applied { replies, effects: finished.effects })
     }
@@ -144,6 +159,7 @@ impl<K: Kv> Engine<K> {
         let txn = Txn::new(&view, self.shard, self.state, self.slots.clone(), self.locks.clone());
         let mut txn =
             txn.with_snapshots(self.snapshots.clone()).with_projects(self.projects.clone()).with_level(self.level);
+        txn.detached_count = self.detached_count;
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
             txn.raise_level(entry.level);
@@ -172,6 +188,8 @@ pub fn rehearse(
     let mut txn = Txn::new(view, shard, state, slots.clone(), locks.clone())
         .with_projects(projects.clone())
         .with_level(stored_level(view, shard)?);
+    // The number is not known here, so the dry run always looks for a detached ancestor.
+    txn.detached_count = 1;
     txn.begin_entry(Timestamp(i64::MIN), Generation::FIRST);
     ops::apply(&mut txn, envelope)
 }
@@ -218,7 +236,11 @@ mod publish_test;
 #[cfg(test)]
 mod recorded_logs_test;
 #[cfg(test)]
+mod removed_trees_test;
+#[cfg(test)]
 mod repack_test;
+#[cfg(test)]
+mod session_test;
 #[cfg(test)]
 mod snapshots_test;
 #[cfg(test)]

@@ -46,6 +46,15 @@ impl From<Errno> for ReadError {
     }
 }
 
+impl From<EngineError> for ReadError {
+    fn from(error: EngineError) -> ReadError {
+        match error {
+            EngineError::Kv(error) => ReadError::Kv(error),
+            other => ReadError::Corrupt(other.to_string()),
+        }
+    }
+}
+
 impl From<Corrupt> for ReadError {
     fn from(corrupt: Corrupt) -> ReadError {
         ReadError::Corrupt(corrupt.to_string())

@@ -36,6 +36,7 @@ mod projects;
 mod publish;
 mod quota;
 mod reclaim;
+mod removed_trees;
 mod rename;
 mod repack;
 mod reservation;
@@ -141,13 +142,22 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
 }
 
 fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
+    txn.client = op.session;
+    txn.keeps_orphans = false;
+    match removed_trees::refuse_command(txn, command) {
+        Ok(()) => dispatch(txn, op, command),
+        Err(error) => reply_of(Err(error)),
+    }
+}
+
+fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
     let session = op.session;
-    (txn.client, txn.keeps_orphans) = (session, false);
     reply_of(match command {
         Command::OpenSession => session::open(txn, TenantId::DEFAULT, 0),
         Command::OpenTenantSession { tenant, place } => session::open(txn, *tenant, *place),
         Command::ReopenSession { place } => session::reopen(txn, *place),
         Command::CloseSession { session } => session::close(txn, *session),
+        Command::SkipSessions { count } => Ok(session::skip(txn, *count)),
         Command::Create(create) | Command::CreateNear(create) => create::create(txn, create),
         Command::CreateDelegated(create) => create::create_as(txn, create, create::Identity::Delegated(session)),
         Command::Unlink { parent, name, unheld } => unlink::unlink(txn, session, *parent, name, *unheld),

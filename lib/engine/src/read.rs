@@ -4,15 +4,18 @@
 //! writes.
 
 mod admin;
+mod ancestors;
 mod changes;
 mod content;
 mod directory;
 mod file_lock;
 mod history;
 mod inode;
+mod links;
 mod names;
 mod projects;
 mod scan;
+mod segment_users;
 mod segments;
 mod snapshot_view;
 mod xattr;
@@ -22,6 +25,7 @@ pub use admin::{
     named_snapshots, removed_shards, schedules, segments_in_use, session_times, sessions, shard_map, shards, slots,
     snapshot_owners, snapshot_usage, snapshots, staged, totals, upper_half_slots, usage,
 };
+pub use ancestors::ancestry;
 pub use changes::changed_directories;
 pub use content::{content, readlink};
 pub use directory::{dentry, lookup, names_upto, parent, readdir};
@@ -31,9 +35,14 @@ pub use inode::{
     covering_directory, delegation, fragment_map, getattr, getattr_and_map, is_delegated_to, is_leasable,
     is_unfragmented_directory, refuse_delegated,
 };
+pub use links::{LinkedFile, linked_files};
 pub use names::names;
 pub use projects::{parent_id, project, projects, recount, reservations, retags, tallies};
 pub use scan::{scan_names, sum_inodes};
-pub use segments::{SparseSegments, extents_in, foreign_object, sparse_segments};
+pub use segment_users::segment_users;
+pub use segments::{
+    LiveExtent, SparseSegments, extents_in, extents_in_slot, foreign_object, is_segment_live, segments_in_snapshots,
+    sparse_segments,
+};
 pub use snapshot_view::SnapshotView;
 pub use xattr::{getxattr, listxattr};

@@ -65,6 +65,8 @@ pub(crate) struct Txn<'v, V: View> {
     pub client: SessionId,
     /// The current command does not tell which files its sender has open, so all clients are asked.
     pub keeps_orphans: bool,
+    /// At least the number of the shard's detached directories. It only saves walks up the tree.
+    pub detached_count: u64,
     sessions: sessions::Cache,
     effects: Vec<Effect>,
 }
@@ -89,6 +91,7 @@ pub(crate) struct FinishedBatch {
     pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
     pub projects: Arc<Projects>,
+    pub detached_count: u64,
     pub effects: Vec<Effect>,
 }
 
@@ -124,6 +127,7 @@ impl<'v, V: View> Txn<'v, V> {
             remote: RemoteFacts::default(),
             client: SessionId::LEADER,
             keeps_orphans: false,
+            detached_count: 0,
             sessions: sessions::Cache::default(),
             effects: Vec::new(),
         }
@@ -420,8 +424,8 @@ impl<'v, V: View> Txn<'v, V> {
                 None => batch.delete(key),
             }
         }
-        let Txn { level, slots, locks, snapshots, projects, effects, .. } = self;
-        Ok(FinishedBatch { batch, state, level, slots, locks, snapshots, projects, effects })
+        let Txn { level, slots, locks, snapshots, projects, detached_count, effects, .. } = self;
+        Ok(FinishedBatch { batch, state, level, slots, locks, snapshots, projects, detached_count, effects })
     }
 }
 

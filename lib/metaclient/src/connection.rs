@@ -100,6 +100,7 @@ impl ClusterConnection {
             session: self.sessions.live().map_or(SessionId::LEADER, |session| session.id),
             user: None,
             request: request.into(),
+            incarnation: self.router.incarnation(),
         }
     }
 

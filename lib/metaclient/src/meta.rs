@@ -10,6 +10,7 @@ mod access;
 mod admin;
 mod bandwidth;
 mod batches;
+pub mod checks;
 pub mod clone;
 pub mod diff;
 mod file_locks;

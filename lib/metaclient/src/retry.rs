@@ -98,6 +98,7 @@ pub(crate) fn call<'a>(
             }
             let address = router.address(slot);
             message.cluster = router.cluster();
+            message.incarnation = router.incarnation();
             message.epoch = router.epoch();
             message.generation = router.generation();
             let sent = Instant::now();

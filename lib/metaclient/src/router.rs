@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use dashmap::DashSet;
 use pando_rpc::Pool;
-use pando_types::epoch::{Generation, MapEpoch};
+use pando_types::epoch::{Generation, Incarnation, MapEpoch};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{FsError, NodeId, ShardId, SlotId};
 use parking_lot::RwLock;
@@ -92,6 +92,11 @@ impl Router {
         self.read(|t| t.map.as_ref().map_or(ClusterTag::UNKNOWN, |m| m.cluster))
     }
 
+    /// The incarnation of the map in use. It never changes, because inode ids belong to it.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.read(|t| t.map.as_ref().map_or(Incarnation::FIRST, |m| m.incarnation))
+    }
+
     /// Highest generation seen.
     pub(crate) fn generation(&self) -> Generation {
         Generation(self.generation.load(Ordering::Relaxed))
@@ -141,14 +146,15 @@ impl Router {
     }
 
     /// Uses a map that a server sent. Returns false if the map is invalid, is older than the one in
-    /// use, or belongs to another cluster.
+    /// use, or belongs to another cluster or incarnation.
     pub(crate) fn adopt(&self, mut map: ShardMap) -> bool {
         if let Err(problem) = map.validate() {
             tracing::warn!(problem, "ignoring a shard map from a server");
             return false;
         }
         let mut table = self.table.write();
-        if table.map.as_ref().is_some_and(|m| m.epoch > map.epoch || m.cluster != map.cluster) {
+        let is_other = |known: &ShardMap| known.cluster != map.cluster || known.incarnation != map.incarnation;
+        if table.map.as_ref().is_some_and(|known| known.epoch > map.epoch || is_other(known)) {
             return false;
         }
         // A server knows only the leaders of its own replicas. Keep the other known leaders.

@@ -219,6 +219,12 @@ impl Store {
         self.reader.length(id, self.key(id)).await
     }
 
+    /// Like [`Store::length`], but always asks the store.
+    pub async fn stored_length(&self, id: SegmentId) -> Result<u64, SegmentError> {
+        self.reader.forget(id);
+        self.length(id).await
+    }
+
     /// Deletes a segment. Succeeds if the segment does not exist.
     pub async fn delete(&self, id: SegmentId) -> Result<(), SegmentError> {
         self.reader.forget(id);

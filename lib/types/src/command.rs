@@ -27,6 +27,7 @@ use crate::project::{Amount, ProjectId, Projects, QuotaLeft, Round};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{Schedule, Snapshots};
 
+mod attachment;
 mod clone;
 mod commit;
 mod create;
@@ -328,7 +329,8 @@ pub enum Command {
     /// it cannot be delegated. Reply: [`Reply::Adopted`].
     Adopt { directory: InodeId },
     /// Removes the name of a directory that need not be empty. `Purge` frees the tree. ENOENT if
-    /// the name refers to another inode. Reply: [`Reply::Done`].
+    /// the name refers to another inode; ENOTEMPTY or EBUSY if the tree has a snapshot or a
+    /// tenant's root; E2BIG if too many of those are in other shards. Reply: [`Reply::Done`].
     Detach { parent: InodeId, name: FileName, directory: InodeId },
     /// Removes the next entries of a detached directory, or the directory if it is empty. Its
     /// subdirectories become detached. Reply: [`Reply::Reclaimed`], with 0 if it has to wait.
@@ -352,6 +354,9 @@ pub enum Command {
         /// One for each inode.
         notes: Vec<Note>,
     },
+    /// Leaves the next session ids unused, because they may have been given out before a restore.
+    /// Skips at most a 64th of the ids that are left. Reply: [`Reply::Done`].
+    SkipSessions { count: u32 },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -35,6 +35,16 @@ impl FeatureLevel {
     /// Inodes can have notes.
     pub const NOTES: FeatureLevel = FeatureLevel(2);
 
+    /// A tree with a snapshot or a tenant's root cannot be detached, and a detached tree takes no
+    /// names or snapshots.
+    pub const REMOVED_TREES: FeatureLevel = FeatureLevel(3);
+    /// A file that is left with one name gets the project of that name.
+    pub const LAST_LINKS: FeatureLevel = FeatureLevel(3);
+    /// The quota and the QoS policy of a removed directory are kept while a snapshot has it.
+    pub const KEPT_SETTINGS: FeatureLevel = FeatureLevel(3);
+    /// A cluster that goes back to an earlier state begins a new incarnation.
+    pub const RESTORES: FeatureLevel = FeatureLevel(3);
+
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {
         FIRST_RELEASES.get(usize::from(self.0).checked_sub(1)?).copied()

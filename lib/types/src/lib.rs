@@ -37,7 +37,7 @@ pub mod withdrawn;
 
 pub use attr::{Attr, FileKind, Timestamp};
 pub use command::{Command, Envelope, LogEntry, Reply, delegation};
-pub use epoch::{Generation, MapEpoch};
+pub use epoch::{Generation, Incarnation, MapEpoch};
 pub use error::{Errno, ErrorKind, FsError};
 pub use extent::{Extent, FileRange};
 pub use format::{Format, FormatVersion};

@@ -271,6 +271,17 @@ const _: () = assert!(COMMANDS_PER_ENTRY_MAX as u64 <= SESSION_WINDOW_OPS);
 pub const LOCKS_PER_INTENT_MAX: usize = 4096;
 /// Most ancestors that a shard reports for one `Want::Path`.
 pub const PATH_PER_WANT_MAX: usize = 128;
+/// Most directories of snapshots and tenants in other shards whose paths one `Detach` locks.
+pub const PATHS_PER_DETACH_MAX: usize = 1024;
+
+/// Most files that one page of a search examines or returns: some tens of milliseconds of reads.
+pub const FILES_PER_SEARCH_MAX: usize = 4096;
+/// Most directories that a search names for one file with hard links.
+pub const DIRECTORIES_PER_FILE_MAX: usize = 32;
+/// Most segments whose files one search finds. Each search reads all extents of a slot.
+pub const SEGMENTS_PER_SEARCH_MAX: usize = 64 << 10;
+const _: () = assert!(FILES_PER_SEARCH_MAX * (DIRECTORIES_PER_FILE_MAX + 4) * 10 < FRAME_BYTES_MAX);
+const _: () = assert!(SEGMENTS_PER_SEARCH_MAX * 20 < FRAME_BYTES_MAX);
 
 /// The longest URL or endpoint of a moved object store. Both travel with every shard map.
 pub const STORE_URL_BYTES_MAX: usize = 1024;

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::attr::Timestamp;
 use crate::caller::{Caller, TenantId, User};
+use crate::codec::Since;
 use crate::command::Envelope;
-use crate::epoch::{Generation, MapEpoch};
+use crate::epoch::{Generation, Incarnation, MapEpoch};
 use crate::error::FsError;
 use crate::ids::{InodeId, SessionId};
 use crate::level::{FeatureLevel, Release};
@@ -38,6 +39,7 @@ macro_rules! request_group {
 
 mod access;
 mod bandwidth;
+mod checks;
 mod cluster;
 mod file;
 mod keys;
@@ -50,6 +52,7 @@ mod status;
 
 pub use access::*;
 pub use bandwidth::*;
+pub use checks::*;
 pub use cluster::*;
 pub use file::*;
 pub use keys::*;
@@ -123,6 +126,9 @@ pub struct RequestMessage {
     /// See [`Caller::user`].
     pub user: Option<User>,
     pub request: Request,
+    /// The incarnation in the sender's map. It counts only from a client that names its cluster.
+    #[serde(with = "Since::<3>")]
+    pub incarnation: Incarnation,
 }
 
 impl RequestMessage {
@@ -136,6 +142,7 @@ impl RequestMessage {
             session: SessionId::LEADER,
             user: None,
             request: request.into(),
+            incarnation: Incarnation::FIRST,
         }
     }
 

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Since;
-use crate::epoch::MapEpoch;
+use crate::epoch::{Incarnation, MapEpoch};
 use crate::hash::fnv1a;
 use crate::ids::{NodeId, ShardId, SlotId};
 use crate::limits::{ADDRESS_BYTES_MAX, NODES_MAX, SHARDS_MAX};
@@ -33,6 +33,9 @@ pub struct ShardMap {
     /// The object store, if it has moved since the cluster was founded.
     #[serde(with = "Since::<2>")]
     pub store: Option<Box<MovedStore>>,
+    /// Clients of other incarnations are refused.
+    #[serde(with = "Since::<3>")]
+    pub incarnation: Incarnation,
 }
 
 /// The location of an object store that has moved.
@@ -119,6 +122,7 @@ impl ShardMap {
             replicas: REPLICAS_DEFAULT,
             cluster: ClusterTag::UNKNOWN,
             store: None,
+            incarnation: Incarnation::FIRST,
         }
     }
 

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec::Since;
+use crate::epoch::Incarnation;
 use crate::ids::{NodeId, ShardId};
 use crate::shard_map::ShardMap;
 
@@ -77,4 +79,7 @@ pub struct MountInfo {
     pub has_identity: bool,
     /// How often the cluster's store had moved when it came to this location.
     pub store_moves: u32,
+    /// Whatever a client has stored about the files of another incarnation is void.
+    #[serde(with = "Since::<3>")]
+    pub incarnation: Incarnation,
 }

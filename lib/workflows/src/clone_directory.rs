@@ -44,11 +44,17 @@ impl CloneDirectory {
         loop {
             let path = parent.join(random_name());
             DirBuilder::new().mode(0o700).create(&path).context("create", &path)?;
-            match CloneDirectory::lock(path, snapshots.clone()) {
+            match CloneDirectory::lock(path.clone(), snapshots.clone()) {
                 // Another process removed the directory as abandoned before it was locked.
                 Err(WorkflowError::Io { source, .. } | WorkflowError::CannotMark(source))
                     if source.kind() == ErrorKind::NotFound && parent.is_dir() => {}
-                result => return result,
+                Err(error) => {
+                    // For example, the quota has no room for the lock file.
+                    let _ = fs::remove_file(path.join(LOCK_FILE));
+                    let _ = fs::remove_dir(&path);
+                    return Err(error);
+                }
+                locked => return locked,
             }
         }
     }

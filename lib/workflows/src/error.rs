@@ -49,7 +49,10 @@ pub enum WorkflowError {
     NoNameToRemove(PathBuf),
     #[error("{0} is a directory; add -r to remove it with everything in it")]
     NeedsRecursive(PathBuf),
-    #[error("a directory in {0} has snapshots, so nothing is removed; delete them first (`pando snapshot list`)")]
+    #[error(
+        "a directory in {0} has snapshots, so nothing is removed; delete them first (`pando snapshot list`; only \
+         the administrator sees those that are older than a tenant)"
+    )]
     TreeHasSnapshots(PathBuf),
     #[error("{0} contains the root of a tenant, so nothing is removed; delete the tenant first")]
     TreeHasTenant(PathBuf),
@@ -85,6 +88,8 @@ pub enum WorkflowError {
     SourceIsSnapshotList(PathBuf),
     #[error("{0} exists already; give another path")]
     TargetExists(PathBuf),
+    #[error("{0} is in a mount of another cluster; give a directory of this one")]
+    OtherCluster(PathBuf),
     #[error("cannot mark a temporary directory, which needs root with CAP_SYS_ADMIN: {0}")]
     CannotMark(#[source] io::Error),
     #[error("the temporary directory {0} was moved; try again")]
@@ -99,6 +104,11 @@ pub enum WorkflowError {
          end its schedule, if any; nothing was changed"
     )]
     RestoreBlocked(FileName),
+    #[error(
+        "a directory that the restore would remove has a snapshot that only an administrator can see; ask \
+         them to delete it; nothing was changed"
+    )]
+    RestoreBlockedByHidden,
     #[error("the restore would remove the root of the tenant {0}; delete the tenant first; nothing was changed")]
     RestoreBlockedByTenant(TenantName),
     /// By this much.

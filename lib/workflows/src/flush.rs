@@ -1,10 +1,10 @@
 //! Waits until files are in the object store, and not only on the staging disk of their writer.
 
-use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use pando_client::unnoted;
 use pando_types::pando_attributes::StagedBytes;
 
 use crate::attributes;
@@ -26,7 +26,7 @@ pub fn flush(path: &Path, timeout: Duration, on_event: OnWalkEvent) -> Result<Fi
 }
 
 fn wait_until_stored(worker: &WalkWorker, path: &Path, deadline: Option<Instant>) -> io::Result<()> {
-    let file = File::open(path)?;
+    let file = unnoted::open(path)?;
     file.sync_all()?;
     loop {
         let StagedBytes { staged, lost } = match attributes::staged(&file) {

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_client::meta::clone::CopiedDirectory;
 use pando_client::{Change, CloneProgress, Detail, Difference, Others, Tls};
 use pando_types::project::ProjectReport;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId, ProjectId};
@@ -122,12 +123,19 @@ struct CopyGroup {
     paths: Vec<PathBuf>,
 }
 
+/// The copies of a group.
+struct GroupCopies {
+    temporary: CloneDirectory,
+    /// The copies of directories that have, or had, a quota or a QoS policy.
+    with_settings: Vec<CopiedDirectory>,
+}
+
 /// A restore that has passed its checks.
 struct Prepared {
     groups: Vec<CopyGroup>,
     removal: Removal,
     /// The copies of each group, if they fit beside the present files.
-    copies: Vec<CloneDirectory>,
+    copies: Vec<GroupCopies>,
 }
 
 /// A restore in progress. The paths that its methods take are relative to `top`.
@@ -164,7 +172,12 @@ impl Restore<'_> {
                 self.remove(&plan.changed).await?;
             }
             let copies = if removal == Removal::Nothing { copies } else { self.copy(&groups).await? };
-            for (group, temporary) in groups.iter().zip(copies) {
+            for (group, GroupCopies { temporary, with_settings }) in groups.iter().zip(copies) {
+                // This follows the removals, which include an original that was renamed.
+                for directory in with_settings {
+                    let restored = self.top.meta.restore_settings(directory).await;
+                    restored.context("restore the quotas below", &self.top.path)?;
+                }
                 self.publish(group, temporary).await?;
             }
             self.restore_attributes(&plan.touched_directories).await
@@ -211,7 +224,12 @@ impl Restore<'_> {
                 return Err(WorkflowError::RestoreBlockedByTenant(tenant.clone()));
             }
         }
-        Ok(())
+        // A tenant cannot list the snapshots that are older than itself.
+        match self.top.meta.check_removable(&Vec::from_iter(to_remove)).await {
+            Err(error) if error.errno == Errno::ENOTEMPTY => Err(WorkflowError::RestoreBlockedByHidden),
+            Err(error) if error.errno == Errno::EOPNOTSUPP => Ok(()),
+            checked => checked.context(ACTION, &self.top.path),
+        }
     }
 
     async fn is_in_trees(&self, directory: InodeId, tops: &HashSet<InodeId>) -> Result<bool> {
@@ -267,16 +285,17 @@ impl Restore<'_> {
     }
 
     /// Clones the paths of each group into a temporary directory, named by their indexes.
-    async fn copy(&self, groups: &[CopyGroup]) -> Result<Vec<CloneDirectory>> {
+    async fn copy(&self, groups: &[CopyGroup]) -> Result<Vec<GroupCopies>> {
+        let wanted = self.top.meta.directories_with_settings().await.context("find the quotas of", &self.top.path)?;
         let mut copies = Vec::new();
         for CopyGroup { directory, paths } in groups {
             let temporary = CloneDirectory::create_in(&self.top.path.join(directory))?;
             let into = temporary.inode(self.top).await?;
             let resolved = self.resolve_all(&self.snapshot_path(), paths).await?;
             let sources = resolved.iter().enumerate().map(|(index, (_, inode))| (*inode, copy_name(index))).collect();
-            let result = self.top.meta.clone_trees(sources, into, Others::Joined, &self.progress).await;
-            result.context("restore", &self.top.path)?;
-            copies.push(temporary);
+            let result =
+                self.top.meta.clone_trees_and_find(sources, into, Others::Joined, &self.progress, &wanted).await;
+            copies.push(GroupCopies { temporary, with_settings: result.context("restore", &self.top.path)? });
         }
         Ok(copies)
     }

@@ -140,7 +140,7 @@ pub(crate) fn path_of(directory: &Path, name: &OsStr) -> Result<PathBuf> {
     Ok(snapshots_directory(directory)?.join(name))
 }
 
-pub(crate) fn system_time(time: Timestamp) -> SystemTime {
+pub fn system_time(time: Timestamp) -> SystemTime {
     UNIX_EPOCH + Duration::from_nanos(u64::try_from(time.0).unwrap_or_default())
 }
 

@@ -1,7 +1,7 @@
 //! Keeps, lists and restores the deleted files of a directory tree.
 //!
 //! A trash is a snapshot schedule named `trash`, so it takes space only for changed data.
-//! Invariant: restoring never replaces an existing file.
+//! Invariants: restoring never replaces an existing file. A restore that fails leaves nothing.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -12,10 +12,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use pando_client::meta::clone::CopiedDirectory;
 use pando_client::{Change, Detail, Difference, Tls};
 use pando_types::{FileKind, FileName, Schedule};
 
-use crate::clone::{ClonedTree, clone};
+use crate::clone::{ClonedTree, Settings, clone_with};
 use crate::clone_watch::CloneWatch;
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::TRASH_SNAPSHOTS_MAX;
@@ -86,21 +87,32 @@ pub async fn restore(
         let Trash { top, snapshots } = Trash::open(directory, tls).await?;
         let newest = snapshots.iter().rfind(|snapshot| exists(&snapshot.path.join(relative)));
         if let Some(snapshot) = newest {
-            top.close_after(recreate_ancestors(&top, directory, &snapshot.path, relative, &target)).await?;
-            return clone(&snapshot.path.join(relative), &target, tls, watch).await;
+            let mut recreated = Vec::new();
+            let work = async {
+                recreate_ancestors(&top, directory, &snapshot.path, relative, &target, &mut recreated).await?;
+                clone_with(&snapshot.path.join(relative), &target, Settings::Restored, tls, watch).await
+            };
+            let restored = top.close_after(work).await;
+            if restored.is_err() {
+                // This fails, as intended, if somebody has put a file there.
+                recreated.iter().rev().for_each(|path| _ = fs::remove_dir(path));
+            }
+            return restored;
         }
     }
     Err(WorkflowError::NotInTrash(path))
 }
 
 /// Recreates the deleted ancestors of `directory/relative` that are also ancestors of `target`,
-/// with the attributes that they have in `snapshot`.
+/// with the attributes that they have in `snapshot` and with their settings. Adds each path to
+/// `recreated`.
 async fn recreate_ancestors(
     top: &MountPath,
     directory: &Path,
     snapshot: &Path,
     relative: &Path,
     target: &Path,
+    recreated: &mut Vec<PathBuf>,
 ) -> Result<()> {
     let ancestors: Vec<&Path> = relative.ancestors().skip(1).collect();
     for ancestor in ancestors.into_iter().rev() {
@@ -108,8 +120,15 @@ async fn recreate_ancestors(
         if target.parent().is_some_and(|parent| parent.starts_with(&live)) && !exists(&live) {
             must_be_writable(directory)?;
             DirBuilder::new().mode(0o700).create(&live).context("create", &live)?;
-            let (from, to) = (top.inode_at(&snapshot.join(ancestor)).await?, top.inode_at(&live).await?);
-            top.meta.copy_attributes(from, to).await.context("restore the attributes of", &live)?;
+            recreated.push(live.clone());
+            let old = top.inode_at(&snapshot.join(ancestor)).await?;
+            let copy = top.inode_at(&live).await?;
+            top.meta.copy_attributes(old, copy).await.context("restore the attributes of", &live)?;
+            let original = top.meta.live_inode(old);
+            if top.meta.directories_with_settings().await.context("find the quota of", &live)?.contains(&original) {
+                let copied = CopiedDirectory { original, copy };
+                top.meta.restore_settings(copied).await.context("restore the quota of", &live)?;
+            }
         }
     }
     Ok(())

@@ -1,8 +1,9 @@
 //! Copies the live bytes of segments that are less than half alive into new segments. The old ones
 //! then die and are deleted.
 //!
-//! A segment's footer names the files that it was written for. If their extents do not add up to
-//! its live bytes, clones or snapshots share it, and it stays.
+//! A segment stays if a snapshot needs it, because a copy would only add to the store. The
+//! exception is a snapshot of a schedule: those follow each other, and the segment would never be
+//! freed.
 //! Invariant: a new segment belongs to an open session until it is committed, so the search for
 //! leaked segments spares it.
 
@@ -11,14 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pando_engine::read;
-use pando_segments::{Store, Writer};
+use pando_engine::read::{self, LiveExtent};
+use pando_engine::{ReadError, View};
+use pando_segments::{SegmentError, Store, Writer};
 use pando_types::command::{MovedExtent, NewSegment, Repack};
 use pando_types::limits::{EXTENTS_PER_REPACK_MAX, SEGMENT_BYTES_MAX};
-use pando_types::request::{CloseSession, KeepAlive, OpenSession};
-use pando_types::{Command, Extent, FeatureLevel, FsError, InodeId, Reply, SegmentId, SessionId, ShardId};
+use pando_types::request::{CloseSession, KeepAlive, ListSchedules, ListSnapshots, ListStaged, OpenSession};
+use pando_types::{
+    Command, Extent, FeatureLevel, FsError, Generation, InodeId, Reply, Schedule, SegmentId, SessionId, ShardId,
+    Snapshots,
+};
 use tokio::time::Instant;
-use tracing::debug;
+use tracing::{error, warn};
 
 use crate::cluster::store::NodeStore;
 use crate::leader::Leader;
@@ -47,11 +52,13 @@ pub(super) struct Repacker {
     waiting: Vec<Sparse>,
     /// Segments that could not be repacked with these live bytes.
     shared: HashSet<Sparse>,
+    /// The snapshots that no schedule has made.
+    lasting: Snapshots,
 }
 
 impl Repacker {
     pub fn new(peers: Arc<PeerClient>) -> Repacker {
-        Repacker { peers, cursor: None, waiting: Vec::new(), shared: HashSet::new() }
+        Repacker { peers, cursor: None, waiting: Vec::new(), shared: HashSet::new(), lasting: Snapshots::default() }
     }
 
     /// In the background, repacks what was sparse a round ago and still is, because the rest of a
@@ -69,6 +76,9 @@ impl Repacker {
                 read::sparse_segments(view, shard, cursor, RECORDS_PER_ROUND)
             };
             let mut page = leader.replica.read_long(read).await?;
+            if !page.found.is_empty() {
+                self.update_lasting(leader).await?;
+            }
             page.found.retain(|sparse| !self.shared.contains(sparse));
             if matches!(pace, Pace::Background) {
                 if self.waiting.is_empty() && !page.found.is_empty() {
@@ -123,34 +133,117 @@ impl Repacker {
         leader: &Leader,
         store: &Store,
         batch: &[Sparse],
-    ) -> Result<BTreeMap<SegmentId, Vec<(InodeId, Extent)>>, FsError> {
-        let (mut files, mut segments) = (BTreeSet::new(), BTreeSet::new());
-        for (id, _) in batch {
+    ) -> Result<BTreeMap<SegmentId, Vec<LiveExtent>>, FsError> {
+        let mut files = BTreeSet::new();
+        let mut readable = Vec::new();
+        for (id, live) in batch {
             match store.owners(*id).await {
                 Ok((owners, _)) => {
                     files.extend(owners.iter().map(|owner| owner.inode).filter(|inode| inode.slot() == id.slot()));
-                    segments.insert(*id);
+                    readable.push((*id, *live));
                 }
-                // It may be on a staging disk, or have died meanwhile.
-                Err(error) => debug!(segment = %id, %error, "a sparse segment cannot be read"),
+                Err(error) => note_unreadable(leader, &self.peers, store, *id, &error).await?,
             }
         }
-        let mut by_segment: BTreeMap<SegmentId, Vec<(InodeId, Extent)>> =
-            segments.iter().map(|id| (*id, Vec::new())).collect();
-        for found in leader.replica.read_long(move |view| read::extents_in(view, &files, &segments)).await? {
-            by_segment.entry(found.1.segment).or_default().push(found);
-        }
-        for (id, live) in batch {
-            if by_segment.get(id).is_some_and(|all| all.iter().map(|(_, extent)| extent.length).sum::<u64>() != *live) {
-                by_segment.remove(id);
-                if self.shared.len() >= SHARED_MAX {
-                    self.shared.clear();
-                }
-                self.shared.insert((*id, *live));
+        let shard = leader.replica.shard;
+        let lasting = self.lasting.clone();
+        let segments = readable.clone();
+        let movable =
+            leader.replica.read_long(move |view| find_movable(view, shard, &segments, &files, lasting)).await?;
+        for sparse in readable.into_iter().filter(|(id, _)| !movable.contains_key(id)) {
+            if self.shared.len() >= SHARED_MAX {
+                self.shared.clear();
             }
+            self.shared.insert(sparse);
         }
-        Ok(by_segment)
+        Ok(movable)
     }
+
+    /// Finds the snapshots that no schedule will delete.
+    async fn update_lasting(&mut self, leader: &Leader) -> Result<(), FsError> {
+        let mut snapshots = Snapshots::clone(&leader.replica.summary().snapshots);
+        if snapshots.version == self.lasting.version {
+            return Ok(());
+        }
+        let schedules = self.peers.ask_shard(ShardId(0), None, ListSchedules).await?;
+        if !schedules.is_empty() {
+            let mut named = self.peers.ask_shard(ShardId(0), None, ListSnapshots { of: Vec::new() }).await?;
+            named.retain(|named| {
+                let has_made =
+                    |rule: &Schedule| rule.directory == named.snapshot.directory && rule.has_made(&named.name);
+                schedules.iter().any(has_made)
+            });
+            let expiring: HashSet<Generation> = named.iter().map(|named| named.snapshot.generation).collect();
+            snapshots.live.retain(|snapshot| !expiring.contains(&snapshot.generation));
+        }
+        if self.lasting.live.iter().any(|known| snapshots.live.binary_search(known).is_err()) {
+            self.shared.clear();
+        }
+        self.lasting = snapshots;
+        Ok(())
+    }
+}
+
+/// The extents of those segments of one slot that neither history nor a `lasting` snapshot needs.
+/// `files` are the owners in their footers.
+fn find_movable(
+    view: &impl View,
+    shard: ShardId,
+    segments: &[Sparse],
+    files: &BTreeSet<InodeId>,
+    lasting: Snapshots,
+) -> Result<BTreeMap<SegmentId, Vec<LiveExtent>>, ReadError> {
+    let Some((first, _)) = segments.first() else { return Ok(BTreeMap::new()) };
+    let ids = segments.iter().map(|(id, _)| *id).collect();
+    let mut extents = read::extents_in(view, files, &ids)?;
+    if !incomplete(segments, &extents).is_empty() {
+        // Clones are in no footer, and can be any file of the slot.
+        extents = read::extents_in_slot(view, first.slot(), &ids)?;
+    }
+    let mut staying = incomplete(segments, &extents);
+    staying.extend(read::segments_in_snapshots(view, shard, lasting, &extents)?);
+    let mut movable: BTreeMap<SegmentId, Vec<LiveExtent>> = BTreeMap::new();
+    for found in extents.into_iter().filter(|found| !staying.contains(&found.extent.segment)) {
+        movable.entry(found.extent.segment).or_default().push(found);
+    }
+    Ok(movable)
+}
+
+/// The segments whose live bytes are not all in these extents.
+fn incomplete(segments: &[Sparse], extents: &[LiveExtent]) -> BTreeSet<SegmentId> {
+    let mut found: BTreeMap<SegmentId, u64> = BTreeMap::new();
+    for LiveExtent { extent, .. } in extents {
+        *found.entry(extent.segment).or_default() += extent.length;
+    }
+    segments.iter().filter(|(id, live)| found.get(id) != Some(live)).map(|(id, _)| *id).collect()
+}
+
+/// Reports a segment that cannot be read, unless it is on a staging disk or has died meanwhile.
+async fn note_unreadable(
+    leader: &Leader,
+    peers: &PeerClient,
+    store: &Store,
+    id: SegmentId,
+    error: &SegmentError,
+) -> Result<(), FsError> {
+    let is_damage = match error {
+        SegmentError::Corrupt { .. } => true,
+        SegmentError::Missing { .. } => {
+            let staged = peers.ask_shard(ShardId(0), None, ListStaged).await?;
+            // Its upload may have ended since the first try.
+            staged.iter().all(|(session, _)| *session != id.session)
+                && matches!(store.stored_length(id).await, Err(SegmentError::Missing { .. }))
+                && leader.replica.read(|view| read::is_segment_live(view, id)).await?
+        }
+        _ => {
+            warn!(%error, "a sparse segment cannot be read yet");
+            false
+        }
+    };
+    if is_damage && leader.stalled.note_damaged(id) {
+        error!(%error, "a repack has met damage; `pando fsck --store` names the files");
+    }
+    Ok(())
 }
 
 /// Fills and commits new segments in one session.
@@ -166,21 +259,21 @@ struct SegmentCopy<'a> {
 }
 
 impl SegmentCopy<'_> {
-    async fn all(&mut self, by_segment: BTreeMap<SegmentId, Vec<(InodeId, Extent)>>) -> Result<(), FsError> {
+    async fn all(&mut self, by_segment: BTreeMap<SegmentId, Vec<LiveExtent>>) -> Result<(), FsError> {
         self.leader.join_session(self.session).await?;
         for (id, extents) in by_segment {
-            let from = extents.iter().map(|(_, extent)| extent.segment_offset).min().unwrap_or(0);
-            let to = extents.iter().map(|(_, extent)| extent.segment_offset + extent.length).max().unwrap_or(0);
+            let from = extents.iter().map(|found| found.extent.segment_offset).min().unwrap_or(0);
+            let to = extents.iter().map(|found| found.extent.segment_offset + found.extent.length).max().unwrap_or(0);
             let bytes = match self.store.read(id, from..to).await {
                 Ok(bytes) => bytes,
-                // Damage must not stop the other segments. A reader of the file is told about it.
+                // Damage must not stop the other segments.
                 Err(error) => {
-                    debug!(segment = %id, %error, "a sparse segment cannot be read");
+                    note_unreadable(self.leader, self.peers, &self.store, id, &error).await?;
                     continue;
                 }
             };
             self.pause(to - from).await?;
-            for (inode, extent) in extents {
+            for LiveExtent { inode, extent, .. } in extents {
                 let start = (extent.segment_offset - from) as usize;
                 // A copy, so that the whole old segment does not stay in memory.
                 self.add(inode, extent, Bytes::copy_from_slice(&bytes[start..][..extent.length as usize])).await?;

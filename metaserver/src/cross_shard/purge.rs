@@ -15,6 +15,7 @@ use tracing::debug;
 
 use super::change;
 use crate::leader::Leader;
+use crate::leader::stalled::PurgeFailure;
 use crate::node::LocalNode;
 use crate::scheduler::Work;
 use crate::tasks::Pace;
@@ -23,6 +24,8 @@ use crate::tasks::Pace;
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the state is searched without a hint. A new leader has none.
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);
+/// For this long after its first failure, a directory is tried again in every round.
+const RETRY_TIME: Duration = Duration::from_secs(3);
 /// The directories that are taken from each slot in one round, and those in progress at a time.
 const DIRECTORIES_PER_SLOT: usize = 256;
 const DIRECTORIES_AT_ONCE: usize = 8;
@@ -50,28 +53,37 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
 async fn run_round(node: &LocalNode, leader: &Leader) -> bool {
     let (shard, begun) = (leader.replica.shard, Instant::now());
     let found = leader.replica.read(|view| read::detached(view, shard, DIRECTORIES_PER_SLOT)).await;
-    let Some(directories) = found.ok().filter(|directories| !directories.is_empty()) else { return false };
-    let steps = stream::iter(directories).map(|directory| step(node, leader, directory));
-    let results: Vec<Option<u64>> = steps.buffer_unordered(DIRECTORIES_AT_ONCE).collect().await;
-    // A directory that cannot be purged waits for the next scan.
-    if results.iter().any(Option::is_some) {
+    let Ok(directories) = found else { return false };
+    let steps =
+        stream::iter(directories).map(|directory| async move { (directory, step(node, leader, directory).await) });
+    let results: Vec<_> = steps.buffer_unordered(DIRECTORIES_AT_ONCE).collect().await;
+    let failures = results.iter().filter_map(|(directory, result)| Some((*directory, result.clone().err()?)));
+    leader.stalled.set_purge_failures(failures);
+    if results.is_empty() {
+        return false;
+    }
+    // A directory often waits briefly for another shard. One that fails for longer waits for the
+    // next scan.
+    if results.iter().any(|(_, result)| result.is_ok()) || leader.stalled.has_purge_failure_within(RETRY_TIME) {
         leader.has_detached.store(true, Ordering::Release);
     }
     Pace::Background.pause(begun).await;
-    results.iter().flatten().any(|removed| *removed > 0)
+    results.iter().any(|(_, result)| matches!(result, Ok(1..)))
 }
 
-/// The number of removed entries, or `None` after a failure.
-async fn step(node: &LocalNode, leader: &Leader, directory: InodeId) -> Option<u64> {
+/// Returns the number of removed entries.
+async fn step(node: &LocalNode, leader: &Leader, directory: InodeId) -> Result<u64, PurgeFailure> {
     let command = Command::Purge { directory };
     let _turn = leader.replica.background_turn(Work::Change(&command)).await;
     // This op id is not deduplicated. It only distinguishes concurrent changes.
     let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: directory.0 }, acked: 0, command };
-    match timeout(STEP_TIME_MAX, Box::pin(change::run(node, leader, envelope))).await {
-        Ok(Ok(Reply::Reclaimed { inodes })) => Some(inodes),
-        result => {
-            debug!(%directory, ?result, "a detached directory is not purged yet");
-            None
-        }
-    }
+    let failure = match timeout(STEP_TIME_MAX, Box::pin(change::run(node, leader, envelope))).await {
+        Ok(Ok(Reply::Reclaimed { inodes })) => return Ok(inodes),
+        Ok(Ok(Reply::Refused(errno))) => PurgeFailure::Refused(errno),
+        Ok(Ok(reply)) => PurgeFailure::Other(format!("the reply is {reply:?}")),
+        Ok(Err(error)) => PurgeFailure::Other(error.detail),
+        Err(_) => PurgeFailure::Other("the step timed out".into()),
+    };
+    debug!(%directory, ?failure, "a detached directory is not purged yet");
+    Err(failure)
 }

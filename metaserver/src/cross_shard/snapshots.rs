@@ -1,5 +1,5 @@
-//! Creates snapshots: shard 0 ends the generation, and its leader makes all other shards end it
-//! too.
+//! Creates and deletes snapshots. Shard 0 ends the generation, and its leader makes all other
+//! shards end it too.
 //!
 //! Not here: keeping history (engine), dropping it (`collect/history.rs`). Invariants: a snapshot
 //! is acknowledged only after every shard has ended its generation, so it contains no later change;
@@ -10,22 +10,28 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use pando_engine::{Kv, read};
-use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, MapEpoch, Reply, ShardId, Snapshots};
+use pando_types::{
+    Command, Envelope, Errno, ErrorKind, FeatureLevel, FsError, InodeId, MapEpoch, Reply, ShardId, Snapshots,
+};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
+use super::removed::is_removed;
 use crate::node::LocalNode;
 use crate::replica::Replica;
 
 /// A snapshot fails if a shard has not ended the generation after this time. Clients retry after 3
 /// s.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// How long a deletion waits for the other shards. One that is slower gets the list from [`run`].
+const DELETION_WAIT: Duration = Duration::from_millis(500);
 /// The pause before a retry while cross-shard changes of the generation are in progress.
 const PAUSE: Duration = Duration::from_millis(2);
 /// How often the leader of shard 0 checks whether it must send the snapshot list again.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Creates a snapshot. Fails with EAGAIN if a shard cannot be reached.
+/// Creates a snapshot. Fails with EAGAIN if a shard cannot be reached, and with ENOENT if the
+/// directory is removed.
 pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelope) -> Result<Reply, FsError> {
     let timed_out = || FsError::unavailable("the operation timed out");
     let (Command::CreateSnapshot { directory, name } | Command::CreateUserSnapshot { directory, name, .. }) =
@@ -39,16 +45,29 @@ pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelo
     };
     let named = replica.read(|view| read::named_snapshots(view, &[directory])).await?;
     let exists = named.iter().any(|snapshot| snapshot.name == name);
-    let created = tokio::time::timeout(SNAPSHOT_TIMEOUT, try_create(node, replica, envelope, exists)).await;
+    let created = tokio::time::timeout(SNAPSHOT_TIMEOUT, try_create(node, replica, envelope, directory, exists)).await;
     let error = match created.unwrap_or_else(|_| Err(timed_out())) {
         Ok(reply) => return Ok(reply),
         // Do not roll back: the existing snapshot may have been acknowledged.
-        Err(error) if exists => return Err(error),
+        Err(error) if exists && error.errno != Errno::ENOENT => return Err(error),
         Err(error) => error,
     };
     match replica.proposer.propose_own(Command::DeleteSnapshot { directory, name }).await? {
+        Reply::Done | Reply::Refused(_) if error.errno == Errno::ENOENT => {
+            // The purge of the directory waits for this list.
+            announce_deletion(node, replica).await;
+            Err(error)
+        }
         Reply::Done | Reply::Refused(_) => Err(refused(&error)),
         other => Err(FsError::bug(format!("the rollback of a snapshot was answered with {other:?}"))),
+    }
+}
+
+/// Tells the other shards of a deleted snapshot. Until then they refuse to remove its directory.
+pub(crate) async fn announce_deletion(node: &LocalNode, replica: &Replica) {
+    let announce = async { broadcast(node, &read_list(replica).await?).await };
+    if !matches!(tokio::time::timeout(DELETION_WAIT, announce).await, Ok(Ok(()))) {
+        debug!("a shard will learn later that a snapshot is deleted");
     }
 }
 
@@ -59,7 +78,13 @@ fn refused(error: &FsError) -> FsError {
 
 /// On error the snapshot may exist on some shards, and the caller must delete it. `exists` means
 /// that it was there before this call.
-async fn try_create(node: &LocalNode, replica: &Replica, envelope: Envelope, exists: bool) -> Result<Reply, FsError> {
+async fn try_create(
+    node: &LocalNode,
+    replica: &Replica,
+    envelope: Envelope,
+    directory: InodeId,
+    exists: bool,
+) -> Result<Reply, FsError> {
     if !exists {
         // Check that all shards are reachable first, or the others would wait in the next
         // generation.
@@ -83,6 +108,10 @@ async fn try_create(node: &LocalNode, replica: &Replica, envelope: Envelope, exi
         return Err(FsError::unavailable("it was deleted meanwhile"));
     }
     broadcast(node, &snapshots).await?;
+    // Every shard now refuses to remove the directory, so an earlier removal is visible.
+    if node.cluster.level.present() >= FeatureLevel::REMOVED_TREES && is_removed(node, directory).await? {
+        return Err(FsError::user(Errno::ENOENT));
+    }
     Ok(Reply::Snapshot(generation))
 }
 

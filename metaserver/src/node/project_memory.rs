@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use pando_types::project::Amount;
-use pando_types::{MapEpoch, ProjectId, ShardId};
+use pando_types::{InodeId, MapEpoch, ProjectId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -21,6 +21,9 @@ pub(crate) struct ProjectMemory {
     pub round_count: AtomicU64,
     /// When a rename last asked to move each project.
     pub move_requests: Mutex<HashMap<ProjectId, Instant>>,
+    /// For each tree that is to change its tenant, where the search for hard links out of it goes
+    /// on. `None` once it has ended without finding one.
+    pub link_searches: Mutex<HashMap<ProjectId, Option<InodeId>>>,
     /// Notified when the table has changed.
     pub table_changed: Notify,
     /// Notified when a local shard has directories to retag.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use pando_engine::read;
 use pando_types::request::{Ask, ReadTotals, TakePart, Totals};
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, Errno, ErrorKind, FsError, InodeId, MapEpoch, Reply, SessionId, ShardId};
+use pando_types::{Command, Errno, ErrorKind, FsError, InodeId, MapEpoch, Reply, SessionId, ShardId, SlotId};
 
 use super::LocalNode;
 use super::peers::ASK_TIMEOUT;
@@ -36,6 +36,12 @@ impl LocalNode {
     /// Like [`LocalNode::leader`], for work that involves no client.
     pub fn leading_replica(&self, shard: ShardId) -> Result<Arc<Replica>, FsError> {
         self.leader(shard).map(|leader| leader.replica.clone())
+    }
+
+    /// The shard that owns a slot, by this node's map.
+    pub fn shard_of(&self, slot: SlotId) -> Result<ShardId, FsError> {
+        let map = self.cluster.map()?;
+        map.shard_of(slot).map(|shard| shard.id).ok_or_else(|| FsError::user(Errno::EINVAL))
     }
 
     /// The leader of an inode's shard. Counts the request towards that shard's load.

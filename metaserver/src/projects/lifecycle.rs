@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pando_types::project::{Project, ProjectState, Tally};
-use pando_types::{Errno, FsError, ProjectId, Projects, ShardId};
+use pando_types::{Errno, FeatureLevel, FsError, ProjectId, Projects, ShardId};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
 use super::nesting::Parents;
 use super::usage::{self, Tallies};
-use super::{escrow, moves, retag, soft_limits, table};
+use super::{escrow, moves, retag, settings, soft_limits, table};
 use crate::node::LocalNode;
 
 /// The first pause after a change of the table. It doubles up to the second.
@@ -86,8 +86,11 @@ async fn mark(node: &LocalNode, (id, row): (ProjectId, &Project)) -> Result<bool
     match retag::start(node, id.directory()).await {
         Err(error) if error.errno == Errno::ENOENT && row.state == ProjectState::Dissolving => Ok(true),
         Err(error) if error.errno == Errno::ENOENT => {
-            let gone =
+            let mut gone =
                 Project { parent: row.parent, born: row.born, state: ProjectState::Dissolving, ..Project::default() };
+            if node.cluster.level.present() >= FeatureLevel::KEPT_SETTINGS {
+                settings::keep(node, (id, row), &mut gone).await?;
+            }
             table::edit_row(node, (id, row), |project| *project = gone).await.map(|_| false)
         }
         result => result.map(|()| true),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pando_types::limits::PROJECTS_MAX;
 use pando_types::project::{Amount, Project, ProjectMove, ProjectState};
-use pando_types::request::PrepareMove;
+use pando_types::request::{FindCrossingLinks, PrepareMove};
 use pando_types::{Errno, FsError, InodeId, ProjectId, Projects, ShardId};
 use tokio::time::Instant;
 
@@ -22,12 +22,15 @@ const WAIT_MAX: Duration = Duration::from_millis(700);
 /// A move is given up when its rename has not asked for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Returns `None` once the rename is allowed, and the inodes counted so far before that. EDQUOT.
+/// Returns `None` once the rename is allowed, and the inodes counted so far before that. EDQUOT,
+/// EXDEV.
 pub(crate) async fn prepare(node: &LocalNode, request: PrepareMove) -> Result<Option<u64>, FsError> {
     let (id, to) = (ProjectId::of(request.directory), request.to);
     let root = node.leading_replica(ShardId(0))?;
     node.projects.move_requests.lock().insert(id, Instant::now());
     if table::spread(node).await?.get(id).is_none_or(|row| row.state.is_ending()) {
+        // A search is valid only while the boundary exists.
+        node.projects.link_searches.lock().remove(&id);
         let ancestors = Parents::default().above(node, request.directory).await.map_err(retry_if_gone)?;
         table::edit(node, |table| settings::begin(node, table, id, &ancestors, PROJECTS_MAX)).await?;
     }
@@ -68,6 +71,10 @@ async fn allow(
     let mut moved = table.clone();
     moved.edit(id, |project| (project.parent, project.moving) = (to, None));
     table::check_depth(&moved).and(nesting::check_tenants(&moved))?;
+    let changes_tenant = table.tenant_id_of(row.parent) != table.tenant_id_of(to);
+    if changes_tenant && row.moving.is_none() && !has_no_crossing_link(node, id).await? {
+        return Ok(false);
+    }
     let paying = table.payers(row.parent);
     let gaining: Vec<ProjectId> = table.payers(to).into_iter().filter(|payer| !paying.contains(payer)).collect();
     // Check first, so that a tree that does not fit blocks no writer in the target.
@@ -82,6 +89,34 @@ async fn allow(
     let allowed = Some(ProjectMove { to, is_allowed: true });
     let seen = Project { moving: charged, ..row.clone() };
     table::edit_row(node, (id, &seen), |project| project.moving = allowed).await.map(|_| true)
+}
+
+/// Goes on with the search for a file that has names inside and outside a counted tree. One side
+/// would lose it to the other tenant. False means not yet, and EXDEV means that there is one.
+///
+/// No such file can appear meanwhile, because the tree's boundary refuses links.
+async fn has_no_crossing_link(node: &LocalNode, tree: ProjectId) -> Result<bool, FsError> {
+    let crossing =
+        || refused(Errno::EXDEV, "a file in the directory has a hard link outside of it; copy the directory");
+    let deadline = Instant::now() + WAIT_MAX;
+    let mut next = node.projects.link_searches.lock().get(&tree).copied().unwrap_or(Some(InodeId(0)));
+    while let Some(from) = next {
+        if Instant::now() >= deadline {
+            return Ok(false);
+        }
+        let page = match node.ask_shard(node.shard_of(from.slot())?, FindCrossingLinks { from, tree: Some(tree) }).await
+        {
+            // A node of an older release cannot search, and a copy is always safe.
+            Err(error) if error.errno == Errno::EOPNOTSUPP => return Err(crossing()),
+            page => page?,
+        };
+        if !page.files.is_empty() {
+            return Err(crossing());
+        }
+        next = page.next;
+        node.projects.link_searches.lock().insert(tree, next);
+    }
+    Ok(true)
 }
 
 /// Whether a tree fits into the quotas of `gaining`. False means not yet, and EDQUOT means no.
@@ -125,9 +160,14 @@ pub(crate) async fn finish(node: &LocalNode, directory: InodeId) -> Result<(), F
     if let Some(row) = table.get(id) {
         settle(node, (id, row), true).await?;
     }
-    node.projects.move_requests.lock().remove(&id);
+    forget_request(node, id);
     node.projects.table_changed.notify_one();
     Ok(())
+}
+
+fn forget_request(node: &LocalNode, id: ProjectId) {
+    node.projects.move_requests.lock().remove(&id);
+    node.projects.link_searches.lock().remove(&id);
 }
 
 /// Ends the moves, except that of `own`, for which `payer` pays although their renames are done.
@@ -148,6 +188,7 @@ pub(super) async fn settle_others(node: &LocalNode, payer: ProjectId, own: Proje
 pub(super) fn is_wanted(node: &LocalNode, id: ProjectId, leader_since: Instant) -> bool {
     let mut requests = node.projects.move_requests.lock();
     requests.retain(|_, asked| asked.elapsed() < SILENCE_MAX);
+    node.projects.link_searches.lock().retain(|tree, _| requests.contains_key(tree));
     requests.contains_key(&id) || leader_since.elapsed() < SILENCE_MAX
 }
 
@@ -169,7 +210,7 @@ pub(super) async fn settle(node: &LocalNode, (id, row): (ProjectId, &Project), c
         table = table::edit_row(node, (id, row), |project| project.moving = seen.moving).await?;
         parent = locate(&table).await?;
     } else {
-        node.projects.move_requests.lock().remove(&id);
+        forget_request(node, id);
     }
     table::edit_row(node, (id, &seen), |project| (project.parent, project.moving) = (parent, None)).await.map(drop)
 }

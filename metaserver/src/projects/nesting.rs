@@ -2,11 +2,11 @@
 //!
 //! It does not rely on the projects that inodes name, because those follow the table with a delay.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use pando_engine::read;
-use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
-use pando_types::request::LocateDirectory;
+use pando_types::limits::{ANCESTORS_PER_RENAME_MAX, FILES_PER_SEARCH_MAX};
+use pando_types::request::{CheckRemovable, LocateDirectory};
 use pando_types::{Errno, FsError, InodeId, ProjectId, Projects, ShardId};
 
 use crate::node::LocalNode;
@@ -55,13 +55,8 @@ pub(super) fn innermost(table: &Projects, ancestors: &[InodeId]) -> ProjectId {
     ancestors.iter().map(|directory| ProjectId::of(*directory)).find(is_live).unwrap_or(ProjectId::NONE)
 }
 
-pub(super) fn shard_of(node: &LocalNode, directory: InodeId) -> Result<ShardId, FsError> {
-    let map = node.cluster.map()?;
-    map.shard_of(directory.slot()).map(|shard| shard.id).ok_or_else(|| FsError::bug("the shard map has a gap"))
-}
-
 async fn ask_parent(node: &LocalNode, directory: InodeId) -> Result<InodeId, FsError> {
-    let shard = shard_of(node, directory)?;
+    let shard = node.shard_of(directory.slot())?;
     match node.leader(shard) {
         Ok(_) => parent(node, directory).await,
         Err(_) => node.ask_shard(shard, LocateDirectory { directory }).await,
@@ -70,10 +65,34 @@ async fn ask_parent(node: &LocalNode, directory: InodeId) -> Result<InodeId, FsE
 
 /// Answers a [`LocateDirectory`] at the directory's leader.
 pub(crate) async fn parent(node: &LocalNode, directory: InodeId) -> Result<InodeId, FsError> {
-    let replica = node.leading_replica(shard_of(node, directory)?)?;
+    let replica = node.leading_replica(node.shard_of(directory.slot())?)?;
     let is_locked = |locks: &pando_engine::IntentLocks| locks.is_inode_locked(directory);
     let read = replica.read_slot(directory.slot(), &is_locked, &|view, _| read::parent_id(view, directory)).await?;
     read.map_err(|error| replica.read_error(error))
+}
+
+/// Answers a [`CheckRemovable`] on the leader of shard 0.
+pub(crate) async fn check_removable(node: &LocalNode, request: CheckRemovable) -> Result<(), FsError> {
+    if request.trees.len() > FILES_PER_SEARCH_MAX {
+        return Err(FsError::user(Errno::E2BIG));
+    }
+    let trees: HashSet<InodeId> = request.trees.into_iter().collect();
+    let root = node.leading_replica(ShardId(0))?;
+    let summary = root.read(|_| Ok(root.summary())).await?;
+    let snapshots = summary.snapshots.live.iter().map(|snapshot| (snapshot.directory, Errno::ENOTEMPTY));
+    let tenants = summary.projects.rows.iter().filter(|(_, row)| row.tenant.is_some());
+    let kept: Vec<_> = snapshots.chain(tenants.map(|(id, _)| (id.directory(), Errno::EBUSY))).collect();
+    let mut parents = Parents::default();
+    for (directory, errno) in kept {
+        let ancestors = match parents.above(node, directory).await {
+            Err(error) if matches!(error.errno, Errno::ENOENT | Errno::ENOTDIR) => continue,
+            ancestors => ancestors?,
+        };
+        if ancestors.iter().chain([&directory]).any(|above| trees.contains(above)) {
+            return Err(FsError::user(errno));
+        }
+    }
+    Ok(())
 }
 
 /// EPERM if the root of a tenant is inside another tenant.

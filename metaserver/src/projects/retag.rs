@@ -14,7 +14,6 @@ use pando_types::{Command, Envelope, FsError, InodeId, OpId, Reply, SessionId};
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use super::nesting::shard_of;
 use crate::cross_shard::change;
 use crate::leader::Leader;
 use crate::node::LocalNode;
@@ -34,7 +33,7 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Makes a directory's inode agree with the table about being a project's root. ENOENT.
 pub(super) async fn start(node: &LocalNode, directory: InodeId) -> Result<(), FsError> {
-    let shard = shard_of(node, directory)?;
+    let shard = node.shard_of(directory.slot())?;
     match node.leader(shard) {
         Ok(_) => mark(node, directory).await,
         Err(_) => node.ask_shard(shard, StartRetag { directory }).await,
@@ -43,7 +42,7 @@ pub(super) async fn start(node: &LocalNode, directory: InodeId) -> Result<(), Fs
 
 /// Answers a [`StartRetag`] at the directory's leader.
 pub(crate) async fn mark(node: &LocalNode, directory: InodeId) -> Result<(), FsError> {
-    let leader = node.leader(shard_of(node, directory)?)?;
+    let leader = node.leader(node.shard_of(directory.slot())?)?;
     step(node, &leader, directory, Command::MarkProject { directory }).await?;
     node.projects.retag_started.notify_one();
     Ok(())

@@ -1,17 +1,22 @@
 //! Sets and clears the quota, QoS policy or tenant of a directory. Runs on the leader of shard 0.
 //!
+//! The row of a removed directory keeps its quota and policy, for a restore of the directory.
 //! Not here: counting a new project, or dissolving one without settings (`lifecycle.rs`).
 
 use pando_types::limits::{PROJECTS_MAX, PROJECTS_RESERVED};
 use pando_types::project::{Limit, Project, ProjectChange, ProjectState, Quota, TenantName};
-use pando_types::request::ChangeProject;
-use pando_types::{Errno, FsError, InodeId, ProjectId, Projects};
+use pando_types::request::{ChangeProject, InodeVersion, ReadInodeProjects, RestoreSettings};
+use pando_types::{Errno, FeatureLevel, FsError, InodeId, ProjectId, Projects, ShardId};
 use tracing::debug;
 
 use super::nesting::{self, Parents};
 use super::{retag, table};
+use crate::cross_shard::removed::is_removed;
 use crate::node::LocalNode;
 use crate::placement::map::refused;
+
+/// Clients can restore settings without an administrator, so they may fill only half of the table.
+const ROWS_BY_RESTORE_MAX: usize = PROJECTS_MAX / 2;
 
 pub(crate) async fn change(node: &LocalNode, request: ChangeProject) -> Result<(), FsError> {
     let (ChangeProject { directory, change }, mut parents) = (request, Parents::default());
@@ -21,6 +26,9 @@ pub(crate) async fn change(node: &LocalNode, request: ChangeProject) -> Result<(
     alone.quota.validate().and(alone.qos.validate()).map_err(|why| refused(Errno::EINVAL, &why))?;
     let ancestors = parents.above(node, directory).await?;
     if let Some(name) = &alone.tenant {
+        if node.cluster.level.present() >= FeatureLevel::REMOVED_TREES && is_removed(node, directory).await? {
+            return Err(refused(Errno::ENOENT, "the directory is in a removed tree"));
+        }
         check_tenant(node, &before, (directory, name), &mut parents).await?;
     }
     table::edit(node, |table| {
@@ -37,10 +45,74 @@ pub(crate) async fn change(node: &LocalNode, request: ChangeProject) -> Result<(
         Ok(())
     })
     .await?;
-    // From here on new entries of the directory are charged. After a failure it is tried again.
+    start_charging(node, directory).await;
+    Ok(())
+}
+
+/// From here on new entries of the directory are charged. After a failure it is tried again.
+async fn start_charging(node: &LocalNode, directory: InodeId) {
     if let Err(error) = retag::start(node, directory).await {
         debug!(%directory, %error, "the root of a project is not marked yet");
     }
+}
+
+/// Puts the settings of a removed directory into its last row, which then stays in the table for as
+/// long as a snapshot may have the directory.
+pub(super) async fn keep(
+    node: &LocalNode,
+    (id, row): (ProjectId, &Project),
+    gone: &mut Project,
+) -> Result<(), FsError> {
+    copy_settings(row, gone);
+    let snapshots = node.leading_replica(ShardId(0))?.summary().snapshots.clone();
+    let older = snapshots.live.iter().map(|snapshot| snapshot.generation).filter(|generation| *generation < row.born);
+    let older: Vec<_> = older.collect();
+    if older.is_empty() || !gone.has_settings() {
+        return Ok(());
+    }
+    // The directory may be in snapshots from before its settings were made.
+    let inodes = older.iter().map(|generation| InodeVersion { inode: id.directory(), snapshot: Some(*generation) });
+    let shard = node.shard_of(id.directory().slot())?;
+    let found = node.ask_shard(shard, ReadInodeProjects { shard, inodes: inodes.collect() }).await?;
+    if let Some(first) = found.iter().position(Option::is_some) {
+        gone.born = older[first];
+    }
+    Ok(())
+}
+
+/// Copies quota and policy. A grace time that has begun is not copied.
+fn copy_settings(from: &Project, to: &mut Project) {
+    to.quota = from.quota;
+    to.quota.bytes.excess = None;
+    to.quota.inodes.excess = None;
+    to.qos = from.qos;
+}
+
+/// The projects that have a quota or a policy, including those of removed directories.
+pub(crate) async fn list_kept(node: &LocalNode) -> Result<Vec<ProjectId>, FsError> {
+    let (table, _) = table::current(node).await?;
+    Ok(table.rows.iter().filter(|(_, row)| row.quota.is_set() || row.qos.is_set()).map(|(id, _)| *id).collect())
+}
+
+/// Answers a [`RestoreSettings`]. ENOENT, ENOSPC.
+pub(crate) async fn restore(node: &LocalNode, request: RestoreSettings) -> Result<(), FsError> {
+    let RestoreSettings { original, directory } = request;
+    let (before, _) = table::current(node).await?;
+    let Some(kept) = before.get(original).filter(|row| row.has_settings()) else { return Ok(()) };
+    if !is_removed(node, original.directory()).await? {
+        return Ok(());
+    }
+    let id = ProjectId::of(directory);
+    let ancestors = Parents::default().above(node, directory).await?;
+    table::edit(node, |table| {
+        if table.get(id).is_none_or(|row| !row.has_settings()) {
+            begin(node, table, id, &ancestors, ROWS_BY_RESTORE_MAX)?;
+            table.edit(id, |project| copy_settings(kept, project));
+        }
+        Ok(())
+    })
+    .await?;
+    start_charging(node, directory).await;
     Ok(())
 }
 

@@ -97,6 +97,7 @@ fn add_traffic_metrics(table: &Projects, traffic: &BTreeMap<ProjectId, Traffic>,
 fn labelled(table: &Projects) -> impl Iterator<Item = (ProjectId, Vec<(&'static str, String)>)> {
     let tenants = table.rows.iter().filter(|(_, project)| project.tenant.is_some());
     let directories = table.rows.iter().filter(|(_, project)| project.tenant.is_none() && project.qos.is_set());
+    let directories = directories.filter(|(_, project)| !project.state.is_ending());
     let ids = tenants.chain(directories).map(|(id, _)| *id).take(PROJECTS_IN_METRICS_MAX);
     ids.chain([ProjectId::NONE]).map(|id| {
         let tenant = table.tenant_of(id);

@@ -17,6 +17,13 @@ use super::Replica;
 /// How long a read waits for an intent lock. The client then retries.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The result of [`Replica::read_slots_from`].
+pub(crate) struct SlotsRead<T> {
+    pub found: T,
+    /// The slot after those that were offered to the read, unless they were the last.
+    pub next_slot: Option<SlotId>,
+}
+
 impl Replica {
     /// Reads a view that contains every change acknowledged before this call. It runs on the
     /// caller's task, so the read must be short.
@@ -62,6 +69,25 @@ impl Replica {
         let kv = self.kv.clone();
         let result = tokio::task::spawn_blocking(move || read(&kv.view())).await;
         result.map_err(|_| FsError::bug("a long read failed"))?.map_err(|e| self.read_error(e))
+    }
+
+    /// Like [`Replica::read_long`], for a search through all slots. `read` gets the last of the
+    /// shard's slots that follow `first` without a gap.
+    pub(crate) async fn read_slots_from<T: Send + 'static>(
+        &self,
+        first: SlotId,
+        read: impl FnOnce(&AnyView<'_>, SlotId) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<SlotsRead<T>, FsError> {
+        let shard = self.shard;
+        let page = self.read_long(move |view| {
+            let slots = pando_engine::read::slots(view, shard)?;
+            let Some((_, last)) = slots.runs().iter().find(|(from, to)| (*from..=*to).contains(&first)) else {
+                return Ok(None);
+            };
+            let next_slot = Some(SlotId(last.0 + 1)).filter(|next| next.0 < SlotId::COUNT);
+            Ok(Some(SlotsRead { found: read(view, *last)?, next_slot }))
+        });
+        page.await?.ok_or_else(|| FsError::unavailable("these files are moving to another shard"))
     }
 
     async fn fence(&self) -> Result<(), FsError> {

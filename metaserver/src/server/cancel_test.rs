@@ -28,6 +28,7 @@ async fn begin_and_drop(server: &MetadataServer, client: &Client, command: Comma
         session: client.session,
         user: None,
         request: request.into(),
+        incarnation: Default::default(),
     };
     let mut handler = Box::pin(server.storage.service.handle(Caller::of_session(client.session), message));
     assert!(poll!(&mut handler).is_pending());

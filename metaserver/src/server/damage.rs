@@ -22,7 +22,7 @@ use super::error::ServerError;
 use super::join::NodeMembership;
 use super::running_node::RunningNode;
 use super::storage::Storage;
-use super::{last_map, small_file};
+use super::{last_map, restored, small_file};
 use crate::node::LocalNode;
 use crate::node::peers::{ASK_TIMEOUT, ask_leader};
 use crate::replica::ReplicaError;
@@ -47,6 +47,7 @@ impl Storage {
     ) -> Result<RunningNode, ServerError> {
         let (data, consent) = (&self.config.data, self.config.data.join(ACCEPT_LOSS));
         if consent.exists() {
+            restored::record(data, self.level.present())?;
             small_file::remove(&consent).map_err(|e| io_error("remove", &consent, e))?;
             self.accept_loss().await.map_err(|error| self.lost(error))?;
             return self.start_without_repair(membership).await.map_err(|error| self.lost(error));

@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use pando_rpc::Pool;
 use pando_segments::{SegmentError, Store};
@@ -146,6 +146,11 @@ impl Ownership {
     }
 }
 
+/// Whether the operator has declared this directory an older copy that takes over the store.
+pub(super) fn is_taking_over(data: &Path) -> bool {
+    data.join(TAKE_OVER).exists()
+}
+
 /// Whether two URLs are equal, or lead to one folder through a link.
 fn is_same_store(one: &str, other: &str) -> bool {
     let id = |url: &str| fs::metadata(url.strip_prefix("file://")?).ok().map(|folder| (folder.dev(), folder.ino()));
@@ -154,8 +159,6 @@ fn is_same_store(one: &str, other: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use pando_segments::StoreConfig;
 
     use super::*;

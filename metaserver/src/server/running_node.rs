@@ -94,6 +94,7 @@ impl RunningNode {
                 kv,
                 running,
                 projects: Default::default(),
+                attached: Default::default(),
                 loads,
                 nodes_low_on_space,
                 disk_space,

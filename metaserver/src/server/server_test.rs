@@ -100,6 +100,7 @@ impl Client {
             session: SessionId::LEADER,
             user: None,
             request: request.into(),
+            incarnation: Default::default(),
         };
         self.pool.call(&self.address, &message, Duration::from_secs(20)).await.unwrap().result
     }

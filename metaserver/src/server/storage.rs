@@ -24,7 +24,7 @@ use super::join::NodeMembership;
 use super::reserve::Reserve;
 use super::running_node::{NodeParts, RunningNode};
 use super::store::StoreUse;
-use super::{availability, damage, last_map, removal};
+use super::{availability, damage, last_map, removal, restored};
 use crate::cluster::clock::Clock;
 use crate::cluster::level::NodeLevel;
 use crate::node::disk_space::DiskSpace;
@@ -84,6 +84,7 @@ impl Storage {
 
     /// Starts the node on its databases; damage is an error (see `damage.rs`).
     pub(super) async fn start_without_repair(&self, membership: NodeMembership) -> Result<RunningNode, ServerError> {
+        let restored = restored::load(&self.config.data, self.level.present())?;
         let (kv, host) = (self.open_state()?, self.open_log(false)?);
         let parts = NodeParts {
             node: self.node,
@@ -99,6 +100,7 @@ impl Storage {
             disk_space: Some(DiskSpace::of(self.config.data.clone())),
         };
         let running = RunningNode::start(parts, membership).await?;
+        running.node.cluster.set_restored(restored);
         last_map::save(&self.config.data, &running.node.cluster);
         self.reserve.refill();
         Ok(running)
@@ -108,6 +110,7 @@ impl Storage {
     async fn until_failed(&self, running: &RunningNode) -> String {
         let (data, folders) = (self.config.data.clone(), [self.log.clone(), self.state.clone()]);
         let mut tasks = Tasks::default();
+        tasks.spawn(restored::settle(data.clone(), running.node.clone()));
         tasks.spawn(last_map::keep_current(data, running.node.cluster.clone()));
         tasks.spawn(availability::watch(running.node.clone(), self.service.leaderless.clone()));
         tasks.spawn(removal::watch(running.node.clone()));

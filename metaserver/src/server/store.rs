@@ -170,7 +170,15 @@ fn recorded(data: &Path, identity: Identity) -> Result<MountInfo, DataDirError> 
     let endpoint = read(data)?;
     let has_identity = endpoint.is_some();
     let server_endpoint = endpoint.filter(|endpoint| !endpoint.is_empty());
-    Ok(MountInfo { object_store, s3_endpoint, cluster, server_endpoint, has_identity, store_moves })
+    Ok(MountInfo {
+        object_store,
+        s3_endpoint,
+        cluster,
+        server_endpoint,
+        has_identity,
+        store_moves,
+        ..MountInfo::default()
+    })
 }
 
 /// Records the endpoint at which the bucket was found.

@@ -1,19 +1,20 @@
 //! The requests of administrators: checks, garbage collection, and changes of the cluster.
 
 use std::future::ready;
+use std::sync::atomic::Ordering;
 
 use pando_types::caller::Caller;
 use pando_types::request::{ClusterRequest, Collected, FsckReport, Response};
 use pando_types::{Errno, ErrorKind, FsError, ShardId};
 
 use super::{Service, answer};
-use crate::cross_shard::fragments;
+use crate::cross_shard::{cut_off, fragments};
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{settings, usage};
 use crate::status::compare;
-use crate::tenants::withdraw;
-use crate::{access_keys, qos, store_move, upgrade};
+use crate::tenants::{links, withdraw};
+use crate::{access_keys, qos, store_check, store_move, upgrade};
 
 /// How long a client should wait while the same long operation runs for another client.
 const BUSY_WAIT_MS: u64 = 500;
@@ -49,6 +50,10 @@ pub(super) async fn dispatch(
         ClusterRequest::FindAccessKey(request) => answer(request, |r| access_keys::find(node, r.id)).await,
         ClusterRequest::ListAccessKeys(request) => answer(request, |_| access_keys::list(node)).await,
         ClusterRequest::RevokeAccessKey(request) => answer(request, |r| access_keys::revoke(node, r.id)).await,
+        ClusterRequest::CheckSegments(request) => answer(request, |r| store_check::check_segments(node, r)).await,
+        ClusterRequest::FindSegmentUsers(request) => answer(request, |r| store_check::find_users(node, r)).await,
+        ClusterRequest::FindCrossingLinks(request) => answer(request, |r| links::find_crossing(node, r)).await,
+        ClusterRequest::ListCutOffSnapshots(request) => answer(request, |_| cut_off::snapshots(node)).await,
         ClusterRequest::FragmentDirectory(request) => {
             answer(request, |r| ready(fragments::request(node, r.directory))).await
         }
@@ -56,13 +61,26 @@ pub(super) async fn dispatch(
 }
 
 async fn fsck(service: &Service, node: &LocalNode, shard: ShardId) -> Result<FsckReport, FsError> {
-    let replica = node.leading_replica(shard)?;
+    let leader = node.leader(shard)?;
     let _guard = service.fsck_lock.try_lock().map_err(|_| busy("a check"))?;
-    replica.read_long(move |view| pando_engine::fsck(view, shard)).await
+    let mut report = leader.replica.read_long(move |view| pando_engine::fsck(view, shard)).await?;
+    report.problems.extend(leader.stalled.purge_problems());
+    if shard == ShardId(0) {
+        // Damage can make this search fail, and must then be reported itself.
+        match cut_off::problems(node).await {
+            Ok(problems) => report.problems.extend(problems),
+            // A node of an older release cannot take part.
+            Err(error) if error.errno == Errno::EOPNOTSUPP => {}
+            Err(error) if error.kind == ErrorKind::Corrupt || !report.problems.is_empty() => {}
+            Err(error) => return Err(FsError::unavailable(error.detail)),
+        }
+    }
+    Ok(report)
 }
 
 async fn collect(service: &Service, node: &LocalNode, shard: ShardId) -> Result<Collected, FsError> {
-    node.leader(shard)?;
+    // A purge that had to wait is tried again at once.
+    node.leader(shard)?.has_detached.store(true, Ordering::Release);
     let collector = service.collector(shard).ok_or_else(|| FsError::unavailable("the server is stopping"))?;
     collector.collect_now().await.ok_or_else(|| busy("a collection"))?
 }

@@ -6,13 +6,15 @@ use pando_types::file_lock::Lock;
 use pando_types::foreign::ForeignObject;
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::request::{ApplyChange, ChangesPage, FileRequest, FindBlocker, InodeRead, ListChanges, Response};
-use pando_types::{Command, Errno, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId};
+use pando_types::{Command, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId};
 
 use super::{answer, read_shard, session};
+use crate::cross_shard::removed;
 use crate::node::LocalNode;
 use crate::placement::slots;
-use crate::projects::{charge, room, usage};
+use crate::projects::{charge, nesting, room, settings, usage};
 use crate::qos::{bandwidth, turn};
+use crate::tenants::inodes::unused_id;
 use crate::{admission, cross_shard, scan};
 
 pub(super) async fn read_inode(
@@ -71,6 +73,9 @@ pub(super) async fn dispatch(
         FileRequest::ReadApplied(request) => Box::pin(answer(request, |r| scan::applied(node, r.shard))).await,
         FileRequest::ScanNames(request) => Box::pin(answer(request, |r| scan::names(node, caller, r))).await,
         FileRequest::SumInodes(request) => Box::pin(answer(request, |r| scan::sums(node, caller, r))).await,
+        FileRequest::CheckRemovable(request) => Box::pin(answer(request, |r| nesting::check_removable(node, r))).await,
+        FileRequest::ListKeptSettings(request) => Box::pin(answer(request, |_| settings::list_kept(node))).await,
+        FileRequest::RestoreSettings(request) => Box::pin(answer(request, |r| settings::restore(node, r))).await,
     }
 }
 
@@ -88,6 +93,9 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     }
     envelope.command = envelope.command.at_level(node.cluster.level.present());
     envelope.command = turn::restrict_delegations(turn.as_ref(), envelope.command)?;
+    if removed::is_in_removed_tree(node, &leader.replica, &envelope.command).await? {
+        envelope.command = not_found(&envelope.command)?;
+    }
     if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {
         leader.hot_directories.count_create(create.parent, envelope.op.session);
         if !is_retry && leader.is_name_taken(envelope.op, create).await? {
@@ -99,12 +107,34 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
         Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
             cross_shard::snapshots::create(node, &leader.replica, envelope).await
         }
+        Command::DeleteSnapshot { .. } => {
+            let reply = Box::pin(charge::run(node, &leader, envelope, may_cross)).await?;
+            if reply == Reply::Done {
+                Box::pin(cross_shard::snapshots::announce_deletion(node, &leader.replica)).await;
+            }
+            Ok(reply)
+        }
         Command::Adopt { directory } if !is_retry && leader.is_changed_by_others(directory, envelope.op.session) => {
             Ok(Reply::Refused(Errno::EBUSY))
         }
         Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
+        Command::Detach { directory, .. } => {
+            let delay = removed::removal_delay(node, &leader.replica, directory);
+            let reply = Box::pin(charge::run(node, &leader, envelope, may_cross)).await?;
+            if reply == Reply::Done && !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            Ok(reply)
+        }
         _ => charge::run(node, &leader, envelope, may_cross).await,
     }
+}
+
+/// A command of the same shard that fails with ENOENT. The refusal goes through the log, so that
+/// the retry of a change that was applied earlier gets its stored reply.
+fn not_found(command: &Command) -> Result<Command, FsError> {
+    let home = command.facts().home.first().unwrap_or(InodeId::ROOT);
+    Ok(Command::Rmdir { parent: unused_id(home, 0), name: FileName::new(b"removed")? })
 }
 
 async fn find_blocker(

@@ -15,12 +15,12 @@ use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
 
 use super::answer;
 use crate::collect::segments;
-use crate::cross_shard::outcome;
+use crate::cross_shard::{outcome, removed};
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
 use crate::status::node_report;
-use crate::{qos, store_move, tenants};
+use crate::{incarnation, qos, store_move, tenants};
 
 pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerRequest) -> Result<Response, FsError> {
     match request {
@@ -57,6 +57,8 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::ReadInodeProjects(request) => answer(request, |r| tenants::inodes::read_projects(node, r)).await,
         PeerRequest::ReadNewerProjects(request) => answer(request, |r| tenants::newer_table(node, r.version)).await,
         PeerRequest::CountTenantSessions(request) => answer(request, |r| tenants::count_sessions(node, r.tenant)).await,
+        PeerRequest::TraceAncestors(request) => answer(request, |r| removed::trace(node, r.directory).boxed()).await,
+        PeerRequest::BeginIncarnation(request) => answer(request, |r| incarnation::begin(node, r.after).boxed()).await,
         PeerRequest::ReadClocks(request) => {
             let clock = &node.cluster.clock;
             answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await

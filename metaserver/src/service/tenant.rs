@@ -140,6 +140,18 @@ impl Confined<'_> {
                 return self.projects(request).await;
             }
             FileRequest::ListProjects(_) => return self.projects(request).await,
+            FileRequest::CheckRemovable(check) => {
+                check.trees = tenant.retain(node, std::mem::take(&mut check.trees), |top| live(*top)).await?;
+            }
+            FileRequest::ListKeptSettings(_) => {
+                let mut kept: Vec<ProjectId> = self.run(request).await?;
+                kept.retain(|project| tenant.has_project(node, *project));
+                return Ok(kept.into_response());
+            }
+            FileRequest::RestoreSettings(restore) => {
+                restore.original = self.confine_project(restore.original).await?;
+                restore.directory = tenant.confine(node, live(restore.directory)).await?;
+            }
         }
         file::dispatch(node, &self.caller, self.epoch, request).await
     }

@@ -48,7 +48,7 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
                 report.root = report.root.or(root);
                 report.problems.extend(problems);
             }
-            Ok(Err(error)) if error.kind != ErrorKind::Unavailable => {
+            Ok(Err(error)) if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Redirect(_)) => {
                 report.problems.push(format!("node {} cannot read shard {shard}: {}", report.node, error.detail));
             }
             Ok(Err(_)) | Err(_) => {}
@@ -63,6 +63,10 @@ async fn read_led(
     replica: &Replica,
 ) -> Result<(ShardFigures, Option<RootFigures>, Vec<String>), FsError> {
     let mut problems = Vec::from_iter(replica.divergence().await?.and_then(|found| found.problem()));
+    let stalled = &node.leader(replica.shard)?.stalled;
+    problems.extend(stalled.cut_off_problems(&replica.summary().snapshots));
+    problems.extend(stalled.purge_problems());
+    problems.extend(replica.read(|view| stalled.damage_problem(view, replica.shard)).await?);
     let mut root = None;
     if replica.shard == ShardId(0) {
         problems.extend(snapshot_usage::problem(replica).await?);

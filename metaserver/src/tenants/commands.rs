@@ -119,7 +119,8 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | TakeNames { .. } | ReleaseNames { .. } | SetSnapshots(_) | Reclaim { .. } | ForgetSegments { .. }
         | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
-        | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. } => {
+        | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
+        | SkipSessions { .. } => {
             return Err(FsError::user(Errno::EPERM));
         }
     }

@@ -32,6 +32,9 @@ mod frame;
 #[allow(dead_code)]
 #[path = "../../../lib/rpc/src/hello.rs"]
 mod hello;
+#[allow(dead_code)]
+#[path = "../../../front-ends/insight/src/sql/tokens.rs"]
+mod tokens;
 
 /// The error type that `frame` expects.
 mod error {
@@ -42,7 +45,7 @@ mod error {
 }
 
 /// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
-const DECODERS: [fn(&[u8]); 10] = [
+const DECODERS: [fn(&[u8]); 11] = [
     |bytes| message::<LogEntry>(Format::LogEntry, bytes),
     |bytes| message::<Command>(Format::LogEntry, bytes),
     |bytes| message::<Reply>(Format::StoredReply, bytes),
@@ -53,6 +56,7 @@ const DECODERS: [fn(&[u8]); 10] = [
     segment,
     frames,
     introduction,
+    statement,
 ];
 
 seed_with!(|| {
@@ -71,6 +75,7 @@ seed_with!(|| {
             session,
             user: None,
             request: request.into(),
+            incarnation: Default::default(),
         };
         let result = if at % 2 == 0 { Ok(Response::ShardMap(map)) } else { Err(FsError::user(Errno::EIO)) };
         let response = ResponseMessage::new(result);
@@ -92,6 +97,9 @@ seed_with!(|| {
     all.push(with(6, &[2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255]));
     all.push(with(7, &[100, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0]));
     all.push(with(8, &[9, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 5]));
+    all.push(with(10, b"SELECT x'00', [a], \"b\"\"\" FROM f /* c */ -- d"));
+    all.push(with(10, b"SELECT 1 WHERE -f.mtime + CASE WHEN 1 THEN :p END < '2020'"));
+    all.push(with(10, b"SELECT max(t) FILTER (WHERE t ->> .5) OVER w BETWEEN ?1 AND `x`"));
     all
 });
 
@@ -230,4 +238,15 @@ fn introduction(bytes: &[u8]) {
     let Some(introduction) = hello::Introduction::decode(bytes) else { return };
     assert!(bytes.starts_with(&introduction.encode()[1..]));
     let _ = introduction.common_version();
+}
+
+/// The tokens of any text are in order, and every operand lies within them.
+fn statement(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    let tokens = tokens::SqlTokens::new(&text);
+    assert!(tokens.0.iter().all(|token| text.get(token.bytes.clone()).is_some_and(|part| !part.is_empty())));
+    assert!(tokens.0.is_sorted_by(|a, b| a.bytes.end <= b.bytes.start));
+    for operand in (0..tokens.0.len().min(64)).filter_map(|start| tokens.operand(start)) {
+        assert!(operand.start < operand.end && operand.end <= tokens.0.len());
+    }
 }

@@ -202,6 +202,7 @@ async fn read_from_one_node(shared: Round, address: String) -> (Vec<Event>, Vec<
             session: SessionId::LEADER,
             user: None,
             request: Lookup { name }.of(parent).into(),
+            incarnation: Default::default(),
         };
         let begun = shared.now();
         let answer = pool.call(&address, &message, Duration::from_millis(500)).await.map(|answer| answer.result);

@@ -44,6 +44,7 @@ fn nested(levels: usize) -> Vec<u8> {
                 session: op.session,
                 user: None,
                 request: request.into(),
+                incarnation: Default::default(),
             },
         )
     };

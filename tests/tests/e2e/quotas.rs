@@ -6,6 +6,7 @@
 mod cluster;
 mod losses;
 mod restores;
+mod settings;
 mod verbs;
 mod writes;
 

@@ -370,6 +370,7 @@ fn requests_for_another_tenants_inodes_snapshots_and_sessions_are_answered_like_
     assert_eq!(red.ask(GetAttr.of(InodeId::ROOT)).unwrap_err().errno, Errno::ENOENT);
     assert_eq!(red.ask(ListSnapshots { of: Vec::new() }).unwrap(), of_red);
     assert_eq!(red.ask(ListProjects).unwrap().len(), 1);
+    assert_eq!(red.ask(CheckRemovable { trees: vec![InodeId::ROOT, of_blue.directory] }), Ok(()), "as if absent");
     assert_eq!(red.ask(ListReplicas).unwrap_err().errno, Errno::EPERM);
     let changes = |from| ListChanges { shard: red.shard(own.file), from, to: Generation(u64::MAX), cursor: None };
     for other in of_others.iter().map(|named| named.snapshot.generation) {

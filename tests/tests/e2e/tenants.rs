@@ -32,18 +32,18 @@ pub fn admin(cluster: &Cluster, words: &str) -> Value {
 
 /// Runs a verb that takes no address, in the cluster's folder.
 #[track_caller]
-fn local(cluster: &Cluster, certificates: &str, words: &str) -> Value {
+pub fn local(cluster: &Cluster, certificates: &str, words: &str) -> Value {
     let mut command = cluster.command(Some(certificates));
     command.args(words.split(' ')).arg("--json");
     parse(run(command, DEADLINE))
 }
 
 #[track_caller]
-fn assert_refused(output: Output, expected: &str) {
+pub fn assert_refused(output: Output, expected: &str) {
     assert!(!output.status.success() && text(&output).contains(expected), "{expected}: {}", text(&output));
 }
 
-fn names(directory: &Path) -> Vec<String> {
+pub fn names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).unwrap();
     let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();

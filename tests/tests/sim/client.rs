@@ -295,6 +295,7 @@ impl Client {
             session: SessionId::LEADER,
             user: None,
             request: request.into(),
+            incarnation: Default::default(),
         };
         let answer = self.transport.call(&address, &message, TRY_TIMEOUT).await?;
         self.generation = self.generation.max(answer.generation);
@@ -304,10 +305,9 @@ impl Client {
 
 /// Polls for recalls. A new leader delays changes for some seconds unless all clients have polled.
 async fn listen(world: Arc<World>, transport: SimTransport, session: SessionId, (poller, pollers): (u64, u64)) {
-    let ask = async |node: NodeId, epoch, request| {
+    let ask = async |node: NodeId, epoch, request: Request| {
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
-        let message =
-            RequestMessage { cluster, epoch, generation, level: FeatureLevel::FIRST, session, user: None, request };
+        let message = RequestMessage { cluster, epoch, generation, session, ..RequestMessage::unrouted(request) };
         transport.call(&address(node), &message, TRY_TIMEOUT).await?.result
     };
     let mut listeners: BTreeMap<ShardId, Listener> = BTreeMap::new();

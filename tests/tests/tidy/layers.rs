@@ -122,7 +122,8 @@ pub const LAYERS: &[Layer] = &[
             "namespace",
             "file",
             "cache",
-            "checkpoint detached folder_lock folder_version memory permission range_set",
+            "checkpoint",
+            "detached folder_lock folder_version memory permission range_set unnoted",
         ],
     },
     Layer {
@@ -145,7 +146,7 @@ pub const LAYERS: &[Layer] = &[
             "server",
             "service",
             "access_keys",
-            "scan store_move tenants upgrade",
+            "incarnation scan store_check store_move tenants upgrade",
             "projects",
             "cross_shard status",
             "admission collect placement qos",

@@ -49,7 +49,15 @@ impl Requester {
             let implied = ObjectRecord { directory: Some(DirectoryRole::Implied), ..ObjectRecord::default() };
             self.set_record(old.attr.inode, &implied).await?;
         }
-        unless(&[Errno::ENOTEMPTY, Errno::EBUSY], self.meta().rmdir(parent.attr.inode, name).await).map(drop)
+        unless(&[Errno::ENOTEMPTY, Errno::EBUSY], self.remove_directory(parent, name, old).await).map(drop)
+    }
+
+    /// EBUSY for a directory with a quota or a QoS policy: its keys are deleted, not its settings.
+    async fn remove_directory(&self, parent: &ObjectInode, name: &FileName, old: &ObjectInode) -> Result<(), FsError> {
+        if self.meta().is_project_root(old.attr.inode).await? {
+            return Err(Errno::EBUSY.into());
+        }
+        self.meta().rmdir(parent.attr.inode, name).await
     }
 
     /// Removes the empty directories of a key that the gateway has made, from the deepest one up.
@@ -62,7 +70,7 @@ impl Requester {
             }
             let Ok(Some(now)) = self.child(parent, name, false).await else { return };
             let may_go = is_implied(&now) && now.attr.size == 0 && self.check_removal(parent, &now).await.is_ok();
-            if !may_go || self.meta().rmdir(parent.attr.inode, name).await.is_err() {
+            if !may_go || self.remove_directory(parent, name, &now).await.is_err() {
                 return;
             }
         }

@@ -13,14 +13,14 @@ use crate::read;
 const EDQUOT: Reply = Reply::Refused(Errno::EDQUOT);
 
 impl World {
-    fn edit_project(&mut self, directory: InodeId, change: impl FnOnce(&mut Project)) {
+    pub(super) fn edit_project(&mut self, directory: InodeId, change: impl FnOnce(&mut Project)) {
         let mut table = (**self.engine.projects()).clone();
         table.edit(ProjectId::of(directory), change);
         assert_eq!(self.lead(Command::SetProjects(Box::new(table))), Reply::Done);
         assert_eq!(self.lead(Command::MarkProject { directory }), Reply::Done);
     }
 
-    fn retag_all(&mut self) {
+    pub(super) fn retag_all(&mut self) {
         while let Some(&directory) = read::retags(&self.view(), SHARD, 1).unwrap().first() {
             assert_eq!(self.lead(Command::Retag { directory }), Reply::Done);
         }

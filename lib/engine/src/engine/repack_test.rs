@@ -17,7 +17,7 @@ fn repack_moves_what_was_not_overwritten_meanwhile_and_changes_no_attribute() {
     world.write(file, &[(0, 700)]);
     let [(old, 300)] = read::sparse_segments(&world.view(), ShardId(0), None, 10).unwrap().found[..] else { panic!() };
     let found = read::extents_in(&world.view(), &BTreeSet::from([file]), &BTreeSet::from([old])).unwrap();
-    let moves = vec![MovedExtent { inode: file, from: found[0].1, segment_offset: 0 }];
+    let moves = vec![MovedExtent { inode: file, from: found[0].extent, segment_offset: 0 }];
 
     let before = world.write(file, &[(800, 50)]);
     let segment = world.segment(300);

@@ -4,10 +4,10 @@
 //! Invariant: nothing enters a project whose usage is exact without a check of its quotas.
 
 use pando_types::project::ProjectState;
-use pando_types::{Errno, InodeId, ProjectId, Projects};
+use pando_types::{Errno, FeatureLevel, InodeId, ProjectId, Projects};
 
 use super::quota::Growth;
-use super::{OpError, retag};
+use super::{OpError, names, retag};
 use crate::error::EngineError;
 use crate::keys::inode::{DELEGATED, Head};
 use crate::kv::View;
@@ -74,6 +74,27 @@ pub(super) fn check_link(projects: &Projects, head: &Head, to: ProjectId) -> Res
         true => Crossing::Unchecked { to, cause: cause(projects, head.project, to) },
         false => Crossing::None,
     })
+}
+
+/// Gives a file that is left with one name to the project of that name, if that project pays for it
+/// already or has another tenant. Otherwise the file would stay with a tree that cannot reach it,
+/// and could move to another tenant with that tree. A directory in another shard is not read.
+pub(super) fn follow_last_link<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
+    if txn.projects().is_empty() || txn.level() < FeatureLevel::LAST_LINKS {
+        return Ok(());
+    }
+    let head = names::existing_head(txn, id)?;
+    if head.nlink > 1 || !txn.owns(head.parent.slot()) {
+        return Ok(());
+    }
+    let Some(Head { project: to, .. }) = txn.head(head.parent)? else { return Ok(()) };
+    let projects = txn.projects();
+    let pays_already = to == ProjectId::NONE || projects.chain(head.project).any(|(above, _)| above == to);
+    let is_other_tenant = projects.tenant_id_of(to) != projects.tenant_id_of(head.project);
+    if to != head.project && (pays_already || is_other_tenant) {
+        retag::set_project(txn, id, &head, to, ProjectId::NONE)?;
+    }
+    Ok(())
 }
 
 /// The project whose usage is not exact before the rename's tree has been visited.

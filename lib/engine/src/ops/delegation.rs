@@ -11,7 +11,7 @@ use pando_types::{Errno, FileKind, FileName, InodeId, ProjectId, Reply, SessionI
 
 use super::commit::growth::{self, Part};
 use super::names::DentryPosition;
-use super::{OpError, commit, create, names, rename, reservation, setattr, unlink};
+use super::{OpError, commit, create, names, removed_trees, rename, reservation, setattr, unlink};
 use crate::error::EngineError;
 use crate::keys::delegation::Delegation;
 use crate::keys::inode::{ADOPTED, DELEGATED, Head, IS_FRAGMENT, IS_FRAGMENTED, Inode};
@@ -217,6 +217,7 @@ fn create_with_reserved_id<V: View>(
     if !delegation.take(id) {
         return Err(Errno::EINVAL.into());
     }
+    removed_trees::refuse_delivered(txn, create.parent)?;
     create::create_as(txn, create, create::Identity::Given { id, payer }).map(|_| Reply::Done)
 }
 

@@ -7,10 +7,10 @@
 use pando_types::fragments::MovedName;
 use pando_types::intent::Step;
 use pando_types::limits::ENTRIES_PER_PURGE_MAX;
-use pando_types::{Errno, FileKind, FileName, InodeId, Reply, SessionId};
+use pando_types::{Errno, FeatureLevel, FileKind, FileName, InodeId, Reply, SessionId, Timestamp};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, fragment, retag, unlink};
+use super::{OpError, fragment, removed_trees, retag, unlink};
 use crate::effect::Effect;
 use crate::error::EngineError;
 use crate::keys::inode::{DETACHED, Head};
@@ -18,7 +18,7 @@ use crate::keys::{after, dentry, detached};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// ENOENT, ENOTDIR; ENOTEMPTY if the directory has snapshots; EBUSY for a tenant's root.
+/// ENOENT, ENOTDIR; ENOTEMPTY if the tree has snapshots; EBUSY if it has a tenant's root; E2BIG.
 pub(super) fn detach<V: View>(
     txn: &mut Txn<'_, V>,
     parent: InodeId,
@@ -35,7 +35,9 @@ pub(super) fn detach<V: View>(
     if txn.snapshots().include_directory(id) {
         return Err(Errno::ENOTEMPTY.into());
     }
-    remove_subdirectory(txn, position, id)?;
+    let head = names::linked(txn, id)?;
+    removed_trees::refuse_kept_directories(txn, id, &head)?;
+    remove_subdirectory(txn, position, id, txn.now())?;
     Ok(Reply::Done)
 }
 
@@ -54,26 +56,38 @@ fn remove_subdirectory<V: View>(
     txn: &mut Txn<'_, V>,
     position: DentryPosition<'_>,
     id: InodeId,
+    removed_at: Timestamp,
 ) -> Result<(), EngineError> {
     names::remove_dentry(txn, position);
     names::touch(txn, position.parent, -1, -1)?;
-    mark(txn, id)
+    mark(txn, id, removed_at)
 }
 
 /// Puts a directory without a name, or a fragment of one, on the list of its shard.
-pub(super) fn mark<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
+pub(super) fn mark<V: View>(txn: &mut Txn<'_, V>, id: InodeId, removed_at: Timestamp) -> Result<(), EngineError> {
     if !txn.owns(id.slot()) {
         txn.remote.step(Step::Detach { inode: id });
         return Ok(());
     }
     if names::existing_head(txn, id)?.directory(id) == id {
         let head = &mut txn.inode_mut(id)?.head;
-        (head.parent, head.flags) = (InodeId::ROOT, head.flags | DETACHED);
+        head.parent = InodeId::ROOT;
+        head.flags |= DETACHED;
     }
+    record_removal_time(txn, id, removed_at)?;
     if !is_detached(txn, id)? {
         txn.put(detached::key(id), detached::encode(None));
+        txn.detached_count += 1;
     }
     txn.effect(Effect::Detached);
+    Ok(())
+}
+
+/// The ctime of a detached directory is the time at which its tree lost its name.
+fn record_removal_time<V: View>(txn: &mut Txn<'_, V>, id: InodeId, time: Timestamp) -> Result<(), EngineError> {
+    if txn.level() >= FeatureLevel::REMOVED_TREES {
+        txn.inode_mut(id)?.head.ctime = time;
+    }
     Ok(())
 }
 
@@ -85,6 +99,8 @@ pub(super) fn is_detached<V: View>(txn: &Txn<'_, V>, id: InodeId) -> Result<bool
 pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     if is_detached(txn, id)? {
         txn.delete(detached::key(id));
+        debug_assert!(txn.detached_count > 0, "directory {id} was detached, and not counted");
+        txn.detached_count = txn.detached_count.saturating_sub(1);
     }
     Ok(())
 }
@@ -111,7 +127,7 @@ fn remove_empty<V: View>(txn: &mut Txn<'_, V>, id: InodeId, head: &Head) -> Resu
     let mut parts = fragment::parts(txn, id, head)?;
     parts.retain(|(_, part)| part.size > 0);
     if !parts.is_empty() {
-        parts.into_iter().try_for_each(|(part, _)| mark(txn, part))?;
+        parts.into_iter().try_for_each(|(part, _)| mark(txn, part, head.ctime))?;
         return Ok(0);
     }
     names::linked(txn, id)?;
@@ -149,13 +165,14 @@ fn remove_entries<V: View>(
     for MovedName { name, inode, kind } in &entries {
         let position = DentryPosition { parent: id, name };
         if *kind == FileKind::Directory {
-            remove_subdirectory(txn, position, *inode)?;
+            remove_subdirectory(txn, position, *inode, head.ctime)?;
         } else {
             names::remove_dentry(txn, position);
             names::touch(txn, id, -1, 0)?;
             names::drop_link(txn, *inode, position.as_link(head), SessionId::LEADER, None)?;
         }
     }
+    record_removal_time(txn, id, head.ctime)?;
     txn.put(detached::key(id), detached::encode(entries.last().map(|entry| &entry.name)));
     Ok(entries.len() as u64)
 }

@@ -171,7 +171,7 @@ fn apply_step<V: View>(txn: &mut Txn<'_, V>, step: &Step) -> Result<(), OpError>
             names::drop_link(txn, *inode, DentryPosition { parent: *parent, name }, *holder, None).map(|_| ())
         }
         Step::RemoveDirectory { inode } => unlink::remove_directory(txn, *inode),
-        Step::Detach { inode } => detach::mark(txn, *inode),
+        Step::Detach { inode } => detach::mark(txn, *inode, txn.now()),
         Step::InsertDirectory { inode, record, xattrs } => insert_directory(txn, *inode, record, xattrs),
         Step::SetProject { inode, project, cause, booked_bytes } => {
             retag::finish_step(txn, *inode, (*project, *cause), *booked_bytes)

@@ -6,7 +6,7 @@ use pando_types::intent::{Step, Want};
 use pando_types::limits::DIR_ENTRIES_WHOLE_MAX;
 use pando_types::{Errno, FileKind, FileName, InodeId, SessionId};
 
-use super::{OpError, delegation, fragment, orphan};
+use super::{OpError, border, delegation, fragment, orphan};
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
@@ -222,14 +222,21 @@ pub(super) fn drop_link<V: View>(
     let link = backlink::key(id, position.parent, position.name);
     if txn.get(&link)?.is_some() {
         txn.delete(link);
-        return Ok(false);
+    } else {
+        promote_backlink(txn, id)?;
     }
+    border::follow_last_link(txn, id)?;
+    Ok(false)
+}
+
+/// Makes the first back-link of a file its first link.
+fn promote_backlink<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     let prefix = backlink::prefix(id);
     let next = txn.scan(&prefix, &after(&prefix), 1, |key, _| backlink::parse(key))?;
     let (_, parent, name) = next.into_iter().next().ok_or_else(|| Corrupt(format!("inode {id} lacks a back-link")))?;
     txn.delete(backlink::key(id, parent, &name));
     txn.inode_mut(id)?.head.parent = parent;
-    Ok(false)
+    Ok(())
 }
 
 /// Whether `id` is `ancestor` or a descendant of it. ELOOP if the tree is too deep. ENOENT in a

@@ -69,6 +69,10 @@ impl Growth {
     /// Takes it from the allowances. The caller has checked that it fits.
     pub fn spend<V: View>(self, txn: &mut Txn<'_, V>) -> Result<(), EngineError> {
         for project in self.quotas(txn) {
+            debug_assert!(
+                self.amount.fits_in(allowance(txn, project)?),
+                "project {project} grows beyond its allowance"
+            );
             let account = txn.account(project)?;
             account.allowance = account.allowance - self.amount;
         }

@@ -29,6 +29,12 @@ pub(super) fn reopen<V: View>(txn: &mut Txn<'_, V>, mount_id: u64) -> Result<Rep
     open(txn, TenantId::DEFAULT, mount_id)
 }
 
+/// Leaves session ids unused.
+pub(super) fn skip<V: View>(txn: &mut Txn<'_, V>, count: u32) -> Reply {
+    txn.skip_sessions(count.into());
+    Reply::Done
+}
+
 /// Registers a session that another shard has opened.
 pub(super) fn join<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
     if session == SessionId::LEADER {

@@ -5,7 +5,7 @@
 //! It gets the table of projects, but no account and no allowance: only their sums matter.
 //! Invariant: a slot has one owner.
 
-use crate::keys::{after, level, op_result, projects, session, snapshots};
+use crate::keys::{after, detached, level, op_result, projects, session, snapshots};
 use pando_types::{Errno, FeatureLevel, Reply, ShardId, SlotId};
 
 use super::OpError;
@@ -50,6 +50,9 @@ pub(super) fn split<V: View>(
     txn.put(shard::applied_key(new), shard::encode_applied(mark));
     let left = txn.slots().without(&moved);
     txn.set_slots(left);
+    if txn.detached_count > 0 {
+        txn.detached_count = detached::count(txn, txn.slots()).map_err(EngineError::from)?;
+    }
     txn.effect(Effect::Split(new));
     Ok(Reply::Done)
 }

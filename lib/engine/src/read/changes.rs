@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use pando_types::{Generation, InodeId, ShardId};
 
 use super::SnapshotView;
-use super::history::{each_change, parents};
+use super::history::each_change;
+use super::links::parents;
 use crate::error::ReadError;
 use crate::keys::inode::{self, Head};
 use crate::keys::{dentry, history, owner};

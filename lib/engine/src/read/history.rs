@@ -7,17 +7,18 @@
 //! kept.
 
 use std::collections::HashMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::{Generation, InodeId, ShardId, Snapshot, Snapshots};
 
 use super::SnapshotView;
 use super::admin::{each_slot, slots, snapshots};
+use super::links::parents;
 use crate::error::{Corrupt, ReadError};
 use crate::keys::inode::{self, Head};
 use crate::keys::slots::Slots;
-use crate::keys::{after, backlink, dentry, history, owner};
+use crate::keys::{dentry, history, owner};
 use crate::kv::View;
 
 /// Keys of the history index.
@@ -36,8 +37,7 @@ pub fn unneeded_history(
     cursor: Option<&[u8]>,
     limit: usize,
 ) -> Result<(Keys, Option<Vec<u8>>), ReadError> {
-    let (snapshots, slots) = (snapshots(view, shard)?, slots(view, shard)?);
-    let mut needs = SnapshotNeeds { view, slots, snapshots, within: HashMap::new() };
+    let mut needs = SnapshotNeeds::new(view, shard, snapshots(view, shard)?)?;
     let (mut idle, mut looked, mut last) = (Vec::new(), 0, None);
     each_change(view, shard, (from, to), cursor, |key| {
         if !needs.has(key)? {
@@ -77,22 +77,8 @@ pub(super) fn each_change(
     })
 }
 
-/// The directories that contain a file's names in a snapshot view.
-pub(super) fn parents(past: &impl View, id: InodeId, head: &Head) -> Result<Vec<InodeId>, ReadError> {
-    let (mut parents, mut damage) = (vec![head.parent], None);
-    let prefix = backlink::prefix(id);
-    past.scan(&prefix, &after(&prefix), &mut |key, _| {
-        match backlink::parse(key) {
-            Ok((_, parent, _)) => parents.push(parent),
-            Err(error) => damage = Some(error),
-        }
-        ControlFlow::Continue(())
-    })?;
-    damage.map_or(Ok(parents), |error| Err(error.into()))
-}
-
 /// Decides which history records the snapshots need.
-struct SnapshotNeeds<'v, V: View> {
+pub(super) struct SnapshotNeeds<'v, V: View> {
     view: &'v V,
     slots: Slots,
     snapshots: Snapshots,
@@ -100,7 +86,28 @@ struct SnapshotNeeds<'v, V: View> {
     within: HashMap<(Generation, InodeId), bool>,
 }
 
-impl<V: View> SnapshotNeeds<'_, V> {
+impl<'v, V: View> SnapshotNeeds<'v, V> {
+    pub fn new(view: &'v V, shard: ShardId, snapshots: Snapshots) -> Result<Self, ReadError> {
+        Ok(SnapshotNeeds { view, slots: slots(view, shard)?, snapshots, within: HashMap::new() })
+    }
+
+    /// The newest snapshot of these generations that has a file in its tree.
+    pub fn newest_with(
+        &mut self,
+        inode: InodeId,
+        generations: RangeInclusive<Generation>,
+    ) -> Result<Option<Snapshot>, ReadError> {
+        let first = self.snapshots.live.partition_point(|snapshot| snapshot.generation < *generations.start());
+        let end = self.snapshots.live.partition_point(|snapshot| snapshot.generation <= *generations.end());
+        for index in (first..end).rev() {
+            let snapshot = self.snapshots.live[index];
+            if self.was_in(snapshot, inode)? {
+                return Ok(Some(snapshot));
+            }
+        }
+        Ok(None)
+    }
+
     /// Whether a snapshot needs the history record with this index key.
     fn has(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         let (record, last) = history::parse_index(key)?;
@@ -163,10 +170,13 @@ impl<V: View> SnapshotNeeds<'_, V> {
                 break *known;
             }
             path.push(at);
-            match past.get(&inode::key(at))? {
-                Some(value) => at = Head::decode(&value)?.0.parent,
-                None => break false,
+            let Some(value) = past.get(&inode::key(at))? else { break false };
+            let (head, _) = Head::decode(&value)?;
+            // A detached directory names the root as its parent, but is in no tree.
+            if head.is_dir() && head.flags & inode::DETACHED != 0 {
+                break false;
             }
+            at = head.parent;
         };
         self.within.extend(path.into_iter().map(|at| ((snapshot.generation, at), found)));
         Ok(found)

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use pando_types::foreign::ForeignObject;
-use pando_types::{Errno, Extent, InodeId, SegmentId, ShardId};
+use pando_types::{Errno, Extent, Generation, InodeId, SegmentId, ShardId, SlotId, Snapshots};
 
 use super::admin::{collect, each_slot_of, slots};
+use super::history::SnapshotNeeds;
 use crate::error::ReadError;
 use crate::keys::segment::{self, Segment};
 use crate::keys::{self, KeyKind, after, extent, foreign};
@@ -47,24 +48,77 @@ pub fn sparse_segments(
     Ok(page)
 }
 
+/// An extent of a live file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LiveExtent {
+    pub inode: InodeId,
+    pub extent: Extent,
+    /// The generation in which it was written.
+    pub birth: Generation,
+}
+
 /// The extents of these files that lie in these segments, in file order.
 pub fn extents_in(
     view: &impl View,
     files: &BTreeSet<InodeId>,
     segments: &BTreeSet<SegmentId>,
-) -> Result<Vec<(InodeId, Extent)>, ReadError> {
-    let (mut found, mut damage) = (Vec::new(), None);
+) -> Result<Vec<LiveExtent>, ReadError> {
+    let mut found = Vec::new();
     for file in files {
-        let prefix = extent::prefix(*file);
-        view.scan_uncached(&prefix, &after(&prefix), &mut |key, value| {
-            match extent::decode(key, value) {
-                Ok((inode, extent, _)) => found.extend(segments.contains(&extent.segment).then_some((inode, extent))),
-                Err(error) => damage = Some(error),
-            }
-            ControlFlow::Continue(())
-        })?;
+        found.extend(extents_with_prefix(view, &extent::prefix(*file), segments)?);
     }
+    Ok(found)
+}
+
+/// The extents of any file of a slot that lie in these segments. Reads all extents of the slot.
+pub fn extents_in_slot(
+    view: &impl View,
+    slot: SlotId,
+    segments: &BTreeSet<SegmentId>,
+) -> Result<Vec<LiveExtent>, ReadError> {
+    extents_with_prefix(view, &keys::slot_prefix(slot, KeyKind::Extent), segments)
+}
+
+fn extents_with_prefix(
+    view: &impl View,
+    prefix: &[u8],
+    segments: &BTreeSet<SegmentId>,
+) -> Result<Vec<LiveExtent>, ReadError> {
+    let mut found = Vec::new();
+    let mut damage = None;
+    view.scan_uncached(prefix, &after(prefix), &mut |key, value| {
+        match extent::decode(key, value) {
+            Ok((inode, extent, birth)) if segments.contains(&extent.segment) => {
+                found.push(LiveExtent { inode, extent, birth });
+            }
+            Ok(_) => {}
+            Err(error) => damage = Some(error),
+        }
+        ControlFlow::Continue(())
+    })?;
     damage.map_or(Ok(found), |error| Err(error.into()))
+}
+
+/// The segments of those extents that one of `snapshots` shows too.
+pub fn segments_in_snapshots(
+    view: &impl View,
+    shard: ShardId,
+    snapshots: Snapshots,
+    extents: &[LiveExtent],
+) -> Result<BTreeSet<SegmentId>, ReadError> {
+    let mut needs = SnapshotNeeds::new(view, shard, snapshots)?;
+    let mut shown = BTreeSet::new();
+    for LiveExtent { inode, extent, birth } in extents {
+        if !shown.contains(&extent.segment) && needs.newest_with(*inode, *birth..=Generation::LAST)?.is_some() {
+            shown.insert(extent.segment);
+        }
+    }
+    Ok(shown)
+}
+
+/// Whether a file or a snapshot refers to a segment.
+pub fn is_segment_live(view: &impl View, id: SegmentId) -> Result<bool, ReadError> {
+    Ok(view.get(&segment::key(id))?.is_some())
 }
 
 /// The object that a foreign segment stands for. ENOENT.

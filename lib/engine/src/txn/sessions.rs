@@ -54,6 +54,11 @@ impl<V: View> Txn<'_, V> {
         Some(id)
     }
 
+    /// Leaves the next `count` session ids unused, but at most a 64th of those that are left.
+    pub fn skip_sessions(&mut self, count: u64) {
+        self.state.sessions += count.min(SESSIONS_MAX.saturating_sub(self.state.sessions) / 64);
+    }
+
     /// Registers a session that another shard has opened.
     pub fn join_session(&mut self, id: SessionId) {
         let value = Some(Session { acked: 0, opened: self.now, mount_id: 0 });

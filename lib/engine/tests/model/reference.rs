@@ -248,6 +248,7 @@ impl Model {
             | Command::PrepareDigest
             | Command::SetDivergence(_)
             | Command::RewindTime(_)
+            | Command::SkipSessions { .. }
             | Command::SetProjects(_)
             | Command::MarkProject { .. }
             | Command::Retag { .. }

@@ -6,7 +6,7 @@
 //! Invariants: existing files are not changed, except for the links of [`Others::Joined`]. Memory
 //! grows only with the number of pending directories and of hard-linked files.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::BoxFuture;
@@ -46,6 +46,14 @@ pub enum Others {
     Joined,
 }
 
+/// The live inode of a directory in a snapshot, and its copy.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CopiedDirectory {
+    pub original: InodeId,
+    pub copy: InodeId,
+}
+
 /// Pairs of a new name and the original inode.
 type Copies = Vec<(FileName, InodeId)>;
 
@@ -64,6 +72,9 @@ struct TreeClone<'m> {
     /// Hard-linked originals, with the parent and name of each link to create.
     linked: Mutex<BTreeMap<InodeId, Vec<(InodeId, FileName)>>>,
     progress: &'m CloneProgress,
+    /// The originals whose copies the caller wants to know, and those copies.
+    wanted: &'m BTreeSet<InodeId>,
+    copied: Mutex<Vec<CopiedDirectory>>,
 }
 
 impl Meta {
@@ -79,13 +90,38 @@ impl Meta {
         others: Others,
         progress: &CloneProgress,
     ) -> Result<(), FsError> {
-        let Some((source, _)) = sources.first() else { return Ok(()) };
+        self.clone_trees_and_find(sources, scratch, others, progress, &BTreeSet::new()).await.map(drop)
+    }
+
+    /// Like [`Meta::clone_trees`]. Returns the copies of the `wanted` directories, outer ones
+    /// first.
+    #[doc(hidden)]
+    pub async fn clone_trees_and_find(
+        &self,
+        sources: Vec<(InodeId, FileName)>,
+        scratch: InodeId,
+        others: Others,
+        progress: &CloneProgress,
+        wanted: &BTreeSet<InodeId>,
+    ) -> Result<Vec<CopiedDirectory>, FsError> {
+        let Some((source, _)) = sources.first() else { return Ok(Vec::new()) };
         let (generation, _) = self.decode_snapshot_inode(*source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
-        let (temporary, linked) = (tokio::sync::Mutex::default(), Mutex::default());
-        let cloning =
-            TreeClone { meta: self, source: *source, generation, scratch, others, temporary, linked, progress };
+        let cloning = TreeClone {
+            meta: self,
+            source: *source,
+            generation,
+            scratch,
+            others,
+            temporary: tokio::sync::Mutex::default(),
+            linked: Mutex::default(),
+            progress,
+            wanted,
+            copied: Mutex::default(),
+        };
         cloning.clone_all(sources).await?;
-        cloning.remove_temporary_directories().await
+        let copied = std::mem::take(&mut *cloning.copied.lock());
+        cloning.remove_temporary_directories().await?;
+        Ok(copied)
     }
 
     /// The live file of a file in a snapshot, if it still has a name and is unchanged.
@@ -166,6 +202,9 @@ impl TreeClone<'_> {
         let (_, original) = self.meta.decode_snapshot_inode(source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
         let created = self.create_near(parent, name, original.slot()).await?;
         self.progress.directories.fetch_add(1, Ordering::Relaxed);
+        if self.wanted.contains(&original) {
+            self.copied.lock().push(CopiedDirectory { original, copy: created });
+        }
         Ok(created)
     }
 

@@ -1,13 +1,16 @@
 //! Calls about projects: the directories that have a quota, a QoS policy or a tenant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use pando_types::project::{ProjectChange, ProjectCheck, ProjectReport, Recount};
-use pando_types::request::{ChangeProject, ListProjects, ReadProjects, RecountProjects};
+use pando_types::request::{
+    ChangeProject, ListKeptSettings, ListProjects, ReadProjects, RecountProjects, RestoreSettings,
+};
 use pando_types::{Errno, FsError, InodeId, ProjectId};
 
 use super::Meta;
+use super::clone::CopiedDirectory;
 use crate::connection::ROOT_SLOT;
 use crate::snapshot_inodes::is_snapshot_inode;
 
@@ -35,6 +38,29 @@ impl Meta {
     /// All projects, with their usage.
     pub async fn list_projects(&self) -> Result<Vec<ProjectReport>, FsError> {
         self.calls.ask(ROOT_SLOT, ListProjects).await
+    }
+
+    /// Whether a directory has a quota, a policy or a tenant, which would end with it.
+    #[doc(hidden)]
+    pub async fn is_project_root(&self, directory: InodeId) -> Result<bool, FsError> {
+        Ok(self.project_id(directory).await? == ProjectId::of(directory))
+    }
+
+    /// The directories that have a quota or a policy, or had one when they were removed.
+    #[doc(hidden)]
+    pub async fn directories_with_settings(&self) -> Result<BTreeSet<InodeId>, FsError> {
+        match self.calls.ask(ROOT_SLOT, ListKeptSettings).await {
+            // Servers of an older release keep none.
+            Err(error) if error.errno == Errno::EOPNOTSUPP => Ok(BTreeSet::new()),
+            projects => Ok(projects?.into_iter().map(ProjectId::directory).collect()),
+        }
+    }
+
+    /// Gives the quota and the policy of a directory to its copy, if the original is removed.
+    #[doc(hidden)]
+    pub async fn restore_settings(&self, copied: CopiedDirectory) -> Result<(), FsError> {
+        let request = RestoreSettings { original: ProjectId::of(copied.original), directory: copied.copy };
+        self.calls.ask(ROOT_SLOT, request).await
     }
 
     /// Counts the inodes of all projects, to compare them with the accounts. May take `time_max`.

@@ -3,10 +3,12 @@
 
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
+use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, FILES_PER_SEARCH_MAX};
+use pando_types::request::CheckRemovable;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
 use super::Meta;
+use crate::connection::ROOT_SLOT;
 
 /// The most files of one directory that are unlinked concurrently.
 const FILES_MAX: usize = 16;
@@ -20,6 +22,17 @@ impl Meta {
             Err(error) if error.errno == Errno::ENOENT => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    /// ENOTEMPTY if one of the trees has a snapshot, even one that this client cannot list. EBUSY
+    /// if it has a tenant's root. EOPNOTSUPP from servers of an older release.
+    #[doc(hidden)]
+    pub async fn check_removable(&self, trees: &[InodeId]) -> Result<(), FsError> {
+        for trees in trees.chunks(FILES_PER_SEARCH_MAX) {
+            let request = CheckRemovable { trees: trees.to_vec() };
+            self.connection().call_long(ROOT_SLOT, request, self.connection().deadline()).await?;
+        }
+        Ok(())
     }
 
     fn remove_entry<'a>(

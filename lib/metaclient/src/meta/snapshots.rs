@@ -139,7 +139,8 @@ impl Meta {
     }
 
     /// The inode number of `.snap/NAME` for a snapshot.
-    fn snapshot_root(&self, snapshot: Snapshot) -> Result<InodeId, FsError> {
+    #[doc(hidden)]
+    pub fn snapshot_root(&self, snapshot: Snapshot) -> Result<InodeId, FsError> {
         let (index, is_reused) = self.connection().snapshots.assign_index(snapshot)?;
         if is_reused {
             self.connection()

@@ -215,7 +215,7 @@ async fn bucket_unreachable_at_mount_is_checked_before_first_use() {
         cluster: "c1".into(),
         server_endpoint: None,
         has_identity: true,
-        store_moves: 0,
+        ..MountInfo::default()
     };
     server.kill();
     let store = Store::connect(&info, keys(KEY, SECRET)).await.unwrap();

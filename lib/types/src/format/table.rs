@@ -56,6 +56,7 @@ formats! {
     LogEntry "log entry" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x0a\x01\x01\x03\x09\x08\x03\x01\x01\x78\0";
         2, level 2, since (0, 2, 0), ALWAYS, b"\x02\x0a\x01\x02\x01\x03\x09\x08\x03\x01\x01\x78\0";
+        3, level 3, since (0, 3, 0), ALWAYS, b"\x03\x0a\x01\x03\x01\x03\x09\x08\x03\x01\x01\x78\0";
     }
     RaftEntry "Raft entry" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x01\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x02\x68\x69";
@@ -155,6 +156,8 @@ formats! {
             \x03\x68\x3a\x31\0\0\0\0\x02\x03\0";
         2, level 2, since (0, 2, 0), ALWAYS, b"\x02\x02\x01\x01\0\xff\xff\x3f\0\x01\0\x01\x01\x01\x01\x01\x01\
             \x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\0";
+        3, level 3, since (0, 3, 0), ALWAYS, b"\x03\x03\x01\x01\0\xff\xff\x3f\0\x01\0\x01\x01\x01\x01\x01\x01\
+            \x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\0\x07";
     }
     Slots "slots record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x01\0\0\0\x02\0\0\0\x07\0\0\0\x08\0\0\0";
@@ -248,6 +251,12 @@ formats! {
         2, level 2, since (0, 2, 0), ALWAYS, b"\x38\x8b\xcf\x8f\x18\x6d\x2f\x62\x02\x01\x01\0\xff\xff\x3f\0\
             \x01\0\x01\x01\x01\x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\
             \x2f\x2f\x62\0";
+        3, level 3, since (0, 3, 0), ALWAYS, b"\x50\xe6\x63\x73\x64\xb0\x3e\x0e\x03\x01\x01\0\xff\xff\x3f\0\
+            \x01\0\x01\x01\x01\x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\
+            \x2f\x2f\x62\0\x07";
+    }
+    RestoredFile "file RESTORED" {
+        1, level 1, since (0, 3, 0), ALWAYS, b"version = 1\nprevious = 5\nown = 7\nis_pending = true\n";
     }
 
     // The object store. A staging folder holds segments too.
@@ -276,6 +285,7 @@ formats! {
     }
     Message "message" {
         2, level 2, since (0, 2, 0), until(0, 3, 0), b"\x02\0\0\x01\x02\0\0\x02\0";
+        3, level 3, since (0, 3, 0), until(0, 4, 0), b"\x03\0\0\x01\x02\0\0\x02\0\0";
     }
     RaftMessage "Raft message" {
         1, level 2, since (0, 2, 0), until(0, 3, 0), b"\x01\x02\x01\x03\x01\0\0\0";

@@ -51,9 +51,9 @@ impl ProjectAttribute {
         }
     }
 
-    /// Encodes like a message, which the next release can still read.
+    /// Encodes like a message of the release that introduced projects, so its verbs can read it.
     pub fn encode(value: &impl Serialize) -> Vec<u8> {
-        codec::encode(Format::Message.newest(), value)
+        codec::encode(Format::Message.at(crate::level::FeatureLevel::PROJECTS), value)
     }
 
     pub fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, DecodeError> {

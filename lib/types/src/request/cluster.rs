@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::access::{EvictSession, ListRevoked, ListSessions, SessionReport, SetRevoked};
+use super::checks::{
+    CheckSegments, CheckedSegments, FindCrossingLinks, FindSegmentUsers, FoundFiles, ListCutOffSnapshots,
+};
 use super::keys::{AccessKeyReport, CreateAccessKey, FindAccessKey, ListAccessKeys, RevokeAccessKey};
 use super::{ChangeProject, RecountProjects};
 use crate::attr::Timestamp;
@@ -13,6 +16,7 @@ use crate::ids::{InodeId, NodeId, ShardId};
 use crate::level::FeatureLevel;
 use crate::project::{ClusterActivity, ProjectId, Recount};
 use crate::shard_map::ShardMap;
+use crate::snapshot::NamedSnapshot;
 use crate::withdrawn::CertificateId;
 
 request_group! {
@@ -39,6 +43,10 @@ request_group! {
         FindAccessKey => Box<AccessKeyReport>,
         ListAccessKeys => Vec<AccessKeyReport>,
         RevokeAccessKey => (),
+        CheckSegments => CheckedSegments,
+        FindSegmentUsers => FoundFiles,
+        FindCrossingLinks => FoundFiles,
+        ListCutOffSnapshots => Vec<NamedSnapshot>,
     }
 }
 

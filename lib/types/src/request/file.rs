@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 use super::access::ReadRoot;
 use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
 use super::scan::{AppliedIndex, InodeSum, NameRow, ReadApplied, ScanNames, ScanPage, SumInodes};
-use super::{ListProjects, ReadProjects};
+use super::{ListKeptSettings, ListProjects, ReadProjects, RestoreSettings};
 use crate::codec::Since;
 use crate::command::{Envelope, Reply};
 use crate::epoch::Generation;
 use crate::file_lock::Lock;
 use crate::foreign::ForeignObject;
 use crate::ids::{InodeId, SegmentId, SessionId, ShardId};
-use crate::project::ProjectReport;
+use crate::project::{ProjectId, ProjectReport};
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::Totals;
 
@@ -39,6 +39,9 @@ request_group! {
         ReadApplied => AppliedIndex,
         ScanNames => ScanPage<NameRow>,
         SumInodes => ScanPage<InodeSum>,
+        CheckRemovable => (),
+        ListKeptSettings => Vec<ProjectId>,
+        RestoreSettings => (),
     }
 }
 
@@ -107,6 +110,14 @@ pub struct FindBlocker {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadForeignObject {
     pub segment: SegmentId,
+}
+
+/// Asks shard 0 whether trees can be removed now. ENOTEMPTY if a directory in one has a snapshot,
+/// even a snapshot that the sender cannot list; EBUSY if it is a tenant's root.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckRemovable {
+    /// The top directories, at most [`crate::limits::FILES_PER_SEARCH_MAX`].
+    pub trees: Vec<InodeId>,
 }
 
 /// Reads the number of inodes and bytes in a shard.

@@ -14,7 +14,7 @@ use super::{
 use crate::attr::Timestamp;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
-use crate::epoch::MapEpoch;
+use crate::epoch::{Incarnation, MapEpoch};
 use crate::ids::{InodeId, NodeId, RaftId, SegmentId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
@@ -52,6 +52,8 @@ request_group! {
         ReadInodeProjects => Vec<Option<ProjectId>>,
         ReadNewerProjects => Option<Projects>,
         CountTenantSessions => TenantSessions,
+        TraceAncestors => Ancestry,
+        BeginIncarnation => ShardMap,
     }
 }
 
@@ -187,6 +189,31 @@ pub struct OperationsGrant {
 /// Counts the work of the receiver's shards for [`crate::limits::ACTIVITY_SAMPLE_MS`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SampleActivity;
+
+/// Follows the parents of a directory for as long as they are in its shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TraceAncestors {
+    pub directory: InodeId,
+}
+
+/// Where the way up from a directory ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ancestry {
+    /// At the root of the file system or of a tenant.
+    Attached,
+    /// At this directory, which is detached or does not exist.
+    Removed(InodeId),
+    /// At this directory of another shard.
+    Continues(InodeId),
+}
+
+/// Asks the leader of shard 0 for a new incarnation, unless the cluster's is later than `after`.
+/// The answer is the map.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BeginIncarnation {
+    /// The sender's incarnation when it went back to an earlier state.
+    pub after: Incarnation,
+}
 
 /// The answer to [`ReadClocks`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

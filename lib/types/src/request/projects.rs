@@ -28,6 +28,18 @@ pub struct ReadProjects {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListProjects;
 
+/// Lists the directories that have a quota or a QoS policy, or had one when they were removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListKeptSettings;
+
+/// Gives the quota and the QoS policy of a removed directory to the one that replaces it. Does
+/// nothing if the original still exists, or if the new directory has settings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreSettings {
+    pub original: ProjectId,
+    pub directory: InodeId,
+}
+
 /// Reads one shard's figures of projects. Usage includes the projects below each.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadTallies {

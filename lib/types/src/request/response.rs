@@ -123,6 +123,10 @@ responses! {
     InodeSums(super::ScanPage<super::InodeSum>),
     AccessKey(Box<super::AccessKeyReport>),
     AccessKeys(Vec<super::AccessKeyReport>),
+    Ancestry(super::Ancestry),
+    CheckedSegments(super::CheckedSegments),
+    FoundFiles(super::FoundFiles),
+    ProjectIds(Vec<ProjectId>),
 }
 
 impl Answer for () {

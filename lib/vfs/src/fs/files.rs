@@ -48,8 +48,13 @@ impl KernelRequest {
             self.fs.executing_files.may_truncate(inode).await?;
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
-        let opened = match self.with_truncation(inode, mode.truncate.then_some(0), self.client.open(inode, mode)).await
-        {
+        let open = async {
+            match flags & libc::O_NOATIME {
+                0 => self.client.open(inode, mode).await,
+                _ => self.client.open_unnoted(inode, mode).await,
+            }
+        };
+        let opened = match self.with_truncation(inode, mode.truncate.then_some(0), open).await {
             // The file was removed and may have been created again. After ESTALE the kernel walks
             // the path again.
             Err(error) if error.errno == Errno::ENOENT => return Err(Errno::ESTALE.into()),

@@ -69,7 +69,7 @@ impl Import<'_> {
                     if entry.kind == FileKind::Directory {
                         let below = format!("{path}{name}/");
                         let is_emptied = self.remove_below(keys, entry.inode, &below).await? && !keys.contains(&below);
-                        has_removed |= is_emptied && self.remove_directory(directory, &entry.name).await?;
+                        has_removed |= is_emptied && self.remove_directory(directory, &entry.name, entry.inode).await?;
                     } else if entry.kind == FileKind::File && !keys.contains(&format!("{path}{name}")) {
                         unlisted.push(entry.name.clone());
                     }
@@ -118,7 +118,15 @@ impl Import<'_> {
     }
 
     /// Returns false if the directory has to stay: it has other files, a snapshot or a quota.
-    async fn remove_directory(&self, parent: InodeId, name: &FileName) -> std::result::Result<bool, FsError> {
+    async fn remove_directory(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        directory: InodeId,
+    ) -> std::result::Result<bool, FsError> {
+        if ignoring(self.meta.is_project_root(directory).await, &[Errno::ENOENT])? {
+            return Ok(false);
+        }
         let reasons = [Errno::ENOTEMPTY, Errno::EBUSY, Errno::ENOENT, Errno::ENOTDIR];
         ignoring(self.meta.rmdir(parent, name).await.map(|()| true), &reasons)
     }

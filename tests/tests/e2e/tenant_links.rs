@@ -1,0 +1,61 @@
+//! A hard link never crosses the boundary of a tenant unnoticed.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use pando_tests::cluster::Cluster;
+use pando_tests::needs;
+use pando_tests::pando::text;
+
+use crate::assert_errno;
+use crate::shards::split;
+use crate::tenants::{admin, create_tenant};
+
+#[test]
+fn tree_changes_its_tenant_only_with_all_names_of_its_files() {
+    needs::pando();
+    let mut cluster = Cluster::start_with_tls(1);
+    split(&cluster, 0);
+    let whole = cluster.mount();
+    create_tenant(&cluster, "vision", "/vision");
+    create_tenant(&cluster, "speech", "/speech");
+    let [vision, speech] = ["vision", "speech"].map(|name| cluster.try_mount(Some(name), &[]).unwrap());
+    fs::create_dir_all(vision.join("share/deep")).unwrap();
+    for name in ["model", "share/own"] {
+        fs::write(vision.join(name), name).unwrap();
+    }
+    fs::hard_link(vision.join("model"), vision.join("share/deep/model")).unwrap();
+    fs::hard_link(vision.join("share/own"), vision.join("share/deep/own")).unwrap();
+
+    for target in ["speech/share", "share"] {
+        assert_errno(fs::rename(whole.join("vision/share"), whole.join(target)), libc::EXDEV);
+    }
+    fs::remove_file(vision.join("share/deep/model")).unwrap();
+    fs::rename(whole.join("vision/share"), whole.join("speech/share")).unwrap();
+    assert_eq!(fs::read(vision.join("model")).unwrap(), b"model");
+    assert_eq!(fs::read(speech.join("share/deep/own")).unwrap(), b"share/own");
+    assert_eq!(fs::metadata(speech.join("share/own")).unwrap().nlink(), 2);
+    assert_eq!(admin(&cluster, "fsck")["crossing_links"].as_array().unwrap().len(), 0);
+    admin(&cluster, "quota check");
+}
+
+#[test]
+fn link_that_is_older_than_a_tenant_is_named_by_its_creation_and_by_fsck() {
+    needs::pando();
+    let mut cluster = Cluster::start(1);
+    let mount = cluster.mount();
+    fs::create_dir_all(mount.join("red/deep")).unwrap();
+    fs::write(mount.join("red/deep/file"), "shared").unwrap();
+    fs::hard_link(mount.join("red/deep/file"), mount.join("outside")).unwrap();
+
+    let created = cluster.verb(&["tenant", "create", "red"]);
+    let said = text(&created);
+    assert!(created.status.success() && said.contains("/red/deep/file") && said.contains("/outside"), "{said}");
+    let links = admin(&cluster, "fsck")["crossing_links"].clone();
+    let mut paths: Vec<_> = links.as_array().unwrap().iter().map(|link| link["path"].as_str().unwrap()).collect();
+    paths.sort_unstable();
+    assert_eq!(paths, ["/outside", "/red/deep/file"]);
+
+    fs::remove_file(mount.join("red/deep/file")).unwrap();
+    assert_eq!(admin(&cluster, "tenant show red")["bytes"]["used"], 0, "the file goes with its last name");
+}
