@@ -136,6 +136,10 @@ impl Leases {
             }
             None => false,
         };
+        debug_assert!(
+            !granted || stripe.directories[&directory].changing.iter().all(|changer| *changer == session),
+            "no lease is granted while another client changes the directory"
+        );
         if !granted {
             stripe.forget_idle(directory, now);
         }
@@ -162,6 +166,10 @@ impl Leases {
             true
         });
         let waits: Vec<_> = entry.holders.iter().filter_map(|h| Some((h.session, h.recall?))).collect();
+        debug_assert!(
+            entry.holders.iter().all(|holder| holder.session == by || holder.recall.is_some()),
+            "every lease of another client is recalled before a change"
+        );
         let removed = before - entry.holders.len();
         if !waits.is_empty() || removed > 0 || entry.reserved.is_some() {
             entry.reserve(by, now);
@@ -194,6 +202,7 @@ impl Stripe {
             return;
         }
         self.swept = Some(now);
+        debug_assert_eq!(self.leases, self.directories.values().map(|entry| entry.holders.len()).sum::<usize>());
         let mut leases = 0;
         self.directories.retain(|_, entry| {
             entry.holders.retain(|holder| holder.until > now);

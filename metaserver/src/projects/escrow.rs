@@ -75,6 +75,10 @@ async fn run_round(node: &LocalNode, asker: ShardId, shortage: &Shortage) -> Res
     }
     let free = limit - sum.charged();
     let granted = divide(free, &shards, asker, shortage.most);
+    debug_assert!(
+        granted.values().try_fold(free, |left, amount| amount.fits_in(left).then(|| left - *amount)).is_some(),
+        "a round grants no more than is free"
+    );
     let useful =
         granted.iter().filter(|(_, amount)| amount.zip(limit, |a, l| u64::from(a > 0 && l < u64::MAX)) != Amount::ZERO);
     // A lost grant costs only another round.

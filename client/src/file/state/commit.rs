@@ -100,6 +100,7 @@ impl FileState {
 
     /// Starts a commit. Returns `None` if there is nothing to commit.
     pub(crate) fn prepare_commit(&mut self, scope: &CommitScope, inline: Option<Vec<u8>>) -> Option<PreparedCommit> {
+        debug_assert!(self.active.is_none(), "a commit ends before the next one is prepared");
         let sequence = self.last_that_fits(scope);
         let pieces: Vec<_> = self.sealed.iter().filter(|p| p.block.sequence <= sequence).cloned().collect();
         let blocks: Vec<_> = self.sealed.blocks().into_iter().filter(|b| b.sequence <= sequence).collect();
@@ -112,6 +113,8 @@ impl FileState {
         if pending.is_empty() && pieces.is_empty() {
             return None;
         }
+        debug_assert!(!self.lost || pieces.is_empty(), "a file that has lost bytes commits none");
+        debug_assert!(pieces.is_sorted_by(|a, b| a.offset + a.length <= b.offset), "pieces do not overlap");
         blocks.iter().for_each(|block| block.clear_doubt());
         pending.content |= !pieces.is_empty();
         let commit = self.file_commit(&pending, inline);
