@@ -13,23 +13,33 @@ from harness import sandbox
 from harness.waiting import HarnessError
 
 from .faults import FAULTS
+from .features.worker import STEPS
 from .run import Run
+from .seeds import SeedsRun
 
 MINUTES_MAX = 24 * 60
 # Time for the first round of faults and the final check. Each step has a shorter limit of its own.
 OVERTIME_SECONDS = 1800
+# A seed takes about a second, unless it fails at the end of a wait.
+SEED_SECONDS_MAX = 20
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./dev soak", description="See docs/internals/soak.md.")
     add = parser.add_argument
-    add("minutes", metavar="MINUTES", type=float, help="0 runs each kind of fault once")
+    add("minutes", metavar="MINUTES", type=float, nargs="?", help="0 runs each kind of fault once")
+    add("--seeds", metavar="N", type=int, help="in place of MINUTES: N short runs without faults")
     add("--seed", type=int, default=random.randrange(10**6), help="chooses changes and faults")
     add("--fault", action="append", choices=FAULTS, help="only this kind; may be repeated")
+    add("--step", action="append", choices=STEPS, help="only this feature step; may be repeated")
     add("--keep", action="store_true", help="keep logs and journals of a run that passes")
     add("--inside", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if not 0 <= args.minutes <= MINUTES_MAX:
+    if (args.minutes is None) == (args.seeds is None):
+        parser.error("give either MINUTES or --seeds")
+    if args.seeds is not None and (args.seeds < 1 or args.fault):
+        parser.error("give --seeds a number from 1, and no --fault")
+    if args.minutes is not None and not 0 <= args.minutes <= MINUTES_MAX:
         parser.error(f"give a number of minutes from 0 to {MINUTES_MAX}")
     return args
 
@@ -46,7 +56,8 @@ def supervise(args: argparse.Namespace) -> bool:
     again = [*sys.argv[1:], f"--seed={args.seed}", f"--inside={folder}"]
     passed = False
     try:
-        limit_seconds = args.minutes * 90 + OVERTIME_SECONDS
+        limit_seconds = OVERTIME_SECONDS + (args.minutes or 0) * 90
+        limit_seconds += (args.seeds or 0) * SEED_SECONDS_MAX
         passed = sandbox.run([sys.executable, "-BP", "-m", "soak", *again], limit_seconds)
     finally:
         if passed and not args.keep:
@@ -56,13 +67,20 @@ def supervise(args: argparse.Namespace) -> bool:
     return passed
 
 
+def execute(args: argparse.Namespace) -> bool:
+    steps = args.step or list(STEPS)
+    if args.seeds:
+        return SeedsRun(args.inside, range(args.seed, args.seed + args.seeds), steps).execute()
+    faults = args.fault or list(FAULTS)
+    return Run(args.inside, args.seed, args.minutes * 60, faults, steps).execute()
+
+
 def main() -> int:
     args = parse_arguments()
     try:
         if args.inside:
             sandbox.prepare(args.inside)
-            run = Run(args.inside, args.seed, args.minutes * 60, args.fault or list(FAULTS))
-            return int(not run.execute())
+            return int(not execute(args))
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         return int(not supervise(args))
     except HarnessError as error:

@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import zip_longest
 from pathlib import Path
@@ -16,9 +16,13 @@ from .tree import DIRECTORIES, describe, require_same
 Check = Callable[[], None]
 
 
-def all_checks(root: Path, history: History) -> list[Check]:
-    """Short, repeatable checks that together cover every name and byte. Each may raise."""
-    listings: dict[str, list[str]] = {name: [] for name in DIRECTORIES} | {".": DIRECTORIES}
+def all_checks(root: Path, history: History, others: Iterable[str] = ()) -> list[Check]:
+    """Short, repeatable checks that together cover every name and byte. Each may raise.
+
+    `others` are the top-level names that the journals do not cover.
+    """
+    listings: dict[str, list[str]] = {name: [] for name in DIRECTORIES}
+    listings["."] = [*DIRECTORIES, *others]
     for path in (*history.names, *history.lines, *history.counts):
         directory, name = path.split("/")
         listings[directory].append(name)
@@ -64,6 +68,13 @@ def check_locks(history: History) -> None:
     for name, values in history.counts.items():
         if twice := [value for value, times in Counter(values).items() if times > 1]:
             raise HarnessError(f"{name}: {len(twice)} values were written twice: {twice[:5]}")
+
+
+def check_no_panic(logs: Iterable[Path]) -> None:
+    for log in logs:
+        _, found, rest = log.read_text(errors="replace").partition("panicked at")
+        if found:
+            raise HarnessError(f"{log.stem} panicked at{rest:.400}")
 
 
 def check_fsck(report: dict[str, Any], members: dict[int, list[int]]) -> None:

@@ -41,6 +41,7 @@ class Node(Process):
 class Cluster(Deployment):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, Program(folder / "pando"))
+        self.objects = folder / "objects"
         make_bridge()
         self.nodes = [Node(folder, number + 1) for number in range(NODES)]
         self.servers = dict(enumerate(self.nodes, 1))
@@ -48,9 +49,9 @@ class Cluster(Deployment):
 
     def start_founder(self) -> None:
         """Starts the first node. It keeps this configuration until it is replaced."""
-        founder, objects = self.nodes[0], self.folder / "objects"
-        objects.mkdir()
-        founder.configure(object_store=f"file://{objects}")
+        founder = self.nodes[0]
+        self.objects.mkdir()
+        founder.configure(object_store=f"file://{self.objects}")
         self._first_start(founder)
         shutil.copy(founder.data / "TOKEN", self.folder)
 

@@ -9,6 +9,11 @@ from pathlib import Path
 Names = dict[str, str | None]
 
 
+def tally(counts: Counter[str]) -> str:
+    kinds = ", ".join(f"{kind} {count}" for kind, count in sorted(counts.items()))
+    return f"{counts.total()} ({kinds})"
+
+
 @dataclass
 class Change:
     """One acknowledged step of a worker."""

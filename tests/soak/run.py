@@ -15,7 +15,10 @@ from harness.waiting import HarnessError, expect, retry
 from . import checks
 from .cluster import Cluster
 from .faults import FAULTS, FaultContext
-from .journal import History
+from .features import oracle
+from .features.model import TOPS
+from .features.worker import FeatureWorker
+from .journal import History, tally
 from .load import Load
 from .tree import DIRECTORIES
 from .workers import make_workers
@@ -32,11 +35,6 @@ SPLITS_MAX = 7
 BATCH_SECONDS = 1
 
 
-def tally(counts: Counter[str]) -> str:
-    kinds = ", ".join(f"{kind} {count}" for kind, count in sorted(counts.items()))
-    return f"{counts.total()} ({kinds})"
-
-
 def lengthen_log(root: Path) -> None:
     """Makes many log entries in which the founder is the only member, for replicas to replay."""
     deadline = time.monotonic() + ALONE_SECONDS
@@ -45,10 +43,13 @@ def lengthen_log(root: Path) -> None:
 
 
 class Run:
-    def __init__(self, folder: Path, seed: int, seconds: float, kinds: list[str]) -> None:
+    def __init__(
+        self, folder: Path, seed: int, seconds: float, kinds: list[str], steps: list[str]
+    ) -> None:
         self._folder, self._seed, self._seconds, self._kinds = folder, seed, seconds, kinds
         self._begun = time.monotonic()
         self._cluster = Cluster(folder)
+        self._features = FeatureWorker(self._cluster, seed, steps, has_faults=True)
         self._points = [folder / "mount0", folder / "mount1"]
         self._journals = folder / "journals"
         self._history = History()
@@ -59,6 +60,9 @@ class Run:
         try:
             self._apply_load_and_faults()
             self._compare_under_each_leader()
+            self._check_health()
+            self._features.delete_everything()
+            self._log("everything is deleted, and the store is empty")
             self._check_health()
         except (HarnessError, OSError) as error:
             self._log(f"FAILED: {error}")
@@ -84,7 +88,9 @@ class Run:
         cluster.start_founder()
         first, *others = self._points
         mounts = [cluster.mount_at(first, "--async-names"), *map(cluster.mount_at, others)]
-        load = Load(self._journals, make_workers(self._points, self._seed))
+        self._features.set_up()
+        workers = make_workers(self._points, self._seed) | {"features": self._features}
+        load = Load(self._journals, workers)
         lengthen_log(self._points[0])
         for node in cluster.nodes[1:]:
             cluster.join(node)
@@ -103,6 +109,8 @@ class Run:
                 if kind != "split" or self._faults[kind] < splits_due:
                     self._inject(kind, hold_seconds, load)
         load.stop()
+        self._features.load_model()
+        self._features.unmount()
         for mount in mounts:
             mount.stop()
 
@@ -133,10 +141,7 @@ class Run:
                 f"clean, digests of {len(members)} shards agree"
             )
 
-        for process in self._cluster.processes():
-            _, found, rest = process.log.read_text(errors="replace").partition("panicked at")
-            if found:
-                raise HarnessError(f"{process.log.stem} panicked at{rest:.400}")
+        checks.check_no_panic(process.log for process in self._cluster.processes())
         retry("digests of all replicas", fsck)
 
     def _compare_under_each_leader(self) -> None:
@@ -148,7 +153,8 @@ class Run:
             self._cluster.make_leaders(leaders)
             point = self._folder / f"check{turn}"
             mount = self._cluster.mount_at(point, "--no-cache", "-o", "ro")
-            left = checks.all_checks(point, self._history)
+            left = checks.all_checks(point, self._history, TOPS)
+            left += oracle.all_checks(point, self._features.driver.tree)
             while left:
                 done = retry("steady leaders", partial(self._compare_batch, left, leaders))
                 del left[:done]
@@ -172,6 +178,7 @@ class Run:
         history.catch_up(self._journals)
         self._log(f"faults: {tally(self._faults)}")
         self._log(f"acknowledged changes: {tally(history.kinds)}")
+        self._log(f"calls of the feature worker: {tally(self._features.driver.outcomes)}")
         self._log(
             f"{history.written_bytes / 2**20:.0f} MiB written, {len(history.names)} names at the "
             f"end, longest step {history.longest_seconds:.1f} s, "
