@@ -56,13 +56,13 @@ class Load:
             reports = "".join(path.read_text() for path in self._journals.glob("*.error"))
             raise HarnessError(f"the load failed in {', '.join(failed)}\n{reports}")
 
-    def wait_for_progress(self) -> None:
-        """Waits until every worker has finished another step."""
-        before = {name: steps.value for name, steps in self._steps.items()}
+    def wait_for_progress(self, *, but: str | None = None) -> None:
+        """Waits until every worker has finished another step. One worker need only be alive."""
+        before = {name: steps.value for name, steps in self._steps.items() if name != but}
 
         def attempt() -> None:
             self._check_alive()
-            stuck = [name for name, steps in self._steps.items() if steps.value == before[name]]
+            stuck = [name for name, steps in before.items() if self._steps[name].value == steps]
             expect(not stuck, f"{stuck} hang")
 
         self._wake()

@@ -124,7 +124,8 @@ class Run:
         )
         ended = time.monotonic()
         self._cluster.wait_healthy()
-        load.wait_for_progress()
+        # A feature step can take seconds, and may run on into the next fault.
+        load.wait_for_progress(but="features")
         self._log(f"  recovered in {time.monotonic() - ended:.1f} s")
         self._history.catch_up(self._journals)
         checks.check_locks(self._history)
