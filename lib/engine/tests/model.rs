@@ -9,6 +9,8 @@
 mod compare;
 #[path = "model/escrow.rs"]
 mod escrow;
+#[path = "model/features.rs"]
+mod features;
 #[path = "model/fragments.rs"]
 mod fragments;
 #[path = "model/generate.rs"]

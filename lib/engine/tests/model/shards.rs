@@ -10,7 +10,7 @@ use pando_types::command::Decide;
 use pando_types::intent::{Fact, IntentId};
 use pando_types::request::Links;
 use pando_types::{
-    Command, Envelope, FeatureLevel, Generation, LogEntry, OpId, Reply, SessionId, ShardId, SlotId, Timestamp,
+    Command, Envelope, Errno, FeatureLevel, Generation, LogEntry, OpId, Reply, SessionId, ShardId, SlotId, Timestamp,
 };
 
 use crate::fragments::Moves;
@@ -24,6 +24,8 @@ pub struct Shards {
     pub engines: Vec<Engine<MemKv>>,
     pub random: Random,
     pub moves: Moves,
+    /// The feature level of all entries.
+    pub level: FeatureLevel,
     attempts: u64,
     effects: Vec<Vec<Effect>>,
     /// Counts of cross-shard changes, aborted attempts, and reopenings during a change.
@@ -42,6 +44,7 @@ impl Shards {
             engines,
             random,
             moves: Moves::default(),
+            level: FeatureLevel::NEWEST,
             attempts: 0,
             effects: vec![Vec::new()],
             crossed: 0,
@@ -50,7 +53,7 @@ impl Shards {
         }
     }
 
-    fn shards(&self) -> Vec<ShardId> {
+    pub fn shards(&self) -> Vec<ShardId> {
         self.engines.iter().map(Engine::shard).collect()
     }
 
@@ -59,8 +62,7 @@ impl Shards {
     }
 
     fn apply(&mut self, at: usize, time: Timestamp, envelope: Envelope) -> Reply {
-        let entry =
-            LogEntry { time, generation: Generation::FIRST, level: FeatureLevel::NEWEST, commands: vec![envelope] };
+        let entry = LogEntry { time, generation: Generation::FIRST, level: self.level, commands: vec![envelope] };
         let mut applied = self.engines[at].apply(b"mark", &[entry]).unwrap();
         self.effects[at].extend(applied.effects);
         applied.replies.remove(0).remove(0)
@@ -133,7 +135,7 @@ impl Shards {
         }
     }
 
-    /// Returns the final reply, or `Busy` or `Fragmented` if the command must be sent again.
+    /// Returns the final reply, or another one if the command must be sent again.
     pub fn change(&mut self, at: usize, time: Timestamp, envelope: &Envelope) -> Reply {
         loop {
             self.attempts += 1;
@@ -153,7 +155,7 @@ impl Shards {
                                 Reply::Facts(reported) => {
                                     facts.entry(ShardId(other as u32)).or_default().extend(reported)
                                 }
-                                not_now @ (Reply::Busy | Reply::Fragmented(..)) => {
+                                not_now @ (Reply::Busy | Reply::Fragmented(..) | Reply::Held { .. }) => {
                                     self.end(time, intent, facts.keys().map(|shard| (*shard, Vec::new())).collect());
                                     return not_now;
                                 }
@@ -175,7 +177,9 @@ impl Shards {
             let decide = self.envelope(envelope, intent, &facts);
             let given = self.apply(at, time, decide);
             let kind = std::mem::discriminant::<Reply>;
-            assert_eq!(kind(&given), kind(&reply), "{given:?} was rehearsed as {reply:?}");
+            // A rehearsal does not know that a snapshot keeps a directory.
+            let is_kept = given == Reply::Refused(Errno::ENOTEMPTY) && !self.engines[at].snapshots().live.is_empty();
+            assert!(is_kept || kind(&given) == kind(&reply), "{given:?} was rehearsed as {reply:?}");
             let record = self.kv.view().get(&keys::intent::decided_key(ShardId(at as u32), intent)).unwrap();
             let left = match record {
                 Some(record) => keys::intent::decode_decided(&record).unwrap().steps,
