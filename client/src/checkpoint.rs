@@ -22,13 +22,16 @@ use std::time::SystemTime;
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use pando_types::pando_attributes::PandoAttribute;
-use rustix::fs::getxattr;
+use rustix::fs::{XattrFlags, fsetxattr, getxattr};
 use rustix::io::Errno;
 
 use crate::unnoted;
 use clock::FileClock;
+use order::ORIGINAL_ATTRIBUTE;
 
 mod clock;
+#[doc(hidden)]
+pub mod order;
 
 /// The file that marks a checkpoint. It holds the number of ranks, and its mtime is the time of
 /// publication.
@@ -211,6 +214,8 @@ fn publish(path: &Path, attempt: &Path, ranks: u32) -> io::Result<()> {
     let write_mark = || {
         let mut mark = File::create(files.join(MARKER_FILE))?;
         writeln!(mark, "{ranks}")?;
+        // On a file system without attributes, `prune` is only more careful.
+        let _ = fsetxattr(&mark, ORIGINAL_ATTRIBUTE, b"1", XattrFlags::empty());
         drop(mark);
         File::open(&files)?.sync_all()
     };
@@ -287,7 +292,14 @@ fn all_but_latest(directory: &Path, mut published: Vec<Checkpoint>, keep: usize)
     // The age of a checkpoint dated in the future is unknown: it is neither counted nor deleted.
     let horizon = FileClock::read(directory).horizon();
     published.retain(|checkpoint| checkpoint.time < horizon);
-    published.into_iter().skip(keep).map(|checkpoint| checkpoint.path).collect()
+    let names: Vec<_> =
+        published.iter().map(|each| each.path.file_name().unwrap_or_default().to_string_lossy()).collect();
+    let run: Vec<_> = published.iter().zip(&names).map(|(checkpoint, name)| (checkpoint.time, name.as_ref())).collect();
+    let is_original = |path: &Path| getxattr(path.join(MARKER_FILE), ORIGINAL_ATTRIBUTE, &mut [0_u8; 1][..]).is_ok();
+    let keep = keep as u64;
+    let counted = published.iter().map(|checkpoint| &checkpoint.path).zip(order::count_newer(&run));
+    let old = counted.filter(|(path, newer)| newer.if_copied >= keep || newer.if_original >= keep && is_original(path));
+    old.map(|(path, _)| path.clone()).collect()
 }
 
 /// Removes the mark last, because a later call only deletes directories that have it.

@@ -145,6 +145,8 @@ class Answers(unittest.TestCase):
             f"mtime < {day}": "old",
             f'{day} >= /* it\'s */ f."MTIME"': "edge old",
             "mtime = '2020-01-01T02:00:00+02:00'": "edge",
+            "2 * 86400 + mtime = '2020-01-03'": "edge",
+            f"+mtime = {day}": "edge",
             "mtime < :day": "old",
             "mtime > datetime('now', '-30 days')": "new",
             "mtime > strftime('%s', 'now', '-30 days')": "new",
@@ -361,6 +363,45 @@ class Answers(unittest.TestCase):
             self.assertCountEqual(paths, expected)
         pruned = harness.run("checkpoint", "prune", top / "published", "--keep=1", "--dry-run")
         self.assertEqual(("step-7" in pruned, "step-2" in pruned), (True, False))
+
+    def test_newest_of_published_checkpoints_survives_a_copy_without_times(self) -> None:
+        top = self.mount / "synced"
+        for step in (800, 900, 1000):
+            path = top / f"run/step-{step}"
+            write(Path(harness.run("checkpoint", "begin", path).strip()) / "weights", b"x")
+            harness.run("checkpoint", "done", path, "--rank=0", "--ranks=1")
+        for path in sorted(top.glob("run/*/*")):
+            write(top / "copy" / path.parent.name / path.name, path.read_bytes())
+        settle(top)
+        found = report(top / "copy", "checkpoints", "--keep=1", "--days=0")
+        self.assertEqual([row["path"] for row in found], ["/synced/copy/step-800"])
+        pruned = harness.run("checkpoint", "prune", top / "copy", "--keep=1", "--dry-run")
+        self.assertEqual(("step-800" in pruned, "step-1000" in pruned), (True, False))
+
+    def test_checkpoint_that_is_read_through_a_hard_link_is_in_use(self) -> None:
+        top = self.mount / "served"
+        (top / "serve").mkdir(parents=True)
+        os.link(write(top / "run/step-1/model/weights", b"x", 30), top / "serve/weights")
+        write(top / "run/step-2/weights", b"x", 29)
+        settle(top)
+        self.assertEqual(len(report(top, "checkpoints", "--keep=1")), 1)
+        with self.cluster.mounted("-o", "ro") as job:
+            (job / "served/serve/weights").read_bytes()
+        self.assertEqual(report(top, "checkpoints", "--keep=1"), [])
+
+    def test_checkpoint_without_bytes_is_not_newer_than_the_last_real_one(self) -> None:
+        top = self.mount / "hollow"
+        for step in (1, 2):
+            write(top / f"step-{step}/weights", b"x", 10 - step)
+        write(top / "step-3/weights", b"")
+        write(top / "step-4/weights", b"")
+        os.truncate(top / "step-4/weights", MIB)
+        write(top / "step-5/.pando-checkpoint", b"1")
+        (top / "step-6").mkdir()
+        (top / "step-6/weights").symlink_to("../step-2/weights")
+        settle(top)
+        found = report(top, "checkpoints", "--keep=1", "--days=0")
+        self.assertEqual([row["path"] for row in found], ["/hollow/step-1"])
 
     def test_hot_names_the_busy_directory(self) -> None:
         path, stop = write(self.mount / "busy/file", b""), threading.Event()

@@ -173,7 +173,16 @@ impl<'a> TimeNames<'a> {
     fn is_time(&self, operand: Range<usize>) -> bool {
         let tokens = self.tokens;
         let start = operand.start;
+        if tokens.word(start) == "+" {
+            return self.is_time(start + 1..operand.end);
+        }
         let Some(end) = tokens.term_end(start) else { return false };
+        if tokens.0[start].kind == TokenKind::Number {
+            // As in `7 * 86400 + mtime`.
+            let rest = (start..operand.end)
+                .find(|at| tokens.0[*at].kind != TokenKind::Number && !matches!(tokens.word(*at), "+" | "-" | "*"));
+            return rest.is_some_and(|at| tokens.word(at - 1) == "+" && self.is_time(at..operand.end));
+        }
         if end < operand.end && !matches!(tokens.word(end), "+" | "-") {
             return false;
         }

@@ -5,12 +5,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::stream::TryStreamExt;
 use pando_client::checkpoint::MARKER_FILE;
+use pando_client::checkpoint::order::{NewerCount, ORIGINAL_ATTRIBUTE, split_step};
 use pando_types::limits::CLOCK_STANDSTILL_MAX_MS;
 use pando_types::request::ScanFilter;
-use pando_types::{InodeId, Timestamp};
+use pando_types::{FileKind, InodeId, Timestamp, XattrName};
 use rusqlite::types::Value;
 
-use super::checkpoint_order::{CheckpointAge, count_newer, split_step};
+use super::checkpoint_order::{CheckpointAge, count_newer};
 use super::usage::{UsageSum, server_sums};
 use super::{RowPages, TableRequest, Tables, count, file_cells, one_page, seconds, string};
 use crate::error::Result;
@@ -31,6 +32,9 @@ struct DirectoryTotals {
     tree_read_at: Option<Timestamp>,
     /// The mtime of the marker of a checkpoint.
     published_at: Option<Timestamp>,
+    marker: Option<InodeId>,
+    /// Whether a regular file of its tree, other than a marker, has bytes.
+    has_content: bool,
 }
 
 /// In the order of the tree. Times and markers are known only with `needs_names`.
@@ -50,6 +54,7 @@ async fn totals(tables: &Tables, needs_names: bool) -> Result<Vec<DirectoryTotal
         let this = *this;
         if let Some(parent) = directory.parent.map(|parent| &mut all[parent]) {
             parent.tree.add(this.tree);
+            parent.has_content |= this.has_content;
             parent.tree_written_at = parent.tree_written_at.max(this.tree_written_at);
             parent.tree_read_at = parent.tree_read_at.max(this.tree_read_at);
         }
@@ -83,12 +88,16 @@ async fn add_names(tables: &Tables, all: &mut [DirectoryTotals]) -> Result<()> {
                 totals.written_at = totals.written_at.max(Some(found.attr.mtime));
                 if row.name.as_bytes() == MARKER_FILE.as_bytes() {
                     totals.published_at = Some(found.attr.mtime);
+                    totals.marker = Some(row.inode);
+                } else {
+                    totals.has_content |= found.attr.kind == FileKind::File && found.attr.allocated > 0;
                 }
             }
         }
     }
     for (at, inode) in linked_names {
         all[at].files_used_at = all[at].files_used_at.max(linked_read_at[&inode]);
+        all[at].tree_read_at = all[at].tree_read_at.max(linked_read_at[&inode]);
     }
     Ok(())
 }
@@ -143,6 +152,14 @@ fn is_checkpoint_name(name: &str) -> bool {
     step.is_some() && CHECKPOINT_NAMES.contains(&stem.replace(['-', '_', '=', '.'], "").to_ascii_lowercase().as_str())
 }
 
+/// Reads the marker's attribute only if it makes a difference. In doubt the lower count holds.
+async fn choose_count(tables: &Tables, marker: Option<InodeId>, newer: NewerCount) -> Result<u64> {
+    let Some(marker) = marker.filter(|_| newer.if_original != newer.if_copied) else { return Ok(newer.if_copied) };
+    let name = XattrName::new(ORIGINAL_ATTRIBUTE.as_bytes()).expect("the constant is a valid name");
+    let attribute = tables.asker().await?.meta.getxattr(marker, &name).await;
+    Ok(if attribute.is_ok() { newer.if_original } else { newer.if_copied })
+}
+
 pub(super) async fn checkpoints(tables: &Tables) -> Result<RowPages> {
     let all = totals(tables, true).await?;
     let (tree, owners) = (tables.tree().await?.clone(), tables.owners.clone());
@@ -163,9 +180,12 @@ pub(super) async fn checkpoints(tables: &Tables) -> Result<RowPages> {
             name: name_of(&tree.directories[*at]),
             published_at: all[*at].published_at,
             written_at: all[*at].tree_written_at,
+            has_content: all[*at].has_content,
         };
         let newer = count_newer(&run.iter().map(age).collect::<Vec<_>>(), horizon());
-        rows.extend(run.into_iter().zip(newer));
+        for (at, newer) in run.into_iter().zip(newer) {
+            rows.push((at, choose_count(tables, all[at].marker, newer).await?));
+        }
     }
     Ok(one_page(rows, move |(at, newer): &(usize, u64), column| {
         let (directory, totals) = (&tree.directories[*at], &all[*at]);
