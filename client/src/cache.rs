@@ -2,7 +2,7 @@
 //!
 //! Invariant: a stale entry costs time, never correctness.
 
-mod incarnation;
+pub(crate) mod incarnation;
 pub(crate) mod local;
 pub(crate) mod pages;
 pub(crate) mod recent;

@@ -62,6 +62,7 @@ pub(crate) fn check(node: &LocalNode, caller: &Caller, message: &RequestMessage)
         return Err(FsError::unavailable("this server does not know the client's incarnation of the cluster"));
     }
     let is_too_old = Some(caller.release) < FeatureLevel::RESTORES.first_release();
-    let advice = if is_too_old { "upgrade Pando here, and mount again" } else { "mount again" };
+    let advice =
+        if is_too_old { "upgrade Pando here, and mount again" } else { "mount again, or restart this program" };
     Err(refused(Errno::ESHUTDOWN, &format!("the cluster has been restored to an earlier state; {advice}")))
 }

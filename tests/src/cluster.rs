@@ -169,6 +169,11 @@ impl Cluster {
         self.root.join(format!("data-{node}"))
     }
 
+    /// The directory that is the object store.
+    pub fn objects(&self) -> PathBuf {
+        self.root.join("objects")
+    }
+
     /// The path of a node's configuration file.
     pub fn config(&self, node: usize) -> PathBuf {
         self.root.join(format!("server-{node}.toml"))
@@ -234,7 +239,7 @@ impl Cluster {
     /// The files of the segments in the cluster's store, sorted.
     pub fn segments(&self) -> Vec<PathBuf> {
         let children = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut segments: Vec<_> = children(self.root.join("objects")).flat_map(children).flat_map(children).collect();
+        let mut segments: Vec<_> = children(self.objects()).flat_map(children).flat_map(children).collect();
         segments.sort();
         segments
     }

@@ -11,7 +11,13 @@ const WATCH_TIME: Duration = Duration::from_secs(5);
 /// Unregisters the staged data at `location`. Fails if its mount turns out to be alive.
 pub async fn give_up(connection: &AdminConnection, location: &str) -> anyhow::Result<()> {
     let staged = connection.watch(connection.meta.staged()).await?;
-    let lost: Vec<_> = staged.into_iter().filter(|(_, at)| escape::line(at) == escape::line(location)).collect();
+    let is_meant = |at: &str| escape::line(at) == escape::line(location);
+    let without_id = |at: &str| at.rsplit_once('#').is_some_and(|(place, _)| is_meant(place));
+    let lost: Vec<_> = staged.iter().filter(|(_, at)| is_meant(at)).cloned().collect();
+    // The id is needed: a new disk can be at the place of a lost one.
+    if let Some((_, at)) = staged.iter().find(|(_, at)| lost.is_empty() && without_id(at)) {
+        anyhow::bail!("give the location with its id, as in {}", escape::line(at));
+    }
     anyhow::ensure!(!lost.is_empty(), "no data is staged on {location}; `pando status` lists the locations");
     for (session, _) in lost {
         connection.watch(connection.meta.stage(session, None)).await?;

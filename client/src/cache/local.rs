@@ -23,12 +23,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pando_types::limits::SEGMENT_BYTES_MAX;
-use pando_types::{Format, Incarnation, InodeId, SegmentId};
+use pando_types::{Format, InodeId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use crate::cache::incarnation;
+use crate::cache::incarnation::{self, ClusterHistory};
 use crate::cache::pages::ChecksummedFile;
 use crate::range_set::RangeSet;
 
@@ -124,8 +124,8 @@ pub(crate) struct PartialCopy {
 
 impl DiskCache {
     /// Opens the cache of a cluster, with the complete copies of earlier mounts of the same
-    /// incarnation. Does blocking I/O.
-    pub(crate) fn open(config: &LocalCache, cluster: &str, present: Incarnation) -> io::Result<Arc<DiskCache>> {
+    /// history. Does blocking I/O.
+    pub(crate) fn open(config: &LocalCache, cluster: &str, present: &ClusterHistory) -> io::Result<Arc<DiskCache>> {
         let folder = config.folder.join(cluster);
         let lock = create_and_lock(&folder)?;
         let unknown = crate::folder_version::unknown(&folder, Format::CacheFolder)?;
@@ -535,7 +535,7 @@ mod tests {
         fs::create_dir(&folder).unwrap();
         fs::write(&copy, vec![0; 0x10000]).unwrap();
         let is_indexed = || {
-            DiskCache::open(&config, "c", Incarnation::FIRST)
+            DiskCache::open(&config, "c", &ClusterHistory::default())
                 .unwrap()
                 .lock()
                 .entries
@@ -554,7 +554,7 @@ mod tests {
         DiskCache::open(
             &LocalCache { folder: folder.into(), bytes_max: copies * ChecksummedFile::disk_bytes(SIZE) },
             "cluster",
-            Incarnation::FIRST,
+            &ClusterHistory::default(),
         )
         .unwrap()
     }
@@ -603,7 +603,7 @@ mod tests {
         let refused = DiskCache::open(
             &LocalCache { folder: folder.path().into(), bytes_max: SIZE },
             "cluster",
-            Incarnation::FIRST,
+            &ClusterHistory::default(),
         );
         assert!(refused.err().unwrap().to_string().contains("another mount"));
         drop(cache);

@@ -7,6 +7,7 @@ use pando_metaclient::{Local, RetryPolicy, Tls};
 use pando_types::FsError;
 use pando_types::request::MountInfo;
 
+use crate::cache::incarnation::ClusterHistory;
 use crate::cache::local::{DiskCache, LocalCache};
 use crate::file::segments::staging::Staging;
 use crate::file::{BUFFER_BYTES_MIN, Buffers};
@@ -42,7 +43,7 @@ pub struct ClientConfig {
 }
 
 pub(super) fn open_cache(config: &LocalCache, info: &MountInfo) -> Result<Arc<DiskCache>, FsError> {
-    DiskCache::open(config, &info.cluster, info.incarnation).map_err(|error| {
+    DiskCache::open(config, &info.cluster, &ClusterHistory::of(info)).map_err(|error| {
         let folder = config.folder.display();
         FsError::unavailable(format!("the local cache {folder} cannot be used: {error}"))
     })

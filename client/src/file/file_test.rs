@@ -471,7 +471,7 @@ async fn small_files_are_read_from_the_local_disk_the_second_time() {
     let config = crate::cache::local::LocalCache { folder: folder.path().into(), bytes_max: 64 * MIB as u64 };
     let buffers = Buffers {
         bytes: 64 * MIB as u64,
-        local: Some(DiskCache::open(&config, "test", Default::default()).unwrap()),
+        local: Some(DiskCache::open(&config, "test", &Default::default()).unwrap()),
         ..Buffers::default()
     };
     let reader = Files::start(setup.server.clone(), setup.store.clone(), buffers, false);

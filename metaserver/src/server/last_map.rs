@@ -15,6 +15,7 @@ use std::{fs, io};
 use pando_types::hash::fnv1a;
 use pando_types::shard_map::ShardMap;
 use pando_types::{FeatureLevel, Format, codec};
+use parking_lot::Mutex;
 use tracing::warn;
 
 use super::small_file;
@@ -48,8 +49,12 @@ pub(super) fn write(data: &Path, map: &ShardMap, level: FeatureLevel) -> io::Res
 
 /// Writes the node's map, if it has one. Returns false if the write failed.
 pub(super) fn save(data: &Path, cluster: &Cluster) -> bool {
-    let Ok(map) = cluster.map() else { return true };
-    let written = run_blocking(|| write(data, &map, cluster.level.present()));
+    /// Two tasks save the map, through the same temporary file.
+    static SAVING: Mutex<()> = Mutex::new(());
+    let written = run_blocking(|| {
+        let _alone = SAVING.lock();
+        cluster.map().map_or(Ok(()), |map| write(data, &map, cluster.level.present()))
+    });
     written.inspect_err(|error| warn!(%error, "the shard map cannot be saved in the data directory")).is_ok()
 }
 

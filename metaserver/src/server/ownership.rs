@@ -73,8 +73,15 @@ impl Ownership {
     /// Makes this directory the owner at a start, unless it is an outdated copy.
     pub async fn claim(&self, store: &Store) -> Result<(), ServerError> {
         let stored = self.stored(store).await?;
-        self.check_or_take_over(stored.as_ref())?;
-        self.write(store, stored, true).await
+        if !is_taking_over(&self.data) {
+            self.check(stored.as_ref())?;
+            return self.write(store, stored, true).await;
+        }
+        warn!("{TAKE_OVER} is there: this directory owns the object store, and other copies of it are refused");
+        self.write(store, stored, true).await?;
+        // Only now, so that a start that is killed can be repeated.
+        let consent = self.data.join(TAKE_OVER);
+        Ok(small_file::remove(&consent).map_err(|e| io_error("remove", &consent, e))?)
     }
 
     /// Makes a new directory the owner.
@@ -105,15 +112,6 @@ impl Ownership {
             true => Ok(()),
             false => Err(ServerError::OutdatedCopy { data: self.data.clone(), node: self.node }),
         }
-    }
-
-    fn check_or_take_over(&self, stored: Option<&OwnerMark>) -> Result<(), ServerError> {
-        let consent = self.data.join(TAKE_OVER);
-        if !consent.exists() {
-            return self.check(stored);
-        }
-        warn!("{TAKE_OVER} is there: this directory owns the object store, and other copies of it are refused");
-        Ok(small_file::remove(&consent).map_err(|e| io_error("remove", &consent, e))?)
     }
 
     /// The store of this node's server at `address`. This process answers only that it is starting.

@@ -145,7 +145,7 @@ impl StoreUse {
 
     async fn reopen(&self) -> Result<(), ServerError> {
         let (store, info) = open(self.store.info(), false).await?;
-        self.ownership.renew(&store, true).await?;
+        self.ownership.claim(&store).await?;
         run_blocking(|| record(&self.ownership.data, &info))?;
         warn!(store = info.object_store, "the object store is in use");
         self.store.replace(info, Ok(store));

@@ -70,6 +70,26 @@ fn cache_is_emptied_after_each_restore_and_kept_otherwise() {
 }
 
 #[test]
+fn cache_is_emptied_if_the_data_and_the_store_are_both_copies() {
+    needs::pando();
+    let mut cluster = Cluster::start(1);
+    let cache = scratch();
+    let backup = scratch();
+    let folders = [(cluster.data(0), backup.path().join("data")), (cluster.objects(), backup.path().join("objects"))];
+    cluster.stop(0);
+    folders.iter().for_each(|(folder, copy)| copy_folder(folder, copy));
+    cluster.start_node(0);
+    write_and_read_cached(&mut cluster, cache.path(), 1);
+    cluster.stop(0);
+    for (folder, copy) in &folders {
+        fs::remove_dir_all(folder).unwrap();
+        copy_folder(copy, folder);
+    }
+    cluster.start_node(0);
+    write_and_read_cached(&mut cluster, cache.path(), 2);
+}
+
+#[test]
 fn mount_from_before_a_restore_is_refused_and_a_late_node_disturbs_no_new_one() {
     needs::pando();
     let mut cluster = Cluster::start(3);
@@ -109,6 +129,22 @@ fn node_that_is_rebuilt_from_an_old_copy_disturbs_no_mount() {
     cluster.start_node(2);
     cluster.wait_healthy();
     fs::write(mount.join("file"), "still mounted").unwrap();
+}
+
+#[test]
+fn restored_nodes_take_over_a_store_that_appears_after_their_start() {
+    needs::pando();
+    let mut cluster = Cluster::start(3);
+    back_up(&mut cluster);
+    (0..3).for_each(|node| cluster.stop(node));
+    (0..3).for_each(|node| put_back(&cluster, node));
+    let away = cluster.objects().with_extension("away");
+    fs::rename(cluster.objects(), &away).unwrap();
+    (0..3).for_each(|node| cluster.start_node(node));
+    fs::rename(&away, cluster.objects()).unwrap();
+    let has_taken_over = |node| !cluster.data(node).join("TAKE_OVER").exists();
+    wait_for("the take-over", DEADLINE, || (0..3).all(has_taken_over).then_some(()));
+    cluster.wait_healthy();
 }
 
 #[test]
