@@ -22,6 +22,8 @@ use crate::error::{PathContext, Result, WorkflowError};
 use crate::mount_path::MountPath;
 use crate::{attributes, snapshot};
 
+/// The action in errors.
+const CREATE: &str = "make a temporary directory, which needs a few spare inodes, in";
 const LOCK_FILE: &str = "lock";
 /// The marker attribute. Its value lists the paths of the temporary snapshots, one per line.
 const MARKER: &str = "trusted.pando.clone";
@@ -43,7 +45,7 @@ impl CloneDirectory {
         let snapshots = remove_abandoned(parent);
         loop {
             let path = parent.join(random_name());
-            DirBuilder::new().mode(0o700).create(&path).context("create", &path)?;
+            DirBuilder::new().mode(0o700).create(&path).context(CREATE, parent)?;
             match CloneDirectory::lock(path.clone(), snapshots.clone()) {
                 // Another process removed the directory as abandoned before it was locked.
                 Err(WorkflowError::Io { source, .. } | WorkflowError::CannotMark(source))
@@ -61,8 +63,9 @@ impl CloneDirectory {
 
     fn lock(path: PathBuf, snapshots: Vec<PathBuf>) -> Result<CloneDirectory> {
         let directory = open_directory(&path).context("open", &path)?;
+        let parent = path.parent().unwrap_or(&path);
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
-        let lock = File::from(openat(&directory, LOCK_FILE, flags, Mode::RUSR).context("lock", &path)?);
+        let lock = File::from(openat(&directory, LOCK_FILE, flags, Mode::RUSR).context(CREATE, parent)?);
         lock.try_lock().map_err(io::Error::from).context("lock", &path)?;
         let locked = CloneDirectory { path, directory, _lock: lock, snapshots };
         locked.write_marker()?;

@@ -113,12 +113,14 @@ pub enum WorkflowError {
     RestoreBlockedByTenant(TenantName),
     /// By this much.
     #[error(
-        "the restored files would exceed a quota by {} bytes and {} inodes; raise it, or delete other \
-         files; nothing was changed", .0.bytes, .0.inodes
+        "the restored files would exceed a quota by {} bytes and {} inodes; raise it, or try again in \
+         a minute if files were just deleted or a restore was killed; nothing was changed", .0.bytes, .0.inodes
     )]
     RestoreExceedsQuota(Amount),
     /// `before` is the snapshot of the state before the restore.
-    #[error("{cause}; the restore is incomplete: run it again to continue, or restore {before}")]
+    #[error(
+        "{cause}; the restore is incomplete: stop the programs that use the tree and run it again, or restore {before}"
+    )]
     RestoreIncomplete { before: String, cause: Box<WorkflowError> },
 
     #[error("the interval between snapshots must be between 1 second and 136 years")]

@@ -180,6 +180,7 @@ impl Restore<'_> {
                 }
                 self.publish(group, temporary).await?;
             }
+            self.restore_settings_of_remade(&plan.touched_directories).await?;
             self.restore_attributes(&plan.touched_directories).await
         };
         let incomplete =
@@ -309,6 +310,27 @@ impl Restore<'_> {
             self.top.meta.replace((from, copy_name(index)), target).await.context("restore", path)
         });
         renames.buffer_unordered(RESTORE_PARALLEL_MAX).try_collect().await
+    }
+
+    /// A directory that was removed and made again stays, and gets the settings of its original.
+    async fn restore_settings_of_remade(&self, touched: &BTreeSet<PathBuf>) -> Result<()> {
+        let meta = &self.top.meta;
+        let wanted = meta.directories_with_settings().await.context("find the quotas of", &self.top.path)?;
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        for path in touched.iter().flat_map(|path| path.ancestors()).collect::<BTreeSet<_>>() {
+            let original = meta.live_inode(self.top.inode_below(&self.snapshot_path().join(path)).await?);
+            if !wanted.contains(&original) {
+                continue;
+            }
+            let copy = self.top.inode_below(path).await?;
+            if copy != original {
+                let restored = meta.restore_settings(CopiedDirectory { original, copy }).await;
+                restored.context("restore the quota of", &self.top.path.join(path))?;
+            }
+        }
+        Ok(())
     }
 
     async fn restore_attributes(&self, directories: &BTreeSet<PathBuf>) -> Result<()> {

@@ -87,10 +87,11 @@ pub async fn restore(
         let Trash { top, snapshots } = Trash::open(directory, tls).await?;
         let newest = snapshots.iter().rfind(|snapshot| exists(&snapshot.path.join(relative)));
         if let Some(snapshot) = newest {
+            let settings = if target == path { Settings::Restored } else { Settings::Dropped };
             let mut recreated = Vec::new();
             let work = async {
                 recreate_ancestors(&top, directory, &snapshot.path, relative, &target, &mut recreated).await?;
-                clone_with(&snapshot.path.join(relative), &target, Settings::Restored, tls, watch).await
+                clone_with(&snapshot.path.join(relative), &target, settings, tls, watch).await
             };
             let restored = top.close_after(work).await;
             if restored.is_err() {

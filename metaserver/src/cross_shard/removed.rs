@@ -7,9 +7,10 @@
 use std::time::Duration;
 
 use pando_engine::{Kv, read};
+use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
-use pando_types::request::{Ancestry, TraceAncestors};
-use pando_types::{Command, FeatureLevel, FsError, InodeId};
+use pando_types::request::{Ancestry, GetAttr, InodeQuery, TraceAncestors};
+use pando_types::{Command, FeatureLevel, FsError, InodeId, Timestamp};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
@@ -94,6 +95,38 @@ pub(crate) async fn is_in_removed_tree(node: &LocalNode, home: &Replica, command
         }
     }
     Ok(false)
+}
+
+/// The time at which the tree of a delivery with creates was removed, if that can be found out.
+pub(crate) async fn removal_time(
+    node: &LocalNode,
+    home: &Replica,
+    delivery: &Delivery,
+) -> Result<Option<Timestamp>, FsError> {
+    let is_create = |delivered: &Delivered| matches!(delivered.change, LocalChange::Create { .. });
+    if !has_other_shards(node, home)
+        || !delivery.changes.iter().any(is_create)
+        || attachment(node, delivery.directory).await? != Attachment::Removed
+    {
+        return Ok(None);
+    }
+    // If the top is gone meanwhile, the purge has come closer, and the next search finds that.
+    for _ in 0..SEARCHES_MAX {
+        let Some(top) = Box::pin(find_removed_top(node, delivery.directory)).await? else { break };
+        if let Ok(time) = Box::pin(ctime_of(node, top)).await {
+            return Ok(Some(time));
+        }
+    }
+    Ok(None)
+}
+
+/// The ctime of a detached directory is the time at which its tree lost its name.
+async fn ctime_of(node: &LocalNode, top: InodeId) -> Result<Timestamp, FsError> {
+    let shard = node.shard_of(top.slot())?;
+    match node.leading_replica(shard) {
+        Ok(replica) => Ok(replica.read(|view| read::getattr_and_map(view, top)).await?.0.ctime),
+        Err(_) => Ok(node.ask_shard(shard, GetAttr.of(top)).await?.own.ctime),
+    }
 }
 
 fn has_other_shards(node: &LocalNode, home: &Replica) -> bool {

@@ -2,11 +2,14 @@
 
 use pando_engine::read;
 use pando_types::caller::Caller;
+use pando_types::delegation::{Delivery, LocalChange};
 use pando_types::file_lock::Lock;
 use pando_types::foreign::ForeignObject;
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::request::{ApplyChange, ChangesPage, FileRequest, FindBlocker, InodeRead, ListChanges, Response};
-use pando_types::{Command, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId};
+use pando_types::{
+    Command, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId, Timestamp,
+};
 
 use super::{answer, read_shard, session};
 use crate::cross_shard::removed;
@@ -96,6 +99,11 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     if removed::is_in_removed_tree(node, &leader.replica, &envelope.command).await? {
         envelope.command = not_found(&envelope.command)?;
     }
+    if let Command::Deliver(delivery) = &mut envelope.command
+        && let Some(removed_at) = removed::removal_time(node, &leader.replica, delivery).await?
+    {
+        refuse_creates_after(delivery, removed_at);
+    }
     if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {
         leader.hot_directories.count_create(create.parent, envelope.op.session);
         if !is_retry && leader.is_name_taken(envelope.op, create).await? {
@@ -135,6 +143,17 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
 fn not_found(command: &Command) -> Result<Command, FsError> {
     let home = command.facts().home.first().unwrap_or(InodeId::ROOT);
     Ok(Command::Rmdir { parent: unused_id(home, 0), name: FileName::new(b"removed")? })
+}
+
+/// Replaces each later create by a change that fails with ENOENT. An earlier one is applied,
+/// because its file may be open.
+fn refuse_creates_after(delivery: &mut Delivery, removed_at: Timestamp) {
+    for delivered in delivery.changes.iter_mut().filter(|delivered| delivered.time > removed_at) {
+        if let LocalChange::Create { create, inode } = &delivered.change {
+            // The inode does not exist yet, so no name leads to it.
+            delivered.change = LocalChange::Remove { parent: create.parent, name: create.name.clone(), inode: *inode };
+        }
+    }
 }
 
 async fn find_blocker(

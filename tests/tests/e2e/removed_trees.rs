@@ -93,6 +93,33 @@ fn open_directory_of_a_removed_tree_takes_nothing_in_any_shard() {
 }
 
 #[test]
+fn delegated_directory_of_a_removed_tree_syncs_no_new_file_in_any_shard() {
+    needs::pando();
+    let mut cluster = Cluster::start(1);
+    split(&cluster, 0);
+    let remover = cluster.try_mount(None, &["--sync-names"]).unwrap();
+    let user = cluster.mount();
+    let deep = spread_tree(&remover);
+    // The purge is busy with these before it comes to `b`.
+    (0..1500).for_each(|number| drop(File::create(remover.join(format!("top/a/{number}"))).unwrap()));
+    let delegated = |directory: &PathBuf| {
+        let own = user.join(directory).join("own");
+        fs::create_dir(&own).unwrap();
+        fs::write(own.join("early"), "x").unwrap();
+        File::open(own).unwrap()
+    };
+    let open: Vec<File> = deep.iter().map(delegated).collect();
+
+    assert!(remove_tree(&cluster, &remover.join("top")).status.success());
+    for directory in &open {
+        let created = File::create(format!("/proc/self/fd/{}/new", directory.as_raw_fd()));
+        assert!(created.and_then(|file| file.sync_all()).is_err());
+    }
+    wait_for("the purge", DEADLINE, || (cluster.status()?["inodes"] == 1).then_some(()));
+    cluster.fsck();
+}
+
+#[test]
 fn snapshot_that_level_2_has_cut_off_is_reported_and_can_be_copied_and_freed() {
     needs::pando();
     let mut cluster = Cluster::start(1);
@@ -119,9 +146,10 @@ fn snapshot_that_level_2_has_cut_off_is_reported_and_can_be_copied_and_freed() {
     let listed = admin(&cluster, "snapshot cut-off")["snapshots"].clone();
     assert_eq!([&listed[0]["inode"], &listed[0]["name"]], [&json!(run_inode.to_string()), &json!("paper")]);
 
+    admin(&cluster, &format!("snapshot cut-off --copy-to {}", mount.display()));
     admin(&cluster, &format!("snapshot cut-off --copy-to {} --delete", mount.display()));
     let copy = format!("{run_inode}-paper");
-    assert_eq!(names(&mount), [copy.clone()]);
+    assert_eq!(names(&mount), [copy.as_str()]);
     assert_same_bytes(&fs::read(mount.join(&copy).join("model")).unwrap(), &content);
     cluster.fsck();
     fs::remove_dir_all(mount.join(&copy)).unwrap();

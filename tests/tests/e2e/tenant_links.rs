@@ -4,10 +4,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use pando_tests::cluster::Cluster;
-use pando_tests::needs;
-use pando_tests::pando::text;
+use pando_tests::pando::{DEADLINE, text, wait_for};
+use pando_tests::{needs, sys};
 
 use crate::assert_errno;
+use crate::quotas::printed;
 use crate::shards::split;
 use crate::tenants::{admin, create_tenant};
 
@@ -58,4 +59,26 @@ fn link_that_is_older_than_a_tenant_is_named_by_its_creation_and_by_fsck() {
 
     fs::remove_file(mount.join("red/deep/file")).unwrap();
     assert_eq!(admin(&cluster, "tenant show red")["bytes"]["used"], 0, "the file goes with its last name");
+}
+
+#[test]
+fn emptied_quota_directory_takes_no_file_along_into_another_tenant() {
+    needs::pando();
+    let mut cluster = Cluster::start(1);
+    let whole = cluster.mount();
+    admin(&cluster, "tenant create vision");
+    admin(&cluster, "tenant create speech");
+    let [kept, given] = ["vision/kept", "vision/given"].map(|name| whole.join(name));
+    [&kept, &given].iter().for_each(|directory| fs::create_dir(directory).unwrap());
+    fs::write(kept.join("model"), "model").unwrap();
+    fs::hard_link(kept.join("model"), given.join("model")).unwrap();
+    for directory in [&given, &kept] {
+        printed("quota set --bytes 1M", directory);
+        wait_for("the count", DEADLINE, || sys::getxattr(directory, "pando.usage").ok());
+    }
+    fs::remove_file(given.join("model")).unwrap();
+    fs::rename(&given, whole.join("speech/given")).unwrap();
+    let vision = cluster.try_mount(None, &["--tenant", "vision"]).unwrap();
+    assert_eq!(fs::read(vision.join("kept/model")).unwrap(), b"model");
+    admin(&cluster, "quota check");
 }

@@ -3,11 +3,12 @@
 //! Invariant: with both flags, nothing is deleted unless every snapshot has been copied.
 
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use pando_client::limits::NAME_BYTES_MAX;
 use pando_client::{FsError, Meta, NamedSnapshot, Schedule};
 use pando_workflows::clone::clone_cut_off;
 use pando_workflows::snapshot::system_time;
@@ -22,7 +23,7 @@ use crate::verbs::clone;
 pub struct CutOffArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Clone each snapshot to DIR/INODE-NAME; DIR is in a mount of the whole file system
+    /// Clone each snapshot to DIR/INODE-NAME, unless that exists; DIR is in a mount
     #[arg(long, value_name = "DIR")]
     copy_to: Option<PathBuf>,
     /// Delete the snapshots and their schedules, so that their space is freed
@@ -44,7 +45,11 @@ async fn perform(connection: &AdminConnection, args: &CutOffArgs) -> anyhow::Res
         let cluster = connection.watch(meta.mount_info()).await?.cluster;
         let tls = args.cluster.certificates().read()?;
         for named in &snapshots {
-            clone_cut_off(&cluster, named, &copy_path(directory, named), tls.as_ref(), clone::watch()).await?;
+            // A copy gets its name only when it is complete, so an interrupted run can go on.
+            let copy = copy_path(directory, named);
+            if !copy.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+                clone_cut_off(&cluster, named, &copy, tls.as_ref(), clone::watch()).await?;
+            }
         }
     }
     if args.delete {
@@ -53,10 +58,14 @@ async fn perform(connection: &AdminConnection, args: &CutOffArgs) -> anyhow::Res
     Ok(snapshots)
 }
 
+/// A name that would be too long has the generation of the snapshot in place of its name.
 fn copy_path(directory: &Path, named: &NamedSnapshot) -> PathBuf {
-    let mut name = OsString::from(format!("{}-", named.snapshot.directory));
-    name.push(OsStr::from_bytes(named.name.as_bytes()));
-    directory.join(name)
+    let mut name = format!("{}-", named.snapshot.directory).into_bytes();
+    name.extend(named.name.as_bytes());
+    if name.len() > NAME_BYTES_MAX {
+        name = format!("{}.{}", named.snapshot.directory, named.snapshot.generation.0).into_bytes();
+    }
+    directory.join(OsStr::from_bytes(&name))
 }
 
 async fn delete(meta: &Meta, snapshots: &[NamedSnapshot]) -> Result<(), FsError> {

@@ -1,7 +1,7 @@
 //! What a rename or a link does to an inode that gets a name in another project.
 //!
 //! Not here: counting a tree before it moves (metaserver), writing the project (`retag.rs`).
-//! Invariant: nothing enters a project whose usage is exact without a check of its quotas.
+//! Invariant: no name enters a project whose usage is exact without a check of its quotas.
 
 use pando_types::project::ProjectState;
 use pando_types::{Errno, FeatureLevel, InodeId, ProjectId, Projects};
@@ -76,9 +76,9 @@ pub(super) fn check_link(projects: &Projects, head: &Head, to: ProjectId) -> Res
     })
 }
 
-/// Gives a file that is left with one name to the project of that name, if that project pays for it
-/// already or has another tenant. Otherwise the file would stay with a tree that cannot reach it,
-/// and could move to another tenant with that tree. A directory in another shard is not read.
+/// Gives a file that is left with one name to the project of that name, even beyond its quota.
+/// Otherwise the file would stay with a tree that cannot reach it, and could move to another tenant
+/// with that tree. A directory in another shard is not read.
 pub(super) fn follow_last_link<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
     if txn.projects().is_empty() || txn.level() < FeatureLevel::LAST_LINKS {
         return Ok(());
@@ -88,10 +88,7 @@ pub(super) fn follow_last_link<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Re
         return Ok(());
     }
     let Some(Head { project: to, .. }) = txn.head(head.parent)? else { return Ok(()) };
-    let projects = txn.projects();
-    let pays_already = to == ProjectId::NONE || projects.chain(head.project).any(|(above, _)| above == to);
-    let is_other_tenant = projects.tenant_id_of(to) != projects.tenant_id_of(head.project);
-    if to != head.project && (pays_already || is_other_tenant) {
+    if to != head.project {
         retag::set_project(txn, id, &head, to, ProjectId::NONE)?;
     }
     Ok(())

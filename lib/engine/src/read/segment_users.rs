@@ -34,7 +34,8 @@ pub fn segment_users(view: &impl View, shard: ShardId, request: &FindSegmentUser
         if files.last().is_some_and(|last| last.inode == inode) {
             continue;
         }
-        if !request.in_history {
+        // The extents of an unlinked file are not history yet, although a snapshot may show them.
+        if !request.in_history && head(view, inode)?.nlink > 0 {
             files.extend(named_file(view, inode, None)?);
         } else if let Some(snapshot) = needs.newest_with(inode, generations)? {
             files.extend(named_file(&SnapshotView::new(view, snapshot.generation), inode, Some(snapshot))?);

@@ -106,8 +106,8 @@ enum Breach {
     TenantDetached,
     /// A command of this kind has succeeded in a removed tree.
     AcceptedInRemovedTree(String),
-    /// A file belongs to another tenant than its only name.
-    LastLinkInOtherTenant,
+    /// A file belongs to another project than its only name.
+    LastLinkInOtherProject,
 }
 
 /// How often each outcome has occurred.

@@ -4,6 +4,7 @@
 //! Invariant: it only reads, apart from asking the servers to free files that are deleted already.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_client::Meta;
@@ -15,6 +16,8 @@ use crate::limits::RESTORE_PARALLEL_MAX;
 
 /// A temporary directory and its lock file.
 const TEMPORARY_INODES: u64 = 2;
+/// The servers begin to free a removed tree within this time.
+const PURGE_WAIT: Duration = Duration::from_millis(750);
 
 /// What a restore removes before it makes its copies. Each order needs less quota than the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,8 +68,23 @@ impl QuotaEffect {
     }
 }
 
-/// The order that all quotas allow, or by how much the result would exceed one of them.
+/// The order that all quotas allow, or by how much the result would exceed one of them. Waits for
+/// as long as the excess shrinks, because the servers may be freeing a removed tree.
 pub(super) async fn choose_removal(
+    meta: &Meta,
+    changes: &BTreeMap<ProjectId, ProjectChanges>,
+) -> Result<Result<Removal, Amount>, FsError> {
+    let mut earlier = Amount::MAX;
+    loop {
+        match choose_at_present_usage(meta, changes).await? {
+            Err(excess) if excess != earlier && excess.fits_in(earlier) => earlier = excess,
+            chosen => return Ok(chosen),
+        }
+        tokio::time::sleep(PURGE_WAIT).await;
+    }
+}
+
+async fn choose_at_present_usage(
     meta: &Meta,
     changes: &BTreeMap<ProjectId, ProjectChanges>,
 ) -> Result<Result<Removal, Amount>, FsError> {

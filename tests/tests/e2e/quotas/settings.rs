@@ -48,18 +48,37 @@ fn trash_restores_settings_even_if_they_are_younger_than_its_snapshot() {
 }
 
 #[test]
-fn snapshot_restore_keeps_the_quota_of_a_removed_and_of_a_renamed_directory() {
+fn snapshot_restore_keeps_the_quota_of_a_removed_a_remade_and_a_renamed_directory() {
     let pando = up(&[]);
     let removed = limit(pando.path("home/removed"), "--bytes 2M");
     let renamed = limit(pando.path("home/renamed"), "--bytes 3M");
+    let remade = limit(pando.path("home/remade"), "--bytes 4M");
+    write(remade.join("file"), b"content").unwrap();
     fs::create_dir(pando.path("home/.snap/good")).unwrap();
+    fs::remove_dir_all(&remade).unwrap();
+    fs::create_dir(&remade).unwrap();
     fs::remove_dir(&removed).unwrap();
     fs::rename(&renamed, pando.path("home/other")).unwrap();
     let mut restore = Command::new(binary());
     restore.args(["snapshot", "restore"]).arg(pando.path("home")).arg("good");
     let output = run(restore, DEADLINE);
     assert!(output.status.success(), "{}", text(&output));
-    assert_eq!([hard_bytes(&removed), hard_bytes(&renamed)], [2 * MIB, 3 * MIB]);
+    assert_eq!([hard_bytes(&removed), hard_bytes(&renamed), hard_bytes(&remade)], [2 * MIB, 3 * MIB, 4 * MIB]);
+}
+
+#[test]
+fn snapshot_restore_waits_for_the_space_of_a_tree_that_was_just_removed() {
+    let pando = up(&[]);
+    let team = limit(pando.path("team"), "--bytes 200000");
+    fs::create_dir(team.join("run")).unwrap();
+    (0..200).for_each(|number| write(team.join(format!("run/{number}")), &[1; 1000]).unwrap());
+    fs::create_dir(team.join(".snap/good")).unwrap();
+    assert!(verb("rm -r", &team.join("run")).status.success());
+    let mut restore = Command::new(binary());
+    restore.args(["snapshot", "restore"]).arg(&team).arg("good");
+    let output = run(restore, DEADLINE);
+    assert!(output.status.success(), "{}", text(&output));
+    assert_eq!(fs::read_dir(team.join("run")).unwrap().count(), 200);
 }
 
 #[test]
@@ -93,7 +112,7 @@ fn clone_leaves_nothing_whichever_of_its_inodes_the_quota_refuses() {
     let pando = up(&[]);
     write(pando.path("file"), b"content").unwrap();
     for inodes in 1..=3 {
-        let team = limit(pando.path(&format!("team-{inodes}")), &format!("--inodes {inodes}"));
+        let team = limit(pando.path(format!("team-{inodes}")), &format!("--inodes {inodes}"));
         let mut clone = Command::new(binary());
         clone.arg("clone").arg(pando.path("file")).arg(team.join("copy"));
         let output = run(clone, DEADLINE);

@@ -138,22 +138,24 @@ impl Run {
         }
     }
 
-    /// Checks the tenant of the files that have just lost a name.
+    /// Checks the project of the files that have just lost a name.
     pub(super) fn check_last_links(&mut self, before: &impl View, unlinked: &[InodeId]) {
         let view = self.view();
         let table = self.table();
         for file in unlinked {
             let tenant = table.tenant_id_of(project_of(&view, *file));
-            if tenant != table.tenant_id_of(project_of(before, *file)) {
+            if project_of(&view, *file) != project_of(before, *file) {
                 self.unchecked += self.tree.charge(*file);
+            }
+            if tenant != table.tenant_id_of(project_of(before, *file)) {
                 self.count("last link changes the tenant");
             }
             // The file's shard does not read a directory of another shard.
             if let [parent] = self.tree.links(*file)[..]
                 && self.owner(parent) == self.owner(*file)
-                && tenant != table.tenant_id_of(project_of(&view, parent))
+                && project_of(&view, *file) != project_of(&view, parent)
             {
-                self.breaches.push(Breach::LastLinkInOtherTenant);
+                self.breaches.push(Breach::LastLinkInOtherProject);
             }
         }
     }
@@ -180,10 +182,12 @@ impl Run {
                 expected.push(FoundFile { inode, directories, snapshot: None });
             }
         }
-        assert_eq!(read::segment_users(view, shard, &request).unwrap().files, expected, "the users of {request:?}");
+        let found = read::segment_users(view, shard, &request).unwrap().files;
+        let (named, mut old): (Vec<_>, Vec<_>) = found.into_iter().partition(|file| file.snapshot.is_none());
+        assert_eq!(named, expected, "the users of {request:?}");
 
         request.in_history = true;
-        let old = read::segment_users(view, shard, &request).unwrap().files;
+        old.extend(read::segment_users(view, shard, &request).unwrap().files);
         for found in &old {
             self.check_old_user(view, found, &request.segments);
             self.count("segment user in history");
@@ -192,8 +196,8 @@ impl Run {
         for taken in &self.snapshots {
             let past = SnapshotView::new(view, taken.generation);
             for file in taken.files().into_iter().filter(|file| uses_any(&past, *file, &request.segments)) {
-                // An extent goes to history only when the live file loses it.
-                let is_live = self.tree.files.contains_key(&file) && uses_any(view, file, &request.segments);
+                // A file that has the segment under a live name is reported with that name.
+                let is_live = named.iter().any(|found| found.inode == file);
                 assert!(is_live || reported.contains(&file), "file {file} of a snapshot is missing in {old:?}");
             }
         }
