@@ -13,8 +13,14 @@ pub fn names(file: &ReportedFile) -> Vec<String> {
     file.paths.iter().map(escape::name).collect()
 }
 
-/// The sentence for a file that has names inside and outside a tenant.
+/// The sentence for a file that has, or had, names inside and outside a tenant.
 pub fn crossing_link(file: &ReportedFile) -> String {
+    if let [name] = &names(file)[..] {
+        return format!(
+            "{name} has stayed on the other side of a tenant's boundary, where it had a hard link; rename it \
+             in a mount of the whole file system"
+        );
+    }
     format!(
         "a hard link crosses the boundary of a tenant, and only one side can open the file: {}; replace the \
          names on one side by copies",

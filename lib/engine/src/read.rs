@@ -35,7 +35,7 @@ pub use inode::{
     covering_directory, delegation, fragment_map, getattr, getattr_and_map, is_delegated_to, is_leasable,
     is_unfragmented_directory, refuse_delegated,
 };
-pub use links::{LinkedFile, linked_files};
+pub use links::{LinkedFile, linked_files, named_files};
 pub use names::names;
 pub use projects::{parent_id, project, projects, recount, reservations, retags, tallies};
 pub use scan::{scan_names, sum_inodes};

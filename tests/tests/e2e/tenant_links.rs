@@ -82,3 +82,21 @@ fn emptied_quota_directory_takes_no_file_along_into_another_tenant() {
     assert_eq!(fs::read(vision.join("kept/model")).unwrap(), b"model");
     admin(&cluster, "quota check");
 }
+
+#[test]
+fn file_that_stays_with_the_tenant_of_a_removed_name_is_named_by_fsck() {
+    needs::pando();
+    let mut cluster = Cluster::start(1);
+    // At this level the file stays also within one shard.
+    cluster.refound_at_level(2);
+    let mount = cluster.mount();
+    fs::create_dir(mount.join("red")).unwrap();
+    fs::write(mount.join("red/file"), "shared").unwrap();
+    fs::hard_link(mount.join("red/file"), mount.join("outside")).unwrap();
+    admin(&cluster, "tenant create red");
+    fs::remove_file(mount.join("red/file")).unwrap();
+    assert_eq!(admin(&cluster, "fsck")["crossing_links"][0]["path"], "/outside");
+
+    fs::rename(mount.join("outside"), mount.join("renamed")).unwrap();
+    assert_eq!(admin(&cluster, "fsck")["crossing_links"].as_array().unwrap().len(), 0);
+}

@@ -1,4 +1,4 @@
-//! Reads the hard links of a shard, without visiting the files that have one name.
+//! Reads the files of a shard with the directories of their names.
 
 use std::ops::ControlFlow;
 
@@ -8,11 +8,11 @@ use pando_types::{InodeId, ProjectId, SlotId};
 use super::admin::{collect, each_slot_of};
 use super::inode::head;
 use crate::error::ReadError;
-use crate::keys::inode::Head;
+use crate::keys::inode::{self, Head};
 use crate::keys::{self, KeyKind, after, backlink, owner};
 use crate::kv::View;
 
-/// A file with several names.
+/// A file that has names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkedFile {
     pub inode: InodeId,
@@ -47,6 +47,30 @@ pub fn linked_files(
         }
         Ok(true)
     })?;
+    Ok((files, next))
+}
+
+/// Like [`linked_files`], but also with the files that have one name. It reads every inode.
+pub fn named_files(
+    view: &impl View,
+    from: InodeId,
+    last: SlotId,
+) -> Result<(Vec<LinkedFile>, Option<InodeId>), ReadError> {
+    let mut heads: Vec<(InodeId, Head)> = Vec::new();
+    each_slot_of(view, &[(from.slot(), last)], |slot| {
+        let start = inode::key(from.max(InodeId::new(slot, 0)));
+        let end = after(&keys::slot_prefix(slot, KeyKind::Inode));
+        let limit = FILES_PER_SEARCH_MAX + 1 - heads.len();
+        heads.extend(collect(view, &start, &end, limit, |key, value| Ok((owner(key)?.0, Head::decode(value)?.0)))?);
+        Ok(heads.len() <= FILES_PER_SEARCH_MAX)
+    })?;
+    let next = heads.get(FILES_PER_SEARCH_MAX).map(|(inode, _)| *inode);
+    heads.truncate(FILES_PER_SEARCH_MAX);
+    let mut files = Vec::new();
+    for (inode, head) in heads.into_iter().filter(|(_, head)| !head.is_dir() && head.nlink > 0) {
+        let directories = if head.nlink == 1 { vec![head.parent] } else { parents(view, inode, &head)? };
+        files.push(LinkedFile { inode, project: head.project, directories });
+    }
     Ok((files, next))
 }
 

@@ -131,7 +131,7 @@ struct Run {
     open: BTreeSet<InodeId>,
     /// The files that have ever had two names. They need not have their directory's project.
     once_linked: BTreeSet<InodeId>,
-    /// The charges that have followed a last link to another tenant, which no quota can refuse.
+    /// The charges that have followed a last link to another project, which no quota can refuse.
     unchecked: Amount,
     delegations: BTreeMap<InodeId, Delegation>,
     coverage: Coverage,
