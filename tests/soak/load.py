@@ -4,6 +4,8 @@ import multiprocessing
 import sys
 import time
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from harness.waiting import HarnessError, expect, retry
@@ -17,6 +19,8 @@ class Load:
         self._journals = journals
         context = multiprocessing.get_context("fork")
         self._stopping = context.Event()
+        self._running = context.Event()
+        self._running.set()
         self._steps = {name: context.RawValue("Q") for name in workers}
         self._wakeups = {name: context.Semaphore(0) for name in workers}
         self._processes = [
@@ -30,6 +34,7 @@ class Load:
         try:
             with (self._journals / f"{name}.jsonl").open("w", buffering=1) as journal:
                 while not self._stopping.is_set():
+                    self._running.wait()
                     started, begun = time.time(), time.monotonic()
                     change = worker.step()
                     seconds = time.monotonic() - begun
@@ -67,6 +72,15 @@ class Load:
 
         self._wake()
         retry("progress of the load", attempt)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """No worker begins a step meanwhile."""
+        self._running.clear()
+        try:
+            yield
+        finally:
+            self._running.set()
 
     def stop(self) -> None:
         """Lets every worker finish its step, so that the journals have every change."""

@@ -10,7 +10,7 @@ from random import Random
 
 from harness import sandbox
 from harness.deployment import REPLICAS
-from harness.waiting import HarnessError, expect, retry
+from harness.waiting import HarnessError, NotYetError, expect, retry
 
 from . import checks
 from .cluster import Cluster
@@ -99,7 +99,7 @@ class Run:
             self._inject(kind, HOLD_SECONDS_MIN, load)
         random = Random(self._seed)
         while self._elapsed() < self._seconds:
-            self._check_health()
+            self._check_health_under(load)
             for kind in random.sample(self._kinds, len(self._kinds)):
                 if self._elapsed() >= self._seconds:
                     break
@@ -131,19 +131,27 @@ class Run:
         checks.check_locks(self._history)
 
     def _check_health(self) -> None:
+        retry("digests of all replicas", self._expect_health)
+
+    def _check_health_under(self, load: Load) -> None:
+        """fsck can compare the links between shards only if none changes during one round."""
+        try:
+            self._expect_health()
+        except NotYetError as error:
+            self._log(f"the load pauses for fsck: {error}")
+            with load.paused():
+                self._check_health()
+
+    def _expect_health(self) -> None:
         """No thread has panicked, fsck is clean, and all replicas have equal digests."""
-
-        def fsck() -> None:
-            members = {shard.id: shard.members for shard in self._cluster.wait_healthy()}
-            report = self._cluster.ask("fsck")
-            checks.check_fsck(report, members)
-            self._log(
-                f"fsck after {self._history.kinds.total()} changes: {report['inodes']} inodes "
-                f"clean, digests of {len(members)} shards agree"
-            )
-
         checks.check_no_panic(process.log for process in self._cluster.processes())
-        retry("digests of all replicas", fsck)
+        members = {shard.id: shard.members for shard in self._cluster.wait_healthy()}
+        report = self._cluster.ask("fsck")
+        checks.check_fsck(report, members)
+        self._log(
+            f"fsck after {self._history.kinds.total()} changes: {report['inodes']} inodes "
+            f"clean, digests of {len(members)} shards agree"
+        )
 
     def _compare_under_each_leader(self) -> None:
         self._history.catch_up(self._journals)
