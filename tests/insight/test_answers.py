@@ -26,7 +26,8 @@ def owner(uid: int) -> str:
 
 
 def space(status: os.stat_result) -> int:
-    return status.st_size if stat.S_ISREG(status.st_mode) else 0
+    """The bytes of a file that is either written in full or one hole."""
+    return status.st_size if stat.S_ISREG(status.st_mode) and status.st_blocks else 0
 
 
 def next_second() -> int:
