@@ -78,7 +78,7 @@ def test_copy_in_place_of_a_link_is_noticed(root: Path) -> None:
     with pytest.raises(HarnessError, match="expected the links"):
         oracle.check_tree(root, TREE)
     with pytest.raises(HarnessError, match="no longer links"):
-        adopt_links(TREE, TREE, oracle.scan_tops(root))
+        adopt_links(TREE, oracle.scan_tops(root))
     with pytest.raises(HarnessError, match="link count of 1"):
         oracle.expect_link_counts(root, TREE)
 

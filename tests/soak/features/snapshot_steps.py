@@ -142,20 +142,14 @@ def adopt_settings(driver: Driver, after: Tree, other: Tree) -> Tree:
     return after
 
 
-def adopt_links(before: Tree, after: Tree, found: Nodes) -> Tree:
+def adopt_links(after: Tree, found: Nodes) -> Tree:
     """Checks the hard links after a restore, and takes over those that the manual leaves open.
 
-    A restored file may be linked to its unchanged original. A file that only looks like the one in
-    the snapshot, such as an earlier copy of it, may stay as it is.
+    A restored file may be linked to its unchanged original. A file without further links that only
+    looks like the one in the snapshot, such as an earlier copy of it, may stay as it is.
     """
     for names in link_groups(after.nodes):
-        lookalikes = [
-            name
-            for name in names
-            if oracle.is_same(before.nodes.get(name), after.nodes[name])
-            and before.nodes[name].inode != after.nodes[name].inode
-        ]
-        if not lookalikes and len({found[name].inode for name in names}) > 1:
+        if len({found[name].inode for name in names}) > 1:
             raise HarnessError(f"after the restore, {names} are no longer links to one file")
     nodes = dict(after.nodes)
     taken = set()
@@ -215,7 +209,7 @@ def restore(driver: Driver) -> None:
             driver.ask(*words)
         found = oracle.scan_tops(driver.admin.point)
         oracle.check_content("after the restore, the tree", found, after.nodes)
-        driver.accept(adopt_links(before, adopt_settings(driver, after, other), found))
+        driver.accept(adopt_links(adopt_settings(driver, after, other), found))
         if saved:
             # Its name comes from the time, so it must be gone before the next restore.
             undo = before.snapshot_of(top, saved)

@@ -397,6 +397,11 @@ impl TreeDiff<'_, '_> {
     /// the same inode.
     async fn differ(&mut self, old: &DirectoryEntry, new: &DirectoryEntry, is_same: bool) -> Result<bool, FsError> {
         let (Some(before), Some(after)) = (&old.attr, &new.attr) else { return Ok(false) };
+        // If a restore kept a copy of one link and restored another, they would be two files.
+        let is_linked = old.kind != FileKind::Directory && before.nlink.max(after.nlink) > 1;
+        if self.detail == Detail::Tops && is_linked && !is_same {
+            return Ok(true);
+        }
         let permissions = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
         let content = |attr: &Attr| match (old.kind, is_same) {
             // A directory's time changes with its entries, which are reported separately.

@@ -101,6 +101,23 @@ fn restore_keeps_hard_links_in_an_inner_quota() {
 }
 
 #[test]
+fn second_restore_links_a_removed_name_to_the_file_of_the_first() {
+    let pando = up(&[]);
+    let team = limit(pando.path("team"), "--bytes 6M");
+    write(team.join("data"), &vec![1; 4 * MIB]).unwrap();
+    fs::hard_link(team.join("data"), team.join("subset")).unwrap();
+    fs::create_dir(team.join(".snap/good")).unwrap();
+    for removed in [&["data", "subset"][..], &["subset"]] {
+        for name in removed {
+            fs::remove_file(team.join(name)).unwrap();
+        }
+        assert_restored(&team);
+        let inode = |name| fs::metadata(team.join(name)).unwrap().ino();
+        assert_eq!(inode("subset"), inode("data"));
+    }
+}
+
+#[test]
 fn restore_that_would_remove_a_tenant_changes_nothing() {
     let pando = up(&[]);
     let top = pando.path("top");
