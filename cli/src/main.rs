@@ -14,7 +14,6 @@ mod command_line;
 mod data_directory;
 mod limits;
 mod log;
-#[cfg(any(feature = "server", feature = "mount"))]
 mod monitor;
 mod mount_attribute;
 #[cfg(feature = "mount")]

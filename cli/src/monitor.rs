@@ -48,7 +48,7 @@ pub fn threshold(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A server or a mount.
+/// A server, a mount or a gateway.
 pub trait Monitored: Send + Sync {
     /// Adds its series to a scrape, without waiting for anything.
     fn add_metrics(&self, page: &mut Page);
@@ -75,6 +75,16 @@ impl Monitored for pando_client_fuse::MountProbe {
 
     fn check_ready(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(self.check_ready())
+    }
+}
+
+impl Monitored for pando_s3_gateway::GatewayProbe {
+    fn add_metrics(&self, page: &mut Page) {
+        self.add_metrics(page);
+    }
+
+    fn check_ready(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        self.check_ready()
     }
 }
 

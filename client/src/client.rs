@@ -147,6 +147,11 @@ impl Client {
         Client { namespace: self.namespace.as_user(user), shared: self.shared.clone() }
     }
 
+    /// EACCES unless the user has all `wanted` bits, by the inode's mode and ACL.
+    pub async fn check_access(&self, user: &User, attr: &Attr, wanted: u32) -> Result<(), FsError> {
+        crate::access::check(user, attr, wanted, |name| async move { self.getxattr(attr.inode, &name).await }).await
+    }
+
     /// From here on `unlink`, `rmdir` and renames of empty files in delegated directories return
     /// before they are durable, as creates do.
     pub fn enable_async_names(&self) {

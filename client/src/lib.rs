@@ -3,6 +3,8 @@
 //! Not here: calls to nodes (`metaclient`), kernel interfaces (`vfs`), servers. Invariant: a path
 //! that a release exported keeps compiling.
 
+#[doc(hidden)]
+pub mod access;
 mod cache;
 pub mod checkpoint;
 pub mod client;
@@ -19,6 +21,8 @@ mod range_set;
 mod recalls;
 #[doc(hidden)]
 pub mod unnoted;
+#[doc(hidden)]
+pub mod user_client;
 
 pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{Client, ClientConfig, DirectorySpace, Space, Usage};
@@ -38,7 +42,7 @@ pub use pando_metaclient::{
 };
 pub use pando_metaclient::{Moment, RetryPolicy, SnapshotAncestor, meta, report};
 #[doc(hidden)]
-pub use pando_segments::{Environment, ForeignStore, ListedObject, ObjectPage, SegmentError};
+pub use pando_segments::{Environment, ForeignBuckets, ForeignStore, ListedObject, ObjectPage, SegmentError};
 pub use pando_types::ErrorKind;
 pub use pando_types::command::AttrChange;
 pub use pando_types::command::{Create, NewNode};

@@ -18,13 +18,15 @@ mod xattr;
 
 use std::sync::LazyLock;
 
-use pando_types::acl::{ACCESS_XATTR, Acl, PERMISSION_BITS};
+use pando_types::acl::{Acl, PERMISSION_BITS};
 pub use pando_types::caller::User;
 pub use pando_types::command::{RenameMode, SetTime, XattrMode};
-use pando_types::{Attr, Errno, FileKind, FsError, InodeId, XattrName};
+use pando_types::{Attr, Errno, FileKind, FsError, InodeId};
 
+use crate::access;
 use crate::client::Client;
-use crate::permission::{self, Protections};
+use crate::permission::Protections;
+use crate::user_client::UserClient;
 pub use batch::{ReadableFile, Shortcut};
 pub use open::{OpenOptions, PathFile};
 
@@ -74,17 +76,17 @@ impl PathClient {
 
     /// Fails with EACCES unless the user has all `wanted` bits.
     async fn check_access(&self, attr: &Attr, wanted: u32) -> Result<(), FsError> {
-        let acl = self.acl_for(attr, wanted).await?;
-        Ok(permission::check_access(&self.user, attr, acl.as_ref(), wanted)?)
+        self.client.check_access(&self.user, attr, wanted).await
     }
 
     /// Fetches the access ACL if a check of `wanted` depends on it.
     async fn acl_for(&self, attr: &Attr, wanted: u32) -> Result<Option<Acl>, FsError> {
-        if !permission::needs_acl(&self.user, attr, wanted) {
-            return Ok(None);
-        }
-        let value = none_if(Errno::ENODATA, self.client.getxattr(attr.inode, &XattrName::new(ACCESS_XATTR)?).await)?;
-        Ok(value.map_or(Ok(None), |value| Acl::decode(&value))?)
+        let getxattr = |name| async move { self.client.getxattr(attr.inode, &name).await };
+        access::acl_for(&self.user, attr, wanted, getxattr).await
+    }
+
+    fn by_inode(&self) -> UserClient {
+        UserClient { client: self.client.clone(), user: self.user.clone(), root: self.root }
     }
 }
 

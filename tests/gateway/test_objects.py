@@ -2,12 +2,15 @@
 """Objects, listings and multipart uploads, as boto3 and a mount see them."""
 
 import base64
+import email.header
 import hashlib
 import os
 import random
+import shutil
 import string
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from xml.etree import ElementTree
 
 import harness
 
@@ -44,13 +47,19 @@ class Objects(GatewayTest):
                 self.get(key, Range=f"bytes={size}-")
         self.assertEqual(len(os.listdir(self.folder / "a/b")), 7)
 
-    def test_a_write_on_the_mount_changes_the_etag_and_keeps_the_metadata(self):
-        self.put("k", b"old", Metadata={"m": "1"}, ContentType="text/x", Tagging="a=b%20c")
+    def test_a_write_on_the_mount_changes_the_etag_and_ends_the_metadata(self):
+        headers = {"ContentType": "text/x", "ContentEncoding": "gzip", "Tagging": "a=b%20c"}
+        self.put("k", b"old", Metadata={"m": "1", "mtime": "5"}, **headers)
+        os.utime(self.folder / "k", (0, 0))
+        self.s3.put_object_acl(**self.at("k"), ACL="private")
+        touched = self.s3.head_object(**self.at("k"))
+        self.assertEqual((touched["Metadata"], touched["ContentEncoding"]), ({"m": "1"}, "gzip"))
         (self.folder / "k").write_bytes(b"new")
         got = self.s3.get_object(**self.at("k"), ChecksumMode="ENABLED")
         self.assertEqual(got["Body"].read(), b"new")
         self.assertIn("-", got["ETag"])
-        self.assertEqual((got["Metadata"], got["ContentType"]), ({"m": "1"}, "text/x"))
+        self.assertEqual((got["Metadata"], got["ContentType"]), ({}, "text/x"))
+        self.assertNotIn("ContentEncoding", got)
         listed = self.s3.list_objects_v2(Bucket=self.bucket)["Contents"][0]
         for seen in (listed, self.s3.head_object(**self.at("k"))):
             self.assertEqual(
@@ -58,6 +67,37 @@ class Objects(GatewayTest):
             )
         tags = self.s3.get_object_tagging(**self.at("k"))["TagSet"]
         self.assertEqual(tags, [{"Key": "a", "Value": "b c"}])
+
+    def test_a_copy_with_all_attributes_keeps_the_metadata(self):
+        self.put("k", os.urandom(3 * MIB), Metadata={"mtime": "5"})
+        (self.folder / "copy").write_bytes(b"an earlier version")
+        shutil.copy2(self.folder / "k", self.folder / "copy")
+        self.assertEqual(self.s3.head_object(**self.at("copy"))["Metadata"], {"mtime": "5"})
+
+    def test_metadata_that_is_not_ascii_is_returned_encoded(self):
+        self.key.send("PUT", f"/{self.bucket}/k", b"", {"x-amz-meta-place": "Zürich"})
+        value = self.s3.head_object(**self.at("k"))["Metadata"]["place"]
+        self.assertEqual(email.header.decode_header(value), [("Zürich".encode(), "utf-8")])
+
+    def test_a_key_with_a_carriage_return_is_listed_as_it_is(self):
+        self.put("a\rb")
+        listing = ElementTree.fromstring(self.key.send("GET", f"/{self.bucket}").body)
+        self.assertEqual(listing.findtext(".//{*}Key"), "a\rb")
+
+    def test_a_folder_without_objects_is_no_common_prefix(self):
+        for step in ("step-1", "step-2"):
+            (self.folder / step / "state/empty").mkdir(parents=True)
+            (self.folder / step / "state/weights").write_bytes(b"1")
+        self.s3.delete_object(**self.at("step-2/state/weights"))
+        self.begin("step-2/state/more")
+        self.put("step-3/marker/")
+        self.assertEqual(self.keys(Delimiter="/", MaxKeys=1), ["step-1/", "step-3/"])
+
+    def test_rename_takes_a_source_that_begins_like_its_bucket_as_a_key(self):
+        self.put("x", b"outer")
+        self.put(f"{self.bucket}/x", b"inner")
+        self.s3.rename_object(**self.at("moved"), RenameSource=f"{self.bucket}/x")
+        self.assertEqual((self.get("moved"), self.get("x")), (b"inner", b"outer"))
 
     def test_names_with_every_printable_character_round_trip(self):
         keys = sorted({f"x{c}y" for c in string.printable[:95] + "é日😀"})

@@ -14,7 +14,7 @@ import harness
 
 from .serving import MIB, GatewayTest, boto, start_gateway
 from .signing import receive, sha256
-from .test_objects import crc32
+from .test_objects import crc32, md5
 
 
 def fetch(url, method="GET", body=None, headers=None):
@@ -77,6 +77,86 @@ class Requests(GatewayTest):
         for name in ("x-amz-server-side-encryption", "x-amz-storage-class", "x-amz-grant-read"):
             self.assertEqual(self.send("PUT", "k", b"", {name: "x"}), (501, "NotImplemented"))
         self.assertEqual(self.send("PUT", "k", b"", {"x-amz-acl": "public-read"})[0], 403)
+
+    def test_an_unknown_operation_is_refused_and_changes_nothing(self):
+        self.put("k", b"old")
+        for method in ("PUT", "DELETE", "GET"):
+            for query in ("annotation=&annotationName=a", "encryption=", "nextYear="):
+                self.assertEqual(self.send(method, f"k?{query}"), (501, "NotImplemented"))
+        self.assertEqual(self.send("PUT", "k?partNumber=2")[0], 501)
+        self.assertEqual(self.send("PUT", "k", b"", {"x-amz-next-year": "1"})[0], 501)
+        self.assertEqual(self.send("GET", "k?t=17&x-id=GetObject")[0], 200)
+        self.assertEqual(self.get("k"), b"old")
+        self.s3.delete_object(**self.at("k"))
+        self.assertEqual(self.send("DELETE", "?metadataConfiguration=")[0], 501)
+        self.assertTrue(self.folder.exists())
+
+    def test_the_expected_owner_of_a_bucket_is_checked(self):
+        self.put("k", ExpectedBucketOwner="0")
+        with self.refused("AccessDenied"):
+            self.s3.delete_object(**self.at("k"), ExpectedBucketOwner="1")
+        with self.refused("AccessDenied"):
+            source = {"CopySource": f"{self.bucket}/k", "ExpectedSourceBucketOwner": "1"}
+            self.s3.copy_object(**self.at("copy"), **source)
+        self.assertEqual(self.keys(), ["k"])
+
+    def test_xml_that_would_be_misread_is_refused(self):
+        self.put("a")
+
+        def delete(key, headers=None):
+            body = f"<Delete><Object><Key>{key}</Key></Object></Delete>".encode()
+            return self.send("POST", "?delete=", body, headers)
+
+        self.assertEqual(delete("a<![CDATA[&b]]>"), (501, "NotImplemented"))
+        self.assertEqual(delete("a", {"content-md5": "A" * 22 + "=="}), (400, "BadDigest"))
+        self.assertEqual(self.keys(), ["a"])
+        with self.assertRaisesRegex(Exception, "NotImplemented|MalformedXML"):
+            tags = {"Tags": [{"Key": "a", "Value": "b"}]}
+            self.s3.create_bucket(Bucket="tagged", CreateBucketConfiguration=tags)
+        self.assertFalse((self.pando.mount / "tagged").exists())
+
+    def test_headers_in_the_url_count_like_headers(self):
+        query = "x-amz-checksum-crc32=AAAAAA&x-amz-meta-run=7&x-amz-tagging=a"
+        self.assertEqual(self.send("PUT", f"k?{query}", b"x")[0], 200)
+        got = self.s3.get_object(**self.at("k"))
+        self.assertEqual((got["Metadata"], got["TagCount"]), ({"run": "7"}, 1))
+        self.assertEqual(self.send("PUT", f"copy?x-amz-copy-source={self.bucket}/k")[0], 200)
+        self.assertEqual(self.get("copy"), b"x")
+        self.assertEqual(self.send("PUT", "k?x-amz-object-lock-legal-hold=ON")[0], 501)
+        self.assertEqual(self.send("PUT", "k?x-amz-acl=public-read")[0], 403)
+
+    def test_sizes_that_cannot_be_stored_are_refused_before_the_body(self):
+        harness.run("quota", "set", self.folder, "--bytes", "10M")
+        upload = self.s3.create_multipart_upload(**self.at("k"))["UploadId"]
+        for key in ("d/k", f"k?partNumber=1&uploadId={upload}"):
+            for size, code in ((5 << 30, "QuotaExceeded"), ((5 << 30) + 1, "EntityTooLarge")):
+                with self.key.connect() as connection:
+                    expect = {"expect": "100-continue"}
+                    connection.sendall(self.key.head("PUT", f"/{self.bucket}/{key}", size, expect))
+                    self.assertNotIn(b" 100 ", connection.recv(16, socket.MSG_PEEK))
+                    self.assertEqual(receive(connection).outcome[1], code)
+        with (self.folder / "sparse").open("wb") as file:
+            file.truncate(1 << 60)
+        source = {"CopySource": f"{self.bucket}/sparse"}
+        with self.refused("InvalidRequest"):
+            self.s3.copy_object(**self.at("k"), **source)
+        with self.refused("InvalidRequest"):
+            self.s3.upload_part_copy(**self.at("k"), UploadId=upload, PartNumber=1, **source)
+
+    def test_stalled_uploads_hold_up_no_other(self):
+        for number in range(70):
+            connection = self.enterContext(self.key.connect())
+            connection.sendall(self.key.head("PUT", f"/{self.bucket}/{number}", MIB) + bytes(5000))
+        harness.wait_until("the drafts", lambda: len(os.listdir(self.folder)) == 70, seconds=50)
+        data = os.urandom(3 * MIB)
+        self.assertEqual(self.put("k", data)["ETag"], md5(data))
+
+    def test_a_stopped_gateway_removes_the_drafts_of_unfinished_requests(self):
+        self.put("d/k", b"old")
+        with start_gateway(self.pando) as gateway:
+            signer = dataclasses.replace(self.key, endpoint=gateway.ready["endpoint"])
+            self.begin_upload(signer, "k")
+        self.assertEqual(os.listdir(self.folder / "d"), ["k"])
 
     def test_a_short_or_damaged_body_leaves_the_old_object(self):
         self.put("k", b"old")

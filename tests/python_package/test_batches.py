@@ -3,11 +3,13 @@
 """The batch calls give what single system calls on the mount give."""
 
 import errno
+import itertools
 import os
 import random
 import signal
 import struct
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import harness
@@ -214,3 +216,15 @@ def test_waiting_call_lets_other_threads_run_and_ends_at_a_signal(is_mounted):
             timer.join()
             signal.signal(signal.SIGUSR1, previous)
         assert fs.read_many(["f"]) == [b"1"]
+
+
+def test_batches_of_small_files_are_held_to_a_write_limit(fs, local):
+    harness.run("qos", "set", local, "--write", "64K")
+    rounds = itertools.count()
+
+    def is_held_back():
+        began, prefix = time.monotonic(), next(rounds)
+        fs.write_many({f"{prefix}-{number}": bytes(16_000) for number in range(16)})
+        return time.monotonic() - began > 2.5
+
+    harness.wait_until("the limit", is_held_back, seconds=30)

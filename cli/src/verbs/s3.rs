@@ -4,6 +4,7 @@ mod key;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -12,6 +13,7 @@ use pando_s3_gateway::{Gateway, GatewayConfig};
 use serde_json::json;
 
 use crate::cluster::ClusterArgs;
+use crate::monitor::{Monitor, MonitorFlags};
 use crate::output::{self, escape, size};
 use crate::signals::StopSignal;
 use crate::{log, systemd};
@@ -54,6 +56,19 @@ pub struct S3Args {
     /// Memory for the file data of all tenants, like 1G [default: 256M]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
     memory_max: Option<u64>,
+    /// Let browsers call the gateway from these origins, like https://app.example.org, or `*`
+    #[arg(long, value_name = "ORIGINS", value_delimiter = ',', value_parser = origin, env = "PANDO_S3_CORS_ORIGINS")]
+    cors_origins: Vec<String>,
+    /// Append a line of JSON for each request to this file
+    #[arg(long, value_name = "FILE", env = "PANDO_S3_ACCESS_LOG", help_heading = "Monitoring")]
+    access_log: Option<PathBuf>,
+    // A mount on the same machine may have PANDO_HTTP, and two processes cannot share a port.
+    /// Serve /metrics, /healthz and /readyz at HOST:PORT, like 127.0.0.1:7481
+    #[arg(long, value_name = "ADDRESS", env = "PANDO_S3_HTTP", help_heading = "Monitoring")]
+    http: Option<String>,
+    /// Permit an --http address that other machines can reach; it has no TLS and no password
+    #[arg(long, env = "PANDO_S3_HTTP_ALLOW_REMOTE", help_heading = "Monitoring")]
+    http_allow_remote: bool,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -66,6 +81,15 @@ enum Verb {
 fn root(text: &str) -> Result<String, &'static str> {
     let is_plain = text.starts_with('/') && text.split('/').all(|name| !matches!(name, "." | ".."));
     is_plain.then(|| text.to_owned()).ok_or("give a path from the top of the cluster or tenant, like /buckets")
+}
+
+fn origin(text: &str) -> Result<String, &'static str> {
+    let origin = text.trim().trim_end_matches('/');
+    let host = origin.split_once("://").map(|(_, host)| host);
+    if origin == "*" || host.is_some_and(|host| !host.contains(['/', '*', ' '])) {
+        return Ok(origin.to_owned());
+    }
+    Err("give a scheme and a host, like https://app.example.org, or `*` for all")
 }
 
 fn expiry(text: &str) -> Result<Duration, &'static str> {
@@ -97,6 +121,8 @@ impl S3Args {
             allow_public: self.allow_public,
             region: self.region.clone(),
             upload_expiry: self.upload_expiry.unwrap_or(defaults.upload_expiry),
+            cors_origins: self.cors_origins.clone(),
+            access_log: self.access_log.clone(),
             ..defaults
         })
     }
@@ -109,7 +135,12 @@ pub async fn run(args: &S3Args, as_json: bool) -> anyhow::Result<ExitCode> {
     }
     let config = args.config().await?;
     crate::tls::announce_expiry(config.client.tls.clone());
+    let flags =
+        MonitorFlags { http: args.http.clone(), http_allow_remote: args.http_allow_remote, slow_operation: None };
+    let mut monitor = Monitor::start(&flags).await?;
     let gateway = Gateway::start(config).await?;
+    monitor.add(Arc::new(gateway.probe()));
+    monitor.started();
     let (mut stop, url) = (StopSignal::listen()?, gateway.url());
     let text =
         format!("the S3 gateway is ready at {url}: buckets in {}; stop it with Ctrl-C", escape::name(&args.root));

@@ -86,7 +86,9 @@ async fn start_and_serve(
                 allow_remote: args.settings.allow_remote,
                 ..GatewayConfig::new(address.clone(), client, listen.clone())
             };
-            let url = gateway.insert(Gateway::start(config).await?).url();
+            let gateway = gateway.insert(Gateway::start(config).await?);
+            monitor.add(std::sync::Arc::new(gateway.probe()));
+            let url = gateway.url();
             ready.text.push(&format!("S3 is at {url}; get a key with `{} s3 key create {address}`", program()));
             ready.json["s3_endpoint"] = url.into();
         }

@@ -2,7 +2,7 @@
 //!
 //! They check no permissions.
 
-use pando_types::command::Publish;
+use pando_types::command::{Publish, PublishedContent, PublishedFile};
 use pando_types::request::{NamedInode, ReadNames};
 use pando_types::{Attr, Errno, FileName, FsError, InodeId};
 
@@ -13,7 +13,7 @@ impl Client {
     /// such changes comes without content, and must be opened.
     pub async fn read_names(&self, parent: InodeId, query: ReadNames) -> Result<Vec<Option<NamedInode>>, FsError> {
         if query.content {
-            self.namespace.note_read(parent);
+            self.note_read(parent);
         }
         let mut all = self.namespace.read_names(parent, query).await?;
         for found in all.iter_mut().flatten() {
@@ -24,14 +24,25 @@ impl Client {
         Ok(all)
     }
 
-    /// Like [`crate::Meta::publish`]. Afterwards the front end has nothing outdated in its cache.
+    /// Tells `pando report cold` that a file of this directory is read without being opened.
+    pub fn note_read(&self, directory: InodeId) {
+        self.namespace.note_unopened_read(directory);
+    }
+
+    /// Like [`crate::Meta::publish`], within the directory's write limits. Afterwards the front end
+    /// has nothing outdated in its cache.
     pub async fn publish(&self, publish: Publish) -> Result<Vec<Result<Attr, Errno>>, FsError> {
         let (parent, names) = (publish.parent, publish.files.iter().map(|file| file.name.clone()).collect::<Vec<_>>());
         names.iter().try_for_each(snapshots::check_link)?;
+        let sizes: Vec<u64> = publish.files.iter().map(inline_bytes).collect();
+        let paid = self.shared.files.pay_write(self.namespace.known_to_shard(parent), sizes.iter().sum()).await;
         names.iter().for_each(|name| self.namespace.hints().forget(parent, name));
         let leases = self.leases_of(parent, &names);
         let results = self.namespace.publish(publish).await;
         self.shared.recalls.invalidate(&[leases, self.leases_of(parent, &names)].concat());
+        if let Ok(results) = &results {
+            paid.refund(results.iter().zip(sizes).filter(|(result, _)| result.is_err()).map(|(_, size)| size).sum());
+        }
         results
     }
 
@@ -43,5 +54,12 @@ impl Client {
         leases.sort_unstable();
         leases.dedup();
         leases
+    }
+}
+
+fn inline_bytes(file: &PublishedFile) -> u64 {
+    match &file.content {
+        PublishedContent::Inline(bytes) => bytes.len() as u64,
+        PublishedContent::Foreign(..) => 0,
     }
 }

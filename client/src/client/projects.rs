@@ -98,6 +98,18 @@ impl Client {
         Ok(self.namespace.projects_of(directory).await?.into_iter().find(|report| report.id == id))
     }
 
+    /// EDQUOT if the quotas of a directory have no room for so many more bytes. Reserves nothing,
+    /// and leaves the decision to the commit if the servers do not tell.
+    pub async fn check_room(&self, directory: InodeId, bytes: u64) -> Result<(), FsError> {
+        let check = || async {
+            match self.namespace.quota_room(directory, bytes).await {
+                Ok(Some(room)) if room < bytes => Err(Errno::EDQUOT.into()),
+                _ => Ok(()),
+            }
+        };
+        self.with_room(check).await
+    }
+
     /// Whether a read of this many bytes of a file may have to wait for a byte limit.
     pub async fn has_read_limit(&self, inode: InodeId, bytes: usize) -> bool {
         self.shared.files.has_read_limit(inode, bytes).await

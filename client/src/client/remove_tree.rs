@@ -5,10 +5,9 @@
 use std::collections::HashSet;
 
 use pando_metaclient::snapshot_inodes::is_snapshot_inode;
-use pando_types::acl::{ACCESS_XATTR, Acl};
 use pando_types::caller::User;
 use pando_types::limits::{ANCESTORS_PER_RENAME_MAX, DIR_ENTRIES_PER_PAGE_MAX};
-use pando_types::{Attr, Errno, FeatureLevel, FileKind, FileName, FsError, InodeId, XattrName};
+use pando_types::{Errno, FeatureLevel, FileKind, FileName, FsError, InodeId};
 
 use super::Client;
 use crate::permission::{self, CHANGE_NAMES, READ};
@@ -35,7 +34,7 @@ impl Client {
         self.namespace.delegations().deliver_all().await;
         if !user.is_root() {
             let (above, top) = (self.getattr(parent).await?, self.getattr(directory).await?);
-            self.require(user, &above, CHANGE_NAMES).await?;
+            self.check_access(user, &above, CHANGE_NAMES).await?;
             permission::check_sticky(user, &above, &top)?;
             self.check_tree(user, directory).await?;
         }
@@ -56,17 +55,6 @@ impl Client {
         }
     }
 
-    async fn require(&self, user: &User, attr: &Attr, wanted: u32) -> Result<(), FsError> {
-        let mut acl = None;
-        if permission::needs_acl(user, attr, wanted) {
-            match self.getxattr(attr.inode, &XattrName::new(ACCESS_XATTR)?).await {
-                Err(error) if error.errno == Errno::ENODATA => {}
-                value => acl = Acl::decode(&value?)?,
-            }
-        }
-        Ok(permission::check_access(user, attr, acl.as_ref(), wanted)?)
-    }
-
     /// Walks depth first, and keeps one page of subdirectories for each level.
     async fn check_tree(&self, user: &User, top: InodeId) -> Result<(), FsError> {
         let mut left = vec![(top, None)];
@@ -78,7 +66,7 @@ impl Client {
             if directory.size == 0 {
                 continue;
             }
-            self.require(user, &directory, READ | CHANGE_NAMES).await?;
+            self.check_access(user, &directory, READ | CHANGE_NAMES).await?;
             let needs_owners = directory.mode & STICKY != 0 && directory.uid != user.uid;
             if directory.nlink == 2 && !needs_owners {
                 continue;

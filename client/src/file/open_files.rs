@@ -313,7 +313,9 @@ impl Files {
     pub(crate) fn clonable(&self, from: HandleId, to: HandleId) -> Option<(InodeId, InodeId)> {
         let (from, to) = (self.handle(from).ok()?, self.handle(to).ok()?);
         let (source, target) = (from.file.inode, to.file.inode);
-        let is_allowed = from.mode.read && to.mode.write && !to.mode.append && to.file.is_clean();
+        // A copy of an imported file must outlive the original bucket.
+        let is_shareable = from.mode.read && !from.file.is_imported.load(Ordering::Acquire);
+        let is_allowed = is_shareable && to.mode.write && !to.mode.append && to.file.is_clean();
         (is_allowed && source != target && source.slot() == target.slot()).then_some((source, target))
     }
 

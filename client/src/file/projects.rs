@@ -73,6 +73,18 @@ pub(super) enum KnownAccount {
     Unknown,
 }
 
+/// The account that has paid for a write, if any.
+pub(crate) struct PaidWrite(Option<Arc<ProjectAccount>>);
+
+impl PaidWrite {
+    /// Takes back the payment for bytes that were not written.
+    pub(crate) fn refund(self, bytes: u64) {
+        if let Some(account) = self.0 {
+            account.writes.refund(bytes);
+        }
+    }
+}
+
 impl Default for ProjectAccounts {
     fn default() -> ProjectAccounts {
         let (directories, epoch) = (Recent::new(DIRECTORIES_MAX), AtomicU64::new(0));
@@ -112,8 +124,11 @@ impl Files {
         if !self.metadata.has_projects() {
             return KnownAccount::Outside;
         }
-        match self.projects.directories.find(&self.metadata.project_source(inode)).filter(|found| self.is_valid(found))
-        {
+        self.known_account_of_source(self.metadata.project_source(inode))
+    }
+
+    fn known_account_of_source(&self, source: InodeId) -> KnownAccount {
+        match self.projects.directories.find(&source).filter(|found| self.is_valid(found)) {
             Some(found) => self.account_of(found.project).map_or(KnownAccount::Outside, KnownAccount::Inside),
             None => KnownAccount::Unknown,
         }
@@ -124,16 +139,35 @@ impl Files {
         match self.known_account(inode) {
             KnownAccount::Outside => None,
             KnownAccount::Inside(account) => Some(account),
-            KnownAccount::Unknown => self.account_of(Box::pin(self.fetch_project(inode)).await),
+            KnownAccount::Unknown => {
+                let source = self.metadata.project_source(inode);
+                self.account_of(Box::pin(self.fetch_project(source, inode)).await)
+            }
         }
+    }
+
+    /// Waits until the write limits of a directory allow bytes that no open file holds.
+    pub(crate) async fn pay_write(&self, directory: InodeId, bytes: u64) -> PaidWrite {
+        if bytes == 0 || !self.metadata.has_projects() {
+            return PaidWrite(None);
+        }
+        let account = match self.known_account_of_source(directory) {
+            KnownAccount::Outside => None,
+            KnownAccount::Inside(account) => Some(account),
+            KnownAccount::Unknown => self.account_of(Box::pin(self.fetch_project(directory, directory)).await),
+        };
+        if let Some(account) = &account {
+            account.writes.pay(&*self.metadata, bytes).await;
+        }
+        PaidWrite(account)
     }
 
     fn is_valid(&self, found: &DirectoryProject) -> bool {
         found.epoch == self.projects.epoch.load(Ordering::Relaxed) && Instant::now() < found.valid_until
     }
 
-    async fn fetch_project(&self, inode: InodeId) -> ProjectId {
-        let (source, epoch) = (self.metadata.project_source(inode), self.projects.epoch.load(Ordering::Relaxed));
+    async fn fetch_project(&self, source: InodeId, inode: InodeId) -> ProjectId {
+        let epoch = self.projects.epoch.load(Ordering::Relaxed);
         let last = self.projects.directories.find(&source).map(|found| found.project);
         let request = async {
             // The directory may be gone, and the file still open.

@@ -7,7 +7,7 @@ use super::Namespace;
 
 impl Namespace {
     /// An inode of the same project that its shard knows.
-    fn known_to_shard(&self, inode: InodeId) -> InodeId {
+    pub(crate) fn known_to_shard(&self, inode: InodeId) -> InodeId {
         self.delegations().of(inode).map_or(inode, |delegation| delegation.root)
     }
 
@@ -33,7 +33,7 @@ impl Namespace {
     }
 
     /// See [`crate::file::Metadata::room`].
-    pub(super) async fn quota_room(&self, inode: InodeId, wanted: u64) -> Result<Option<u64>, FsError> {
+    pub(crate) async fn quota_room(&self, inode: InodeId, wanted: u64) -> Result<Option<u64>, FsError> {
         self.meta.room(self.known_to_shard(inode), wanted).await
     }
 }

@@ -4,6 +4,7 @@
 //! taken or refused its report, or until the client is closed.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use pando_metaclient::clock;
@@ -29,11 +30,17 @@ pub(super) struct ReadNotes {
     reported: Recent<InodeId, Instant>,
     /// Oldest first. One task runs for as long as this is not empty, and only it removes any.
     waiting: Mutex<Vec<InodeId>>,
+    /// A file was read without an open, so the client may never get a session otherwise.
+    needs_session: AtomicBool,
 }
 
 impl ReadNotes {
     pub(super) fn new() -> ReadNotes {
-        ReadNotes { reported: Recent::new(REPORTED_MAX), waiting: Mutex::default() }
+        ReadNotes {
+            reported: Recent::new(REPORTED_MAX),
+            waiting: Mutex::default(),
+            needs_session: AtomicBool::new(false),
+        }
     }
 
     /// Returns true if the directory is the first that waits, so that a task must be started.
@@ -81,17 +88,25 @@ impl Namespace {
         });
     }
 
+    /// Like [`Self::note_read`], and opens a session for the report if there is none.
+    pub(crate) fn note_unopened_read(&self, directory: InodeId) {
+        self.shared.read_notes.needs_session.store(true, Ordering::Relaxed);
+        self.note_read(directory);
+    }
+
     /// Sends the waiting reports before the session ends.
     pub(crate) async fn report_last_reads(&self) {
         if tokio::time::timeout(LAST_REPORT_TIME_MAX, self.report_reads()).await.is_err() {
             tracing::warn!("the last reads are not reported, so `pando report cold` may list their directories");
         }
+        self.shared.read_notes.needs_session.store(false, Ordering::Relaxed);
     }
 
-    /// Sends the waiting reports, unless that would open a session. Returns how many are settled.
+    /// Sends the waiting reports, if the client has or needs a session. Returns how many are done.
     async fn report_reads(&self) -> usize {
         let directories = self.shared.read_notes.waiting.lock().clone();
-        if directories.is_empty() || self.meta.session().is_none() {
+        let may_send = self.meta.session().is_some() || self.shared.read_notes.needs_session.load(Ordering::Relaxed);
+        if directories.is_empty() || !may_send {
             return 0;
         }
         match self.send_read_notes(&directories).await {

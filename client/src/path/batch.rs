@@ -203,10 +203,7 @@ impl PathClient {
 
     async fn find_root(&self) -> Result<NamedInode, FsError> {
         let attr = self.client.getattr(self.root).await?;
-        let xattr = match permission::needs_acl(&self.user, &attr, EXECUTE) {
-            true => none_if(Errno::ENODATA, self.client.getxattr(attr.inode, &XattrName::new(ACCESS_XATTR)?).await)?,
-            false => None,
-        };
+        let xattr = self.acl_for(&attr, EXECUTE).await?.map(|acl| acl.encode());
         Ok(NamedInode { attr, is_plain: false, xattr, content: None })
     }
 

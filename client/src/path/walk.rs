@@ -11,7 +11,7 @@ use pando_types::limits::{PATH_BYTES_MAX, SYMLINKS_PER_PATH_MAX};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
 use super::{PathClient, is_directory, none_if, refuse_if};
-use crate::permission::{self, EXECUTE};
+use crate::permission::EXECUTE;
 
 /// Whether a symlink is followed if it is the last name of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,11 +99,10 @@ impl PathWalk<'_> {
     }
 
     async fn lookup_name(&self) -> Result<Attr, FsError> {
-        let PathClient { client, root, user, .. } = self.paths;
+        let client = &self.paths.client;
         let attr = client.lookup(self.parent().inode, &self.name()?).await?;
         if client.are_snapshots(self.parent().inode) && !self.is_in_snapshots_of_root() {
-            let ancestors = client.meta().snapshot_ancestors(attr.inode).await?;
-            permission::check_snapshot_entry(user, &attr, &permission::closed_ancestors(&ancestors, *root))?;
+            self.paths.by_inode().check_snapshot_entry(&attr).await?;
         }
         Ok(attr)
     }

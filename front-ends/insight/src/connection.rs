@@ -1,9 +1,8 @@
 //! Connects to the cluster of a scope, and applies the asker's permissions to single inodes.
 
-use pando_client::{Client, ClientConfig, Meta, Pool, RetryPolicy, Tls, TlsFiles, permission};
-use pando_types::acl::{ACCESS_XATTR, Acl};
+use pando_client::{Client, ClientConfig, Meta, Pool, RetryPolicy, Tls, TlsFiles, access, permission};
 use pando_types::caller::User;
-use pando_types::{Attr, Errno, FsError, XattrName};
+use pando_types::{Attr, Errno, FsError};
 
 use crate::error::{Result, failed};
 use crate::job::QueryScope;
@@ -42,18 +41,17 @@ impl Asker {
         (!needs_acl).then(|| permission::check_access(&self.user, attr, None, wanted).is_ok())
     }
 
-    /// Whether the user has the `wanted` access. False if the inode is gone.
+    /// Whether the user has the `wanted` access. False for a file that is gone.
     pub async fn may(&self, attr: &Attr, may_have_acl: bool, wanted: u32) -> Result<bool> {
         if let Some(answer) = self.may_at_once(attr, may_have_acl, wanted) {
             return Ok(answer);
         }
-        let name = XattrName::new(ACCESS_XATTR).map_err(FsError::from)?;
-        let acl = match self.meta.getxattr(attr.inode, &name).await {
-            Err(error) if error.errno == Errno::ENODATA => None,
-            Err(error) if is_gone(&error) => return Ok(false),
-            value => Acl::decode(&value?).map_err(FsError::from)?,
-        };
-        Ok(permission::check_access(&self.user, attr, acl.as_ref(), wanted).is_ok())
+        let getxattr = |name| async move { self.meta.getxattr(attr.inode, &name).await };
+        match access::check(&self.user, attr, wanted, getxattr).await {
+            Ok(()) => Ok(true),
+            Err(error) if error.errno == Errno::EACCES || is_gone(&error) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use pando_client::user_client::UserClient;
 use pando_client::{Meta, TenantName};
 use pando_types::access_key::{AccessKeyId, KeyHolder};
 use pando_types::caller::User;
@@ -118,8 +119,19 @@ impl AccessKeys {
             }
             root => root?,
         };
-        let (config, upload_permits) = (self.config.clone(), self.upload_permits.clone());
-        Ok(root.map(|root| Requester { tenant, user, is_anonymous: false, root, config, upload_permits }))
+        Ok(root.map(|root| Requester {
+            caller: UserClient::new(tenant.client.clone(), root.attr.inode, user),
+            tenant,
+            is_anonymous: false,
+            root,
+            config: self.config.clone(),
+            upload_permits: self.upload_permits.clone(),
+        }))
+    }
+
+    /// Fails if the servers cannot be asked for keys.
+    pub async fn check_ready(&self) -> Result<(), FsError> {
+        unless(&[Errno::ENOENT], self.meta.find_access_key(AccessKeyId([b'0'; 20])).await).map(drop)
     }
 
     /// Ends the abandoned uploads below each root that was used.

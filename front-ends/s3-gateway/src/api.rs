@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use http::{Extensions, HeaderMap, Method, Uri};
+use percent_encoding::percent_decode_str;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -24,9 +25,10 @@ use s3s::{Body, S3, S3Request, S3Response, S3Result};
 
 use crate::access::AccessKeys;
 use crate::error::{ApiResult, refusal, require};
-use crate::headers::query_pairs;
+use crate::headers::{query_pairs, text};
 use crate::limits::XML_BYTES_MAX;
 use crate::store::Requester;
+use crate::xml_body::XmlBody;
 
 /// The operations that a public ACL can open to requests without a signature.
 const PUBLIC_OPERATIONS: [&str; 7] =
@@ -76,7 +78,29 @@ impl Api {
     where
         T: Sync,
     {
-        self.0.requester(request.credentials.as_ref().map(|credentials| &*credentials.access_key)).await
+        if let Some(body) = request.extensions.get::<XmlBody>() {
+            body.check(&request.headers)?;
+        }
+        let requester = self.0.requester(request.credentials.as_ref().map(|signer| &*signer.access_key)).await?;
+        if let Some(owner) = text(&request.headers, "x-amz-expected-bucket-owner") {
+            Box::pin(requester.check_bucket_owner(request.uri.path(), owner)).await?;
+        }
+        if let Some(owner) = text(&request.headers, "x-amz-source-expected-bucket-owner") {
+            let source = text(&request.headers, "x-amz-copy-source").unwrap_or_default();
+            Box::pin(requester.check_bucket_owner(source, owner)).await?;
+        }
+        Ok(requester)
+    }
+}
+
+impl Requester {
+    /// The owner of a bucket is the uid of its directory. `path` is an encoded `BUCKET/KEY`.
+    async fn check_bucket_owner(&self, path: &str, expected: &str) -> ApiResult<()> {
+        let path = percent_decode_str(path).decode_utf8_lossy();
+        let bucket = self.bucket(path.trim_start_matches('/').split('/').next().unwrap_or_default()).await?;
+        let is_owner = expected.parse() == Ok(bucket.attr.uid);
+        require!(is_owner, AccessDenied, "the bucket has another owner than the request expects");
+        Ok(())
     }
 }
 

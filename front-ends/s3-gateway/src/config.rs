@@ -29,6 +29,10 @@ pub struct GatewayConfig {
     pub region: Option<String>,
     /// An upload ends after this time without a new part.
     pub upload_expiry: Duration,
+    /// The origins whose pages a browser may let call the gateway. `*` stands for all.
+    pub cors_origins: Vec<String>,
+    /// The file that gets a line for each request.
+    pub access_log: Option<PathBuf>,
 }
 
 impl GatewayConfig {
@@ -46,6 +50,8 @@ impl GatewayConfig {
             allow_public: false,
             region,
             upload_expiry,
+            cors_origins: Vec::new(),
+            access_log: None,
         }
     }
 }

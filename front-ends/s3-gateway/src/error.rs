@@ -13,6 +13,10 @@ pub enum GatewayError {
     NotLoopback(String),
     #[error("cannot use {} for HTTPS: {}; give a file in PEM format", .0.display(), .1)]
     Certificate(std::path::PathBuf, String),
+    #[error("the key in {} does not belong to the HTTPS certificate; give the matching key", .0.display())]
+    OtherKey(std::path::PathBuf),
+    #[error("cannot write the access log {}: {}; give another file", .0.display(), .1)]
+    AccessLog(std::path::PathBuf, std::io::Error),
     #[error("the directory {0} does not exist in the cluster; create it, or give another root")]
     NoRoot(String),
     #[error("this certificate may not read S3 keys; create one with `pando cert gateway`")]

@@ -1,5 +1,6 @@
 //! The headers that several operations share: conditions, metadata, tags, ACLs and checksums.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use base64::Engine;
@@ -12,7 +13,7 @@ use s3s::dto::{Timestamp, TimestampFormat};
 use crate::checksum::{Algorithm, ObjectChecksum, hex};
 use crate::error::{ApiError, ApiResult, refusal, require};
 use crate::limits::{METADATA_BYTES_MAX, OBJECT_TAGS_MAX, TAG_CHARACTERS_MAX};
-use crate::record::{ObjectRecord, PublicAccess};
+use crate::record::{METADATA_PREFIX, ObjectRecord, PublicAccess};
 
 pub(crate) const CONTENT_HEADERS: [&str; 6] =
     ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
@@ -26,6 +27,14 @@ pub(crate) fn set(headers: &mut HeaderMap, name: &str, value: &str) {
     if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
         headers.insert(name, value);
     }
+}
+
+/// A value of user metadata as a header. Like S3, it encodes one that is not ASCII by RFC 2047.
+pub(crate) fn encode_metadata(value: &str) -> Cow<'_, str> {
+    if value.bytes().all(|byte| byte == b'\t' || (b' '..=b'~').contains(&byte)) {
+        return value.into();
+    }
+    format!("=?UTF-8?B?{}?=", STANDARD.encode(value)).into()
 }
 
 pub(crate) fn http_date(time: &Timestamp) -> String {
@@ -106,7 +115,7 @@ fn lists_etag(list: &str, etag: &str, accepts_weak: bool) -> bool {
 pub(crate) fn new_record(headers: &HeaderMap) -> ApiResult<ObjectRecord> {
     let mut kept = BTreeMap::new();
     for name in headers.keys().map(HeaderName::as_str) {
-        if name.starts_with("x-amz-meta-") || CONTENT_HEADERS.contains(&name) {
+        if name.starts_with(METADATA_PREFIX) || CONTENT_HEADERS.contains(&name) {
             let value =
                 text(headers, name).ok_or_else(|| refusal!(InvalidArgument, "the header {name} is not UTF-8"))?;
             kept.insert(name.to_owned(), value.to_owned());

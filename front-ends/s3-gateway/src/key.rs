@@ -67,7 +67,11 @@ pub(crate) fn time_of_id(id: &[u8]) -> Option<Timestamp> {
 }
 
 pub(crate) fn draft_name() -> FileName {
-    own_name(&format!("{HIDDEN}-{}", unique_id()))
+    name_of_draft(&unique_id())
+}
+
+pub(crate) fn name_of_draft(id: &str) -> FileName {
+    own_name(&format!("{HIDDEN}-{id}"))
 }
 
 /// When a draft was begun. `None` for all other names.

@@ -17,9 +17,10 @@ mod server;
 mod store;
 mod tenants;
 mod wire;
+mod xml_body;
 
 pub use config::GatewayConfig;
 pub use error::GatewayError;
 pub use pando_types::access_key::{AccessKeyId, KeyHolder};
 pub use pando_types::request::AccessKeyReport;
-pub use server::Gateway;
+pub use server::{Gateway, GatewayProbe};

@@ -2,12 +2,19 @@
 
 use std::time::Duration;
 
-/// Most open connections. Further ones wait in the kernel's queue.
+/// Most open connections. For a further one, the oldest ends after its current request.
 pub const CONNECTIONS_MAX: usize = 2048;
-/// Most large bodies that are received at once. Each holds about 2 MiB beside the file buffers.
+/// Most bodies whose pieces are collected for the hashing thread. Each holds about 2 MiB beside the
+/// file buffers. Further ones hand over each piece by itself.
 pub const UPLOADS_MAX: usize = 64;
-/// How many of them one tenant may have.
-pub const TENANT_UPLOADS_MAX: usize = UPLOADS_MAX * 3 / 4;
+/// A signed chunk above this size needs one of [`LARGE_CHUNK_BODIES_MAX`] places. SDKs send less.
+pub const SMALL_CHUNK_BYTES_MAX: u64 = 256 << 10;
+/// Most bodies with larger signed chunks that are received at once.
+pub const LARGE_CHUNK_BODIES_MAX: usize = 64;
+/// Most lines that wait for the access log's disk. Further ones are dropped and counted.
+pub const LOG_LINES_MAX: usize = 16 << 10;
+/// A line of the access log has this much of a path: a bucket and the longest key.
+pub const LOGGED_PATH_BYTES_MAX: usize = 1100;
 /// Largest buffer of one connection, and so the most bytes in the headers of a request.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// A connection ends if it sends no headers, no part of a body, or takes no bytes for this long.
@@ -48,7 +55,15 @@ pub const DELETIONS_MAX: usize = 64;
 pub const BATCH_MAX: usize = 128;
 /// Most attempts of an operation whose names other clients change at the same time.
 pub const ATTEMPTS_MAX: usize = 32;
+/// Most directories without files that a listing reads to find an object below a common prefix.
+pub const SEARCHED_DIRECTORIES_MAX: usize = 64;
+/// Most such searches of one listing in flight.
+pub const SEARCHES_MAX: usize = 32;
+/// From this size on, the quota is asked before a body is received.
+pub const QUOTA_CHECK_BYTES_MIN: u64 = 1 << 20;
 
+/// Most bytes of one PUT, part or copy, as in S3.
+pub const REQUEST_BYTES_MAX: u64 = 5 << 30;
 /// Longest key, as in S3.
 pub const KEY_BYTES_MAX: usize = 1024;
 /// Most entries in a page of a listing, and most keys in one deletion, as in S3.

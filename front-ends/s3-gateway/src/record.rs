@@ -1,16 +1,21 @@
 //! What S3 knows of a file or directory beyond its attributes: JSON in `trusted.pando.s3`.
 //!
 //! Invariant: the ETag, the checksums and the parts count only while the file has the version, size
-//! and mtime that the record names. Headers, tags and the ACL stay when the content changes.
+//! and mtime that the record names. The metadata and the encoding end with the bytes that they
+//! describe. The other headers, the tags and the ACL stay.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use pando_client::user_client::FoundInode;
 use pando_types::request::{Content, NamedInode};
 use pando_types::{Attr, FileKind, InodeId, SlotId, Timestamp, XattrName};
 use serde::{Deserialize, Serialize};
 
 use crate::checksum::{Algorithm, ObjectChecksum, md5_hex};
+
+/// The headers of user metadata begin with this.
+pub(crate) const METADATA_PREFIX: &str = "x-amz-meta-";
 
 pub(crate) fn record_name() -> XattrName {
     XattrName::new(b"trusted.pando.s3").expect("the name is valid")
@@ -38,8 +43,31 @@ pub(crate) enum DirectoryRole {
     Implied,
     /// It is an object itself, whose key ends in a slash.
     Object,
-    /// It holds the parts of an upload.
+    /// It stands for an upload.
     Upload(UploadPlan),
+    /// It holds the parts of the upload with this id.
+    Parts(String),
+}
+
+/// The inode numbers of an upload's bucket, and of the directory above that of its parts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PartsPlace {
+    pub bucket: u64,
+    pub parent: u64,
+}
+
+/// The mode, owner and group of a directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ownership {
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl Ownership {
+    pub fn of(attr: &Attr) -> Ownership {
+        Ownership { mode: attr.mode, uid: attr.uid, gid: attr.gid }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +76,9 @@ pub(crate) struct UploadPlan {
     pub uid: u32,
     pub algorithm: Option<Algorithm>,
     pub is_composite: bool,
+    /// `None` for an upload of version 0.2.0, whose parts lie in its own directory.
+    #[serde(default)]
+    pub parts: Option<PartsPlace>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -81,6 +112,12 @@ pub(crate) struct ObjectRecord {
     pub public: PublicAccess,
     #[serde(skip_serializing_if = "is_default")]
     pub directory: Option<DirectoryRole>,
+    /// As the gateway has made the directory. Version 0.2.0 did not record it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub made_with: Option<Ownership>,
+    /// The directory was made through a mount, and has become an object later.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_from_mount: bool,
     /// The bytes of an object whose key ends in a slash.
     #[serde(skip_serializing_if = "is_default")]
     pub bytes: Vec<u8>,
@@ -98,6 +135,22 @@ impl ObjectRecord {
     pub fn without_content(self) -> ObjectRecord {
         let ObjectRecord { headers, tags, public, .. } = self;
         ObjectRecord { headers, tags, public, ..ObjectRecord::default() }
+    }
+
+    /// What still holds for a file that has changed since the record was written.
+    fn after_change(mut self, attr: &Attr) -> ObjectRecord {
+        // `touch` changes only the time, and `cp -a` or a restore only the version.
+        let has_same_time = self.mtime == attr.mtime.0;
+        let has_same_bytes = self.size == attr.size && (has_same_time || self.version == attr.version);
+        if !has_same_bytes {
+            self.headers.retain(|name, _| !name.starts_with(METADATA_PREFIX) && name != "content-encoding");
+        } else if !has_same_time {
+            // rclone prefers this field to the real time.
+            self.headers.remove("x-amz-meta-mtime");
+        }
+        let origin = self.origin.take();
+        // No file has this time, so the record stays outdated when it is written again.
+        ObjectRecord { version: attr.version, size: attr.size, mtime: i64::MIN, origin, ..self.without_content() }
     }
 
     pub fn part_sizes(&self) -> impl Iterator<Item = u64> {
@@ -119,7 +172,7 @@ impl From<NamedInode> for ObjectInode {
     fn from(NamedInode { attr, is_plain, xattr, content }: NamedInode) -> ObjectInode {
         let mut record: ObjectRecord = xattr.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         if attr.kind == FileKind::File && (record.version, record.size, record.mtime) != content_stamp(&attr) {
-            record = ObjectRecord { origin: record.origin.take(), ..record.without_content() };
+            record = record.after_change(&attr);
         }
         ObjectInode { attr, is_plain, record, content }
     }
@@ -133,6 +186,15 @@ impl ObjectInode {
     /// An inode whose extended attributes were not read.
     pub fn bare(attr: Attr) -> ObjectInode {
         ObjectInode { attr, is_plain: false, record: ObjectRecord::default(), content: None }
+    }
+
+    pub fn found(&self) -> FoundInode<'_> {
+        FoundInode { attr: &self.attr, is_plain: self.is_plain }
+    }
+
+    /// Whether the bytes lie in the bucket that the file was imported from. Needs its content.
+    pub fn is_imported(&self) -> bool {
+        self.content.iter().flat_map(|content| &content.extents).any(|extent| extent.segment.is_foreign())
     }
 
     pub fn is_directory(&self) -> bool {

@@ -4,6 +4,7 @@
 //! between two steps.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,12 +12,13 @@ use futures::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use pando_client::{Meta, Pool};
-use pando_types::Errno;
+use pando_metrics::{GATEWAY, Page};
 use pando_types::access_key::AccessKeyId;
 use pando_types::caller::User;
+use pando_types::{Errno, FsError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -31,6 +33,10 @@ use crate::wire::{Responder, failure};
 
 /// The pause after a failed `accept`, which usually lacks a file descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Aborted requests end at once, but their connections may have clients that do not read.
+const ABORT_TIME_MAX: Duration = Duration::from_secs(1);
+/// A new connection waits this long for each old one that is asked to make room.
+const CROWDED_PAUSE: Duration = Duration::from_millis(5);
 
 /// A running gateway.
 pub struct Gateway {
@@ -42,10 +48,29 @@ pub struct Gateway {
 #[derive(Clone, Default)]
 struct GatewayTasks {
     stop: CancellationToken,
+    /// Ends the requests that have outlasted a stop, so that their drafts are removed.
+    abort: CancellationToken,
     /// Connections and requests.
     serving: TaskTracker,
     /// The work that follows requests, like closing files and sessions.
     closing: TaskTracker,
+    /// Asks the oldest connection to end after its current request.
+    crowded: Arc<Notify>,
+}
+
+/// Answers the probes and scrapes of a gateway's process.
+#[derive(Clone)]
+pub struct GatewayProbe(Arc<AccessKeys>);
+
+impl GatewayProbe {
+    pub fn add_metrics(&self, page: &mut Page) {
+        GATEWAY.add_to(page);
+    }
+
+    /// Fails with the reason why the gateway cannot serve.
+    pub fn check_ready(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.0.check_ready())
+    }
 }
 
 impl Gateway {
@@ -68,13 +93,13 @@ impl Gateway {
         let scheme = if certificate.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.local_addr().map_err(cannot_listen)?);
         let keys = Arc::new(AccessKeys::new(config.clone(), connect(&config).await?, tasks.closing.clone()));
+        let responder = Arc::new(Responder::new(crate::api::service(keys.clone()), config.clone())?);
         let gateway = Gateway { url, keys: keys.clone(), tasks: tasks.clone() };
         // A gateway's certificate sees the root only once a key without a tenant exists.
         if let Ok(None) = keys.connect(&(None, config.root.clone()), User::ROOT).await {
             gateway.stop().await;
             return Err(GatewayError::NoRoot(config.root.clone()));
         }
-        let responder = Arc::new(Responder { service: crate::api::service(keys.clone()), config });
         tasks.serving.spawn(tasks.stop.clone().run_until_cancelled_owned(tasks.clone().accept(
             listener,
             certificate,
@@ -89,12 +114,19 @@ impl Gateway {
         &self.url
     }
 
+    pub fn probe(&self) -> GatewayProbe {
+        GatewayProbe(self.keys.clone())
+    }
+
     /// Lets running requests finish for a while, and ends the sessions.
     pub async fn stop(self) {
-        let GatewayTasks { stop, serving, closing } = self.tasks;
+        let GatewayTasks { stop, abort, serving, closing, .. } = self.tasks;
         stop.cancel();
         serving.close();
-        timeout(STOP_TIME_MAX, serving.wait()).await.ok();
+        if timeout(STOP_TIME_MAX, serving.wait()).await.is_err() {
+            abort.cancel();
+            timeout(ABORT_TIME_MAX, serving.wait()).await.ok();
+        }
         self.keys.close().await;
         closing.close();
         timeout(STOP_TIME_MAX, closing.wait()).await.ok();
@@ -133,42 +165,66 @@ async fn maintain(keys: Arc<AccessKeys>) {
 impl GatewayTasks {
     async fn accept(self, listener: TcpListener, mut certificate: Option<HttpsCertificate>, responder: Arc<Responder>) {
         let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        while let Ok(place) = places.clone().acquire_owned().await {
-            let stream = match listener.accept().await {
-                Ok((stream, _)) => WatchedStream::new(stream),
+        loop {
+            let (stream, client) = match listener.accept().await {
+                Ok((stream, client)) => (WatchedStream::new(stream), client),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept an S3 connection");
                     sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
             };
+            let place = self.take_place(&places).await;
             let (tasks, responder) = (self.clone(), responder.clone());
             let acceptor = certificate.as_mut().map(HttpsCertificate::acceptor);
             self.serving.spawn(async move {
                 let _place = place;
-                let Some(acceptor) = acceptor else { return tasks.serve(stream, responder).await };
+                let Some(acceptor) = acceptor else { return tasks.serve(stream, client, responder).await };
                 if let Some(Ok(Ok(stream))) =
                     tasks.stop.run_until_cancelled(timeout(SILENCE_MAX, acceptor.accept(stream))).await
                 {
-                    tasks.serve(stream, responder).await;
+                    tasks.serve(stream, client, responder).await;
                 }
             });
         }
     }
 
-    async fn serve(&self, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, responder: Arc<Responder>) {
+    /// If all places are taken, asks one connection after another to end. An idle one does at once.
+    async fn take_place(&self, places: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+        loop {
+            if places.available_permits() == 0 {
+                self.crowded.notify_one();
+            }
+            if let Ok(place) = timeout(CROWDED_PAUSE, places.clone().acquire_owned()).await {
+                return place.expect("the semaphore is never closed");
+            }
+        }
+    }
+
+    async fn serve(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        client: SocketAddr,
+        responder: Arc<Responder>,
+    ) {
         let serving = self.serving.clone();
+        let abort = self.abort.clone();
         let service = hyper::service::service_fn(move |request| {
             let responder = responder.clone();
-            let task = serving.spawn(async move { responder.respond(request).await });
-            async move { Ok::<_, Infallible>(task.await.unwrap_or_else(|_| failure())) }
+            let task = serving.spawn(
+                abort.clone().run_until_cancelled_owned(async move { responder.respond(request, client).await }),
+            );
+            async move { Ok::<_, Infallible>(task.await.ok().flatten().unwrap_or_else(failure)) }
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(SILENCE_MAX).max_buf_size(CONNECTION_BUFFER_BYTES_MAX);
         let mut connection = std::pin::pin!(builder.half_close(true).serve_connection(TokioIo::new(stream), service));
-        if self.stop.run_until_cancelled(connection.as_mut()).await.is_none() {
-            connection.as_mut().graceful_shutdown();
-            connection.await.ok();
+        tokio::select! {
+            _ = connection.as_mut() => return,
+            () = self.stop.cancelled() => {}
+            () = self.crowded.notified() => {}
         }
+        connection.as_mut().graceful_shutdown();
+        connection.await.ok();
     }
 }

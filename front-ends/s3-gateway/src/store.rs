@@ -5,6 +5,7 @@
 
 pub(crate) mod draft;
 pub(crate) mod listing;
+mod prefixes;
 pub(crate) mod read;
 pub(crate) mod receive;
 mod remove;
@@ -13,30 +14,31 @@ pub(crate) mod write;
 
 use std::sync::Arc;
 
-use pando_client::permission::{self, CHANGE_NAMES, EXECUTE};
+use pando_client::permission::{CHANGE_NAMES, EXECUTE, READ};
+use pando_client::user_client::UserClient;
 use pando_client::{Client, Meta};
-use pando_types::acl::{ACCESS_XATTR, Acl};
 use pando_types::caller::User;
 use pando_types::command::{Create, NewNode, XattrMode};
-use pando_types::{Errno, FileName, FsError, InodeId, XattrName};
+use pando_types::{Errno, FileName, FsError, InodeId};
 use tokio::sync::Semaphore;
 
 use crate::config::GatewayConfig;
 use crate::error::{ApiError, ApiResult, refusal, require, unless};
 use crate::key::{ObjectKey, SNAPSHOTS, segment};
-use crate::record::{ObjectInode, ObjectRecord, PublicAccess, record_name};
+use crate::limits::ATTEMPTS_MAX;
+use crate::record::{ObjectInode, ObjectRecord, Ownership, PublicAccess, record_name};
 use crate::tenants::{FILE_MODE, TenantClient, UMASK};
 
 /// The buckets of one key, and the user that it stands for.
 pub(crate) struct Requester {
     pub tenant: Arc<TenantClient>,
-    pub user: User,
+    pub caller: UserClient,
     /// The request has no signature, and needs a public ACL beside the file permissions.
     pub is_anonymous: bool,
     /// The directory of the buckets.
     pub root: ObjectInode,
     pub config: Arc<GatewayConfig>,
-    /// One permit for each large body that the gateway receives.
+    /// See [`crate::limits::UPLOADS_MAX`].
     pub upload_permits: Arc<Semaphore>,
 }
 
@@ -63,6 +65,10 @@ impl Requester {
         &self.tenant.client
     }
 
+    pub fn user(&self) -> &User {
+        self.caller.user()
+    }
+
     pub fn meta(&self) -> &Meta {
         self.tenant.meta()
     }
@@ -73,12 +79,7 @@ impl Requester {
 
     /// EACCES unless the user has all `wanted` bits.
     pub async fn check(&self, inode: &ObjectInode, wanted: u32) -> Result<(), FsError> {
-        let mut acl = None;
-        if !inode.is_plain && permission::needs_acl(&self.user, &inode.attr, wanted) {
-            let value = self.meta().getxattr(inode.attr.inode, &XattrName::new(ACCESS_XATTR)?).await;
-            acl = unless(&[Errno::ENODATA, Errno::ENOENT], value)?.map_or(Ok(None), |value| Acl::decode(&value))?;
-        }
-        Ok(permission::check_access(&self.user, &inode.attr, acl.as_ref(), wanted)?)
+        self.caller.check(inode.found(), wanted).await
     }
 
     pub fn check_public(&self, inode: &ObjectInode, wanted: PublicAccess) -> ApiResult<()> {
@@ -92,8 +93,7 @@ impl Requester {
 
     /// Whether the user may remove or replace `child`.
     pub async fn check_removal(&self, directory: &ObjectInode, child: &ObjectInode) -> Result<(), FsError> {
-        self.check(directory, CHANGE_NAMES).await?;
-        Ok(permission::check_sticky(&self.user, &directory.attr, &child.attr)?)
+        self.caller.check_removal(directory.found(), &child.attr).await
     }
 
     /// Looks a name up in a directory that the user may search.
@@ -119,12 +119,9 @@ impl Requester {
         Ok(child)
     }
 
-    /// A snapshot of a directory above must not reveal what the directories between protected.
     async fn check_snapshot_entry(&self, parent: &ObjectInode, child: &ObjectInode) -> Result<(), FsError> {
         if self.client().are_snapshots(parent.attr.inode) {
-            let ancestors = Box::pin(self.meta().snapshot_ancestors(child.attr.inode)).await?;
-            let closed = permission::closed_ancestors(&ancestors, self.root.attr.inode);
-            permission::check_snapshot_entry(&self.user, &child.attr, &closed)?;
+            self.caller.check_snapshot_entry(&child.attr).await?;
         }
         Ok(())
     }
@@ -135,7 +132,11 @@ impl Requester {
     }
 
     pub async fn walk(&self, bucket: &str, names: &[FileName]) -> ApiResult<KeyPath> {
-        let mut path = KeyPath { directories: vec![self.bucket(bucket).await?], is_blocked: false };
+        Ok(self.walk_from(self.bucket(bucket).await?, names).await?)
+    }
+
+    async fn walk_from(&self, bucket: ObjectInode, names: &[FileName]) -> Result<KeyPath, FsError> {
+        let mut path = KeyPath { directories: vec![bucket], is_blocked: false };
         for name in names {
             match self.child(path.deepest(), name, false).await? {
                 Some(next) if next.is_directory() => path.directories.push(next),
@@ -153,13 +154,33 @@ impl Requester {
 
     /// The object with a key. Does not check the permission to read its bytes.
     pub async fn object(&self, bucket: &str, key: &str, content: bool) -> ApiResult<ObjectInode> {
+        Ok(self.object_with_path(bucket, key, content).await?.1)
+    }
+
+    /// An object that the user may read, and the directories above it.
+    async fn readable_with_path(&self, bucket: &str, key: &str, content: bool) -> ApiResult<(KeyPath, ObjectInode)> {
+        for _ in 0..ATTEMPTS_MAX {
+            let (path, object) = self.object_with_path(bucket, key, content).await?;
+            // A file that was replaced meanwhile has no ACL to check.
+            if unless(&[Errno::ENOENT], self.check(&object, READ).await)?.is_some() {
+                return Ok((path, object));
+            }
+        }
+        Err(Errno::EAGAIN.into())
+    }
+
+    pub async fn readable_object(&self, bucket: &str, key: &str) -> ApiResult<ObjectInode> {
+        Ok(self.readable_with_path(bucket, key, false).await?.1)
+    }
+
+    async fn object_with_path(&self, bucket: &str, key: &str, content: bool) -> ApiResult<(KeyPath, ObjectInode)> {
         let key = ObjectKey::parse(key)?;
         let path = self.walk(bucket, &key.parents).await?;
         let is_object =
             |found: &ObjectInode| if key.is_directory { found.is_directory_object() } else { found.is_file() };
         let found = self.last_of(&path, &key, content).await?.filter(is_object);
         self.check_public(found.as_ref().unwrap_or(&path.directories[0]), PublicAccess::Read)?;
-        found.ok_or_else(ApiError::no_such_key)
+        Ok((path, found.ok_or_else(ApiError::no_such_key)?))
     }
 
     pub async fn set_record(&self, inode: InodeId, record: &ObjectRecord) -> Result<(), FsError> {
@@ -171,7 +192,7 @@ impl Requester {
 
     fn new_inode(&self, parent: InodeId, name: &FileName, node: NewNode) -> Create {
         let mode = if node == NewNode::File { FILE_MODE } else { 0o777 };
-        Create { parent, name: name.clone(), node, mode, umask: UMASK, uid: self.user.uid, gid: self.user.gid }
+        Create { parent, name: name.clone(), node, mode, umask: UMASK, uid: self.user().uid, gid: self.user().gid }
     }
 
     /// Creates a directory of the user. EEXIST, ENOENT, EACCES.
@@ -179,11 +200,14 @@ impl Requester {
         &self,
         parent: &ObjectInode,
         name: &FileName,
-        record: ObjectRecord,
+        mut record: ObjectRecord,
     ) -> Result<ObjectInode, FsError> {
         self.check(parent, CHANGE_NAMES).await?;
         let node = NewNode::Directory { slot: parent.attr.inode.slot() };
         let attr = self.meta().create(self.new_inode(parent.attr.inode, name, node)).await?;
+        if record.directory.is_some() {
+            record.made_with = Some(Ownership::of(&attr));
+        }
         if record != ObjectRecord::default() {
             self.set_record(attr.inode, &record).await?;
         }

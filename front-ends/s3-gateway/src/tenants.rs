@@ -12,14 +12,13 @@ use pando_types::command::{Publish, PublishedFile};
 use pando_types::request::ReadNames;
 use pando_types::{Attr, Errno, FileName, FsError, InodeId};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::batch::Batches;
 use crate::config::GatewayConfig;
 use crate::error::unless;
-use crate::limits::{TENANT_IDLE_MAX, TENANT_UPLOADS_MAX};
+use crate::limits::TENANT_IDLE_MAX;
 use crate::record::{ObjectInode, record_name};
 
 /// The buffers of all clients, unless the settings name another size.
@@ -35,8 +34,6 @@ pub(crate) struct TenantClient {
     /// By directory, user and group.
     publishes: Batches<(InodeId, u32, u32), PublishedFile, Result<Attr, Errno>>,
     pub tasks: TaskTracker,
-    /// Slow uploads of one tenant leave room for those of the others.
-    pub upload_permits: Semaphore,
 }
 
 impl Drop for TenantClient {
@@ -76,9 +73,9 @@ impl TenantClient {
 
     /// Creates or replaces a small file.
     pub async fn publish(&self, parent: InodeId, (uid, gid): (u32, u32), file: PublishedFile) -> Result<Attr, FsError> {
-        let meta = self.meta().clone();
+        let client = self.client.clone();
         let send =
-            move |files| publish(meta.clone(), Publish { parent, mode: FILE_MODE, umask: UMASK, uid, gid, files });
+            move |files| publish(client.clone(), Publish { parent, mode: FILE_MODE, umask: UMASK, uid, gid, files });
         Ok(self.publishes.call((parent, uid, gid), file, send).await??)
     }
 
@@ -110,13 +107,13 @@ pub(crate) async fn read_names(
 }
 
 /// A command takes each name once, so a repeated name begins the next command.
-async fn publish(meta: Meta, mut all: Publish) -> Result<Vec<Result<Attr, Errno>>, FsError> {
+async fn publish(client: Client, mut all: Publish) -> Result<Vec<Result<Attr, Errno>>, FsError> {
     let mut results = Vec::with_capacity(all.files.len());
     while !all.files.is_empty() {
         let is_repeated = |at: &usize| all.files[..*at].iter().any(|earlier| earlier.name == all.files[*at].name);
         let count = (0..all.files.len()).find(is_repeated).unwrap_or(all.files.len());
         let files = all.files.drain(..count).collect();
-        match meta.publish(Publish { files, ..all }).await {
+        match client.publish(Publish { files, ..all }).await {
             Ok(done) => results.extend(done),
             Err(error) if results.is_empty() => return Err(error),
             Err(error) => results.extend(vec![Err(error.errno); count]),
@@ -153,8 +150,7 @@ impl TenantClients {
         let config = ClientConfig { memory_max: Some(memory_bytes), sync_names: true, ..self.config.client.clone() };
         let client = Client::connect_as(&self.config.meta, config, tenant.clone()).await?;
         let (lookups, publishes, tasks) = (Batches::default(), Batches::default(), self.tasks.clone());
-        let upload_permits = Semaphore::new(TENANT_UPLOADS_MAX);
-        let client = Arc::new(TenantClient { client, memory_bytes, lookups, publishes, tasks, upload_permits });
+        let client = Arc::new(TenantClient { client, memory_bytes, lookups, publishes, tasks });
         self.clients.lock().insert(tenant.clone(), (client.clone(), Instant::now()));
         Ok(client)
     }

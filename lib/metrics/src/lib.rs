@@ -13,7 +13,7 @@ mod wait;
 
 pub use operation::Operation;
 pub use page::{CONTENT_TYPE, Page};
-pub use series::{CLIENT, SERVER, STORE, request_kind};
+pub use series::{CLIENT, GATEWAY, SERVER, STORE, request_kind};
 pub use slow_log::{log_slower_than, slow_operations};
 pub use timings::Timings;
 pub use wait::{Wait, note_op_id};

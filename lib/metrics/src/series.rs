@@ -16,6 +16,8 @@ pub static CLIENT: LazyLock<ClientSeries> = LazyLock::new(ClientSeries::default)
 pub static SERVER: LazyLock<ServerSeries> = LazyLock::new(ServerSeries::default);
 /// The series of this process's calls to the object store.
 pub static STORE: LazyLock<StoreSeries> = LazyLock::new(StoreSeries::default);
+/// The series of the S3 gateway in this process.
+pub static GATEWAY: LazyLock<GatewaySeries> = LazyLock::new(GatewaySeries::default);
 
 /// See [`ClientSeries::add_to`] for the meaning of each field.
 #[derive(Default)]
@@ -70,6 +72,29 @@ impl StoreSeries {
     pub fn add_to(&self, page: &mut Page) {
         page.timings("store_call_seconds", "Calls to the object store, each try", &self.calls);
         page.number("store_errors_total", "Tries of these calls that failed", self.errors.get());
+    }
+}
+
+/// See [`GatewaySeries::add_to`] for the meaning of each field.
+#[derive(Default)]
+pub struct GatewaySeries {
+    pub requests: Timings,
+    pub refused_requests: Counter,
+    pub failed_requests: Counter,
+    pub received_bytes: Counter,
+    pub sent_bytes: Counter,
+    pub dropped_log_lines: Counter,
+}
+
+impl GatewaySeries {
+    /// Adds these series to a scrape.
+    pub fn add_to(&self, page: &mut Page) {
+        page.timings("s3_request_seconds", "S3 requests, until their answer begins", &self.requests);
+        page.number("s3_refused_requests_total", "S3 requests with a status 4xx or 501", self.refused_requests.get());
+        page.number("s3_failed_requests_total", "S3 requests with another status 5xx", self.failed_requests.get());
+        page.number("s3_received_bytes_total", "Bytes in the bodies of S3 requests", self.received_bytes.get());
+        page.number("s3_sent_bytes_total", "Bytes in the S3 answers that were begun", self.sent_bytes.get());
+        page.number("s3_dropped_log_lines_total", "Lines that the access log lacks", self.dropped_log_lines.get());
     }
 }
 

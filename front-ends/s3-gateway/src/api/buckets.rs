@@ -12,12 +12,15 @@ use crate::key::segment;
 use crate::limits::{BUCKETS_PER_PAGE_MAX, KEY_BYTES_MAX};
 use crate::record::{ObjectRecord, PublicAccess, s3_time};
 use crate::store::{DirectoryCursor, Requester};
+use crate::xml_body::XmlBody;
 
 /// The region of clients that name none.
 const DEFAULT_REGION: &str = "us-east-1";
 
 impl Requester {
     pub(super) async fn create_bucket(&self, request: S3Request<CreateBucketInput>) -> Answer<CreateBucketOutput> {
+        let has_tags = request.extensions.get::<XmlBody>().is_some_and(|body| body.contains("<Tag>"));
+        require!(!has_tags, NotImplemented, "create the bucket without tags, and add them afterwards");
         let CreateBucketInput { bucket, create_bucket_configuration: configuration, .. } = request.input;
         let location = configuration.and_then(|given| given.location_constraint).map(|name| name.as_str().to_owned());
         let location = location.filter(|name| !name.is_empty());
@@ -34,7 +37,7 @@ impl Requester {
             Some(_) => {}
             // As in the default region of S3, the owner may create a bucket again.
             None => match self.bucket(&bucket).await {
-                Ok(old) if old.attr.uid == self.user.uid || self.user.is_root() => {}
+                Ok(old) if old.attr.uid == self.user().uid || self.user().is_root() => {}
                 _ => return Err(refusal!(BucketAlreadyExists, "the name is taken; choose another")),
             },
         }
@@ -97,6 +100,6 @@ impl Requester {
         let is_truncated = buckets.len() > limit;
         buckets.truncate(limit);
         let continuation_token = buckets.last().filter(|_| is_truncated).and_then(|bucket| bucket.name.clone());
-        answer(ListBucketsOutput { buckets: Some(buckets), continuation_token, owner: owner(self.user.uid), prefix })
+        answer(ListBucketsOutput { buckets: Some(buckets), continuation_token, owner: owner(self.user().uid), prefix })
     }
 }

@@ -12,6 +12,7 @@ use super::{Answer, answer, etag, word};
 use crate::checksum::with_checksum;
 use crate::error::{ApiResult, refusal, require};
 use crate::headers::{self, Conditions, named_algorithm, text};
+use crate::limits::REQUEST_BYTES_MAX;
 use crate::record::{ObjectInode, ObjectRecord, s3_time};
 use crate::store::Requester;
 use crate::store::read::ObjectBytes;
@@ -38,6 +39,11 @@ fn source_range(header: Option<&str>, size: u64) -> ApiResult<Range<u64>> {
     Ok(first..last + 1)
 }
 
+fn check_size(bytes: u64) -> ApiResult<()> {
+    require!(bytes <= REQUEST_BYTES_MAX, InvalidRequest, "one request copies at most 5 GiB; copy the object in parts");
+    Ok(())
+}
+
 fn replaces(headers: &HeaderMap, directive: &str) -> ApiResult<bool> {
     match text(headers, directive) {
         None | Some("COPY") => Ok(false),
@@ -58,6 +64,7 @@ impl Requester {
         let S3Request { input, headers, .. } = request;
         let mut target = WriteTarget::new(&input.bucket, &input.key, Conditions::read(&headers, ""))?;
         let (source, bytes) = self.open_source(&input.copy_source, &headers).await?;
+        check_size(source.size())?;
         let is_itself = bucket_and_key(&input.copy_source)? == (&input.bucket, &input.key);
         if is_itself && target.conditions.is_empty() {
             // A change of metadata must not bring back bytes that were replaced meanwhile.
@@ -78,6 +85,8 @@ impl Requester {
             origin: None,
             upload: old.upload.map(|_| String::new()),
             directory: None,
+            made_with: None,
+            is_from_mount: false,
             bytes: Vec::new(),
             ..old
         };
@@ -85,9 +94,11 @@ impl Requester {
             let (md5, checksum) = bytes.hash(0..source.size(), algorithm).await?;
             record = ObjectRecord { etag: Some(md5), checksum, ..record.without_content() };
         }
-        let begin = self.begin_beside(&target, Some(source.slot_of_bytes()));
-        let draft = self.draft_copy((&source, &bytes), 0..source.size(), begin).await;
-        self.put(&target, draft, &mut record).await?;
+        if !is_itself || !self.change_record(&target, &source, &mut record).await? {
+            let begin = self.begin_beside(&target, Some(source.slot_of_bytes()), 0);
+            let draft = self.draft_copy((&source, &bytes), 0..source.size(), begin).await;
+            self.put(&target, draft, &mut record).await?;
+        }
         let result = CopyObjectResult {
             e_tag: record.etag.and_then(etag),
             last_modified: Some(s3_time(Timestamp(record.mtime))),
@@ -106,9 +117,10 @@ impl Requester {
     ) -> Answer<UploadPartCopyOutput> {
         let S3Request { input, headers, .. } = request;
         let name = part_name(input.part_number)?;
-        let upload = self.upload(&self.bucket(&input.bucket).await?, &input.key, &input.upload_id).await?;
+        let (upload, parts) = self.upload_with_parts(&input.bucket, &input.key, &input.upload_id).await?;
         let (source, bytes) = self.open_source(&input.copy_source, &headers).await?;
         let range = source_range(input.copy_source_range.as_deref(), source.size())?;
+        check_size(range.end - range.start)?;
         // An imported ETag can look like an MD5 without being one.
         let known = source.record.etag.clone().filter(|etag| !etag.contains('-') && source.record.origin.is_none());
         let (md5, checksum) = match known.filter(|_| range == (0..source.size()) && upload.plan.algorithm.is_none()) {
@@ -116,9 +128,9 @@ impl Requester {
             None => bytes.hash(range.clone(), upload.plan.algorithm).await?,
         };
         let mut record = ObjectRecord { etag: Some(md5), checksum, ..ObjectRecord::default() };
-        let begin = async { Ok(self.begin_draft(upload.directory.attr.inode, Some(source.slot_of_bytes())).await?) };
+        let begin = async { Ok(self.begin_draft(parts.attr.inode, Some(source.slot_of_bytes()), None).await?) };
         let draft = self.draft_copy((&source, &bytes), range, begin).await?;
-        self.put_part(&upload, &name, draft, &mut record).await?;
+        self.put_part(&parts, &name, draft, &mut record).await?;
         let last_modified = Some(s3_time(Timestamp(record.mtime)));
         let result = CopyPartResult { e_tag: record.etag.and_then(etag), last_modified, ..Default::default() };
         answer(UploadPartCopyOutput {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the object remembers the id of its upload, so that a repeated completion finds it.
 
+use pando_client::permission::READ;
 use pando_types::{Errno, FsError};
 use s3s::S3Request;
 use s3s::dto::*;
@@ -11,7 +12,7 @@ use crate::checksum::{Algorithm, ObjectChecksum, checksum_field, etag_of_parts, 
 use crate::error::{ApiResult, refusal, require, unless};
 use crate::headers::{self, Conditions, StatedChecksums, named_algorithm, text};
 use crate::limits::{PAGE_MAX, PART_BYTES_MIN, PART_CHECKSUMS_MAX, PART_RUNS_MAX, PARTS_MAX};
-use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, UploadPlan};
+use crate::record::{ObjectInode, ObjectRecord, UploadPlan};
 use crate::store::draft::Draft;
 use crate::store::receive::RequestBody;
 use crate::store::uploads::{Upload, no_such_upload, part_name};
@@ -56,7 +57,7 @@ fn joined_record(upload: &Upload, parts: &[ObjectInode]) -> ObjectRecord {
         parts: if runs.len() <= PART_RUNS_MAX { runs } else { Vec::new() },
         part_checksums: sums.iter().filter(|_| keeps_sums).map(|(value, _)| (*value).to_owned()).collect(),
         upload: Some(upload.id.clone()),
-        ..upload.directory.record.clone().without_content()
+        ..upload.entry.record.clone().without_content()
     }
 }
 
@@ -111,9 +112,8 @@ impl Requester {
             .map_or(algorithm != Some(Algorithm::Crc64nvme), |kind| kind == "COMPOSITE");
         let can_be_joined = is_composite || algorithm.is_some_and(|algorithm| algorithm.polynomial().is_some());
         require!(can_be_joined, InvalidRequest, "a checksum of the full object needs a CRC algorithm");
-        let plan = UploadPlan { key: key.clone(), uid: self.user.uid, algorithm, is_composite };
-        let record = ObjectRecord { directory: Some(DirectoryRole::Upload(plan)), ..headers::new_record(&headers)? };
-        let upload_id = Some(self.begin_upload(&target, &record).await?);
+        let plan = UploadPlan { key: key.clone(), uid: self.user().uid, algorithm, is_composite, parts: None };
+        let upload_id = Some(self.begin_upload(&target, &plan, &headers::new_record(&headers)?).await?);
         answer(CreateMultipartUploadOutput {
             bucket: Some(bucket),
             key: Some(key),
@@ -127,19 +127,21 @@ impl Requester {
     pub(super) async fn upload_part(&self, request: S3Request<UploadPartInput>) -> Answer<UploadPartOutput> {
         let S3Request { input, headers, trailing_headers, .. } = request;
         let (name, mut checksums) = (part_name(input.part_number)?, StatedChecksums::read(&headers, trailing_headers)?);
-        let upload = self.upload(&self.bucket(&input.bucket).await?, &input.key, &input.upload_id).await?;
+        let (upload, parts) = self.upload_with_parts(&input.bucket, &input.key, &input.upload_id).await?;
         if let Some(planned) = upload.plan.algorithm {
             let fits = *checksums.algorithm.get_or_insert(planned) == planned;
             require!(fits, InvalidRequest, "the upload was created for {} checksums", planned.name());
         }
         let (body, mut record) =
             (RequestBody { stream: input.body, length: input.content_length, checksums }, ObjectRecord::default());
+        let size = body.size();
         let begin = async {
-            let begun = self.begin_draft(upload.directory.attr.inode, None).await;
+            self.check_room(&parts, size).await?;
+            let begun = self.begin_draft(parts.attr.inode, None, None).await;
             unless(&[pando_types::Errno::ENOENT], begun)?.ok_or_else(no_such_upload)
         };
         let draft = self.receive(body, &mut record, begin).await?;
-        self.put_part(&upload, &name, draft, &mut record).await?;
+        self.put_part(&parts, &name, draft, &mut record).await?;
         answer(with_checksum!(
             UploadPartOutput { e_tag: record.etag.and_then(etag), ..Default::default() },
             record.checksum
@@ -157,7 +159,7 @@ impl Requester {
         let named = named_parts(&input)?;
         let record = match (self.completed(&input, &named).await, &upload) {
             (Some(record), _) => record,
-            (None, Ok(upload)) => match Box::pin(self.complete(&input, &named, upload, &target)).await {
+            (None, Ok(upload)) => match Box::pin(self.complete(&input, &named, (&bucket, upload), &target)).await {
                 Ok(record) => record,
                 // A repetition of this request may have been faster.
                 Err(error) => self.completed(&input, &named).await.ok_or(error)?,
@@ -191,25 +193,28 @@ impl Requester {
         &self,
         input: &CompleteMultipartUploadInput,
         named: &[&CompletedPart],
-        upload: &Upload,
+        (bucket, upload): (&ObjectInode, &Upload),
         target: &WriteTarget<'_>,
     ) -> ApiResult<ObjectRecord> {
         let names: Vec<_> =
             named.iter().map(|part| part_name(part.part_number.unwrap_or_default())).collect::<ApiResult<_>>()?;
-        let read_parts = || crate::tenants::read_names(self.meta(), upload.directory.attr.inode, names.clone(), false);
+        let directory = self.parts_of(bucket, upload).await?.attr.inode;
+        let read_parts = || crate::tenants::read_names(self.meta(), directory, names.clone(), false);
         let found = read_parts().await?;
         let mut parts = Vec::with_capacity(named.len());
         for (part, found) in named.iter().zip(found) {
             let missing = || refusal!(InvalidPart, "part {} was not uploaded", part.part_number.unwrap_or_default());
             let found = found.ok_or_else(missing)?;
             check_part(part, &found, parts.len() + 1 == named.len())?;
+            // The user can move any file among the parts, also one that they may not read.
+            self.check(&found, READ).await?;
             parts.push(found);
         }
         let mut record = joined_record(upload, &parts);
         check_whole(input, &parts, &mut record)?;
         let sources: Vec<_> = parts.iter().map(|part| (part.attr.inode, 0..part.size())).collect();
         let draft = async {
-            let mut file = self.begin_beside(target, Some(sources[0].0.slot())).await?;
+            let mut file = self.begin_beside(target, Some(sources[0].0.slot()), 0).await?;
             let joined = async {
                 file.concatenate(&sources).await?;
                 // A part that was replaced or removed meanwhile may have lost bytes.
@@ -236,16 +241,17 @@ impl Requester {
         request: S3Request<AbortMultipartUploadInput>,
     ) -> Answer<AbortMultipartUploadOutput> {
         let bucket = self.bucket(&request.input.bucket).await?;
-        self.end_upload(&bucket, &self.upload(&bucket, &request.input.key, &request.input.upload_id).await?).await?;
+        let upload = self.upload(&bucket, &request.input.key, &request.input.upload_id).await?;
+        self.abandon_upload(&bucket, &upload).await?;
         answer(AbortMultipartUploadOutput::default())
     }
 
     pub(super) async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Answer<ListPartsOutput> {
         let ListPartsInput { bucket, key, upload_id, max_parts, part_number_marker, .. } = request.input;
-        let (upload, limit) =
-            (self.upload(&self.bucket(&bucket).await?, &key, &upload_id).await?, page_size(max_parts, PAGE_MAX)?);
+        let (upload, directory) = self.upload_with_parts(&bucket, &key, &upload_id).await?;
+        let limit = page_size(max_parts, PAGE_MAX)?;
         let after = part_number_marker.and_then(|number| part_name(number.min(PARTS_MAX)).ok());
-        let (mut cursor, mut parts) = (DirectoryCursor::new(&upload.directory, after), Vec::new());
+        let (mut cursor, mut parts) = (DirectoryCursor::new(&directory, after), Vec::new());
         while parts.len() <= limit {
             let Some(page) = self.next_page(&mut cursor).await? else { break };
             parts.extend(page.into_iter().filter_map(|(name, inode)| {

@@ -9,11 +9,12 @@ use s3s::dto::{self, *};
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response};
 
 use super::{Answer, answer, etag, page_size, word};
-use crate::checksum::{ObjectChecksum, with_checksum};
+use crate::checksum::{ObjectChecksum, md5_hex, with_checksum};
 use crate::error::{ApiError, ApiResult, refusal, require};
 use crate::headers::{self, Conditions, StatedChecksums, http_date, precondition_failed, set, text};
+use crate::key::segment;
 use crate::limits::{DELETIONS_MAX, PAGE_MAX};
-use crate::record::ObjectInode;
+use crate::record::{METADATA_PREFIX, ObjectInode, ObjectRecord, PublicAccess};
 use crate::store::Requester;
 use crate::store::receive::RequestBody;
 use crate::store::write::WriteTarget;
@@ -56,11 +57,23 @@ fn invalid_range(size: u64) -> ApiError {
     error
 }
 
+/// Whether a record has nothing that a client would want to read again.
+fn is_bare(record: &ObjectRecord) -> bool {
+    let has_metadata = record.headers.keys().any(|name| name.starts_with(METADATA_PREFIX));
+    !has_metadata && record.tags.is_empty() && record.public == PublicAccess::None
+}
+
 /// The `response-*` parameters replace the stored headers.
 fn describe(object: &ObjectInode, query: &str, headers: &mut HeaderMap) {
     set(headers, "accept-ranges", "bytes");
     set(headers, "content-type", "application/octet-stream");
-    object.record.headers.iter().for_each(|(name, value)| set(headers, name, value));
+    for (name, value) in &object.record.headers {
+        if name.starts_with(METADATA_PREFIX) {
+            set(headers, name, &headers::encode_metadata(value));
+        } else {
+            set(headers, name, value);
+        }
+    }
     if !object.record.tags.is_empty() {
         set(headers, "x-amz-tagging-count", &object.record.tags.len().to_string());
     }
@@ -142,12 +155,6 @@ impl Requester {
         Ok(S3Response::with_headers(HeadObjectOutput { content_length, content_range, ..Default::default() }, headers))
     }
 
-    pub(super) async fn readable_object(&self, bucket: &str, key: &str) -> ApiResult<ObjectInode> {
-        let object = self.object(bucket, key, false).await?;
-        self.check(&object, pando_client::permission::READ).await?;
-        Ok(object)
-    }
-
     pub(super) async fn get_object_attributes(
         &self,
         request: S3Request<GetObjectAttributesInput>,
@@ -193,11 +200,16 @@ impl Requester {
         let (mut record, checksums) =
             (headers::new_record(&headers)?, StatedChecksums::read(&headers, trailing_headers)?);
         let body = RequestBody { stream: input.body, length: input.content_length, checksums };
+        if body.length == Some(0) && is_bare(&record) && self.is_others_directory(&target).await? {
+            return answer(PutObjectOutput { e_tag: etag(md5_hex(&[])), ..Default::default() });
+        }
         // A client that waits for "100 Continue" hears of a refusal before it sends the body.
         if headers.contains_key("expect") && !body.is_large() {
             self.writable_path(&target).await?;
         }
-        let draft = self.receive(body, &mut record, async { Box::pin(self.begin_beside(&target, None)).await }).await;
+        let size = body.size();
+        let begin = async { Box::pin(self.begin_beside(&target, None, size)).await };
+        let draft = self.receive(body, &mut record, begin).await;
         self.put(&target, draft, &mut record).await?;
         let checksum_type = record.checksum.as_ref().and_then(|checksum| word(checksum.kind()));
         let output = PutObjectOutput { e_tag: record.etag.and_then(etag), checksum_type, ..Default::default() };
@@ -212,13 +224,22 @@ impl Requester {
         let source = text(&request.headers, "x-amz-rename-source");
         let source =
             decode(source.ok_or_else(|| refusal!(InvalidArgument, "name the object in x-amz-rename-source"))?)?;
-        // AWS documents both `/BUCKET/KEY` and `KEY`.
-        let source = source.strip_prefix('/').unwrap_or(&source);
-        let source = source.strip_prefix(bucket).and_then(|rest| rest.strip_prefix('/')).unwrap_or(source);
+        let source = self.key_of_source(bucket, &source).await?;
         let has_no_condition = Conditions::read(&request.headers, "x-amz-rename-source-").is_empty();
         require!(has_no_condition, NotImplemented, "a rename takes conditions on its destination only");
         let target = WriteTarget::new(bucket, key, Conditions::read(&request.headers, ""))?;
         self.rename(&WriteTarget::new(bucket, source, Conditions::default())?, &target).await
+    }
+
+    /// AWS documents both `/BUCKET/KEY` and `KEY`. `BUCKET/KEY` is a key if it can be one.
+    async fn key_of_source<'s>(&self, bucket: &str, source: &'s str) -> ApiResult<&'s str> {
+        let relative = source.strip_prefix('/').unwrap_or(source);
+        let Some(key) = relative.strip_prefix(bucket).and_then(|rest| rest.strip_prefix('/')) else {
+            return Ok(relative);
+        };
+        let may_be_key =
+            !source.starts_with('/') && self.walk(bucket, &[segment(bucket)?]).await?.directories.len() == 2;
+        Ok(if may_be_key { source } else { key })
     }
 
     async fn delete_matching(&self, bucket: &str, wanted: &ObjectIdentifier, conditions: &Conditions) -> ApiResult<()> {

@@ -47,13 +47,17 @@ impl Requester {
     async fn set_tags(&self, inode: ObjectInode, tags: Vec<Tag>, count_max: usize) -> ApiResult<()> {
         let pairs = tags.into_iter().map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
         let tags = checked_tags(pairs, count_max)?;
-        self.check(&inode, permission::write_xattr_access(&self.user, &inode.attr, b"user.tags")?).await?;
+        self.check(&inode, permission::write_xattr_access(self.user(), &inode.attr, b"user.tags")?).await?;
         Ok(self.set_record(inode.attr.inode, &ObjectRecord { tags, ..inode.record }).await?)
     }
 
     /// A bucket that everybody may write to also gets that file permission, and loses it again.
     pub(super) async fn set_public(&self, inode: ObjectInode, public: PublicAccess) -> ApiResult<()> {
-        require!(self.user.is_root() || self.user.uid == inode.attr.uid, AccessDenied, "only the owner changes an ACL");
+        require!(
+            self.user().is_root() || self.user().uid == inode.attr.uid,
+            AccessDenied,
+            "only the owner changes an ACL"
+        );
         let was_writable = inode.record.public == PublicAccess::Write;
         self.set_record(inode.attr.inode, &ObjectRecord { public, ..inode.record.clone() }).await?;
         if inode.is_directory() && !inode.is_directory_object() && was_writable != (public == PublicAccess::Write) {

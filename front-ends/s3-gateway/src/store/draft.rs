@@ -1,24 +1,24 @@
 //! A new object before it has its name: bytes in memory, or a hidden file beside its target.
 //!
 //! Invariants: a draft gets its name in one step, after its bytes and its record are committed. The
-//! hidden file inherits the group, ACL and quota of the target's directory.
+//! hidden file inherits the group, ACL and quota of the target's directory. It has the protection
+//! of the file that it replaces before it has any bytes.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_client::user_client::FileProtection;
 use pando_client::{HandleId, OpenMode};
-use pando_types::command::{
-    CloneRange, Create, Expected, NewNode, PublishedContent, PublishedFile, Rename, RenameMode,
-};
+use pando_types::command::{CloneRange, Expected, NewNode, PublishedContent, PublishedFile, Rename, RenameMode};
 use pando_types::{Errno, FileName, FsError, InodeId, SlotId};
 
 use super::Requester;
 use super::read::OpenObject;
 use crate::error::unless;
-use crate::key::{draft_name, own_name};
-use crate::limits::{CLONE_BYTES_MAX, CLONES_MAX};
-use crate::record::{ObjectInode, ObjectRecord, content_stamp, now, record_name};
+use crate::key::{draft_name, own_name, time_of_draft};
+use crate::limits::{CLONE_BYTES_MAX, CLONES_MAX, PAGE_MAX};
+use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, content_stamp, now, record_name};
 use crate::tenants::TenantClient;
 
 /// The name of a draft that has a directory of its own.
@@ -33,6 +33,8 @@ pub(crate) struct DraftFile {
     /// The place of a directory that only holds the file.
     own_directory: Option<(InodeId, FileName)>,
     handle: Option<HandleId>,
+    /// What it has taken over from the file that it will replace.
+    protection: Option<FileProtection>,
 }
 
 pub(crate) enum Draft {
@@ -42,16 +44,26 @@ pub(crate) enum Draft {
 
 impl Requester {
     /// Begins a file in a directory. Only a file in the slot `near` can share bytes with its files.
-    pub async fn begin_draft(&self, directory: InodeId, near: Option<SlotId>) -> Result<DraftFile, FsError> {
+    pub async fn begin_draft(
+        &self,
+        directory: InodeId,
+        near: Option<SlotId>,
+        protection: Option<FileProtection>,
+    ) -> Result<DraftFile, FsError> {
         let tenant = self.tenant.clone();
-        let mut draft = DraftFile { tenant, inode: directory, place: None, own_directory: None, handle: None };
+        let mut draft =
+            DraftFile { tenant, inode: directory, place: None, own_directory: None, handle: None, protection: None };
         let (mut parent, mut name) = (directory, draft_name());
         if let Some(slot) = near.filter(|slot| *slot != directory.slot() || self.meta().is_fragmented(directory)) {
-            let hidden = self.mkdir_hidden(parent, &name, slot).await?;
+            let hidden = self.mkdir_near(parent, &name, slot, false).await?;
             draft.own_directory = Some((parent, name));
             (parent, name) = (hidden, own_name(INNER_NAME));
         }
-        let create = self.new_inode(parent, &name, NewNode::File);
+        let mut create = self.new_inode(parent, &name, NewNode::File);
+        if protection.is_some() {
+            // Whoever opens it now could read it later.
+            create.mode = 0o600;
+        }
         if near.is_some() {
             draft.inode = self.meta().create(create).await?.inode;
         } else {
@@ -59,18 +71,63 @@ impl Requester {
             (draft.inode, draft.handle) = (opened.attr.inode, Some(opened.handle));
         }
         draft.place = Some((parent, name));
+        if let Some(protection) = protection {
+            self.protect_file(&mut draft, protection).await?;
+        }
         Ok(draft)
     }
 
-    /// Creates a directory that only root may enter.
-    pub(super) async fn mkdir_hidden(
+    /// What the replacement of `old` must keep, unless a new file in `directory` has it anyway.
+    pub(super) async fn protection_of(
+        &self,
+        old: Option<&ObjectInode>,
+        directory: &ObjectInode,
+    ) -> Result<Option<FileProtection>, FsError> {
+        let Some(old) = old.filter(|old| old.is_file()) else { return Ok(None) };
+        let create = self.new_inode(directory.attr.inode, &own_name(INNER_NAME), NewNode::File);
+        Box::pin(self.caller.protection_of(old.found(), directory.found(), &create)).await
+    }
+
+    async fn protect_file(&self, file: &mut DraftFile, protection: FileProtection) -> Result<(), FsError> {
+        if file.protection.as_ref() != Some(&protection) {
+            Box::pin(self.caller.protect(file.inode, &protection)).await?;
+            file.protection = Some(protection);
+        }
+        Ok(())
+    }
+
+    /// Gives a sealed draft a protection. Bytes in memory become a file for that.
+    pub(super) async fn protect(
+        &self,
+        draft: &mut Draft,
+        record: &mut ObjectRecord,
+        directory: InodeId,
+        protection: FileProtection,
+    ) -> Result<(), FsError> {
+        let bytes = match draft {
+            Draft::File(file) => return self.protect_file(file, protection).await,
+            Draft::Small(bytes) => bytes,
+        };
+        let mut file = self.begin_draft(directory, None, Some(protection)).await?;
+        file.write(0, bytes).await?;
+        let mut written = Draft::File(file);
+        self.seal(&mut written, record).await?;
+        *draft = written;
+        Ok(())
+    }
+
+    /// Creates a directory of the user whose files lie in `slot`.
+    pub(super) async fn mkdir_near(
         &self,
         parent: InodeId,
         name: &FileName,
         slot: SlotId,
+        is_private: bool,
     ) -> Result<InodeId, FsError> {
-        let node = NewNode::Directory { slot };
-        let create = Create { parent, name: name.clone(), node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
+        let mut create = self.new_inode(parent, name, NewNode::Directory { slot });
+        if is_private {
+            create.mode = 0o700;
+        }
         Ok(self.meta().create_near(create).await?.inode)
     }
 
@@ -105,7 +162,7 @@ impl Requester {
                     (PublishedContent::Inline(bytes.clone()), Some((record_name(), record.encode())));
                 let mtime = Some(pando_types::Timestamp(record.mtime));
                 let file = PublishedFile { name: name.clone(), expected, mtime, content, xattr };
-                self.tenant.publish(directory, (self.user.uid, self.user.gid), file).await?;
+                self.tenant.publish(directory, (self.user().uid, self.user().gid), file).await?;
             }
             Draft::File(file) => {
                 let (parent, old) = file.place.clone().ok_or(Errno::ENOENT)?;
@@ -169,12 +226,18 @@ impl DraftFile {
         let left: Vec<Option<CloneRange>> = clones.buffered(CLONES_MAX).boxed().try_collect().await?;
         for range in left.into_iter().flatten() {
             let source = OpenObject::open(&self.tenant, range.from).await?;
-            let mut done = 0;
-            while done < range.length {
-                let bytes = source.read(range.from_offset + done..range.from_offset + range.length).await?;
-                self.write(range.to_offset + done, &bytes).await?;
-                done += bytes.len() as u64;
-            }
+            self.copy(&source, range.from_offset..range.from_offset + range.length, range.to_offset).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads a range of a file, and writes it.
+    pub async fn copy(&mut self, source: &OpenObject, mut range: Range<u64>, mut offset: u64) -> Result<(), FsError> {
+        while !range.is_empty() {
+            let bytes = source.read(range.clone()).await?;
+            self.write(offset, &bytes).await?;
+            range.start += bytes.len() as u64;
+            offset += bytes.len() as u64;
         }
         Ok(())
     }
@@ -206,13 +269,22 @@ impl Drop for DraftFile {
     }
 }
 
-/// Removes a draft that its gateway has left behind.
+/// Removes a draft or the parts of an upload that were left behind.
 pub(super) async fn remove_abandoned(tenant: &TenantClient, parent: InodeId, name: &FileName) -> Result<(), FsError> {
     let Some(found) = tenant.lookup(parent, name, false).await? else { return Ok(()) };
+    if matches!(found.record.directory, Some(DirectoryRole::Parts(_))) {
+        return Box::pin(remove_parts(tenant, parent, name)).await;
+    }
+    remove_draft(tenant, parent, name, &found).await
+}
+
+async fn remove_draft(
+    tenant: &TenantClient,
+    parent: InodeId,
+    name: &FileName,
+    found: &ObjectInode,
+) -> Result<(), FsError> {
     if found.is_directory() {
-        if !is_hidden_directory(&found) {
-            return Ok(());
-        }
         unless(&[Errno::ENOENT], tenant.client.unlink(found.attr.inode, &own_name(INNER_NAME)).await)?;
         unless(&[Errno::ENOENT], tenant.meta().rmdir(parent, name).await)?;
     } else {
@@ -221,7 +293,27 @@ pub(super) async fn remove_abandoned(tenant: &TenantClient, parent: InodeId, nam
     Ok(())
 }
 
-/// Whether a directory is as the gateway makes them. A user can give another one the same name.
-pub(super) fn is_hidden_directory(found: &ObjectInode) -> bool {
-    found.is_directory() && found.attr.uid == 0 && found.attr.mode & 0o077 == 0
+/// Removes a directory of parts in one step. ENOTEMPTY if a user has moved a directory into it,
+/// whose files that user may have no right to remove.
+pub(super) async fn remove_parts(tenant: &TenantClient, parent: InodeId, name: &FileName) -> Result<(), FsError> {
+    let Some(found) = tenant.lookup(parent, name, false).await? else { return Ok(()) };
+    if !matches!(found.record.directory, Some(DirectoryRole::Parts(_) | DirectoryRole::Upload(_))) {
+        return Err(Errno::ENOTEMPTY.into());
+    }
+    let directory = found.attr.inode;
+    let removed = async {
+        if found.attr.nlink > 2 {
+            // The names of drafts sort before those of parts.
+            let page = tenant.meta().readdir(directory, None, false, PAGE_MAX as u32).await?;
+            for entry in page.entries.iter().filter(|entry| time_of_draft(&entry.name).is_some()) {
+                let Some(draft) = tenant.lookup(directory, &entry.name, false).await? else { continue };
+                remove_draft(tenant, directory, &entry.name, &draft).await?;
+            }
+            if tenant.meta().getattr(directory).await?.nlink > 2 {
+                return Err(Errno::ENOTEMPTY.into());
+            }
+        }
+        tenant.meta().detach(parent, name, directory).await
+    };
+    unless(&[Errno::ENOENT], removed.await).map(drop)
 }

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_client::permission::{EXECUTE, READ};
 use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, NAME_BYTES_MAX};
 use pando_types::{Errno, FileName, FsError};
@@ -14,7 +15,7 @@ use super::Requester;
 use super::draft::remove_abandoned;
 use crate::error::{ApiResult, unless};
 use crate::key::{HIDDEN, is_older, segment, time_of_draft};
-use crate::limits::KEY_BYTES_MAX;
+use crate::limits::{KEY_BYTES_MAX, SEARCHES_MAX};
 use crate::record::{ObjectInode, PublicAccess};
 
 /// The fewest names that are read at once, because some of them may be skipped.
@@ -142,7 +143,7 @@ impl Requester {
             let Some((key, inode)) = directory.next() else {
                 match directory.is_read {
                     true => drop(stack.pop()),
-                    false => self.read_ahead(directory, query.prefix, &bound, query.limit + 1 - entries.len()).await?,
+                    false => self.read_ahead(directory, query, &bound, query.limit + 1 - entries.len()).await?,
                 }
                 continue;
             };
@@ -152,7 +153,7 @@ impl Requester {
             }
             let is_object = !is_directory || inode.is_directory_object();
             if let Some(common) = query.roll_up(&key) {
-                if is_reached && (is_object || inode.attr.size > 0) {
+                if is_reached {
                     bound = past(common);
                     entries.push((common.into(), None));
                 }
@@ -177,7 +178,7 @@ impl Requester {
     async fn read_ahead(
         &self,
         directory: &mut ListedDirectory,
-        prefix: &str,
+        query: &ListQuery<'_>,
         bound: &[u8],
         wanted: usize,
     ) -> Result<(), FsError> {
@@ -190,12 +191,13 @@ impl Requester {
         }
         let (page, is_last) =
             self.names(id, directory.cursor.clone(), wanted.clamp(NAMES_MIN, DIR_ENTRIES_PER_PAGE_MAX)).await?;
-        let begin = prefix.strip_prefix(&directory.key).unwrap_or_default().as_bytes();
+        let begin = query.prefix.strip_prefix(&directory.key).unwrap_or_default().as_bytes();
         let is_past = |name: &FileName| name.as_bytes() > begin && !name.as_bytes().starts_with(begin);
         directory.is_read = is_last || page.last().is_none_or(is_past);
         directory.cursor = page.last().cloned();
         names.extend(page);
         names.retain(|name| name.as_bytes().starts_with(begin));
+        let mut found = Vec::new();
         for (name, inode) in self.inodes(id, names).await? {
             let is_old = |time| is_older(time, self.config.upload_expiry);
             if time_of_draft(&name).is_some_and(is_old) && is_old(inode.attr.mtime) && !self.client().is_frozen(id) {
@@ -204,9 +206,25 @@ impl Requester {
             let Ok(name) = str::from_utf8(name.as_bytes()) else { continue };
             let key = [&*directory.key, name, if inode.is_directory() { "/" } else { "" }].concat();
             if (inode.is_file() || inode.is_directory()) && !name.starts_with(HIDDEN) && key.len() <= KEY_BYTES_MAX {
-                directory.ahead.push_back((key, inode));
+                found.push(self.unless_empty_prefix(key, inode, query));
             }
         }
+        let found: Vec<_> = stream::iter(found).buffered(SEARCHES_MAX).boxed().try_collect().await?;
+        directory.ahead.extend(found.into_iter().flatten());
         Ok(())
+    }
+
+    /// Leaves out a directory that would be a common prefix of no key.
+    async fn unless_empty_prefix(
+        &self,
+        key: String,
+        inode: ObjectInode,
+        query: &ListQuery<'_>,
+    ) -> Result<Option<(String, ObjectInode)>, FsError> {
+        let is_prefix = inode.is_directory() && query.roll_up(&key).is_some();
+        if is_prefix && !Box::pin(self.holds_object(&inode)).await? {
+            return Ok(None);
+        }
+        Ok(Some((key, inode)))
     }
 }

@@ -8,7 +8,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pando_client::permission::READ;
 use pando_client::{HandleId, OpenMode};
 use pando_types::limits::INLINE_BYTES_MAX;
 use pando_types::{Errno, FsError, InodeId};
@@ -133,8 +132,8 @@ impl Requester {
     /// An object and its bytes, of one version.
     pub async fn open_object(&self, bucket: &str, key: &str) -> ApiResult<(ObjectInode, ObjectBytes)> {
         for _ in 0..ATTEMPTS_MAX {
-            let mut object = self.object(bucket, key, true).await?;
-            self.check(&object, READ).await?;
+            let (path, mut object) = self.readable_with_path(bucket, key, true).await?;
+            self.client().note_read(path.deepest().attr.inode);
             let size = object.size();
             let is_inline = object.content.as_ref().is_none_or(|content| content.extents.is_empty() && !content.more);
             if is_inline && size <= INLINE_BYTES_MAX as u64 {

@@ -12,8 +12,8 @@ use super::draft::{Draft, DraftFile};
 use crate::checksum::BodyHasher;
 use crate::error::{ApiError, ApiResult, refusal, require};
 use crate::headers::StatedChecksums;
-use crate::limits::{HASHED_BYTES, SMALL_OBJECT_BYTES_MAX};
-use crate::record::ObjectRecord;
+use crate::limits::{HASHED_BYTES, QUOTA_CHECK_BYTES_MIN, REQUEST_BYTES_MAX, SMALL_OBJECT_BYTES_MAX};
+use crate::record::{ObjectInode, ObjectRecord};
 
 pub(crate) struct RequestBody {
     pub stream: Option<StreamingBlob>,
@@ -22,8 +22,13 @@ pub(crate) struct RequestBody {
 }
 
 impl RequestBody {
+    /// The announced size.
+    pub fn size(&self) -> u64 {
+        self.length.unwrap_or(0).max(0) as u64
+    }
+
     pub fn is_large(&self) -> bool {
-        self.length.is_some_and(|length| length > SMALL_OBJECT_BYTES_MAX as i64)
+        self.size() > SMALL_OBJECT_BYTES_MAX as u64
     }
 
     async fn next(&mut self) -> ApiResult<Option<Bytes>> {
@@ -61,6 +66,7 @@ impl RequestBody {
         file: &mut DraftFile,
         first: [Bytes; 2],
         hasher: BodyHasher,
+        hashed_bytes_min: u64,
     ) -> ApiResult<(u64, BodyHasher)> {
         let (mut first, mut hashing) = (first.into_iter(), hash_apart(hasher, Vec::new()));
         let (mut pieces, mut size, mut hashed) = (Vec::new(), 0, 0);
@@ -68,7 +74,7 @@ impl RequestBody {
             file.write(size, &piece).await?;
             size += piece.len() as u64;
             pieces.push(piece);
-            if size - hashed >= HASHED_BYTES as u64 {
+            if size - hashed >= hashed_bytes_min {
                 hashing = hash_apart(joined(hashing).await?, std::mem::take(&mut pieces));
                 hashed = size;
             }
@@ -102,6 +108,14 @@ pub(super) async fn joined(hashing: JoinHandle<BodyHasher>) -> Result<BodyHasher
 }
 
 impl Requester {
+    /// Refuses a large body that a directory's quotas have no room for, before it is sent.
+    pub async fn check_room(&self, directory: &ObjectInode, bytes: u64) -> Result<(), FsError> {
+        if bytes < QUOTA_CHECK_BYTES_MIN {
+            return Ok(());
+        }
+        Box::pin(self.client().check_room(directory.attr.inode, bytes)).await
+    }
+
     /// Stores a body, and notes its ETag and checksum in `record`. Awaits `begin` if it needs a
     /// file.
     pub async fn receive(
@@ -110,6 +124,8 @@ impl Requester {
         record: &mut ObjectRecord,
         begin: impl Future<Output = ApiResult<DraftFile>>,
     ) -> ApiResult<Draft> {
+        let is_too_large = body.size() > REQUEST_BYTES_MAX;
+        require!(!is_too_large, EntityTooLarge, "a PUT or a part has at most 5 GiB; upload smaller parts");
         let (mut hasher, mut small) = (BodyHasher::new(body.checksums.algorithm), Vec::new());
         let more = if body.is_large() { Some(Bytes::new()) } else { body.read_small(&mut small).await? };
         let Some(more) = more else {
@@ -117,9 +133,11 @@ impl Requester {
             body.finish(small.len() as u64, hasher, record)?;
             return Ok(Draft::Small(small));
         };
-        let _permits = (self.tenant.upload_permits.acquire().await, self.upload_permits.acquire().await);
         let mut file = begin.await?;
-        let read = Box::pin(body.read_large(&mut file, [small.into(), more], hasher)).await;
+        // No upload waits for a permit, because a slow client or a limit can hold one for long.
+        let permit = self.upload_permits.try_acquire();
+        let hashed_bytes_min = if permit.is_ok() { HASHED_BYTES as u64 } else { 1 };
+        let read = Box::pin(body.read_large(&mut file, [small.into(), more], hasher, hashed_bytes_min)).await;
         match read.and_then(|(size, hasher)| body.finish(size, hasher, record)) {
             Ok(()) => Ok(Draft::File(file)),
             Err(error) => {

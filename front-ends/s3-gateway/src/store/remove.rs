@@ -3,6 +3,7 @@
 //! Invariant: a directory is removed only by `rmdir`, which fails if an object has arrived in it.
 
 use pando_client::permission::{EXECUTE, READ};
+use pando_types::attr::MODE_SETGID;
 use pando_types::command::Expected;
 use pando_types::{Errno, FileName, FsError};
 
@@ -12,7 +13,8 @@ use super::{DirectoryCursor, KeyPath, Requester};
 use crate::error::{ApiError, ApiResult, refusal, unless};
 use crate::key::{HIDDEN, ObjectKey, segment, time_of_draft};
 use crate::limits::{ATTEMPTS_MAX, EMPTY_DEPTH_MAX};
-use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, PublicAccess};
+use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, Ownership, PublicAccess, record_name};
+use crate::tenants::UMASK;
 
 impl Requester {
     /// Removes an object, if it exists and `condition` accepts it.
@@ -45,16 +47,28 @@ impl Requester {
 
     /// A directory with keys below it stays until the last of them is deleted.
     async fn delete_directory(&self, parent: &ObjectInode, name: &FileName, old: &ObjectInode) -> Result<(), FsError> {
+        let is_from_mount = old.record.is_from_mount || old.record.directory.is_none();
         if old.is_directory_object() {
-            let implied = ObjectRecord { directory: Some(DirectoryRole::Implied), ..ObjectRecord::default() };
-            self.set_record(old.attr.inode, &implied).await?;
+            let mut record = ObjectRecord::default();
+            if !is_from_mount {
+                record.directory = Some(DirectoryRole::Implied);
+                record.made_with = old.record.made_with;
+            }
+            self.set_record(old.attr.inode, &record).await?;
+        }
+        if is_from_mount {
+            return Ok(());
         }
         unless(&[Errno::ENOTEMPTY, Errno::EBUSY], self.remove_directory(parent, name, old).await).map(drop)
     }
 
-    /// EBUSY for a directory with a quota or a QoS policy: its keys are deleted, not its settings.
+    /// EBUSY for a directory that somebody has configured: its keys are deleted, not its settings.
     async fn remove_directory(&self, parent: &ObjectInode, name: &FileName, old: &ObjectInode) -> Result<(), FsError> {
-        if self.meta().is_project_root(old.attr.inode).await? {
+        let is_as_made = match old.record.made_with {
+            Some(made_with) => made_with == Ownership::of(&old.attr),
+            None => old.attr.mode & !MODE_SETGID == 0o777 & !UMASK,
+        };
+        if !is_as_made || Box::pin(self.caller.has_settings(old.found(), parent.found(), &record_name())).await? {
             return Err(Errno::EBUSY.into());
         }
         self.meta().rmdir(parent.attr.inode, name).await
@@ -111,7 +125,7 @@ impl Requester {
                 } else if is_draft {
                     remove_abandoned(&self.tenant, directory.attr.inode, &name).await?;
                 } else if is_hidden {
-                    self.end_uploads(directory, None).await?;
+                    Box::pin(self.end_uploads(directory, None)).await?;
                 } else if child.is_directory() && depth < EMPTY_DEPTH_MAX {
                     Box::pin(self.remove_empty_tree(directory, &name, &child, depth + 1, is_trial)).await?;
                 } else {

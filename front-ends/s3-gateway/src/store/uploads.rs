@@ -1,32 +1,42 @@
-//! Multipart uploads: `BUCKET/.pando-s3/ID/` has one file for each part.
+//! Multipart uploads. `BUCKET/.pando-s3/ID` is an empty directory with the upload's record. The
+//! parts are files in `.pando-s3-ID`, in the deepest directory of the key that existed, so that
+//! they have the quota, the limits and the permissions of their result.
 //!
-//! Invariant: only a directory with the record of an upload is detached. Users cannot write
-//! records, so they cannot make the gateway remove another tree.
+//! Invariant: only a directory whose record names it as an upload's is emptied. Users cannot write
+//! records, so they cannot make the gateway remove other files.
 
 use std::time::Duration;
 
-use pando_types::command::Expected;
-use pando_types::{Errno, FileName, FsError};
+use pando_types::command::{Create, Expected, NewNode};
+use pando_types::{Errno, FileName, FsError, InodeId};
 
-use super::draft::Draft;
+use super::draft::{Draft, remove_parts};
 use super::write::WriteTarget;
-use super::{DirectoryCursor, Requester};
+use super::{DirectoryCursor, KeyPath, Requester};
 use crate::error::{ApiError, ApiResult, refusal, require, unless};
-use crate::key::{HIDDEN, is_older, own_name, time_of_id, unique_id};
+use crate::key::{HIDDEN, ObjectKey, is_older, name_of_draft, own_name, time_of_id, unique_id};
 use crate::limits::{ATTEMPTS_MAX, PARTS_MAX};
-use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, UploadPlan};
+use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, PartsPlace, UploadPlan};
 
 pub(crate) struct Upload {
     pub id: String,
     pub plan: UploadPlan,
-    /// Its record has the headers and tags of the object.
-    pub directory: ObjectInode,
+    /// Its directory in `.pando-s3`, whose record has the headers and tags of the object.
+    pub entry: ObjectInode,
+}
+
+/// The directory of an upload's parts, with its own place.
+struct PartsDirectory {
+    parent: InodeId,
+    name: FileName,
+    inode: ObjectInode,
 }
 
 impl Upload {
-    fn of(name: &FileName, directory: ObjectInode) -> Option<Upload> {
-        let Some(DirectoryRole::Upload(plan)) = directory.record.directory.clone() else { return None };
-        Some(Upload { id: str::from_utf8(name.as_bytes()).ok()?.to_owned(), plan, directory })
+    fn of(name: &FileName, entry: ObjectInode) -> Option<Upload> {
+        let Some(DirectoryRole::Upload(plan)) = entry.record.directory.clone() else { return None };
+        time_of_id(name.as_bytes())?;
+        Some(Upload { id: str::from_utf8(name.as_bytes()).ok()?.to_owned(), plan, entry })
     }
 }
 
@@ -40,46 +50,120 @@ pub(crate) fn no_such_upload() -> ApiError {
 }
 
 impl Requester {
-    /// The directory of a bucket's uploads.
+    /// The directory of a bucket's uploads. Its owner and mode do not matter.
     async fn uploads_directory(&self, bucket: &ObjectInode) -> Result<Option<ObjectInode>, FsError> {
-        let found = self.child(bucket, &own_name(HIDDEN), false).await?;
-        match found {
-            Some(found) if !super::draft::is_hidden_directory(&found) => Err(Errno::EACCES.into()),
+        match self.child(bucket, &own_name(HIDDEN), false).await? {
+            Some(found) if !found.is_directory() => Err(Errno::ENOTDIR.into()),
             found => Ok(found),
         }
     }
 
-    /// Returns the id. The parts get the slot of the target's directory, to share bytes with it.
-    pub async fn begin_upload(&self, target: &WriteTarget<'_>, record: &ObjectRecord) -> ApiResult<String> {
+    /// Returns the id.
+    pub async fn begin_upload(
+        &self,
+        target: &WriteTarget<'_>,
+        plan: &UploadPlan,
+        record: &ObjectRecord,
+    ) -> ApiResult<String> {
         for _ in 0..ATTEMPTS_MAX {
             let path = self.writable_path(target).await?;
-            let (bucket, slot, id) = (&path.directories[0], path.deepest().attr.inode.slot(), unique_id());
-            let made = async {
-                let parent = match self.uploads_directory(bucket).await? {
-                    Some(found) => found.attr.inode,
-                    None => self.mkdir_hidden(bucket.attr.inode, &own_name(HIDDEN), bucket.attr.inode.slot()).await?,
-                };
-                self.set_record(self.mkdir_hidden(parent, &own_name(&id), slot).await?, record).await
-            };
-            if unless(&[Errno::ENOENT, Errno::EEXIST], made.await)?.is_some() {
+            let old = self.last_of(&path, &target.key, false).await?;
+            let made = Box::pin(self.make_upload(&path, old.as_ref(), plan, record)).await;
+            if let Some(id) = unless(&[Errno::ENOENT, Errno::EEXIST], made)? {
                 return Ok(id);
             }
         }
         Err(ApiError::contended())
     }
 
+    async fn make_upload(
+        &self,
+        path: &KeyPath,
+        old: Option<&ObjectInode>,
+        plan: &UploadPlan,
+        record: &ObjectRecord,
+    ) -> Result<String, FsError> {
+        let id = unique_id();
+        let bucket = &path.directories[0];
+        let parent = path.deepest().attr.inode;
+        let name = name_of_draft(&id);
+        let is_private = self.protection_of(old, path.deepest()).await?.is_some_and(|kept| kept.is_private());
+        // In the slot of the target's directory, the parts can share their bytes with the object.
+        let parts = self.mkdir_near(parent, &name, parent.slot(), is_private).await?;
+        let registered = async {
+            let role = Some(DirectoryRole::Parts(id.clone()));
+            let marked = ObjectRecord { directory: role, ..ObjectRecord::default() };
+            let (entry, ()) = tokio::try_join!(self.make_entry(bucket, &id), self.set_record(parts, &marked))?;
+            let parts = Some(PartsPlace { bucket: bucket.attr.inode.0, parent: parent.0 });
+            let role = Some(DirectoryRole::Upload(UploadPlan { parts, ..plan.clone() }));
+            self.set_record(entry, &ObjectRecord { directory: role, ..record.clone() }).await
+        };
+        if let Err(error) = registered.await {
+            self.meta().rmdir(parent, &name).await.ok();
+            return Err(error);
+        }
+        Ok(id)
+    }
+
+    /// Both directories belong to the bucket's owner, who can therefore read and remove them.
+    async fn make_entry(&self, bucket: &ObjectInode, id: &str) -> Result<InodeId, FsError> {
+        let directory = |parent: InodeId, name: &str| Create {
+            parent,
+            name: own_name(name),
+            node: NewNode::Directory { slot: parent.slot() },
+            mode: 0o755,
+            umask: 0,
+            uid: bucket.attr.uid,
+            gid: bucket.attr.gid,
+        };
+        let uploads = match self.uploads_directory(bucket).await? {
+            Some(found) => found.attr.inode,
+            None => self.meta().create_near(directory(bucket.attr.inode, HIDDEN)).await?.inode,
+        };
+        Ok(self.meta().create_near(directory(uploads, id)).await?.inode)
+    }
+
     fn may_use(&self, upload: &Upload) -> bool {
-        self.user.is_root() || self.user.uid == upload.plan.uid
+        self.user().is_root() || self.user().uid == upload.plan.uid
     }
 
     pub async fn upload(&self, bucket: &ObjectInode, key: &str, id: &str) -> ApiResult<Upload> {
         time_of_id(id.as_bytes()).ok_or_else(no_such_upload)?;
-        let (parent, name) = (self.uploads_directory(bucket).await?.ok_or_else(no_such_upload)?, own_name(id));
-        let found =
-            self.tenant.lookup(parent.attr.inode, &name, false).await?.and_then(|found| Upload::of(&name, found));
-        let upload = found.filter(|upload| upload.plan.key == key).ok_or_else(no_such_upload)?;
+        let uploads = self.uploads_directory(bucket).await?.ok_or_else(no_such_upload)?;
+        let name = own_name(id);
+        let found = self.tenant.lookup(uploads.attr.inode, &name, false).await?;
+        let upload = found.and_then(|found| Upload::of(&name, found));
+        let upload = upload.filter(|upload| upload.plan.key == key).ok_or_else(no_such_upload)?;
         require!(self.may_use(&upload), AccessDenied, "the upload belongs to another user");
         Ok(upload)
+    }
+
+    /// An upload, and the directory of its parts.
+    pub async fn upload_with_parts(&self, bucket: &str, key: &str, id: &str) -> ApiResult<(Upload, ObjectInode)> {
+        let bucket = self.bucket(bucket).await?;
+        let upload = self.upload(&bucket, key, id).await?;
+        let parts = self.parts_of(&bucket, &upload).await?;
+        Ok((upload, parts))
+    }
+
+    pub async fn parts_of(&self, bucket: &ObjectInode, upload: &Upload) -> ApiResult<ObjectInode> {
+        if upload.plan.parts.is_none() {
+            return Ok(upload.entry.clone());
+        }
+        Ok(self.find_parts(bucket, upload).await?.ok_or_else(no_such_upload)?.inode)
+    }
+
+    /// `None` also if the parts lie in the upload's entry, and in a clone of the bucket.
+    async fn find_parts(&self, bucket: &ObjectInode, upload: &Upload) -> Result<Option<PartsDirectory>, FsError> {
+        let Some(place) = upload.plan.parts.filter(|place| place.bucket == bucket.attr.inode.0) else {
+            return Ok(None);
+        };
+        let parent = InodeId(place.parent);
+        let name = name_of_draft(&upload.id);
+        // The directory may have left the tenant.
+        let found = unless(&[Errno::EACCES], self.tenant.lookup(parent, &name, false).await)?.flatten();
+        let found = found.filter(|found| found.record.directory == Some(DirectoryRole::Parts(upload.id.clone())));
+        Ok(found.map(|inode| PartsDirectory { parent, name, inode }))
     }
 
     /// The user's uploads that `is_wanted` accepts, up to about `count_max`, without their headers.
@@ -93,7 +177,7 @@ impl Requester {
         let (mut cursor, mut uploads) = (DirectoryCursor::new(&parent, None), Vec::new());
         while let Some(page) = self.next_page(&mut cursor).await? {
             let found = page.into_iter().filter_map(|(name, inode)| Upload::of(&name, inode));
-            let bare = |upload: Upload| Upload { directory: ObjectInode::bare(upload.directory.attr), ..upload };
+            let bare = |upload: Upload| Upload { entry: ObjectInode::bare(upload.entry.attr), ..upload };
             uploads.extend(found.filter(|upload| self.may_use(upload) && is_wanted(upload)).map(bare));
             require!(
                 uploads.len() <= count_max,
@@ -107,45 +191,69 @@ impl Requester {
     /// Makes a part of a draft, in place of an earlier one with this name.
     pub async fn put_part(
         &self,
-        upload: &Upload,
+        parts: &ObjectInode,
         name: &FileName,
         mut draft: Draft,
         record: &mut ObjectRecord,
     ) -> ApiResult<()> {
         let named = async {
             self.seal(&mut draft, record).await?;
-            self.name_draft(&mut draft, record, (upload.directory.attr.inode, name), Expected::Anything).await
+            self.name_draft(&mut draft, record, (parts.attr.inode, name), Expected::Anything).await
         };
         let named = named.await;
         draft.discard().await;
         unless(&[Errno::ENOENT], named)?.ok_or_else(no_such_upload)
     }
 
+    /// The entry goes last, so that a later sweep finds what a failure leaves.
     pub async fn end_upload(&self, bucket: &ObjectInode, upload: &Upload) -> Result<(), FsError> {
-        let Some(parent) = self.uploads_directory(bucket).await? else { return Ok(()) };
-        let detached = self.meta().detach(parent.attr.inode, &own_name(&upload.id), upload.directory.attr.inode).await;
-        unless(&[Errno::ENOENT], detached)?;
-        if parent.attr.size <= 1 {
+        if let Some(parts) = self.find_parts(bucket, upload).await? {
+            // A directory that a user has put among the parts stays, and so do they.
+            unless(&[Errno::ENOTEMPTY], remove_parts(&self.tenant, parts.parent, &parts.name).await)?;
+        }
+        let Some(uploads) = self.uploads_directory(bucket).await? else { return Ok(()) };
+        let name = own_name(&upload.id);
+        if upload.plan.parts.is_some() {
+            unless(&[Errno::ENOENT], self.meta().rmdir(uploads.attr.inode, &name).await)?;
+        } else {
+            remove_parts(&self.tenant, uploads.attr.inode, &name).await?;
+        }
+        if uploads.attr.size <= 1 {
             // Fails if another upload has begun.
             self.meta().rmdir(bucket.attr.inode, &own_name(HIDDEN)).await.ok();
         }
         Ok(())
     }
 
+    /// Ends an upload that has made no object, and removes the directories that only it has kept.
+    pub async fn abandon_upload(&self, bucket: &ObjectInode, upload: &Upload) -> Result<(), FsError> {
+        self.end_upload(bucket, upload).await?;
+        if let Ok(key) = ObjectKey::parse(&upload.plan.key)
+            && let Ok(path) = self.walk_from(bucket.clone(), &key.parents).await
+        {
+            Box::pin(self.prune(&path, &key)).await;
+        }
+        Ok(())
+    }
+
     /// Ends the uploads of all users that have got no part for `age`, or all of them.
     pub async fn end_uploads(&self, bucket: &ObjectInode, age: Option<Duration>) -> Result<(), FsError> {
-        let Some(parent) = self.uploads_directory(bucket).await? else { return Ok(()) };
-        let (mut cursor, mut is_empty) = (DirectoryCursor::new(&parent, None), true);
+        let Some(uploads) = self.uploads_directory(bucket).await? else { return Ok(()) };
+        let is_old = |inode: &ObjectInode| age.is_none_or(|age| is_older(inode.attr.mtime, age));
+        let mut cursor = DirectoryCursor::new(&uploads, None);
+        let mut is_empty = true;
         while let Some(page) = self.next_page(&mut cursor).await? {
-            for (name, inode) in page {
-                let (parent, is_old) = (parent.attr.inode, age.is_none_or(|age| is_older(inode.attr.mtime, age)));
-                let removed = match Upload::of(&name, inode) {
-                    _ if !is_old || time_of_id(name.as_bytes()).is_none() => Err(Errno::ENOTEMPTY.into()),
-                    Some(upload) => self.meta().detach(parent, &name, upload.directory.attr.inode).await,
+            for (name, entry) in page {
+                let removed = match Upload::of(&name, entry.clone()) {
+                    _ if !is_old(&entry) || time_of_id(name.as_bytes()).is_none() => Err(Errno::ENOTEMPTY.into()),
+                    Some(upload) => match self.find_parts(bucket, &upload).await? {
+                        Some(parts) if !is_old(&parts.inode) => Err(Errno::ENOTEMPTY.into()),
+                        _ => self.abandon_upload(bucket, &upload).await,
+                    },
                     // A gateway has stopped before it wrote the record.
-                    None => self.meta().rmdir(parent, &name).await,
+                    None => self.meta().rmdir(uploads.attr.inode, &name).await,
                 };
-                is_empty &= unless(&[Errno::ENOENT, Errno::ENOTEMPTY], removed)?.is_some();
+                is_empty &= unless(&[Errno::ENOENT, Errno::ENOTEMPTY, Errno::ENOTDIR], removed)?.is_some();
             }
         }
         if is_empty {
@@ -159,7 +267,8 @@ impl Requester {
         let mut cursor = DirectoryCursor::new(&self.root, None);
         while let Some(page) = self.next_page(&mut cursor).await? {
             for (_, bucket) in page.iter().filter(|(_, inode)| inode.is_directory()) {
-                unless(&[Errno::EACCES], self.end_uploads(bucket, Some(self.config.upload_expiry)).await)?;
+                let ended = self.end_uploads(bucket, Some(self.config.upload_expiry)).await;
+                unless(&[Errno::EACCES, Errno::ENOTDIR], ended)?;
             }
         }
         Ok(())

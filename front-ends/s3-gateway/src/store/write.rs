@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use pando_client::permission::{self, CHANGE_NAMES};
+use pando_client::permission::{self, CHANGE_NAMES, WRITE};
 use pando_types::command::{Expected, Rename, RenameMode};
 use pando_types::{Errno, FsError, InodeId, SlotId};
 
@@ -16,7 +16,7 @@ use crate::error::{ApiError, ApiResult, refusal, require, unless};
 use crate::headers::{Conditions, precondition_failed};
 use crate::key::ObjectKey;
 use crate::limits::{ATTEMPTS_MAX, SMALL_OBJECT_BYTES_MAX};
-use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, PublicAccess, now};
+use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, PublicAccess, content_stamp, now};
 
 /// The errors after which the names are looked up again.
 const RACES: &[Errno] = &[Errno::ENOENT, Errno::EEXIST, Errno::EAGAIN];
@@ -27,6 +27,12 @@ pub(crate) struct WriteTarget<'a> {
     pub bucket: &'a str,
     pub key: ObjectKey,
     pub conditions: Conditions,
+}
+
+/// The inode that has a key, and what must still have it when the key is given to another.
+struct Expectation {
+    old: Option<ObjectInode>,
+    expected: Expected,
 }
 
 impl<'a> WriteTarget<'a> {
@@ -47,23 +53,26 @@ impl Requester {
         Ok(path)
     }
 
-    /// Checks the conditions and the right to replace, and returns what they depend on.
-    pub async fn expectation(&self, path: &KeyPath, target: &WriteTarget<'_>) -> ApiResult<Expected> {
+    /// Checks the conditions and the right to replace.
+    async fn expectation(&self, path: &KeyPath, target: &WriteTarget<'_>) -> ApiResult<Expectation> {
         let WriteTarget { key, conditions, .. } = target;
-        if conditions.is_empty() && path.deepest().attr.mode & MODE_STICKY == 0 {
-            return Ok(Expected::Anything);
-        }
-        let Some(old) =
-            self.last_of(path, key, false).await?.filter(|old| !key.is_directory || old.is_directory_object())
-        else {
-            return if conditions.matching.is_some() { Err(ApiError::no_such_key()) } else { Ok(Expected::Nothing) };
+        let old = self.last_of(path, key, false).await?;
+        let Some(old) = old.filter(|old| !key.is_directory || old.is_directory_object()) else {
+            if conditions.matching.is_some() {
+                return Err(ApiError::no_such_key());
+            }
+            return Ok(Expectation { expected: Expected::Nothing, old: None });
         };
         if old.is_directory() && !key.is_directory {
             return Err(Errno::EISDIR.into());
         }
+        // Writers without a condition must not make each other try again.
+        if conditions.is_empty() && path.deepest().attr.mode & MODE_STICKY == 0 {
+            return Ok(Expectation { expected: Expected::Anything, old: Some(old) });
+        }
         conditions.require(&self.etag(&old), &old.modified())?;
-        permission::check_sticky(&self.user, &path.deepest().attr, &old.attr)?;
-        Ok(Expected::content_of(&old.attr))
+        permission::check_sticky(self.user(), &path.deepest().attr, &old.attr)?;
+        Ok(Expectation { expected: Expected::content_of(&old.attr), old: Some(old) })
     }
 
     /// Makes the missing directories, and returns the last one. The errors of [`RACES`].
@@ -84,8 +93,13 @@ impl Requester {
         Ok(path.deepest().attr.inode)
     }
 
-    /// Begins a file in the directory of a key, if the object could be written now.
-    pub async fn begin_beside(&self, target: &WriteTarget<'_>, near: Option<SlotId>) -> ApiResult<DraftFile> {
+    /// Begins a file in the directory of a key, if an object of so many bytes could be written now.
+    pub async fn begin_beside(
+        &self,
+        target: &WriteTarget<'_>,
+        near: Option<SlotId>,
+        bytes: u64,
+    ) -> ApiResult<DraftFile> {
         require!(
             !target.key.is_directory,
             InvalidArgument,
@@ -93,9 +107,14 @@ impl Requester {
         );
         for _ in 0..ATTEMPTS_MAX {
             let mut path = self.writable_path(target).await?;
-            self.expectation(&path, target).await?;
-            let Some(directory) = unless(RACES, self.make_parents(&mut path, &target.key).await)? else { continue };
-            if let Some(file) = unless(RACES, self.begin_draft(directory, near).await)? {
+            let Expectation { old, .. } = self.expectation(&path, target).await?;
+            self.check_room(path.deepest(), bytes).await?;
+            let begun = async {
+                let directory = self.make_parents(&mut path, &target.key).await?;
+                let protection = self.protection_of(old.as_ref(), path.deepest()).await?;
+                self.begin_draft(directory, near, protection).await
+            };
+            if let Some(file) = unless(RACES, begun.await)? {
                 return Ok(file);
             }
         }
@@ -133,13 +152,18 @@ impl Requester {
         }
         for _ in 0..ATTEMPTS_MAX {
             let mut path = self.writable_path(target).await?;
-            let expected = self.expectation(&path, target).await?;
-            let Some(directory) = unless(RACES, self.make_parents(&mut path, key).await)? else { continue };
-            let named = match key.is_directory {
-                true => Box::pin(self.put_directory(path.deepest(), key, record)).await,
-                false => self.name_draft(draft, record, (directory, &key.name), expected).await,
+            let Expectation { old, expected } = self.expectation(&path, target).await?;
+            let named = async {
+                let directory = self.make_parents(&mut path, key).await?;
+                if key.is_directory {
+                    return Box::pin(self.put_directory(path.deepest(), key, record)).await;
+                }
+                if let Some(protection) = self.protection_of(old.as_ref(), path.deepest()).await? {
+                    Box::pin(self.protect(draft, record, directory, protection)).await?;
+                }
+                self.name_draft(draft, record, (directory, &key.name), expected).await
             };
-            if unless(RACES, named)?.is_some() {
+            if unless(RACES, named.await)?.is_some() {
                 return Ok(());
             }
         }
@@ -152,10 +176,54 @@ impl Requester {
             Some(old) if !old.is_directory() => Err(Errno::ENOTDIR.into()),
             Some(old) => {
                 self.check_removal(parent, &old).await?;
+                let is_from_mount = old.record.is_from_mount || old.record.directory.is_none();
+                let record = ObjectRecord { is_from_mount, made_with: old.record.made_with, ..record };
                 self.set_record(old.attr.inode, &record).await
             }
             None => self.mkdir(parent, &key.name, record).await.map(drop),
         }
+    }
+
+    /// Whether a key names a directory that the user may not replace. Clients such as PyArrow write
+    /// an empty object for each directory above a file, and must not fail at these.
+    pub async fn is_others_directory(&self, target: &WriteTarget<'_>) -> ApiResult<bool> {
+        if !target.key.is_directory || !target.conditions.is_empty() || self.is_anonymous {
+            return Ok(false);
+        }
+        let path = self.walk(target.bucket, &target.key.parents).await?;
+        // The bytes of a directory would have to be replaced.
+        let found = self.last_of(&path, &target.key, false).await?;
+        let Some(found) = found.filter(|found| found.is_directory() && found.size() == 0) else { return Ok(false) };
+        let removal = self.check_removal(path.deepest(), &found).await;
+        Ok(unless(&[Errno::EACCES, Errno::EPERM], removal)?.is_none())
+    }
+
+    /// Writes a new record for unchanged bytes. False if the user may not write the file itself.
+    pub async fn change_record(
+        &self,
+        target: &WriteTarget<'_>,
+        object: &ObjectInode,
+        record: &mut ObjectRecord,
+    ) -> ApiResult<bool> {
+        let is_owner = self.user().is_root() || self.user().uid == object.attr.uid;
+        // Only the owner changes an ACL.
+        let may_change = is_owner
+            || (record.public == object.record.public
+                && unless(&[Errno::EACCES, Errno::ENOENT], self.check(object, WRITE).await)?.is_some());
+        if !may_change || !object.is_file() {
+            return Ok(false);
+        }
+        self.writable_path(target).await?;
+        target.conditions.require(&self.etag(object), &object.modified())?;
+        // A refresh replaces a file whose record is current and names an origin.
+        let is_unchanged = object.record.mtime == object.attr.mtime.0 && record.etag == object.record.etag;
+        if is_unchanged {
+            record.origin.clone_from(&object.record.origin);
+        }
+        (record.version, record.size, record.mtime) = content_stamp(&object.attr);
+        // If the file was replaced meanwhile, this change came before that.
+        unless(&[Errno::ENOENT], self.set_record(object.attr.inode, record).await)?;
+        Ok(true)
     }
 
     /// A draft with a range of an object's bytes. Awaits `begin` if it needs a file.
@@ -174,6 +242,8 @@ impl Requester {
         let mut file = begin.await?;
         match bytes {
             ObjectBytes::Inline(bytes) => file.write(0, &inline(bytes)).await?,
+            // A copy must outlive the bucket that its source was imported from.
+            ObjectBytes::Stored(open) if source.is_imported() => file.copy(open, range, 0).await?,
             ObjectBytes::Stored(open) => {
                 let copied = file.concatenate(&[(source.attr.inode, range)]).await;
                 open.check_unchanged().await?;
@@ -194,7 +264,7 @@ impl Requester {
             let moved = moved.ok_or_else(ApiError::no_such_key)?;
             self.check_removal(from.deepest(), &moved).await?;
             let mut path = self.writable_path(target).await?;
-            let expected = self.expectation(&path, target).await;
+            let expected = self.expectation(&path, target).await.map(|found| found.expected);
             let expected = expected.map_err(|error| {
                 if *error.0.code() == s3s::S3ErrorCode::NoSuchKey { precondition_failed() } else { error }
             })?;

@@ -11,10 +11,13 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::PollSemaphore;
 
 use super::chunks::ChunkCutter;
 use super::stream::Silence;
 use crate::limits::DRAINED_BYTES_MAX;
+use crate::xml_body::XmlBody;
 
 #[derive(Clone)]
 pub(super) struct SharedBody(Arc<Mutex<BodyReader>>);
@@ -28,6 +31,11 @@ struct BodyReader {
     /// Bytes were asked for, so hyper has sent "100 Continue" if the client waits for it.
     has_begun: bool,
     has_failed: bool,
+    received_bytes: u64,
+    /// `s3s` holds a whole signed chunk in memory, so a body with large ones needs a place.
+    places: PollSemaphore,
+    place: Option<OwnedSemaphorePermit>,
+    xml: Option<XmlBody>,
 }
 
 impl BodyReader {
@@ -37,12 +45,14 @@ impl BodyReader {
         let frame =
             ready!(self.silence.watch(context, polled.map(|frame| frame.transpose().map_err(io::Error::other))));
         self.has_failed |= frame.is_err();
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.into_data().unwrap_or_default())))
+        let piece = frame?.map(|frame| frame.into_data().unwrap_or_default());
+        self.received_bytes += piece.as_ref().map_or(0, |piece| piece.len() as u64);
+        Poll::Ready(Ok(piece))
     }
 }
 
 impl SharedBody {
-    pub fn new(incoming: Incoming, cutter: Option<ChunkCutter>) -> SharedBody {
+    pub fn new(incoming: Incoming, cutter: Option<ChunkCutter>, places: Arc<Semaphore>) -> SharedBody {
         let (ready, silence) = (VecDeque::new(), Silence::default());
         SharedBody(Arc::new(Mutex::new(BodyReader {
             incoming,
@@ -51,7 +61,20 @@ impl SharedBody {
             silence,
             has_begun: false,
             has_failed: false,
+            received_bytes: 0,
+            places: PollSemaphore::new(places),
+            place: None,
+            xml: None,
         })))
+    }
+
+    /// From here on, keeps a copy of the bytes that the operation reads.
+    pub fn keep_xml(&self) -> XmlBody {
+        self.0.lock().xml.get_or_insert_default().clone()
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.0.lock().received_bytes
     }
 
     pub fn has_begun(&self) -> bool {
@@ -81,7 +104,13 @@ impl Body for SharedBody {
             if let Some(piece) = reader.ready.pop_front() {
                 return Poll::Ready(Some(Ok(Frame::data(piece))));
             }
+            if reader.place.is_none() && reader.cutter.as_ref().is_some_and(|cutter| cutter.has_large_chunk) {
+                reader.place = ready!(reader.places.poll_acquire(context));
+            }
             let Some(piece) = ready!(reader.poll_piece(context))? else { return Poll::Ready(None) };
+            if let Some(xml) = &reader.xml {
+                xml.push(&piece);
+            }
             match &mut reader.cutter {
                 Some(cutter) => cutter.feed(piece, &mut reader.ready).map_err(io::Error::other)?,
                 None => return Poll::Ready(Some(Ok(Frame::data(piece)))),

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::limits::SIGNED_CHUNK_BYTES_MAX;
+use crate::limits::{SIGNED_CHUNK_BYTES_MAX, SMALL_CHUNK_BYTES_MAX};
 
 /// Longest line before a chunk: its size and its signature.
 const LINE_BYTES_MAX: usize = 256;
@@ -26,11 +26,14 @@ pub(super) struct ChunkCutter {
     is_signed: bool,
     signed_bytes_max: u64,
     position: ChunkPosition,
+    /// A signed chunk above [`SMALL_CHUNK_BYTES_MAX`] has begun.
+    pub has_large_chunk: bool,
 }
 
 impl ChunkCutter {
     pub fn new(is_signed: bool) -> ChunkCutter {
-        ChunkCutter { is_signed, signed_bytes_max: SIGNED_CHUNK_BYTES_MAX, position: ChunkPosition::Line(Vec::new()) }
+        let position = ChunkPosition::Line(Vec::new());
+        ChunkCutter { is_signed, signed_bytes_max: SIGNED_CHUNK_BYTES_MAX, position, has_large_chunk: false }
     }
 
     /// A request that names a small size is admitted with little memory, so it must keep to it.
@@ -59,7 +62,10 @@ impl ChunkCutter {
                             size if is_signed && size > self.signed_bytes_max => {
                                 return Err("a signed chunk is above 16 MiB, or above the size of the object");
                             }
-                            size => ChunkPosition::Data(size),
+                            size => {
+                                self.has_large_chunk |= is_signed && size > SMALL_CHUNK_BYTES_MAX;
+                                ChunkPosition::Data(size)
+                            }
                         };
                     }
                 }
@@ -86,4 +92,44 @@ impl ChunkCutter {
 fn chunk_size(line: &[u8]) -> Option<u64> {
     let digits = line.strip_suffix(b"\r\n")?.split(|byte| *byte == b';').next()?;
     u64::from_str_radix(str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?, 16).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The output for a body that arrives in pieces of `step` bytes.
+    fn cut(cutter: &mut ChunkCutter, body: &[u8], step: usize) -> Result<Vec<u8>, &'static str> {
+        let mut output = VecDeque::new();
+        for piece in body.chunks(step) {
+            cutter.feed(Bytes::copy_from_slice(piece), &mut output)?;
+        }
+        Ok(output.into_iter().flatten().collect())
+    }
+
+    #[test]
+    fn unsigned_chunk_is_cut_where_its_pieces_end() {
+        let output = cut(&mut ChunkCutter::new(false), b"5\r\nabcde\r\n0\r\nt:1\r\n\r\n", 5).unwrap();
+        assert_eq!(output, b"2\r\nab\r\n3\r\ncde\r\n0\r\nt:1\r\n\r\n");
+    }
+
+    #[test]
+    fn signed_body_stays_as_it_is_and_shows_a_large_chunk() {
+        let body = b"3;chunk-signature=1\r\nabc\r\n";
+        for step in 1..body.len() {
+            let mut cutter = ChunkCutter::new(true);
+            assert_eq!(cut(&mut cutter, body, step).unwrap(), body);
+            assert!(!cutter.has_large_chunk);
+            cut(&mut cutter, b"40001;chunk-signature=2\r\n", step).unwrap();
+            assert!(cutter.has_large_chunk);
+        }
+    }
+
+    #[test]
+    fn malformed_or_oversized_chunks_are_refused() {
+        let long_line = [b'0'; LINE_BYTES_MAX + 1];
+        for body in [&b"+3\r\n"[..], b"x\r\n", b"3\n", b"1\r\nab\r\n", b"b\r\n", &long_line] {
+            assert!(cut(&mut ChunkCutter::new(true).within(Some(10)), body, 3).is_err(), "{body:?}");
+        }
+    }
 }

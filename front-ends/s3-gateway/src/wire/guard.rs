@@ -1,30 +1,73 @@
 //! Refuses what `s3s` would accept or ignore: weak signatures, and features that objects lack here.
 
 use http::request::Parts;
-use http::{HeaderName, Method};
+use http::{HeaderName, HeaderValue, Method};
 
+use super::operations;
 use crate::checksum::Algorithm;
 use crate::config::GatewayConfig;
-use crate::error::{ApiResult, require};
+use crate::error::{ApiResult, refusal, require};
 use crate::headers::{public_access, query_pairs, text};
 use crate::limits::PRESIGNED_SECONDS_MAX;
 use crate::record::PublicAccess;
 
-/// Ignoring one of these would break a promise to the client.
-const UNSUPPORTED_HEADERS: [&str; 6] = [
-    "x-amz-copy-source-server-side-encryption",
-    "x-amz-grant-",
-    "x-amz-object-lock-",
-    "x-amz-server-side-encryption",
-    "x-amz-website-",
-    "x-amz-write-offset-bytes",
+/// The headers that a change may have, without `x-amz-`. The gateway obeys each, or it asks for
+/// nothing that objects lack here. A name that ends in `-` is a prefix.
+const KNOWN_HEADERS: &[&str] = &[
+    "acl",
+    "api-version",
+    "bypass-governance-retention",
+    "client-token",
+    "content-sha256",
+    "copy-source",
+    "copy-source-if-",
+    "copy-source-range",
+    "date",
+    "decoded-content-length",
+    "expected-bucket-owner",
+    "if-match-last-modified-time",
+    "if-match-size",
+    "meta-",
+    "metadata-directive",
+    "mp-object-size",
+    "object-ownership",
+    "rename-source",
+    "rename-source-if-",
+    "request-payer",
+    "sdk-checksum-algorithm",
+    "security-token",
+    "source-expected-bucket-owner",
+    "tagging",
+    "tagging-directive",
+    "te",
+    "trailer",
+    "user-agent",
+];
+/// The parameters of a presigned URL that stand for no header. SDKs sign the checksum of an empty
+/// body there, whatever is sent later.
+const URL_PARAMETERS: &[&str] = &[
+    "algorithm",
+    "checksum-crc32",
+    "checksum-crc32c",
+    "checksum-crc64nvme",
+    "checksum-sha1",
+    "checksum-sha256",
+    "content-sha256",
+    "credential",
+    "date",
+    "decoded-content-length",
+    "expires",
+    "sdk-checksum-algorithm",
+    "security-token",
+    "signature",
+    "signedheaders",
+    "trailer",
 ];
 const CHECKSUM_SETTINGS: [&str; 3] = ["x-amz-checksum-algorithm", "x-amz-checksum-mode", "x-amz-checksum-type"];
 
-pub(super) fn check(request: &Parts, config: &GatewayConfig) -> ApiResult<()> {
+/// Returns the name of the operation. Afterwards the headers include those that the URL holds.
+pub(super) fn check(request: &mut Parts, config: &GatewayConfig) -> ApiResult<&'static str> {
     let query: Vec<(String, String)> = query_pairs(request.uri.query().unwrap_or_default()).collect();
-    let parameter = |wanted: &str| query.iter().find(|(name, _)| name == wanted).map(|(_, value)| &**value);
-    require!(request.method != Method::OPTIONS, InvalidRequest, "the gateway has no CORS");
     let is_form = text(&request.headers, "content-type")
         .is_some_and(|kind| kind.trim().to_ascii_lowercase().starts_with("multipart/form-data"));
     require!(
@@ -33,13 +76,40 @@ pub(super) fn check(request: &Parts, config: &GatewayConfig) -> ApiResult<()> {
         "uploads by form are not supported; presign a PUT"
     );
     require!(
-        parameter("versionId").is_none_or(|id| id == "null"),
+        parameter(&query, "versionId").is_none_or(|id| id == "null"),
         InvalidArgument,
         "buckets have no versions; see .snap"
     );
     require!(!request.uri.path().starts_with("//"), InvalidURI, "the path begins with the name of a bucket");
+    check_signature(request, &query, config)?;
+    add_headers_of_url(request, &query)?;
     check_features(request, config)?;
+    operations::identify(request)
+}
 
+fn parameter<'a>(query: &'a [(String, String)], wanted: &str) -> Option<&'a str> {
+    query.iter().find(|(name, _)| name == wanted).map(|(_, value)| &**value)
+}
+
+/// Some SDKs move the `x-amz-` headers into the URL that they presign. The signature covers them.
+fn add_headers_of_url(request: &mut Parts, query: &[(String, String)]) -> ApiResult<()> {
+    for (name, value) in query {
+        let name = name.to_ascii_lowercase();
+        if name.strip_prefix("x-amz-").is_none_or(|rest| URL_PARAMETERS.contains(&rest)) {
+            continue;
+        }
+        let malformed = || refusal!(InvalidArgument, "the parameter {name:?} cannot be a header");
+        let header = HeaderName::try_from(&name).map_err(|_| malformed())?;
+        let value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| malformed())?;
+        let is_consistent = request.headers.get(&header).is_none_or(|given| *given == value);
+        require!(is_consistent, InvalidArgument, "{name} has two different values");
+        request.headers.try_insert(header, value).map_err(|_| malformed())?;
+    }
+    Ok(())
+}
+
+fn check_signature(request: &Parts, query: &[(String, String)], config: &GatewayConfig) -> ApiResult<()> {
+    let parameter = |wanted: &str| parameter(query, wanted);
     let authorization = text(&request.headers, "authorization");
     let is_v2 =
         parameter("Signature").is_some() || authorization.is_some_and(|value| !value.starts_with("AWS4-HMAC-SHA256"));
@@ -81,6 +151,11 @@ fn check_signed(
     Ok(())
 }
 
+fn is_known(header: &str) -> bool {
+    let name = header.strip_prefix("x-amz-").unwrap_or(header);
+    KNOWN_HEADERS.iter().any(|known| name == *known || (known.ends_with('-') && name.starts_with(known)))
+}
+
 fn check_features(request: &Parts, config: &GatewayConfig) -> ApiResult<()> {
     for (name, value) in request.headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-")) {
         let name = name.as_str();
@@ -90,7 +165,9 @@ fn check_features(request: &Parts, config: &GatewayConfig) -> ApiResult<()> {
             _ if name.starts_with("x-amz-checksum-") => {
                 CHECKSUM_SETTINGS.contains(&name) || Algorithm::ALL.iter().any(|algorithm| algorithm.header() == name)
             }
-            _ => !UNSUPPORTED_HEADERS.iter().any(|prefix| name.starts_with(prefix)),
+            _ if name.starts_with("x-amz-server-side-encryption") => false,
+            // Proxies add headers of their own to reads, which can do no harm.
+            _ => operations::is_reading(request) || is_known(name),
         };
         require!(is_supported, NotImplemented, "the header {name} is not supported; leave it out");
     }

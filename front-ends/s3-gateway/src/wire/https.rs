@@ -41,7 +41,11 @@ fn load((chain, key): &(PathBuf, PathBuf)) -> Result<TlsAcceptor, GatewayError> 
     let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, secret));
-    Ok(Arc::new(config.map_err(|error| unusable(key, &error))?).into())
+    match config {
+        Ok(config) => Ok(Arc::new(config).into()),
+        Err(tokio_rustls::rustls::Error::InconsistentKeys(_)) => Err(GatewayError::OtherKey(key.clone())),
+        Err(error) => Err(unusable(key, &error)),
+    }
 }
 
 impl HttpsCertificate {

@@ -3,11 +3,11 @@
 //! Not here: their names and formats (`lib/types/src/project/attribute.rs`).
 //! Invariant: a list names only directories that the caller could have found and read.
 
-use pando_client::permission::{self, EXECUTE, READ};
+use pando_client::permission::{EXECUTE, READ};
 use pando_types::caller::User;
 use pando_types::pando_attributes::VALUE_BYTES_MAX;
 use pando_types::project::{ProjectAttribute, ProjectPage, ProjectState};
-use pando_types::{Attr, Errno, FsError, InodeId, ProjectId};
+use pando_types::{Errno, FsError, InodeId, ProjectId};
 
 use super::KernelRequest;
 use super::files::DEPTH_MAX;
@@ -66,17 +66,12 @@ impl KernelRequest {
             }
             chain.push(parent);
         }
-        self.check_user(user, &chain[0], READ).await?;
+        self.client.check_access(user, &chain[0], READ).await?;
         let mut names = Vec::new();
         for pair in chain.windows(2).rev() {
-            self.check_user(user, &pair[1], READ | EXECUTE).await?;
+            self.client.check_access(user, &pair[1], READ | EXECUTE).await?;
             names.push(self.client.meta().name_in(pair[1].inode, pair[0].inode).await?.as_bytes().to_vec());
         }
         Ok(names.join(&b'/'))
-    }
-
-    async fn check_user(&self, user: &User, attr: &Attr, wanted: u32) -> Result<(), FsError> {
-        let acl = if permission::needs_acl(user, attr, wanted) { self.acl(attr.inode).await? } else { None };
-        Ok(permission::check_access(user, attr, acl.as_ref(), wanted)?)
     }
 }

@@ -1,13 +1,12 @@
 //! Permission checks for squashed callers, whom the mount maps to another user.
 //!
-//! The kernel knows only the real caller, so it cannot check the mapped user. This file fetches
-//! attributes and ACLs; the rules are in `pando_client::permission`.
+//! The kernel knows only the real caller, so it cannot check the mapped user. This file says
+//! which permission a request needs; the rules are in `pando_client::permission`.
 //! Invariant: with squashing the kernel caches no name, so every path walk is checked.
 
 use pando_client::permission::{self, CHANGE_NAMES, EXECUTE, READ, WRITE};
-use pando_types::acl::{ACCESS_XATTR, Acl};
 use pando_types::command::AttrChange;
-use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
+use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
 use super::{CreateArgs, KernelRequest};
 use crate::executing_files::FMODE_EXEC;
@@ -78,16 +77,7 @@ impl KernelRequest {
     }
 
     async fn check_access(&self, attr: &Attr, wanted: u32) -> Result<(), FsError> {
-        let acl = if permission::needs_acl(&self.user, attr, wanted) { self.acl(attr.inode).await? } else { None };
-        Ok(permission::check_access(&self.user, attr, acl.as_ref(), wanted)?)
-    }
-
-    pub(super) async fn acl(&self, inode: InodeId) -> Result<Option<Acl>, FsError> {
-        match self.client.getxattr(inode, &XattrName::new(ACCESS_XATTR)?).await {
-            Ok(value) => Ok(Acl::decode(&value)?),
-            Err(error) if matches!(error.errno, Errno::ENODATA | Errno::EOPNOTSUPP) => Ok(None),
-            Err(error) => Err(error),
-        }
+        self.client.check_access(&self.user, attr, wanted).await
     }
 
     /// Checks that the user may remove or replace a name. Returns its attributes if it exists.
