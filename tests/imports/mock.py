@@ -53,6 +53,8 @@ class Bucket:
     is_public: bool = False
     heeds_if_match: bool = True
     lists_etags: bool = True
+    # Keys that begin with one of these are not listed, and reads of them are refused.
+    closed: tuple[str, ...] = ()
     before_page: Callable[[int], Answer | None] = lambda _: None
     # The key and the number of bytes of each read of content.
     reads: list[tuple[str, int]] = field(default_factory=list)
@@ -73,7 +75,7 @@ class Bucket:
 
     def _page(self, prefix: str, number: int) -> Answer:
         if number == 0:
-            self._keys = sorted(self.objects)
+            self._keys = sorted(key for key in self.objects if not key.startswith(self.closed))
         start = bisect.bisect_left(self._keys, prefix) + number * self.page_keys
         keys = [
             key for key in self._keys[start : start + self.page_keys + 1] if key.startswith(prefix)
@@ -94,6 +96,8 @@ class Bucket:
         return 200, {}, f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode()
 
     def read(self, key: str, if_match: str | None, wanted: str | None) -> Answer:
+        if key.startswith(self.closed):
+            return refusal(403, "AccessDenied")
         if (content := self.objects.get(key)) is None:
             return refusal(404, "NoSuchKey")
         headers = {"ETag": f'"{etag(content)}"', "Last-Modified": "Tue, 14 Nov 2023 22:13:20 GMT"}

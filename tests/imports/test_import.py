@@ -9,6 +9,7 @@ import shutil
 import signal
 import socket
 import string
+import struct
 import subprocess
 import threading
 import unittest
@@ -162,6 +163,11 @@ class ImportTest(unittest.TestCase):
         self.assertTrue((self.other / "gone").exists())
         self.objects["to-folder/f"] = b"later"
         counts = {"added": 1, "unchanged": 2, "replaced": 1, "removed": 5, "kept": 2}
+        before = sorted(self.top.rglob("*"))
+        self.assertEqual(self.run_import("--refresh", "--dry-run"), counts)
+        self.assertIn('would replace "changed"', self.done.stderr)
+        self.assertEqual(self.done.stderr.count("would remove"), counts["removed"])
+        self.assertEqual(sorted(self.top.rglob("*")), before)
         self.assertEqual(self.run_import("--refresh"), counts)
         (self.top / "moved-here").unlink()
         expected = dict.fromkeys(["changed", "new", "to-folder/f"], b"later") | {"same": b"first"}
@@ -186,6 +192,51 @@ class ImportTest(unittest.TestCase):
         self.run_import("--refresh")
         self.assertEqual(sorted(os.listdir(self.other)), ["limited", "stays"])
         self.assertEqual(os.listdir(self.other / "limited"), [])
+
+    def test_refresh_asks_the_service_of_the_import(self):
+        self.objects["deep/down/f"] = b"x"
+        self.run_import()
+        self.objects["new"] = b"x"
+        # If the recorded endpoint were ignored, this closed port would be asked instead of AWS.
+        env = mock.CREDENTIALS | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{harness.free_port()}"}
+        harness.run("import", "s3://data", self.top, "--refresh", env=env)
+        with mock.serve() as other:
+            other.objects["other"] = b"x"
+            words = ("import", "s3://data", self.top, "--refresh", "--s3-endpoint", other.url)
+            self.assert_refused(f"imported from {self.bucket.url}", *words)
+        self.assertEqual(tree(self.top), self.objects)
+
+    def test_refresh_removes_all_files_or_a_hidden_folder_only_by_force(self):
+        self.objects |= {"f": b"x", "private/f": b"x"}
+        self.run_import()
+        self.bucket.closed = ("private/",)
+        self.assert_refused("may still exist", *self.words("--refresh"))
+        self.bucket.closed = ()
+        self.objects.clear()
+        self.assert_refused("would remove all 2", *self.words("--refresh"))
+        self.assertEqual(len(list(self.top.rglob("f"))), 2)
+        self.assertEqual(self.run_import("--refresh", "--force"), {"removed": 2})
+
+    def test_refresh_follows_a_touched_file_and_keeps_its_acl(self):
+        self.objects |= {"touched": b"first", "edited": b"first"}
+        self.run_import()
+        entries = ((1, 6, -1), (2, 4, 1001), (4, 0, -1), (16, 4, -1), (32, 0, -1))
+        acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+        os.setxattr(self.top / "touched", "system.posix_acl_access", acl)
+        os.chown(self.top / "touched", 7, 8)
+        (self.top / "touched").touch()
+        # As an editor does that saves a new file with the attributes of the old one.
+        (self.top / "saved").write_bytes(b"yours")
+        shutil.copystat(self.top / "edited", self.top / "saved")
+        (self.top / "saved").touch()
+        (self.top / "saved").rename(self.top / "edited")
+        self.objects |= {"touched": b"later", "edited": b"later"}
+        self.assertEqual(self.run_import("--refresh"), {"replaced": 1, "kept": 1})
+        self.assertEqual(self.run_import("--refresh"), {"unchanged": 1, "kept": 1})
+        self.assertEqual(tree(self.other), {"touched": b"later", "edited": b"yours"})
+        status = (self.other / "touched").stat()
+        self.assertEqual((status.st_mode, status.st_uid, status.st_gid), (0o100640, 7, 8))
+        self.assertEqual(os.getxattr(self.other / "touched", "system.posix_acl_access"), acl)
 
     def test_failed_listing_removes_nothing(self):
         self.objects |= {f"{n}": b"x" for n in range(6)}
@@ -270,6 +321,16 @@ class ImportTest(unittest.TestCase):
             list(pool.map(lambda write: write_at(*write), writes))
         self.objects.clear()
         self.assertTrue((self.top / "file").read_bytes() == b"A" + content[1:-1] + b"Z")
+
+    def test_copy_by_copy_file_range_outlives_the_original(self):
+        content = noise(3 * MIB)
+        self.objects["file"] = content
+        self.run_import()
+        with open(self.top / "file", "rb") as source, open(self.top / "copy", "wb") as copy:
+            while os.copy_file_range(source.fileno(), copy.fileno(), len(content)):
+                pass
+        self.objects.clear()
+        self.assertTrue((self.other / "copy").read_bytes() == content)
 
     def test_clones_snapshots_and_truncated_files_read_the_original(self):
         content = noise(300_000)

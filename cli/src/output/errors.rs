@@ -44,6 +44,10 @@ fn advice(error: &WorkflowError) -> Option<String> {
         }
         WorkflowError::NotInTrash(_) => "`pando trash list DIRECTORY` lists the deleted files".into(),
         WorkflowError::RetentionTooLong => "add --every with a longer interval, like 1h".into(),
+        WorkflowError::OtherEndpoint(_) => "leave out --s3-endpoint, or add --force".into(),
+        WorkflowError::RefreshWouldEmpty(_) | WorkflowError::ListingIncomplete(..) => {
+            "check the credentials, or add --force".into()
+        }
         WorkflowError::Cluster { source, .. } if source.errno.0 == nix::libc::EDQUOT => {
             "a quota is full, and `pando quota get DIRECTORY` shows it".into()
         }

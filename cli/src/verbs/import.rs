@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use pando_workflows::import::{ImportCounts, ImportEvent, ImportSource, ImportWatch, import};
+use pando_workflows::import::{ImportCounts, ImportEvent, ImportMode, ImportSource, ImportWatch, import};
 use serde_json::json;
 
 use crate::output::progress::ProgressLine;
@@ -23,6 +23,12 @@ pub struct ImportArgs {
     /// Also replace and remove the files whose objects have changed or are gone
     #[arg(long, env = "PANDO_IMPORT_REFRESH")]
     refresh: bool,
+    /// Name the files that --refresh would replace or remove, and change nothing
+    #[arg(long, requires = "refresh", env = "PANDO_IMPORT_DRY_RUN")]
+    dry_run: bool,
+    /// Refresh even if the bucket lists no file, hides a folder, or has another address
+    #[arg(long, requires = "refresh")]
+    force: bool,
     /// Address of the bucket's S3 service, if it is not AWS
     #[arg(long, value_name = "URL", env = "PANDO_IMPORT_S3_ENDPOINT")]
     s3_endpoint: Option<String>,
@@ -37,13 +43,15 @@ pub async fn run(args: &ImportArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let tls = args.certificates.read()?;
     let (endpoint, profile) = (args.s3_endpoint.clone(), args.profile.clone());
     let source = ImportSource { url: args.source.clone(), endpoint, profile };
-    let counts = import(&source, &args.directory, args.refresh, tls.as_ref(), watch()).await?;
+    let mode = ImportMode { is_refresh: args.refresh, is_dry_run: args.dry_run, is_forced: args.force };
+    let counts = import(&source, &args.directory, mode, tls.as_ref(), watch()).await?;
     let ImportCounts { listed, bytes, added, unchanged, replaced, outdated, removed, kept, skipped, .. } = counts;
     let json = json!({
         "listed": listed, "bytes": bytes, "added": added, "unchanged": unchanged, "replaced": replaced,
         "outdated": outdated, "removed": removed, "kept": kept, "skipped": skipped,
     });
-    output::print(as_json, &json, &describe(counts))?;
+    let heading = if args.dry_run { "nothing was changed; a refresh would give " } else { "" };
+    output::print(as_json, &json, &format!("{heading}{}", describe(counts)))?;
     Ok(if skipped == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -51,6 +59,7 @@ fn watch() -> ImportWatch<'static> {
     let mut progress = ProgressLine::start();
     let on_event = move |event: ImportEvent<'_>| match event {
         ImportEvent::Skipped { key, why } => output::report(&format!("skipped the key {key:?}: {why}")),
+        ImportEvent::Planned { action, path } => output::report(&format!("would {action} {path:?}")),
         ImportEvent::Progress(counts) => {
             progress
                 .tick(|seconds| format!("so far {}, {:.0} keys/s", describe(counts), counts.listed as f64 / seconds));

@@ -154,6 +154,12 @@ pub enum WorkflowError {
     ImportNotRoot,
     #[error("there are no objects below {0}; give a bucket, or a folder in it, that has some")]
     NothingToImport(String),
+    #[error("these files were imported from {0}, and a refresh must ask the same service; nothing was changed")]
+    OtherEndpoint(String),
+    #[error("the bucket lists no file, so a refresh would remove all {0} imported ones; nothing was changed")]
+    RefreshWouldEmpty(u64),
+    #[error("the listing lacks the folder of {0}, but that object may still exist, so the refresh has stopped: {1}")]
+    ListingIncomplete(String, String),
     #[error("one refresh can compare {REFRESH_KEYS_MAX} keys; refresh the folders of the bucket one by one")]
     TooManyKeys,
     #[error("interrupted; the import is incomplete: run it again to continue")]

@@ -4,11 +4,12 @@
 //! bytes (`client/src/file/segments/foreign.rs`).
 //!
 //! Invariants:
-//! - No request changes the bucket or reads an object's content.
+//! - No request changes the bucket, or reads more than a byte of an object.
 //! - Only a file that is still as an import left it is replaced or removed.
 //! - Every step can be repeated, so an interrupted import needs no state to continue.
 
 mod directories;
+mod endpoint;
 mod files;
 mod record;
 mod removal;
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use self::directories::Directories;
+use self::endpoint::recorded_bucket;
 use self::removal::ListedKeys;
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::{IMPORT_DIRECTORIES_PARALLEL_MAX, IMPORT_PAGES_PARALLEL_MAX};
@@ -43,6 +45,17 @@ pub struct ImportSource {
     pub endpoint: Option<String>,
     /// The profile in the AWS files. Its name is recorded, and every reader needs one of that name.
     pub profile: Option<String>,
+}
+
+/// What an import may do.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct ImportMode {
+    /// Also replace and remove the files whose objects have changed or are gone.
+    pub is_refresh: bool,
+    /// Only count, and report what a refresh would replace and remove.
+    pub is_dry_run: bool,
+    /// Believe a listing that is empty, lacks whole folders, or comes from another service.
+    pub is_forced: bool,
 }
 
 /// What an import has done so far.
@@ -68,7 +81,15 @@ pub struct ImportCounts {
 #[derive(Debug, Clone, Copy)]
 pub enum ImportEvent<'a> {
     Progress(ImportCounts),
-    Skipped { key: &'a str, why: &'static str },
+    Skipped {
+        key: &'a str,
+        why: &'static str,
+    },
+    /// A dry run would `replace` or `remove` the file at a path below the target.
+    Planned {
+        action: &'static str,
+        path: &'a str,
+    },
 }
 
 /// Observes and cancels an import.
@@ -78,26 +99,42 @@ pub struct ImportWatch<'a> {
     pub cancel: BoxFuture<'a, ()>,
 }
 
-/// Adds the objects that `target` lacks, and creates `target` if necessary. With `refresh`, it also
-/// replaces and removes the files whose objects have changed or are gone.
+/// Adds the objects that `target` lacks, and creates `target` if necessary.
 pub async fn import(
     source: &ImportSource,
     target: &Path,
-    refresh: bool,
+    mode: ImportMode,
     tls: Option<&Tls>,
     watch: ImportWatch<'_>,
 ) -> Result<ImportCounts> {
-    let (bucket, prefix) = parse(source)?;
+    let (mut bucket, prefix) = parse(source)?;
     must_be_mounted(target)?;
     if !nix::unistd::geteuid().is_root() {
         return Err(WorkflowError::ImportNotRoot);
     }
+    let mut recorded = None;
+    if mode.is_refresh && target.is_dir() {
+        let place = MountPath::connect(target, tls).await?;
+        let origin = format!("s3://{}/{prefix}", bucket.name);
+        let search = async { recorded_bucket(&place.meta, place.inode, &origin).await.context("refresh", target) };
+        recorded = place.close_after(search).await?;
+    }
+    if let Some(recorded) = &recorded {
+        bucket.endpoint = bucket.endpoint.or_else(|| recorded.endpoint.clone());
+        bucket.profile = bucket.profile.or_else(|| recorded.profile.clone());
+    }
     let store = ForeignStore::open(bucket, Environment::of_process()).await?;
+    if let Some(recorded) = recorded
+        && recorded.endpoint != store.address().endpoint
+        && !mode.is_forced
+    {
+        return Err(WorkflowError::OtherEndpoint(recorded.endpoint.unwrap_or_else(|| "AWS".to_owned())));
+    }
     let first = store.list_page(&prefix, None).await?;
-    if first.objects.is_empty() && first.next.is_none() && !refresh {
+    if first.objects.is_empty() && first.next.is_none() && !mode.is_refresh {
         return Err(WorkflowError::NothingToImport(source.url.clone()));
     }
-    if !target.exists() {
+    if !target.exists() && !mode.is_dry_run {
         std::fs::create_dir_all(target).context("create", target)?;
     }
     must_be_writable(target)?;
@@ -112,10 +149,11 @@ pub async fn import(
             path: &place.path,
             bucket: store.address().clone(),
             prefix: prefix.clone(),
+            mode,
             top,
             began: Timestamp(0).plus(UNIX_EPOCH.elapsed().unwrap_or_default()),
             directories: Directories::default(),
-            listed_keys: refresh.then(Mutex::default),
+            listed_keys: mode.is_refresh.then(Mutex::default),
             counts: Mutex::default(),
             displaced: Mutex::default(),
             on_event: Mutex::new(watch.on_event),
@@ -163,6 +201,7 @@ struct Import<'a> {
     path: &'a Path,
     bucket: ForeignBucket,
     prefix: String,
+    mode: ImportMode,
     /// The target directory. Its owner and group get all that is new.
     top: Attr,
     /// Only decides how a displaced file is counted.
@@ -258,6 +297,12 @@ impl Import<'_> {
     fn skip(&self, key: &str, why: &'static str) {
         self.count(|counts| counts.skipped += 1);
         (self.on_event.lock())(ImportEvent::Skipped { key, why });
+    }
+
+    fn announce(&self, action: &'static str, path: &str) {
+        if self.mode.is_dry_run {
+            (self.on_event.lock())(ImportEvent::Planned { action, path });
+        }
     }
 
     fn report_progress(&self) {

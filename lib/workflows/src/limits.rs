@@ -24,6 +24,9 @@ pub const IMPORT_DIRECTORIES_PARALLEL_MAX: usize = 32;
 pub const IMPORT_DIRECTORIES_REMEMBERED: usize = 64 << 10;
 /// Attempts to give a name to an imported file or directory while others change that name.
 pub const IMPORT_ATTEMPTS_MAX: u32 = 4;
+/// A refresh looks for an imported file in this many directories, and at so many names in each.
+pub const ENDPOINT_SEARCH_DIRECTORIES_MAX: usize = 256;
+pub const ENDPOINT_SEARCH_NAMES_MAX: u32 = 128;
 /// Most keys and folders of one refresh. Their hashes then take 2 GiB.
 pub const REFRESH_KEYS_MAX: usize = 1 << 28;
 /// The longest key that S3 allows, in bytes.

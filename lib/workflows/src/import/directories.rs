@@ -8,12 +8,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use pando_types::command::{Create, Expected, NewNode};
-use pando_types::request::{NamedInode, ReadNames};
+use pando_types::request::NamedInode;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::record::ImportRecord;
+use super::record::{ImportRecord, read_with_records};
 use super::{Import, UMASK, name_of};
 use crate::limits::{IMPORT_ATTEMPTS_MAX, IMPORT_DIRECTORIES_REMEMBERED};
 
@@ -60,7 +60,7 @@ impl Import<'_> {
         for attempt in 0..IMPORT_ATTEMPTS_MAX {
             let found = match parent.is_new && attempt == 0 {
                 true => None,
-                false => self.read_names(parent.inode, vec![name.clone()]).await?.pop().flatten(),
+                false => read_with_records(self.meta, parent.inode, vec![name.clone()]).await?.pop().flatten(),
             };
             match found {
                 Some(found) if found.attr.kind == FileKind::Directory => {
@@ -69,6 +69,10 @@ impl Import<'_> {
                 Some(found) if ImportRecord::of_untouched(&found, &self.origin(path)).is_none() => return Ok(None),
                 Some(found) => self.displace(parent, &name, path, &found).await?,
                 None => {}
+            }
+            if self.mode.is_dry_run {
+                // A new directory is never read, so it needs no inode of its own.
+                return Ok(Some(ImportDirectory { is_new: true, ..parent }));
             }
             let (node, uid, gid) = (NewNode::Directory { slot: parent.inode.slot() }, self.top.uid, self.top.gid);
             let create = Create { parent: parent.inode, name: name.clone(), node, mode: 0o777, umask: UMASK, uid, gid };
@@ -88,7 +92,8 @@ impl Import<'_> {
         path: &str,
         found: &NamedInode,
     ) -> Result<(), FsError> {
-        if !self.remove_file(parent.inode, name, Expected::content_of(&found.attr)).await? {
+        // A dry run counts the file when it meets it among those whose objects are gone.
+        if self.mode.is_dry_run || !self.remove_file(parent.inode, name, Expected::content_of(&found.attr)).await? {
             return Ok(());
         }
         // A file that was there before this run may have lost its object meanwhile.
@@ -99,14 +104,5 @@ impl Import<'_> {
             self.skip(&format!("{}{path}", self.prefix), NAME_OF_A_DIRECTORY);
         }
         Ok(())
-    }
-
-    /// Looks names up, with their records.
-    pub(super) async fn read_names(
-        &self,
-        parent: InodeId,
-        names: Vec<FileName>,
-    ) -> Result<Vec<Option<NamedInode>>, FsError> {
-        self.meta.read_names(parent, ReadNames { names, content: false, xattr: Some(ImportRecord::xattr_name()) }).await
     }
 }

@@ -6,17 +6,23 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pando_client::ListedObject;
-use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile};
+use pando_types::acl::{DEFAULT_XATTR, PERMISSION_BITS};
+use pando_types::command::{
+    AttrChange, Expected, Publish, PublishedContent, PublishedFile, Rename, RenameMode, SetTime, XattrMode,
+};
 use pando_types::foreign::ForeignObject;
 use pando_types::request::NamedInode;
-use pando_types::{Errno, FileKind, FileName, FsError, InodeId, SegmentId, Timestamp};
+use pando_types::{Errno, FileKind, FileName, FsError, InodeId, SegmentId, Timestamp, XattrName};
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::directories::NAME_OF_A_DIRECTORY;
-use super::record::ImportRecord;
+use super::record::{ImportRecord, read_with_records};
 use super::{Import, NamedObjects, UMASK};
 use crate::error::{PathContext, Result};
 use crate::limits::IMPORT_ATTEMPTS_MAX;
+
+/// The errors after which a name is looked up again.
+const RACES: [Errno; 4] = [Errno::EEXIST, Errno::EAGAIN, Errno::ENOENT, Errno::EISDIR];
 
 /// The mode, the umask, the owner and the group of a file.
 type Permissions = (u32, u32, u32, u32);
@@ -33,7 +39,7 @@ impl Import<'_> {
             for attempt in 0..IMPORT_ATTEMPTS_MAX {
                 let found = match directory.is_new && attempt == 0 {
                     true => vec![None; objects.len()],
-                    false => self.read_names(directory.inode, objects.keys().cloned().collect()).await?,
+                    false => read_with_records(self.meta, directory.inode, objects.keys().cloned().collect()).await?,
                 };
                 objects = self.publish_once(directory.inode, objects, found).await?;
                 if objects.is_empty() {
@@ -57,33 +63,96 @@ impl Import<'_> {
         let mut random = vec![[0; 16]; objects.len()];
         SystemRandom::new().fill(random.as_flattened_mut()).map_err(|_| FsError::bug("no random numbers"))?;
         let mut batches = BTreeMap::<Permissions, (Vec<PublishedFile>, Vec<_>)>::new();
+        let mut again = NamedObjects::new();
         for (((name, object), found), random) in objects.into_iter().zip(found).zip(random) {
             let Some((expected, permissions)) = self.plan(&object, found.as_ref()) else { continue };
             let segment = SegmentId::foreign(parent.slot(), u128::from_le_bytes(random));
-            match self.file_of(&object, name.clone(), expected, segment) {
-                Some(file) => {
-                    let (files, sources) = batches.entry(permissions).or_default();
-                    files.push(file);
-                    sources.push((name, object, expected));
+            let Some(file) = self.file_of(&object, name.clone(), expected, segment) else {
+                self.skip(&object.key, "it is too large, or its address is too long");
+                continue;
+            };
+            if self.mode.is_dry_run {
+                self.count_published(&object, expected);
+            } else if let Some(old) = found
+                && self.has_attributes_to_keep(parent, &old).await?
+            {
+                match self.replace_with_attributes(parent, file, &old, u128::from_le_bytes(random)).await {
+                    Ok(()) => self.count_published(&object, expected),
+                    Err(error) if RACES.contains(&error.errno) => _ = again.insert(name, object),
+                    Err(error) => return Err(error),
                 }
-                None => self.skip(&object.key, "it is too large, or its address is too long"),
+            } else {
+                let (files, sources) = batches.entry(permissions).or_default();
+                files.push(file);
+                sources.push((name, object, expected));
             }
         }
-        let mut again = NamedObjects::new();
         for ((mode, umask, uid, gid), (files, sources)) in batches {
             let results = self.meta.publish(Publish { parent, mode, umask, uid, gid, files }).await?;
             for ((name, object, expected), result) in sources.into_iter().zip(results) {
                 match result {
-                    Ok(_) if expected == Expected::Nothing => self.count(|counts| counts.added += 1),
-                    Ok(_) => self.count(|counts| counts.replaced += 1),
-                    Err(Errno::EEXIST | Errno::EAGAIN | Errno::ENOENT | Errno::EISDIR) => {
-                        again.insert(name, object);
-                    }
+                    Ok(_) => self.count_published(&object, expected),
+                    Err(errno) if RACES.contains(&errno) => _ = again.insert(name, object),
                     Err(errno) => return Err(FsError::user(errno)),
                 }
             }
         }
         Ok(again)
+    }
+
+    fn count_published(&self, object: &ListedObject, expected: Expected) {
+        if expected == Expected::Nothing {
+            self.count(|counts| counts.added += 1);
+        } else {
+            self.count(|counts| counts.replaced += 1);
+            self.announce("replace", &object.key[self.prefix.len()..]);
+        }
+    }
+
+    /// Whether a replacement needs more than the mode and the owner that a `Publish` can give it.
+    async fn has_attributes_to_keep(&self, parent: InodeId, old: &NamedInode) -> std::result::Result<bool, FsError> {
+        match tokio::try_join!(self.meta.listxattr(old.attr.inode), self.meta.listxattr(parent)) {
+            Ok((own, above)) => Ok(own.len() > 1 || above.iter().any(|name| name.as_bytes() == DEFAULT_XATTR)),
+            Err(error) if error.errno == Errno::ENOENT => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Makes the file under a temporary name, so that it never has its name without the old ACL.
+    async fn replace_with_attributes(
+        &self,
+        parent: InodeId,
+        file: PublishedFile,
+        old: &NamedInode,
+        random: u128,
+    ) -> std::result::Result<(), FsError> {
+        let name = FileName::new(format!(".pando-import-{random:032x}").as_bytes())?;
+        let files = vec![PublishedFile { name: name.clone(), expected: Expected::Nothing, ..file.clone() }];
+        let made = self.meta.publish(Publish { parent, mode: 0o600, umask: 0, uid: 0, gid: 0, files }).await?;
+        let inode = made.into_iter().next().ok_or(Errno::EIO)??.inode;
+        let renamed = async {
+            self.meta.copy_attributes(old.attr.inode, inode).await?;
+            // Like a write, new content clears setuid, setgid and the capabilities.
+            let mode = Some(old.attr.mode & PERMISSION_BITS);
+            let change = AttrChange { mode, mtime: file.mtime.map(SetTime::At), ..AttrChange::default() };
+            self.meta.setattr(inode, change, None).await?;
+            match self.meta.removexattr(inode, &XattrName::new(b"security.capability")?).await {
+                Err(error) if error.errno != Errno::ENODATA => return Err(error),
+                _ => {}
+            }
+            if let Some((name, value)) = file.xattr {
+                self.meta.setxattr(inode, &name, value, XattrMode::Any).await?;
+            }
+            let mode = RenameMode::Replace;
+            let rename =
+                Rename { parent, name: name.clone(), new_parent: parent, new_name: file.name, mode, unheld: None };
+            self.meta.rename_if(rename, file.expected).await.map(drop)
+        };
+        let renamed = renamed.await;
+        if renamed.is_err() {
+            self.meta.unlink_if(parent, &name, Expected::Anything).await.ok();
+        }
+        renamed
     }
 
     /// How to publish an object. `None` means that its name stays as it is, and is counted so.

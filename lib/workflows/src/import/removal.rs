@@ -3,18 +3,23 @@
 //! Invariants:
 //! - A file is removed only at the path that the import gave it, and only if it is unchanged.
 //! - A directory is removed only if this step has emptied it and the bucket has nothing below it.
+//! - Unless it is forced, it never empties the tree, and asks the bucket for one object of each
+//!   folder that the listing lacks.
 
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_client::{Environment, ForeignBuckets, SegmentError};
 use pando_types::command::Expected;
+use pando_types::foreign::ForeignObject;
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
-use super::Import;
-use super::record::ImportRecord;
+use super::record::{ImportRecord, foreign_object, read_with_records};
+use super::{Import, ImportCounts};
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::{IMPORT_DIRECTORIES_PARALLEL_MAX, KEY_BYTES_MAX, REFRESH_KEYS_MAX};
 
@@ -44,19 +49,59 @@ impl ListedKeys {
     }
 }
 
+/// One walk over the tree.
+struct Removal {
+    keys: ListedKeys,
+    /// It only counts the files.
+    is_trial: bool,
+    removed: AtomicU64,
+    originals: ForeignBuckets,
+}
+
+/// Why a walk has stopped.
+enum RemovalError {
+    Files(FsError),
+    Refused(WorkflowError),
+}
+
+impl From<FsError> for RemovalError {
+    fn from(error: FsError) -> RemovalError {
+        RemovalError::Files(error)
+    }
+}
+
+type RemovalResult<T> = std::result::Result<T, RemovalError>;
+
 impl Import<'_> {
     pub(super) async fn remove_unlisted(&self, mut keys: ListedKeys) -> Result<()> {
         keys.hashes.sort_unstable();
-        self.remove_below(&keys, self.top.inode, "").await.map(drop).context("refresh", self.path)
+        let ImportCounts { added, unchanged, replaced, kept, .. } = self.counts();
+        let would_empty = added + unchanged + replaced + kept == 0 && !self.mode.is_forced && !self.mode.is_dry_run;
+        let removal = Removal {
+            keys,
+            is_trial: self.mode.is_dry_run || would_empty,
+            removed: AtomicU64::new(0),
+            originals: ForeignBuckets::new(Environment::of_process()),
+        };
+        match self.remove_below(&removal, self.top.inode, "").await {
+            Ok(_) => {}
+            Err(RemovalError::Files(error)) => return Err(error).context("refresh", self.path),
+            Err(RemovalError::Refused(error)) => return Err(error),
+        }
+        match removal.removed.into_inner() {
+            count if count > 0 && would_empty => Err(WorkflowError::RefreshWouldEmpty(count)),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether anything was removed from the directory.
     fn remove_below<'f>(
         &'f self,
-        keys: &'f ListedKeys,
+        removal: &'f Removal,
         directory: InodeId,
         path: &'f str,
-    ) -> BoxFuture<'f, std::result::Result<bool, FsError>> {
+    ) -> BoxFuture<'f, RemovalResult<bool>> {
+        let keys = &removal.keys;
         let work = async move {
             let (mut after, mut has_removed) = (None, false);
             loop {
@@ -68,13 +113,14 @@ impl Import<'_> {
                     let Some(name) = name.filter(|name| path.len() + name.len() <= KEY_BYTES_MAX) else { continue };
                     if entry.kind == FileKind::Directory {
                         let below = format!("{path}{name}/");
-                        let is_emptied = self.remove_below(keys, entry.inode, &below).await? && !keys.contains(&below);
+                        let is_emptied =
+                            self.remove_below(removal, entry.inode, &below).await? && !keys.contains(&below);
                         has_removed |= is_emptied && self.remove_directory(directory, &entry.name, entry.inode).await?;
                     } else if entry.kind == FileKind::File && !keys.contains(&format!("{path}{name}")) {
                         unlisted.push(entry.name.clone());
                     }
                 }
-                has_removed |= self.remove_files(directory, path, unlisted).await?;
+                has_removed |= self.remove_files(removal, directory, path, unlisted).await?;
                 self.report_progress();
                 after = page.entries.last().map(|entry| entry.name.clone());
                 if page.end || after.is_none() {
@@ -82,29 +128,58 @@ impl Import<'_> {
                 }
             }
         };
-        // Somebody else may remove the directory meanwhile.
-        work.map(|done| ignoring(done, &[Errno::ENOENT])).boxed()
+        work.map(|done| match done {
+            // Somebody else may remove the directory meanwhile.
+            Err(RemovalError::Files(error)) if error.errno == Errno::ENOENT => Ok(false),
+            done => done,
+        })
+        .boxed()
     }
 
     async fn remove_files(
         &self,
+        removal: &Removal,
         directory: InodeId,
         path: &str,
         names: Vec<FileName>,
-    ) -> std::result::Result<bool, FsError> {
-        let found = self.read_names(directory, names.clone()).await?;
+    ) -> RemovalResult<bool> {
+        let found = read_with_records(self.meta, directory, names.clone()).await?;
         let mut untouched = Vec::new();
+        let mut needs_proof = !path.is_empty() && !removal.keys.contains(path) && !self.mode.is_forced;
         for (name, found) in names.into_iter().zip(found) {
-            let origin = self.origin(&format!("{path}{}", String::from_utf8_lossy(name.as_bytes())));
-            let found = found.filter(|found| ImportRecord::of_untouched(found, &origin).is_some());
-            untouched.extend(found.map(|found| (name, Expected::content_of(&found.attr))));
+            let relative = format!("{path}{}", String::from_utf8_lossy(name.as_bytes()));
+            let found = found.filter(|found| ImportRecord::of_untouched(found, &self.origin(&relative)).is_some());
+            let Some(found) = found else { continue };
+            if needs_proof && let Some(object) = foreign_object(self.meta, &found).await? {
+                self.require_gone(removal, object).await?;
+                needs_proof = false;
+            }
+            self.announce("remove", &relative);
+            untouched.push((name, Expected::content_of(&found.attr)));
         }
-        let removals = stream::iter(untouched)
-            .map(|(name, expected)| async move { self.remove_file(directory, &name, expected).await })
-            .buffer_unordered(IMPORT_DIRECTORIES_PARALLEL_MAX);
-        let removed: Vec<bool> = removals.boxed().try_collect().await?;
-        self.count(|counts| counts.removed += removed.iter().filter(|is_removed| **is_removed).count() as u64);
-        Ok(removed.contains(&true))
+        let mut count = untouched.len() as u64;
+        if !removal.is_trial {
+            let removals = stream::iter(untouched)
+                .map(|(name, expected)| async move { self.remove_file(directory, &name, expected).await })
+                .buffer_unordered(IMPORT_DIRECTORIES_PARALLEL_MAX);
+            let removed: Vec<bool> = removals.boxed().try_collect().await?;
+            count = removed.iter().filter(|is_removed| **is_removed).count() as u64;
+        }
+        removal.removed.fetch_add(count, Ordering::Relaxed);
+        self.count(|counts| counts.removed += count);
+        Ok(count > 0 && !removal.is_trial)
+    }
+
+    /// Some services leave a folder out of a listing if the credentials may not read it.
+    async fn require_gone(&self, removal: &Removal, object: ForeignObject) -> RemovalResult<()> {
+        let object = ForeignObject { bucket: self.bucket.clone(), ..object };
+        let why = match removal.originals.read(&object, 0..1).await {
+            Err(SegmentError::OriginalChanged { .. }) => return Ok(()),
+            Err(SegmentError::OriginalUnreadable { why, .. }) => why,
+            Err(error) => error.to_string(),
+            Ok(_) => "it can be read".to_owned(),
+        };
+        Err(RemovalError::Refused(WorkflowError::ListingIncomplete(object.to_string(), why)))
     }
 
     /// Returns false if the name is not as expected.
