@@ -3,11 +3,12 @@
 import fcntl
 import os
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
-from .front_end import FrontEnd, Slot
+from .front_end import FEATURES, QUEUE, FrontEnd, Slot
 
 ROOT = 1
 LAST_BYTE = (1 << 63) - 1
@@ -41,16 +42,18 @@ def first(body: bytes, at: int = 0) -> int:
 
 
 class Driver(FrontEnd):
-    def __init__(self, path: Path) -> None:
-        super().__init__(path)
+    def __init__(
+        self, path: Path, queues: Sequence[int] = (QUEUE,), features: int = FEATURES
+    ) -> None:
+        super().__init__(path, queues, features)
         self.init_reply = self.mount()
 
     def mount(self) -> bytes:
         return self.call(Op.INIT, 0, struct.pack("<IIII", 7, 31, 1 << 17, INIT_FLAGS))
 
-    def begin(self, op: int, inode: int, body: bytes = b"") -> Slot:
+    def begin(self, op: int, inode: int, body: bytes = b"", queue: int = QUEUE) -> Slot:
         """All requests have the same number."""
-        return self.offer(self.prepare(message(op, inode, body)))
+        return self.offer(self.prepare(message(op, inode, body)), queue)
 
     def result(self, slot: Slot) -> bytes:
         reply = self.finish(slot)
@@ -98,6 +101,10 @@ class Driver(FrontEnd):
         finally:
             self.call(Op.RELEASE, file.inode, struct.pack("<Q16x", file.handle))
 
-    def begin_flock(self, file: OpenFile, op: Op = Op.SETLK) -> Slot:
+    def begin_range_lock(self, file: OpenFile, start: int, end: int, owner: int = 77) -> Slot:
+        lock = (file.handle, owner, start, end, fcntl.F_WRLCK, 1, 0, 0)
+        return self.begin(Op.SETLK, file.inode, struct.pack("<QQQQIIII", *lock))
+
+    def begin_flock(self, file: OpenFile, op: Op = Op.SETLK, queue: int = QUEUE) -> Slot:
         lock = (file.handle, file.handle, 0, LAST_BYTE, fcntl.F_WRLCK, 1, 1, 0)
-        return self.begin(op, file.inode, struct.pack("<QQQQIIII", *lock))
+        return self.begin(op, file.inode, struct.pack("<QQQQIIII", *lock), queue)

@@ -6,16 +6,37 @@ import os
 import random
 import stat
 import struct
+import time
 import unittest
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import harness
 
 from .device import device
 from .driver import ROOT, Driver, Op, OpenFile, first, message, name
-from .front_end import INDIRECT, MEMORY_BYTES, NEXT, QUEUE_SIZE, TABLE, WRITABLE, Slot
+from .front_end import (
+    EVENT_IDX,
+    FEATURES,
+    GET_FEATURES,
+    GET_QUEUE_NUM,
+    INDIRECT,
+    MEMORY_BYTES,
+    NEXT,
+    NO_INTERRUPT,
+    PROTOCOL_RESET_DEVICE,
+    QUEUE,
+    QUEUE_SIZE,
+    RESET_DEVICE,
+    RINGS,
+    RINGS_BYTES,
+    SPARE,
+    TABLE,
+    WRITABLE,
+    FrontEnd,
+    Slot,
+)
 
 
 class DeviceTest(unittest.TestCase):
@@ -30,9 +51,28 @@ class DeviceTest(unittest.TestCase):
         self.tree = Path(f"{self.pando.mount}{self.below}")
         self.tree.mkdir()
 
-    def start(self, *flags: object) -> Driver:
+    def start(
+        self, *flags: object, queues: Sequence[int] = (QUEUE,), features: int = FEATURES
+    ) -> Driver:
         self.socket, self.daemon = self.enterContext(device(self.pando, self.below, *flags))
-        return self.enterContext(Driver(self.socket))
+        return self.enterContext(Driver(self.socket, queues, features))
+
+    def is_locked(self, text: str) -> bool:
+        with (self.tree / text).open("a") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+            fcntl.flock(file, fcntl.LOCK_UN)
+            return False
+
+    def wait_until_unlocked(self, text: str) -> None:
+        harness.wait_until("the end of the guest's lock", lambda: not self.is_locked(text))
+
+    def wait_until_taken(self, guest: Driver, queue: int = QUEUE) -> None:
+        """The device answers this request itself, after it has taken the earlier ones."""
+        with self.fails(errno.ENOSYS):
+            guest.result(guest.begin(999, ROOT, queue=queue))
 
     def restart(self) -> None:
         self.daemon.kill()
@@ -138,6 +178,351 @@ class Working(DeviceTest):
             self.assertEqual((done.returncode, done.stderr.count("\n")), (1, 1), done.stderr)
             self.assertIn(words, done.stderr)
         self.assertEqual((self.pando.folder / "plain").read_text(), "kept")
+
+
+class LargeReads(DeviceTest):
+    """Linux with pages of 64 KiB puts 256 of them into a request, whatever `max_write` is."""
+
+    PAGE_BYTES = 64 << 10
+    # FUSE_READ_LOCKOWNER, which only a read that bypasses the page cache has.
+    DIRECT = 2
+
+    def begin_read(
+        self,
+        guest: Driver,
+        file: OpenFile,
+        offset: int,
+        size: int,
+        op: Op,
+        read_flags: int = DIRECT,
+    ) -> Slot:
+        """The pages of the reply are in reverse order, in an indirect table."""
+        body = struct.pack("<QQII16x", file.handle, offset, size, read_flags)
+        request = message(op, file.inode, body)
+        slot = guest.prepare(request)
+        buffers = [(slot.request, len(request), 0), (slot.reply, 16, WRITABLE)]
+        buffers += [(page, self.PAGE_BYTES, WRITABLE) for page in self.pages(size)]
+        for index, (address, length, flags) in enumerate(buffers):
+            following = NEXT if index + 1 < len(buffers) else 0
+            descriptor = (address, length, flags | following, index + 1)
+            struct.pack_into("<QIHH", guest.memory, SPARE + 16 * index, *descriptor)
+        guest.describe(slot.head, SPARE, 16 * len(buffers), INDIRECT, 0)
+        return guest.offer(slot)
+
+    def pages(self, size: int) -> list[int]:
+        return [MEMORY_BYTES - self.PAGE_BYTES - at for at in range(0, size, self.PAGE_BYTES)]
+
+    def content(self, guest: Driver, slot: Slot) -> bytes:
+        length = guest.wait(slot)
+        self.assertEqual(struct.unpack_from("<IiQ", guest.memory, slot.reply), (length, 0, 2))
+        pages = (guest.memory[page : page + self.PAGE_BYTES] for page in self.pages(length - 16))
+        return b"".join(pages)[: length - 16]
+
+    def test_read_of_16_mib_is_whole_and_ends_with_the_file(self) -> None:
+        data = random.randbytes(17 << 20)
+        (self.tree / "a").write_bytes(data)
+        guest = self.start()
+        file = guest.open(guest.lookup("a"))
+        for offset, size in [
+            (12345, 16 << 20),
+            (0, (1 << 20) + 1),
+            (15 << 20, 16 << 20),
+            ((14 << 20) + 7, 16 << 20),
+            (17 << 20, 16 << 20),
+        ]:
+            with self.subTest(offset=offset, size=size):
+                content = self.content(guest, self.begin_read(guest, file, offset, size, Op.READ))
+                self.assertTrue(content == data[offset : offset + size], len(content))
+
+    def test_page_cache_gets_the_last_page_of_a_file(self) -> None:
+        data = random.randbytes((2 << 20) + 10_000)
+        (self.tree / "a").write_bytes(data)
+        guest = self.start("--cache", "60")
+        file = guest.open(guest.lookup("a"))
+        ahead = self.begin_read(guest, file, 0, 2 << 20, Op.READ, read_flags=0)
+        self.assertTrue(self.content(guest, ahead) == data[: 2 << 20])
+        last = self.begin_read(guest, file, 2 << 20, self.PAGE_BYTES, Op.READ, read_flags=0)
+        self.assertEqual(self.content(guest, last), data[2 << 20 :])
+        # A failed part fails the read. A short reply would say that the file ends there.
+        with self.fails(errno.ESTALE):
+            guest.result(self.begin_read(guest, file, 0, 4 << 20, Op.READ, read_flags=0))
+
+    def test_large_read_goes_on_with_the_next_daemon(self) -> None:
+        data = random.randbytes(3 << 20)
+        (self.tree / "a").write_bytes(data)
+        guest = self.start()
+        file = guest.open(guest.lookup("a"))
+        self.daemon.pause()
+        slot = self.begin_read(guest, file, 0, len(data), Op.READ)
+        self.wait_until_taken(guest)
+        self.restart()
+        self.assertTrue(self.content(guest, slot) == data)
+
+    def test_listing_with_a_buffer_of_16_mib_has_the_names(self) -> None:
+        (self.tree / "listed").touch()
+        guest = self.start()
+        listing = guest.open(ROOT, 0, Op.OPENDIR)
+        slot = self.begin_read(guest, listing, 0, 16 << 20, Op.READDIRPLUS)
+        self.assertIn(b"listed", self.content(guest, slot))
+
+
+class Queues(DeviceTest):
+    def test_all_queues_serve_one_mount(self) -> None:
+        queues = range(64)
+        guest = self.start(queues=queues)
+        self.assertEqual(guest.number(GET_QUEUE_NUM), len(queues))
+        file = guest.create("a")
+        for queue in queues[1:]:
+            body = struct.pack("<QQI20x", file.handle, queue - 1, 1) + bytes([queue])
+            guest.result(guest.begin(Op.WRITE, file.inode, body, queue))
+        self.assertEqual(guest.read(file), bytes(queues[1:]))
+        guest.finish(guest.begin(Op.FORGET, file.inode, struct.pack("<Q", 1), queue=0))
+        with self.fails(errno.ESTALE):
+            guest.size(file.inode)
+
+    def test_one_notification_serves_a_full_queue(self) -> None:
+        guest = self.start()
+        request = message(Op.GETATTR, ROOT, bytes(16))
+        for _ in range(3):
+            slots = [guest.prepare(request) for _ in range(QUEUE_SIZE // 2)]
+            guest.offer_all(slots)
+            for slot in slots:
+                guest.result(slot)
+
+    def interrupts(self, guest: Driver, requests: int) -> int:
+        """Counts the interrupts for some requests, whose replies the driver polls for."""
+        self.drain_interrupts(guest)
+        for _ in range(requests):
+            slot = guest.begin(Op.GETATTR, ROOT, bytes(16))
+            harness.wait_until("the reply", lambda slot=slot: guest.is_done(slot))
+            guest.result(slot)
+        return self.drain_interrupts(guest)
+
+    def drain_interrupts(self, guest: Driver) -> int:
+        # An interrupt follows its reply. This message waits for the queue's lock, and so for it.
+        guest.enable_queue(QUEUE)
+        with suppress(BlockingIOError):
+            return os.eventfd_read(guest.queues[QUEUE].call)
+        return 0
+
+    def test_flag_of_the_driver_turns_interrupts_off(self) -> None:
+        guest = self.start(features=FEATURES & ~EVENT_IDX)
+        flags = guest.queues[QUEUE].available
+        guest.store(flags, NO_INTERRUPT)
+        self.assertEqual(self.interrupts(guest, 3), 0)
+        guest.store(flags, 0)
+        self.assertEqual(self.interrupts(guest, 3), 3)
+
+    def test_event_index_selects_the_reply_that_interrupts(self) -> None:
+        guest = self.start()
+        self.assertTrue(guest.features & EVENT_IDX)
+        queue = guest.queues[QUEUE]
+        # With an event index the flag means nothing.
+        guest.store(queue.available, NO_INTERRUPT)
+        guest.store(queue.used_event, queue.taken + 2)
+        self.assertEqual([self.interrupts(guest, count) for count in (2, 1, 2)], [0, 1, 0])
+
+
+class Pausing(DeviceTest):
+    def test_pause_cancels_the_waits_for_locks_in_all_queues(self) -> None:
+        queues = (1, 2)
+        guest = self.start(queues=queues)
+        with (self.tree / "a").open("w") as held:
+            fcntl.flock(held, fcntl.LOCK_EX)
+            files = [guest.open(guest.lookup("a")) for _ in queues]
+            waits = []
+            for file, queue in zip(files, queues, strict=True):
+                waits.append(guest.begin_flock(file, Op.SETLKW, queue))
+                self.wait_until_taken(guest, queue)
+            for queue in queues:
+                guest.stop_queue(queue)
+            guest.start_device()
+            for wait in waits:
+                with self.fails(errno.ENOLCK):
+                    guest.result(wait)
+        guest.result(guest.begin_flock(files[0], Op.SETLKW))
+
+    def test_results_that_come_after_the_pause_are_given_back(self) -> None:
+        guest = self.start()
+        file = guest.create("a")
+        merged = guest.create("merged")
+        guest.result(guest.begin_range_lock(merged, 0, 9))
+        self.daemon.pause()
+        late = [
+            guest.begin_flock(file, Op.SETLKW),
+            guest.begin_range_lock(merged, 5, 19),
+            guest.begin(Op.OPEN, file.inode, struct.pack("<II", os.O_RDONLY, 0)),
+        ]
+        self.wait_until_taken(guest)
+        guest.start_queue(guest.stop_queue())
+        for slot in late:
+            with self.fails(errno.EIO):
+                guest.result(slot)
+        # The daemon could run this one before it gives the abandoned one back.
+        with self.fails(errno.ENOLCK):
+            guest.result(guest.begin_flock(file))
+        self.daemon.resume()
+        # An owner is refused until its abandoned lock is dealt with. These locks show that, and
+        # do not conflict with the checks below.
+        harness.wait_until(
+            "a new lock", lambda: self.succeeds(guest, guest.begin_range_lock(merged, 30, 39))
+        )
+        harness.wait_until(
+            "a new lock",
+            lambda: self.succeeds(guest, guest.begin_range_lock(file, 0, 0, owner=file.handle)),
+        )
+        self.assertFalse(self.is_locked("a"))
+        with (self.tree / "merged").open("a") as other, self.fails(errno.EAGAIN):
+            fcntl.lockf(other, fcntl.LOCK_EX | fcntl.LOCK_NB, 5)
+        # Handles are counted up, so the late open has got its number when one is missing.
+        numbers = [merged.handle]
+
+        def has_gap() -> bool:
+            numbers.append(guest.open(file.inode).handle)
+            return numbers[-1] > numbers[-2] + 1
+
+        harness.wait_until("the late open", has_gap)
+        body = struct.pack("<QQI20x", numbers[-1] - 1, 0, 1)
+        harness.wait_until(
+            "its release", lambda: not self.succeeds(guest, guest.begin(Op.READ, file.inode, body))
+        )
+
+    def succeeds(self, guest: Driver, slot: Slot) -> bool:
+        with suppress(OSError):
+            guest.result(slot)
+            return True
+        return False
+
+    def test_pause_without_a_daemon_has_one_time_limit_and_keeps_releases(self) -> None:
+        queues = range(1, 31)
+        guest = self.start(queues=queues)
+        file = guest.create("a")
+        self.daemon.stop(seconds=30)
+        slots = [guest.begin(Op.RELEASE, file.inode, struct.pack("<Q16x", file.handle))]
+        for queue in queues:
+            slots.append(guest.begin(Op.GETATTR, ROOT, bytes(16), queue))
+            self.wait_until_taken(guest, queue)
+        began = time.monotonic()
+        for queue in queues:
+            guest.stop_queue(queue)
+        # One limit of 10 s for each queue would be 300 s.
+        self.assertLess(time.monotonic() - began, 150)
+        guest.start_device()
+        for slot in slots:
+            with self.fails(errno.EIO):
+                guest.result(slot)
+        self.daemon.start()
+        with self.fails(errno.EBADF):
+            guest.read(file)
+
+
+class Resetting(DeviceTest):
+    def lock_and_write(self, guest: Driver) -> OpenFile:
+        file = guest.create("a")
+        guest.result(guest.begin_flock(file))
+        guest.write(file, b"last words")
+        self.assertTrue(self.is_locked("a"))
+        return file
+
+    def assert_mount_has_ended(self, guest: Driver, file: OpenFile) -> None:
+        with self.fails(errno.EIO):
+            guest.read(file)
+        self.wait_until_unlocked("a")
+        guest.mount()
+        self.assertEqual(guest.read(guest.open(guest.lookup("a"))), b"last words")
+
+    def test_reset_frees_locks_before_the_guest_is_back(self) -> None:
+        guest = self.start()
+        self.assertTrue(guest.protocol_features & PROTOCOL_RESET_DEVICE)
+        file = self.lock_and_write(guest)
+        guest.stop_queue()
+        guest.send(RESET_DEVICE)
+        self.wait_until_unlocked("a")
+        guest.clear_queues()
+        guest.start_device()
+        self.assert_mount_has_ended(guest, file)
+
+    def test_reset_of_running_queues_returns_their_requests_first(self) -> None:
+        guest = self.start()
+        file = self.lock_and_write(guest)
+        waiting = guest.begin_flock(guest.open(file.inode), Op.SETLKW)
+        self.wait_until_taken(guest)
+        guest.send(RESET_DEVICE)
+        guest.number(GET_FEATURES)
+        self.assertTrue(guest.is_done(waiting))
+        self.wait_until_unlocked("a")
+
+    def test_new_queues_end_the_mount_without_a_reset_message(self) -> None:
+        guest = self.start(queues=(0, 1, 2))
+        file = self.lock_and_write(guest)
+        for queue in guest.queues:
+            guest.stop_queue(queue)
+        guest.clear_queues()
+        guest.start_device()
+        self.assert_mount_has_ended(guest, file)
+
+    def test_guest_that_reconnects_keeps_its_mount_but_not_its_locks(self) -> None:
+        guest = self.start(queues=(0, 1, 2))
+        locked = self.lock_and_write(guest)
+        file = guest.create("b")
+        for round_ in range(3):
+            guest.write(file, b"x", round_)
+            guest.disconnect()
+            if round_ == 0:
+                self.wait_until_unlocked("a")
+            guest.connect()
+            self.assertEqual(guest.read(file), b"x" * (round_ + 1))
+        guest.close_file(file)
+        self.assertEqual((self.tree / "b").read_text(), "xxx")
+        with self.fails(errno.EIO):
+            guest.write(locked, b"unprotected")
+        self.assertEqual(guest.read(guest.open(locked.inode)), b"last words")
+
+    def test_request_in_progress_fails_at_a_reconnection(self) -> None:
+        guest = self.start()
+        with (self.tree / "a").open("w") as held:
+            fcntl.flock(held, fcntl.LOCK_EX)
+            file = guest.open(guest.lookup("a"))
+            waiting = guest.begin_flock(file, Op.SETLKW)
+            self.wait_until_taken(guest)
+            guest.disconnect()
+            guest.connect()
+            with self.fails(errno.EIO):
+                guest.result(waiting)
+        self.assertEqual(guest.read(file), b"")
+        self.wait_until_unlocked("a")
+
+    def test_guest_from_an_older_snapshot_must_mount_again(self) -> None:
+        guest = self.start()
+        file = self.lock_and_write(guest)
+        queue = guest.queues[QUEUE]
+        rings = slice(RINGS, RINGS + 2 * RINGS_BYTES)
+        snapshot = guest.memory[rings]
+        count = queue.offered
+        guest.size(ROOT)
+        guest.disconnect()
+        self.wait_until_unlocked("a")
+        guest.memory[rings] = snapshot
+        queue.offered = queue.taken = count
+        guest.connect()
+        with self.fails(errno.EIO):
+            guest.size(ROOT)
+        self.assertIn("mount again in the guest", self.daemon.log.read_text())
+        self.assert_mount_has_ended(guest, file)
+
+    def test_daemon_for_another_directory_may_follow_a_vanished_guest(self) -> None:
+        guest = self.start()
+        self.lock_and_write(guest)
+        guest.disconnect()
+        self.wait_until_unlocked("a")
+        # A connection without queues keeps the device process alive.
+        with FrontEnd(self.socket, queues=()):
+            self.daemon.stop(seconds=30)
+            self.enterContext(
+                self.pando.service("virtio", "--socket", self.socket, self.pando.address)
+            )
+        with Driver(self.socket) as other:
+            other.lookup(self.tree.name)
 
 
 class Misbehaving(DeviceTest):

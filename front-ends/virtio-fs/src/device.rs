@@ -50,7 +50,6 @@ fn serve_hypervisors(mut listener: Listener, relay: &Arc<Mutex<Relay>>, has_gues
             tracing::warn!(%error, "cannot accept a hypervisor");
             std::thread::sleep(RETRY_PAUSE);
         }
-        relay.lock().unmount();
         has_guest.store(false, Ordering::Release);
     }
 }
@@ -61,13 +60,16 @@ fn serve_hypervisor(
     has_guest: &AtomicBool,
 ) -> vhost_user_backend::Result<()> {
     let memory = GuestMemoryAtomic::new(GuestMemoryMmap::new());
-    let backend = Arc::new(FsBackend { relay: relay.clone(), memory: memory.clone(), busy: Default::default() });
-    let mut connection = VhostUserDaemon::new("vhost-user".into(), backend, memory)?;
+    let backend = Arc::new(FsBackend::new(relay.clone(), memory.clone()));
+    let mut connection = VhostUserDaemon::new("vhost-user".into(), backend.clone(), memory)?;
     connection.start(listener)?;
     has_guest.store(true, Ordering::Release);
     if let Err(reason) = connection.wait() {
         tracing::info!(%reason, "the hypervisor has disconnected");
     }
+    // This waits for the thread that takes requests from the queues.
+    drop(connection);
+    backend.disconnect();
     Ok(())
 }
 

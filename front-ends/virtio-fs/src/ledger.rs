@@ -198,6 +198,12 @@ impl GuestLedger {
         has_loss
     }
 
+    /// Whether an owner may hold a lock on a file. False is certain.
+    pub(crate) fn may_hold_lock(&self, inode: u64, owner: u64) -> bool {
+        let mut of_file = self.handles.values().filter(|handle| handle.inode == inode);
+        of_file.any(|handle| handle.lockers == Lockers::Several || handle.lockers == Lockers::One(owner))
+    }
+
     /// The handles with uncommitted changes.
     pub(crate) fn uncommitted(&self) -> Vec<u64> {
         self.handles.iter().filter(|(_, handle)| handle.is_dirty()).map(|(number, _)| *number).collect()

@@ -2,16 +2,22 @@
 
 use std::time::Duration;
 
-/// One queue for `FUSE_FORGET` and one for requests, as hypervisors have by default.
-pub(crate) const QUEUES: usize = 2;
+/// One queue for `FUSE_FORGET`, and up to 63 for requests. The library names them in 64 bits.
+pub(crate) const QUEUES: usize = 64;
+/// The requests that are taken from one queue before the other queues are served.
+pub(crate) const QUEUE_BATCH_MAX: usize = 16;
 /// The largest queue that QEMU offers. It also bounds the requests in progress.
 pub(crate) const QUEUE_SIZE_MAX: usize = 1024;
 /// The buffers of one request. Linux needs one for each of 256 pages, and a few more.
 pub(crate) const CHAIN_BUFFERS_MAX: usize = 1024;
-/// The content in one read or write: the most that Linux sends by default.
+/// The content in one message: the most that Linux sends with pages of 4 KiB. A larger read is
+/// sent to the daemon in parts.
 pub(crate) const CONTENT_BYTES_MAX: usize = 1 << 20;
 /// The same if the sockets' buffers cannot be raised above the default of `net.core.wmem_max`.
 pub(crate) const CONTENT_BYTES_MIN: usize = 128 << 10;
+/// The page sizes of Linux. A guest does not say which one it has.
+pub(crate) const PAGE_BYTES_MIN: usize = 4 << 10;
+pub(crate) const PAGE_BYTES_MAX: usize = 64 << 10;
 /// Room for the headers beside the content of a message.
 pub(crate) const HEADER_BYTES_MAX: usize = 4096;
 /// Any request but a write. The largest sets an extended attribute of 64 KiB.
@@ -25,8 +31,11 @@ pub(crate) const REPEATS_MAX: u32 = 5;
 /// A read without a reply is sent again after this time, which is longer than the client retries.
 /// The host's kernel drops a large reply if it has no contiguous memory for it.
 pub(crate) const READ_REPEAT_DELAY: Duration = Duration::from_secs(45);
-/// How long a hypervisor that stops a queue waits for the requests in it. They then fail with EIO.
+/// How long a hypervisor that stops the queues waits for their requests. They then fail with EIO.
 pub(crate) const QUEUE_STOP_TIME_MAX: Duration = Duration::from_secs(10);
+/// Waits for locks are cancelled after this part of that time. The rest is for the daemon's reply,
+/// which says whether the lock was granted first.
+pub(crate) const LOCK_CANCEL_DELAY: Duration = Duration::from_secs(2);
 /// How long a daemon that stops may take for its requests and commits.
 pub(crate) const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 /// How often the device process checks its deadlines.

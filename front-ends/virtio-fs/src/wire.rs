@@ -253,6 +253,47 @@ impl FuseRequest {
         }
     }
 
+    /// The part of a read that follows `done_bytes` and fits into one message. A listing is only
+    /// shortened, because the guest asks for the rest. Other requests have no parts.
+    pub(crate) fn part(&self, done_bytes: usize, bytes_max: usize) -> FuseRequest {
+        let mut part = self.clone();
+        if matches!(self.opcode(), READ | READDIR | READDIRPLUS) {
+            let size = (self.content_bytes() - done_bytes).min(bytes_max);
+            part.set(8, &(self.u64(8) + done_bytes as u64).to_le_bytes());
+            part.set(16, &(size as u32).to_le_bytes());
+        }
+        part
+    }
+
+    /// The owner, if the request takes or releases a lock.
+    pub(crate) fn lock_owner(&self) -> Option<u64> {
+        matches!(self.opcode(), SETLK | SETLKW).then(|| self.u64(8))
+    }
+
+    pub(crate) fn is_unlock(&self) -> bool {
+        self.lock_owner().is_some() && self.u32(32) as i32 == libc::F_UNLCK
+    }
+
+    /// The request that ends all locks of this lock request's owner and kind on its file.
+    pub(crate) fn unlock_all(&self) -> FuseRequest {
+        let mut unlock = FuseRequest::new(SETLK, self.inode(), self.user(), self.arguments());
+        unlock.set(16, &0u64.to_le_bytes());
+        unlock.set(24, &OFFSET_MAX.to_le_bytes());
+        unlock.set(32, &(libc::F_UNLCK as u32).to_le_bytes());
+        unlock
+    }
+
+    /// The request that closes the handle in a reply to this one, if it opens anything.
+    pub(crate) fn release_of(&self, reply_body: &[u8]) -> Option<FuseRequest> {
+        let (opcode, inode, handle_at) = match self.opcode() {
+            OPEN => (RELEASE, self.inode(), 0),
+            OPENDIR => (RELEASEDIR, self.inode(), 0),
+            CREATE => (RELEASE, u64_at(reply_body, 0), ENTRY_OUT),
+            _ => return None,
+        };
+        Some(FuseRequest::with_first(opcode, inode, self.user(), u64_at(reply_body, handle_at)))
+    }
+
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -306,7 +347,8 @@ pub(crate) fn looked_up(opcode: u32, mut body: &[u8]) -> Vec<u64> {
     inodes
 }
 
-/// Lowers `max_write` and `max_pages` in the reply to `FUSE_INIT`.
+/// Lowers `max_write` and `max_pages` in the reply to `FUSE_INIT`. Only writes are sure to stay
+/// below the limit: the guest's pages may be larger than 4 KiB, and it does not say so.
 pub(crate) fn limit_content(init_reply: &mut [u8], content_bytes: usize) {
     put(init_reply, 20, &(content_bytes as u32).to_le_bytes());
     put(init_reply, 28, &((content_bytes / 4096) as u16).to_le_bytes());
