@@ -6,6 +6,7 @@
 //! - A request passes only with inodes that replies gave to the guest, and with handles of them.
 //! - If a daemon dies with uncommitted bytes or locks of a file, each open handle of that file
 //!   fails from then on.
+//! - Only an open handle gets changes or locks, and a commit covers only changes that it has.
 
 use std::collections::{HashMap, HashSet};
 
@@ -98,6 +99,15 @@ impl GuestHandle {
         self.changes != self.committed
     }
 
+    /// Whether the death of its daemon loses bytes or locks.
+    fn has_state_in_daemon(&self) -> bool {
+        self.is_dirty() || self.lockers != Lockers::Nobody
+    }
+
+    fn is_closed(&self) -> bool {
+        matches!(self.state, HandleState::Closed { .. })
+    }
+
     fn is_writable(&self) -> bool {
         self.flags & libc::O_ACCMODE != libc::O_RDONLY || self.flags & libc::O_TRUNC != 0
     }
@@ -120,7 +130,24 @@ impl GuestLedger {
     /// Checks a request, and translates its handles. After a restart another message may have to
     /// go first; then call this again.
     pub(crate) fn next_step(&mut self, request: &FuseRequest) -> NextStep {
-        self.try_next_step(request.clone()).unwrap_or_else(NextStep::Reply)
+        let step = self.try_next_step(request.clone()).unwrap_or_else(NextStep::Reply);
+        if let NextStep::Send(message, Purpose::Request | Purpose::Commit(..)) = &step {
+            debug_assert!(self.has_only_given_numbers(request, message), "a request passes only with given numbers");
+        }
+        step
+    }
+
+    /// Whether `message`, the translation of `request`, is one that the guest may send.
+    fn has_only_given_numbers(&self, request: &FuseRequest, message: &FuseRequest) -> bool {
+        let is_given = |number| number == ROOT || self.inodes.get(&number).is_some_and(|inode| inode.guest_lookups > 0);
+        let is_translated = |(at, inode)| {
+            let handle = self.handles.get(&request.u64(at));
+            handle.is_some_and(|handle| handle.inode == inode && handle.state == HandleState::Open(message.u64(at)))
+        };
+        // The guest may have forgotten the inode of a handle that it releases.
+        let is_release = matches!(message.opcode(), RELEASE | RELEASEDIR);
+        let mut inodes = [message.inode()].into_iter().chain(message.second_inode());
+        (is_release || inodes.all(is_given)) && message.handles().all(is_translated)
     }
 
     fn try_next_step(&mut self, mut request: FuseRequest) -> Result<NextStep, ErrorNumber> {
@@ -257,6 +284,8 @@ impl GuestLedger {
         let handle = request.handles().last().and_then(|(at, _)| self.handles.get_mut(&request.u64(at)));
         let Some(handle) = handle else { return };
         match request.opcode() {
+            // The daemon has got this one without the handle.
+            SETATTR if !handle.is_writable() => {}
             WRITE | FALLOCATE | COPY_FILE_RANGE | SETATTR => handle.changes += 1,
             READDIR | READDIRPLUS => handle.needs_rewind = false,
             FLUSH if handle.lockers == Lockers::One(request.u64(16)) => handle.lockers = Lockers::Nobody,
@@ -272,10 +301,16 @@ impl GuestLedger {
             }
             _ => {}
         }
+        debug_assert!(
+            !handle.is_closed() || !handle.has_state_in_daemon(),
+            "only an open handle gets changes or locks"
+        );
     }
 
     pub(crate) fn note_committed(&mut self, number: u64, changes: u64) {
-        self.handles.entry(number).and_modify(|handle| handle.committed = handle.committed.max(changes));
+        let Some(handle) = self.handles.get_mut(&number) else { return };
+        debug_assert!(changes <= handle.changes, "a commit covers only changes that the handle has");
+        handle.committed = handle.committed.max(changes);
     }
 
     /// Records that the daemon has counted a lookup that the guest has not.
@@ -294,7 +329,7 @@ impl GuestLedger {
     }
 
     fn leave_closed(&mut self, number: u64, state: HandleState) -> bool {
-        let handle = self.handles.get_mut(&number).filter(|handle| matches!(handle.state, HandleState::Closed { .. }));
+        let handle = self.handles.get_mut(&number).filter(|handle| handle.is_closed());
         handle.map(|handle| handle.state = state).is_some()
     }
 
@@ -320,7 +355,7 @@ impl GuestLedger {
             if handle.is_dirty() {
                 self.inodes.entry(handle.inode).and_modify(|inode| inode.has_unreported_loss = true);
             }
-            if handle.is_dirty() || handle.lockers != Lockers::Nobody {
+            if handle.has_state_in_daemon() {
                 lost.insert(handle.inode);
             }
         }
@@ -332,6 +367,7 @@ impl GuestLedger {
                 _ if is_in_snapshot(handle.inode) => HandleState::Lost(ESTALE),
                 _ => HandleState::Closed { has_name: false },
             };
+            debug_assert!(!handle.is_closed() || !handle.has_state_in_daemon(), "a handle with a loss must fail");
         }
     }
 }
@@ -339,4 +375,178 @@ impl GuestLedger {
 /// Each client numbers the inodes of snapshots in its own way, and marks them with this bit.
 fn is_in_snapshot(inode: u64) -> bool {
     inode >> 62 == 1
+}
+
+// The path is for `tests/fuzz`, which includes this file from another folder.
+#[cfg(test)]
+#[path = "ledger/fuzz_test.rs"]
+mod fuzz_test;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: u64 = 5;
+    const DAEMON_HANDLE: u64 = 900;
+
+    fn request(opcode: u32, inode: u64, first: u64) -> FuseRequest {
+        FuseRequest::with_first(opcode, inode, (0, 0), first)
+    }
+
+    fn look_up(ledger: &mut GuestLedger, inode: u64) {
+        ledger.note_reply(&request(LOOKUP, ROOT, 0), &mut inode.to_le_bytes());
+    }
+
+    /// Returns the guest's number for the handle.
+    fn open(ledger: &mut GuestLedger, inode: u64, flags: i32) -> u64 {
+        look_up(ledger, inode);
+        let mut body = DAEMON_HANDLE.to_le_bytes();
+        ledger.note_reply(&request(OPEN, inode, flags as u64), &mut body);
+        u64::from_le_bytes(body)
+    }
+
+    fn lock(ledger: &mut GuestLedger, handle: u64, owner: u64, is_unlock: bool) {
+        let mut lock = request(SETLK, FILE, handle);
+        lock.set(8, &owner.to_le_bytes());
+        ledger.note_reply(&if is_unlock { lock.unlock_all() } else { lock }, &mut []);
+    }
+
+    /// The operation that goes to the daemon next, after any lookup that revives the inode.
+    fn next(ledger: &mut GuestLedger, request: &FuseRequest) -> Result<u32, ErrorNumber> {
+        match ledger.next_step(request) {
+            NextStep::Send(_, Purpose::Revive) => next(ledger, request),
+            NextStep::Send(message, _) => Ok(message.opcode()),
+            NextStep::Reply(error) => Err(error),
+        }
+    }
+
+    #[test]
+    fn inode_is_usable_until_its_last_lookup_is_forgotten() {
+        let mut ledger = GuestLedger::default();
+        let getattr = request(GETATTR, FILE, 0);
+        assert_eq!(next(&mut ledger, &getattr), Err(ESTALE));
+        assert_eq!(next(&mut ledger, &request(LINK, ROOT, FILE)), Err(ESTALE));
+        look_up(&mut ledger, FILE);
+        look_up(&mut ledger, FILE);
+        assert!(ledger.forget(FILE, 1).is_none());
+        assert_eq!(next(&mut ledger, &getattr), Ok(GETATTR));
+        // The daemon is told its own count, whatever the guest says.
+        assert_eq!(ledger.forget(FILE, u64::MAX).unwrap().u64(0), 2);
+        assert_eq!(next(&mut ledger, &getattr), Err(ESTALE));
+    }
+
+    #[test]
+    fn handle_is_translated_and_serves_only_its_file() {
+        let mut ledger = GuestLedger::default();
+        let handle = open(&mut ledger, FILE, libc::O_RDWR);
+        let NextStep::Send(read, _) = ledger.next_step(&request(READ, FILE, handle)) else { panic!("refused") };
+        assert_eq!(read.u64(0), DAEMON_HANDLE);
+        assert_eq!(next(&mut ledger, &request(READ, FILE, DAEMON_HANDLE)), Err(EBADF));
+        assert_eq!(next(&mut ledger, &request(READ, ROOT, handle)), Err(EBADF));
+        assert_eq!(next(&mut ledger, &request(READDIR, FILE, handle)), Err(EBADF));
+    }
+
+    #[test]
+    fn clean_handle_is_opened_again_without_truncation() {
+        let mut ledger = GuestLedger::default();
+        let handle = open(&mut ledger, FILE, libc::O_RDWR | libc::O_TRUNC);
+        ledger.note_committed(handle, 1);
+        ledger.lose_daemon();
+        let read = request(READ, FILE, handle);
+        assert_eq!(next(&mut ledger, &read), Ok(GETATTR));
+        ledger.note_inspected(handle, true);
+        let NextStep::Send(open, _) = ledger.next_step(&read) else { panic!("refused") };
+        assert_eq!(open.bytes(), request(OPEN, FILE, libc::O_RDWR as u64).bytes());
+        assert!(ledger.note_reopened(handle, Ok(901)));
+        assert!(!ledger.note_reopened(handle, Ok(902)));
+        assert_eq!(next(&mut ledger, &read), Ok(READ));
+    }
+
+    #[test]
+    fn write_during_a_commit_is_lost_for_all_handles_of_its_file() {
+        let mut ledger = GuestLedger::default();
+        let writer = open(&mut ledger, FILE, libc::O_RDWR);
+        let reader = open(&mut ledger, FILE, libc::O_RDONLY);
+        let other = open(&mut ledger, FILE + 1, libc::O_RDWR);
+        ledger.note_reply(&request(WRITE, FILE, writer), &mut []);
+        let Some(NextStep::Send(_, Purpose::CommitOne(_, changes))) = ledger.commit_step(writer) else { panic!() };
+        ledger.note_reply(&request(WRITE, FILE, writer), &mut []);
+        ledger.note_committed(writer, changes);
+        assert_eq!(ledger.uncommitted(), [writer]);
+        ledger.lose_daemon();
+        assert!(ledger.take_unreported_loss());
+        assert!(!ledger.take_unreported_loss());
+        assert_eq!(next(&mut ledger, &request(READ, FILE, writer)), Err(EIO));
+        assert_eq!(next(&mut ledger, &request(READ, FILE, reader)), Err(EIO));
+        assert_eq!(next(&mut ledger, &request(READ, FILE + 1, other)), Ok(GETATTR));
+    }
+
+    #[test]
+    fn handle_is_lost_only_if_it_may_have_had_a_lock() {
+        for (owners, is_lost) in [(&[7][..], false), (&[8], true), (&[7, 8], true)] {
+            let mut ledger = GuestLedger::default();
+            let handle = open(&mut ledger, FILE, libc::O_RDWR);
+            owners.iter().for_each(|owner| lock(&mut ledger, handle, *owner, false));
+            lock(&mut ledger, handle, 7, true);
+            assert_eq!(ledger.may_hold_lock(FILE, 8), is_lost);
+            ledger.lose_daemon();
+            assert_eq!(next(&mut ledger, &request(READ, FILE, handle)) == Err(EIO), is_lost);
+            assert!(!ledger.take_unreported_loss());
+        }
+    }
+
+    #[test]
+    fn change_of_attributes_leaves_a_read_only_handle_clean() {
+        let mut ledger = GuestLedger::default();
+        let handle = open(&mut ledger, FILE, libc::O_RDONLY);
+        let mut setattr = request(SETATTR, FILE, FATTR_FH.into());
+        setattr.set(8, &handle.to_le_bytes());
+        let NextStep::Send(sent, _) = ledger.next_step(&setattr) else { panic!("refused") };
+        assert_eq!(sent.handles().count(), 0);
+        ledger.note_reply(&setattr, &mut []);
+        assert!(ledger.uncommitted().is_empty());
+    }
+
+    #[test]
+    fn inode_of_a_snapshot_is_stale_until_it_is_found_again() {
+        let mut ledger = GuestLedger::default();
+        let frozen = 1 << 62 | FILE;
+        let handle = open(&mut ledger, frozen, libc::O_RDONLY);
+        ledger.lose_daemon();
+        assert_eq!(next(&mut ledger, &request(GETATTR, frozen, 0)), Err(ESTALE));
+        look_up(&mut ledger, frozen);
+        assert_eq!(next(&mut ledger, &request(GETATTR, frozen, 0)), Ok(GETATTR));
+        assert_eq!(next(&mut ledger, &request(READ, frozen, handle)), Err(ESTALE));
+    }
+
+    #[test]
+    fn open_directories_have_a_limit_that_files_do_not_share() {
+        let mut ledger = GuestLedger::default();
+        let opendir = request(OPENDIR, ROOT, 0);
+        for _ in 0..DIRECTORIES_MAX {
+            assert_eq!(next(&mut ledger, &opendir), Ok(OPENDIR));
+            ledger.note_reply(&opendir, &mut [0; 8]);
+        }
+        assert_eq!(next(&mut ledger, &opendir), Err(ENFILE));
+        assert_eq!(next(&mut ledger, &request(CREATE, ROOT, 0)), Ok(CREATE));
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "only an open handle")]
+    fn write_through_a_closed_handle_breaks_an_invariant() {
+        let mut ledger = GuestLedger::default();
+        let handle = open(&mut ledger, FILE, libc::O_RDWR);
+        ledger.lose_daemon();
+        ledger.note_reply(&request(WRITE, FILE, handle), &mut []);
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "a commit covers")]
+    fn commit_of_unknown_changes_breaks_an_invariant() {
+        let mut ledger = GuestLedger::default();
+        let handle = open(&mut ledger, FILE, libc::O_RDWR);
+        ledger.note_committed(handle, 1);
+    }
 }

@@ -19,8 +19,7 @@ use nix::sys::socket::Shutdown;
 use crate::chain::{BusyHeads, GuestChain, QueuePosition};
 use crate::ledger::{GuestLedger, NextStep, Purpose};
 use crate::limits::{
-    CONTENT_BYTES_MAX, HANDLES_MAX, PAGE_BYTES_MAX, PAGE_BYTES_MIN, READ_REPEAT_DELAY, REPEATS_MAX, REQUEST_BYTES_MAX,
-    STOP_TIME_MAX,
+    CONTENT_BYTES_MAX, HANDLES_MAX, PAGE_BYTES_MAX, PAGE_BYTES_MIN, READ_REPEAT_DELAY, REPEATS_MAX, STOP_TIME_MAX,
 };
 use crate::link::{Greeting, Link, STOPPING};
 use crate::wire::*;
@@ -168,8 +167,8 @@ impl Relay {
     pub(crate) fn submit(&mut self, mut chain: GuestChain) {
         let (length, mut header) = (chain.request_bytes(), [0; IN_HEADER]);
         let Some(()) = chain.read(&mut header) else { return };
-        let (unique, is_write) = (u64_at(&header, 8), u32_at(&header, 4) == WRITE);
-        let mut bytes = vec![0; length.min(if is_write { WRITE_HEADER } else { REQUEST_BYTES_MAX })];
+        let unique = u64_at(&header, 8);
+        let mut bytes = vec![0; FuseRequest::copied_bytes(u32_at(&header, 4), length)];
         let parsed = chain.read(&mut bytes).ok_or(EINVAL).and_then(|()| {
             // The guest may have changed the header since it was read.
             put(&mut bytes, 0, &header);
@@ -185,11 +184,9 @@ impl Relay {
     }
 
     fn forget(&mut self, request: &FuseRequest) {
-        let forgotten = match request.opcode() {
-            FORGET => vec![(request.inode(), request.u64(0))],
-            _ => request.arguments()[8..].chunks(16).map(|one| (u64_at(one, 0), u64_at(one, 8))).collect(),
-        };
-        self.own_messages.extend(forgotten.into_iter().filter_map(|(inode, count)| self.ledger.forget(inode, count)));
+        for (inode, lookups) in request.forgotten() {
+            self.own_messages.extend(self.ledger.forget(inode, lookups));
+        }
     }
 
     fn admit(&mut self, mut call: GuestCall) {

@@ -5,6 +5,8 @@
 
 use libc::{EINVAL, ENOSYS, ENOTTY, EPERM, EPROTO, ESTALE};
 
+use crate::limits::REQUEST_BYTES_MAX;
+
 pub(crate) const LOOKUP: u32 = 1;
 pub(crate) const FORGET: u32 = 2;
 pub(crate) const GETATTR: u32 = 3;
@@ -122,6 +124,11 @@ fn layout(opcode: u32) -> Result<(usize, usize), ErrorNumber> {
 pub(crate) struct FuseRequest(Vec<u8>);
 
 impl FuseRequest {
+    /// How many of a request's `length` bytes are copied for [`Self::parse`].
+    pub(crate) fn copied_bytes(opcode: u32, length: usize) -> usize {
+        length.min(if opcode == WRITE { WRITE_HEADER } else { REQUEST_BYTES_MAX })
+    }
+
     /// Checks a guest's request. `length` counts all its bytes, also the content of a write.
     pub(crate) fn parse(mut bytes: Vec<u8>, length: usize) -> Result<FuseRequest, ErrorNumber> {
         let opcode = u32_at(&bytes, 4);
@@ -265,6 +272,15 @@ impl FuseRequest {
         part
     }
 
+    /// The inodes that the request forgets, each with a count of lookups.
+    pub(crate) fn forgotten(&self) -> Vec<(u64, u64)> {
+        match self.opcode() {
+            FORGET => vec![(self.inode(), self.u64(0))],
+            BATCH_FORGET => self.arguments()[8..].chunks(16).map(|one| (u64_at(one, 0), u64_at(one, 8))).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// The owner, if the request takes or releases a lock.
     pub(crate) fn lock_owner(&self) -> Option<u64> {
         matches!(self.opcode(), SETLK | SETLKW).then(|| self.u64(8))
@@ -352,4 +368,118 @@ pub(crate) fn looked_up(opcode: u32, mut body: &[u8]) -> Vec<u64> {
 pub(crate) fn limit_content(init_reply: &mut [u8], content_bytes: usize) {
     put(init_reply, 20, &(content_bytes as u32).to_le_bytes());
     put(init_reply, 28, &((content_bytes / 4096) as u16).to_le_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(opcode: u32, fields: &[(usize, u64)], rest: &[u8]) -> Vec<u8> {
+        let mut arguments = FuseRequest::with_first(opcode, ROOT, (0, 0), 0).arguments().to_vec();
+        for (at, value) in fields {
+            put(&mut arguments, *at, &value.to_le_bytes());
+        }
+        FuseRequest::new(opcode, ROOT, (0, 0), &[&arguments, rest].concat()).0
+    }
+
+    fn parse(mut bytes: Vec<u8>) -> Result<FuseRequest, ErrorNumber> {
+        let length = bytes.len();
+        bytes.truncate(FuseRequest::copied_bytes(u32_at(&bytes, 4), length));
+        FuseRequest::parse(bytes, length)
+    }
+
+    fn error(opcode: u32, fields: &[(usize, u64)], rest: &[u8]) -> ErrorNumber {
+        parse(request(opcode, fields, rest)).err().unwrap_or(0)
+    }
+
+    #[test]
+    fn request_that_is_cut_anywhere_is_refused() {
+        for whole in [request(RENAME2, &[], b"a\0b\0"), request(SETATTR, &[], b""), request(WRITE, &[(16, 2)], b"xy")] {
+            assert!(parse(whole.clone()).is_ok());
+            for length in 8..whole.len() {
+                let mut cut = whole[..length].to_vec();
+                assert_eq!(parse(cut.clone()).err(), Some(EINVAL));
+                put(&mut cut, 0, &(length as u32).to_le_bytes());
+                assert_eq!(parse(cut).err(), Some(EINVAL));
+            }
+        }
+    }
+
+    #[test]
+    fn values_are_refused_just_past_their_limits() {
+        assert_eq!(error(READ, &[(8, OFFSET_MAX - 1), (16, 1)], b""), 0);
+        assert_eq!(error(READ, &[(8, OFFSET_MAX), (16, 1)], b""), EINVAL);
+        assert_eq!(error(FALLOCATE, &[(8, 1), (16, u64::MAX)], b""), EINVAL);
+        assert_eq!(error(COPY_FILE_RANGE, &[(32, OFFSET_MAX), (40, 1)], b""), EINVAL);
+        assert_eq!(error(SETLK, &[(16, 5), (24, 5), (32, 2)], b""), 0);
+        assert_eq!(error(SETLK, &[(16, 6), (24, 5)], b""), EINVAL);
+        assert_eq!(error(SETLK, &[(32, 3)], b""), EINVAL);
+        assert_eq!(error(SETATTR, &[(64, 999_999_999)], b""), 0);
+        assert_eq!(error(SETATTR, &[(64, 1_000_000_000)], b""), EINVAL);
+        assert_eq!(error(SETXATTR, &[(0, 2)], b"name\0xy"), 0);
+        assert_eq!(error(SETXATTR, &[(0, 3)], b"name\0xy"), EINVAL);
+        assert_eq!(error(BATCH_FORGET, &[(0, 2)], &[0; 16]), EINVAL);
+        assert_eq!(error(GETATTR, &[], b"more"), EINVAL);
+    }
+
+    #[test]
+    fn operations_that_a_guest_may_not_use_have_their_own_errors() {
+        assert_eq!(error(999, &[], b""), ENOSYS);
+        assert_eq!(error(IOCTL, &[], b""), ENOTTY);
+        assert_eq!(error(LOOKUP, &[], b"..\0"), ESTALE);
+        assert_eq!(error(LOOKUP, &[], b"...\0"), 0);
+        assert_eq!(error(INIT, &[(0, 7), (4, 30)], b""), EPROTO);
+        assert_eq!(error(MKNOD, &[(0, libc::S_IFCHR.into()), (4, 0x103)], b"null\0"), EPERM);
+        assert_eq!(error(MKNOD, &[(0, libc::S_IFCHR.into())], b"whiteout\0"), 0);
+    }
+
+    #[test]
+    fn init_loses_export_and_on_old_kernels_direct_mappings() {
+        for (minor, flags2) in [(39, !DIRECT_IO_ALLOW_MMAP), (40, u32::MAX)] {
+            let init = parse(request(INIT, &[(0, 7), (4, minor), (8, u64::MAX)], &[0xff; 48])).unwrap();
+            let restricted = init.restricted_init();
+            assert_eq!(restricted.u32(12), !EXPORT_SUPPORT);
+            assert_eq!(restricted.u32(16), flags2);
+        }
+    }
+
+    #[test]
+    fn parts_cover_a_read_and_leave_a_write_alone() {
+        let read = parse(request(READ, &[(8, 1000), (16, 250)], b"")).unwrap();
+        let parts = [0, 100, 200].map(|done| read.part(done, 100)).map(|part| (part.u64(8), part.content_bytes()));
+        assert_eq!(parts, [(1000, 100), (1100, 100), (1200, 50)]);
+        let write = parse(request(WRITE, &[(16, 3)], b"xyz")).unwrap();
+        assert_eq!(write.part(0, 1).bytes(), write.bytes());
+    }
+
+    #[test]
+    fn unlock_keeps_the_handle_the_owner_and_the_kind() {
+        let lock = request(SETLKW, &[(0, 4), (8, 77), (16, 5), (24, 9), (32, 1), (40, 1)], b"");
+        let unlock = request(SETLK, &[(0, 4), (8, 77), (24, OFFSET_MAX), (32, 2), (40, 1)], b"");
+        assert_eq!(parse(lock).unwrap().unlock_all().bytes(), unlock);
+    }
+
+    #[test]
+    fn forgets_name_their_inodes_and_an_interrupt_names_none() {
+        let forgotten = |bytes| parse(bytes).unwrap().forgotten();
+        let pairs = [5u64, 1, 6, 2].map(u64::to_le_bytes).concat();
+        assert_eq!(forgotten(request(BATCH_FORGET, &[(0, 2)], &pairs)), [(5, 1), (6, 2)]);
+        assert_eq!(forgotten(request(FORGET, &[(0, 3)], b"")), [(ROOT, 3)]);
+        assert_eq!(forgotten(request(INTERRUPT, &[(0, 3)], b"")), []);
+    }
+
+    #[test]
+    fn listing_counts_neither_dots_nor_absent_names_nor_a_cut_entry() {
+        let mut body = Vec::new();
+        for (inode, name) in [(2u64, "."), (3, ".."), (4, "12345678"), (0, "absent"), (5, "123456789"), (6, "cut")] {
+            let mut entry = vec![0; ENTRY_OUT + 24 + name.len().next_multiple_of(8)];
+            put(&mut entry, 0, &inode.to_le_bytes());
+            put(&mut entry, ENTRY_OUT + 16, &(name.len() as u32).to_le_bytes());
+            put(&mut entry, ENTRY_OUT + 24, name.as_bytes());
+            body.extend(entry);
+        }
+        assert_eq!(looked_up(READDIRPLUS, &body), [4, 5, 6]);
+        assert_eq!(looked_up(READDIRPLUS, &body[..body.len() - 6]), [4, 5]);
+        assert!(looked_up(READDIR, &body).is_empty());
+    }
 }
