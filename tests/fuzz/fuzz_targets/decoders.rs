@@ -29,12 +29,23 @@ mod format;
 #[allow(dead_code)]
 #[path = "../../../lib/rpc/src/frame.rs"]
 mod frame;
+#[path = "../../../front-ends/virtio-fs/src/ledger/fuzz_test.rs"]
+mod guest;
 #[allow(dead_code)]
 #[path = "../../../lib/rpc/src/hello.rs"]
 mod hello;
 #[allow(dead_code)]
+#[path = "../../../front-ends/virtio-fs/src/ledger.rs"]
+mod ledger;
+#[allow(dead_code)]
+#[path = "../../../front-ends/virtio-fs/src/limits.rs"]
+mod limits;
+#[allow(dead_code)]
 #[path = "../../../front-ends/insight/src/sql/tokens.rs"]
 mod tokens;
+#[allow(dead_code)]
+#[path = "../../../front-ends/virtio-fs/src/wire.rs"]
+mod wire;
 
 /// The error type that `frame` expects.
 mod error {
@@ -45,7 +56,7 @@ mod error {
 }
 
 /// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
-const DECODERS: [fn(&[u8]); 11] = [
+const DECODERS: [fn(&[u8]); 12] = [
     |bytes| message::<LogEntry>(Format::LogEntry, bytes),
     |bytes| message::<Command>(Format::LogEntry, bytes),
     |bytes| message::<Reply>(Format::StoredReply, bytes),
@@ -57,6 +68,7 @@ const DECODERS: [fn(&[u8]); 11] = [
     frames,
     introduction,
     statement,
+    |bytes| _ = guest::run_guest(bytes),
 ];
 
 seed_with!(|| {
@@ -100,6 +112,7 @@ seed_with!(|| {
     all.push(with(10, b"SELECT x'00', [a], \"b\"\"\" FROM f /* c */ -- d"));
     all.push(with(10, b"SELECT 1 WHERE -f.mtime + CASE WHEN 1 THEN :p END < '2020'"));
     all.push(with(10, b"SELECT max(t) FILTER (WHERE t ->> .5) OVER w BETWEEN ?1 AND `x`"));
+    all.extend(guest::guest_samples().iter().map(|sample| with(11, sample)));
     all
 });
 
