@@ -5,18 +5,21 @@ The wheel registers the protocol. The storage options are the arguments of `pand
 """
 
 import errno
+import glob
 import os
 import posixpath
-import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
 from ._connection import Range, connect
+from ._moves import MovePlan
+from ._names import hidden_name_beside, is_broken_link, means_absent, status_if_present
 from ._types import PathName, Stat
 
 T = TypeVar("T")
@@ -63,12 +66,48 @@ class PandoFileSystem(AbstractFileSystem):
         status = self.connection.stat(path, follow_symlinks=False)
         if not status.is_symlink():
             return _details(path, status, False)
-        with suppress(FileNotFoundError):
-            status = self.connection.stat(path)
-        return _details(path, status, True)
+        target = status_if_present(self.connection, path, follow_symlinks=True)
+        return _details(path, target or status, True)
+
+    # fsspec's own versions of these calls take every error for a missing file.
+
+    def _status(self, path: Any, *, follow_symlinks: bool = True) -> Stat | None:
+        path = self._strip_protocol(path)
+        return status_if_present(self.connection, path, follow_symlinks=follow_symlinks)
 
     def exists(self, path: Any, **_: Any) -> bool:
-        return self.connection.exists(self._strip_protocol(path))
+        return self._status(path) is not None
+
+    def lexists(self, path: Any, **_: Any) -> bool:
+        return self._status(path, follow_symlinks=False) is not None
+
+    def isdir(self, path: Any) -> bool:
+        status = self._status(path)
+        return status is not None and status.is_dir()
+
+    def isfile(self, path: Any) -> bool:
+        status = self._status(path)
+        return status is not None and status.is_file()
+
+    def walk(
+        self,
+        path: Any,
+        maxdepth: int | None = None,
+        topdown: bool = True,
+        on_error: Any = "omit",
+        **more: Any,
+    ) -> Iterator[Any]:
+        """`omit` skips only a missing directory, and a subdirectory that the user may not read."""
+        top = self._strip_protocol(path)
+
+        def omit(error: OSError) -> None:
+            is_private = isinstance(error, PermissionError) and error.filename != top
+            if not (means_absent(error) or is_private):
+                raise error
+
+        # fsspec calls `walk` for each subdirectory with `more`, but without `on_error`.
+        handler = more.setdefault("on_error_below", omit if on_error == "omit" else on_error)
+        yield from super().walk(path, maxdepth, topdown, on_error=handler, **more)
 
     def ls(self, path: Any, detail: bool = True, **_: Any) -> list[Any]:
         """A symlink to a file is listed as a file. No walk follows a symlink to a directory."""
@@ -86,6 +125,8 @@ class PandoFileSystem(AbstractFileSystem):
         for name, target in zip(links, targets, strict=True):
             if isinstance(target, Stat) and target.is_file():
                 entries[name] = target
+            elif isinstance(target, OSError) and not is_broken_link(target):
+                raise target
         return [_details(name, status, name in links) for name, status in entries.items()]
 
     def modified(self, path: Any) -> datetime:
@@ -104,20 +145,91 @@ class PandoFileSystem(AbstractFileSystem):
     def rm_file(self, path: Any) -> None:
         self.connection.remove(self._strip_protocol(path))
 
+    def _is_pattern(self, path: Any) -> bool:
+        """A name that exists is never a pattern, so the names of a listing can be passed on."""
+        return glob.has_magic(self._strip_protocol(path)) and not self.lexists(path)
+
+    def _expand(self, path: Any, maxdepth: int | None) -> dict[str, int | None]:
+        """The names that one path or pattern gives, each with the depth that is left below it."""
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        name = self._strip_protocol(path)
+        if not self._is_pattern(name):
+            return {name: maxdepth}
+        directory = posixpath.dirname(name)
+        while self._is_pattern(directory):
+            directory = posixpath.dirname(directory)
+        pattern = glob.escape(directory) + name.removeprefix(directory)
+        matches = self.glob(pattern + "/" * _ends_in_slash(path), maxdepth=maxdepth)
+        if maxdepth is None:
+            return dict.fromkeys(matches)
+        # `**` has already gone down to `maxdepth`.
+        return dict.fromkeys(matches, 0 if "**" in pattern else maxdepth - 1)
+
+    def _expand_all(self, paths: Any, maxdepth: int | None) -> dict[str, int | None]:
+        depths = {}
+        for one in [paths] if _is_one(paths) else paths:
+            depths.update(self._expand(one, maxdepth))
+        if not depths:
+            raise _not_found(paths)
+        return depths
+
+    def expand_path(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
+    ) -> list[str]:
+        depths = self._expand_all(path, maxdepth)
+        if not recursive:
+            return sorted(depths)
+        found: set[str] = set()
+        for name, depth in depths.items():
+            # fsspec's copies count the depth again below each match, also after `**`.
+            below = maxdepth - 1 if maxdepth and depth == 0 else depth
+            if below != 0:
+                found.update(self.find(name, maxdepth=below, withdirs=True))
+            if name not in found and self.exists(name):
+                found.add(name)
+        if not found:
+            raise _not_found(path)
+        return sorted(found)
+
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        is_limited = recursive and maxdepth is not None
-        paths = self.expand_path(path, recursive=is_limited, maxdepth=maxdepth)
-        for one in reversed(paths):
-            if not self.connection.stat(one, follow_symlinks=False).is_dir():
-                self.connection.remove(one)
-            elif not recursive:
-                raise IsADirectoryError(
-                    errno.EISDIR, "this is a directory; set recursive=True", one
-                )
-            elif not is_limited:
-                self.connection.remove_tree(one)
-            elif not self.connection.list_directory(one):
-                self.connection.rmdir(one)
+        """Follows no symlink. With `maxdepth`, a directory stays unless it becomes empty."""
+        depths = self._expand_all(path, maxdepth)
+        for name in sorted(depths, reverse=True):
+            status = self.connection.stat(name, follow_symlinks=False)
+            if status.is_dir() and not recursive:
+                reason = "this is a directory; set recursive=True"
+                raise IsADirectoryError(errno.EISDIR, reason, name)
+            self._remove(name, status, depths[name])
+
+    def _remove(self, path: str, status: Stat, depth: int | None) -> None:
+        if not status.is_dir():
+            self.connection.remove(path)
+        elif depth is None:
+            self.connection.remove_tree(path)
+        else:
+            if depth > 0:
+                for name, child in self.connection.list_directory(path):
+                    self._remove(posixpath.join(path, name), child, depth - 1)
+            if not self.connection.list_directory(path):
+                self.connection.rmdir(path)
+
+    def copy(self, path1: Any, path2: Any, *options: Any, **more: Any) -> None:
+        super().copy(*self._copy_arguments(path1, path2, self.isdir), *options, **more)
+
+    def get(self, rpath: Any, lpath: Any, *options: Any, **more: Any) -> None:
+        super().get(*self._copy_arguments(rpath, lpath, os.path.isdir), *options, **more)
+
+    def _copy_arguments(self, source: Any, target: Any, isdir: Callable[[Any], bool]) -> Any:
+        """fsspec takes the target for a directory whenever the source looks like a pattern."""
+        if not (isinstance(source, str) and glob.has_magic(source) and _is_one(target)):
+            return source, target
+        if not self.isfile(source):
+            return source, target
+        target = stringify_path(target)
+        if _ends_in_slash(target) or isdir(target):
+            target = posixpath.join(target, posixpath.basename(source))
+        return [source], [target]
 
     def cp_file(self, path1: Any, path2: Any, **_: Any) -> None:
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
@@ -129,30 +241,53 @@ class PandoFileSystem(AbstractFileSystem):
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
-        """Renames atomically. Only patterns, lists and merges of directories are copied."""
-        if isinstance(path1, list) or maxdepth is not None or not self.lexists(path1):
-            super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth)
-            return
-        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-        if source == target:
-            return
-        is_into = self.isdir(target) or stringify_path(path2).endswith("/")
-        inside = posixpath.join(target, posixpath.basename(source))
-        if is_into and self.isdir(source) and (str(path1).endswith("/") or self.isdir(inside)):
-            if inside != source:
-                super().mv(path1, path2, recursive=True)
-            return
-        target = inside if is_into else target
-        if self.auto_mkdir:
-            self.connection.makedirs(posixpath.dirname(target), exist_ok=True)
-        self.connection.rename(source, target)
+        """Renames each entry. The move of one name to a free name, or over a file, is atomic."""
+        is_one_name = _is_one(path1) and not self._is_pattern(path1)
+        creates_parents = self.auto_mkdir or not is_one_name
+        plan = MovePlan(self.connection, creates_parents=creates_parents)
+        if not _is_one(path2):
+            sources = self._expand_all(path1, None) if _is_one(path1) else path1
+            if len(sources) != len(path2):
+                raise ValueError(f"there are {len(sources)} sources, but {len(path2)} targets")
+            for source, target in zip(sources, path2, strict=True):
+                plan.add(self._strip_protocol(source), self._strip_protocol(target), maxdepth)
+        elif is_one_name:
+            ((source, depth),) = self._expand(path1, maxdepth).items()
+            plan.add(source, self._target_of_name(path1, path2), depth)
+        else:
+            self._plan_matches(plan, path1, self._strip_protocol(path2), recursive, maxdepth)
+        plan.run(may_copy=not is_one_name)
 
-    def lexists(self, path: Any, **_: Any) -> bool:
-        try:
-            self.info(path)
-        except (FileNotFoundError, NotADirectoryError):
-            return False
-        return True
+    def _target_of_name(self, path1: Any, path2: Any) -> Any:
+        source = self._strip_protocol(path1)
+        target = self._strip_protocol(path2)
+        is_into = _ends_in_slash(path2) or self.isdir(target)
+        is_directory = self.connection.stat(source, follow_symlinks=False).is_dir()
+        # `directory/` stands for the directory's entries.
+        if source == target or not is_into or (is_directory and _ends_in_slash(path1)):
+            return target
+        return posixpath.join(target, posixpath.basename(source))
+
+    def _plan_matches(
+        self, plan: MovePlan, paths: Any, target: str, recursive: bool, maxdepth: int | None
+    ) -> None:
+        """The matches of a pattern keep their paths below their common directory."""
+        depths = self._expand_all(paths, maxdepth)
+        common = posixpath.commonpath(list(depths))
+        # `d/**` also matches `d`, which then stands for its entries.
+        if common in depths and not (_is_one(paths) and self._strip_protocol(paths).endswith("**")):
+            common = posixpath.dirname(common)
+        for source, depth in depths.items():
+            moves_with_parent = depth is None and _has_ancestor(source, depths)
+            # `d/*` also matches the target `d/old`.
+            if source == target or (recursive and moves_with_parent):
+                continue
+            if _is_one(paths):
+                below = posixpath.relpath(source, common)
+                moved = target if below == "." else posixpath.join(target, below)
+                plan.add(source, moved, depth if recursive else 0)
+            else:
+                plan.add(source, posixpath.join(target, posixpath.basename(source)), depth)
 
     def touch(self, path: Any, truncate: bool = True, **_: Any) -> None:
         path = self._strip_protocol(path)
@@ -167,7 +302,7 @@ class PandoFileSystem(AbstractFileSystem):
         if not autocommit and mode != "rb":
             if mode not in ("wb", "xb"):
                 raise ValueError(f"a transaction writes whole files; use wb or xb, not {mode}")
-            written = posixpath.join(posixpath.dirname(path), f".pando-{uuid.uuid4().hex}")
+            written = hidden_name_beside(path)
         file: Any
         if "r" in mode:
             file = self.connection.open(path, mode)
@@ -258,6 +393,22 @@ class PandoFileSystem(AbstractFileSystem):
         for parent in {posixpath.dirname(one) for one in files} if self.auto_mkdir else ():
             self.connection.makedirs(parent, exist_ok=True)
         self.connection.write_many(files)
+
+
+def _is_one(paths: Any) -> bool:
+    return isinstance(paths, str | os.PathLike)
+
+
+def _ends_in_slash(path: Any) -> bool:
+    return bool(stringify_path(path).endswith("/"))
+
+
+def _has_ancestor(path: str, among: Container[str]) -> bool:
+    return any(str(parent) in among for parent in PurePosixPath(path).parents)
+
+
+def _not_found(paths: Any) -> FileNotFoundError:
+    return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), paths)
 
 
 def _details(path: str, status: Stat, is_link: bool) -> dict[str, Any]:
