@@ -50,7 +50,9 @@ def _files(*patterns: str, without: tuple[str, ...] = ()) -> tuple[str, ...]:
     return tuple(name for name in names if name not in without)
 
 
-_TORCH_FILES = ("tests/python_package/test_torch.py", "tests/python_package/test_examples.py")
+_TORCH_FILES = _files(
+    "tests/python_package/test_torch*.py", "tests/python_package/test_examples.py"
+)
 
 SUITES: dict[str, PythonSuite] = {
     "checks": PythonSuite(
