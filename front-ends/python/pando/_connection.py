@@ -7,11 +7,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import IO, Any, Literal, Self, TypeVar, overload
+from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from . import _mounts, _pando
 from ._links import ClusterLink, Link, MountLink, Settings, link_for
 from ._types import OFFSET_MAX, Buffer, PathName, Stat, checked_offset, memory_of
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 T = TypeVar("T")
 # A whole file, or (path, offset, length). A length of None reads to the end.
@@ -74,7 +77,7 @@ class Connection:
     def __repr__(self) -> str:
         return f"pando.connect({self._settings.target!r})"
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Self":
         return self
 
     def __exit__(self, *_: object) -> None:
