@@ -8,9 +8,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from .shell import output
+from .shell import CHECKOUT, output
 
-APACHE = Path("/usr/share/common-licenses/Apache-2.0")
+APACHE = CHECKOUT / "LICENSE"
 LICENSE_FILE = re.compile(r"((un)?licen[cs]e|copying|copyright|notice)(?!.*\.rs$)", re.IGNORECASE)
 # These crates also ship code that is not compiled, or offer the GPL as an alternative. Only the
 # files named here apply. For a header file, only its licence comment is used.

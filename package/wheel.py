@@ -1,6 +1,6 @@
 """The wheel of the Python package, from the workspace's build of its native module.
 
-One wheel serves Python 3.11 and later, because the module uses the stable ABI.
+One wheel serves Python 3.10 and later, because the module uses the stable ABI.
 """
 
 import base64
@@ -14,6 +14,8 @@ from pathlib import Path
 from . import licenses
 from .shell import CHECKOUT, output
 
+# The name `pando` on PyPI is another project's. File names have `_` in place of `-`.
+DISTRIBUTION = "pando_fs"
 # Cargo puts it beside the program.
 LIBRARY = "lib_pando.so"
 # Every manylinux platform has these.
@@ -22,15 +24,15 @@ SYSTEM_LIBRARIES = ("libc.so", "libm.so", "libgcc_s.so", "libdl.so", "libpthread
 GLIBC_MINOR_MIN = 17
 METADATA = """\
 Metadata-Version: 2.4
-Name: pando
+Name: pando-fs
 Version: {version}
 Summary: Batch reads, fsspec and PyTorch checkpoints for the Pando file system
 License-Expression: Apache-2.0
-Requires-Python: >=3.11
+Requires-Python: >=3.10
 Provides-Extra: fsspec
 Requires-Dist: fsspec; extra == "fsspec"
 Provides-Extra: torch
-Requires-Dist: torch; extra == "torch"
+Requires-Dist: torch>=2.6; extra == "torch"
 Description-Content-Type: text/markdown
 
 """
@@ -47,9 +49,18 @@ def platform_tag(library: Path) -> str:
     return f"manylinux_2_{minor}_{platform.machine()}"
 
 
-def package_files(program: Path, scratch: Path) -> dict[str, bytes]:
+def python_version(version: str) -> str:
+    """Python writes the pre-release 1.0.0-rc.1 as 1.0.0rc1."""
+    return re.sub(r"-([a-z]+)\.?", r"\1", version)
+
+
+def metadata(version: str) -> str:
+    return METADATA.format(version=version) + (CHECKOUT / "docs/use/python.md").read_text("utf-8")
+
+
+def package_files(library: Path, scratch: Path) -> dict[str, bytes]:
     """The files of the package `pando` by their installed paths."""
-    library, stripped = program.with_name(LIBRARY), scratch / LIBRARY
+    stripped = scratch / LIBRARY
     if not library.exists():
         sys.exit(f"there is no {library}; build it with: ./dev cargo build")
     output("strip", "--strip-all", "-o", stripped, library)
@@ -66,13 +77,16 @@ def _record(name: str, content: bytes) -> str:
 
 
 def wheel(program: Path, version: str, level: int, scratch: Path) -> Path:
-    # Python writes the pre-release 1.0.0-rc.1 as 1.0.0rc1.
-    version = re.sub(r"-([a-z]+)\.?", r"\1", version)
-    files = package_files(program, scratch)
-    tag, info = f"cp311-abi3-{platform_tag(scratch / LIBRARY)}", f"pando-{version}.dist-info"
+    return wheel_of_library(program.with_name(LIBRARY), version, level, scratch)
+
+
+def wheel_of_library(library: Path, version: str, level: int, scratch: Path) -> Path:
+    version = python_version(version)
+    files = package_files(library, scratch)
+    tag = f"cp310-abi3-{platform_tag(scratch / LIBRARY)}"
+    info = f"{DISTRIBUTION}-{version}.dist-info"
     texts = {
-        "METADATA": METADATA.format(version=version)
-        + (CHECKOUT / "docs/use/python.md").read_text(),
+        "METADATA": metadata(version),
         "WHEEL": f"Wheel-Version: 1.0\nGenerator: pando\nRoot-Is-Purelib: false\nTag: {tag}\n",
         "entry_points.txt": ENTRY_POINTS,
         "licenses/LICENSE": (CHECKOUT / "LICENSE").read_text(),
@@ -82,7 +96,7 @@ def wheel(program: Path, version: str, level: int, scratch: Path) -> Path:
     files.update({f"{info}/{name}": text.encode() for name, text in texts.items()})
     records = "".join(_record(name, content) for name, content in files.items())
     files[f"{info}/RECORD"] = f"{records}{info}/RECORD,,\n".encode()
-    result = scratch / f"pando-{version}-{tag}.whl"
+    result = scratch / f"{DISTRIBUTION}-{version}-{tag}.whl"
     with zipfile.ZipFile(result, "w") as archive:
         for name, content in files.items():
             entry = zipfile.ZipInfo(name)

@@ -10,7 +10,7 @@ import os
 import posixpath
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
@@ -130,7 +130,7 @@ class PandoFileSystem(AbstractFileSystem):
         return [_details(name, status, name in links) for name, status in entries.items()]
 
     def modified(self, path: Any) -> datetime:
-        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+        return datetime.fromtimestamp(self.info(path)["mtime"], timezone.utc)
 
     def mkdir(self, path: Any, create_parents: bool = True, **_: Any) -> None:
         create = self.connection.makedirs if create_parents else self.connection.mkdir

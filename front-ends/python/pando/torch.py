@@ -5,13 +5,16 @@ import os
 from array import array
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import Dataset
 
 from ._connection import Connection, connect
 from ._names import means_absent
 from ._types import PathName
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 Transform = Callable[[str, bytes], Any]
 
@@ -58,7 +61,7 @@ class FileDataset(Dataset[Any]):
         *,
         suffixes: str | Iterable[str] = "",
         fs: Connection | None = None,
-    ) -> Self:
+    ) -> "Self":
         """The files, and symlinks to files, below a directory, sorted by path.
 
         `suffixes` such as `(".jpg", ".png")` select files, whatever the case of their letters. A
