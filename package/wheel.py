@@ -33,6 +33,9 @@ Provides-Extra: fsspec
 Requires-Dist: fsspec; extra == "fsspec"
 Provides-Extra: torch
 Requires-Dist: torch>=2.6; extra == "torch"
+Provides-Extra: lightning
+Requires-Dist: lightning>=2.6; extra == "lightning"
+Requires-Dist: torch>=2.6; extra == "lightning"
 Description-Content-Type: text/markdown
 
 """

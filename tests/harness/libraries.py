@@ -44,8 +44,12 @@ GROUPS = {
         nvidia-cuda-cupti==13.0.85 nvidia-cuda-runtime==13.0.96 sympy==1.14.0 torch==2.16.0
         typing-extensions==4.16.0
     """,
+    "lightning": """
+        lightning==2.6.6 lightning-utilities==0.15.3 packaging==26.4 pytorch-lightning==2.6.6
+        pyyaml==6.0.5 torchmetrics==1.9.0 tqdm==4.70.2
+    """,
 }
-TORCH_GROUPS = ("fsspec", "numpy", "torch")
+TORCH_GROUPS = ("fsspec", "numpy", "torch", "lightning")
 # Enough for the builds that several checkouts test at the same time.
 WHEELS_KEPT = 4
 

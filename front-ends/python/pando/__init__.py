@@ -4,9 +4,9 @@
     fs = pando.connect("meta-1")    # without a mount
     images = fs.read_many(["/train/a.jpg", "/train/b.jpg"])
 
-`pando.torch` has a Dataset, `pando.dcp` a writer and a reader for PyTorch's distributed
-checkpoints, and `pando.fsspec` serves `pando://` URLs. Each imports its library only when it is
-imported itself.
+`pando.torch` has datasets, `pando.dcp` a writer and a reader for PyTorch's distributed checkpoints,
+`pando.lightning` a checkpoint plug-in, and `pando.fsspec` serves `pando://` URLs. Each imports its
+library only when it is imported itself.
 """
 
 from ._connection import Connection, connect
