@@ -7,6 +7,7 @@ import re
 import tempfile
 from pathlib import Path
 
+import fsspec
 import harness
 import pando
 import pytest
@@ -45,3 +46,12 @@ def fs(request, up, local):
     with pando.connect(target) as connection:
         assert connection.transport == request.param
         yield connection
+
+
+@pytest.fixture(params=["socket", "in process"])
+def files(request, up, local):
+    """An fsspec file system whose root is `local`."""
+    target = str(local) if request.param == "socket" else f"{up.address}/{local.name}"
+    filesystem = fsspec.filesystem("pando", target=target, skip_instance_cache=True)
+    with filesystem.connection:
+        yield filesystem

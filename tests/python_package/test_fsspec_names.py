@@ -15,14 +15,6 @@ from .support import as_user, outcome
 TREE = ("d/a", "d/b", "d/sub/a", "d/sub/deep/c")
 
 
-@pytest.fixture(params=["socket", "in process"])
-def files(request, up, local):
-    target = str(local) if request.param == "socket" else f"{up.address}/{local.name}"
-    filesystem = fsspec.filesystem("pando", target=target, skip_instance_cache=True)
-    with filesystem.connection:
-        yield filesystem
-
-
 def create(files, *names):
     files.pipe({name: name.encode() for name in names})
 

@@ -7,7 +7,7 @@ import sys
 from typing import Any, NamedTuple
 
 PathName = str | bytes | os.PathLike[str] | os.PathLike[bytes]
-# Anything with the buffer protocol, or a PyTorch tensor. Python 3.11 has no type for the first.
+# Anything with the buffer protocol, or a PyTorch tensor. Only Python 3.12 has a type for that.
 Buffer = Any
 
 OFFSET_MAX = 2**63 - 1
@@ -51,11 +51,24 @@ def checked_offset(what: str, value: int) -> int:
 
 
 def memory_of(buffer: Buffer) -> memoryview:
-    """A view of the memory of `buffer`, with the shape and strides that the native module needs."""
+    """A view of the memory of `buffer`."""
     torch = sys.modules.get("torch")
-    is_tensor = torch is not None and isinstance(buffer, torch.Tensor)
-    view = memoryview(_memory_of_tensor(buffer, torch) if is_tensor else buffer)
+    numpy = sys.modules.get("numpy")
+    if torch is not None and isinstance(buffer, torch.Tensor):
+        buffer = _memory_of_tensor(buffer, torch)
+    elif numpy is not None and isinstance(buffer, numpy.ndarray):
+        buffer = _memory_of_array(buffer, numpy)
+    view = memoryview(buffer)
     return view if view.ndim else view.cast("B")
+
+
+def _memory_of_array(array: Any, numpy: Any) -> Buffer:
+    """A memoryview needs a format for the items, which datetime64 and bfloat16 do not have."""
+    if array.dtype.hasobject:
+        raise ValueError("the array holds Python objects; pass an array of numbers")
+    if not array.flags.c_contiguous:
+        raise ValueError("the buffer is not contiguous; pass a contiguous array")
+    return numpy.asarray(array).reshape(-1).view(numpy.uint8)
 
 
 def _memory_of_tensor(buffer: Any, torch: Any) -> Buffer:

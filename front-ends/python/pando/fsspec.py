@@ -1,11 +1,12 @@
 # mypy: disable-error-code="import-not-found, import-untyped, misc"
-"""`pando://PATH` for fsspec, and so for pandas, pyarrow, datasets and zarr.
+"""`pando://PATH` for fsspec, and so for pandas, dask, datasets and zarr.
 
 The wheel registers the protocol. The storage options are the arguments of `pando.connect`.
 """
 
 import errno
 import glob
+import io
 import os
 import posixpath
 from collections.abc import Callable, Container, Iterator
@@ -15,9 +16,11 @@ from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
-from fsspec.utils import stringify_path
+from fsspec.spec import AbstractBufferedFile, make_instance
+from fsspec.utils import stringify_path, tokenize
 
 from ._connection import Range, connect
+from ._files import BUFFER_BYTES
 from ._moves import MovePlan
 from ._names import hidden_name_beside, is_broken_link, means_absent, status_if_present
 from ._types import PathName, Stat
@@ -44,6 +47,17 @@ class PandoFileSystem(AbstractFileSystem):
         super().__init__(**options)
         self.connection = connect(target, tls=tls, tenant=tenant, memory_max=memory_max)
         self.auto_mkdir = auto_mkdir
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The copy gets this root, whatever the mounts and working directory of its process."""
+        settings = self.connection._settings
+        options = {**self.storage_options, "target": settings.target, "tls": settings.tls}
+        return make_instance, (type(self), (), options)
+
+    @property
+    def _fs_token(self) -> Any:
+        """Decides equality, and dask's keys. fsspec's own has the arguments, and not the root."""
+        return tokenize(type(self), self.connection._settings, self.auto_mkdir)
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -296,10 +310,15 @@ class PandoFileSystem(AbstractFileSystem):
         else:
             self._with_parent(path, lambda: self.connection.touch(path))
 
-    def _open(self, path: Any, mode: str = "rb", autocommit: bool = True, **_: Any) -> Any:
+    def _open(self, path: Any, mode: str = "rb", autocommit: bool = True, **options: Any) -> Any:
         """In a transaction a file is written under a hidden name, which the commit renames."""
         path = written = self._strip_protocol(path)
-        if not autocommit and mode != "rb":
+        if mode == "rb":
+            # `blockcache::` passes this, and then puts a cache of its own into the file.
+            if options.get("cache_type") == "none":
+                return _BlockReader(self, path, options.get("block_size"))
+            return _Reader(self, path)
+        if not autocommit:
             if mode not in ("wb", "xb"):
                 raise ValueError(f"a transaction writes whole files; use wb or xb, not {mode}")
             written = hidden_name_beside(path)
@@ -393,6 +412,42 @@ class PandoFileSystem(AbstractFileSystem):
         for parent in {posixpath.dirname(one) for one in files} if self.auto_mkdir else ():
             self.connection.makedirs(parent, exist_ok=True)
         self.connection.write_many(files)
+
+
+class _Reader(io.BufferedReader):
+    """A pickled file opens its path again, at the same position."""
+
+    def __init__(self, fs: PandoFileSystem, path: str, position: int = 0) -> None:
+        raw: Any = fs.connection.open(path, "rb", 0)
+        # On a mount, the size that `open` would choose. Without one, each read is a request.
+        is_local = isinstance(raw, io.FileIO)
+        block_bytes = os.fstat(raw.fileno()).st_blksize if is_local else BUFFER_BYTES
+        super().__init__(raw, block_bytes)
+        self.fs = fs
+        self.path = path
+        self.size = self.seek(0, os.SEEK_END)
+        self.seek(position)
+
+    def __reduce_ex__(self, _: object) -> tuple[Any, ...]:
+        return _Reader, (self.fs, self.path, self.tell())
+
+
+class _BlockReader(AbstractBufferedFile):
+    """Reads through its attribute `cache`, as fsspec's caches expect."""
+
+    def __init__(self, fs: PandoFileSystem, path: str, block_size: int | None) -> None:
+        self._file = _Reader(fs, path)
+        super().__init__(fs, path, "rb", block_size, cache_type="none", size=self._file.size)
+
+    def _fetch_range(self, start: int, end: int) -> bytes:
+        self._file.seek(start)
+        return self._file.read(end - start)
+
+    def close(self) -> None:
+        # `__del__` also calls this if the file could not be opened.
+        if hasattr(self, "_file"):
+            self._file.close()
+            super().close()
 
 
 def _is_one(paths: Any) -> bool:
