@@ -48,6 +48,10 @@ def platform_tag(library: Path) -> str:
     needed = re.findall(r"Shared library: \[(.*?)\]", dynamic)
     if others := [name for name in needed if not name.startswith(SYSTEM_LIBRARIES)]:
         sys.exit(f"{library} needs {', '.join(others)}, which a wheel cannot rely on")
+    # A function that the linked glibc lacks gets no version, and would fail only at the import.
+    symbols = output("nm", "--dynamic", "--undefined-only", library)
+    if missing := re.findall(r" U (?!_?Py)([^@\s]+)$", symbols, re.MULTILINE):
+        sys.exit(f"{library} needs {', '.join(missing)}; build it on an older distribution")
     minor = max([GLIBC_MINOR_MIN, *map(int, re.findall(r"GLIBC_2\.(\d+)", dynamic))])
     return f"manylinux_2_{minor}_{platform.machine()}"
 

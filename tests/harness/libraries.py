@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
+from package.backend import ZIG
 from package.shell import CHECKOUT, output
 from package.wheel import LIBRARY, wheel
 
@@ -38,6 +39,7 @@ GROUPS = {
         typing-inspection==0.4.5 uvicorn==0.58.0
     """,
     "fsspec": "fsspec==2026.9.0",
+    "zig": ZIG,
     "numpy": "numpy==2.4.6",
     "torch": """
         filelock==4.7.0 jinja2==3.1.6 markupsafe==3.0.4 mpmath==1.3.0 networkx==3.6.1

@@ -61,7 +61,9 @@ SUITES: dict[str, PythonSuite] = {
         needs_root=False,
     ),
     "manual-checks": PythonSuite(_files("tests/manual/test_*.py")),
-    "package": PythonSuite(_files("package/test_*.py"), needs_module=True, needs_root=False),
+    "package": PythonSuite(
+        _files("package/test_*.py"), groups=("zig",), needs_module=True, needs_root=False
+    ),
     "container": PythonSuite(_files("tests/container/test_*.py"), wrapper="container"),
     "virtio": PythonSuite(("tests/virtio/test_device.py",)),
     "import": PythonSuite(_files("tests/imports/test_*.py")),
