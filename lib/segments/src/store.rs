@@ -25,6 +25,7 @@ mod metrics;
 mod mock;
 mod objects;
 mod owner_mark;
+mod profile_file;
 mod reader;
 mod retry;
 mod s3;

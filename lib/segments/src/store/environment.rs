@@ -1,7 +1,8 @@
 //! Reads S3 credentials and settings from `AWS_*` variables and from the profile files of the AWS
 //! tools. Single sign-on, assumed roles and credential processes are not supported.
 //!
-//! Not here: using the settings ([`super::s3`], [`super::credentials`]).
+//! Not here: the syntax of the files ([`super::profile_file`]), and using the settings
+//! ([`super::s3`], [`super::credentials`]).
 //!
 //! Invariant: no secret is printed. The `Debug` output of [`Environment`] and [`Profile`] hides
 //! them.
@@ -9,11 +10,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 
+use super::profile_file::{ProfileFile, ProfileFileKind};
 use crate::error::SegmentError;
 
 /// The variables that settings come from: the process's, or a test's own.
@@ -128,12 +130,23 @@ impl Environment {
         let name = named.unwrap_or("default");
         let mut profile = Profile::default();
         let mut found = false;
+        let mut services = None;
         // The credentials file wins over the config file, as in the AWS tools.
-        for (variable, file, prefix) in
-            [("AWS_SHARED_CREDENTIALS_FILE", "credentials", ""), ("AWS_CONFIG_FILE", "config", "profile ")]
-        {
-            let Some(text) = self.read(variable, file)? else { continue };
-            found |= profile.fill(&text, name, prefix);
+        for kind in [ProfileFileKind::Credentials, ProfileFileKind::Config] {
+            let Some(path) = self.path(kind) else { continue };
+            let Some(file) = read(&path, kind)? else { continue };
+            let settings = file.profile(name);
+            found |= settings.is_some();
+            for (key, value) in settings.unwrap_or_default() {
+                profile.set(&key, value).map_err(|why| unreadable(&path, why))?;
+                if key == "services" {
+                    services.get_or_insert_with(|| value.to_owned());
+                }
+            }
+            // The endpoint of one service wins over the profile's endpoint for all.
+            if let Some(endpoint) = services.as_deref().and_then(|services| file.s3_endpoint(services)) {
+                profile.endpoint = Some(endpoint.to_owned());
+            }
         }
         match named {
             Some(name) if !found => {
@@ -144,15 +157,29 @@ impl Environment {
         }
     }
 
-    fn read(&self, variable: &str, file: &str) -> Result<Option<String>, SegmentError> {
-        let home = || self.value("HOME").map(|home| PathBuf::from(home).join(".aws").join(file));
-        let Some(path) = self.value(variable).map(PathBuf::from).or_else(home) else { return Ok(None) };
-        match File::open(&path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX)) {
-            Ok(text) => Ok(Some(text)),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(SegmentError::NoCredentials { why: format!("{} cannot be read: {e}", path.display()) }),
+    fn path(&self, kind: ProfileFileKind) -> Option<PathBuf> {
+        let path = match kind {
+            ProfileFileKind::Credentials => self.value("AWS_SHARED_CREDENTIALS_FILE").unwrap_or("~/.aws/credentials"),
+            ProfileFileKind::Config => self.value("AWS_CONFIG_FILE").unwrap_or("~/.aws/config"),
+        };
+        match path.strip_prefix("~/") {
+            Some(below_home) => Some(Path::new(self.value("HOME")?).join(below_home)),
+            None => Some(path.into()),
         }
     }
+}
+
+/// Returns `None` if the file does not exist.
+fn read(path: &Path, kind: ProfileFileKind) -> Result<Option<ProfileFile>, SegmentError> {
+    match File::open(path).and_then(|file| input::read_text(file, SETTINGS_FILE_BYTES_MAX)) {
+        Ok(text) => ProfileFile::parse(&text, kind).map(Some).map_err(|why| unreadable(path, why)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(unreadable(path, error)),
+    }
+}
+
+fn unreadable(path: &Path, why: impl fmt::Display) -> SegmentError {
+    SegmentError::NoCredentials { why: format!("{} cannot be read: {why}", path.display()) }
 }
 
 pub(super) fn bad_setting(name: &'static str, why: &str) -> SegmentError {
@@ -160,44 +187,29 @@ pub(super) fn bad_setting(name: &'static str, why: &str) -> SegmentError {
 }
 
 impl Profile {
-    /// Fills unset fields from the section `name` of a file. Returns whether the section exists.
-    fn fill(&mut self, text: &str, name: &str, prefix: &str) -> bool {
-        let mut inside = false;
-        let mut found = false;
-        for line in text.lines() {
-            if let Some(section) = line.trim().strip_prefix('[').and_then(|rest| rest.split(']').next()) {
-                let section = section.trim();
-                let bare = section.strip_prefix(prefix).map(str::trim);
-                inside = bare == Some(name) || (name == "default" && section == "default");
-                found |= inside;
-            } else if inside && !line.starts_with([' ', '\t', '#', ';']) {
-                // An indented line belongs to a nested setting of another service.
-                if let Some((key, value)) = line.split_once('=') {
-                    self.set(key.trim(), value.trim());
-                }
-            }
-        }
-        found
-    }
-
-    fn set(&mut self, key: &str, value: &str) {
+    /// Fills the field of `key`, unless it is set.
+    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         if value.is_empty() {
-            return;
+            return Ok(());
         }
         let field = match key {
             "aws_access_key_id" => &mut self.key_id,
             "aws_secret_access_key" => &mut self.secret,
-            "aws_session_token" => &mut self.token,
+            "aws_session_token" | "aws_security_token" => &mut self.token,
             "region" => &mut self.region,
             "endpoint_url" => &mut self.endpoint,
             "ca_bundle" => &mut self.ca_bundle,
             "role_arn" | "sso_session" | "sso_start_url" | "credential_process" => {
                 self.unsupported_source.get_or_insert_with(|| key.to_owned());
-                return;
+                return Ok(());
             }
-            _ => return,
+            _ => return Ok(()),
         };
+        if value.contains('\n') {
+            return Err(format!("the line after {key} is indented further, so it continues that value; align the two"));
+        }
         field.get_or_insert_with(|| value.to_owned());
+        Ok(())
     }
 }
 
@@ -253,6 +265,50 @@ mod tests {
         assert!(error.to_string().contains("\"nope\""), "{error}");
         assert_eq!(profile(&[], &[]).unwrap(), Profile::default());
         assert_eq!(profile(&[], &[("HOME", "/nonexistent")]).unwrap(), Profile::default());
+    }
+
+    /// The profile `name` of a config file with this text.
+    fn configured(text: &str, name: &str) -> Result<Profile, SegmentError> {
+        let (dir, home) = files();
+        std::fs::write(dir.path().join("other"), text).unwrap();
+        profile(&home, &[("AWS_CONFIG_FILE", "~/other"), ("AWS_PROFILE", name)])
+    }
+
+    #[test]
+    fn forms_that_botocore_reads_give_the_same_profile() {
+        let endpoint = Some("http://127.0.0.1:9/a;b #c".to_owned());
+        let expected = Profile { region: Some("r".into()), endpoint, ..Profile::default() };
+        for text in [
+            "[profile lab]\nREGION = r\nEndpoint_URL = ADDRESS\n",
+            "[profile lab]\n  region = r\n  endpoint_url = ADDRESS\n",
+            "[profile lab]\n\tregion = r\n\ts3 =\n\t\tregion = nested\n\tendpoint_url = ADDRESS\n",
+            "[profile lab]\nregion: r\nendpoint_url: ADDRESS\n",
+            "[profile lab]\rregion = r\rendpoint_url = ADDRESS\r",
+            "[profile \"lab\"]\nregion = r\nendpoint_url = ADDRESS",
+            "[profile\t'lab'] # mine\n; a comment\nregion = r\n  # another\nendpoint_url = ADDRESS\n",
+            "[profile lab]\nregion = r\nendpoint_url = ADDRESS\n[profile LAB]\nregion = x\n[lab]\nregion = x\n",
+            "[DEFAULT]\nregion = r\nendpoint_url = x\n[profile lab]\nendpoint_url = ADDRESS\n",
+            "[profile lab]\nregion = r\nendpoint_url = x\nservices = own\n\
+             [services own]\nsts =\n  endpoint_url = y\ns3 =\n  endpoint_url = ADDRESS\n",
+        ] {
+            let text = text.replace("ADDRESS", expected.endpoint.as_deref().unwrap());
+            assert_eq!(configured(&text, "lab").unwrap(), expected, "{text:?}");
+        }
+        for text in ["[profile \"my lab\"]\nregion = r\n", "[profile my lab]\nregion = r\n"] {
+            assert_eq!(configured(text, "my lab").unwrap().region.as_deref(), Some("r"), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_malformed_file_is_refused_without_quoting_a_value() {
+        for (text, cause) in [
+            ("[profile lab]\nregion = r\n[profile hush\n", "line 3"),
+            ("[profile lab]\naws_access_key_id = a\n  aws_secret_access_key = hush\n", "after aws_access_key_id"),
+        ] {
+            let error = configured(text, "lab").unwrap_err().to_string();
+            assert!(error.contains("other cannot be read") && error.contains(cause), "{error}");
+            assert!(!error.contains("hush"), "{error}");
+        }
     }
 
     #[test]
