@@ -6,16 +6,16 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use parking_lot::Mutex;
 
 use crate::error::{PathContext, Result};
 use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, search_tree};
 use crate::limits::LIST_LINE_BYTES_MAX;
-use crate::mount_path::must_be_mounted;
+use crate::mount_path::{canonicalize_parent, must_be_mounted};
 
-/// The files to warm. A list has one relative path per line, and is read in order.
+/// The files to warm. A list has one path below the top per line, and is read in order.
 pub enum WarmSelection<'a> {
     /// The whole tree. Files that are deleted in the meantime are skipped.
     Tree,
@@ -67,20 +67,86 @@ fn search_list(list: impl Read, top: &Path, visit: VisitPath) -> io::Result<()> 
             let message = format!("line {number} is longer than {LIST_LINE_BYTES_MAX} bytes; give one path a line");
             return Err(io::Error::other(message));
         }
-        if listed_path(top, name).is_some_and(|path| !visit(path)) {
+        let Some(path) = listed_path(top, name) else { continue };
+        if is_outside(top, &path) {
+            let message = format!("line {number} leads out of {}; list only paths below it", top.display());
+            return Err(io::Error::other(message));
+        }
+        if !visit(path) {
             break;
         }
     }
     Ok(())
 }
 
-/// The path that a line names, or `None` for a blank line. A byte order mark, a carriage return and
-/// spaces around the name are dropped, unless a file has them in its name.
+/// Whether an absolute path or `..` leads to a file outside `top`. Symbolic links below `top` may
+/// lead anywhere, as data sets are often made of them.
+fn is_outside(top: &Path, path: &Path) -> bool {
+    if path.strip_prefix(top).is_ok_and(|below| below.components().all(|name| name != Component::ParentDir)) {
+        return false;
+    }
+    // A path that does not exist is reported as a file that cannot be read.
+    match (canonicalize_parent(path), top.canonicalize()) {
+        (Ok(path), Ok(top)) => !path.starts_with(top),
+        _ => false,
+    }
+}
+
+/// The path that a line names, or `None` for a blank line or a comment. A byte order mark, a
+/// carriage return, spaces around the name and a leading `#` are part of it if such a file exists.
 fn listed_path(top: &Path, line: &[u8]) -> Option<PathBuf> {
     let plain = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
     let plain = plain.strip_suffix(b"\r").unwrap_or(plain);
     let trimmed = plain.trim_ascii();
     let path = |name: &[u8]| top.join(OsStr::from_bytes(name));
     let mut exact = [line, plain].into_iter().filter(|name| *name != trimmed).map(path);
-    exact.find(|path| path.exists()).or_else(|| (!trimmed.is_empty()).then(|| path(trimmed)))
+    if let Some(found) = exact.find(|path| path.exists()) {
+        return Some(found);
+    }
+    if trimmed.is_empty() || (trimmed.starts_with(b"#") && !path(trimmed).exists()) {
+        return None;
+    }
+    Some(path(trimmed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A directory with `outside`, `top/a` and `top/#b`.
+    fn tree() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("top")).unwrap();
+        for name in ["outside", "top/a", "top/#b"] {
+            File::create(dir.path().join(name)).unwrap();
+        }
+        dir
+    }
+
+    fn listed(top: &Path, list: &str) -> io::Result<Vec<PathBuf>> {
+        let paths = Mutex::new(Vec::new());
+        search_list(list.as_bytes(), top, &mut |path| {
+            paths.lock().push(path);
+            true
+        })?;
+        Ok(paths.into_inner())
+    }
+
+    #[test]
+    fn comment_is_skipped_unless_a_file_has_that_name() {
+        let dir = tree();
+        let top = dir.path().join("top");
+        assert_eq!(listed(&top, "# epoch 1\na\n  #c\r\n#b\n").unwrap(), [top.join("a"), top.join("#b")]);
+    }
+
+    #[test]
+    fn path_outside_the_top_is_refused_with_its_line() {
+        let dir = tree();
+        let top = dir.path().join("top");
+        assert_eq!(listed(&top, &format!("{}/a\n../top/a\n./a\n", top.display())).unwrap().len(), 3);
+        for line in ["../outside", "..", dir.path().join("outside").to_str().unwrap()] {
+            let error = listed(&top, &format!("a\n{line}\n")).unwrap_err().to_string();
+            assert!(error.starts_with("line 2 leads out of"), "{line}: {error}");
+        }
+    }
 }
