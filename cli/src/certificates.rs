@@ -132,18 +132,8 @@ fn write_new(directory: &Path, files: &[(PathBuf, u32, String)]) -> anyhow::Resu
 /// Parses a lifetime like `365d`, `8h`, `30m` or `10s`.
 pub fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let wrong = || format!("write it like 365d or 8h, {DAYS_MAX}d at most");
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => DAY_SECONDS,
-        _ => return Err(wrong()),
-    };
-    let seconds = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    let seconds = seconds.filter(|seconds| (1..=DAYS_MAX * DAY_SECONDS).contains(seconds));
-    seconds.map(Duration::from_secs).ok_or_else(wrong)
+    let is_usable = |lifetime: &Duration| (1..=DAYS_MAX * DAY_SECONDS).contains(&lifetime.as_secs());
+    crate::output::time::parse(text).ok().filter(is_usable).ok_or_else(wrong)
 }
 
 #[cfg(test)]
@@ -199,10 +189,12 @@ mod tests {
 
     #[test]
     fn lifetime_parser_accepts_units_and_refuses_bad_values() {
-        for (text, seconds) in [("10s", 10), ("30m", 1800), ("8h", 28_800), ("365d", 31_536_000)] {
+        for (text, seconds) in
+            [("10", 10), ("10s", 10), ("1w", 604_800), ("30m", 1800), ("8h", 28_800), ("365d", 31_536_000)]
+        {
             assert_eq!(parse_lifetime(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
-        for bad in ["", "d", "0d", "10", "1w", "-1d", "4000d", "99999999999999999999d"] {
+        for bad in ["", "d", "0d", "-1d", "4000d", "99999999999999999999d"] {
             assert!(parse_lifetime(bad).is_err(), "{bad}");
         }
     }

@@ -4,10 +4,14 @@
 //! stopped before the verb ends. The address that a killed server left behind is ignored if a
 //! server of another cluster has taken its port.
 
+mod advice;
 pub mod drain;
+pub mod location;
 pub mod lost_staging;
+pub mod owner;
 pub mod project_target;
 pub mod query_target;
+pub mod root_path;
 pub mod store_move;
 pub mod tenants;
 
@@ -21,6 +25,7 @@ use pando_client::{FsError, Meta, Pool, RetryPolicy};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use self::location::MetaFlag;
 use crate::data_directory::DataDirectory;
 use crate::mount_attribute;
 use crate::tls::TlsFlag;
@@ -50,6 +55,8 @@ pub struct ClusterArgs {
     /// HOST:PORT of metadata servers, or a mount point [default: the server that runs on --data]
     #[arg(value_name = "META", env = "PANDO_META")]
     meta: Option<String>,
+    #[command(flatten)]
+    meta_flag: MetaFlag,
     /// Data directory of a server on this machine; used if no META is given [default:
     /// ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
@@ -68,7 +75,26 @@ struct ReachedCluster {
 impl ClusterArgs {
     /// For a verb that declares these arguments itself.
     pub fn new(meta: Option<String>, data: Option<PathBuf>, certificates: TlsFlag) -> ClusterArgs {
-        ClusterArgs { meta, data, certificates }
+        ClusterArgs { meta, meta_flag: MetaFlag::default(), data, certificates }
+    }
+
+    /// Takes the cluster from a path in a mount or `HOST:PORT/PATH`, unless one is named already.
+    pub fn or_cluster_of(&self, path: Option<&Path>) -> ClusterArgs {
+        let mut cluster = self.clone();
+        if self.meta.is_none() && self.meta_flag.value().is_none() && self.data.is_none() {
+            cluster.meta = path.and_then(root_path::meta_of);
+        }
+        cluster
+    }
+
+    /// META, from the flag, the argument or the variable.
+    fn meta(&self) -> anyhow::Result<Option<&str>> {
+        let Some(flag) = self.meta_flag.value() else { return Ok(self.meta.as_deref()) };
+        let variable = std::env::var("PANDO_META").ok();
+        if self.meta != variable && self.meta.as_deref().is_some_and(|meta| meta != flag) {
+            bail!(UsageError("META is given twice, as an argument and with --meta; leave one out".into()));
+        }
+        Ok(Some(flag))
     }
 
     /// The addresses of a cluster in which a node answers.
@@ -127,6 +153,7 @@ impl ClusterArgs {
     async fn must_reach(&self) -> anyhow::Result<ReachedCluster> {
         match self.reach().await? {
             Some(reached) => Ok(reached),
+            None if self.data.is_none() => bail!(advice::no_cluster_named(&self.data()?)),
             None => bail!(
                 "nothing runs on {0}; start it with `pando up --data {0}`",
                 crate::output::escape::shell(self.data()?.path())
@@ -136,7 +163,7 @@ impl ClusterArgs {
 
     /// Returns `None` if META is not given and no server runs on the data directory.
     async fn reach(&self) -> anyhow::Result<Option<ReachedCluster>> {
-        let (address, cluster) = match &self.meta {
+        let (address, cluster) = match self.meta()? {
             Some(meta) => (resolve(meta)?, None),
             None => {
                 let Some(address) = self.data()?.address()? else { return Ok(None) };
@@ -148,7 +175,10 @@ impl ClusterArgs {
         };
         let pool = Pool::new().with_tls(self.certificates.read()?);
         match (report::ask_full(&pool, &address).await, cluster) {
-            (Err(error @ ReportError::Unreachable(_)), _) | (Err(error), Some(_)) => Err(error.into()),
+            (Err(ReportError::Unreachable(reasons)), _) => {
+                Err(ReportError::Unreachable(advice::merge_repeats(&reasons)).into())
+            }
+            (Err(error), Some(_)) => Err(error.into()),
             (Ok(report), Some(cluster)) if report.mount.cluster != cluster => Ok(None),
             (report, _) => Ok(Some(ReachedCluster { address, pool, report })),
         }

@@ -10,6 +10,7 @@ use crate::runtime::block_on;
 use crate::verbs;
 
 mod help;
+mod spellings;
 pub mod usage;
 
 /// A distributed file system for AI training
@@ -136,6 +137,62 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn times_are_seconds_or_have_a_unit_in_every_verb() {
+        for line in [
+            "flush d --timeout",
+            "fsck --timeout",
+            "gc --time-max",
+            "node drain 1 --timeout",
+            "quota check --timeout",
+            "cluster move-store file:///o --timeout",
+            "top d --interval",
+            "insight read --interval",
+            "query SQL --time-max",
+            "report --timeout",
+            "ask why --model-timeout",
+            "cert node ca out --valid",
+            "snapshot schedule d --every",
+            "trash keep d 7days --every",
+            "quota set d --grace",
+            #[cfg(feature = "mount")]
+            "umount d --timeout",
+            #[cfg(feature = "mount")]
+            "mount h:1 d --retry",
+            #[cfg(feature = "mount")]
+            "mount h:1 d --slow-operation",
+        ] {
+            assert_eq!(parsed(&format!("{line} 300")).unwrap(), parsed(&format!("{line} 5m")).unwrap());
+        }
+        assert!(parsed("trash keep d 7").unwrap_err().to_string().contains("like 7days"));
+    }
+
+    #[test]
+    fn aliases_mean_their_verbs() {
+        for (alias, verb) in [
+            ("tenant get t", "tenant show t"),
+            ("snapshot get d s", "snapshot show d s"),
+            ("cert get d", "cert show d"),
+            ("quota show d", "quota get d"),
+            ("qos show d", "qos get d"),
+            ("tenant remove t", "tenant delete t"),
+            ("snapshot remove d s", "snapshot delete d s"),
+            ("node delete 1", "node remove 1"),
+            ("quota delete d", "quota clear d"),
+            ("qos remove d", "qos clear d"),
+            ("s3 key delete K", "s3 key revoke K"),
+            ("trash remove d", "trash end d"),
+            ("snapshot schedule d --delete", "snapshot schedule d --end"),
+        ] {
+            assert_eq!(parsed(alias).unwrap(), parsed(verb).unwrap());
+        }
+    }
+
+    /// The verb and its values.
+    fn parsed(line: &str) -> Result<String, clap::Error> {
+        Cli::try_parse_from(["pando"].into_iter().chain(line.split(' '))).map(|cli| format!("{:?}", cli.verb))
     }
 
     #[test]

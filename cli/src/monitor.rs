@@ -15,6 +15,8 @@ use pando_metrics::{Page, STORE};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use crate::output::time;
+
 mod http;
 
 const SLOW_OPERATION_DEFAULT: Duration = Duration::from_secs(1);
@@ -44,7 +46,7 @@ fn with_port(address: &str) -> Result<String, &'static str> {
 pub fn threshold(text: &str) -> Result<Duration, String> {
     match text.trim() {
         "off" => Ok(Duration::MAX),
-        text => humantime::parse_duration(text).map_err(|_| "write a time like 200ms or 2s, or `off`".into()),
+        text => time::parse(text).map_err(|_| "write a time like 200ms or 2s, or `off`".into()),
     }
 }
 

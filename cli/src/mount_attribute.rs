@@ -50,6 +50,18 @@ pub fn enclosing(path: &Path) -> Option<(PathBuf, String)> {
     pando_client_fuse::mount_table::enclosing(path).map(|mount| (mount.point, mount.source))
 }
 
+/// Mount point and source of all Pando mounts.
+#[cfg(feature = "mount")]
+pub fn all() -> Vec<(PathBuf, String)> {
+    let table = pando_client_fuse::mount_table::table_of("self").unwrap_or_default();
+    table.into_iter().filter(|mount| mount.is_pando()).map(|mount| (mount.point, mount.source)).collect()
+}
+
+#[cfg(not(feature = "mount"))]
+pub fn all() -> Vec<(PathBuf, String)> {
+    Vec::new()
+}
+
 #[cfg(not(feature = "mount"))]
 pub fn enclosing(_: &Path) -> Option<(PathBuf, String)> {
     None

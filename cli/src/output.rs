@@ -13,6 +13,7 @@ pub mod projects;
 pub mod reported_files;
 pub mod rows;
 pub mod size;
+pub mod time;
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write};

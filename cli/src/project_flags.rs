@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pando_client::project::{QosPolicy, Quota};
 
-use crate::output::size;
+use crate::output::{size, time};
 
 /// The grace time of a new quota, as on XFS and ext4: a week.
 const GRACE_DEFAULT_SECONDS: u64 = 7 * 86_400;
@@ -33,7 +33,7 @@ pub struct QuotaFlags {
     soft_inodes: Option<Setting<u64>>,
     /// Time above a soft limit after which that limit is hard [default: 7days, or the current
     /// value]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, env = "PANDO_QUOTA_GRACE")]
+    #[arg(long, value_name = "TIME", value_parser = time::parse, env = "PANDO_QUOTA_GRACE")]
     grace: Option<Duration>,
 }
 
@@ -58,6 +58,15 @@ impl QuotaFlags {
             );
             quota.grace_seconds = grace.as_secs();
         }
+        if let Some((soft, hard)) = quota.bytes.soft.zip(quota.bytes.hard) {
+            // Limits that differ only after rounding are named in bytes, by `validate`.
+            anyhow::ensure!(
+                soft <= hard || size::show(soft) == size::show(hard),
+                "the soft limit of {} is above the hard limit of {}; lower it",
+                size::show(soft),
+                size::show(hard)
+            );
+        }
         quota.validate().map_err(anyhow::Error::msg)?;
         Ok(if quota.is_set() { quota } else { Quota::default() })
     }
@@ -67,20 +76,20 @@ impl QuotaFlags {
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct QosFlags {
     /// Limit on metadata operations per second, over all clients; `none` removes it
-    #[arg(long, value_name = "COUNT", value_parser = count::<u32>, env = "PANDO_QOS_OPS")]
+    #[arg(long, value_name = "COUNT", value_parser = operation_rate, env = "PANDO_QOS_OPS")]
     ops: Option<Setting<u32>>,
     /// Limit on bytes per second that all clients read from the object store, like 2G; `none`
     /// removes it
-    #[arg(long, value_name = "SIZE", value_parser = bytes, env = "PANDO_QOS_READ")]
+    #[arg(long, value_name = "SIZE", value_parser = byte_rate, env = "PANDO_QOS_READ")]
     read: Option<Setting<u64>>,
-    /// Limit on bytes per second that all clients write, like 1G; `none` removes it
-    #[arg(long, value_name = "SIZE", value_parser = bytes, env = "PANDO_QOS_WRITE")]
+    /// Limit on bytes per second that all clients write, like 100MB/s; `none` removes it
+    #[arg(long, value_name = "SIZE", value_parser = byte_rate, env = "PANDO_QOS_WRITE")]
     write: Option<Setting<u64>>,
     /// Get N times the usual share of a busy shard, from 1 to 1000; `none` removes it
     #[arg(long, value_name = "N", value_parser = count::<u32>, env = "PANDO_QOS_WEIGHT")]
     weight: Option<Setting<u32>>,
     /// Metadata operations per second that each shard serves before all others; `none` removes it
-    #[arg(long, value_name = "COUNT", value_parser = count::<u32>, env = "PANDO_QOS_RESERVE")]
+    #[arg(long, value_name = "COUNT", value_parser = operation_rate, env = "PANDO_QOS_RESERVE")]
     reserve: Option<Setting<u32>>,
 }
 
@@ -111,6 +120,14 @@ fn change<T>(setting: &mut Option<T>, flag: Option<Setting<T>>) {
 
 fn bytes(text: &str) -> Result<Setting<u64>, String> {
     setting(text, size::parse)
+}
+
+fn byte_rate(text: &str) -> Result<Setting<u64>, String> {
+    setting(text, size::parse_rate)
+}
+
+fn operation_rate(text: &str) -> Result<Setting<u32>, String> {
+    count(text.trim().strip_suffix("/s").unwrap_or(text))
 }
 
 fn count<T: TryFrom<u64>>(text: &str) -> Result<Setting<T>, String> {
@@ -177,6 +194,20 @@ mod tests {
         assert_eq!(second, QosPolicy { ops: Some(5000), weight: Some(3), reserve: Some(500), ..QosPolicy::default() });
         assert!(flags("--reserve 5001")?.qos.apply(second).is_err());
         Ok(())
+    }
+
+    #[test]
+    fn rates_and_times_are_read_as_people_write_them() -> anyhow::Result<()> {
+        let policy = flags("--write 100MB/s --read 1.5G --ops 5000/s")?.qos.apply(QosPolicy::default())?;
+        assert_eq!((policy.write_bytes, policy.read_bytes, policy.ops), (Some(100 << 20), Some(3 << 29), Some(5000)));
+        assert_eq!(quota(Quota::default(), "--soft-bytes 1P --grace 90")?.grace_seconds, 90);
+        Ok(())
+    }
+
+    #[test]
+    fn soft_limit_above_the_hard_one_is_named_with_units() {
+        let error = quota(Quota::default(), "--bytes 1G --soft-bytes 2G").unwrap_err().to_string();
+        assert_eq!(error, "the soft limit of 2.0 GiB is above the hard limit of 1.0 GiB; lower it");
     }
 
     #[test]

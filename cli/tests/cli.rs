@@ -40,6 +40,8 @@ fn usage_errors_exit_with_2() {
     fails(&pando(dir.path(), &["umount"]), 2, "DIR");
     fails(&pando(dir.path(), &["fly"]), 2, "fly");
     fails(&pando(dir.path(), &["up", "--memory-max", "lots"]), 2, "lots");
+    fails(&pando(dir.path(), &["query", "q.sql"]), 2, "write @q.sql");
+    fails(&pando(dir.path(), &["status", "127.0.0.1:1", "--meta", "127.0.0.1:2"]), 2, "META is given twice");
     assert_eq!(pando(dir.path(), &[]).status.code(), Some(2));
     assert_eq!(pando(dir.path(), &["--help"]).status.code(), Some(0));
     assert_eq!(pando(dir.path(), &["fsck", "--help"]).status.code(), Some(0));
@@ -51,6 +53,9 @@ fn failures_exit_with_1_and_change_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).to_str().expect("a plain path").to_owned();
     fails(&pando(dir.path(), &["status"]), 1, "nothing runs on");
+    fails(&pando(dir.path(), &["status"]), 1, "give META");
+    fails(&pando(dir.path(), &["status", "--meta", "127.0.0.1:1,127.0.0.1:2"]), 1, "to 127.0.0.1:1,127.0.0.1:2: ");
+    fails(&pando(dir.path(), &["quota", "get", &path("absent")]), 1, "give a path in a mount");
     fails(&pando(dir.path(), &["fsck", "--data", &path("absent")]), 1, "no data");
     fails(&pando(dir.path(), &["gc"]), 1, "no data");
     fails(&pando(dir.path(), &["status", "127.0.0.1:1"]), 1, "127.0.0.1:1");

@@ -55,6 +55,7 @@ TOPICS = [
 EVERY_VERB = "Flags of every verb"
 SHARED_GROUPS = {
     EVERY_VERB: ("", "status"),
+    "The META flag": ("status", "du"),
     "The TLS flag": ("status", "clone"),
     "The choice of a cluster": ("status", "fsck"),
     "The choice of a directory or tenant": ("quota get", "qos get"),

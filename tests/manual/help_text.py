@@ -65,7 +65,9 @@ def parse(text: str) -> VerbHelp:
     usage, _, rest = rest.partition("\n\n")
     parts = SECTION_TITLE.split(rest)
     sections = dict(zip(parts[1::2], parts[2::2], strict=True))
-    listed = re.findall(r"^  (\S+)", sections.pop("Commands", ""), re.MULTILINE)
+    # The program's own help has several groups of verbs, such as "Cluster Commands".
+    groups = [sections.pop(title) for title in list(sections) if title.endswith("Commands")]
+    listed = re.findall(r"^  (\S+)", "".join(groups), re.MULTILINE)
     examples = sections.pop("Examples", "").strip().splitlines()
     entries = ENTRY_START.split("".join(sections.values()))[1:]
     return VerbHelp(

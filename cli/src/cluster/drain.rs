@@ -13,7 +13,7 @@ use crate::output::human::count;
 const DRAIN_POLL: Duration = Duration::from_millis(500);
 
 /// Waits until no shard needs `node`, and reports progress on stderr.
-pub async fn until_drained(connection: &AdminConnection, node: NodeId, timeout_s: u64) -> anyhow::Result<()> {
+pub async fn until_drained(connection: &AdminConnection, node: NodeId, time_max: Duration) -> anyhow::Result<()> {
     let (start, mut reported) = (Instant::now(), 0);
     loop {
         // The shard map is known to be current only if the leader of shard 0 answered.
@@ -35,8 +35,9 @@ pub async fn until_drained(connection: &AdminConnection, node: NodeId, timeout_s
             }
         }
         ensure!(
-            start.elapsed().as_secs() < timeout_s,
-            "node {node} is still draining after {timeout_s} s; leave it on, and see `pando status`"
+            start.elapsed() < time_max,
+            "node {node} is still draining after {} s; leave it on, and see `pando status`",
+            time_max.as_secs_f64()
         );
         tokio::time::sleep(DRAIN_POLL).await;
     }

@@ -15,7 +15,7 @@ use pando_insight::runner::QueryRunner;
 
 use super::{ClusterArgs, servers};
 use crate::mount_attribute;
-use crate::output::size;
+use crate::output::{size, time};
 use crate::tls::TlsFlag;
 
 /// A worker needs this much before its first row.
@@ -49,7 +49,7 @@ pub struct QueryTarget {
 #[derive(Debug, Default, clap::Args)]
 pub struct QueryLimitFlags {
     /// End a query after this time [default: 10m, but 1m for `pando mcp`]
-    #[arg(long, value_name = "DURATION", value_parser = duration, env = "PANDO_QUERY_TIME_MAX")]
+    #[arg(long, alias = "timeout", value_name = "TIME", value_parser = duration, env = "PANDO_QUERY_TIME_MAX")]
     time_max: Option<Duration>,
     /// End a query that needs more memory than this; at least 64M [default: 1G]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_QUERY_MEMORY_MAX")]
@@ -59,7 +59,7 @@ pub struct QueryLimitFlags {
 /// Parses a time between a second and a year.
 pub fn duration(text: &str) -> Result<Duration, &'static str> {
     let is_usable = |time: &Duration| (1..=365 * 86400).contains(&time.as_secs());
-    humantime::parse_duration(text).ok().filter(is_usable).ok_or("write a time from 1s to 365days, like 90s or 10m")
+    time::parse(text).ok().filter(is_usable).ok_or("write a time from 1s to 365days, like 90s or 10m")
 }
 
 fn memory(text: &str) -> Result<u64, String> {

@@ -6,11 +6,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use pando_client::project::{ProjectChange, ProjectReport, QosPolicy, Quota};
-use pando_client::{Create, Errno, FileKind, FileName, InodeId, Meta, NewNode, TenantName};
+use pando_client::{AttrChange, Create, Errno, FileKind, FileName, InodeId, Meta, NewNode, TenantName};
 
 use super::AdminConnection;
+use super::owner::DirectoryOwner;
 use crate::output::human::count;
 use crate::output::{self, escape, reported_files};
 
@@ -72,6 +73,15 @@ pub async fn create(
             Err(error)
         }
     }
+}
+
+/// Changes the owner of a new tenant's root directory, and of no file in it.
+pub async fn set_owner(connection: &AdminConnection, name: &TenantName, owner: DirectoryOwner) -> anyhow::Result<()> {
+    let root = find(connection, name).await?.id.directory();
+    let change = AttrChange { uid: Some(owner.uid), gid: Some(owner.gid), ..AttrChange::default() };
+    let changed = connection.watch(connection.meta.setattr(root, change, None)).await;
+    changed.with_context(|| format!("the tenant {name} is created, but its root needs a `chown`"))?;
+    Ok(())
 }
 
 /// Names the files of a new tenant that also have names outside of it.

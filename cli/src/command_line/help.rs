@@ -1,10 +1,22 @@
-//! The layout of help: its width, groups of flags, and examples.
+//! The layout of help: its width, groups of verbs and flags, and examples.
 //!
 //! Not here: the text of each flag (the file of its verb), usage errors (`usage.rs`).
 
 use clap::{Arg, Command};
 
 use crate::limits::HELP_COLUMNS_MAX;
+
+/// Headings and their verbs. Other verbs appear under [`OTHER_VERBS`].
+const VERB_GROUPS: [(&str, &[&str]); 7] = [
+    ("Serving and Mounting", &["up", "server", "mount", "umount", "s3", "virtio"]),
+    ("File and Training", &["checkpoint", "warm", "flush", "rm", "du", "import"]),
+    ("Snapshot", &["snapshot", "clone", "trash"]),
+    ("Data Insight", &["report", "query", "insight", "ask", "mcp"]),
+    ("Tenant and Limit", &["tenant", "quota", "qos"]),
+    ("Access", &["cert", "session"]),
+    ("Cluster", &["status", "top", "node", "shard", "cluster", "fsck", "gc"]),
+];
+const OTHER_VERBS: &str = "Other";
 
 /// Verbs with so many flags that they are shown in groups.
 const GROUPED_VERBS: [&str; 3] = ["up", "mount", "server"];
@@ -44,6 +56,29 @@ pub fn lay_out(command: Command) -> Command {
     command.max_term_width(HELP_COLUMNS_MAX).mut_subcommands(with_groups_and_examples)
 }
 
+/// Lists the verbs in groups. clap has one heading for all verbs, so it renders each group alone.
+pub fn with_verb_groups(command: Command) -> Command {
+    let mut complete = command.clone();
+    // This adds the verb `help`.
+    complete.build();
+    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
+    for heading in VERB_GROUPS.iter().map(|(heading, _)| *heading).chain([OTHER_VERBS]) {
+        let verbs = complete.get_subcommands().filter(|verb| !verb.is_hide_set() && heading_of(verb) == heading);
+        let mut group = Command::new("pando")
+            .subcommands(verbs.cloned())
+            .disable_help_subcommand(true)
+            .max_term_width(HELP_COLUMNS_MAX)
+            .help_template("{subcommands}");
+        template += &format!("{heading} Commands:\n  {}\n\n", group.render_help().to_string().trim());
+    }
+    command.help_template(template + "Options:\n{options}")
+}
+
+fn heading_of(verb: &Command) -> &'static str {
+    let group = VERB_GROUPS.iter().find(|(_, verbs)| verbs.contains(&verb.get_name()));
+    group.map_or(OTHER_VERBS, |(heading, _)| heading)
+}
+
 fn with_groups_and_examples(mut verb: Command) -> Command {
     if GROUPED_VERBS.contains(&verb.get_name()) {
         verb = verb.mut_args(with_heading);
@@ -72,6 +107,19 @@ mod tests {
             let parsed = definition().try_get_matches_from(line.split(' ').take_while(|word| *word != ">"));
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
         }
+    }
+
+    #[test]
+    fn each_public_verb_is_listed_once_and_in_its_group() {
+        let help = with_verb_groups(definition()).render_help().to_string();
+        for verb in definition().get_subcommands() {
+            let lines = help.matches(&format!("\n  {} ", verb.get_name())).count();
+            assert_eq!(lines, usize::from(!verb.is_hide_set()), "{}: {help}", verb.get_name());
+        }
+        assert!(help.contains("\nData Insight Commands:\n  report "), "{help}");
+        let (_, others) = help.split_once("\nOther Commands:").expect("the last group");
+        let names: Vec<_> = others.lines().skip(1).map_while(|line| line.split_whitespace().next()).collect();
+        assert_eq!(names, ["help", "completions"]);
     }
 
     #[test]

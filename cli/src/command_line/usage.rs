@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use super::{Cli, definition};
+use super::{Cli, definition, help, spellings};
 #[cfg(feature = "mount")]
 use crate::mounting::fstab;
 use crate::output;
@@ -28,7 +28,7 @@ pub fn parse(args: Vec<OsString>) -> Result<Cli, ExitCode> {
     if fstab::is_helper_call(&args, <super::Verb as clap::Subcommand>::has_subcommand) {
         return parse_helper_call(args);
     }
-    parse_verb(&args)
+    parse_verb(&spellings::declared(args))
 }
 
 #[cfg(feature = "mount")]
@@ -43,7 +43,11 @@ fn parse_helper_call(args: Vec<OsString>) -> Result<Cli, ExitCode> {
 
 fn parse_verb(args: &[OsString]) -> Result<Cli, ExitCode> {
     let parsed = definition().try_get_matches_from(args).and_then(|matches| Cli::from_arg_matches(&matches));
-    parsed.map_err(|error| print_help_or_error(&error, args))
+    parsed.map_err(|error| {
+        // The list of verbs is laid out only when it may be printed.
+        let grouped = help::with_verb_groups(definition()).try_get_matches_from(args).err();
+        print_help_or_error(&grouped.unwrap_or(error), args)
+    })
 }
 
 fn print_help_or_error(error: &clap::Error, args: &[OsString]) -> ExitCode {
@@ -65,8 +69,15 @@ fn usage_error(error: &clap::Error, args: &[OsString]) -> String {
     let first = message.split("\n\n").next().unwrap_or_default();
     let words: Vec<&str> = first.trim_start_matches("error: ").split_whitespace().collect();
     let guess = suggestion(error).cloned().or_else(|| suggestion_after_help(args));
-    let guess = guess.map(|word| format!(" did you mean '{word}'?")).unwrap_or_default();
-    format!("{};{guess} `{}` shows the usage", words.join(" "), help_command(args))
+    let mut guess = guess.map(|word| format!(" did you mean '{word}'?")).unwrap_or_default();
+    let help_command = help_command(args);
+    let unknown_verb = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
+    // The most similar word is `client`, which creates a certificate.
+    if help_command == "pando help cert" && unknown_verb.as_deref() == Some("list") {
+        guess =
+            " `pando session list` shows the certificates in use, and `pando cert revoked` the revoked ones;".into();
+    }
+    format!("{};{guess} `{help_command}` shows the usage", words.join(" "))
 }
 
 fn suggestion(error: &clap::Error) -> Option<&String> {
@@ -108,5 +119,12 @@ mod tests {
         let expected = "the following required arguments were not provided: <SOURCE> <TARGET>; \
                         `pando help clone` shows the usage";
         assert_eq!(usage_error(&error, &args), expected);
+    }
+
+    #[test]
+    fn cert_list_names_the_verbs_that_list_certificates() {
+        let args = ["pando", "cert", "list"].map(OsString::from);
+        let message = usage_error(&definition().try_get_matches_from(&args).unwrap_err(), &args);
+        assert!(message.contains("`pando session list`") && !message.contains("client"), "{message}");
     }
 }

@@ -9,6 +9,8 @@ use std::path::Path;
 
 use pando_client_fuse::Restriction;
 
+use crate::output::time;
+
 /// The option that sets a restriction, and the one that lifts it.
 const RESTRICTIONS: [(&str, &str, Restriction); 4] = [
     ("ro", "rw", Restriction::ReadOnly),
@@ -164,8 +166,8 @@ pub fn flag(option: &str) -> Result<Option<OsString>, String> {
         return Ok(Some(format!("-o{option}").into()));
     }
     // A bare number means minutes, as in nfs(5).
-    if let Some(minutes) = option.strip_prefix("retry=").and_then(|value| value.parse::<u32>().ok()) {
-        return Ok(Some(format!("--retry={minutes}m").into()));
+    if let Some(minutes) = option.strip_prefix("retry=").filter(|value| time::has_no_unit(value)) {
+        return Ok(Some(format!("--retry={}m", minutes.trim_start_matches('+')).into()));
     }
     if FLAGS.contains(&name) {
         return Ok(Some(format!("--{}{}", name.replace('_', "-"), &option[name.len()..]).into()));
@@ -242,6 +244,7 @@ mod tests {
     fn retry_and_bg_behave_as_in_nfs() {
         for (options, flags) in [
             ("retry=5", "--retry=5m"),
+            ("retry=1.5", "--retry=1.5m"),
             ("bg,retry=90s,bg", "--retry=90s --bg"),
             ("bg,fg,retry=forever", "--retry=forever"),
         ] {

@@ -21,7 +21,7 @@ use crate::{output, systemd};
 pub struct RetryFlags {
     /// Keep trying for this long, like 90s or 10m, while the servers or the store cannot be reached
     /// [default: one attempt of 10 s]
-    #[arg(long, value_name = "DURATION|forever", value_parser = duration, env = "PANDO_RETRY")]
+    #[arg(long, value_name = "TIME|forever", value_parser = duration, env = "PANDO_RETRY")]
     retry: Option<Duration>,
     /// If the first attempt fails, exit with 0 and keep trying in the background: for a week,
     /// unless --retry is given
@@ -32,7 +32,7 @@ pub struct RetryFlags {
 fn duration(text: &str) -> Result<Duration, &'static str> {
     match text {
         "forever" => Ok(Duration::MAX),
-        _ => humantime::parse_duration(text).map_err(|_| "write it like 90s, 10m or forever"),
+        _ => output::time::parse(text).map_err(|_| "write it like 90s, 10m or forever"),
     }
 }
 

@@ -46,7 +46,7 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
     let answer = if force { StoreOutcome::Dead } else { store(&point, time_max) };
     let staging = match answer {
         StoreOutcome::Stored => staging(&point),
-        StoreOutcome::Dead | StoreOutcome::ServersUnreachable => None,
+        StoreOutcome::Dead | StoreOutcome::CutOff(_) => None,
         StoreOutcome::NotStored(error) => bail!(
             "{} stays mounted, because closed files cannot be stored ({error}; see its log); \
              fix the cause, or discard them with --force",
@@ -54,8 +54,7 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
         ),
         StoreOutcome::Pending => bail!("{} does not answer; unmount it with --force", point.display()),
     };
-    let (is_unreachable, detach) =
-        (matches!(answer, StoreOutcome::ServersUnreachable), matches!(answer, StoreOutcome::Dead));
+    let detach = matches!(answer, StoreOutcome::Dead);
     let users = users(&mount, server.as_ref(), force)?;
     if mount_point::unmount(&point, detach)? == Unmounted::Busy {
         bail!("{} is busy: {}", point.display(), processes::describe_users(&point));
@@ -71,8 +70,8 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
         }
         wait_for_end(&server, &mount, users, time_max)?;
     }
-    if is_unreachable {
-        output::report("the metadata servers do not answer; check the mount's log for data that was not stored");
+    if let StoreOutcome::CutOff(cause) = answer {
+        output::report(&format!("{cause}; check the mount's log for data that was not stored"));
     }
     match staging.map(|directory| (bytes_below(&directory), directory)) {
         Some((left @ 1.., directory)) => bail!(
@@ -94,8 +93,8 @@ enum StoreOutcome {
     Stored,
     /// Storing failed or timed out.
     NotStored(io::Error),
-    /// The mount cannot reach its metadata servers.
-    ServersUnreachable,
+    /// The mount cannot use its metadata servers, for this reason.
+    CutOff(&'static str),
     /// The serving process is gone.
     Dead,
 }
@@ -111,7 +110,12 @@ fn store(point: &Path, time_max: Duration) -> StoreOutcome {
             return drop(sender.send(StoreOutcome::Dead));
         }
         if space.is_err() || start.elapsed() > UNREACHABLE_AFTER {
-            return drop(sender.send(StoreOutcome::ServersUnreachable));
+            let cause = match space {
+                Err(Errno::EKEYREVOKED) => "the mount's certificate is revoked",
+                Err(Errno::ESHUTDOWN) => "the mount's session was evicted",
+                _ => "the metadata servers do not answer",
+            };
+            return drop(sender.send(StoreOutcome::CutOff(cause)));
         }
         let Ok(root) = File::open(&path) else { return drop(sender.send(StoreOutcome::Stored)) };
         let _ = sender.send(StoreOutcome::Pending);

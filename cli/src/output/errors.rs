@@ -2,6 +2,7 @@
 
 use pando_workflows::WorkflowError;
 
+use crate::mount_attribute;
 use crate::output::{self, escape};
 
 /// Prints an error on stderr.
@@ -24,6 +25,11 @@ fn one_line(error: &anyhow::Error) -> String {
 /// The command or flag that helps after a workflow has failed.
 fn advice(error: &WorkflowError) -> Option<String> {
     Some(match error {
+        WorkflowError::Io { action: "find", path, source }
+            if source.kind() == std::io::ErrorKind::NotFound && mount_attribute::enclosing(path).is_none() =>
+        {
+            "give a path in a mount, with its mount point, or HOST:PORT/PATH".into()
+        }
         WorkflowError::RootSquashed { .. } => "use a mount without --root-squash or --all-squash".into(),
         WorkflowError::NoSnapshot { directory, .. } => {
             format!("`pando snapshot list {}` lists its snapshots", escape::shell(directory))

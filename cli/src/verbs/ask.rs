@@ -34,8 +34,8 @@ pub struct AskArgs {
     #[arg(long, env = "PANDO_MODEL_ALLOW_HTTP")]
     allow_http: bool,
     /// Wait this long for each answer of the model
-    #[arg(long, value_name = "DURATION", value_parser = query_target::duration, default_value = "2m")]
-    #[arg(env = "PANDO_MODEL_TIME_MAX")]
+    #[arg(long, alias = "model-timeout", value_name = "TIME", value_parser = query_target::duration)]
+    #[arg(default_value = "2m", env = "PANDO_MODEL_TIME_MAX")]
     model_time_max: Duration,
     #[command(flatten)]
     limits: QueryLimitFlags,

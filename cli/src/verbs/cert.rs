@@ -52,6 +52,7 @@ enum Verb {
     /// List the revoked certificates
     Revoked(ClusterArgs),
     /// Show the role and the validity period of a certificate
+    #[command(alias = "get")]
     Show {
         /// Directory of a certificate or a CA
         #[arg(value_name = "DIR")]

@@ -8,6 +8,7 @@ use pando_client::checkpoint::Progress;
 use pando_workflows::checkpoint;
 use serde_json::json;
 
+use crate::cluster::location::MetaFlag;
 use crate::output::{self, ListFormat, NullFlag, Text, escape, file_walk, human, size, with_name};
 use crate::process::rank;
 
@@ -16,6 +17,8 @@ use crate::process::rank;
 pub struct CheckpointArgs {
     #[command(subcommand)]
     verb: Verb,
+    #[command(flatten)]
+    meta: MetaFlag,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -71,10 +74,13 @@ enum Verb {
 
 pub fn run(args: &CheckpointArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
-        Verb::Begin { path } => output::print_path(as_json, &checkpoint::begin(path, rank::start_time())?)?,
+        Verb::Begin { path } => {
+            output::print_path(as_json, &checkpoint::begin(&args.meta.in_mount(path)?, rank::start_time())?)?
+        }
         Verb::Done { path, rank, ranks } => {
             let (rank, ranks) = rank::resolve(*rank, *ranks)?;
-            let (published, text) = match checkpoint::done(path, rank, ranks, rank::start_time())? {
+            let (published, text) = match checkpoint::done(&args.meta.in_mount(path)?, rank, ranks, rank::start_time())?
+            {
                 Progress::Published => (true, format!("{} is published", path.display())),
                 Progress::Waiting(done) => {
                     (false, format!("{done} of {ranks} ranks {} done", if done == 1 { "is" } else { "are" }))
@@ -82,13 +88,17 @@ pub fn run(args: &CheckpointArgs, as_json: bool) -> anyhow::Result<ExitCode> {
             };
             output::print(as_json, &json!({ "published": published }), &text)?;
         }
-        Verb::List { directory, listing } => list(directory, listing.format(as_json)?)?,
-        Verb::Verify { path } => return verify(path, as_json),
+        Verb::List { directory, listing } => list(&args.meta.in_mount(directory)?, listing.format(as_json)?)?,
+        Verb::Verify { path } => return verify(&args.meta.in_mount(path)?, as_json),
         Verb::Discard { directory, dry_run } => {
-            print_deleted(&checkpoint::discard(directory, *dry_run)?, *dry_run, as_json)?;
+            print_deleted(&checkpoint::discard(&args.meta.in_mount(directory)?, *dry_run)?, *dry_run, as_json)?;
         }
         Verb::Prune { directory, keep, dry_run } => {
-            print_deleted(&checkpoint::prune(directory, *keep as usize, *dry_run)?, *dry_run, as_json)?;
+            print_deleted(
+                &checkpoint::prune(&args.meta.in_mount(directory)?, *keep as usize, *dry_run)?,
+                *dry_run,
+                as_json,
+            )?;
         }
     }
     Ok(ExitCode::SUCCESS)

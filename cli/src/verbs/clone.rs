@@ -7,6 +7,7 @@ use pando_workflows::clone::{ClonedTree, clone};
 use pando_workflows::{CloneCounts, CloneWatch};
 use serde_json::json;
 
+use crate::cluster::location::MetaFlag;
 use crate::output::progress::ProgressLine;
 use crate::output::{self, human};
 use crate::signals;
@@ -21,11 +22,15 @@ pub struct CloneArgs {
     target: PathBuf,
     #[command(flatten)]
     certificates: TlsFlag,
+    #[command(flatten)]
+    meta: MetaFlag,
 }
 
 pub async fn run(args: &CloneArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let tls = args.certificates.read()?;
-    print(&clone(&args.source, &args.target, tls.as_ref(), watch()).await?, as_json)?;
+    let source = args.meta.in_mount(&args.source)?;
+    let target = args.meta.in_mount(&args.target)?;
+    print(&clone(&source, &target, tls.as_ref(), watch()).await?, as_json)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::cluster::store_move::until_followed;
 use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output::human::count;
-use crate::output::{self, size};
+use crate::output::{self, size, time};
 
 /// Finish an upgrade, or change to another object store
 #[derive(Debug, clap::Args)]
@@ -37,9 +37,10 @@ struct MoveStore {
     /// Endpoint of the new store, if it is S3-compatible
     #[arg(long, value_name = "URL", env = "PANDO_MOVE_STORE_S3_ENDPOINT")]
     s3_endpoint: Option<String>,
-    /// Time limit in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 86_400, env = "PANDO_MOVE_STORE_TIMEOUT")]
-    timeout: u32,
+    /// Time limit
+    #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
+    #[arg(default_value = "24h", env = "PANDO_MOVE_STORE_TIMEOUT")]
+    timeout: Duration,
 }
 
 pub async fn run(args: &ClusterVerbArgs, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -70,9 +71,8 @@ async fn move_store(args: &MoveStore, as_json: bool) -> anyhow::Result<ExitCode>
     let (cluster, url) = args.cluster.with_store(&args.url);
     let connection = AdminConnection::open_or_start_without_store(&cluster).await?;
     let moved = async {
-        let time_max = Duration::from_secs(args.timeout.into());
         let found =
-            connection.watch(connection.meta.move_store(url.into(), args.s3_endpoint.clone(), time_max)).await?;
+            connection.watch(connection.meta.move_store(url.into(), args.s3_endpoint.clone(), args.timeout)).await?;
         anyhow::Ok((found, until_followed(&connection).await?))
     };
     let moved = moved.await;

@@ -1,29 +1,65 @@
-//! `pando du DIR`: the bytes and inodes of a tree, as a quota counts them.
+//! `pando du DIR...`: the bytes and inodes of trees, as a quota counts them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use pando_workflows::FileCounts;
 use pando_workflows::du::du;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::output::{self, escape, file_walk, human, size};
+use crate::cluster::location::MetaFlag;
+use crate::output::{self, Text, errors, escape, file_walk, human, size};
 
-/// Show the bytes and inodes of a tree; this needs no walk if the tree has a quota or is a tenant's
+/// Show the bytes and inodes of trees; this needs no walk if a tree has a quota or is a tenant's
 /// root
+///
+/// It prints one line for each tree, with units, like `du -sh`, and accepts those two flags.
 #[derive(Debug, clap::Args)]
 pub struct DuArgs {
-    /// A directory in a mount
-    #[arg(value_name = "DIR")]
-    directory: PathBuf,
+    /// Directories or files in a mount
+    #[arg(value_name = "DIR", required = true)]
+    directories: Vec<PathBuf>,
+    #[command(flatten)]
+    meta: MetaFlag,
 }
 
-/// The exit code is 1 if a part of the tree could not be read.
-pub fn run(DuArgs { directory }: &DuArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let counts = file_walk::with_progress(|on_event| du(directory, on_event))?;
+/// The exit code is 1 if a part of a tree could not be read.
+pub fn run(args: &DuArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    let mut is_complete = true;
+    let mut trees = Vec::new();
+    let mut text = Text::default();
+    for directory in &args.directories {
+        match count(&args.meta, directory) {
+            Ok(counts) => {
+                is_complete &= counts.failed == 0;
+                trees.push(as_value(directory, counts));
+                text.push(&as_line(directory, counts));
+            }
+            Err(error) if args.directories.len() == 1 => return Err(error),
+            Err(error) => {
+                is_complete = false;
+                errors::report(&error);
+            }
+        }
+    }
+    let mut json = if args.directories.len() == 1 { trees[0].clone() } else { json!({}) };
+    json["trees"] = trees.into();
+    output::print(as_json, &json, text)?;
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn count(meta: &MetaFlag, directory: &Path) -> anyhow::Result<FileCounts> {
+    let path = meta.in_mount(directory)?;
+    file_walk::with_progress(|on_event| du(&path, on_event))
+}
+
+fn as_value(directory: &Path, counts: FileCounts) -> Value {
     let json = json!({ "bytes": counts.bytes, "inodes": counts.files, "failed": counts.failed });
+    output::with_name(json, "directory", directory)
+}
+
+fn as_line(directory: &Path, counts: FileCounts) -> String {
     let at_least = if counts.failed > 0 { "at least " } else { "" };
-    let (bytes, inodes) = (size::show(counts.bytes), human::count(counts.files, "inode"));
-    let text = format!("{at_least}{bytes}, {inodes} in {}", escape::name(directory));
-    output::print(as_json, &output::with_name(json, "directory", directory), &text)?;
-    Ok(if counts.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let inodes = human::count(counts.files, "inode");
+    format!("{at_least}{}, {inodes} in {}", size::show(counts.bytes), escape::name(directory))
 }

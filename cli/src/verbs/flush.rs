@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use pando_workflows::flush::flush;
 
-use crate::output::{file_walk, human, size};
+use crate::cluster::location::MetaFlag;
+use crate::output::{file_walk, human, size, time};
 
 /// Wait until staged files are in the object store
 #[derive(Debug, clap::Args)]
@@ -14,14 +15,17 @@ pub struct FlushArgs {
     /// A file or a tree in a mount
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Time limit in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_FLUSH_TIMEOUT")]
-    timeout: u32,
+    /// Time limit
+    #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
+    #[arg(default_value = "1h", env = "PANDO_FLUSH_TIMEOUT")]
+    timeout: Duration,
+    #[command(flatten)]
+    meta: MetaFlag,
 }
 
 pub fn run(args: &FlushArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let timeout = Duration::from_secs(args.timeout.into());
-    let counts = file_walk::with_progress(|on_event| flush(&args.path, timeout, on_event))?;
+    let path = args.meta.in_mount(&args.path)?;
+    let counts = file_walk::with_progress(|on_event| flush(&path, args.timeout, on_event))?;
     let files = human::count_as(counts.files, "file is", "files are");
     file_walk::print(as_json, counts, &format!("{files} in the store, {}", size::show(counts.bytes)))
 }

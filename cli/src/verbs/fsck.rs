@@ -9,16 +9,17 @@ use serde_json::{Value, json};
 
 use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output::human::count;
-use crate::output::{self, reported_files};
+use crate::output::{self, reported_files, time};
 
 /// Check the metadata and compare its replicas; also works on a stopped server's data
 #[derive(Debug, clap::Args)]
 pub struct FsckArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Time limit in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_FSCK_TIMEOUT")]
-    timeout: u64,
+    /// Time limit
+    #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
+    #[arg(default_value = "1h", env = "PANDO_FSCK_TIMEOUT")]
+    timeout: Duration,
     /// Also ask the object store for every object that is in use, and name the files that lack one
     #[arg(long, env = "PANDO_FSCK_STORE")]
     store: bool,
@@ -46,7 +47,7 @@ pub async fn run(args: &FsckArgs, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn check(meta: &Meta, args: &FsckArgs) -> Result<Findings, FsError> {
     let start = Instant::now();
-    let time_left = || Duration::from_secs(args.timeout).saturating_sub(start.elapsed());
+    let time_left = || args.timeout.saturating_sub(start.elapsed());
     let mut metadata = meta.fsck(time_left()).await?;
     let comparisons = meta.compare_replicas(time_left()).await?;
     metadata.problems.extend(comparisons.iter().filter_map(Comparison::problem));

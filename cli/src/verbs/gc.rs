@@ -7,17 +7,18 @@ use serde_json::json;
 
 use crate::cluster::lost_staging::give_up;
 use crate::cluster::{AdminConnection, ClusterArgs};
-use crate::output;
 use crate::output::human::count;
+use crate::output::{self, time};
 
 /// Delete unreferenced data immediately instead of in the background
 #[derive(Debug, clap::Args)]
 pub struct GcArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Time limit in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_GC_TIMEOUT")]
-    timeout: u64,
+    /// Time limit
+    #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
+    #[arg(default_value = "1h", env = "PANDO_GC_TIMEOUT")]
+    timeout: Duration,
     /// Declare a staging directory lost, named as in `pando status`; files whose bytes were only
     /// there become unreadable
     #[arg(long, value_name = "HOST:FOLDER", env = "PANDO_GC_GIVE_UP")]
@@ -33,7 +34,7 @@ pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
             return Err(error);
         }
     }
-    let collected = connection.watch(connection.meta.collect(Duration::from_secs(args.timeout))).await;
+    let collected = connection.watch(connection.meta.collect(args.timeout)).await;
     connection.close().await?;
     let collected = collected?;
     let json = json!({

@@ -36,7 +36,7 @@ struct InsightReadArgs {
     #[arg(long, env = "PANDO_INSIGHT_FOLLOW")]
     follow: bool,
     /// The pause between two rounds of --follow
-    #[arg(long, value_name = "DURATION", value_parser = query_target::duration, default_value = "5m")]
+    #[arg(long, value_name = "TIME", value_parser = query_target::duration, default_value = "5m")]
     #[arg(env = "PANDO_INSIGHT_INTERVAL")]
     interval: Duration,
     /// Give files of any format a checksum for `report duplicates` if they have at least this size

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::bail;
 use pando_client::{NodeChange, NodeId};
@@ -10,7 +11,7 @@ use serde_json::json;
 use crate::cluster::drain::until_drained;
 use crate::cluster::{AdminConnection, ClusterArgs, must_be_available};
 use crate::data_directory::DataDirectory;
-use crate::output::{self, nodes};
+use crate::output::{self, nodes, time};
 
 /// Show and change the nodes of a cluster
 #[derive(Debug, clap::Args)]
@@ -32,6 +33,7 @@ enum Verb {
     /// Let a drained node hold replicas again
     Undrain(OneNode),
     /// Remove a node permanently; its replicas are rebuilt on other nodes
+    #[command(alias = "delete")]
     Remove(OneNode),
 }
 
@@ -51,9 +53,10 @@ struct Drain {
     /// Return only when the node can be switched off
     #[arg(long, env = "PANDO_DRAIN_WAIT")]
     wait: bool,
-    /// Time limit for --wait in seconds; the drain continues after it
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_DRAIN_TIMEOUT")]
-    timeout: u64,
+    /// Time limit for --wait; the drain continues after it
+    #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
+    #[arg(default_value = "1h", env = "PANDO_DRAIN_TIMEOUT")]
+    timeout: Duration,
 }
 
 #[derive(Debug, clap::Args)]

@@ -28,10 +28,12 @@ enum Verb {
         policy: QosFlags,
     },
     /// Show the limits and shares of a directory, and those of the directories above it
+    #[command(alias = "show")]
     Get(ProjectTarget),
     /// List the limits and shares at and below a directory, or in a whole cluster
     List(ProjectScope),
     /// Remove all rate limits and shares of a directory
+    #[command(aliases = ["delete", "remove"])]
     Clear(ProjectTarget),
 }
 

@@ -9,6 +9,7 @@ use pando_insight::limits::SQL_BYTES_MAX;
 use pando_insight::{reports, schema};
 use serde_json::{Value, json};
 
+use crate::cluster::UsageError;
 use crate::cluster::query_target::{QueryLimitFlags, QueryTarget, TIME_DEFAULT};
 use crate::output::rows::CsvFlag;
 use crate::output::{self, Text};
@@ -46,8 +47,16 @@ fn statement(word: &str) -> anyhow::Result<String> {
             .and_then(|file| input::read_text(file, SQL_BYTES_MAX))
             .with_context(|| format!("cannot read {}", path.display())),
         None if word == "-" => input::read_text(std::io::stdin(), SQL_BYTES_MAX).context("cannot read the statement"),
+        None if is_file_name(word) => {
+            let word = output::escape::shell(Path::new(word));
+            Err(anyhow::Error::msg(UsageError(format!("{word} is not SQL; to run that file, write @{word}"))))
+        }
         None => Ok(word.to_owned()),
     }
+}
+
+fn is_file_name(word: &str) -> bool {
+    Path::new(word).is_file() || (word.ends_with(".sql") && !word.contains(char::is_whitespace))
 }
 
 pub async fn run(args: &QueryArgs, as_json: bool) -> anyhow::Result<ExitCode> {

@@ -30,12 +30,14 @@ enum Verb {
         limits: QuotaFlags,
     },
     /// Show the usage and the limits of a directory, and of the directories above it
+    #[command(alias = "show")]
     Get(ProjectTarget),
     /// List the quotas at and below a directory, or in a whole cluster
     List(ProjectScope),
     /// Count everything again and compare it with the usage; exit with 1 if they differ
     Check(check::CheckArgs),
     /// Remove the quota of a directory
+    #[command(aliases = ["delete", "remove"])]
     Clear(ProjectTarget),
 }
 

@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use pando_workflows::WorkflowError;
 use pando_workflows::remove::remove;
 
+use crate::cluster::location::MetaFlag;
+
 /// Remove files or whole trees at once; the space is freed in the background
 #[derive(Debug, clap::Args)]
 pub struct RmArgs {
@@ -18,12 +20,14 @@ pub struct RmArgs {
     /// Skip paths that do not exist
     #[arg(short, long, env = "PANDO_RM_FORCE")]
     force: bool,
+    #[command(flatten)]
+    meta: MetaFlag,
 }
 
 pub fn run(args: &RmArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let mut removed = 0;
     for path in &args.paths {
-        match remove(path, args.recursive) {
+        match remove(&args.meta.in_mount(path)?, args.recursive) {
             Err(WorkflowError::Io { source, .. }) if args.force && source.kind() == std::io::ErrorKind::NotFound => {}
             result => removed += result.map(|()| 1)?,
         }

@@ -1,13 +1,14 @@
 //! `pando shard list|split|fragment|move|transfer`: the Raft groups of a cluster.
 
+use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
 use pando_client::report::ClusterReport;
 use pando_client::{NodeId, Replica, ShardId};
 use serde_json::{Value, json};
 
-use crate::cluster::{AdminConnection, ClusterArgs, must_be_available};
+use crate::cluster::{AdminConnection, ClusterArgs, must_be_available, root_path};
 use crate::output;
 
 /// List and split shards, move their replicas, and change their leaders
@@ -42,7 +43,7 @@ struct Split {
 
 #[derive(Debug, clap::Args)]
 struct Fragment {
-    /// The directory's path from the root of the file system
+    /// A path in a mount, HOST:PORT/DIRECTORY, or a path from the root of the file system
     #[arg(value_name = "DIRECTORY")]
     directory: String,
     #[command(flatten)]
@@ -156,10 +157,17 @@ async fn split(args: &Split, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn fragment(args: &Fragment, as_json: bool) -> anyhow::Result<ExitCode> {
     let (cluster, directory) = args.cluster.with_directory(&args.directory);
+    let cluster = cluster.or_cluster_of(Some(Path::new(directory)));
     let connection = AdminConnection::open(&cluster).await?;
-    let result = connection.watch(async { Ok(connection.meta.fragment(directory).await) }).await;
+    let result = async {
+        let path = root_path::translate(&connection, &cluster, Path::new("/"), Path::new(directory)).await?;
+        let path = path.to_str().context("the path of the directory is not UTF-8; rename it")?;
+        let result = connection.watch(async { Ok(connection.meta.fragment(path).await) }).await?;
+        result.map_err(|e| anyhow!("{directory}: {e}"))
+    };
+    let result = result.await;
     connection.close().await?;
-    result?.map_err(|e| anyhow!("{directory}: {e}"))?;
+    result?;
     let text = format!("{directory} is being spread over the shards");
     output::print(as_json, &json!({ "directory": directory }), &text)?;
     Ok(ExitCode::SUCCESS)

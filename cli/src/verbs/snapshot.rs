@@ -15,6 +15,7 @@ use pando_workflows::restore::{self, RestoredTree};
 use pando_workflows::snapshot::{self, ListedSnapshot};
 use serde_json::{Value, json};
 
+use crate::cluster::location::MetaFlag;
 use crate::output::{self, ListFormat, NullFlag, escape, human, with_name};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
@@ -25,6 +26,8 @@ use crate::verbs::clone;
 pub struct SnapshotArgs {
     #[command(subcommand)]
     verb: Verb,
+    #[command(flatten)]
+    meta: MetaFlag,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -44,6 +47,7 @@ enum Verb {
         listing: NullFlag,
     },
     /// Show the path and the creation time of a snapshot
+    #[command(alias = "get")]
     Show {
         /// A directory in a mount
         directory: PathBuf,
@@ -79,6 +83,7 @@ enum Verb {
     /// Create snapshots of a directory periodically; without --every, list its schedules
     Schedule(schedule::ScheduleArgs),
     /// Delete snapshots; their space is freed in the background
+    #[command(alias = "remove")]
     Delete(delete::DeleteArgs),
     /// List, copy or delete the snapshots of removed directories, to which no path leads
     CutOff(cut_off::CutOffArgs),
@@ -86,18 +91,23 @@ enum Verb {
 
 pub fn run(args: &SnapshotArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
-        Verb::Create { directory, name } => output::print_path(as_json, &snapshot::create(directory, name)?)?,
-        Verb::List { directory, listing } => list(directory, listing.format(as_json)?)?,
-        Verb::Show { directory, name } => show(&snapshot::find(directory, name)?, as_json)?,
+        Verb::Create { directory, name } => {
+            output::print_path(as_json, &snapshot::create(&args.meta.in_mount(directory)?, name)?)?
+        }
+        Verb::List { directory, listing } => list(&args.meta.in_mount(directory)?, listing.format(as_json)?)?,
+        Verb::Show { directory, name } => show(&snapshot::find(&args.meta.in_mount(directory)?, name)?, as_json)?,
         Verb::Diff { directory, before, after, listing, certificates } => {
-            block_on(diff::run(directory, before, after.as_deref(), certificates, listing.format(as_json)?))?;
+            let directory = args.meta.in_mount(directory)?;
+            block_on(diff::run(&directory, before, after.as_deref(), certificates, listing.format(as_json)?))?;
         }
         Verb::Restore { directory, name, to, certificates } => {
-            block_on(restore(directory, name, to.as_deref(), certificates.read()?.as_ref(), as_json))?;
+            let directory = args.meta.in_mount(directory)?;
+            let to = to.as_deref().map(|to| args.meta.in_mount(to)).transpose()?;
+            block_on(restore(&directory, name, to.as_deref(), certificates.read()?.as_ref(), as_json))?;
         }
-        Verb::Schedule(args) => block_on(schedule::run(args, as_json))?,
+        Verb::Schedule(schedule) => block_on(schedule::run(schedule, &args.meta, as_json))?,
         Verb::CutOff(args) => block_on(cut_off::run(args, as_json))?,
-        Verb::Delete(args) => return delete::run(args, as_json),
+        Verb::Delete(delete) => return delete::run(delete, &args.meta, as_json),
     }
     Ok(ExitCode::SUCCESS)
 }

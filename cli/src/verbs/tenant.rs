@@ -8,7 +8,8 @@ use pando_client::TenantName;
 use pando_client::project::{Limit, ProjectReport};
 use serde_json::{Value, json};
 
-use crate::cluster::{AdminConnection, ClusterArgs, tenants};
+use crate::cluster::owner::DirectoryOwner;
+use crate::cluster::{AdminConnection, ClusterArgs, root_path, tenants};
 use crate::output::{self, Text, escape, size};
 use crate::project_flags::{QosFlags, QuotaFlags};
 
@@ -25,16 +26,21 @@ enum Verb {
     Create {
         #[command(flatten)]
         one: OneTenant,
-        /// The tenant's root directory, as a path from the root of the file system, without a mount
-        /// point; it is created if missing [default: /NAME]
+        /// The tenant's root directory, as a path in a mount or from the root of the file system;
+        /// it is created if missing [default: /NAME]
         #[arg(long, value_name = "PATH", env = "PANDO_TENANT_ROOT")]
         root: Option<PathBuf>,
+        /// Give the root directory to this user and group, as names or numbers; without GROUP, to
+        /// the user's own group [default: you, if the directory is new]
+        #[arg(long, value_name = "USER[:GROUP]", value_parser = DirectoryOwner::parse, env = "PANDO_TENANT_OWNER")]
+        owner: Option<DirectoryOwner>,
         #[command(flatten)]
         settings: Box<Settings>,
     },
     /// List the tenants with their roots and usage
     List(ClusterArgs),
     /// Show the root, usage, quota and limits of a tenant
+    #[command(alias = "get")]
     Show(OneTenant),
     /// Change the quota, limits or weight of a tenant
     Set {
@@ -44,6 +50,7 @@ enum Verb {
         settings: Box<Settings>,
     },
     /// Delete an empty tenant that is not mounted, and its root directory
+    #[command(alias = "remove")]
     Delete {
         #[command(flatten)]
         one: OneTenant,
@@ -72,10 +79,11 @@ struct Settings {
 
 pub async fn run(args: &TenantArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let cluster = match &args.verb {
-        Verb::List(cluster) => cluster,
-        Verb::Create { one, .. } | Verb::Show(one) | Verb::Set { one, .. } | Verb::Delete { one, .. } => &one.cluster,
+        Verb::List(cluster) => cluster.clone(),
+        Verb::Create { one, root, .. } => one.cluster.or_cluster_of(root.as_deref()),
+        Verb::Show(one) | Verb::Set { one, .. } | Verb::Delete { one, .. } => one.cluster.clone(),
     };
-    let connection = AdminConnection::open(cluster).await?;
+    let connection = AdminConnection::open(&cluster).await?;
     let result = perform(&connection, &args.verb).await;
     connection.close().await?;
     let (json, text) = result?;
@@ -85,10 +93,16 @@ pub async fn run(args: &TenantArgs, as_json: bool) -> anyhow::Result<ExitCode> {
 
 async fn perform(connection: &AdminConnection, verb: &Verb) -> anyhow::Result<(Value, Text)> {
     match verb {
-        Verb::Create { one: OneTenant { name, .. }, root, settings } => {
-            let root = root.clone().unwrap_or_else(|| Path::new("/").join(name.as_str()));
+        Verb::Create { one: OneTenant { name, cluster }, root, owner, settings } => {
+            let root = match root {
+                Some(root) => root_path::translate(connection, cluster, Path::new("/"), root).await?,
+                None => Path::new("/").join(name.as_str()),
+            };
             let apply = |quota, qos| Ok((settings.quota.apply(quota)?, settings.qos.apply(qos)?));
             tenants::create(connection, name, &root, apply).await?;
+            if let Some(owner) = owner {
+                tenants::set_owner(connection, name, *owner).await?;
+            }
             tenants::warn_of_crossing_links(connection, name, &root).await?;
             let (json, mut text) = show(connection, name).await?;
             text.push(&format!(

@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use serde_json::{Number, json};
 
 use crate::cluster::ClusterArgs;
+use crate::cluster::location::{FileLocation, MetaFlag};
 use crate::mount_attribute::{MetricSample, metrics};
-use crate::output::{self, size};
+use crate::output::{self, size, time};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
 
@@ -22,8 +22,8 @@ mod cluster;
 /// Show the activity of a mount or a cluster; refreshes continuously on a terminal
 #[derive(Debug, clap::Args)]
 pub struct TopArgs {
-    /// A mount point, or any path in a mount; with --cluster also HOST:PORT of metadata servers
-    #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT", required_unless_present = "cluster")]
+    /// A mount point, or any path in a mount; HOST:PORT of metadata servers implies --cluster
+    #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT", required_unless_present_any = ["cluster", "meta_flag"])]
     path: Option<PathBuf>,
     /// Show who uses the whole cluster: tenants, limited directories, the busiest clients
     #[arg(long, env = "PANDO_TOP_CLUSTER")]
@@ -33,19 +33,33 @@ pub struct TopArgs {
     data: Option<PathBuf>,
     #[command(flatten)]
     certificates: TlsFlag,
-    /// Seconds between samples
-    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..), env = "PANDO_TOP_INTERVAL")]
+    /// Time between samples, in whole seconds
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = seconds, env = "PANDO_TOP_INTERVAL")]
     interval: u32,
+    #[command(flatten)]
+    meta: MetaFlag,
+}
+
+/// The servers count for a second at a time.
+fn seconds(text: &str) -> Result<u32, String> {
+    let interval = time::parse(text)?;
+    if interval.is_zero() || interval.subsec_nanos() != 0 {
+        return Err("give a whole number of seconds, at least 1".into());
+    }
+    u32::try_from(interval.as_secs()).map_err(|_| "give a shorter time".into())
 }
 
 pub fn run(args: &TopArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    if args.cluster {
-        let meta = args.path.as_ref().map(|meta| meta.to_string_lossy().into_owned());
-        let meta = meta.or_else(|| std::env::var("PANDO_META").ok());
-        let selected = ClusterArgs::new(meta, args.data.clone(), args.certificates.clone());
-        return block_on(cluster::run(&selected, args.interval, as_json));
-    }
-    let path = args.path.as_ref().context("give a directory in a mount, or --cluster")?;
+    let location = match &args.path {
+        Some(path) => Some(args.meta.locate(path)?),
+        None => args.meta.value().map(FileLocation::of_meta),
+    };
+    let path = &match location {
+        Some(FileLocation::Local(path)) if !args.cluster => path,
+        Some(FileLocation::Local(path)) => return show_cluster(args, Some(path.to_string_lossy().into()), as_json),
+        Some(FileLocation::Cluster(named)) => return show_cluster(args, Some(named.addresses), as_json),
+        None => return show_cluster(args, std::env::var("PANDO_META").ok(), as_json),
+    };
     let (mut before, mut sampled_at) = (metrics(path)?, Instant::now());
     if as_json {
         output::print(true, &json!(before), "")?;
@@ -62,6 +76,11 @@ pub fn run(args: &TopArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         output::print_screen(&text)?;
         (before, sampled_at) = (now, at);
     }
+}
+
+fn show_cluster(args: &TopArgs, meta: Option<String>, as_json: bool) -> anyhow::Result<ExitCode> {
+    let selected = ClusterArgs::new(meta, args.data.clone(), args.certificates.clone());
+    block_on(cluster::run(&selected, args.interval, as_json))
 }
 
 /// Two samples and the time between them.

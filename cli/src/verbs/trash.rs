@@ -8,7 +8,8 @@ use pando_client::{FileKind, Tls};
 use pando_workflows::trash::{self, DeletedFile};
 use serde_json::json;
 
-use crate::output::{self, ListFormat, NullFlag, escape, human, with_name};
+use crate::cluster::location::MetaFlag;
+use crate::output::{self, ListFormat, NullFlag, escape, human, time, with_name};
 use crate::tls::TlsFlag;
 use crate::verbs::clone;
 
@@ -19,6 +20,8 @@ pub struct TrashArgs {
     verb: Verb,
     #[command(flatten)]
     certificates: TlsFlag,
+    #[command(flatten)]
+    meta: MetaFlag,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -28,10 +31,10 @@ enum Verb {
         /// A directory in a mount
         directory: PathBuf,
         /// Retention time, like 7days
-        #[arg(value_parser = humantime::parse_duration)]
+        #[arg(value_parser = retention)]
         time: Duration,
         /// Interval between snapshots; a file that existed for a shorter time may not be kept
-        #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration, env = "PANDO_TRASH_EVERY")]
+        #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time::parse, env = "PANDO_TRASH_EVERY")]
         every: Duration,
     },
     /// List the deleted files with their deletion times
@@ -55,10 +58,20 @@ enum Verb {
         directory: PathBuf,
     },
     /// Turn the trash off, and permanently delete its contents
+    #[command(aliases = ["delete", "remove"])]
     End {
         /// A directory that has a trash
         directory: PathBuf,
     },
+}
+
+/// Somebody who writes `7` means days, and a retention of 7 seconds would empty their trash.
+fn retention(text: &str) -> Result<Duration, String> {
+    let retention = time::parse(text)?;
+    if time::has_no_unit(text) && !retention.is_zero() {
+        return Err(format!("give the unit too, like {}days", text.trim()));
+    }
+    Ok(retention)
 }
 
 pub async fn run(args: &TrashArgs, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -66,21 +79,25 @@ pub async fn run(args: &TrashArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let tls = tls.as_ref();
     match &args.verb {
         Verb::Keep { directory, time, every } => {
-            let directory = trash::keep(directory, *time, *every, tls).await?;
+            let directory = trash::keep(&args.meta.in_mount(directory)?, *time, *every, tls).await?;
             let shown = humantime::format_duration(*time);
             let text = format!("files deleted in {} are kept for {shown}", directory.display());
             output::print(as_json, &with_name(json!({ "seconds": time.as_secs() }), "directory", &directory), &text)?;
         }
-        Verb::List { directory, listing } => list(directory, tls, listing.format(as_json)?).await?,
+        Verb::List { directory, listing } => {
+            list(&args.meta.in_mount(directory)?, tls, listing.format(as_json)?).await?
+        }
         Verb::Restore { path, to } => {
-            clone::print(&trash::restore(path, to.as_deref(), tls, clone::watch()).await?, as_json)?;
+            let path = args.meta.in_mount(path)?;
+            let to = to.as_deref().map(|to| args.meta.in_mount(to)).transpose()?;
+            clone::print(&trash::restore(&path, to.as_deref(), tls, clone::watch()).await?, as_json)?;
         }
         Verb::Empty { directory } => {
-            let count = trash::empty(directory, tls).await?;
+            let count = trash::empty(&args.meta.in_mount(directory)?, tls).await?;
             output::print(as_json, &json!({ "snapshots": count }), "the trash is empty")?;
         }
         Verb::End { directory } => {
-            let count = trash::end(directory, tls).await?;
+            let count = trash::end(&args.meta.in_mount(directory)?, tls).await?;
             let text = format!("the trash of {} is turned off and deleted", directory.display());
             output::print(as_json, &json!({ "snapshots": count }), &text)?;
         }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use crate::mounting::unmount::unmount;
+use crate::output::time;
 
 /// Unmount, and wait until all written data is stored
 #[derive(Debug, clap::Args)]
@@ -16,12 +17,13 @@ pub struct UmountArgs {
     /// until they are closed; unstored data may be lost
     #[arg(long)]
     force: bool,
-    /// Seconds to wait until the mount's process has ended
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, env = "PANDO_UMOUNT_TIMEOUT")]
-    timeout: u64,
+    /// Time to wait until the mount's process has ended
+    #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
+    #[arg(default_value = "5m", env = "PANDO_UMOUNT_TIMEOUT")]
+    timeout: Duration,
 }
 
 pub fn run(args: &UmountArgs) -> anyhow::Result<ExitCode> {
-    unmount(&args.mountpoint, args.force, Duration::from_secs(args.timeout))?;
+    unmount(&args.mountpoint, args.force, args.timeout)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -32,6 +32,7 @@ mod lifecycle;
 mod linearizability;
 mod local_cache;
 mod local_files;
+mod locations;
 mod lock_owners;
 mod logs;
 mod lookahead;

@@ -10,20 +10,21 @@ use pando_workflows::project::ListedProject;
 use serde_json::{Value, json};
 
 use crate::cluster::project_target::ProjectScope;
-use crate::output::{self, Text, human, projects, size};
+use crate::output::{self, Text, human, projects, size, time};
 
 #[derive(Debug, clap::Args)]
 pub struct CheckArgs {
     #[command(flatten)]
     scope: ProjectScope,
-    /// Time limit in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, env = "PANDO_QUOTA_TIMEOUT")]
-    timeout: u32,
+    /// Time limit
+    #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
+    #[arg(default_value = "1h", env = "PANDO_QUOTA_TIMEOUT")]
+    timeout: Duration,
 }
 
 /// The exit code is 1 if a usage differs from its count.
 pub async fn run(args: &CheckArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let checks = args.scope.open().await?.check_projects(Duration::from_secs(args.timeout.into())).await;
+    let checks = args.scope.open().await?.check_projects(args.timeout).await;
     let checks = checks.map_err(|error| anyhow!(error.detail))?;
     let checks: BTreeMap<_, _> = checks.into_iter().map(|check| (check.id, check)).collect();
     let listed = args.scope.list_with_above().await?;

@@ -1,12 +1,14 @@
 //! `pando s3 key create|list|revoke`: the access keys with which S3 clients sign.
 
+use std::path::{Path, PathBuf};
+
 use anyhow::Context;
 use nix::unistd::{getgid, getuid};
 use pando_client::TenantName;
 use pando_s3_gateway::{AccessKeyId, AccessKeyReport, KeyHolder};
 use serde_json::{Value, json};
 
-use crate::cluster::{AdminConnection, ClusterArgs};
+use crate::cluster::{AdminConnection, ClusterArgs, root_path, tenants};
 use crate::output::{self, Text, escape, human};
 
 #[derive(Debug, clap::Subcommand)]
@@ -16,6 +18,7 @@ pub enum Verb {
     /// List the keys, without their secrets
     List(ClusterArgs),
     /// Revoke a key; gateways refuse it within two seconds
+    #[command(aliases = ["delete", "remove"])]
     Revoke {
         /// Access key, as in `pando s3 key list`
         #[arg(value_name = "KEY")]
@@ -42,15 +45,20 @@ pub struct NewKey {
     /// Supplementary groups of that user, separated by commas
     #[arg(long, value_name = "GID,...", value_delimiter = ',', env = "PANDO_S3_KEY_GROUPS")]
     groups: Vec<u32>,
-    /// Directory whose subdirectories are the key's buckets; with --tenant, a path within the
-    /// tenant [default: the tenant's root, or the gateway's --root]
-    #[arg(long, value_name = "DIR", value_parser = super::root, env = "PANDO_S3_KEY_ROOT")]
+    /// Directory whose subdirectories are the key's buckets: a path in a mount, or from the root of
+    /// the file system or of --tenant [default: the tenant's root, or the gateway's --root]
+    #[arg(long, value_name = "DIR", value_parser = root, env = "PANDO_S3_KEY_ROOT")]
     root: Option<String>,
+}
+
+fn root(text: &str) -> Result<String, &'static str> {
+    if root_path::meta_of(Path::new(text)).is_some() { Ok(text.to_owned()) } else { super::root(text) }
 }
 
 pub async fn run(verb: &Verb, as_json: bool) -> anyhow::Result<()> {
     let (cluster, key) = match verb {
-        Verb::Create(NewKey { cluster, .. }) | Verb::List(cluster) => (cluster.clone(), ""),
+        Verb::Create(new) => (new.cluster.or_cluster_of(new.root.as_deref().map(Path::new)), ""),
+        Verb::List(cluster) => (cluster.clone(), ""),
         Verb::Revoke { key, cluster } => cluster.with_directory(key),
     };
     let connection = AdminConnection::open(&cluster).await?;
@@ -66,7 +74,11 @@ pub async fn run(verb: &Verb, as_json: bool) -> anyhow::Result<()> {
 
 async fn create(connection: &AdminConnection, new: &NewKey) -> anyhow::Result<(Value, Text)> {
     let (uid, gid) = (new.uid.unwrap_or(getuid().as_raw()), new.gid.or(new.uid).unwrap_or(getgid().as_raw()));
-    let holder = KeyHolder { tenant: new.tenant.clone(), uid, gid, groups: new.groups.clone(), root: new.root.clone() };
+    let root = match &new.root {
+        Some(root) => Some(find_root(connection, new, Path::new(root)).await?),
+        None => None,
+    };
+    let holder = KeyHolder { tenant: new.tenant.clone(), uid, gid, groups: new.groups.clone(), root };
     let key = connection.watch(connection.meta.create_access_key(holder)).await?;
     let (mut json, secret) = (as_value(&key), key.secret.context("the server has sent no secret")?.0);
     let text = Text::from_iter([
@@ -76,6 +88,24 @@ async fn create(connection: &AdminConnection, new: &NewKey) -> anyhow::Result<(V
     ]);
     json["secret_key"] = secret.into();
     Ok((json, text))
+}
+
+/// The path of `--root` from the top of the file system or the tenant. It may be created later.
+async fn find_root(connection: &AdminConnection, new: &NewKey, word: &Path) -> anyhow::Result<String> {
+    let top = match &new.tenant {
+        Some(tenant) => {
+            let directory = tenants::find(connection, tenant).await?.id.directory();
+            connection.watch(connection.meta.path_of(directory)).await?
+        }
+        None => PathBuf::from("/"),
+    };
+    let root = root_path::translate(connection, &new.cluster, &top, word).await?;
+    let whole = top.join(root.strip_prefix("/").unwrap_or(&root));
+    if root_path::find_directory(&connection.meta, &whole).await?.is_none() {
+        output::report(&format!("the file system has no directory {}; create it for the key", escape::name(&whole)));
+    }
+    let root = root.to_str().context("the path of --root is not UTF-8; rename the directory")?;
+    super::root(root).map_err(anyhow::Error::msg)
 }
 
 async fn list(connection: &AdminConnection) -> anyhow::Result<(Value, Text)> {

@@ -8,6 +8,7 @@ use pando_workflows::schedule;
 use pando_workflows::snapshot::{self, DeletedSnapshots};
 use serde_json::{Value, json};
 
+use crate::cluster::location::MetaFlag;
 use crate::output::{self, Text, errors, escape, with_name};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
@@ -29,14 +30,15 @@ pub struct DeleteArgs {
     certificates: TlsFlag,
 }
 
-pub fn run(args: &DeleteArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+pub fn run(args: &DeleteArgs, meta: &MetaFlag, as_json: bool) -> anyhow::Result<ExitCode> {
+    let directory = meta.in_mount(&args.directory)?;
     if args.end_schedules {
         let tls = args.certificates.read()?;
-        block_on(async { Ok(schedule::end_all(&args.directory, tls.as_ref()).await?) })?;
+        block_on(async { Ok(schedule::end_all(&directory, tls.as_ref()).await?) })?;
     }
     let DeletedSnapshots { deleted, failures } = match args.all {
-        true => snapshot::delete_all(&args.directory)?,
-        false => snapshot::delete(&args.directory, &args.names)?,
+        true => snapshot::delete_all(&directory)?,
+        false => snapshot::delete(&directory, &args.names)?,
     };
     let has_failed = !failures.is_empty();
     failures.into_iter().for_each(|failure| errors::report(&failure.into()));

@@ -6,7 +6,8 @@ use std::time::Duration;
 use pando_workflows::schedule;
 use serde_json::json;
 
-use crate::output;
+use crate::cluster::location::MetaFlag;
+use crate::output::{self, time};
 use crate::tls::TlsFlag;
 
 #[derive(Debug, clap::Args)]
@@ -14,7 +15,7 @@ pub struct ScheduleArgs {
     /// A directory in a mount
     directory: PathBuf,
     /// Interval between snapshots, like 15m, 1h or 1day
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, env = "PANDO_SNAPSHOT_EVERY")]
+    #[arg(long, value_name = "TIME", value_parser = time::parse, env = "PANDO_SNAPSHOT_EVERY")]
     every: Option<Duration>,
     /// Number of snapshots to keep; older ones are deleted [default: 24, or the current value]
     #[arg(long, value_name = "N", requires = "every", value_parser = clap::value_parser!(u32).range(1..=4096), env = "PANDO_SNAPSHOT_KEEP")]
@@ -23,18 +24,19 @@ pub struct ScheduleArgs {
     #[arg(long, value_name = "NAME", default_value = "scheduled", env = "PANDO_SNAPSHOT_NAME")]
     name: String,
     /// End the schedule, and keep its snapshots
-    #[arg(long, conflicts_with = "every", env = "PANDO_SNAPSHOT_END")]
+    #[arg(long, aliases = ["delete", "remove"], conflicts_with = "every", env = "PANDO_SNAPSHOT_END")]
     end: bool,
     #[command(flatten)]
     certificates: TlsFlag,
 }
 
-pub async fn run(args: &ScheduleArgs, as_json: bool) -> anyhow::Result<()> {
+pub async fn run(args: &ScheduleArgs, meta: &MetaFlag, as_json: bool) -> anyhow::Result<()> {
+    let directory = meta.in_mount(&args.directory)?;
     let tls = args.certificates.read()?;
     let schedules = match (args.every, args.end) {
-        (Some(every), _) => schedule::set(&args.directory, &args.name, every, args.keep, tls.as_ref()).await?,
-        (None, true) => schedule::end(&args.directory, &args.name, tls.as_ref()).await?,
-        (None, false) => schedule::list(&args.directory, tls.as_ref()).await?,
+        (Some(every), _) => schedule::set(&directory, &args.name, every, args.keep, tls.as_ref()).await?,
+        (None, true) => schedule::end(&directory, &args.name, tls.as_ref()).await?,
+        (None, false) => schedule::list(&directory, tls.as_ref()).await?,
     };
     let rows = schedules.iter().map(|schedule| {
         let every = humantime::format_duration(Duration::from_secs(schedule.every.into())).to_string();
