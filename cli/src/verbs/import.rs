@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use pando_workflows::import::{ImportCounts, ImportEvent, ImportMode, ImportSource, ImportWatch, import};
 use serde_json::json;
 
+use crate::cluster::location::MetaFlag;
 use crate::output::progress::ProgressLine;
 use crate::output::{self, human, size};
 use crate::signals;
@@ -36,6 +37,8 @@ pub struct ImportArgs {
     #[arg(long, value_name = "NAME", env = "PANDO_IMPORT_PROFILE")]
     profile: Option<String>,
     #[command(flatten)]
+    meta: MetaFlag,
+    #[command(flatten)]
     certificates: TlsFlag,
 }
 
@@ -44,7 +47,7 @@ pub async fn run(args: &ImportArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let (endpoint, profile) = (args.s3_endpoint.clone(), args.profile.clone());
     let source = ImportSource { url: args.source.clone(), endpoint, profile };
     let mode = ImportMode { is_refresh: args.refresh, is_dry_run: args.dry_run, is_forced: args.force };
-    let counts = import(&source, &args.directory, mode, tls.as_ref(), watch()).await?;
+    let counts = import(&source, &args.meta.in_mount(&args.directory)?, mode, tls.as_ref(), watch()).await?;
     let ImportCounts { listed, bytes, added, unchanged, replaced, outdated, removed, kept, skipped, .. } = counts;
     let json = json!({
         "listed": listed, "bytes": bytes, "added": added, "unchanged": unchanged, "replaced": replaced,

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::cluster::ClusterArgs;
 use crate::monitor::{Monitor, MonitorFlags};
-use crate::output::{self, escape, size};
+use crate::output::{self, escape, size, time};
 use crate::signals::StopSignal;
 use crate::{log, systemd};
 
@@ -93,7 +93,7 @@ fn origin(text: &str) -> Result<String, &'static str> {
 }
 
 fn expiry(text: &str) -> Result<Duration, &'static str> {
-    let time = humantime::parse_duration(text).ok().filter(|time| time.as_secs() > 0);
+    let time = time::parse(text).ok().filter(|time| time.as_secs() > 0);
     time.ok_or("give a time of at least 1s, like 12h or 7d")
 }
 

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::mount::{stated_tenant, with_ports};
 use crate::mounting::flags::{NOBODY, memory, user};
+use crate::output::time;
 use crate::output::{self, escape, with_name};
 use crate::runtime::block_on;
 use crate::signals::StopSignal;
@@ -18,7 +19,15 @@ use crate::tls::TlsFlag;
 use crate::{log, systemd};
 
 /// Longer times gain nothing, and are more likely a mistake about the unit.
-const SECONDS_MAX: i64 = 24 * 60 * 60;
+const TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn cache_time(text: &str) -> Result<Duration, String> {
+    Some(time::parse(text)?).filter(|time| *time <= TIME_MAX).ok_or_else(|| "give at most 24h".into())
+}
+
+fn lock_wait(text: &str) -> Result<Duration, String> {
+    Some(cache_time(text)?).filter(|time| time.as_secs() > 0).ok_or_else(|| "give at least 1s".into())
+}
 
 /// Serve a directory to a virtual machine, as a virtio-fs device
 #[derive(Debug, clap::Args)]
@@ -32,14 +41,12 @@ pub struct VirtioArgs {
     socket: PathBuf,
     /// Let the guest cache names, attributes and content; it then misses the changes of others for
     /// up to this long
-    #[arg(long, value_name = "SECONDS", default_value = "0", env = "PANDO_GUEST_CACHE",
-        value_parser = clap::value_parser!(u32).range(..=SECONDS_MAX))]
-    cache: u32,
+    #[arg(long, value_name = "TIME", default_value = "0", env = "PANDO_GUEST_CACHE", value_parser = cache_time)]
+    cache: Duration,
     /// Time limit for a guest's wait for a file lock, which then fails with ENOLCK; a guest cannot
     /// interrupt such a wait itself
-    #[arg(long, value_name = "SECONDS", default_value = "300", env = "PANDO_LOCK_WAIT",
-        value_parser = clap::value_parser!(u32).range(1..=SECONDS_MAX))]
-    lock_wait: u32,
+    #[arg(long, value_name = "TIME", default_value = "300", env = "PANDO_LOCK_WAIT", value_parser = lock_wait)]
+    lock_wait: Duration,
     /// Memory limit for file data buffers, like 2G; at least 64M [default: 2% of the memory,
     /// between 512M and 16G, but at most a quarter of it]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
@@ -72,14 +79,13 @@ impl VirtioArgs {
         let (address, directory) = self.meta.split_once('/').unwrap_or((&self.meta, ""));
         let (tls, everybody) = (self.certificates.read()?, self.all_squash.is_some());
         let squash = self.all_squash.or(self.root_squash).map(|(uid, gid)| Squash { everybody, uid, gid });
-        let cache_time = Duration::from_secs(self.cache.into());
         Ok(DaemonOptions {
             socket: self.socket.clone(),
             address: address.into(),
             tenant: stated_tenant(self.tenant.as_ref(), tls.as_ref())?,
             client: ClientConfig { tls, memory_max: self.memory_max, ..ClientConfig::default() },
-            guest: GuestOptions { directory: directory.into(), squash, cache_time },
-            lock_wait: Duration::from_secs(self.lock_wait.into()),
+            guest: GuestOptions { directory: directory.into(), squash, cache_time: self.cache },
+            lock_wait: self.lock_wait,
             device_verb: "virtio-device",
         })
     }
