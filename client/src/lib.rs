@@ -13,6 +13,8 @@ mod file;
 mod file_locks;
 mod folder_lock;
 mod folder_version;
+#[doc(hidden)]
+pub mod interruptible;
 mod memory;
 mod namespace;
 pub mod path;

@@ -51,7 +51,9 @@ def _files(*patterns: str, without: tuple[str, ...] = ()) -> tuple[str, ...]:
 
 
 _TORCH_FILES = _files(
-    "tests/python_package/test_torch*.py", "tests/python_package/test_examples.py"
+    "tests/python_package/test_torch*.py",
+    "tests/python_package/test_dcp.py",
+    "tests/python_package/test_examples.py",
 )
 
 SUITES: dict[str, PythonSuite] = {

@@ -10,7 +10,6 @@ import struct
 import subprocess
 import sys
 
-import harness
 import pando
 import pytest
 from pando import _mounts
@@ -163,20 +162,3 @@ def test_damaged_mount_table_raises_nothing():
     for _ in range(5000):
         damaged = bytes(choose.choice([byte] * 20 + list(b" \\-9\xff\n")) for byte in line)
         _mounts.parse(damaged)
-
-
-def test_checkpoint_appears_with_its_last_rank(up, local):
-    fs = pando.connect(local)
-    for step in ("run/1", "run/2"):
-        for rank in range(2):
-            assert not fs.exists(step)
-            with fs.checkpoint(step, rank, 2) as directory:
-                fs.write(f"{directory}/{rank}", b"weights")
-    with pytest.raises(KeyError), fs.checkpoint("run/3"):
-        raise KeyError
-    assert fs.checkpoints("run") == ["/run/2", "/run/1"]
-    assert fs.prune_checkpoints("run", keep=1) == ["/run/1"]
-    assert fs.read_many(["run/2/0", "run/2/1"]) == [b"weights"] * 2
-    assert "2" in harness.run("checkpoint", "list", local / "run")
-    with pytest.raises(OSError, match="needs a mount"):
-        pando.connect(up.address).checkpoints("/")

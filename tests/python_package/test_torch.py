@@ -113,6 +113,7 @@ def test_large_tensor_is_read_in_place_unless_it_needs_a_conversion(
 
 
 def test_each_moment_of_a_save_has_a_whole_checkpoint_or_none_before_the_first(fs, monkeypatch):
+    """The tests of `client/src/checkpoint/coordinated.rs` have each moment of the publication."""
     seen = []
 
     def look():
@@ -129,6 +130,7 @@ def test_each_moment_of_a_save_has_a_whole_checkpoint_or_none_before_the_first(f
     dcp.save(state(1), storage_writer=writer)
     fs.write("latest/config.json", b"{}")
     dcp.async_save(state(2), storage_writer=writer).result()
+    look()
     assert seen == sorted(seen) and set(seen) == {0, 1, 2}
     names = [name for name, _ in fs.list_directory("latest") if not name.endswith(".distcp")]
     assert names == [".metadata", ".pando-checkpoint", "config.json"]
@@ -147,4 +149,5 @@ def test_failed_save_leaves_the_checkpoint_and_the_next_removes_its_remains(fs, 
         assert loaded_step(storage_reader=PandoReader("c", fs=fs)) == 1
     dcp.save(state(3), storage_writer=PandoWriter("other", fs=fs), checkpoint_id="c")
     assert loaded_step(checkpoint_id=local / "c") == 3
-    assert len(os.listdir(local / "c")) == 2
+    names = [name for name in sorted(os.listdir(local / "c")) if not name.endswith(".distcp")]
+    assert (names, len(os.listdir(local / "c"))) == ([".metadata", ".pando-checkpoint"], 3)

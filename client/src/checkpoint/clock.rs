@@ -1,12 +1,13 @@
 //! The clock that sets the times of files in a directory. It may differ from this machine's clock.
 
-use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use pando_types::limits::{CLOCK_SKEW_MAX_MS, CLOCK_STANDSTILL_MAX_MS};
+
+use super::files::CheckpointFiles;
 
 /// The same moment on both clocks.
 pub(super) struct FileClock {
@@ -17,12 +18,12 @@ pub(super) struct FileClock {
 impl FileClock {
     /// Reads the clock from the mtime of a new file. Uses the machine's time if the two clocks
     /// agree, or if no file can be created.
-    pub(super) fn read(directory: &Path) -> FileClock {
+    pub(super) fn read(files: &dyn CheckpointFiles, directory: &Path) -> FileClock {
         let before = SystemTime::now();
         let probe = directory.join(format!(".pando-clock-{:016x}", RandomState::new().hash_one(before)));
-        let dated = File::create_new(&probe).and_then(|file| file.metadata()?.modified());
+        let dated = files.create_new(&probe).and_then(|()| files.status(&probe)).map(|status| status.modified);
         let (machine, skew) = (SystemTime::now(), Duration::from_millis(CLOCK_SKEW_MAX_MS));
-        let _ = fs::remove_file(&probe);
+        let _ = files.remove_file(&probe);
         let files = dated.ok().filter(|time| !(before - skew..machine + skew).contains(time));
         FileClock { machine, files: files.unwrap_or(machine) }
     }
@@ -41,7 +42,10 @@ impl FileClock {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{BEGUN, MARKER_FILE, begin, done, prune};
+    use std::fs::File;
+
+    use super::super::attempts::BEGUN;
+    use super::super::{MARKER_FILE, begin, done, prune};
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);

@@ -1,7 +1,7 @@
 """Pando for training code: batches of small files, and bytes straight into your buffers.
 
     fs = pando.connect()            # through the mount of this node
-    fs = pando.connect("meta-1")    # without a mount
+    fs = pando.connect("meta-1:7420")  # without a mount
     images = fs.read_many(["/train/a.jpg", "/train/b.jpg"])
 
 `pando.torch` has datasets, `pando.dcp` a writer and a reader for PyTorch's distributed checkpoints,

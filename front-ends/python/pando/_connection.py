@@ -1,22 +1,19 @@
 """`connect`, and the calls of a connection. The transports are in `_links.py`."""
 
-import builtins
 import errno
 import os
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import IO, Any, Literal, TypeVar, overload
 
 from . import _mounts, _pando
+from ._checkpoints import path_below_root, process_start
 from ._links import ClusterLink, Link, MountLink, Settings, link_for
 from ._types import OFFSET_MAX, Buffer, PathName, Stat, checked_offset, memory_of
 
-if TYPE_CHECKING:
-    from typing_extensions import Self
-
 T = TypeVar("T")
+C = TypeVar("C", bound="Connection")
 # A whole file, or (path, offset, length). A length of None reads to the end.
 Range = PathName | tuple[PathName, int, int | None]
 
@@ -37,7 +34,7 @@ def connect(
 
     Without `target`, uses the mount of this node. A directory on a mount, given as a `Path` or as
     a text that begins with `/` or `.`, uses that mount and becomes the root. Any other text is
-    `META` or `META/DIR` as for `pando mount`, and starts a client in this process.
+    `HOST:PORT` or `HOST:PORT/DIR` as for `pando mount`, and starts a client in this process.
 
     Only such a client takes the other arguments: the directory of its certificates (default:
     `PANDO_TLS`), its tenant, and its memory for file data in bytes (default: 512 MiB).
@@ -47,6 +44,12 @@ def connect(
         if (tls, tenant, memory_max) != (None, None, None):
             raise ValueError("a mount has its own tls, tenant and memory_max; leave them out")
         return Connection(Settings(os.path.realpath(text), None, None, None))
+    for address in text.partition("/")[0].strip(", ").split(","):
+        if not address.strip().rpartition(":")[2].isdigit() or ":" not in address:
+            raise ValueError(
+                f"{address.strip()!r} has no port; write HOST:PORT, like meta-1:7420,"
+                " or a path on a mount that begins with / or ."
+            )
     tls = os.environ.get("PANDO_TLS") if tls is None else tls
     folder = os.path.abspath(os.fsdecode(tls)) if tls else None
     limit = None if memory_max is None else checked_offset("memory_max", memory_max)
@@ -67,6 +70,8 @@ class Connection:
         """Use `pando.connect`."""
         self._settings, self._is_closed = settings, False
         self._last_link: Link | None = link_for(settings)
+        if isinstance(self._last_link, MountLink):
+            self._settings = settings._replace(point=self._last_link.point)
 
     def __getstate__(self) -> Settings:
         return self._settings
@@ -77,7 +82,7 @@ class Connection:
     def __repr__(self) -> str:
         return f"pando.connect({self._settings.target!r})"
 
-    def __enter__(self) -> "Self":
+    def __enter__(self: C) -> C:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -111,9 +116,9 @@ class Connection:
         link = self._link()
         if not isinstance(link, MountLink):
             return "in process"
+        problem = link.calls.mount.socket_problem()
         if link.has_mounts_below:
-            return "system calls: there are other mounts below the root"
-        problem = _pando.socket_problem(link.point)
+            problem = "there are other mounts below the root"
         return f"system calls: {problem}" if problem else "socket"
 
     def local_path(self, path: PathName) -> str:
@@ -222,6 +227,10 @@ class Connection:
         )
         return [(os.fsdecode(name), Stat._make(fields)) for name, fields in listing]
 
+    def list_names(self, path: PathName = "/") -> list[str]:
+        """Like `os.listdir`, but sorted. Works also in a directory that can only be read."""
+        return sorted(self._call(path, lambda link, at: link.calls.names(at)), key=os.fsencode)
+
     def list_tree(self, path: PathName = "/") -> Iterator[tuple[str, Stat]]:
         """Every path below a directory with its attributes, level by level, in a fixed order.
 
@@ -262,7 +271,7 @@ class Connection:
 
         def open_on(link: Link, encoded: bytes) -> IO[Any]:
             if isinstance(link, MountLink):
-                return builtins.open(link.calls.local(encoded), mode, buffering, **text)
+                return link.calls.open(encoded, mode, buffering, text)
             from ._files import open_file
 
             def opener(flags: int) -> tuple[_pando.ClusterFile, object]:
@@ -349,10 +358,8 @@ class Connection:
             raise ValueError(f"{path!r} does not end in a name; name the directory to remove")
         if not self.stat(name, follow_symlinks=False).is_dir():
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
-        if isinstance(self._link(), MountLink):
-            import shutil
-
-            shutil.rmtree(self.local_path(name))
+        if isinstance(mount := self._link(), MountLink):
+            self._call(name, lambda _, at: mount.calls.remove_tree(at))
             return
         directories = [name]
         for entry, status in self.list_tree(name):
@@ -406,7 +413,7 @@ class Connection:
         """Deletes a snapshot."""
         self.rmdir(_snapshot_path(directory, name))
 
-    # Checkpoints, as with `pando checkpoint`. They need a mount.
+    # Checkpoints, as with `pando checkpoint`. These calls also take a path below the mount point.
 
     @contextmanager
     def checkpoint(self, path: PathName, rank: int = 0, ranks: int = 1) -> Iterator[str]:
@@ -415,31 +422,56 @@ class Connection:
         `path` appears, complete, when the last rank leaves the block without an exception. No rank
         waits for another. Close the files inside the block, and begin only after all ranks have
         started: an attempt that is older than this process counts as one of an earlier run.
+
+        Each time that a rank enters the block, it begins another attempt. To try again, let all
+        ranks enter it again.
         """
         if not 0 <= rank < ranks:
             raise ValueError(f"there is no rank {rank} of {ranks}; they are counted from 0")
-        self._mount("a checkpoint")
-        local, started = self.local_path(path), _process_start()
-        yield self._below_root(_pando.checkpoint_begin(local, started))
-        _pando.checkpoint_done(local, rank, ranks, started)
+        path = self._checkpoint_path(path)
+        started = process_start()
+        joined = self._call(path, lambda link, at: link.checkpoints.join(at, rank, started))
+        yield self._below_root(joined[0])
+        self._call(path, lambda link, at: link.checkpoints.finish(at, joined, rank, ranks))
 
     def checkpoints(self, directory: PathName) -> list[str]:
         """The paths of the complete checkpoints in a directory, latest first."""
-        self._mount("a list of checkpoints")
-        local = self.local_path(directory)
-        found = self._call(directory, lambda *_: _pando.checkpoint_list(local))
-        return [self._below_root(path) for path in found]
+        return self._in_run(directory, lambda link, at: link.checkpoints.published(at))
 
     def prune_checkpoints(self, directory: PathName, keep: int) -> list[str]:
         """Deletes all but the latest `keep` checkpoints of a directory, and returns their paths."""
         if keep < 1:
             raise ValueError(f"keep at least 1 checkpoint, not {keep}")
-        self._mount("pruning checkpoints")
-        pruned = _pando.checkpoint_prune(self.local_path(directory), keep)
-        return [self._below_root(path) for path in pruned]
+        return self._in_run(directory, lambda link, at: link.checkpoints.prune(at, keep))
 
-    def _below_root(self, local: PathName) -> str:
-        return os.fsdecode(local).removeprefix(self._settings.target.rstrip("/"))
+    def discard_checkpoints(self, directory: PathName) -> list[str]:
+        """Deletes the unfinished checkpoints of a directory, and returns their paths.
+
+        Ranks that still write to one of them get errors.
+        """
+        return self._in_run(directory, lambda link, at: link.checkpoints.discard(at))
+
+    def _in_run(self, directory: PathName, call: Callable[[Link, bytes], list[str]]) -> list[str]:
+        found = self._call(self._run_path(directory), call)
+        return [self._below_root(path) for path in found]
+
+    def _run_path(self, directory: PathName) -> str:
+        """The path from the root of a directory that holds checkpoints."""
+        name = os.fsdecode(directory)
+        if self._settings.target.startswith("/"):
+            name = path_below_root(name, self._settings.target, self.exists)
+        return "/" + name.strip("/")
+
+    def _checkpoint_path(self, path: PathName) -> str:
+        """The path from the root of a checkpoint."""
+        text = os.fsdecode(path).rstrip("/")
+        if text == self._settings.target and not self.exists(text):
+            return "/"
+        directory, name = os.path.split(text)
+        return os.path.join(self._run_path(directory), name)
+
+    def _below_root(self, path: str) -> str:
+        return path.removeprefix(os.fsdecode(self._link().prefix))
 
 
 def _encode(link: Link, path: PathName) -> bytes:
@@ -466,10 +498,3 @@ def _snapshot_path(directory: PathName, name: str) -> str:
     if name in ("", ".", "..") or "/" in name:
         raise ValueError(f"{name!r} cannot be the name of a snapshot; give one name without /")
     return os.path.join(os.fsdecode(directory), ".snap", name)
-
-
-def _process_start() -> float:
-    with open("/proc/self/stat", "rb") as status:
-        ticks = int(status.read().rpartition(b") ")[2].split()[19])
-    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    return time.time() - age

@@ -7,10 +7,13 @@ bytes that begin with `/`.
 import os
 import threading
 import weakref
-from typing import IO, Any, NamedTuple
+from collections.abc import Callable
+from typing import IO, Any, NamedTuple, TypeVar
 
 from . import _mounts, _native, _pando
 from ._types import Stat
+
+T = TypeVar("T")
 
 
 class Settings(NamedTuple):
@@ -21,64 +24,109 @@ class Settings(NamedTuple):
     tls: str | None
     tenant: str | None
     memory_max: int | None
+    # The mount point above the target, once a link has found it.
+    point: str | None = None
 
 
 def _fields(found: os.stat_result) -> tuple[int, ...]:
     return tuple(getattr(found, name) for name in Stat._fields)
 
 
+def _sync_directory(path: bytes, dir_fd: int) -> None:
+    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY, dir_fd=dir_fd)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+def _by_descriptor(path: bytes, dir_fd: int) -> str:
+    """For the functions that take no `dir_fd`."""
+    return f"/proc/self/fd/{dir_fd}/{os.fsdecode(path)}"
+
+
 class MountCalls:
-    """The single calls of `_pando.ClusterSession`, as system calls on a mount."""
+    """The single calls of `_pando.ClusterSession`, as system calls on a mount.
+
+    Each starts at a descriptor of the mount's root, so none reaches the local directory below the
+    mount point if the mount has gone.
+    """
 
     def __init__(self, point: str) -> None:
         self._point = os.fsencode(point.rstrip("/"))
+        self.mount = _pando.MountHandle(point)
+
+    def _at(self, call: Callable[..., T], path: bytes, *arguments: Any) -> T:
+        root = self.mount.open_root()
+        try:
+            return call(b"." + path, *arguments, dir_fd=root)
+        finally:
+            os.close(root)
 
     def local(self, path: bytes) -> str:
+        os.close(self.mount.open_root())
         return os.fsdecode(self._point + path)
 
+    def open(self, path: bytes, mode: str, buffering: int, text: dict[str, Any]) -> IO[Any]:
+        def opener(_: str, flags: int) -> int:
+            return self._at(os.open, path, flags, 0o666)
+
+        return open(os.fsdecode(self._point + path), mode, buffering, opener=opener, **text)
+
     def stat(self, path: bytes) -> tuple[int, ...]:
-        return _fields(os.stat(self._point + path))
+        return _fields(self._at(os.stat, path))
 
     def lstat(self, path: bytes) -> tuple[int, ...]:
-        return _fields(os.lstat(self._point + path))
+        return _fields(self._at(os.lstat, path))
+
+    def names(self, path: bytes) -> list[str]:
+        return self._at(lambda at, dir_fd: os.listdir(_by_descriptor(at, dir_fd)), path)
 
     def mkdir(self, path: bytes, mode: int) -> None:
-        os.mkdir(self._point + path, mode)
+        self._at(os.mkdir, path, mode)
 
     def rmdir(self, path: bytes) -> None:
-        os.rmdir(self._point + path)
+        self._at(os.rmdir, path)
 
     def remove(self, path: bytes) -> None:
-        os.remove(self._point + path)
+        self._at(os.remove, path)
+
+    def remove_tree(self, path: bytes) -> None:
+        import shutil
+
+        self._at(lambda at, dir_fd: shutil.rmtree(_by_descriptor(at, dir_fd)), path)
 
     def rename(self, path: bytes, new_path: bytes, replace: bool) -> None:
-        (os.rename if replace else _pando.rename_new)(self.local(path), self.local(new_path))
+        def rename_at(at: bytes, dir_fd: int) -> None:
+            os.rename(at, b"." + new_path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+
+        if replace:
+            self._at(rename_at, path)
+        else:
+            self.mount.rename_new(path, new_path)
 
     def symlink(self, target: bytes, path: bytes) -> None:
-        os.symlink(target, self._point + path)
+        self._at(lambda at, dir_fd: os.symlink(target, at, dir_fd=dir_fd), path)
 
     def readlink(self, path: bytes) -> str:
-        return os.readlink(self.local(path))
+        return os.fsdecode(self._at(os.readlink, path))
 
     def touch(self, path: bytes) -> None:
-        os.utime(self._point + path)
+        self._at(os.utime, path)
 
     def sync_directory(self, path: bytes) -> None:
-        directory = os.open(self._point + path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        self._at(_sync_directory, path)
 
 
 class MountLink:
     def __init__(self, settings: Settings) -> None:
         self.process = os.getpid()
-        self.point, self.has_mounts_below = _mounts.mount_of(settings.target)
+        self.point, self.has_mounts_below = _mounts.mount_of(settings.target, settings.point)
         self.prefix = os.fsencode(settings.target.removeprefix(self.point.rstrip("/")).rstrip("/"))
         self.calls = MountCalls(self.point)
         # The socket would show the files that another mount hides.
-        self.batches = _pando.Batches(self.point, not self.has_mounts_below)
+        self.batches = self.calls.mount.batches(not self.has_mounts_below)
+        self.checkpoints = self.calls.mount.checkpoints()
 
 
 def _umask() -> int:
@@ -102,8 +150,11 @@ class ClusterLink:
 
         self.process, self.prefix = os.getpid(), b""
         address, _, directory = settings.target.partition("/")
-        self.calls = _native.session_class()(address, f"/{directory}", *settings[1:], _umask())
+        self.calls = _native.session_class()(
+            address, f"/{directory}", settings.tls, settings.tenant, settings.memory_max, _umask()
+        )
         self.batches = self.calls.batches()
+        self.checkpoints = self.calls.checkpoints()
         # The files that are still open at the exit get their buffered bytes stored.
         self.files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
         # Unlike `atexit`, this also runs in the workers of `multiprocessing`, and not after a fork.

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import stat
 from typing import NamedTuple
 
 MOUNT_TABLE = "/proc/self/mountinfo"
@@ -38,7 +39,7 @@ def _table() -> list[Mount]:
         return parse(table.read())
 
 
-def _is_within(path: str, directory: str) -> bool:
+def is_within(path: str, directory: str) -> bool:
     return (path + "/").startswith(directory.rstrip("/") + "/")
 
 
@@ -48,7 +49,7 @@ def default_mount() -> str:
     if not points:
         reason = 'Pando is not mounted here; run `pando mount`, or use pando.connect("META")'
         raise FileNotFoundError(errno.ENOENT, reason)
-    around = points if len(points) == 1 else [p for p in points if _is_within(os.getcwd(), p)]
+    around = points if len(points) == 1 else [p for p in points if is_within(os.getcwd(), p)]
     if not around:
         raise ValueError(
             f"Pando is mounted at {', '.join(points)}; name one, as in pando.connect({points[0]!r})"
@@ -56,15 +57,31 @@ def default_mount() -> str:
     return max(around, key=len)
 
 
-def mount_of(directory: str) -> tuple[str, bool]:
-    """The mount point above a real path, and whether other mounts lie below that path."""
-    mounts = _table()
-    above = [mount for mount in mounts if _is_within(directory, mount.point)]
+def _point_above(path: str, mounts: list[Mount]) -> str | None:
+    above = [mount for mount in mounts if is_within(path, mount.point)]
     mount = max(above, key=lambda mount: len(mount.point), default=None)
-    if mount is None or mount.kind not in (MOUNT_TYPE, GUEST_TYPE):
+    return mount.point if mount and mount.kind in (MOUNT_TYPE, GUEST_TYPE) else None
+
+
+def point_above(path: str) -> str | None:
+    """The point of the Pando mount that has a real path, which need not exist."""
+    return _point_above(path, _table())
+
+
+def mount_of(directory: str, earlier_point: str | None) -> tuple[str, bool]:
+    """The mount point above a real path, and whether other mounts lie below that path.
+
+    `earlier_point` is the mount point that the path had when its connection was made.
+    """
+    mounts = _table()
+    point = _point_above(directory, mounts)
+    if earlier_point is not None and len(point or "") < len(earlier_point):
+        # With ENOENT, `exists` would deny files that exist.
+        reason = f"Pando is no longer mounted at {earlier_point}; mount it again"
+        raise OSError(errno.ENOTCONN, reason)
+    if point is None:
         reason = "this is not on a Pando mount; name a directory of one, or the servers"
         raise FileNotFoundError(errno.ENOENT, reason, directory)
-    if not os.path.isdir(directory):
-        os.stat(directory)
+    if not stat.S_ISDIR(os.stat(directory).st_mode):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), directory)
-    return mount.point, any(m != mount and _is_within(m.point, directory) for m in mounts)
+    return point, any(m.point != point and is_within(m.point, directory) for m in mounts)

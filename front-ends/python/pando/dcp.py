@@ -4,12 +4,14 @@
 The files have PyTorch's own format, so its `FileSystemReader` and `FileSystemWriter` can stand in
 for either on a mount.
 
-Invariant: the path of a checkpoint holds the whole previous save or the whole new one, whenever a
-process dies.
+Not here: attempts, and publishing a save (`client/src/checkpoint/coordinated.rs`).
+
+Invariant: a rank reports its results only if it has written every item of its plan.
 """
 
 import copy
 import dataclasses
+import errno
 import io
 import itertools
 import os
@@ -25,14 +27,12 @@ from torch.distributed.checkpoint import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.filesystem import FileSystemBase
 from torch.distributed.checkpoint.planner import LoadItemType
 
+from ._checkpoints import mount_point_of, process_start
 from ._connection import Connection, connect
+from ._links import Link
 from ._types import PathName, memory_of
 
-METADATA = ".metadata"
-DATA_SUFFIX = ".distcp"
-# By this file `pando checkpoint list` and `prune` know a complete checkpoint.
-MARKER = ".pando-checkpoint"
-STAGING_SUFFIX = ".saving"
+SCHEME = "pando://"
 WRITE_BUFFER_BYTES = 1 << 20
 # Smaller items are read in batches, each of at most LOAD_STEP_BYTES.
 SMALL_ITEM_BYTES_MAX = 256 << 10
@@ -48,13 +48,23 @@ class _DurableWriter(io.BufferedWriter):
         raw: Any = connection.open(path, "wb", buffering=0)
         super().__init__(raw, WRITE_BUFFER_BYTES)
         self._connection = connection
+        self._has_failed = False
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._has_failed = kind is not None
+        self.close()
 
     def close(self) -> None:
         try:
-            if not self.closed:
+            if not (self.closed or self._has_failed):
                 self._connection.sync(self)
         finally:
             super().close()
+
+
+def _connection_for(path: PathName) -> Connection:
+    """A connection through the mount that has the path, or else through the default one."""
+    return connect(mount_point_of(os.fsdecode(path)))
 
 
 class _Files(FileSystemBase):
@@ -72,7 +82,10 @@ class _Files(FileSystemBase):
         return posixpath.join(path, suffix)
 
     def init_path(self, path: PathName) -> str:
-        return "/" + os.fsdecode(path).removeprefix("pando://").strip("/")
+        text = os.fsdecode(path)
+        if text.startswith(SCHEME):
+            text = text.removeprefix(SCHEME).lstrip("/")
+        return self.connection._checkpoint_path(text)
 
     def rename(self, path: str, new_path: str) -> None:
         self.connection.rename(path, new_path)
@@ -88,22 +101,40 @@ class _Files(FileSystemBase):
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: PathName) -> bool:
-        return "://" not in os.fsdecode(checkpoint_id).removeprefix("pando://")
+        return "://" not in os.fsdecode(checkpoint_id).removeprefix(SCHEME)
+
+
+@dataclasses.dataclass
+class _Destination:
+    """The `storage_data` of a rank's plan."""
+
+    prefix: str
+    # The hidden directory of the attempt. It is None once the plan has been used.
+    directory: str | None
+
+
+class _RankResults(list[Any]):
+    """The results of a rank, with the hidden directory that has their files."""
+
+    directory: str
 
 
 class PandoWriter(FileSystemWriter):
     """Writes into a hidden directory, and publishes the checkpoint when all ranks are done.
 
     A new directory appears complete. In an existing one, the checkpoint is replaced at once, and
-    other files stay. Only one job may save to a path at a time. Further arguments are those of
-    `FileSystemWriter`, except `sync_files`: the files are always synced.
+    other files stay. If two saves to one path overlap, the earlier one fails unless it ends first.
+    Further arguments are those of `FileSystemWriter`. The files are always synced.
     """
 
     def __init__(self, path: PathName, *, fs: Connection | None = None, **options: Any) -> None:
-        super().__init__("/", sync_files=False, **options)
-        self.connection = fs or connect()
+        super().__init__("/", **{**options, "sync_files": False})
+        self.connection = fs or _connection_for(path)
         self.fs = _Files(self.connection)
         self.path = self._published = self.fs.init_path(path)
+        # The path of each attempt that this writer coordinates, by its hidden directory. With
+        # `async_save`, there can be several at once.
+        self._attempts: dict[str, str] = {}
 
     def reset(self, checkpoint_id: PathName | None = None) -> None:
         super().reset(checkpoint_id)
@@ -117,18 +148,24 @@ class PandoWriter(FileSystemWriter):
     def validate_checkpoint_id(cls, checkpoint_id: PathName) -> bool:
         return _Files.validate_checkpoint_id(checkpoint_id)
 
-    def _stagings(self) -> tuple[str, str]:
-        """The hidden directory if the checkpoint's own exists, and the one if it does not."""
-        parent, name = posixpath.split(self.path)
-        inside = posixpath.join(self.path, f".pando{STAGING_SUFFIX}")
-        return inside, posixpath.join(parent, f".{name}{STAGING_SUFFIX}")
+    def _turned_to(self, directory: str) -> "PandoWriter":
+        writer = copy.copy(self)
+        writer.path = directory
+        return writer
 
-    def _staged(self) -> "PandoWriter":
-        """This writer, turned to the hidden directory that the coordinator has made."""
-        inside, beside = self._stagings()
-        staged = copy.copy(self)
-        staged.path = posixpath.join(inside if self.connection.exists(inside) else beside, "files")
-        return staged
+    @contextmanager
+    def _abandoning_on_failure(self, directory: str) -> Iterator[None]:
+        """PyTorch does not tell the coordinator's writer of a failure, so each rank cleans up."""
+        try:
+            yield
+        except Exception as error:
+            self._attempts.pop(directory, None)
+            with suppress(OSError):
+                self.connection._call(directory, lambda link, at: link.checkpoints.abandon_save(at))
+            if isinstance(error, FileNotFoundError) and directory in str(error.filename):
+                reason = "another rank, a later save to this path or a discard has ended this save"
+                raise OSError(errno.ESTALE, reason, self.path) from error
+            raise
 
     def prepare_local_plan(self, plan: Any) -> Any:
         if not getattr(self, "use_collectives", True):
@@ -137,57 +174,73 @@ class PandoWriter(FileSystemWriter):
 
     def prepare_global_plan(self, plans: list[Any]) -> Any:
         """Runs on the coordinator before any rank writes."""
-        if not self.overwrite and self.connection.exists(posixpath.join(self.path, METADATA)):
-            raise FileExistsError(f"{self.path} has a checkpoint; set overwrite=True to replace it")
-        inside, beside = self._stagings()
-        for remains in (inside, beside):
-            with suppress(FileNotFoundError):
-                self.connection.remove_tree(remains)
-        staging = inside if self.connection.exists(self.path) else beside
-        self.connection.makedirs(posixpath.join(staging, "files"))
-        return super().prepare_global_plan(plans)
+        fs = self.connection
+        path = self.path
+        started = process_start()
+        begun = fs._call(
+            path, lambda link, at: link.checkpoints.begin_save(at, started, self.overwrite)
+        )
+        directory = fs._below_root(begun)
+        for earlier in list(self._attempts):
+            if not fs.exists(earlier):
+                self._attempts.pop(earlier, None)
+        self._attempts[directory] = path
+        return [
+            dataclasses.replace(plan, storage_data=_Destination(f"__{rank}_", directory))
+            for rank, plan in enumerate(plans)
+        ]
+
+    def _take_directory(self, destination: _Destination) -> str:
+        directory = destination.directory
+        destination.directory = None
+        if directory is not None:
+            return directory
+        # A planner that caches plans gives the plan of an earlier save. If this finds the attempt
+        # of another save, `finish` refuses it.
+        fs = self.connection
+        return fs._below_root(
+            fs._call(self.path, lambda link, at: link.checkpoints.latest_save(at))
+        )
 
     def write_data(self, plan: Any, planner: Any) -> Any:
+        directory = self._take_directory(plan.storage_data)
         # With new names, no file of the previous save is overwritten.
         prefix = f"{plan.storage_data.prefix}{uuid.uuid4().hex[:12]}_"
-        storage_data = dataclasses.replace(plan.storage_data, prefix=prefix)
-        plan = dataclasses.replace(plan, storage_data=storage_data)
-        return FileSystemWriter.write_data(self._staged(), plan, planner)
+        plan = dataclasses.replace(plan, storage_data=_Destination(prefix, None))
+        with self._abandoning_on_failure(directory):
+            written = FileSystemWriter.write_data(self._turned_to(directory), plan, planner)
+            results = _RankResults(written.wait())
+            # Some versions of PyTorch drop the errors of their writer threads.
+            missing = {item.index for item in plan.items} - {result.index for result in results}
+            if missing:
+                name = min(index.fqn for index in missing)
+                reason = f"{name} was not written; see the error that its writer thread has printed"
+                raise OSError(errno.EIO, reason, self.path)
+        results.directory = directory
+        future: Any = torch.futures.Future()
+        future.set_result(results)
+        return future
 
-    def finish(self, metadata: Any, results: list[list[Any]]) -> None:
+    def finish(self, metadata: Any, results: list[_RankResults]) -> None:
         """Runs on the coordinator after all ranks have written."""
-        fs, staged = self.connection, self._staged()
-        data = {result.storage_data.relative_path for rank in results for result in rank}
-        fs.stat_many([posixpath.join(staged.path, name) for name in data])
-        FileSystemWriter.finish(staged, metadata, results)
-        fs.write(posixpath.join(staged.path, MARKER), f"{len(results)}\n".encode())
-        self._remove_other_data(staged.path, data)
-        fs.sync_directory(staged.path)
-        try:
-            if fs.exists(self.path):
-                raise FileExistsError
-            fs.rename(staged.path, self.path, replace=False)
-        except FileExistsError:
-            self._replace(staged.path, data)
-        else:
-            fs.sync_directory(posixpath.dirname(self.path))
-        fs.remove_tree(posixpath.dirname(staged.path))
+        directory = results[0].directory
+        is_one_attempt = all(rank.directory == directory for rank in results)
+        path = self._attempts.pop(directory, None) if is_one_attempt else None
+        if path is None:
+            raise OSError(errno.ESTALE, "a later save to this path has ended this one", self.path)
+        data_bytes: dict[str, int] = {}
+        for result in itertools.chain.from_iterable(results):
+            stored = result.storage_data
+            end = stored.offset + stored.length
+            data_bytes[stored.relative_path] = max(end, data_bytes.get(stored.relative_path, 0))
 
-    def _replace(self, staged: str, data: set[str]) -> None:
-        fs = self.connection
-        names = {name for name, _ in fs.list_directory(self.path)}
-        # A marker lets `prune` delete the directory, so one with other files does not get it.
-        is_ours = MARKER in names or names <= {posixpath.basename(self._stagings()[0])}
-        for step in (data, [METADATA], [MARKER] * is_ours):
-            for name in step:
-                fs.rename(posixpath.join(staged, name), posixpath.join(self.path, name))
-            fs.sync_directory(self.path)
-        self._remove_other_data(self.path, data)
+        def publish(link: Link, at: bytes) -> None:
+            written = link.prefix + os.fsencode(directory)
+            link.checkpoints.publish_save(at, written, data_bytes, len(results), self.overwrite)
 
-    def _remove_other_data(self, directory: str, data: set[str]) -> None:
-        for name, _ in self.connection.list_directory(directory):
-            if name.startswith("__") and name.endswith(DATA_SUFFIX) and name not in data:
-                self.connection.remove(posixpath.join(directory, name))
+        with self._abandoning_on_failure(directory):
+            FileSystemWriter.finish(self._turned_to(directory), metadata, results)
+            self.connection._call(path, publish)
 
 
 class PandoReader(FileSystemReader):
@@ -195,7 +248,7 @@ class PandoReader(FileSystemReader):
 
     def __init__(self, path: PathName, *, fs: Connection | None = None, **options: Any) -> None:
         super().__init__("/", **options)
-        self.connection = fs or connect()
+        self.connection = fs or _connection_for(path)
         self.fs = _Files(self.connection)
         self.path = self.fs.init_path(path)
 

@@ -3,7 +3,6 @@
 //! Every path begins with `/`. Each call returns a list that has, for each argument, its value or
 //! its exception.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use pando_mount_socket::PathRange;
@@ -13,7 +12,6 @@ use serde_bytes::ByteBuf;
 
 use crate::buffers::{LentBuffer, writable};
 use crate::convert::{bytes_object, objects, status_fields};
-use crate::mounted::MountTransport;
 use crate::signals::detached;
 use crate::transport::{Listing, Transport, as_path};
 
@@ -25,12 +23,6 @@ pub(crate) struct Batches(pub(crate) Arc<dyn Transport>);
 
 #[pymethods]
 impl Batches {
-    /// The batch calls of the mount at `point`.
-    #[new]
-    fn new(point: PathBuf, uses_socket: bool) -> Batches {
-        Batches(Arc::new(MountTransport::new(point, uses_socket)))
-    }
-
     fn stat(&self, py: Python<'_>, paths: Vec<PathObject<'_>>) -> Objects {
         let paths: Vec<ByteBuf> = paths.iter().map(owned).collect();
         objects(py, detached(py, |signals| self.0.stat_many(&paths, signals))?, |status| Ok(status_fields(status)))

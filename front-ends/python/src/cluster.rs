@@ -4,21 +4,22 @@
 
 use std::mem::ManuallyDrop;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use futures::future::ready;
 use futures::stream::{self, StreamExt};
 use pando_client::path::{OpenOptions, PathClient, PathFile};
-use pando_client::{Errno, FileKind, FileName, FsError};
+use pando_client::{Client, Errno, FileKind, FileName, FsError};
 use pando_mount_socket::{FileStatus, ListedPage, ListingStart, PathRange, RANGE_BYTES_MAX};
 use serde_bytes::ByteBuf;
 use tokio::runtime::Runtime;
 
 use crate::limits::{
-    CALLS_PARALLEL_MAX, CREATES_PER_STEP_MAX, ENTRIES_PER_PAGE, RUNTIME_THREADS, SIGNAL_INTERVAL, TRANSFER_BYTES,
-    TRANSFERS_PARALLEL_MAX,
+    CALLS_PARALLEL_MAX, CLOSE_STALL_MAX, CREATES_PER_STEP_MAX, ENTRIES_PER_PAGE, RUNTIME_THREADS, SIGNAL_INTERVAL,
+    TRANSFER_BYTES, TRANSFERS_PARALLEL_MAX, UNWINDING_TIME,
 };
 use crate::signals::{Interrupted, Signals};
 use crate::transport::{Destination, Listing, Outcomes, Shortcuts, Transport, as_path, complete, room_for};
@@ -30,17 +31,32 @@ pub(crate) const FILE_MODE: u32 = 0o666;
 pub(crate) struct ProcessRuntime {
     runtime: ManuallyDrop<Runtime>,
     process: u32,
+    /// When a signal has last ended a call.
+    interrupted: Mutex<Option<Instant>>,
 }
 
 impl ProcessRuntime {
     pub(crate) fn start() -> std::io::Result<ProcessRuntime> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(RUNTIME_THREADS).thread_name("pando").enable_all().build()?;
-        Ok(ProcessRuntime { runtime: ManuallyDrop::new(runtime), process: std::process::id() })
+        Ok(ProcessRuntime {
+            runtime: ManuallyDrop::new(runtime),
+            process: std::process::id(),
+            interrupted: Mutex::default(),
+        })
     }
 
     pub(crate) fn is_inherited(&self) -> bool {
         self.process != std::process::id()
+    }
+
+    fn note_interruption(&self) {
+        *self.interrupted.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    fn is_unwinding(&self) -> bool {
+        let interrupted = *self.interrupted.lock().unwrap_or_else(PoisonError::into_inner);
+        interrupted.is_some_and(|interrupted| interrupted.elapsed() < UNWINDING_TIME)
     }
 
     /// Waits for a future on this thread. A signal drops it.
@@ -54,6 +70,7 @@ impl ProcessRuntime {
                 return Ok(result);
             }
             if let Err(interrupted) = signals.check() {
+                self.note_interruption();
                 let _entered = self.runtime.enter();
                 drop(future);
                 return Err(interrupted);
@@ -72,6 +89,7 @@ impl Drop for ProcessRuntime {
 }
 
 pub(crate) struct ClusterTransport {
+    pub(crate) client: Client,
     pub(crate) paths: PathClient,
     pub(crate) runtime: ProcessRuntime,
 }
@@ -85,6 +103,26 @@ impl Drop for ClusterTransport {
 }
 
 impl ClusterTransport {
+    /// Awaits the close of a file or of the session. After Ctrl-C a program closes both on its way
+    /// out, and each would wait for the silent servers again. So such a close fails if it stalls.
+    pub(crate) async fn closing(&self, close: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
+        if !self.runtime.is_unwinding() {
+            return close.await;
+        }
+        let mut close = std::pin::pin!(close);
+        loop {
+            let stored_bytes = self.client.stored_bytes();
+            if let Ok(closed) = tokio::time::timeout(CLOSE_STALL_MAX, &mut close).await {
+                return closed;
+            }
+            if self.client.stored_bytes() == stored_bytes {
+                self.runtime.note_interruption();
+                let reason = "the servers do not answer after the interrupt; the last written bytes may not be stored";
+                return Err(FsError::unavailable(reason));
+            }
+        }
+    }
+
     fn each<T>(
         &self,
         signals: &Signals,
@@ -120,7 +158,7 @@ impl ClusterTransport {
         }
     }
 
-    async fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), FsError> {
+    pub(crate) async fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), FsError> {
         let file = self.paths.open(path, OpenOptions::WRITE.create(FILE_MODE).truncate()).await?;
         write_all(&file, 0, bytes).await?;
         file.close().await

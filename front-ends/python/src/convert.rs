@@ -1,6 +1,8 @@
 //! Turns results and errors into Python objects.
 
-use pando_client::{ErrorKind, FsError};
+use std::io;
+
+use pando_client::{Errno, ErrorKind, FsError};
 use pando_mount_socket::FileStatus;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyOSError;
@@ -22,6 +24,28 @@ pub(crate) fn os_error(error: FsError) -> PyErr {
     let is_plain = error.kind == ErrorKind::User && error == FsError::user(error.errno);
     let text = if is_plain { nix::errno::Errno::from_raw(error.errno.0).desc().into() } else { error.detail };
     PyOSError::new_err((error.errno.0, text))
+}
+
+/// Keeps the errno and the sentence. An error without an errno gets the one of its kind.
+pub(crate) fn from_io(error: io::Error) -> FsError {
+    if let Some(errno) = error.raw_os_error() {
+        return Errno(errno).into();
+    }
+    let errno = match error.kind() {
+        io::ErrorKind::NotFound => Errno::ENOENT,
+        io::ErrorKind::AlreadyExists => Errno::EEXIST,
+        io::ErrorKind::InvalidInput => Errno::EINVAL,
+        io::ErrorKind::ResourceBusy => Errno::EBUSY,
+        io::ErrorKind::StaleNetworkFileHandle => Errno::ESTALE,
+        _ => Errno::EIO,
+    };
+    error.downcast().unwrap_or_else(|error| FsError { detail: error.to_string(), ..errno.into() })
+}
+
+/// The reverse of [`from_io`].
+pub(crate) fn to_io(error: FsError) -> io::Error {
+    let plain = io::Error::from_raw_os_error(error.errno.0);
+    if error == FsError::user(error.errno) { plain } else { io::Error::new(plain.kind(), error) }
 }
 
 /// For each result its value, or its exception as an object.

@@ -5,9 +5,12 @@
 
 mod batches;
 mod buffers;
+mod checkpoints;
 mod cluster;
+mod cluster_files;
 mod convert;
 mod limits;
+mod mount_point;
 mod mounted;
 mod session;
 mod signals;
@@ -21,7 +24,9 @@ use pyo3::prelude::*;
 fn _pando(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<batches::Batches>()?;
+    module.add_class::<checkpoints::Checkpoints>()?;
+    module.add_class::<system_calls::MountHandle>()?;
     module.add_class::<session::ClusterSession>()?;
     module.add_class::<session::ClusterFile>()?;
-    system_calls::add_functions(module)
+    Ok(())
 }

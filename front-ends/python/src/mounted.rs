@@ -3,23 +3,27 @@
 //! Invariant: if the socket cannot be used, every call still has the same result.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use nix::unistd::{Gid, Uid};
+use pando_client::interruptible::{self, repeat};
 use pando_client::{Errno, FsError};
 use pando_mount_socket::{
     FileStatus, KeepWaiting, ListedPage, ListingStart, PathRange, SocketConnection, SocketTicket,
 };
+use rustix::fs::OFlags;
 use serde_bytes::ByteBuf;
 
+use crate::convert::from_io;
 use crate::limits::{
     IDLE_CONNECTIONS_MAX, OPEN_FILES_MAX, PIECE_BYTES_MAX, PIECE_BYTES_MIN, RECONNECT_PAUSE, THREADS_MAX,
 };
+use crate::mount_point::{HeldMount, MountPoint};
 use crate::signals::Signals;
 use crate::threads::in_parallel;
 use crate::transport::{Destination, Listing, Outcomes, Shortcuts, Transport, as_path, room_for};
@@ -30,7 +34,7 @@ const TICKET_BYTES_MAX: usize = 256;
 
 pub(crate) struct MountTransport {
     /// Paths start here.
-    point: PathBuf,
+    point: Arc<MountPoint>,
     uses_socket: bool,
     pool: Mutex<ConnectionPool>,
 }
@@ -43,14 +47,24 @@ struct ConnectionPool {
 }
 
 impl MountTransport {
-    pub(crate) fn new(point: PathBuf, uses_socket: bool) -> MountTransport {
+    pub(crate) fn new(point: Arc<MountPoint>, uses_socket: bool) -> MountTransport {
         MountTransport { point, uses_socket, pool: Mutex::default() }
     }
 
-    fn local(&self, path: &Path) -> PathBuf {
-        let mut local = self.point.clone().into_os_string();
-        local.push(path);
-        local.into()
+    /// Makes system calls for each item. If the mount has gone, all fail.
+    fn each<I: Send, T: Send>(
+        &self,
+        items: Vec<I>,
+        signals: &Signals,
+        call: impl Fn(&HeldMount, I, KeepWaiting) -> Result<T, FsError> + Sync,
+    ) -> Outcomes<T> {
+        if items.is_empty() {
+            return Ok(Vec::new());
+        }
+        match self.point.hold() {
+            Ok(mount) => in_parallel(items, signals, |item, keep_waiting| call(&mount, item, keep_waiting)),
+            Err(error) => Ok(items.iter().map(|_| Err(error.clone())).collect()),
+        }
     }
 
     fn pool(&self) -> MutexGuard<'_, ConnectionPool> {
@@ -64,6 +78,10 @@ impl MountTransport {
         signals: &Signals,
         request: impl Fn(&mut SocketConnection, KeepWaiting) -> io::Result<Vec<Option<Result<T, FsError>>>>,
     ) -> Shortcuts<T> {
+        // After a lazy unmount the mount's process may still answer.
+        if self.uses_socket && !self.point.is_mounted() {
+            return Ok((0..count).map(|_| None).collect());
+        }
         let (keep_waiting, identity) = (|| signals.check().is_ok(), (Uid::effective(), Gid::effective()));
         let attempt = |mut connection: SocketConnection| {
             let results = request(&mut connection, &keep_waiting).ok()?;
@@ -79,7 +97,7 @@ impl MountTransport {
         signals.check()?;
         let is_paused = self.pool().refused.is_some_and(|refused| refused.elapsed() < RECONNECT_PAUSE);
         if results.is_none() && self.uses_socket && !is_paused {
-            let connection = connect(&self.point, &keep_waiting);
+            let connection = connect(self.point.path(), &keep_waiting);
             signals.check()?;
             self.pool().refused = connection.is_err().then(Instant::now);
             results = connection.ok().and_then(attempt);
@@ -90,8 +108,8 @@ impl MountTransport {
 
     /// Reads large ranges in pieces, each straight into its part of the buffer.
     fn fill_together(&self, destinations: &mut [Destination<'_>], signals: &Signals) -> Outcomes<usize> {
-        let paths = destinations.iter().map(|(range, _)| self.local(as_path(&range.path))).collect();
-        let files = in_parallel(paths, signals, |path| File::open(path).map_err(from_io))?;
+        let paths = destinations.iter().map(|(range, _)| as_path(&range.path)).collect();
+        let files = self.each(paths, signals, |mount, path, keep_waiting| open(&mount.local(path), keep_waiting))?;
         let mut pieces = Vec::new();
         for (at, ((range, buffer), file)) in destinations.iter_mut().zip(&files).enumerate() {
             let Ok(file) = file else { continue };
@@ -100,8 +118,8 @@ impl MountTransport {
                 pieces.push((at, file, range.offset, number * piece_bytes, piece));
             }
         }
-        let read = in_parallel(pieces, signals, |(at, file, offset, start, piece)| {
-            (at, start, read_at(file, piece, offset.saturating_add(start as u64)))
+        let read = in_parallel(pieces, signals, |(at, file, offset, start, piece), keep_waiting| {
+            (at, start, read_at(file, piece, offset.saturating_add(start as u64), keep_waiting))
         })?;
         let mut counts: Vec<_> = files.into_iter().map(|file| file.map(|_| 0)).collect();
         for (at, start, count) in read {
@@ -128,16 +146,22 @@ impl Transport for MountTransport {
     }
 
     fn stat_each(&self, paths: Vec<&ByteBuf>, signals: &Signals) -> Outcomes<FileStatus> {
-        let stat = |path: &ByteBuf| fs::metadata(self.local(as_path(path))).map(|found| FileStatus::from(&found));
-        in_parallel(paths, signals, |path| stat(path).map_err(from_io))
+        self.each(paths, signals, |mount, path, keep_waiting| {
+            let found = repeat(keep_waiting, || fs::metadata(mount.local(as_path(path)))).map_err(from_io)?;
+            Ok(FileStatus::from(&found))
+        })
     }
 
     fn read_each(&self, ranges: Vec<&PathRange>, signals: &Signals) -> Outcomes<Vec<u8>> {
-        in_parallel(ranges, signals, |range| read_range(&self.local(as_path(&range.path)), range))
+        self.each(ranges, signals, |mount, range, keep_waiting| {
+            read_range(&mount.local(as_path(&range.path)), range, keep_waiting)
+        })
     }
 
     fn list_each(&self, paths: Vec<&ByteBuf>, signals: &Signals) -> Outcomes<Listing> {
-        in_parallel(paths, signals, |path| list(&self.local(as_path(path))).map_err(from_io))
+        self.each(paths, signals, |mount, path, keep_waiting| {
+            repeat(keep_waiting, || list(&mount.local(as_path(path)))).map_err(from_io)
+        })
     }
 
     fn fill_each(&self, mut destinations: Vec<Destination<'_>>, signals: &Signals) -> Outcomes<usize> {
@@ -149,7 +173,9 @@ impl Transport for MountTransport {
     }
 
     fn write_many(&self, files: &[(&Path, &[u8])], signals: &Signals) -> Outcomes<()> {
-        in_parallel(files.to_vec(), signals, |(path, bytes)| write(&self.local(path), bytes).map_err(from_io))
+        self.each(files.to_vec(), signals, |mount, (path, bytes), keep_waiting| {
+            interruptible::write_file(keep_waiting, &mount.local(path), bytes).map_err(from_io)
+        })
     }
 }
 
@@ -163,30 +189,39 @@ pub(crate) fn connect(point: &Path, keep_waiting: KeepWaiting) -> io::Result<Soc
     SocketConnection::open(&ticket, keep_waiting)
 }
 
-fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+fn open(path: &Path, keep_waiting: KeepWaiting) -> Result<File, FsError> {
+    interruptible::open(keep_waiting, path, OFlags::RDONLY).map_err(from_io)
+}
+
+fn read_at(file: &File, buffer: &mut [u8], offset: u64, keep_waiting: KeepWaiting) -> io::Result<usize> {
     let mut count = 0;
     while count < buffer.len() {
-        match file.read_at(&mut buffer[count..], offset.saturating_add(count as u64)) {
-            Ok(0) => break,
-            Ok(read) => count += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+        match repeat(keep_waiting, || file.read_at(&mut buffer[count..], offset.saturating_add(count as u64)))? {
+            0 => break,
+            read => count += read,
         }
     }
     Ok(count)
 }
 
-fn read_range(path: &Path, range: &PathRange) -> Result<Vec<u8>, FsError> {
-    let mut file = File::open(path).map_err(from_io)?;
-    let metadata = file.metadata().map_err(from_io)?;
+fn read_range(path: &Path, range: &PathRange, keep_waiting: KeepWaiting) -> Result<Vec<u8>, FsError> {
+    let file = open(path, keep_waiting)?;
+    let metadata = repeat(keep_waiting, || file.metadata()).map_err(from_io)?;
     if metadata.is_dir() {
         return Err(Errno::EISDIR.into());
     }
     let length = metadata.len().saturating_sub(range.offset).min(range.length);
     let mut bytes = room_for(length)?;
-    file.seek(SeekFrom::Start(range.offset))
-        .and_then(|_| file.take(length).read_to_end(&mut bytes))
-        .map_err(from_io)?;
+    while bytes.len() < length as usize {
+        let offset = range.offset + bytes.len() as u64;
+        let wanted = PIECE_BYTES_MAX.min(length as usize - bytes.len());
+        let read = || Ok(rustix::io::pread(&file, &mut bytes.spare_capacity_mut()[..wanted], offset)?.0.len());
+        match repeat(keep_waiting, read).map_err(from_io)? {
+            0 => break,
+            // SAFETY: the read has filled this many bytes of the spare capacity.
+            count => unsafe { bytes.set_len(bytes.len() + count) },
+        }
+    }
     Ok(bytes)
 }
 
@@ -202,15 +237,4 @@ fn list(path: &Path) -> io::Result<Listing> {
     }
     listing.sort_unstable_by(|one, other| one.0.cmp(&other.0));
     Ok(listing)
-}
-
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    file.write_all(bytes)?;
-    // The close stores the bytes, and a drop would hide its failure.
-    Ok(nix::unistd::close(file)?)
-}
-
-fn from_io(error: io::Error) -> FsError {
-    error.raw_os_error().map_or(Errno::EIO, Errno).into()
 }

@@ -16,7 +16,9 @@ use pyo3::prelude::*;
 
 use crate::batches::Batches;
 use crate::buffers::{LentBuffer, writable};
+use crate::checkpoints::Checkpoints;
 use crate::cluster::{self, ClusterTransport, FILE_MODE, ProcessRuntime};
+use crate::cluster_files::entries;
 use crate::convert::{StatusFields, os_error, status_fields};
 use crate::limits::MEMORY_BYTES_DEFAULT;
 use crate::signals::detached;
@@ -24,7 +26,6 @@ use crate::transport::as_path;
 
 #[pyclass(frozen, module = "pando._pando")]
 pub(crate) struct ClusterSession {
-    client: Client,
     transport: Arc<ClusterTransport>,
 }
 
@@ -83,16 +84,20 @@ impl ClusterSession {
         let runtime = ProcessRuntime::start()?;
         let client = wait(py, &runtime, Client::connect_as(address, config, tenant))?;
         let paths = wait(py, &runtime, below(&client, &directory, user))?.with_umask(umask);
-        Ok(ClusterSession { client, transport: Arc::new(ClusterTransport { paths, runtime }) })
+        Ok(ClusterSession { transport: Arc::new(ClusterTransport { client, paths, runtime }) })
     }
 
     fn batches(&self) -> Batches {
         Batches(self.transport.clone())
     }
 
+    fn checkpoints(&self) -> Checkpoints {
+        Checkpoints::in_cluster(self.transport.clone())
+    }
+
     /// Commits what is left, and ends the session.
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        wait(py, &self.transport.runtime, self.client.close())
+        wait(py, &self.transport.runtime, self.transport.closing(self.transport.client.close()))
     }
 
     /// `flags` are those of open(2).
@@ -118,6 +123,11 @@ impl ClusterSession {
 
     fn lstat(&self, py: Python<'_>, path: &[u8]) -> PyResult<StatusFields> {
         wait(py, &self.transport.runtime, self.transport.paths.lstat(as_path(path))).map(fields)
+    }
+
+    fn names(&self, py: Python<'_>, path: &[u8]) -> PyResult<Vec<std::ffi::OsString>> {
+        let listed = wait(py, &self.transport.runtime, entries(&self.transport.paths, as_path(path)))?;
+        Ok(listed.into_iter().map(|entry| entry.name).collect())
     }
 
     fn mkdir(&self, py: Python<'_>, path: &[u8], mode: u32) -> PyResult<()> {
@@ -199,9 +209,9 @@ impl ClusterFile {
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         match Arc::try_unwrap(self.file(true)?) {
-            Ok(file) => wait(py, &self.transport.runtime, file.close()),
+            Ok(file) => wait(py, &self.transport.runtime, self.transport.closing(file.close())),
             // Another call still uses the file, and releases it at its end.
-            Err(file) => wait(py, &self.transport.runtime, file.sync()),
+            Err(file) => wait(py, &self.transport.runtime, self.transport.closing(file.sync())),
         }
     }
 }

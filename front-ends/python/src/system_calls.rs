@@ -1,65 +1,59 @@
-//! The functions on the paths of a mount that Python's `os` module lacks.
-//!
-//! Not here: the rules of checkpoints (`pando_client::checkpoint`).
+//! The class of a mount, and the calls on its paths that Python's `os` module lacks.
 
+use std::os::fd::{IntoRawFd, RawFd};
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::Arc;
 
-use pando_client::checkpoint::{self, Progress};
-use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::mounted;
+use crate::batches::Batches;
+use crate::checkpoints::Checkpoints;
+use crate::convert::{from_io, os_error};
+use crate::mount_point::MountPoint;
+use crate::mounted::{self, MountTransport};
 use crate::signals::detached;
+use crate::transport::as_path;
 
-pub(crate) fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(rename_new, module)?)?;
-    module.add_function(wrap_pyfunction!(socket_problem, module)?)?;
-    module.add_function(wrap_pyfunction!(checkpoint_begin, module)?)?;
-    module.add_function(wrap_pyfunction!(checkpoint_done, module)?)?;
-    module.add_function(wrap_pyfunction!(checkpoint_list, module)?)?;
-    module.add_function(wrap_pyfunction!(checkpoint_prune, module)?)
-}
+#[pyclass(frozen, module = "pando._pando")]
+pub(crate) struct MountHandle(Arc<MountPoint>);
 
-/// Renames, but fails with EEXIST instead of replacing a name.
-#[pyfunction]
-fn rename_new(py: Python<'_>, path: PathBuf, new_path: PathBuf) -> PyResult<()> {
-    let renamed = py.detach(|| renameat_with(CWD, &path, CWD, &new_path, RenameFlags::NOREPLACE));
-    renamed.map_err(|errno| crate::convert::os_error(pando_client::Errno(errno.raw_os_error()).into()))
-}
+#[pymethods]
+impl MountHandle {
+    #[new]
+    fn new(point: PathBuf) -> MountHandle {
+        MountHandle(Arc::new(MountPoint::new(point)))
+    }
 
-/// Why the socket of the mount at `point` cannot be used, or `None` if it can.
-#[pyfunction]
-fn socket_problem(py: Python<'_>, point: PathBuf) -> PyResult<Option<String>> {
-    detached(py, |signals| Ok(mounted::connect(&point, &|| signals.check().is_ok()).err().map(|e| e.to_string())))
-}
+    fn batches(&self, uses_socket: bool) -> Batches {
+        Batches(Arc::new(MountTransport::new(self.0.clone(), uses_socket)))
+    }
 
-fn time(seconds: f64) -> PyResult<std::time::SystemTime> {
-    let time = Duration::try_from_secs_f64(seconds).ok().and_then(|since| UNIX_EPOCH.checked_add(since));
-    time.ok_or_else(|| PyValueError::new_err("the start of the job must be a time as from time.time()"))
-}
+    fn checkpoints(&self) -> Checkpoints {
+        Checkpoints::on_mount(self.0.clone())
+    }
 
-#[pyfunction]
-fn checkpoint_begin(py: Python<'_>, path: PathBuf, started: f64) -> PyResult<PathBuf> {
-    let started = time(started)?;
-    Ok(py.detach(|| checkpoint::begin(&path, Some(started)))?)
-}
+    /// A descriptor of the mount's root, which the caller closes. Fails if the mount has gone.
+    fn open_root(&self, py: Python<'_>) -> PyResult<RawFd> {
+        py.detach(|| self.0.hold()).map(|mount| mount.root.into_raw_fd()).map_err(os_error)
+    }
 
-/// Returns whether the checkpoint is published.
-#[pyfunction]
-fn checkpoint_done(py: Python<'_>, path: PathBuf, rank: u32, ranks: u32, started: f64) -> PyResult<bool> {
-    let started = time(started)?;
-    Ok(py.detach(|| checkpoint::done(&path, rank, ranks, Some(started)))? == Progress::Published)
-}
+    /// Renames, but fails with EEXIST instead of replacing a name.
+    fn rename_new(&self, py: Python<'_>, path: &[u8], new_path: &[u8]) -> PyResult<()> {
+        let renamed = py.detach(|| {
+            let mount = self.0.hold()?;
+            let path = mount.local(as_path(path));
+            let new_path = mount.local(as_path(new_path));
+            renameat_with(CWD, &path, CWD, &new_path, RenameFlags::NOREPLACE).map_err(|errno| from_io(errno.into()))
+        });
+        renamed.map_err(os_error)
+    }
 
-/// The published checkpoints, latest first.
-#[pyfunction]
-fn checkpoint_list(py: Python<'_>, directory: PathBuf) -> PyResult<Vec<PathBuf>> {
-    Ok(py.detach(|| checkpoint::list(&directory))?.0.into_iter().map(|published| published.path).collect())
-}
-
-#[pyfunction]
-fn checkpoint_prune(py: Python<'_>, directory: PathBuf, keep: usize) -> PyResult<Vec<PathBuf>> {
-    Ok(py.detach(|| checkpoint::prune(&directory, keep))?)
+    /// Why the mount's socket cannot be used, or `None` if it can.
+    fn socket_problem(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        let _mount = py.detach(|| self.0.hold()).map_err(os_error)?;
+        detached(py, |signals| {
+            Ok(mounted::connect(self.0.path(), &|| signals.check().is_ok()).err().map(|error| error.to_string()))
+        })
+    }
 }

@@ -31,6 +31,7 @@ pub fn done(path: &Path, rank: u32, ranks: u32, rank_started: Option<SystemTime>
 
 /// The published checkpoints of a directory, newest first, and the unfinished ones.
 pub fn list(directory: &Path) -> Result<(Vec<Checkpoint>, Vec<Staged>)> {
+    refuse_empty_mount_point(directory)?;
     checkpoint::list(directory).context("list", directory)
 }
 
@@ -42,10 +43,11 @@ pub fn size(path: &Path) -> Option<u64> {
 
 /// Reads a checkpoint without caches, which makes the mount verify all its checksums.
 pub fn verify(path: &Path, on_event: OnWalkEvent) -> Result<FileCounts> {
+    refuse_empty_mount_point(path)?;
     let mut counts = FileWalk { threads: WALK_THREADS, skip_missing: false, is_repeatable: true, on_event }
         .run(|visit| search_job_files(path, visit), |worker, file| worker.read_direct(file))
         .context("read", path)?;
-    // An unreadable marker is a failure, because it hides the checkpoint from `list`.
+    // An unreadable marker is a failure, because it holds the number of ranks.
     let marker = path.join(MARKER_FILE);
     if marker.is_file()
         && let Err(error) = WalkWorker::new(&AtomicU64::new(0)).read_direct(&marker)
@@ -61,13 +63,22 @@ pub fn discard(directory: &Path, dry_run: bool) -> Result<Vec<PathBuf>> {
     if dry_run {
         return Ok(list(directory)?.1.into_iter().map(|unfinished| unfinished.path).collect());
     }
+    refuse_empty_mount_point(directory)?;
     checkpoint::discard(directory).context("discard the checkpoints of", directory)
 }
 
 /// Deletes all but the newest `keep` checkpoints of a directory, and returns the deleted paths.
 pub fn prune(directory: &Path, keep: usize, dry_run: bool) -> Result<Vec<PathBuf>> {
+    refuse_empty_mount_point(directory)?;
     let prune = if dry_run { checkpoint::prunable } else { checkpoint::prune };
     prune(directory, keep).context("prune", directory)
+}
+
+/// A copy of a run may be on any file system. But an empty directory outside a mount may be the
+/// point of a mount that has gone, where "no checkpoints" would make a job start anew.
+fn refuse_empty_mount_point(directory: &Path) -> Result<()> {
+    let is_empty = std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none());
+    if is_empty { must_be_mounted(directory) } else { Ok(()) }
 }
 
 fn search_job_files(checkpoint: &Path, visit: VisitPath) -> io::Result<()> {

@@ -51,9 +51,10 @@ pub const LAYERS: &[Layer] = &[
         imports: "client mount-socket types",
         floors: &[
             "session system_calls",
-            "batches",
+            "batches checkpoints",
+            "cluster_files",
             "cluster mounted",
-            "threads transport",
+            "mount_point threads transport",
             "buffers convert signals",
             "limits",
         ],
@@ -125,7 +126,7 @@ pub const LAYERS: &[Layer] = &[
             "file",
             "cache",
             "access checkpoint",
-            "detached folder_lock folder_version memory permission range_set unnoted",
+            "detached folder_lock folder_version interruptible memory permission range_set unnoted",
         ],
     },
     Layer {

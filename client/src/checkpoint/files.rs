@@ -1,0 +1,124 @@
+//! The calls on paths that the checkpoint protocol needs from a file system.
+//!
+//! Not here: these calls on a mount (`mounted.rs`).
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::SystemTime;
+
+/// The attributes of a file or a directory.
+#[derive(Debug, Clone, Copy)]
+pub struct PathStatus {
+    pub is_directory: bool,
+    pub inode: u64,
+    pub size_bytes: u64,
+    pub modified: SystemTime,
+}
+
+/// A name in a directory.
+#[derive(Debug, Clone)]
+pub struct ListedName {
+    pub name: OsString,
+    /// False for a symbolic link to a directory.
+    pub is_directory: bool,
+    pub is_symlink: bool,
+}
+
+/// Each call has the errors of the system call that it stands for.
+pub trait CheckpointFiles {
+    /// Like stat(2).
+    fn status(&self, path: &Path) -> io::Result<PathStatus>;
+    /// Like lstat(2).
+    fn link_status(&self, path: &Path) -> io::Result<PathStatus>;
+    fn list(&self, directory: &Path) -> io::Result<Vec<ListedName>>;
+    fn make_directory(&self, path: &Path) -> io::Result<()>;
+    /// Creates an empty file, or fails with `AlreadyExists`.
+    fn create_new(&self, path: &Path) -> io::Result<()>;
+    /// Creates or overwrites a file, and closes it.
+    fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
+    fn rename(&self, path: &Path, new_path: &Path) -> io::Result<()>;
+    fn remove_file(&self, path: &Path) -> io::Result<()>;
+    fn remove_directory(&self, path: &Path) -> io::Result<()>;
+    /// Follows no symbolic link, and skips names that another process removes meanwhile.
+    fn remove_tree(&self, path: &Path) -> io::Result<()>;
+    /// Makes the names in a directory and its closed files durable.
+    fn sync_directory(&self, path: &Path) -> io::Result<()>;
+    /// Whether this client has lost bytes of a file below a directory.
+    fn has_lost_files(&self, directory: &Path) -> io::Result<bool>;
+    fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()>;
+    fn has_attribute(&self, path: &Path, name: &str) -> bool;
+}
+
+impl dyn CheckpointFiles + '_ {
+    /// Fails if the answer is unknown, as during an outage.
+    pub(super) fn exists(&self, path: &Path) -> io::Result<bool> {
+        Ok(if_present(self.link_status(path))?.is_some())
+    }
+
+    /// Returns whether this call has made the directory.
+    pub(super) fn make_directory_if_absent(&self, path: &Path) -> io::Result<bool> {
+        is_created(self.make_directory(path))
+    }
+
+    pub(super) fn make_directories(&self, path: &Path) -> io::Result<()> {
+        if if_present(self.status(path))?.is_none() {
+            if parent_of(path) != path {
+                self.make_directories(parent_of(path))?;
+            }
+            self.make_directory_if_absent(path)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a name of a directory, with all below it, unless it has gone.
+    pub(super) fn remove_listed(&self, directory: &Path, entry: &ListedName) -> io::Result<()> {
+        let path = directory.join(&entry.name);
+        if_present(if entry.is_directory { self.remove_tree(&path) } else { self.remove_file(&path) }).map(drop)
+    }
+
+    /// Makes the names and closed files of a tree durable, so that they survive a crash of this
+    /// machine.
+    pub(super) fn sync_tree(&self, directory: &Path) -> io::Result<()> {
+        for entry in self.list(directory)? {
+            if entry.is_directory {
+                self.sync_tree(&directory.join(entry.name))?;
+            }
+        }
+        self.sync_directory(directory)
+    }
+}
+
+/// Turns the errors of a path that does not exist into `None`.
+pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Like [`if_present`], and also skips a path that this user cannot reach. An outage is an error.
+pub(super) fn if_visible<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
+        Err(error) if matches!(error.raw_os_error(), Some(nix::libc::ELOOP | nix::libc::ENAMETOOLONG)) => Ok(None),
+        result => if_present(result),
+    }
+}
+
+/// Turns `AlreadyExists` into `Ok(false)`.
+pub(super) fn is_created(result: io::Result<()>) -> io::Result<bool> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+/// The parent directory, or `.` for a path of one name.
+pub(super) fn parent_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) => parent,
+        None => path,
+    }
+}

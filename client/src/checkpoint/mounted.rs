@@ -1,0 +1,155 @@
+//! The calls of the checkpoint protocol as system calls, on any mounted file system.
+
+use std::ffi::{CStr, CString, OsStr};
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use pando_types::pando_attributes::PandoAttribute;
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, XattrFlags, getxattr, openat, setxattr, unlinkat};
+use rustix::io::Errno;
+
+use super::files::{CheckpointFiles, ListedName, PathStatus, if_present};
+use crate::interruptible::{self, repeat};
+
+/// Enough for a count in decimal digits.
+const ATTRIBUTE_BYTES_MAX: usize = 20;
+
+/// The files that this process reaches through the kernel.
+pub struct MountedFiles<'a> {
+    /// The text that is put before each path.
+    pub prefix: &'a Path,
+    /// Asked before each system call. If it says no, the call fails with EINTR.
+    pub keep_waiting: &'a dyn Fn() -> bool,
+}
+
+impl MountedFiles<'_> {
+    fn local(&self, path: &Path) -> PathBuf {
+        let mut local = self.prefix.as_os_str().to_owned();
+        local.push(path);
+        local.into()
+    }
+
+    fn call<T, E: Into<io::Error>>(&self, path: &Path, mut call: impl FnMut(&Path) -> Result<T, E>) -> io::Result<T> {
+        let local = self.local(path);
+        repeat(self.keep_waiting, || call(&local).map_err(Into::into))
+    }
+
+    /// Works on descriptors, so that a directory that becomes a symbolic link leads nowhere else.
+    fn remove_below(&self, parent: BorrowedFd<'_>, name: &CStr, kind: FileType) -> io::Result<()> {
+        let unlink = |flags| repeat(self.keep_waiting, || Ok(unlinkat(parent, name, flags)?));
+        if !matches!(kind, FileType::Directory | FileType::Unknown) {
+            return unlink(AtFlags::empty());
+        }
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let directory = match repeat(self.keep_waiting, || Ok(openat(parent, name, flags, Mode::empty())?)) {
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOTDIR | Errno::LOOP)) => {
+                return unlink(AtFlags::empty());
+            }
+            opened => opened?,
+        };
+        for entry in Dir::new(directory.try_clone()?)? {
+            let entry = entry?;
+            if entry.file_name() != c"." && entry.file_name() != c".." {
+                if_present(self.remove_below(directory.as_fd(), entry.file_name(), entry.file_type()))?;
+            }
+        }
+        unlink(AtFlags::REMOVEDIR)
+    }
+}
+
+impl CheckpointFiles for MountedFiles<'_> {
+    fn status(&self, path: &Path) -> io::Result<PathStatus> {
+        self.call(path, |path| status_of(&fs::metadata(path)?))
+    }
+
+    fn link_status(&self, path: &Path) -> io::Result<PathStatus> {
+        self.call(path, |path| status_of(&fs::symlink_metadata(path)?))
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<ListedName>> {
+        self.call(directory, list)
+    }
+
+    fn make_directory(&self, path: &Path) -> io::Result<()> {
+        self.call(path, |path| fs::create_dir(path))
+    }
+
+    fn create_new(&self, path: &Path) -> io::Result<()> {
+        // An interrupted call may still take effect, and a second one would then get EEXIST.
+        let is_first = std::cell::Cell::new(true);
+        let once = || is_first.replace(false) && (self.keep_waiting)();
+        interruptible::open(&once, &self.local(path), OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL).map(drop)
+    }
+
+    fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        interruptible::write_file(self.keep_waiting, &self.local(path), bytes)
+    }
+
+    fn rename(&self, path: &Path, new_path: &Path) -> io::Result<()> {
+        self.call(path, |path| fs::rename(path, self.local(new_path)))
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.call(path, |path| fs::remove_file(path))
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        self.call(path, |path| fs::remove_dir(path))
+    }
+
+    fn remove_tree(&self, path: &Path) -> io::Result<()> {
+        let local = CString::new(OsStr::as_bytes(self.local(path).as_os_str()))?;
+        self.remove_below(CWD, &local, FileType::Unknown)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        let directory = interruptible::open(self.keep_waiting, &self.local(path), OFlags::RDONLY)?;
+        repeat(self.keep_waiting, || Ok(rustix::fs::fsync(&directory)?))
+    }
+
+    fn has_lost_files(&self, directory: &Path) -> io::Result<bool> {
+        let mut count = [0; ATTRIBUTE_BYTES_MAX];
+        match self.call(directory, |path| getxattr(path, PandoAttribute::Lost.name(), &mut count[..])) {
+            Ok(length) => Ok(count[..length] != *b"0"),
+            // Other file systems and older mounts do not have the attribute.
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::NODATA)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
+        self.call(path, |path| setxattr(path, name, value, XattrFlags::empty()))
+    }
+
+    fn has_attribute(&self, path: &Path, name: &str) -> bool {
+        self.call(path, |path| getxattr(path, name, &mut [0_u8; ATTRIBUTE_BYTES_MAX][..])).is_ok()
+    }
+}
+
+fn status_of(metadata: &Metadata) -> io::Result<PathStatus> {
+    Ok(PathStatus {
+        is_directory: metadata.is_dir(),
+        inode: metadata.ino(),
+        size_bytes: metadata.len(),
+        modified: metadata.modified()?,
+    })
+}
+
+fn list(directory: &Path) -> io::Result<Vec<ListedName>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if let Some(kind) = if_present(entry.file_type())? {
+            names.push(ListedName {
+                name: entry.file_name(),
+                is_directory: kind.is_dir(),
+                is_symlink: kind.is_symlink(),
+            });
+        }
+    }
+    Ok(names)
+}
