@@ -1,6 +1,6 @@
 """Pando for training code: batches of small files, and bytes straight into your buffers.
 
-    fs = pando.connect()            # through the mount of this node
+    fs = pando.connect()               # through the mount of this node
     fs = pando.connect("meta-1:7420")  # without a mount
     images = fs.read_many(["/train/a.jpg", "/train/b.jpg"])
 
