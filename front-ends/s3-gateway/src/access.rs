@@ -22,6 +22,8 @@ use crate::limits::{CACHED_KEYS_MAX, KEY_AGE_MAX, UPLOADS_MAX};
 use crate::store::Requester;
 use crate::tenants::TenantClients;
 
+/// A key that does not exist. Asking for it shows whether the servers answer this gateway.
+pub(crate) const PROBE_KEY: AccessKeyId = AccessKeyId([b'0'; 20]);
 /// The user and group of requests without a signature.
 const NOBODY: u32 = 65534;
 
@@ -131,7 +133,7 @@ impl AccessKeys {
 
     /// Fails if the servers cannot be asked for keys.
     pub async fn check_ready(&self) -> Result<(), FsError> {
-        unless(&[Errno::ENOENT], self.meta.find_access_key(AccessKeyId([b'0'; 20])).await).map(drop)
+        unless(&[Errno::ENOENT], self.meta.find_access_key(PROBE_KEY).await).map(drop)
     }
 
     /// Ends the abandoned uploads below each root that was used.

@@ -66,11 +66,8 @@ pub(crate) fn time_of_id(id: &[u8]) -> Option<Timestamp> {
     i64::from_str_radix(&digits[..16], 16).ok().map(Timestamp)
 }
 
-pub(crate) fn draft_name() -> FileName {
-    name_of_draft(&unique_id())
-}
-
-pub(crate) fn name_of_draft(id: &str) -> FileName {
+/// The name of a draft, or of the directory with an upload's parts.
+pub(crate) fn draft_name(id: &str) -> FileName {
     own_name(&format!("{HIDDEN}-{id}"))
 }
 

@@ -13,7 +13,6 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use pando_client::{Meta, Pool};
 use pando_metrics::{GATEWAY, Page};
-use pando_types::access_key::AccessKeyId;
 use pando_types::caller::User;
 use pando_types::{Errno, FsError};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -23,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::access::AccessKeys;
+use crate::access::{AccessKeys, PROBE_KEY};
 use crate::config::GatewayConfig;
 use crate::error::GatewayError;
 use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTIONS_MAX, SILENCE_MAX, STOP_TIME_MAX, SWEEP_INTERVAL_MAX};
@@ -137,7 +136,7 @@ impl Gateway {
 async fn connect(config: &GatewayConfig) -> Result<Meta, GatewayError> {
     let pool = config.client.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.client.tls.clone());
     let meta = Meta::connect_by(pool, &config.meta, config.client.retry).await.map_err(GatewayError::Cluster)?;
-    match meta.find_access_key(AccessKeyId([b'0'; 20])).await {
+    match meta.find_access_key(PROBE_KEY).await {
         Err(error) if matches!(error.errno, Errno::EACCES | Errno::EPERM) && config.client.tls.is_some() => {
             Err(GatewayError::NotGateway)
         }

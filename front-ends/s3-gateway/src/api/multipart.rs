@@ -251,7 +251,8 @@ impl Requester {
         let (upload, directory) = self.upload_with_parts(&bucket, &key, &upload_id).await?;
         let limit = page_size(max_parts, PAGE_MAX)?;
         let after = part_number_marker.and_then(|number| part_name(number.min(PARTS_MAX)).ok());
-        let (mut cursor, mut parts) = (DirectoryCursor::new(&directory, after), Vec::new());
+        let mut cursor = DirectoryCursor::new(&directory, after);
+        let mut parts = Vec::new();
         while parts.len() <= limit {
             let Some(page) = self.next_page(&mut cursor).await? else { break };
             parts.extend(page.into_iter().filter_map(|(name, inode)| {

@@ -16,7 +16,7 @@ use pando_types::{Errno, FileName, FsError, InodeId, SlotId};
 use super::Requester;
 use super::read::OpenObject;
 use crate::error::unless;
-use crate::key::{draft_name, own_name, time_of_draft};
+use crate::key::{draft_name, own_name, time_of_draft, unique_id};
 use crate::limits::{CLONE_BYTES_MAX, CLONES_MAX, PAGE_MAX};
 use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, content_stamp, now, record_name};
 use crate::tenants::TenantClient;
@@ -53,7 +53,8 @@ impl Requester {
         let tenant = self.tenant.clone();
         let mut draft =
             DraftFile { tenant, inode: directory, place: None, own_directory: None, handle: None, protection: None };
-        let (mut parent, mut name) = (directory, draft_name());
+        let mut parent = directory;
+        let mut name = draft_name(&unique_id());
         if let Some(slot) = near.filter(|slot| *slot != directory.slot() || self.meta().is_fragmented(directory)) {
             let hidden = self.mkdir_near(parent, &name, slot, false).await?;
             draft.own_directory = Some((parent, name));

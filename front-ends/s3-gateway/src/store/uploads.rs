@@ -14,7 +14,7 @@ use super::draft::{Draft, remove_parts};
 use super::write::WriteTarget;
 use super::{DirectoryCursor, KeyPath, Requester};
 use crate::error::{ApiError, ApiResult, refusal, require, unless};
-use crate::key::{HIDDEN, ObjectKey, is_older, name_of_draft, own_name, time_of_id, unique_id};
+use crate::key::{HIDDEN, ObjectKey, draft_name, is_older, own_name, time_of_id, unique_id};
 use crate::limits::{ATTEMPTS_MAX, PARTS_MAX};
 use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, PartsPlace, UploadPlan};
 
@@ -86,7 +86,7 @@ impl Requester {
         let id = unique_id();
         let bucket = &path.directories[0];
         let parent = path.deepest().attr.inode;
-        let name = name_of_draft(&id);
+        let name = draft_name(&id);
         let is_private = self.protection_of(old, path.deepest()).await?.is_some_and(|kept| kept.is_private());
         // In the slot of the target's directory, the parts can share their bytes with the object.
         let parts = self.mkdir_near(parent, &name, parent.slot(), is_private).await?;
@@ -159,7 +159,7 @@ impl Requester {
             return Ok(None);
         };
         let parent = InodeId(place.parent);
-        let name = name_of_draft(&upload.id);
+        let name = draft_name(&upload.id);
         // The directory may have left the tenant.
         let found = unless(&[Errno::EACCES], self.tenant.lookup(parent, &name, false).await)?.flatten();
         let found = found.filter(|found| found.record.directory == Some(DirectoryRole::Parts(upload.id.clone())));
