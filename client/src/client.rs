@@ -233,13 +233,13 @@ impl Client {
         self.shared.files.add_metrics(page, inodes);
     }
 
-    /// Commits everything and ends the session. Returns the first failure.
+    /// Commits everything and ends the session. Returns the first failure. Later changes fail.
     pub fn close(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move {
             let files = self.shared.files.shutdown().await;
             let names = self.namespace.flush().await;
             self.namespace.report_last_reads().await;
-            self.meta().close().await;
+            self.meta().shut_down().await;
             files.and(names)
         })
     }

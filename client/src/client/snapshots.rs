@@ -79,7 +79,8 @@ impl Client {
             return Err(FsError::user(Errno::EPERM));
         }
         self.shared.files.commit_closed().await?;
-        self.namespace.flush().await?;
+        // The errno of a lost change, such as EEXIST, would be taken for one about the snapshot.
+        self.namespace.flush().await.map_err(|lost| FsError { errno: Errno::EIO, ..lost })?;
         self.namespace.note_snapshot(directory);
         let name = create.name.clone();
         self.meta().create_snapshot(directory, name.clone(), create.uid).await?;

@@ -144,6 +144,9 @@ impl Calls {
         let opening = tokio::time::timeout_at(deadline.into(), self.connection.sessions.opening.lock()).await;
         let _opening =
             opening.map_err(|_| FsError::unavailable("timed out waiting for a session with the metadata server"))?;
+        if self.connection.sessions.is_forbidden() {
+            return Err(FsError::unavailable("this client is closed"));
+        }
         let session = match self.connection.sessions.live() {
             Some(session) => session,
             None => self.open_session(deadline).await?,
@@ -195,20 +198,23 @@ impl Calls {
     pub(crate) async fn use_session_file(&self, path: &Path) {
         let (file, previous) = SessionFile::open(path);
         if let Some(previous) = previous {
-            self.close_at_shards(previous, |_| true).await;
+            self.close_at_shards(previous, Instant::now() + CLOSE_TIME_MAX, |_| true).await;
         }
         *self.connection.session_file.lock() = Some(file);
     }
 
     /// Ends the live session, if there is one.
     pub(crate) async fn close_session(&self) {
+        let begun = Instant::now();
+        // A shard that is being joined must be told too.
+        let opening = tokio::time::timeout(CLOSE_TIME_MAX / 2, self.connection.sessions.opening.lock()).await;
         let Some(session) = self.connection.sessions.live() else { return };
         session.end();
-        self.close_at_shards(session.id, |shard| session.has_joined(shard)).await;
+        drop(opening);
+        self.close_at_shards(session.id, begun + CLOSE_TIME_MAX, |shard| session.has_joined(shard)).await;
     }
 
-    async fn close_at_shards(&self, session: SessionId, includes: impl Fn(ShardId) -> bool) {
-        let deadline = Instant::now() + CLOSE_TIME_MAX;
+    async fn close_at_shards(&self, session: SessionId, deadline: Instant, includes: impl Fn(ShardId) -> bool) {
         let shards = self.connection.router.shards().into_iter().filter(|(shard, _)| includes(*shard));
         let requests =
             shards.map(|(shard, slot)| self.connection.call(slot, CloseSession { shard, session }, deadline));

@@ -294,6 +294,12 @@ impl Meta {
         Box::pin(self.calls.close_session())
     }
 
+    /// Ends the session, and opens no other: nobody would close one that a background task opens.
+    pub fn shut_down(&self) -> BoxFuture<'_, ()> {
+        self.connection().sessions.forbid();
+        self.close()
+    }
+
     /// Ends the session of the previous process that used this file, and records this client's
     /// sessions there. Call it before the first change.
     #[doc(hidden)]

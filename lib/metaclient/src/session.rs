@@ -147,9 +147,19 @@ pub(crate) struct CurrentSession {
     live: RwLock<Option<Arc<ClientSession>>>,
     /// Held while a session is opened or joins a shard, so that concurrent calls open only one.
     pub(crate) opening: tokio::sync::Mutex<()>,
+    is_forbidden: AtomicBool,
 }
 
 impl CurrentSession {
+    /// From now on no session is opened, and no shard is joined.
+    pub(crate) fn forbid(&self) {
+        self.is_forbidden.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_forbidden(&self) -> bool {
+        self.is_forbidden.load(Ordering::Acquire)
+    }
+
     pub(crate) fn live(&self) -> Option<Arc<ClientSession>> {
         let live = self.live.read();
         live.as_ref().filter(|s| !s.has_ended()).cloned()

@@ -595,8 +595,7 @@ impl DelegationState {
             }
             (Some(answer), Reply::Refused(errno)) => drop(answer.send(Err(FsError::user(errno)))),
             (_, Reply::Refused(errno)) => {
-                // This happens only if the shard revoked a delegation that was not returned in
-                // time.
+                // The directory is in a removed tree, or the shard has revoked the delegation.
                 tracing::error!(%errno, "a delegated change is lost: its shard refused it");
                 return Err(errno);
             }

@@ -1,5 +1,7 @@
-//! Delegated changes that their shard never applied. The next sync of an affected inode reports the
-//! error, once.
+//! Delegated changes that their shard never applied.
+//!
+//! Invariants: the next sync of an affected inode fails, and every sync of an inode whose create
+//! was lost. A flush of the whole mount fails for a loss that nobody has been told of yet.
 
 use std::collections::HashMap;
 
@@ -8,38 +10,67 @@ use pando_types::{FsError, InodeId};
 use parking_lot::Mutex;
 
 /// The most inodes recorded: several times the size of one outbox. When the table is full, errors
-/// that a flush has reported are dropped. Further losses are only logged.
+/// that were reported are dropped. Further losses are only logged.
 const INODES_MAX: usize = 64 << 10;
 
-/// For each affected inode: the error, and whether a flush of all delegations has reported it.
+/// How the loss of a change affects an inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Affected {
+    /// The inode does not exist.
+    Created(InodeId),
+    /// The directory lacks the name of such an inode, whose record stands for the loss.
+    ParentOfCreated(InodeId),
+    Changed(InodeId),
+}
+
+struct LostChange {
+    error: FsError,
+    is_reported: bool,
+    is_missing: bool,
+}
+
 #[derive(Default)]
-pub(crate) struct LostChanges(Mutex<HashMap<InodeId, (FsError, bool)>>);
+pub(crate) struct LostChanges(Mutex<HashMap<InodeId, LostChange>>);
 
 impl LostChanges {
     /// Records that changes to these inodes are lost.
-    pub(super) fn record(&self, inodes: impl IntoIterator<Item = InodeId>, error: &FsError) {
+    pub(super) fn record(&self, inodes: impl IntoIterator<Item = Affected>, error: &FsError) {
         let mut lost = self.0.lock();
         let mut is_swept = false;
-        for inode in inodes {
+        for affected in inodes {
             if lost.len() >= INODES_MAX && !std::mem::replace(&mut is_swept, true) {
-                lost.retain(|_, (_, is_reported)| !*is_reported);
+                lost.retain(|_, change| !change.is_reported);
             }
-            if lost.len() < INODES_MAX {
-                lost.insert(inode, (error.clone(), false));
+            if lost.len() >= INODES_MAX {
+                continue;
             }
+            let (Affected::Created(inode) | Affected::ParentOfCreated(inode) | Affected::Changed(inode)) = affected;
+            let first = LostChange { error: error.clone(), is_reported: true, is_missing: false };
+            let change = lost.entry(inode).or_insert(first);
+            change.error = error.clone();
+            change.is_reported &= affected == Affected::ParentOfCreated(inode);
+            change.is_missing |= affected == Affected::Created(inode);
         }
     }
 
-    /// Returns and removes the error recorded for an inode.
+    /// Fails if a change of the inode was lost since the last call, or its create at any time.
     pub(crate) fn report(&self, inode: InodeId) -> Result<(), FsError> {
-        self.0.lock().remove(&inode).map_or(Ok(()), |(error, _)| Err(error))
+        let mut lost = self.0.lock();
+        let Some(change) = lost.get_mut(&inode) else { return Ok(()) };
+        change.is_reported = true;
+        let error = change.error.clone();
+        if !change.is_missing {
+            lost.remove(&inode);
+        }
+        Err(error)
     }
 
-    /// Fails if a change was lost since the last call. The errors stay recorded for their inodes.
+    /// Fails if a loss is not reported yet. The errors stay recorded for their inodes.
     pub(super) fn report_all(&self) -> Result<(), FsError> {
         let mut result = Ok(());
-        for (error, is_reported) in self.0.lock().values_mut().filter(|(_, is_reported)| !is_reported) {
-            (result, *is_reported) = (Err(error.clone()), true);
+        for change in self.0.lock().values_mut().filter(|change| !change.is_reported) {
+            change.is_reported = true;
+            result = Err(change.error.clone());
         }
         result
     }
@@ -47,12 +78,61 @@ impl LostChanges {
 
 /// The inodes whose fsync must report the loss of a change: the inode and, for a new name, its
 /// parent. A commit has none, because its caller receives the error.
-pub(super) fn affected_inodes(change: &LocalChange) -> [Option<InodeId>; 2] {
+pub(super) fn affected_inodes(change: &LocalChange) -> [Option<Affected>; 2] {
+    let changed = |inode: &InodeId| Some(Affected::Changed(*inode));
     match change {
-        LocalChange::Create { create, inode } => [Some(*inode), Some(create.parent)],
-        LocalChange::SetAttr { inode, .. } => [Some(*inode), None],
-        LocalChange::Remove { parent, .. } => [Some(*parent), None],
-        LocalChange::Rename { rename, .. } => [Some(rename.parent), Some(rename.new_parent)],
+        LocalChange::Create { create, inode } => {
+            [Some(Affected::Created(*inode)), Some(Affected::ParentOfCreated(create.parent))]
+        }
+        LocalChange::SetAttr { inode, .. } => [changed(inode), None],
+        LocalChange::Remove { parent, .. } => [changed(parent), None],
+        LocalChange::Rename { rename, .. } => [changed(&rename.parent), changed(&rename.new_parent)],
         LocalChange::Commit(_) => [None, None],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pando_types::Errno;
+
+    use super::*;
+
+    const DIRECTORY: InodeId = InodeId(7);
+    const FILE: InodeId = InodeId(8);
+
+    fn lost_create() -> LostChanges {
+        let lost = LostChanges::default();
+        lost.record([Affected::Created(FILE), Affected::ParentOfCreated(DIRECTORY)], &Errno::ENOENT.into());
+        lost
+    }
+
+    #[test]
+    fn lost_create_fails_every_sync_of_its_file_and_one_of_its_directory() {
+        let lost = lost_create();
+        assert!(lost.report(FILE).is_err());
+        assert!(lost.report(FILE).is_err());
+        assert!(lost.report(DIRECTORY).is_err());
+        assert!(lost.report(DIRECTORY).is_ok());
+    }
+
+    #[test]
+    fn flush_fails_only_for_a_loss_that_nobody_was_told_of() {
+        let untold = lost_create();
+        assert!(untold.report_all().is_err());
+        assert!(untold.report_all().is_ok());
+        assert!(untold.report(FILE).is_err());
+
+        let told = lost_create();
+        assert!(told.report(FILE).is_err());
+        assert!(told.report_all().is_ok());
+    }
+
+    #[test]
+    fn lost_create_does_not_hide_an_earlier_loss_in_its_directory() {
+        let lost = LostChanges::default();
+        lost.record([Affected::Changed(DIRECTORY)], &Errno::EIO.into());
+        lost.record([Affected::Created(FILE), Affected::ParentOfCreated(DIRECTORY)], &Errno::EIO.into());
+        assert!(lost.report(FILE).is_err());
+        assert!(lost.report_all().is_err());
     }
 }

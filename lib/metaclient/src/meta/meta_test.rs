@@ -100,6 +100,10 @@ impl Handler for MockServer {
                 self.state.lock().unwrap().live.push(id);
                 Some(Ok(Response::Session(id)))
             }
+            Request::File(FileRequest::CloseSession(close)) => {
+                self.state.lock().unwrap().live.retain(|session| *session != close.session);
+                Some(Ok(Response::Done))
+            }
             Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => {
                 self.change(message.epoch, envelope)
             }
@@ -320,4 +324,24 @@ async fn many_changes_at_once_stay_in_the_window() {
     let state = s.mock.state.lock().unwrap();
     assert_eq!(state.effects, 3000);
     assert_eq!(s.mock.sessions_opened.load(Ordering::Relaxed), 1, "many first operations open one session");
+}
+
+#[tokio::test]
+async fn change_after_a_shutdown_opens_no_session() {
+    let s = setup(&[]).await;
+    s.meta.create(create("first")).await.unwrap();
+    s.meta.close().await;
+    s.meta.create(create("second")).await.unwrap();
+    s.meta.shut_down().await;
+    s.meta.create(create("late")).await.unwrap_err();
+    assert_eq!(s.mock.state.lock().unwrap().live, []);
+}
+
+#[tokio::test]
+async fn shutdown_closes_a_session_that_is_being_opened() {
+    let s = setup(&[]).await;
+    // The create is polled first, so its request for a session is under way.
+    let (_, ()) = tokio::join!(biased; s.meta.create(create("racing")), async { s.meta.shut_down().await });
+    assert_eq!(s.mock.sessions_opened.load(Ordering::Relaxed), 1);
+    assert_eq!(s.mock.state.lock().unwrap().live, []);
 }
