@@ -164,6 +164,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Rmdir { parent, name } => unlink::rmdir(txn, *parent, name),
         Command::Rename(rename) => rename::rename(txn, session, rename),
         Command::Link { inode, parent, name } => link::link(txn, *inode, *parent, name),
+        Command::LinkOrphan { inode, parent, name } => link::link_orphan(txn, session, *inode, *parent, name),
         Command::SetAttr { inode, change, size } => setattr::setattr(txn, *inode, change, *size),
         Command::Commit(commit) => commit::commit(txn, commit),
         Command::SetXattr { inode, name, value, mode } => xattr::set(txn, *inode, name, value, *mode),

@@ -164,7 +164,7 @@ fn random_commands_match_the_reference_model() {
     }
     println!("carried out and refused: {coverage:#?}");
     if std::env::var("PANDO_SEED").is_err() {
-        assert_eq!(coverage.len(), 16, "each kind of command is tried");
+        assert_eq!(coverage.len(), 17, "each kind of command is tried");
         assert!(coverage.values().all(|(done, _)| *done > 200), "and often succeeds");
     }
 }

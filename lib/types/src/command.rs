@@ -357,6 +357,9 @@ pub enum Command {
     /// Leaves the next session ids unused, because they may have been given out before a restore.
     /// Skips at most a 64th of the ids that are left. Reply: [`Reply::Done`].
     SkipSessions { count: u32 },
+    /// Gives a name to an orphan that the session holds. EXDEV if the name is in another shard.
+    /// Reply: [`Reply::Inode`].
+    LinkOrphan { inode: InodeId, parent: InodeId, name: FileName },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -44,6 +44,8 @@ impl FeatureLevel {
     pub const KEPT_SETTINGS: FeatureLevel = FeatureLevel(3);
     /// A cluster that goes back to an earlier state begins a new incarnation.
     pub const RESTORES: FeatureLevel = FeatureLevel(3);
+    /// A file without a name, which ends with its session, can get a name again.
+    pub const UNNAMED_FILES: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

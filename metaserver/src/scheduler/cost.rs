@@ -51,7 +51,7 @@ pub(super) fn size_of_command(command: &Command) -> u32 {
     let each = |count: usize, size: u32| size * count as u32;
     let bytes = each(command.facts().encoded_bytes_max / 1024, 1);
     let items = match command {
-        Command::Rename(_) | Command::RenameIf(..) | Command::Link { .. } => CHANGE_SIZE,
+        Command::Rename(_) | Command::RenameIf(..) | Command::Link { .. } | Command::LinkOrphan { .. } => CHANGE_SIZE,
         Command::Publish(publish) => each(publish.files.len(), CHANGE_SIZE),
         Command::Repack(repack) => each(repack.moves.len(), CHANGE_SIZE / 2),
         Command::Annotate { inodes, .. } => each(inodes.len(), 2),

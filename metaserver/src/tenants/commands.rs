@@ -99,7 +99,10 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         }
         Publish(new) => visit(&mut new.parent, None),
         Annotate { inodes, .. } => inodes.iter_mut().for_each(|inode| visit(inode, None)),
-        Link { inode, parent, .. } => [inode, parent].into_iter().for_each(|inode| visit(inode, None)),
+        Link { inode, parent, .. } | LinkOrphan { inode, parent, .. } => {
+            visit(inode, None);
+            visit(parent, None);
+        }
         Commit(commit) => commit.files.iter_mut().for_each(|file| visit(&mut file.inode, None)),
         Deliver(delivery) => each_delivered(delivery, &mut |inode| visit(inode, None)),
         CloneRange(range) => [&mut range.from, &mut range.to].into_iter().for_each(|inode| visit(inode, None)),

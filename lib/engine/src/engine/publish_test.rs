@@ -82,3 +82,26 @@ fn origin_and_note_of_an_imported_file_go_with_it() {
     assert!(read::foreign_object(&world.view(), id).is_err());
     world.fsck();
 }
+
+#[test]
+fn orphan_gets_a_name_only_while_its_session_holds_it() {
+    let mut world = World::new();
+    let directory = world.dir(ROOT, "d");
+    let link = |inode, text| Command::LinkOrphan { inode, parent: directory, name: name(text) };
+    let [held, released, named] = ["held", "released", "named"].map(|text| world.file(ROOT, text));
+    for (inode, text) in [(held, "held"), (released, "released")] {
+        world.write(inode, &[(0, 100)]);
+        world.unlink(ROOT, text, None);
+    }
+    world.run(Command::ReleaseOrphans { inodes: vec![released] });
+
+    assert_eq!(world.run(link(released, "a")), Reply::Refused(Errno::ENOENT));
+    assert_eq!(world.run(link(named, "a")), Reply::Refused(Errno::ENOENT));
+    assert!(matches!(world.run(link(held, "a")), Reply::Inode(Attr { nlink: 1, size: 100, .. })));
+    assert_eq!(world.run(link(held, "b")), Reply::Refused(Errno::ENOENT));
+
+    world.run(Command::ReleaseOrphans { inodes: vec![held] });
+    assert_eq!(world.lookup(directory, "a"), Some(held));
+    assert_eq!(read::free_orphans(&world.view(), ShardId(0), 10).unwrap(), [released]);
+    world.fsck();
+}

@@ -1,10 +1,10 @@
-//! Link: creates a hard link.
+//! Link: creates a hard link, or gives an orphan a name.
 
 use pando_types::limits::LINKS_MAX;
-use pando_types::{Errno, FileName, InodeId, Reply};
+use pando_types::{Errno, FileName, InodeId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, border};
+use super::{OpError, border, orphan};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -32,5 +32,42 @@ pub(super) fn link<V: View>(
     names::touch(txn, parent, 1, 0)?;
     names::add_link(txn, id, position.as_link(&directory))?;
     let head = names::head(txn, id)?.ok_or(Errno::ENOENT)?;
+    Ok(Reply::Inode(head.attr(id)))
+}
+
+/// ENOENT (also unless the session holds the orphan), ENOTDIR, EEXIST, EXDEV (another shard has the
+/// inode), EDQUOT.
+pub(super) fn link_orphan<V: View>(
+    txn: &mut Txn<'_, V>,
+    session: SessionId,
+    id: InodeId,
+    parent: InodeId,
+    name: &FileName,
+) -> Result<Reply, OpError> {
+    let position = DentryPosition { parent, name };
+    let directory = names::directory(txn, parent)?;
+    if names::entry(txn, position)?.is_some() {
+        return Err(Errno::EEXIST.into());
+    }
+    if !txn.owns(id.slot()) {
+        return Err(Errno::EXDEV.into());
+    }
+    // A free orphan may be partly reclaimed.
+    let is_held = orphan::find(txn, id)?.is_some_and(|orphan| orphan.holder == session);
+    if session == SessionId::LEADER || !is_held {
+        return Err(Errno::ENOENT.into());
+    }
+    let head = names::existing_head(txn, id)?;
+    debug_assert!(head.nlink == 0 && !head.is_dir());
+    // No walk of a tree finds an orphan, so it has missed changes of its directory's project.
+    border::check_rename(txn, (id, &head), head.project, directory.project)?.apply(txn, id, &head)?;
+    orphan::delete_record(txn, id, session);
+    names::put_dentry(txn, position, id, head.kind);
+    names::touch(txn, parent, 1, 0)?;
+    let now = txn.now();
+    let head = &mut txn.inode_mut(id)?.head;
+    head.nlink = 1;
+    head.parent = position.as_link(&directory).parent;
+    head.ctime = now;
     Ok(Reply::Inode(head.attr(id)))
 }

@@ -97,8 +97,19 @@ impl Generator {
         }
     }
 
+    /// Mostly for an orphan of the session.
+    fn link_orphan(&mut self, model: &Model, session: SessionId) -> Command {
+        let is_foreign_too = self.random.one_in(4);
+        let is_wanted = |holder: SessionId| holder == session || is_foreign_too;
+        let orphans = model.nodes.iter().filter(|(_, node)| node.holder.is_some_and(is_wanted));
+        let orphans: Vec<InodeId> = orphans.map(|(id, _)| *id).collect();
+        let inode = if orphans.is_empty() { self.any(model) } else { *self.random.pick(&orphans) };
+        Command::LinkOrphan { inode, parent: self.directory(model), name: self.name() }
+    }
+
     fn command(&mut self, model: &Model, session: SessionId) -> Command {
-        match self.random.below(21) {
+        match self.random.below(22) {
+            21 => self.link_orphan(model, session),
             20 => {
                 let (from, to) = (self.any_file(model), self.any_file(model));
                 let (from_offset, to_offset) = (self.random.below(100), self.random.below(200));

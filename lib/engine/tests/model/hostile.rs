@@ -210,6 +210,7 @@ impl Hostile {
             1 | 2 => Command::Detach { parent, name, directory: inode },
             3 => Command::Purge { directory: inode },
             4 => Command::RenameIf(self.rename(mode), self.expected()),
+            5 if self.0.one_in(2) => Command::LinkOrphan { inode, parent, name },
             5 => Command::UnlinkIf { parent, name, expected: self.expected() },
             6 => {
                 let notes = vec![

@@ -207,6 +207,7 @@ impl Model {
             Command::Rmdir { parent, name } => self.rmdir(*parent, name),
             Command::Rename(rename) => self.rename(session, rename),
             Command::Link { inode, parent, name } => self.link(*inode, *parent, name),
+            Command::LinkOrphan { inode, parent, name } => self.link_orphan(session, *inode, *parent, name),
             Command::SetAttr { inode, change, size } => self.setattr(*inode, change, *size),
             Command::Commit(commit) => self.commit(commit),
             Command::CloneRange(range) => self.clone_range(range, None),
@@ -476,6 +477,22 @@ impl Model {
         self.set_entry(parent, name, Some(id));
         let now = self.now;
         let node = self.node(id);
+        node.links.insert((parent, name.clone()));
+        node.ctime = now;
+        self.inode(id)
+    }
+
+    fn link_orphan(&mut self, session: SessionId, id: InodeId, parent: InodeId, name: &FileName) -> Result<Reply> {
+        if self.directory(parent)?.entries.contains_key(name) {
+            return Err(Errno::EEXIST);
+        }
+        if self.nodes.get(&id).is_none_or(|node| node.holder != Some(session)) {
+            return Err(Errno::ENOENT);
+        }
+        self.set_entry(parent, name, Some(id));
+        let now = self.now;
+        let node = self.node(id);
+        node.holder = None;
         node.links.insert((parent, name.clone()));
         node.ctime = now;
         self.inode(id)

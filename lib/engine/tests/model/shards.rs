@@ -252,6 +252,11 @@ fn splitting_shards_match_the_reference_model() {
                 for envelope in &entry.commands {
                     cluster.move_some(time, &model);
                     let reply = cluster.run(time, envelope);
+                    // A directory in another shard cannot take an orphan. The model has no shards.
+                    let is_link = matches!(envelope.command, Command::LinkOrphan { .. });
+                    if is_link && cluster.engines.len() > 1 && reply == Reply::Refused(pando_types::Errno::EXDEV) {
+                        continue;
+                    }
                     check_reply(&mut model, &mut given, envelope, &reply, seed);
                 }
             }

@@ -158,6 +158,12 @@ impl Meta {
         self.change_names(Command::UnlinkIf { parent, name: name.clone(), expected }).await
     }
 
+    /// Gives a name to an orphan that the session holds. ENOENT, EEXIST, EDQUOT; EXDEV if the name
+    /// is in another shard.
+    pub async fn link_orphan(&self, inode: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
+        self.change_names(Command::LinkOrphan { inode, parent, name: name.clone() }).await
+    }
+
     /// Removes the name of `directory` at once. The servers free the tree in the background. Only
     /// for root, or for a connection without a user. ENOENT, ENOTDIR, ENOTEMPTY, EBUSY.
     pub async fn detach(&self, parent: InodeId, name: &FileName, directory: InodeId) -> Result<(), FsError> {

@@ -16,6 +16,7 @@ impl Command {
             Rename(names) | RenameIf(names, _) => (Some(names.parent), Some(names.new_parent)),
             Publish(files) => (Some(files.parent), None),
             CloneFiles(files) => (Some(files.parent), None),
+            LinkOrphan { parent, .. } => (Some(*parent), None),
             Link { parent: directory, .. } | Adopt { directory } | ReserveInodes { directory, .. }
             | CreateSnapshot { directory, .. } | CreateUserSnapshot { directory, .. } => (Some(*directory), None),
             // The changes inside these are checked one by one.

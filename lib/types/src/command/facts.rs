@@ -131,6 +131,7 @@ impl Command {
             Detach { parent, name, .. } => rmdir(*parent, name).root_only().since(2),
             Publish(files) => publish(files).since(2),
             Link { inode, parent, .. } => link(*inode, *parent),
+            LinkOrphan { inode, parent, .. } => link(*inode, *parent).since(3),
             SetAttr { inode, change, size } => set_attr(*inode, change, *size),
             SetXattr { inode, value, mode, .. } => set_xattr(*inode, value, *mode),
             RemoveXattr { inode, .. } => attributes_of(*inode).crossing(),
@@ -154,7 +155,7 @@ impl Command {
             Prepare { wants, .. } => change(AnyLeader, Wanted(wants)).plus_bytes(size::wants(wants)),
             Decide(decision) => decide(decision),
             Finish { steps, .. } => bookkeeping(AnyLeader).plus_bytes(steps.iter().map(size::step).sum()),
-            Abort { .. } => bookkeeping(Leader),
+            Abort { .. } | Revoke { .. } => bookkeeping(Leader),
             Forget { intents } => bookkeeping(Leader).plus_numbers(3 * intents.len()),
             Fragment { directory, slots } => fragment(*directory, slots),
             TakeNames { parts, .. } => change(AnyLeader, Nothing).plus_bytes(size::moved_names(parts)),
@@ -171,7 +172,6 @@ impl Command {
             SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
             Split { slots, mark, .. } => bookkeeping(Leader).plus_numbers(2 * slots.len()).plus_bytes(mark.len()),
             SetDivergence(it) => bookkeeping(Leader).plus_bytes(it.as_deref().map_or(0, size::comparison)).since(2),
-            Revoke { .. } => bookkeeping(Leader),
             PrepareDigest | RewindTime(_) => bookkeeping(Leader).since(2),
             Purge { directory } => CommandFacts { sender: Leader, ..names_in(*directory).since(2) },
             Repack(repack) => change(Leader, Nothing).plus_numbers(8 * repack.moves.len()).since(2),
@@ -196,6 +196,7 @@ impl Command {
             Create(new) | CreateDelegated(new) | CreateNear(new) => route(&mut new.parent, &new.name),
             Unlink { parent, name, .. } | Rmdir { parent, name } | Link { parent, name, .. } => route(parent, name),
             UnlinkIf { parent, name, .. } | Detach { parent, name, .. } => route(parent, name),
+            LinkOrphan { parent, name, .. } => route(parent, name),
             Rename(rename) | RenameIf(rename, _) => {
                 route(&mut rename.parent, &rename.name);
                 route(&mut rename.new_parent, &rename.new_name);
