@@ -10,7 +10,7 @@ use pando_types::{Attr, Errno, FileKind, FsError, XattrName};
 use crate::permission;
 
 /// EACCES unless the user has all `wanted` bits. ENOENT if a file was removed meanwhile.
-pub async fn check<F>(
+pub(crate) async fn check<F>(
     user: &User,
     attr: &Attr,
     wanted: u32,

@@ -163,6 +163,11 @@ impl Client {
         self.shared.files.pressure.subscribe()
     }
 
+    /// Names the file system, and tells it from every other.
+    pub async fn cluster_id(&self) -> Result<String, FsError> {
+        Ok(self.meta().mount_info().await?.cluster.to_string())
+    }
+
     /// The metadata connection, for administration.
     pub fn meta(&self) -> &Meta {
         self.namespace.meta()

@@ -3,8 +3,7 @@
 //! Not here: calls to nodes (`metaclient`), kernel interfaces (`vfs`), servers. Invariant: a path
 //! that a release exported keeps compiling.
 
-#[doc(hidden)]
-pub mod access;
+mod access;
 mod cache;
 pub mod checkpoint;
 pub mod client;
@@ -15,6 +14,7 @@ mod folder_lock;
 mod folder_version;
 #[doc(hidden)]
 pub mod interruptible;
+mod joined_calls;
 mod memory;
 mod namespace;
 pub mod path;
@@ -25,6 +25,8 @@ mod recalls;
 pub mod unnoted;
 #[doc(hidden)]
 pub mod user_client;
+#[doc(hidden)]
+pub mod user_view;
 
 pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{Client, ClientConfig, DirectorySpace, Space, Usage};

@@ -26,7 +26,7 @@ use pando_types::{Attr, Errno, FileKind, FsError, InodeId};
 use crate::access;
 use crate::client::Client;
 use crate::permission::Protections;
-use crate::user_client::UserClient;
+use crate::user_view::UserView;
 pub use batch::{ReadableFile, Shortcut};
 pub use open::{OpenOptions, PathFile};
 
@@ -85,8 +85,8 @@ impl PathClient {
         access::acl_for(&self.user, attr, wanted, getxattr).await
     }
 
-    fn by_inode(&self) -> UserClient {
-        UserClient { client: self.client.clone(), user: self.user.clone(), root: self.root }
+    fn by_inode(&self) -> UserView {
+        UserView::of(&self.client, self.user.clone()).for_user(self.user.clone(), self.root)
     }
 }
 

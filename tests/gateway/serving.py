@@ -2,6 +2,7 @@
 
 import importlib
 import itertools
+import socket
 import unittest
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -73,6 +74,18 @@ class GatewayTest(unittest.TestCase):
 
     def get(self, key: str, **more: Any) -> bytes:
         return bytes(self.s3.get_object(**self.at(key), **more)["Body"].read())
+
+    def begin_put(self, signer: Signer, key: str, size: int) -> socket.socket:
+        """Returns when the gateway has made the draft, and asks for the body."""
+        connection = self.enterContext(signer.connect())
+        expect = {"expect": "100-continue"}
+        connection.sendall(signer.head("PUT", f"/{self.bucket}/{key}", size, expect))
+        answer = b"HTTP/1.1 100 Continue\r\n\r\n"
+        received = b""
+        while len(received) < len(answer) and (more := connection.recv(1)):
+            received += more
+        self.assertEqual(received, answer)
+        return connection
 
     def keys(self, **more: Any) -> list[str]:
         """The keys and common prefixes of all pages."""

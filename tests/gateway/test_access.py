@@ -103,8 +103,22 @@ class Tenants(unittest.TestCase):
             s3.create_bucket(Bucket="data")
             s3.put_object(Bucket="data", Key="k", Body=data)
             self.assertEqual((pando.mount / name / "data/k").read_bytes(), data)
-        sessions = harness.ask("session", "list", pando.address, *admin)
-        self.assertLessEqual({"red", "blue"}, {session["tenant"] for session in sessions})
+
+            def has_session(name=name, s3=s3):
+                s3.put_object(Bucket="data", Key="again")
+                sessions = harness.ask("session", "list", pando.address, *admin)
+                return name in {session["tenant"] for session in sessions}
+
+            harness.wait_until("the tenant's session", has_session)
+
+        def is_idle():
+            sessions = harness.ask("session", "list", pando.address, *admin)
+            return not {"red", "blue"} & {session["tenant"] for session in sessions}
+
+        harness.wait_until("the end of the idle sessions", is_idle)
+        harness.run("tenant", "delete", "red", pando.address, "--keep-root", *admin)
+        s3.put_object(Bucket="data", Key="later", Body=data)
+        self.assertEqual((pando.mount / "blue/data/later").read_bytes(), data)
         for words in (("s3", "key", "create"), ("s3", "key", "list"), ("tenant", "create", "x")):
             self.assertEqual(harness.attempt(*words, pando.address, *own).returncode, 1)
         for tenant in (("--tenant", "green"), ()):

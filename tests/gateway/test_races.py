@@ -3,17 +3,38 @@
 
 import hashlib
 import os
+import socket
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 import harness
 
 from .serving import MIB, boto, new_key, start_gateway
+from .signing import receive
 
 ROUNDS = 40
 
 
 class Races(unittest.TestCase):
+    def test_slow_uploads_land_in_a_directory_whose_names_are_in_other_shards(self):
+        pando = self.enterContext(harness.cluster(nodes=1, shards=4))
+        mount = self.enterContext(pando.mounted())
+        key = new_key(pando.address, self.enterContext(start_gateway(pando)).ready["endpoint"])
+        (mount / "data").mkdir()
+        uploads = {f"k{number}": self.enterContext(key.connect()) for number in range(12)}
+        for name, connection in uploads.items():
+            expect = {"expect": "100-continue"}
+            connection.sendall(key.head("PUT", f"/data/{name}", 10_000, expect))
+            connection.recv(1, socket.MSG_PEEK)
+        harness.wait_until("unnamed drafts", lambda: not os.listdir(mount / "data"))
+        pando.ask("shard fragment /data")
+        for name, connection in uploads.items():
+            connection.sendall(name.encode().ljust(10_000))
+            self.assertEqual(receive(connection).outcome, (200, ""))
+        found = {path.name: path.read_bytes().strip() for path in (mount / "data").iterdir()}
+        self.assertEqual(found, {name: name.encode() for name in uploads})
+        harness.run("fsck", pando.address)
+
     def test_nothing_acknowledged_is_lost_and_no_etag_has_two_contents(self):
         pando = self.enterContext(harness.cluster(nodes=1, shards=4))
         mount = self.enterContext(pando.mounted())

@@ -145,17 +145,18 @@ class Requests(GatewayTest):
 
     def test_stalled_uploads_hold_up_no_other(self):
         for number in range(70):
-            connection = self.enterContext(self.key.connect())
-            connection.sendall(self.key.head("PUT", f"/{self.bucket}/{number}", MIB) + bytes(5000))
-        harness.wait_until("the drafts", lambda: len(os.listdir(self.folder)) == 70, seconds=50)
+            self.begin_put(self.key, str(number), MIB).sendall(bytes(5000))
         data = os.urandom(3 * MIB)
         self.assertEqual(self.put("k", data)["ETag"], md5(data))
 
     def test_a_stopped_gateway_removes_the_drafts_of_unfinished_requests(self):
         self.put("d/k", b"old")
+        harness.run("quota", "set", self.folder, "--bytes", "10M")
+        before = self.used()
         with start_gateway(self.pando) as gateway:
             signer = dataclasses.replace(self.key, endpoint=gateway.ready["endpoint"])
             self.begin_upload(signer, "k")
+        harness.wait_until("the refund", lambda: self.used() == before)
         self.assertEqual(os.listdir(self.folder / "d"), ["k"])
 
     def test_a_short_or_damaged_body_leaves_the_old_object(self):
@@ -249,11 +250,56 @@ class Requests(GatewayTest):
             response.read()
 
     def begin_upload(self, signer, key):
-        """Sends half of an object, and waits until the gateway stores it."""
-        connection = self.enterContext(signer.connect())
-        connection.sendall(signer.head("PUT", f"/{self.bucket}/d/{key}", 2 * MIB) + bytes(MIB))
-        harness.wait_until("the draft", lambda: list(self.folder.glob("d/.pando-s3-*")))
+        """Sends half of an object, and waits until its draft has no name any more."""
+        connection = self.begin_put(signer, f"d/{key}", 2 * MIB)
+        connection.sendall(bytes(MIB))
+        harness.wait_until("an unnamed draft", lambda: not list(self.folder.glob("d/.pando-s3-*")))
         return connection
+
+    def used(self):
+        quota = harness.ask("quota", "get", self.folder)["quota"]
+        return quota["bytes"]["used"], quota["inodes"]["used"]
+
+    def test_an_upload_lands_at_its_key_after_its_directory_is_pruned(self):
+        self.put("d/other")
+        connection = self.begin_upload(self.key, "k")
+        self.s3.delete_object(**self.at("d/other"))
+        self.assertEqual(os.listdir(self.folder), [])
+        connection.sendall(bytes(MIB))
+        self.assertEqual(receive(connection).status, 200)
+        self.assertEqual((os.listdir(self.folder / "d"), self.get("d/k")), (["k"], bytes(2 * MIB)))
+
+    def test_a_quota_that_is_set_during_an_upload_binds_it(self):
+        (self.folder / "d").mkdir()
+        for key, limit, outcome in (("large", "1M", 403), ("fitting", "3M", 200)):
+            connection = self.begin_upload(self.key, key)
+            harness.run("quota", "set", self.folder / "d", "--bytes", limit)
+            connection.sendall(bytes(MIB))
+            self.assertEqual(receive(connection).status, outcome)
+            harness.run("fsck", self.pando.address)
+            harness.run("quota", "clear", self.folder / "d")
+        self.assertEqual(os.listdir(self.folder / "d"), ["fitting"])
+
+    def test_the_draft_of_a_killed_gateway_ends_with_its_session(self):
+        (self.folder / "d").mkdir()
+        harness.run("quota", "set", self.folder, "--bytes", "100M")
+        before = self.used()
+
+        def sessions():
+            return {row["session"] for row in harness.ask("session", "list", self.pando.address)}
+
+        others = sessions()
+        with start_gateway(self.pando) as gateway:
+            signer = dataclasses.replace(self.key, endpoint=gateway.ready["endpoint"])
+            self.begin_put(signer, "d/k", 80 * MIB).sendall(bytes(70 * MIB))
+            harness.wait_until("the charge", lambda: self.used()[0] > 20 * MIB)
+            harness.wait_until("an unnamed draft", lambda: not os.listdir(self.folder / "d"))
+            gateway.kill()
+        # The session would expire in half a minute.
+        for session in sessions() - others:
+            harness.attempt("session", "evict", session, self.pando.address)
+        harness.wait_until("the refund", lambda: self.used() == before)
+        self.put("d/k", bytes(90 * MIB))
 
     def test_an_upload_lands_at_its_key_after_its_directory_is_renamed(self):
         self.put("d/other")
@@ -283,6 +329,8 @@ class Requests(GatewayTest):
         self.assertEqual(
             (self.keys(), self.get("d/k"), self.get("m")), (["d/k", "m"], b"old", b"p")
         )
+        # A draft of an older cluster, or of the first moments of a PUT, keeps its name.
+        (self.folder / f"d/.pando-s3-{0:032}").write_bytes(b"left")
         with start_gateway(self.pando, "--upload-expiry", "1s") as gateway:
             signer = dataclasses.replace(self.key, endpoint=gateway.ready["endpoint"])
 

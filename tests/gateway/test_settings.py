@@ -1,5 +1,6 @@
 """What a mount has set on files and directories binds S3 requests, and outlives them."""
 
+import contextlib
 import os
 import struct
 import subprocess
@@ -108,11 +109,16 @@ class Replacing(AnnsBucket):
     def test_new_bytes_of_a_private_file_are_private_before_they_have_its_name(self):
         (self.folder / "k").touch(0o600)
         upload_parts(self.s3, self.at("k"), b"secret")
-        connection = self.enterContext(self.key.connect())
-        connection.sendall(self.key.head("PUT", f"/{self.bucket}/k", 2 * MIB) + bytes(MIB))
-        harness.wait_until("the draft", lambda: len(list(self.folder.glob(".pando-s3-*"))) == 2)
-        modes = [path.stat().st_mode & 0o777 for path in self.folder.glob(".pando-s3-*")]
-        self.assertEqual(sorted(modes), [0o600, 0o700])
+        modes = set()
+
+        def sees_both():
+            """A draft has a name only in its first moments."""
+            with self.begin_put(self.key, "k", 2 * MIB), contextlib.suppress(FileNotFoundError):
+                modes.update(path.stat().st_mode & 0o777 for path in self.folder.glob(".pando-s3-*"))
+            return len(modes) > 1
+
+        harness.wait_until("the parts and a draft", sees_both)
+        self.assertEqual(modes, {0o600, 0o700})
 
     def test_a_change_of_metadata_changes_nothing_else(self):
         self.ann.put_object(**self.at("k"), Body=bytes(6 * MIB))

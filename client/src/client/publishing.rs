@@ -50,6 +50,12 @@ impl Client {
         }
     }
 
+    /// Treats a file that was unlinked past this client as an orphan: its last close frees it.
+    pub(crate) async fn take_over_orphan(&self, inode: InodeId) {
+        self.shared.files.lost_name(inode, true);
+        self.forget_loss_if_gone(inode).await;
+    }
+
     /// Records that a front end has accepted bytes of an open file, and could not pass them on.
     pub fn record_loss(&self, inode: InodeId, range: Range<u64>, error: Option<&FsError>) {
         self.shared.files.record_unwritten(inode, range, error);

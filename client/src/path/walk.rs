@@ -102,7 +102,7 @@ impl PathWalk<'_> {
         let client = &self.paths.client;
         let attr = client.lookup(self.parent().inode, &self.name()?).await?;
         if client.are_snapshots(self.parent().inode) && !self.is_in_snapshots_of_root() {
-            self.paths.by_inode().check_snapshot_entry(&attr).await?;
+            self.paths.by_inode().check_snapshot_entry(self.parent().inode, &attr).await?;
         }
         Ok(attr)
     }

@@ -5,11 +5,12 @@
 
 use pando_types::acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR, PERMISSION_BITS};
 use pando_types::attr::MODE_SETGID;
-use pando_types::command::{AttrChange, Create, XattrMode};
-use pando_types::{Errno, FsError, InodeId, XattrName};
+use pando_types::command::{AttrChange, NewNode, XattrMode};
+use pando_types::{Errno, FileName, FsError, InodeId, XattrName};
 
-use super::{FoundInode, UserClient};
+use super::UserClient;
 use crate::permission::{self, READ, WRITE};
+use crate::user_view::FoundInode;
 
 /// The owner, group, mode and extended attributes that a file passes on to its replacement.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,16 +34,15 @@ impl FileProtection {
 }
 
 impl UserClient {
-    /// What a file that replaces `old` must keep. `None` if a file that is created as `create` in
+    /// What a file that replaces `old` must keep. `None` if a new file of the user in
     /// `directory` has all of it. ENOENT.
     pub async fn protection_of(
         &self,
         old: FoundInode<'_>,
         directory: FoundInode<'_>,
-        create: &Create,
     ) -> Result<Option<FileProtection>, FsError> {
         let (names, default_acl) = tokio::try_join!(self.xattr_names(old), self.xattr(directory, DEFAULT_XATTR))?;
-        let is_writable = self.user.uid == old.attr.uid || self.may(old, WRITE).await?;
+        let is_writable = self.user().uid == old.attr.uid || self.may(old, WRITE).await?;
         let is_readable = names.iter().any(is_user_xattr) && self.may(old, READ).await?;
         let mut xattrs = Vec::new();
         for name in names {
@@ -52,21 +52,22 @@ impl UserClient {
             }
         }
         let kept = FileProtection {
-            uid: if is_writable { old.attr.uid } else { self.user.uid },
+            uid: if is_writable { old.attr.uid } else { self.user().uid },
             gid: old.attr.gid,
             mode: old.attr.mode & PERMISSION_BITS,
             xattrs,
         };
-        let (mode, gid) = permission::inherited_mode_and_group(create, directory.attr);
+        let create = self.new_inode(directory.attr.inode, &FileName::new(b"new")?, NewNode::File);
+        let (mode, gid) = permission::inherited_mode_and_group(&create, directory.attr);
         let created = FileProtection { uid: create.uid, gid, mode, xattrs: Vec::new() };
         Ok((default_acl.is_some() || kept != created).then_some(kept))
     }
 
     /// Gives a new file the protection of the file that it will replace.
-    pub async fn protect(&self, file: InodeId, protection: &FileProtection) -> Result<(), FsError> {
+    pub(super) async fn protect(&self, file: InodeId, protection: &FileProtection) -> Result<(), FsError> {
         // An inherited ACL would come into force with the mode.
         if !protection.has_acl() {
-            match self.client.removexattr(file, &XattrName::new(ACCESS_XATTR)?).await {
+            match self.client().removexattr(file, &XattrName::new(ACCESS_XATTR)?).await {
                 Err(error) if error.errno != Errno::ENODATA => return Err(error),
                 _ => {}
             }
@@ -76,9 +77,9 @@ impl UserClient {
         if !protection.has_acl() {
             change.mode = Some(protection.mode);
         }
-        self.client.setattr(file, change, None, None).await?;
+        self.client().setattr(file, change, None, None).await?;
         for (name, value) in &protection.xattrs {
-            self.client.setxattr(file, name, value.clone(), XattrMode::Any).await?;
+            self.client().setxattr(file, name, value.clone(), XattrMode::Any).await?;
         }
         Ok(())
     }
@@ -91,7 +92,7 @@ impl UserClient {
         parent: FoundInode<'_>,
         own: &XattrName,
     ) -> Result<bool, FsError> {
-        let is_project_root = self.client.meta().is_project_root(directory.attr.inode);
+        let is_project_root = self.client().meta().is_project_root(directory.attr.inode);
         let (is_project_root, mut names) = tokio::try_join!(is_project_root, self.xattr_names(directory))?;
         names.retain(|name| name != own);
         if names.is_empty() {
@@ -109,22 +110,15 @@ impl UserClient {
         Ok(has_other_access || self.acl(directory, DEFAULT_XATTR).await? != Some(inherited))
     }
 
-    async fn may(&self, inode: FoundInode<'_>, wanted: u32) -> Result<bool, FsError> {
-        match self.check(inode, wanted).await {
-            Err(error) if error.errno == Errno::EACCES => Ok(false),
-            checked => checked.map(|()| true),
-        }
-    }
-
     async fn xattr_names(&self, inode: FoundInode<'_>) -> Result<Vec<XattrName>, FsError> {
-        if inode.is_plain { Ok(Vec::new()) } else { self.client.listxattr(inode.attr.inode).await }
+        if inode.is_plain { Ok(Vec::new()) } else { self.client().listxattr(inode.attr.inode).await }
     }
 
     async fn xattr(&self, inode: FoundInode<'_>, name: &[u8]) -> Result<Option<Vec<u8>>, FsError> {
         if inode.is_plain {
             return Ok(None);
         }
-        match self.client.getxattr(inode.attr.inode, &XattrName::new(name)?).await {
+        match self.client().getxattr(inode.attr.inode, &XattrName::new(name)?).await {
             Err(error) if error.errno == Errno::ENODATA => Ok(None),
             value => value.map(Some),
         }

@@ -1,8 +1,8 @@
-//! Connects to the cluster of a scope, and applies the asker's permissions to single inodes.
+//! Connects to the cluster of a scope.
 
-use pando_client::{Client, ClientConfig, Meta, Pool, RetryPolicy, Tls, TlsFiles, access, permission};
-use pando_types::caller::User;
-use pando_types::{Attr, Errno, FsError};
+use pando_client::user_view::UserView;
+use pando_client::{Client, ClientConfig, Tls, TlsFiles};
+use pando_types::{Errno, FsError};
 
 use crate::error::{Result, failed};
 use crate::job::QueryScope;
@@ -19,40 +19,10 @@ pub(crate) async fn client(scope: &QueryScope) -> Result<Client> {
         .await?)
 }
 
-/// The metadata servers, and the user whose permissions apply.
-#[derive(Clone)]
-pub(crate) struct Asker {
-    pub meta: Meta,
-    pub user: User,
-}
-
-impl Asker {
-    pub async fn connect(scope: &QueryScope) -> Result<Asker> {
-        let pool = Pool::new().with_tls(certificates(scope)?);
-        Ok(Asker {
-            meta: Meta::connect_by(pool, &scope.addresses, RetryPolicy::default()).await?,
-            user: scope.user.clone(),
-        })
-    }
-
-    /// The answer of [`Asker::may`], if it needs no request.
-    pub fn may_at_once(&self, attr: &Attr, may_have_acl: bool, wanted: u32) -> Option<bool> {
-        let needs_acl = may_have_acl && permission::needs_acl(&self.user, attr, wanted);
-        (!needs_acl).then(|| permission::check_access(&self.user, attr, None, wanted).is_ok())
-    }
-
-    /// Whether the user has the `wanted` access. False for a file that is gone.
-    pub async fn may(&self, attr: &Attr, may_have_acl: bool, wanted: u32) -> Result<bool> {
-        if let Some(answer) = self.may_at_once(attr, may_have_acl, wanted) {
-            return Ok(answer);
-        }
-        let getxattr = |name| async move { self.meta.getxattr(attr.inode, &name).await };
-        match access::check(&self.user, attr, wanted, getxattr).await {
-            Ok(()) => Ok(true),
-            Err(error) if error.errno == Errno::EACCES || is_gone(&error) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
-    }
+/// A connection to the metadata servers alone, with the asker's permissions.
+pub(crate) async fn view(scope: &QueryScope) -> Result<UserView> {
+    let config = ClientConfig { tls: certificates(scope)?, ..ClientConfig::default() };
+    Ok(UserView::connect(&scope.addresses, &config, scope.user.clone()).await?)
 }
 
 fn is_gone(error: &FsError) -> bool {

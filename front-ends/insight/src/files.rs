@@ -8,18 +8,19 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
+use pando_client::user_view::{FoundInode, UserView};
 use pando_types::acl::READ;
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::note::Note;
 use pando_types::request::{DirectoryEntry, NameRow, ScanFilter};
 use pando_types::{Attr, FileKind, FileName, InodeId};
 
-use crate::connection::{Asker, unless_gone};
+use crate::connection::unless_gone;
 use crate::error::Result;
 use crate::formats::FileDescription;
 use crate::limits::REQUESTS_MAX;
 use crate::text;
-use crate::tree::{self, DirectoryTree, LIST};
+use crate::tree::{DirectoryTree, LIST};
 
 /// One name. Only the walk of a tree gives directories.
 pub(crate) struct FileRow {
@@ -42,14 +43,14 @@ impl FileRow {
 pub(crate) type FilePages = BoxStream<'static, Result<Vec<FileRow>>>;
 
 pub(crate) fn scan(
-    asker: &Asker,
+    asker: &UserView,
     tree: &Arc<DirectoryTree>,
     filter: ScanFilter,
     notes: bool,
     storage: bool,
 ) -> FilePages {
     let (asker, tree, open) = (asker.clone(), tree.clone(), tree.clone());
-    let pages = tree::scan(&asker.meta, filter, notes, storage, move |parent| open.open(parent).is_some());
+    let pages = asker.scan(filter, notes, storage, move |parent| open.open(parent).is_some()).err_into();
     let convert = move |rows| {
         let (asker, tree) = (asker.clone(), tree.clone());
         async move { to_files(&asker, &tree, rows).await }
@@ -57,13 +58,15 @@ pub(crate) fn scan(
     mark_first_names(pages.and_then(convert).boxed())
 }
 
-async fn to_files(asker: &Asker, tree: &DirectoryTree, rows: Vec<NameRow>) -> Result<Vec<FileRow>> {
+async fn to_files(asker: &UserView, tree: &DirectoryTree, rows: Vec<NameRow>) -> Result<Vec<FileRow>> {
     let (mut files, mut last) = (Vec::with_capacity(rows.len()), (InodeId(0), None));
     for NameRow { parent, name, found, .. } in rows {
         last = if last.0 == parent { last } else { (parent, tree.open(parent)) };
         let (Some(directory), Some(found)) = (last.1, found) else { continue };
         let description = match found.note.as_deref() {
-            Some(Note::Contents { text, .. }) if asker.may(&found.attr, found.has_acl, READ).await? => {
+            Some(Note::Contents { text, .. })
+                if asker.may(FoundInode { attr: &found.attr, is_plain: !found.has_acl }, READ).await? =>
+            {
                 serde_json::from_str(text).ok()
             }
             _ => None,
@@ -105,7 +108,7 @@ struct Listing {
 type ListedPage = (Vec<FileRow>, Vec<Listing>);
 
 /// Lists an open directory. With `is_deep`, also the open ones below it.
-pub(crate) fn walk(asker: &Asker, inode: InodeId, path: Arc<str>, is_deep: bool) -> FilePages {
+pub(crate) fn walk(asker: &UserView, inode: InodeId, path: Arc<str>, is_deep: bool) -> FilePages {
     let running = FuturesUnordered::<BoxFuture<'static, Result<ListedPage>>>::new();
     let start = (asker.clone(), vec![Listing { inode, path, after: None }], running);
     let pages = stream::try_unfold(start, move |(asker, mut waiting, mut running)| async move {
@@ -121,8 +124,8 @@ pub(crate) fn walk(asker: &Asker, inode: InodeId, path: Arc<str>, is_deep: bool)
     mark_first_names(pages.boxed())
 }
 
-async fn list_page(asker: Asker, listing: Listing, is_deep: bool) -> Result<ListedPage> {
-    let page = asker.meta.readdir(listing.inode, listing.after, true, DIR_ENTRIES_PER_PAGE_MAX as u32).await;
+async fn list_page(asker: UserView, listing: Listing, is_deep: bool) -> Result<ListedPage> {
+    let page = asker.page(listing.inode, listing.after, true, DIR_ENTRIES_PER_PAGE_MAX).await;
     // An answer from a snapshot is exact, so it fails if the snapshot is deleted meanwhile.
     let Some(page) = (if is_deep { Some(page?) } else { unless_gone(page)? }) else { return Ok(Default::default()) };
     let after = page.entries.last().filter(|_| !page.end).map(|entry| entry.name.clone());
@@ -146,18 +149,21 @@ async fn list_page(asker: Asker, listing: Listing, is_deep: bool) -> Result<List
         match attr {
             Some(attr) => rows.push(row(name, attr, !is_plain)),
             None => {
-                let meta = asker.meta.clone();
-                lookups.push(async move { unless_gone(meta.getattr(inode).await).map(|attr| (name, attr)) }.boxed());
+                let asker = asker.clone();
+                lookups.push(async move { unless_gone(asker.getattr(inode).await).map(|attr| (name, attr)) }.boxed());
             }
         }
     }
     let found: Vec<_> = stream::iter(lookups).buffer_unordered(REQUESTS_MAX).boxed().try_collect().await?;
     rows.extend(found.into_iter().filter_map(|(name, attr)| Some(row(name, attr?, true))));
     for row in &mut rows {
-        if is_deep && row.attr.kind == FileKind::Directory && asker.may(&row.attr, row.may_have_acl, LIST).await? {
+        if is_deep
+            && row.attr.kind == FileKind::Directory
+            && asker.may(FoundInode { attr: &row.attr, is_plain: !row.may_have_acl }, LIST).await?
+        {
             more.push(Listing { inode: row.attr.inode, path: row.path().into(), after: None });
         }
-        row.attr.inode = asker.meta.live_inode(row.attr.inode);
+        row.attr.inode = asker.live_inode(row.attr.inode);
     }
     Ok((rows, more))
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_client::user_view::{FoundInode, UserView};
 use pando_client::{Client, HandleId, OpenMode};
 use pando_types::acl::READ;
 use pando_types::limits::NOTES_PER_COMMAND_MAX;
@@ -16,7 +17,7 @@ use pando_types::request::ScanFilter;
 use pando_types::{FileKind, FsError};
 use tokio::runtime::Handle;
 
-use crate::connection::{self, Asker, unless_gone};
+use crate::connection::{self, unless_gone};
 use crate::error::{InsightError, Result, failed};
 use crate::files::{self, FileRow};
 use crate::formats::{self, FileDescription};
@@ -65,7 +66,7 @@ async fn read_all(
     options: ReadingOptions,
     mut on_failure: impl FnMut(&str, &InsightError),
 ) -> Result<ReadingCounts> {
-    let asker = Asker { meta: client.meta().clone(), user: runner.scope.user.clone() };
+    let asker = UserView::of(client, runner.scope.user.clone());
     let tree = Arc::new(DirectoryTree::load(&asker, &runner.scope.top).await?);
     let mut pages = files::scan(&asker, &tree, ScanFilter { size: (1, u64::MAX), ..ScanFilter::FILES }, true, false);
     let mut counts = ReadingCounts::default();
@@ -97,7 +98,7 @@ async fn read_all(
                     }
                 }
             }
-            asker.meta.annotate(notes).await?;
+            asker.annotate(notes).await?;
         }
     }
     Ok(counts)
@@ -116,12 +117,12 @@ fn is_due(row: &FileRow, options: ReadingOptions) -> bool {
 /// The content version and its description. `None` if the file is gone or closed to the user.
 async fn read_file(
     client: &Client,
-    asker: &Asker,
+    asker: &UserView,
     runner: &QueryRunner,
     row: &FileRow,
     options: ReadingOptions,
 ) -> Result<Option<(u64, FileDescription)>> {
-    if !asker.may(&row.attr, row.may_have_acl, READ).await? {
+    if !asker.may(FoundInode { attr: &row.attr, is_plain: !row.may_have_acl }, READ).await? {
         return Ok(None);
     }
     let mode = OpenMode { read: true, ..OpenMode::default() };

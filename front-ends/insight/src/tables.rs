@@ -15,8 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_client::user_view::UserView;
 use pando_client::{Client, OpenMode};
 use pando_types::acl::READ;
+use pando_types::request::NamedInode;
 use pando_types::request::ScanFilter;
 use pando_types::{FileKind, FileName, Timestamp};
 use parking_lot::Mutex;
@@ -24,7 +26,7 @@ use rusqlite::types::Value;
 use tokio::runtime::Runtime;
 use tokio::sync::{OnceCell, mpsc};
 
-use crate::connection::{self, Asker, unless_gone};
+use crate::connection::{self, unless_gone};
 use crate::error::{Result, failed};
 use crate::files::{self, FilePages};
 use crate::job::QueryScope;
@@ -125,7 +127,7 @@ pub(crate) struct Tables {
     runtime: Runtime,
     /// `None` if statements are only checked.
     scope: Option<QueryScope>,
-    asker: OnceCell<Asker>,
+    asker: OnceCell<UserView>,
     tree: OnceCell<Arc<DirectoryTree>>,
     client: OnceCell<Client>,
     owners: OwnerNames,
@@ -145,7 +147,7 @@ impl Tables {
                 client.close().await.ok();
             }
             if let Some(asker) = self.asker.get() {
-                asker.meta.close().await;
+                asker.end_session().await;
             }
         };
         self.runtime.block_on(async { tokio::time::timeout(CLOSE_TIME_MAX, close).await.ok() });
@@ -155,8 +157,8 @@ impl Tables {
         self.scope.as_ref().ok_or_else(|| failed("a statement that is only checked has read a table"))
     }
 
-    async fn asker(&self) -> Result<&Asker> {
-        self.asker.get_or_try_init(|| async { Asker::connect(self.scope()?).await }).await
+    async fn asker(&self) -> Result<&UserView> {
+        self.asker.get_or_try_init(|| async { connection::view(self.scope()?).await }).await
     }
 
     async fn tree(&self) -> Result<&Arc<DirectoryTree>> {
@@ -227,11 +229,12 @@ impl Tables {
             for name in [name.as_bytes(), &text::to_name(name)].into_iter().filter_map(|name| FileName::new(name).ok())
             {
                 if found.is_none() {
-                    found = unless_gone(asker.meta.lookup(directory.attr.inode, &name).await)?;
+                    found =
+                        asker.lookup::<NamedInode>(directory.attr.inode, &name, false).await?.map(|named| named.attr);
                 }
             }
             let Some(attr) = found.filter(|attr| attr.kind == FileKind::File) else { return Ok(None) };
-            if !asker.may(&attr, true, READ).await? {
+            if !asker.may((&attr).into(), READ).await? {
                 return Ok(None);
             }
             let client = self.client.get_or_try_init(|| async { connection::client(self.scope()?).await }).await?;

@@ -7,14 +7,14 @@ use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use pando_client::Meta;
+use futures::stream::TryStreamExt;
+use pando_client::user_view::{FoundInode, UserView};
 use pando_types::acl::{EXECUTE, READ};
 use pando_types::note::Note;
-use pando_types::request::{InodeRow, NameRow, ScanFilter};
-use pando_types::{Attr, FileKind, FileName, InodeId, Timestamp};
+use pando_types::request::{InodeRow, NameRow, NamedInode, ScanFilter};
+use pando_types::{Attr, Errno, FileName, InodeId, Timestamp};
 
-use crate::connection::{Asker, unless_gone};
+use crate::connection::unless_gone;
 use crate::error::{Result, failed};
 use crate::job::TopDirectory;
 use crate::text;
@@ -40,20 +40,17 @@ pub(crate) struct DirectoryTree {
 }
 
 impl DirectoryTree {
-    pub async fn load(asker: &Asker, top: &TopDirectory) -> Result<DirectoryTree> {
+    pub async fn load(asker: &UserView, top: &TopDirectory) -> Result<DirectoryTree> {
         let (path, attr) = find_top(asker, top).await?;
         let filter = ScanFilter { directories: true, ..ScanFilter::FILES };
         let mut children: HashMap<InodeId, Vec<(FileName, InodeRow)>> = HashMap::new();
-        let mut pages = scan(&asker.meta, filter.clone(), true, false, |_| true);
+        let mut pages = asker.scan(filter, true, false, |_| true);
         while let Some(page) = pages.try_next().await? {
             for NameRow { parent, name, found, .. } in page {
                 children.entry(parent).or_default().extend(found.map(|found| (name, found)));
             }
         }
-        // The root has no name, so no scan finds its note.
-        let name = FileName::new(b"top").expect("it is a valid name");
-        let row = NameRow { parent: attr.inode, name, inode: attr.inode, found: None };
-        let found = asker.meta.complete_names(vec![row], filter, true, false).await?.pop().and_then(|row| row.found);
+        let found = asker.directory_row(attr.inode).await?;
         let mut tree = DirectoryTree { directories: Vec::new(), by_inode: HashMap::new(), by_path: HashMap::new() };
         tree.add(asker, None, path, found.ok_or_else(|| failed("the directory was removed; give another one"))?)
             .await?;
@@ -69,12 +66,12 @@ impl DirectoryTree {
         Ok(tree)
     }
 
-    async fn add(&mut self, asker: &Asker, parent: Option<usize>, path: String, row: InodeRow) -> Result<()> {
+    async fn add(&mut self, asker: &UserView, parent: Option<usize>, path: String, row: InodeRow) -> Result<()> {
         // A directory that is renamed during the scan can be found twice.
         if self.by_inode.contains_key(&row.attr.inode) {
             return Ok(());
         }
-        let is_open = asker.may(&row.attr, row.has_acl, LIST).await?;
+        let is_open = asker.may(FoundInode { attr: &row.attr, is_plain: !row.has_acl }, LIST).await?;
         let read_at = match row.note.as_deref() {
             Some(Note::ReadAt(time)) if is_open => Some(*time),
             _ => None,
@@ -101,51 +98,21 @@ impl DirectoryTree {
 }
 
 /// Walks to the top like a mount. A missing directory and a closed one give the same error.
-async fn find_top(asker: &Asker, top: &TopDirectory) -> Result<(String, Attr)> {
-    let wanted = match top.start.filter(|start| *start != asker.meta.root()) {
-        Some(start) => asker.meta.path_of(start).await?.join(&top.path),
+async fn find_top(asker: &UserView, top: &TopDirectory) -> Result<(String, Attr)> {
+    let wanted = match top.start.filter(|start| *start != asker.root()) {
+        Some(start) => asker.path_of(start).await?.join(&top.path),
         None => top.path.clone(),
     };
     let refused = || {
         let shown = top.path.display();
         failed(format!("/{shown} is not a directory that this user can reach; give one without links, .. or .snap"))
     };
-    let (mut path, mut attr) = ("/".to_owned(), asker.meta.getattr(asker.meta.root()).await?);
-    for name in wanted.as_os_str().as_bytes().split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
-        let name = FileName::new(name).map_err(|_| refused())?;
-        if !asker.may(&attr, true, EXECUTE).await? {
-            return Err(refused());
-        }
-        let found = unless_gone(asker.meta.lookup(attr.inode, &name).await)?;
-        attr = found.filter(|found| found.kind == FileKind::Directory).ok_or_else(refused)?;
-        path = text::join(&path, &text::of_name(name.as_bytes()));
-    }
-    Ok((path, attr))
-}
-
-/// Pages of the names whose directory is `wanted`, each with its inode.
-pub(crate) fn scan(
-    meta: &Meta,
-    filter: ScanFilter,
-    notes: bool,
-    storage: bool,
-    wanted: impl Fn(InodeId) -> bool + Send + 'static,
-) -> BoxStream<'static, Result<Vec<NameRow>>> {
-    let (pages, meta) = (meta.scan_names(filter.clone(), notes, storage), meta.clone());
-    let complete = move |mut rows: Vec<NameRow>| {
-        let mut last = (InodeId(0), false);
-        rows.retain(|row| {
-            last = if last.0 == row.parent { last } else { (row.parent, wanted(row.parent)) };
-            last.1
-        });
-        let (meta, filter) = (meta.clone(), filter.clone());
-        async move {
-            let elsewhere: Vec<NameRow> = rows.extract_if(.., |row| row.found.is_none()).collect();
-            if !elsewhere.is_empty() {
-                rows.extend(meta.complete_names(elsewhere, filter, notes, storage).await?);
-            }
-            Ok(rows)
-        }
+    let names = wanted.as_os_str().as_bytes().split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
+    let names: Vec<FileName> = names.map(|name| FileName::new(name).map_err(|_| refused())).collect::<Result<_>>()?;
+    let found: Option<NamedInode> = match asker.clone().without_snapshots().directory_at(&names).await {
+        Err(error) if error.errno == Errno::EACCES => None,
+        found => unless_gone(found)?.flatten(),
     };
-    pages.and_then(complete).err_into().boxed()
+    let path = names.iter().fold("/".to_owned(), |path, name| text::join(&path, &text::of_name(name.as_bytes())));
+    Ok((path, found.ok_or_else(refused)?.attr))
 }

@@ -5,11 +5,11 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use pando_client::user_client::UserClient;
-use pando_client::{Meta, TenantName};
+use pando_client::TenantName;
+use pando_client::user_view::UserView;
 use pando_types::access_key::{AccessKeyId, KeyHolder};
 use pando_types::caller::User;
-use pando_types::{Errno, FsError};
+use pando_types::{Errno, FileName, FsError};
 use parking_lot::Mutex;
 use s3s::auth::SecretKey;
 use tokio::sync::{OnceCell, Semaphore};
@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::config::GatewayConfig;
 use crate::error::{ApiResult, refusal, unless};
 use crate::limits::{CACHED_KEYS_MAX, KEY_AGE_MAX, UPLOADS_MAX};
+use crate::record::ObjectInode;
 use crate::store::Requester;
 use crate::tenants::TenantClients;
 
@@ -42,7 +43,8 @@ type DatedKey = (Instant, Arc<CachedKey>);
 
 pub(crate) struct AccessKeys {
     pub config: Arc<GatewayConfig>,
-    meta: Meta,
+    /// The connection on which keys are looked up.
+    cluster: UserView,
     tenants: TenantClients,
     /// `None` stands for requests without a signature.
     keys: Mutex<HashMap<Option<AccessKeyId>, DatedKey>>,
@@ -52,11 +54,11 @@ pub(crate) struct AccessKeys {
 }
 
 impl AccessKeys {
-    pub fn new(config: Arc<GatewayConfig>, meta: Meta, tasks: TaskTracker) -> AccessKeys {
+    pub fn new(config: Arc<GatewayConfig>, cluster: UserView, tasks: TaskTracker) -> AccessKeys {
         let (tenants, upload_permits) =
             (TenantClients::new(config.clone(), tasks), Arc::new(Semaphore::new(UPLOADS_MAX)));
         let roots = Mutex::new(HashSet::from([(None, config.root.clone())]));
-        AccessKeys { config, meta, tenants, keys: Mutex::default(), roots, upload_permits }
+        AccessKeys { config, cluster, tenants, keys: Mutex::default(), roots, upload_permits }
     }
 
     fn cached(&self, id: Option<AccessKeyId>) -> Arc<CachedKey> {
@@ -77,7 +79,7 @@ impl AccessKeys {
         let id = AccessKeyId::parse(access_key).ok_or_else(unknown)?;
         let key = self.cached(Some(id));
         let ask = || async {
-            let report = unless(&[Errno::ENOENT], Box::pin(self.meta.find_access_key(id)).await)?;
+            let report = unless(&[Errno::ENOENT], Box::pin(self.cluster.find_access_key(id)).await)?;
             Ok::<_, FsError>(report.and_then(|report| Some((SecretKey::from(report.secret?.0), report.holder))))
         };
         key.found.get_or_try_init(ask).await?.as_ref().ok_or_else(unknown)?;
@@ -102,28 +104,34 @@ impl AccessKeys {
                 .unwrap_or_else(|| if holder.tenant.is_some() { "/".into() } else { self.config.root.clone() });
             let (root, user) = ((holder.tenant, path), User::new(holder.uid, holder.gid).with_groups(holder.groups));
             let missing = || refusal!(AccessDenied, "the root of this key, {}, does not exist; create it", root.1);
-            let requester = Box::pin(self.connect(&root, user)).await?.ok_or_else(missing)?;
+            let mut requester = Box::pin(self.connect(&root, user)).await?.ok_or_else(missing)?;
             self.roots.lock().insert(root);
-            ApiResult::Ok(Arc::new(Requester { is_anonymous: access_key.is_none(), ..requester }))
+            if access_key.is_none() {
+                requester.is_anonymous = true;
+                // A snapshot would keep an object public after its ACL has changed.
+                requester.caller = requester.caller.without_snapshots();
+            }
+            ApiResult::Ok(Arc::new(requester))
         };
         key.requester.get_or_try_init(connect).await.cloned()
     }
 
     /// `None` if the root does not exist.
     pub async fn connect(&self, (name, path): &BucketRoot, user: User) -> Result<Option<Requester>, FsError> {
+        let names = path.split('/').filter(|name| !name.is_empty()).map(|name| FileName::new(name.as_bytes()));
+        let Ok(names) = names.collect::<Result<Vec<_>, _>>() else { return Ok(None) };
         let mut tenant = self.tenants.client(name).await?;
-        let root = match tenant.directory_at(path).await {
+        let root: Option<ObjectInode> = match tenant.directory_at(&names).await {
             // The session was evicted, or the tenant was deleted and made again.
             Err(error) if matches!(error.errno, Errno::ESHUTDOWN | Errno::EACCES | Errno::ENOENT | Errno::ESTALE) => {
                 self.tenants.forget(name);
                 tenant = self.tenants.client(name).await?;
-                tenant.directory_at(path).await?
+                tenant.directory_at(&names).await?
             }
             root => root?,
         };
         Ok(root.map(|root| Requester {
-            caller: UserClient::new(tenant.client.clone(), root.attr.inode, user),
-            tenant,
+            caller: tenant.for_user(user, root.attr.inode),
             is_anonymous: false,
             root,
             config: self.config.clone(),
@@ -133,7 +141,7 @@ impl AccessKeys {
 
     /// Fails if the servers cannot be asked for keys.
     pub async fn check_ready(&self) -> Result<(), FsError> {
-        unless(&[Errno::ENOENT], self.meta.find_access_key(PROBE_KEY).await).map(drop)
+        unless(&[Errno::ENOENT], self.cluster.find_access_key(PROBE_KEY).await).map(drop)
     }
 
     /// Ends the abandoned uploads below each root that was used.
@@ -155,16 +163,16 @@ impl AccessKeys {
         }
     }
 
-    pub fn forget_idle(&self) {
+    pub async fn release_idle(&self) {
         self.keys.lock().retain(|_, (since, _)| since.elapsed() < KEY_AGE_MAX);
-        self.tenants.forget_idle();
+        self.tenants.release_idle().await;
     }
 
     /// Each client closes after its last request.
     pub async fn close(&self) {
         self.keys.lock().clear();
         self.tenants.forget_all();
-        self.meta.close().await;
+        self.cluster.end_session().await;
     }
 }
 

@@ -12,7 +12,7 @@ use crate::record::now;
 
 /// The directory of a bucket's uploads. Drafts have names that begin with it.
 pub(crate) const HIDDEN: &str = ".pando-s3";
-pub(crate) const SNAPSHOTS: &[u8] = b".snap";
+const SNAPSHOTS: &[u8] = b".snap";
 
 /// A valid key.
 #[derive(Debug, Clone)]

@@ -5,7 +5,6 @@
 
 mod access;
 mod api;
-mod batch;
 mod checksum;
 mod config;
 mod error;

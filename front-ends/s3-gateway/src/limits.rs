@@ -34,25 +34,20 @@ pub const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 pub const KEY_AGE_MAX: Duration = Duration::from_secs(2);
 /// Most cached keys, unknown ones included: twice the keys of a cluster.
 pub const CACHED_KEYS_MAX: usize = 2 * pando_types::limits::ACCESS_KEYS_MAX;
-/// The session of a tenant ends after this time without a request.
+/// The session of a tenant ends after this time without a request, so that the tenant can be
+/// deleted. It is also the time between two searches for idle tenants.
+pub const SESSION_IDLE_MAX: Duration = Duration::from_secs(5);
+/// The client of a tenant, with its buffers, is dropped after this time without a request.
 pub const TENANT_IDLE_MAX: Duration = Duration::from_secs(600);
 /// Longest time between two searches for abandoned uploads.
 pub const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// Objects up to this size are stored with their metadata, in one log entry.
 pub const SMALL_OBJECT_BYTES_MAX: usize = 4 << 10;
-/// The bytes that are read from a file at once.
-pub const READ_BYTES: u64 = 1 << 20;
 /// The bytes that another thread hashes at once, while the next ones arrive.
 pub const HASHED_BYTES: usize = 512 << 10;
-/// Longest range of one clone command, which takes a limited number of extents.
-pub const CLONE_BYTES_MAX: u64 = 1 << 30;
-/// Most clone commands of one request in flight. They share log entries.
-pub const CLONES_MAX: usize = 256;
 /// Most deletions of one request in flight.
 pub const DELETIONS_MAX: usize = 64;
-/// Most requests for one directory that are sent to the servers as one.
-pub const BATCH_MAX: usize = 128;
 /// Most attempts of an operation whose names other clients change at the same time.
 pub const ATTEMPTS_MAX: usize = 32;
 /// Most directories without files that a listing reads to find an object below a common prefix.

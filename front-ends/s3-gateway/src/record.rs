@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use pando_client::user_client::FoundInode;
+use pando_client::user_view::{FoundInode, LookedUp};
 use pando_types::request::{Content, NamedInode};
 use pando_types::{Attr, FileKind, InodeId, SlotId, Timestamp, XattrName};
 use serde::{Deserialize, Serialize};
@@ -178,6 +178,12 @@ impl From<NamedInode> for ObjectInode {
     }
 }
 
+impl LookedUp for ObjectInode {
+    fn found(&self) -> FoundInode<'_> {
+        FoundInode { attr: &self.attr, is_plain: self.is_plain }
+    }
+}
+
 pub(crate) fn content_stamp(attr: &Attr) -> (u64, u64, i64) {
     (attr.version, attr.size, attr.mtime.0)
 }
@@ -186,10 +192,6 @@ impl ObjectInode {
     /// An inode whose extended attributes were not read.
     pub fn bare(attr: Attr) -> ObjectInode {
         ObjectInode { attr, is_plain: false, record: ObjectRecord::default(), content: None }
-    }
-
-    pub fn found(&self) -> FoundInode<'_> {
-        FoundInode { attr: &self.attr, is_plain: self.is_plain }
     }
 
     /// Whether the bytes lie in the bucket that the file was imported from. Needs its content.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use pando_client::{Meta, Pool};
+use pando_client::user_view::UserView;
 use pando_metrics::{GATEWAY, Page};
 use pando_types::caller::User;
 use pando_types::{Errno, FsError};
@@ -25,7 +25,9 @@ use tokio_util::task::TaskTracker;
 use crate::access::{AccessKeys, PROBE_KEY};
 use crate::config::GatewayConfig;
 use crate::error::GatewayError;
-use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTIONS_MAX, SILENCE_MAX, STOP_TIME_MAX, SWEEP_INTERVAL_MAX};
+use crate::limits::{
+    CONNECTION_BUFFER_BYTES_MAX, CONNECTIONS_MAX, SESSION_IDLE_MAX, SILENCE_MAX, STOP_TIME_MAX, SWEEP_INTERVAL_MAX,
+};
 use crate::wire::https::HttpsCertificate;
 use crate::wire::stream::WatchedStream;
 use crate::wire::{Responder, failure};
@@ -133,23 +135,22 @@ impl Gateway {
 }
 
 /// The connection on which keys are looked up.
-async fn connect(config: &GatewayConfig) -> Result<Meta, GatewayError> {
-    let pool = config.client.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.client.tls.clone());
-    let meta = Meta::connect_by(pool, &config.meta, config.client.retry).await.map_err(GatewayError::Cluster)?;
-    match meta.find_access_key(PROBE_KEY).await {
+async fn connect(config: &GatewayConfig) -> Result<UserView, GatewayError> {
+    let cluster = UserView::connect(&config.meta, &config.client, User::ROOT).await.map_err(GatewayError::Cluster)?;
+    match cluster.find_access_key(PROBE_KEY).await {
         Err(error) if matches!(error.errno, Errno::EACCES | Errno::EPERM) && config.client.tls.is_some() => {
             Err(GatewayError::NotGateway)
         }
         Err(error) if error.errno != Errno::ENOENT => Err(GatewayError::Cluster(error)),
-        _ => Ok(meta),
+        _ => Ok(cluster),
     }
 }
 
 async fn maintain(keys: Arc<AccessKeys>) {
     let forget = async {
         loop {
-            sleep(SILENCE_MAX).await;
-            keys.forget_idle();
+            sleep(SESSION_IDLE_MAX).await;
+            keys.release_idle().await;
         }
     };
     let sweep = async {

@@ -139,9 +139,9 @@ async fn open_session(options: &DaemonOptions) -> Result<ClientSession, VirtioEr
     let connected = Client::connect_as(&options.address, options.client.clone(), options.tenant.clone()).await;
     let client = connected.map_err(|error| VirtioError::Cluster(error.detail))?;
     let opened = async {
-        let info = client.meta().mount_info().await.map_err(|error| VirtioError::Cluster(error.detail))?;
+        let cluster = client.cluster_id().await.map_err(|error| VirtioError::Cluster(error.detail))?;
         let guest = GuestSession::open(client.clone(), &options.guest).await?;
-        Ok(ClientSession { client: client.clone(), tree: format!("{}/{}", info.cluster, guest.root()), guest })
+        Ok(ClientSession { client: client.clone(), tree: format!("{cluster}/{}", guest.root()), guest })
     };
     let opened = opened.await;
     if opened.is_err() {

@@ -13,6 +13,8 @@ const MARKS: &[&str] = &[
     concat!("#[ig", "nore"),
 ];
 const UNBOUNDED: &[&str] = &["unbounded_channel", "mpsc::unbounded", "mpsc::channel()"];
+/// The ways to name the connection to the metadata servers.
+const META_WORDS: &[&str] = &[".meta()", "Meta::", "Meta,", "Meta;", "Meta}", "Meta)", "Meta>", "pando_metaclient"];
 
 const COMMENT_COLUMNS_MAX: usize = 100;
 const FILE_LINES_MAX: usize = 800;
@@ -64,6 +66,9 @@ fn check_product(path: &str, lines: &[(usize, &str)]) -> Vec<String> {
     add(&["task_local!"], "hides an input; pass it as an argument");
     if PURE.iter().any(|name| path.starts_with(&format!("lib/{name}/"))) {
         add(IMPURE_WORDS, "is a hidden input; it must come with the command");
+    }
+    if path.starts_with("front-ends/") {
+        add(META_WORDS, "goes past the checks of a user's call; use UserView, UserClient or PathClient");
     }
     if path == "client-fuse/src/adapter.rs" {
         let decides =
@@ -197,6 +202,8 @@ fn bad_files_are_found() {
     finds(path, "//! x\ntokio::task_local! {\n", "as an argument");
     finds(path, "//! x\npub fn get_size() {}\n", "says nothing");
     finds("lib/engine/src/ops.rs", "//! x\nlet t = SystemTime::now();\n", "hidden input");
+    finds("front-ends/insight/src/tree.rs", "//! x\nuse pando_client::{Client, Meta};\n", "goes past the checks");
+    finds("front-ends/insight/src/tree.rs", "//! x\nclient.meta().root();\n", "goes past the checks");
     finds("client-fuse/src/adapter.rs", "//! x\n    if size > 0 {\n", "decides nothing");
 }
 

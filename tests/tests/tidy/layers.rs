@@ -36,7 +36,7 @@ pub const LAYERS: &[Layer] = &[
             "access",
             "store",
             "tenants xml_body",
-            "batch headers key",
+            "headers key",
             "record",
             "checksum config error limits",
         ],
@@ -119,6 +119,7 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "path",
             "user_client",
+            "user_view",
             "client",
             "recalls",
             "file_locks",
@@ -126,7 +127,7 @@ pub const LAYERS: &[Layer] = &[
             "file",
             "cache",
             "access checkpoint",
-            "detached folder_lock folder_version interruptible memory permission range_set unnoted",
+            "detached folder_lock folder_version interruptible joined_calls memory permission range_set unnoted",
         ],
     },
     Layer {

@@ -15,7 +15,7 @@ use super::checkpoint_order::{CheckpointAge, count_newer};
 use super::usage::{UsageSum, server_sums};
 use super::{RowPages, TableRequest, Tables, count, file_cells, one_page, seconds, string};
 use crate::error::Result;
-use crate::tree::{self, TreeDirectory};
+use crate::tree::TreeDirectory;
 
 /// What trainers call their checkpoints, before the number and without separators.
 const CHECKPOINT_NAMES: [&str; 6] = ["checkpoint", "ckpt", "step", "globalstep", "iter", "epoch"];
@@ -69,7 +69,7 @@ async fn add_names(tables: &Tables, all: &mut [DirectoryTotals]) -> Result<()> {
     let mut linked_names = Vec::new();
     let open = tree.clone();
     let is_open = move |parent| open.open(parent).is_some();
-    let mut pages = tree::scan(&tables.asker().await?.meta, ScanFilter::FILES, false, false, is_open);
+    let mut pages = tables.asker().await?.scan(ScanFilter::FILES, false, false, is_open);
     while let Some(page) = pages.try_next().await? {
         for rows in page.chunk_by(|a, b| a.parent == b.parent) {
             let Some(at) = tree.position(rows[0].parent) else { continue };
@@ -156,7 +156,7 @@ fn is_checkpoint_name(name: &str) -> bool {
 async fn choose_count(tables: &Tables, marker: Option<InodeId>, newer: NewerCount) -> Result<u64> {
     let Some(marker) = marker.filter(|_| newer.if_original != newer.if_copied) else { return Ok(newer.if_copied) };
     let name = XattrName::new(ORIGINAL_ATTRIBUTE.as_bytes()).expect("the constant is a valid name");
-    let attribute = tables.asker().await?.meta.getxattr(marker, &name).await;
+    let attribute = tables.asker().await?.getxattr(marker, &name).await;
     Ok(if attribute.is_ok() { newer.if_original } else { newer.if_copied })
 }
 
@@ -206,7 +206,7 @@ pub(super) async fn checkpoints(tables: &Tables) -> Result<RowPages> {
 }
 
 pub(super) async fn activity(tables: &Tables) -> Result<RowPages> {
-    let sample = tables.asker().await?.meta.activity().await?.sample;
+    let sample = tables.asker().await?.activity().await?.sample;
     let tree = tables.tree().await?;
     let mut rows = Vec::new();
     for (inode, work) in sample.directories {

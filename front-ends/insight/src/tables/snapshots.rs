@@ -7,8 +7,6 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
-use pando_client::permission::{check_snapshot_entry, closed_ancestors};
-use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::{Attr, FileName, InodeId, Timestamp};
 
 use super::{KeyedRow, RowPages, Tables, one_page, seconds, string};
@@ -16,7 +14,6 @@ use crate::connection::unless_gone;
 use crate::error::{Result, failed};
 use crate::files::{self, FilePages};
 use crate::text;
-use crate::tree::LIST;
 
 struct VisibleSnapshot {
     directory: InodeId,
@@ -42,9 +39,10 @@ impl VisibleSnapshot {
 }
 
 async fn list(tables: &Tables) -> Result<Vec<VisibleSnapshot>> {
-    let (meta, tree) = (&tables.asker().await?.meta, tables.tree().await?);
+    let asker = tables.asker().await?;
+    let tree = tables.tree().await?;
     let mut visible = Vec::new();
-    for named in meta.snapshots_of_directories(Vec::new()).await? {
+    for named in asker.snapshots().await? {
         let directory = named.snapshot.directory;
         let Some(open) = tree.open(directory) else { continue };
         visible.push(VisibleSnapshot {
@@ -54,29 +52,16 @@ async fn list(tables: &Tables) -> Result<Vec<VisibleSnapshot>> {
             created: named.created,
         });
     }
-    let Some(top) = tree.directories.first().filter(|top| top.is_open && top.attr.inode != meta.root()) else {
+    let Some(top) = tree.directories.first().filter(|top| top.is_open && top.attr.inode != asker.root()) else {
         return Ok(visible);
     };
-    let (directory, mut after) = (top.attr.inode, None);
-    let snap = meta.snap_directory(directory).await?.inode;
-    loop {
-        let page = meta.readdir(snap, after.take(), false, DIR_ENTRIES_PER_PAGE_MAX as u32).await?;
-        for entry in page.entries {
-            after = Some(entry.name.clone());
-            if !visible.iter().any(|own| own.directory == directory && own.name == entry.name) {
-                let created = meta.snapshot_created(entry.inode).await?;
-                visible.push(VisibleSnapshot {
-                    directory,
-                    directory_path: top.path.clone(),
-                    name: entry.name,
-                    created,
-                });
-            }
-        }
-        if page.end || after.is_none() {
-            return Ok(visible);
+    let directory = top.attr.inode;
+    for (name, created) in asker.snapshots_in(directory).await? {
+        if !visible.iter().any(|own| own.directory == directory && own.name == name) {
+            visible.push(VisibleSnapshot { directory, directory_path: top.path.clone(), name, created });
         }
     }
+    Ok(visible)
 }
 
 pub(super) async fn read(tables: &Tables) -> Result<RowPages> {
@@ -104,12 +89,8 @@ pub(super) async fn walk(tables: &Tables, wanted: &str) -> Result<(Option<(Arc<s
         }
     };
     let asker = tables.asker().await?;
-    let snap = asker.meta.snap_directory(snapshot.directory).await?;
-    let top = unless_gone(asker.meta.lookup(snap.inode, &snapshot.name).await)?.ok_or_else(absent)?;
-    let closed = closed_ancestors(&asker.meta.snapshot_ancestors(top.inode).await?, asker.meta.root());
-    if check_snapshot_entry(&asker.user, &top, &closed).is_err() || !asker.may(&top, true, LIST).await? {
-        return Ok((None, stream::empty().boxed()));
-    }
+    let entered = unless_gone(asker.enter_snapshot(snapshot.directory, &snapshot.name).await)?;
+    let Some(top) = entered.ok_or_else(absent)? else { return Ok((None, stream::empty().boxed())) };
     let pages = files::walk(asker, top.inode, snapshot.directory_path.clone(), true);
     Ok((Some((snapshot.directory_path.clone(), top)), pages))
 }

@@ -115,10 +115,11 @@ pub(super) async fn read(tables: &Tables, request: &TableRequest, is_snapshot: b
 pub(super) async fn server_sums(tables: &Tables) -> Result<Option<Vec<(usize, SumKey, UsageSum)>>> {
     let asker = tables.asker().await?;
     let TopDirectory { start, path } = &tables.scope()?.top;
-    let is_whole = start.is_none_or(|start| start == asker.meta.root()) && path.as_os_str().is_empty();
-    if !is_whole || !asker.user.is_root() {
+    let is_whole = start.is_none_or(|start| start == asker.root()) && path.as_os_str().is_empty();
+    if !is_whole {
         return Ok(None);
     }
+    let Some(pages) = asker.sums() else { return Ok(None) };
     let add = |mut sums: HashMap<SumKey, UsageSum>, page: Vec<InodeSum>| {
         for InodeSum { key, inodes, size, allocated } in page {
             if key.kind != FileKind::Directory {
@@ -127,7 +128,7 @@ pub(super) async fn server_sums(tables: &Tables) -> Result<Option<Vec<(usize, Su
         }
         std::future::ready(Ok(sums))
     };
-    let sums = asker.meta.sum_inodes(true).err_into().try_fold(HashMap::new(), add);
+    let sums = pages.err_into().try_fold(HashMap::new(), add);
     let (tree, sums) = futures::try_join!(tables.tree(), sums)?;
     Ok(Some(sums.into_iter().filter_map(|(key, sum)| Some((tree.position(key.directory)?, key, sum))).collect()))
 }

@@ -1,6 +1,7 @@
 //! Creates, finds, lists and deletes buckets: the directories in a key's root.
 
 use pando_client::permission::{EXECUTE, READ};
+use pando_client::user_view::LookedUp;
 use pando_types::{Errno, FileName};
 use s3s::S3Request;
 use s3s::dto::*;
@@ -32,7 +33,8 @@ impl Requester {
             "the gateway serves another region"
         );
         let (public, record) = (public_access(&request.headers)?, ObjectRecord { location, ..ObjectRecord::default() });
-        match unless(&[Errno::EEXIST], self.mkdir(&self.root, &segment(&bucket)?, record).await)? {
+        let root = self.caller.writable(self.root.found()).await?;
+        match unless(&[Errno::EEXIST], self.mkdir(&root, &segment(&bucket)?, record).await)? {
             Some(made) if public != PublicAccess::None => self.set_public(made, public).await?,
             Some(_) => {}
             // As in the default region of S3, the owner may create a bucket again.

@@ -16,7 +16,7 @@ use crate::limits::REQUEST_BYTES_MAX;
 use crate::record::{ObjectInode, ObjectRecord, s3_time};
 use crate::store::Requester;
 use crate::store::read::ObjectBytes;
-use crate::store::uploads::part_name;
+use crate::store::uploads::{part_name, parts_directory};
 use crate::store::write::WriteTarget;
 
 fn bucket_and_key(source: &CopySource) -> ApiResult<(&str, &str)> {
@@ -128,7 +128,7 @@ impl Requester {
             None => bytes.hash(range.clone(), upload.plan.algorithm).await?,
         };
         let mut record = ObjectRecord { etag: Some(md5), checksum, ..ObjectRecord::default() };
-        let begin = async { Ok(self.begin_draft(parts.attr.inode, Some(source.slot_of_bytes()), None).await?) };
+        let begin = async { Ok(self.begin_draft(&parts_directory(&parts), Some(source.slot_of_bytes()), None).await?) };
         let draft = self.draft_copy((&source, &bytes), range, begin).await?;
         self.put_part(&parts, &name, draft, &mut record).await?;
         let last_modified = Some(s3_time(Timestamp(record.mtime)));

@@ -15,7 +15,7 @@ use crate::limits::{PAGE_MAX, PART_BYTES_MIN, PART_CHECKSUMS_MAX, PART_RUNS_MAX,
 use crate::record::{ObjectInode, ObjectRecord, UploadPlan};
 use crate::store::draft::Draft;
 use crate::store::receive::RequestBody;
-use crate::store::uploads::{Upload, no_such_upload, part_name};
+use crate::store::uploads::{Upload, no_such_upload, part_name, parts_directory};
 use crate::store::write::WriteTarget;
 use crate::store::{DirectoryCursor, Requester};
 
@@ -137,7 +137,7 @@ impl Requester {
         let size = body.size();
         let begin = async {
             self.check_room(&parts, size).await?;
-            let begun = self.begin_draft(parts.attr.inode, None, None).await;
+            let begun = self.begin_draft(&parts_directory(&parts), None, None).await;
             unless(&[pando_types::Errno::ENOENT], begun)?.ok_or_else(no_such_upload)
         };
         let draft = self.receive(body, &mut record, begin).await?;
@@ -199,7 +199,7 @@ impl Requester {
         let names: Vec<_> =
             named.iter().map(|part| part_name(part.part_number.unwrap_or_default())).collect::<ApiResult<_>>()?;
         let directory = self.parts_of(bucket, upload).await?.attr.inode;
-        let read_parts = || crate::tenants::read_names(self.meta(), directory, names.clone(), false);
+        let read_parts = || self.caller.lookup_all::<ObjectInode>(directory, names.clone());
         let found = read_parts().await?;
         let mut parts = Vec::with_capacity(named.len());
         for (part, found) in named.iter().zip(found) {
@@ -227,7 +227,7 @@ impl Requester {
             match joined.await {
                 Ok(()) => Ok(Draft::File(file)),
                 Err(error) => {
-                    Draft::File(file).discard().await;
+                    file.discard().await;
                     Err(error.into())
                 }
             }

@@ -4,7 +4,6 @@
 
 use http::{HeaderMap, StatusCode};
 use pando_client::permission::{self, READ};
-use pando_types::command::AttrChange;
 use s3s::S3Request;
 use s3s::dto::*;
 
@@ -63,9 +62,7 @@ impl Requester {
         if inode.is_directory() && !inode.is_directory_object() && was_writable != (public == PublicAccess::Write) {
             let mode =
                 if was_writable { inode.attr.mode & !MODE_OTHERS_WRITE } else { inode.attr.mode | MODE_OTHERS_WRITE };
-            self.meta()
-                .setattr(inode.attr.inode, AttrChange { mode: Some(mode), ..AttrChange::default() }, None)
-                .await?;
+            self.caller.chmod(&inode.attr, mode).await?;
         }
         Ok(())
     }

@@ -170,8 +170,8 @@ impl Requester {
     }
 
     async fn may_list(&self, parent: &ObjectInode, directory: &ObjectInode) -> Result<bool, FsError> {
-        let checked =
-            self.check(directory, READ | EXECUTE).await.and(self.check_snapshot_entry(parent, directory).await);
+        let entered = self.caller.check_snapshot_entry(parent.attr.inode, &directory.attr).await;
+        let checked = self.check(directory, READ | EXECUTE).await.and(entered);
         Ok(unless(&[Errno::EACCES, Errno::ENOENT], checked)?.is_some())
     }
 
@@ -200,8 +200,8 @@ impl Requester {
         let mut found = Vec::new();
         for (name, inode) in self.inodes(id, names).await? {
             let is_old = |time| is_older(time, self.config.upload_expiry);
-            if time_of_draft(&name).is_some_and(is_old) && is_old(inode.attr.mtime) && !self.client().is_frozen(id) {
-                remove_abandoned(&self.tenant, id, &name).await.ok();
+            if time_of_draft(&name).is_some_and(is_old) && is_old(inode.attr.mtime) && !self.caller.is_frozen(id) {
+                remove_abandoned(&self.caller, id, &name).await.ok();
             }
             let Ok(name) = str::from_utf8(name.as_bytes()) else { continue };
             let key = [&*directory.key, name, if inode.is_directory() { "/" } else { "" }].concat();

@@ -5,86 +5,40 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use pando_client::{HandleId, OpenMode};
+use pando_client::user_client::VersionedFile;
 use pando_types::limits::INLINE_BYTES_MAX;
-use pando_types::{Errno, FsError, InodeId};
+use pando_types::{Errno, FsError};
 use s3s::dto::StreamingBlob;
 use tokio::sync::mpsc;
 
 use super::Requester;
 use crate::checksum::{Algorithm, BodyHasher, ObjectChecksum};
 use crate::error::{ApiError, ApiResult, unless};
-use crate::limits::{ATTEMPTS_MAX, READ_BYTES};
+use crate::limits::ATTEMPTS_MAX;
 use crate::record::ObjectInode;
-use crate::tenants::TenantClient;
 
-/// An open file, which keeps its bytes when it loses its name.
-pub(crate) struct OpenObject {
-    tenant: Arc<TenantClient>,
-    inode: InodeId,
-    handle: HandleId,
-    version: u64,
-}
-
-impl OpenObject {
-    pub async fn open(tenant: &Arc<TenantClient>, inode: InodeId) -> Result<OpenObject, FsError> {
-        let opened = Box::pin(tenant.client.open(inode, OpenMode { read: true, ..OpenMode::default() })).await?;
-        tenant.client.hold(inode, true);
-        Ok(OpenObject { tenant: tenant.clone(), inode, handle: opened.handle, version: opened.attr.version })
-    }
-
-    /// The first bytes of a range that is not empty. EAGAIN if the file has changed.
-    pub async fn read(&self, range: Range<u64>) -> Result<Bytes, FsError> {
-        let length = (range.end - range.start).min(READ_BYTES);
-        let bytes = Box::pin(self.tenant.client.read(self.handle, range.start, length as usize)).await?;
-        if (bytes.len() as u64) < length {
-            return Err(Errno::EAGAIN.into());
-        }
-        if range.start + length == range.end {
-            self.check_unchanged().await?;
-        }
-        Ok(bytes)
-    }
-
-    pub async fn check_unchanged(&self) -> Result<(), FsError> {
-        let version = self.tenant.meta().getattr(self.inode).await?.version;
-        if version == self.version { Ok(()) } else { Err(Errno::EAGAIN.into()) }
-    }
-
-    async fn send(self, mut range: Range<u64>, to: mpsc::Sender<io::Result<Bytes>>) {
-        while !range.is_empty() {
-            let Ok(place) = to.reserve().await else { return };
-            match self.read(range.clone()).await {
-                Ok(bytes) => {
-                    range.start += bytes.len() as u64;
-                    place.send(Ok(bytes));
-                }
-                Err(error) => {
-                    // The conversion logs a failure of the cluster. The connection is then cut.
-                    let reason = ApiError::from(error).0.to_string();
-                    return place.send(Err(io::Error::other(reason)));
-                }
+async fn send(file: VersionedFile, mut range: Range<u64>, to: mpsc::Sender<io::Result<Bytes>>) {
+    while !range.is_empty() {
+        let Ok(place) = to.reserve().await else { return };
+        match file.read(range.clone()).await {
+            Ok(bytes) => {
+                range.start += bytes.len() as u64;
+                place.send(Ok(bytes));
+            }
+            Err(error) => {
+                // The conversion logs a failure of the cluster. The connection is then cut.
+                let reason = ApiError::from(error).0.to_string();
+                return place.send(Err(io::Error::other(reason)));
             }
         }
     }
 }
 
-impl Drop for OpenObject {
-    fn drop(&mut self) {
-        let (tenant, inode, handle) = (self.tenant.clone(), self.inode, self.handle);
-        self.tenant.tasks.spawn(async move {
-            tenant.client.release(handle).await;
-            tenant.client.hold(inode, false);
-        });
-    }
-}
-
 pub(crate) enum ObjectBytes {
     Inline(Bytes),
-    Stored(OpenObject),
+    Stored(VersionedFile),
 }
 
 impl ObjectBytes {
@@ -103,7 +57,7 @@ impl ObjectBytes {
         }
         let (sender, mut receiver) = mpsc::channel(1);
         sender.try_send(Ok(first)).ok();
-        file.tenant.tasks.clone().spawn(file.send(range, sender));
+        file.reader().clone().spawn(send(file, range, sender));
         Ok(StreamingBlob::wrap(futures::stream::poll_fn(move |context| receiver.poll_recv(context))))
     }
 
@@ -133,7 +87,7 @@ impl Requester {
     pub async fn open_object(&self, bucket: &str, key: &str) -> ApiResult<(ObjectInode, ObjectBytes)> {
         for _ in 0..ATTEMPTS_MAX {
             let (path, mut object) = self.readable_with_path(bucket, key, true).await?;
-            self.client().note_read(path.deepest().attr.inode);
+            self.caller.note_read(path.deepest().attr.inode);
             let size = object.size();
             let is_inline = object.content.as_ref().is_none_or(|content| content.extents.is_empty() && !content.more);
             if is_inline && size <= INLINE_BYTES_MAX as u64 {
@@ -141,9 +95,8 @@ impl Requester {
                 bytes.resize(size as usize, 0);
                 return Ok((object, ObjectBytes::Inline(bytes.into())));
             }
-            let file =
-                unless(&[Errno::ENOENT, Errno::ESTALE], OpenObject::open(&self.tenant, object.attr.inode).await)?;
-            if let Some(file) = file.filter(|file| file.version == object.attr.version) {
+            let file = unless(&[Errno::ENOENT, Errno::ESTALE], self.caller.open(object.attr.inode).await)?;
+            if let Some(file) = file.filter(|file| file.version() == object.attr.version) {
                 return Ok((object, ObjectBytes::Stored(file)));
             }
         }

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use futures::StreamExt;
 use http::StatusCode;
+use pando_client::user_client::TemporaryFile;
 use pando_types::FsError;
 use s3s::dto::StreamingBlob;
 use tokio::task::JoinHandle;
 
 use super::Requester;
-use super::draft::{Draft, DraftFile};
+use super::draft::Draft;
 use crate::checksum::BodyHasher;
 use crate::error::{ApiError, ApiResult, refusal, require};
 use crate::headers::StatedChecksums;
@@ -63,7 +64,7 @@ impl RequestBody {
     /// Writes the rest of the body, while another thread hashes it. Returns the size.
     async fn read_large(
         &mut self,
-        file: &mut DraftFile,
+        file: &mut TemporaryFile,
         first: [Bytes; 2],
         hasher: BodyHasher,
         hashed_bytes_min: u64,
@@ -113,7 +114,7 @@ impl Requester {
         if bytes < QUOTA_CHECK_BYTES_MIN {
             return Ok(());
         }
-        Box::pin(self.client().check_room(directory.attr.inode, bytes)).await
+        self.caller.check_room(directory.attr.inode, bytes).await
     }
 
     /// Stores a body, and notes its ETag and checksum in `record`. Awaits `begin` if it needs a
@@ -122,7 +123,7 @@ impl Requester {
         &self,
         mut body: RequestBody,
         record: &mut ObjectRecord,
-        begin: impl Future<Output = ApiResult<DraftFile>>,
+        begin: impl Future<Output = ApiResult<TemporaryFile>>,
     ) -> ApiResult<Draft> {
         let is_too_large = body.size() > REQUEST_BYTES_MAX;
         require!(!is_too_large, EntityTooLarge, "a PUT or a part has at most 5 GiB; upload smaller parts");
@@ -141,7 +142,7 @@ impl Requester {
         match read.and_then(|(size, hasher)| body.finish(size, hasher, record)) {
             Ok(()) => Ok(Draft::File(file)),
             Err(error) => {
-                Draft::File(file).discard().await;
+                file.discard().await;
                 Err(error)
             }
         }

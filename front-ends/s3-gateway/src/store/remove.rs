@@ -3,8 +3,9 @@
 //! Invariant: a directory is removed only by `rmdir`, which fails if an object has arrived in it.
 
 use pando_client::permission::{EXECUTE, READ};
+use pando_client::user_client::UMASK;
+use pando_client::user_view::LookedUp;
 use pando_types::attr::MODE_SETGID;
-use pando_types::command::Expected;
 use pando_types::{Errno, FileName, FsError};
 
 use super::draft::remove_abandoned;
@@ -14,7 +15,6 @@ use crate::error::{ApiError, ApiResult, refusal, unless};
 use crate::key::{HIDDEN, ObjectKey, segment, time_of_draft};
 use crate::limits::{ATTEMPTS_MAX, EMPTY_DEPTH_MAX};
 use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, Ownership, PublicAccess, record_name};
-use crate::tenants::UMASK;
 
 impl Requester {
     /// Removes an object, if it exists and `condition` accepts it.
@@ -30,12 +30,11 @@ impl Requester {
             self.check_public(&path.directories[0], PublicAccess::Write)?;
             let is_meant = |found: &ObjectInode| if key.is_directory { found.is_directory() } else { found.is_file() };
             let Some(old) = self.last_of(&path, &key, false).await?.filter(is_meant) else { return Ok(()) };
-            self.check_removal(path.deepest(), &old).await?;
+            let parent = self.check_removal(path.deepest(), &old).await?;
             condition(&old)?;
-            let parent = path.deepest().attr.inode;
             let removed = match key.is_directory {
                 true => self.delete_directory(path.deepest(), &key.name, &old).await,
-                false => self.meta().unlink_if(parent, &key.name, Expected::content_of(&old.attr)).await.map(drop),
+                false => self.caller.unlink(&parent, &key.name, &old.attr).await,
             };
             if unless(&[Errno::ENOENT, Errno::EAGAIN], removed)?.is_some() {
                 self.prune(&path, &key).await;
@@ -71,7 +70,7 @@ impl Requester {
         if !is_as_made || Box::pin(self.caller.has_settings(old.found(), parent.found(), &record_name())).await? {
             return Err(Errno::EBUSY.into());
         }
-        self.meta().rmdir(parent.attr.inode, name).await
+        self.caller.rmdir(&self.check_removal(parent, old).await?, name).await
     }
 
     /// Removes the empty directories of a key that the gateway has made, from the deepest one up.
@@ -82,8 +81,8 @@ impl Requester {
             if path.directories[at].record.directory.is_none() {
                 return;
             }
-            let Ok(Some(now)) = self.child(parent, name, false).await else { return };
-            let may_go = is_implied(&now) && now.attr.size == 0 && self.check_removal(parent, &now).await.is_ok();
+            let Ok(Some(now)) = self.caller.find(parent, name, false).await else { return };
+            let may_go = is_implied(&now) && now.attr.size == 0;
             if !may_go || self.remove_directory(parent, name, &now).await.is_err() {
                 return;
             }
@@ -123,7 +122,7 @@ impl Requester {
                 if is_trial && (is_draft || is_hidden) {
                     continue;
                 } else if is_draft {
-                    remove_abandoned(&self.tenant, directory.attr.inode, &name).await?;
+                    remove_abandoned(&self.caller, directory.attr.inode, &name).await?;
                 } else if is_hidden {
                     Box::pin(self.end_uploads(directory, None)).await?;
                 } else if child.is_directory() && depth < EMPTY_DEPTH_MAX {
@@ -136,6 +135,7 @@ impl Requester {
         if is_trial {
             return Ok(());
         }
-        unless(&[Errno::ENOENT], self.meta().rmdir(parent.attr.inode, name).await).map(drop)
+        let parent = self.check_removal(parent, directory).await?;
+        unless(&[Errno::ENOENT], self.caller.rmdir(&parent, name).await).map(drop)
     }
 }

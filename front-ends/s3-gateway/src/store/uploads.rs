@@ -7,12 +7,14 @@
 
 use std::time::Duration;
 
-use pando_types::command::{Create, Expected, NewNode};
+use pando_client::user_client::WritableDirectory;
+use pando_types::caller::User;
+use pando_types::command::Expected;
 use pando_types::{Errno, FileName, FsError, InodeId};
 
 use super::draft::{Draft, remove_parts};
-use super::write::WriteTarget;
-use super::{DirectoryCursor, KeyPath, Requester};
+use super::write::{WritablePath, WriteTarget};
+use super::{DirectoryCursor, Requester};
 use crate::error::{ApiError, ApiResult, refusal, require, unless};
 use crate::key::{HIDDEN, ObjectKey, draft_name, is_older, own_name, time_of_id, unique_id};
 use crate::limits::{ATTEMPTS_MAX, PARTS_MAX};
@@ -45,6 +47,11 @@ pub(crate) fn part_name(number: i32) -> ApiResult<FileName> {
     Ok(own_name(&format!("{number:05}")))
 }
 
+/// Whoever may use an upload adds parts, whatever a user has made of their directory's mode.
+pub(crate) fn parts_directory(parts: &ObjectInode) -> WritableDirectory {
+    WritableDirectory::for_own_names(parts.attr.inode)
+}
+
 pub(crate) fn no_such_upload() -> ApiError {
     refusal!(NoSuchUpload, "there is no such upload; it may be completed, aborted or expired")
 }
@@ -52,7 +59,7 @@ pub(crate) fn no_such_upload() -> ApiError {
 impl Requester {
     /// The directory of a bucket's uploads. Its owner and mode do not matter.
     async fn uploads_directory(&self, bucket: &ObjectInode) -> Result<Option<ObjectInode>, FsError> {
-        match self.child(bucket, &own_name(HIDDEN), false).await? {
+        match self.caller.find(bucket, &own_name(HIDDEN), false).await? {
             Some(found) if !found.is_directory() => Err(Errno::ENOTDIR.into()),
             found => Ok(found),
         }
@@ -67,7 +74,7 @@ impl Requester {
     ) -> ApiResult<String> {
         for _ in 0..ATTEMPTS_MAX {
             let path = self.writable_path(target).await?;
-            let old = self.last_of(&path, &target.key, false).await?;
+            let old = self.last_of(&path.chain, &target.key, false).await?;
             let made = Box::pin(self.make_upload(&path, old.as_ref(), plan, record)).await;
             if let Some(id) = unless(&[Errno::ENOENT, Errno::EEXIST], made)? {
                 return Ok(id);
@@ -78,18 +85,19 @@ impl Requester {
 
     async fn make_upload(
         &self,
-        path: &KeyPath,
+        path: &WritablePath,
         old: Option<&ObjectInode>,
         plan: &UploadPlan,
         record: &ObjectRecord,
     ) -> Result<String, FsError> {
         let id = unique_id();
-        let bucket = &path.directories[0];
-        let parent = path.deepest().attr.inode;
+        let bucket = &path.chain.directories[0];
+        let parent = path.directory.inode();
         let name = draft_name(&id);
-        let is_private = self.protection_of(old, path.deepest()).await?.is_some_and(|kept| kept.is_private());
+        let is_private = self.protection_of(old, path.chain.deepest()).await?.is_some_and(|kept| kept.is_private());
         // In the slot of the target's directory, the parts can share their bytes with the object.
-        let parts = self.mkdir_near(parent, &name, parent.slot(), is_private).await?;
+        let mode = if is_private { 0o700 } else { 0o777 };
+        let parts = self.caller.mkdir_near(&path.directory, &name, parent.slot(), mode).await?;
         let registered = async {
             let role = Some(DirectoryRole::Parts(id.clone()));
             let marked = ObjectRecord { directory: role, ..ObjectRecord::default() };
@@ -99,7 +107,7 @@ impl Requester {
             self.set_record(entry, &ObjectRecord { directory: role, ..record.clone() }).await
         };
         if let Err(error) = registered.await {
-            self.meta().rmdir(parent, &name).await.ok();
+            self.caller.rmdir(&path.directory, &name).await.ok();
             return Err(error);
         }
         Ok(id)
@@ -107,20 +115,20 @@ impl Requester {
 
     /// Both directories belong to the bucket's owner, who can therefore read and remove them.
     async fn make_entry(&self, bucket: &ObjectInode, id: &str) -> Result<InodeId, FsError> {
-        let directory = |parent: InodeId, name: &str| Create {
-            parent,
-            name: own_name(name),
-            node: NewNode::Directory { slot: parent.slot() },
-            mode: 0o755,
-            umask: 0,
-            uid: bucket.attr.uid,
-            gid: bucket.attr.gid,
+        let owner = self.caller.for_user(User::new(bucket.attr.uid, bucket.attr.gid), self.caller.root());
+        let owner = &owner;
+        let mkdir = |parent: InodeId, name: FileName| async move {
+            owner.mkdir_near(&WritableDirectory::for_own_names(parent), &name, parent.slot(), 0o755).await
         };
         let uploads = match self.uploads_directory(bucket).await? {
             Some(found) => found.attr.inode,
-            None => self.meta().create_near(directory(bucket.attr.inode, HIDDEN)).await?.inode,
+            None => mkdir(bucket.attr.inode, own_name(HIDDEN)).await?,
         };
-        Ok(self.meta().create_near(directory(uploads, id)).await?.inode)
+        mkdir(uploads, own_name(id)).await
+    }
+
+    async fn remove_own_directory(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
+        self.caller.rmdir(&WritableDirectory::for_own_names(parent), name).await
     }
 
     fn may_use(&self, upload: &Upload) -> bool {
@@ -131,7 +139,7 @@ impl Requester {
         time_of_id(id.as_bytes()).ok_or_else(no_such_upload)?;
         let uploads = self.uploads_directory(bucket).await?.ok_or_else(no_such_upload)?;
         let name = own_name(id);
-        let found = self.tenant.lookup(uploads.attr.inode, &name, false).await?;
+        let found = self.caller.lookup(uploads.attr.inode, &name, false).await?;
         let upload = found.and_then(|found| Upload::of(&name, found));
         let upload = upload.filter(|upload| upload.plan.key == key).ok_or_else(no_such_upload)?;
         require!(self.may_use(&upload), AccessDenied, "the upload belongs to another user");
@@ -161,7 +169,7 @@ impl Requester {
         let parent = InodeId(place.parent);
         let name = draft_name(&upload.id);
         // The directory may have left the tenant.
-        let found = unless(&[Errno::EACCES], self.tenant.lookup(parent, &name, false).await)?.flatten();
+        let found = unless(&[Errno::EACCES], self.caller.lookup::<ObjectInode>(parent, &name, false).await)?.flatten();
         let found = found.filter(|found| found.record.directory == Some(DirectoryRole::Parts(upload.id.clone())));
         Ok(found.map(|inode| PartsDirectory { parent, name, inode }))
     }
@@ -198,7 +206,7 @@ impl Requester {
     ) -> ApiResult<()> {
         let named = async {
             self.seal(&mut draft, record).await?;
-            self.name_draft(&mut draft, record, (parts.attr.inode, name), Expected::Anything).await
+            self.name_draft(&mut draft, record, (&parts_directory(parts), name), Expected::Anything).await
         };
         let named = named.await;
         draft.discard().await;
@@ -209,18 +217,18 @@ impl Requester {
     pub async fn end_upload(&self, bucket: &ObjectInode, upload: &Upload) -> Result<(), FsError> {
         if let Some(parts) = self.find_parts(bucket, upload).await? {
             // A directory that a user has put among the parts stays, and so do they.
-            unless(&[Errno::ENOTEMPTY], remove_parts(&self.tenant, parts.parent, &parts.name).await)?;
+            unless(&[Errno::ENOTEMPTY], remove_parts(&self.caller, parts.parent, &parts.name).await)?;
         }
         let Some(uploads) = self.uploads_directory(bucket).await? else { return Ok(()) };
         let name = own_name(&upload.id);
         if upload.plan.parts.is_some() {
-            unless(&[Errno::ENOENT], self.meta().rmdir(uploads.attr.inode, &name).await)?;
+            unless(&[Errno::ENOENT], self.remove_own_directory(uploads.attr.inode, &name).await)?;
         } else {
-            remove_parts(&self.tenant, uploads.attr.inode, &name).await?;
+            remove_parts(&self.caller, uploads.attr.inode, &name).await?;
         }
         if uploads.attr.size <= 1 {
             // Fails if another upload has begun.
-            self.meta().rmdir(bucket.attr.inode, &own_name(HIDDEN)).await.ok();
+            self.remove_own_directory(bucket.attr.inode, &own_name(HIDDEN)).await.ok();
         }
         Ok(())
     }
@@ -229,7 +237,7 @@ impl Requester {
     pub async fn abandon_upload(&self, bucket: &ObjectInode, upload: &Upload) -> Result<(), FsError> {
         self.end_upload(bucket, upload).await?;
         if let Ok(key) = ObjectKey::parse(&upload.plan.key)
-            && let Ok(path) = self.walk_from(bucket.clone(), &key.parents).await
+            && let Ok(path) = self.caller.walk(bucket.clone(), &key.parents).await
         {
             Box::pin(self.prune(&path, &key)).await;
         }
@@ -251,13 +259,16 @@ impl Requester {
                         _ => self.abandon_upload(bucket, &upload).await,
                     },
                     // A gateway has stopped before it wrote the record.
-                    None => self.meta().rmdir(uploads.attr.inode, &name).await,
+                    None => self.remove_own_directory(uploads.attr.inode, &name).await,
                 };
                 is_empty &= unless(&[Errno::ENOENT, Errno::ENOTEMPTY, Errno::ENOTDIR], removed)?.is_some();
             }
         }
         if is_empty {
-            unless(&[Errno::ENOENT, Errno::ENOTEMPTY], self.meta().rmdir(bucket.attr.inode, &own_name(HIDDEN)).await)?;
+            unless(
+                &[Errno::ENOENT, Errno::ENOTEMPTY],
+                self.remove_own_directory(bucket.attr.inode, &own_name(HIDDEN)).await,
+            )?;
         }
         Ok(())
     }

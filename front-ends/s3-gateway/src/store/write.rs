@@ -5,11 +5,13 @@
 
 use std::ops::Range;
 
-use pando_client::permission::{self, CHANGE_NAMES, WRITE};
-use pando_types::command::{Expected, Rename, RenameMode};
-use pando_types::{Errno, FsError, InodeId, SlotId};
+use pando_client::permission::WRITE;
+use pando_client::user_client::{TemporaryFile, WritableDirectory};
+use pando_client::user_view::LookedUp;
+use pando_types::command::Expected;
+use pando_types::{Errno, FsError, SlotId};
 
-use super::draft::{Draft, DraftFile};
+use super::draft::Draft;
 use super::read::ObjectBytes;
 use super::{KeyPath, Requester};
 use crate::error::{ApiError, ApiResult, refusal, require, unless};
@@ -29,6 +31,12 @@ pub(crate) struct WriteTarget<'a> {
     pub conditions: Conditions,
 }
 
+/// The directories of a key that exist. The user may write in the deepest one.
+pub(crate) struct WritablePath {
+    pub chain: KeyPath,
+    pub directory: WritableDirectory,
+}
+
 /// The inode that has a key, and what must still have it when the key is given to another.
 struct Expectation {
     old: Option<ObjectInode>,
@@ -42,21 +50,20 @@ impl<'a> WriteTarget<'a> {
 }
 
 impl Requester {
-    /// The directories of a key that exist, if the user may write in the deepest one.
-    pub async fn writable_path(&self, target: &WriteTarget<'_>) -> ApiResult<KeyPath> {
+    pub async fn writable_path(&self, target: &WriteTarget<'_>) -> ApiResult<WritablePath> {
         let path = self.walk(target.bucket, &target.key.parents).await?;
         self.check_public(&path.directories[0], PublicAccess::Write)?;
         if path.is_blocked {
             return Err(Errno::ENOTDIR.into());
         }
-        self.check(path.deepest(), CHANGE_NAMES).await?;
-        Ok(path)
+        let directory = self.caller.writable(path.deepest().found()).await?;
+        Ok(WritablePath { chain: path, directory })
     }
 
     /// Checks the conditions and the right to replace.
-    async fn expectation(&self, path: &KeyPath, target: &WriteTarget<'_>) -> ApiResult<Expectation> {
+    async fn expectation(&self, path: &WritablePath, target: &WriteTarget<'_>) -> ApiResult<Expectation> {
         let WriteTarget { key, conditions, .. } = target;
-        let old = self.last_of(path, key, false).await?;
+        let old = self.last_of(&path.chain, key, false).await?;
         let Some(old) = old.filter(|old| !key.is_directory || old.is_directory_object()) else {
             if conditions.matching.is_some() {
                 return Err(ApiError::no_such_key());
@@ -67,30 +74,29 @@ impl Requester {
             return Err(Errno::EISDIR.into());
         }
         // Writers without a condition must not make each other try again.
-        if conditions.is_empty() && path.deepest().attr.mode & MODE_STICKY == 0 {
+        if conditions.is_empty() && path.chain.deepest().attr.mode & MODE_STICKY == 0 {
             return Ok(Expectation { expected: Expected::Anything, old: Some(old) });
         }
         conditions.require(&self.etag(&old), &old.modified())?;
-        permission::check_sticky(self.user(), &path.deepest().attr, &old.attr)?;
+        self.caller.check_removal(&path.directory, &old.attr)?;
         Ok(Expectation { expected: Expected::content_of(&old.attr), old: Some(old) })
     }
 
-    /// Makes the missing directories, and returns the last one. The errors of [`RACES`].
-    async fn make_parents(&self, path: &mut KeyPath, key: &ObjectKey) -> Result<InodeId, FsError> {
-        for name in &key.parents[path.directories.len() - 1..] {
+    /// Makes the missing directories. The errors of [`RACES`].
+    async fn make_parents(&self, path: &mut WritablePath, key: &ObjectKey) -> Result<(), FsError> {
+        for name in &key.parents[path.chain.directories.len() - 1..] {
             let implied = ObjectRecord { directory: Some(DirectoryRole::Implied), ..ObjectRecord::default() };
-            let next = match unless(&[Errno::EEXIST], Box::pin(self.mkdir(path.deepest(), name, implied)).await)? {
+            let next = match unless(&[Errno::EEXIST], Box::pin(self.mkdir(&path.directory, name, implied)).await)? {
                 Some(made) => made,
                 None => {
-                    let found = self.child(path.deepest(), name, false).await?.filter(ObjectInode::is_directory);
-                    let found = found.ok_or(Errno::EAGAIN)?;
-                    self.check(&found, CHANGE_NAMES).await?;
-                    found
+                    let found = self.caller.find(path.chain.deepest(), name, false).await?;
+                    found.filter(ObjectInode::is_directory).ok_or(Errno::EAGAIN)?
                 }
             };
-            path.directories.push(next);
+            path.directory = self.caller.writable(next.found()).await?;
+            path.chain.directories.push(next);
         }
-        Ok(path.deepest().attr.inode)
+        Ok(())
     }
 
     /// Begins a file in the directory of a key, if an object of so many bytes could be written now.
@@ -99,7 +105,7 @@ impl Requester {
         target: &WriteTarget<'_>,
         near: Option<SlotId>,
         bytes: u64,
-    ) -> ApiResult<DraftFile> {
+    ) -> ApiResult<TemporaryFile> {
         require!(
             !target.key.is_directory,
             InvalidArgument,
@@ -108,11 +114,11 @@ impl Requester {
         for _ in 0..ATTEMPTS_MAX {
             let mut path = self.writable_path(target).await?;
             let Expectation { old, .. } = self.expectation(&path, target).await?;
-            self.check_room(path.deepest(), bytes).await?;
+            self.check_room(path.chain.deepest(), bytes).await?;
             let begun = async {
-                let directory = self.make_parents(&mut path, &target.key).await?;
-                let protection = self.protection_of(old.as_ref(), path.deepest()).await?;
-                self.begin_draft(directory, near, protection).await
+                self.make_parents(&mut path, &target.key).await?;
+                let protection = self.protection_of(old.as_ref(), path.chain.deepest()).await?;
+                self.begin_draft(&path.directory, near, protection).await
             };
             if let Some(file) = unless(RACES, begun.await)? {
                 return Ok(file);
@@ -139,7 +145,7 @@ impl Requester {
         if done.is_err()
             && let Ok(path) = Box::pin(self.writable_path(target)).await
         {
-            Box::pin(self.prune(&path, &target.key)).await;
+            Box::pin(self.prune(&path.chain, &target.key)).await;
         }
         done
     }
@@ -154,14 +160,14 @@ impl Requester {
             let mut path = self.writable_path(target).await?;
             let Expectation { old, expected } = self.expectation(&path, target).await?;
             let named = async {
-                let directory = self.make_parents(&mut path, key).await?;
+                self.make_parents(&mut path, key).await?;
                 if key.is_directory {
-                    return Box::pin(self.put_directory(path.deepest(), key, record)).await;
+                    return Box::pin(self.put_directory(&path, key, record)).await;
                 }
-                if let Some(protection) = self.protection_of(old.as_ref(), path.deepest()).await? {
-                    Box::pin(self.protect(draft, record, directory, protection)).await?;
+                if let Some(protection) = self.protection_of(old.as_ref(), path.chain.deepest()).await? {
+                    Box::pin(self.protect(draft, record, &path.directory, protection)).await?;
                 }
-                self.name_draft(draft, record, (directory, &key.name), expected).await
+                self.name_draft(draft, record, (&path.directory, &key.name), expected).await
             };
             if unless(RACES, named.await)?.is_some() {
                 return Ok(());
@@ -170,17 +176,17 @@ impl Requester {
         Err(ApiError::contended())
     }
 
-    async fn put_directory(&self, parent: &ObjectInode, key: &ObjectKey, record: &ObjectRecord) -> Result<(), FsError> {
+    async fn put_directory(&self, path: &WritablePath, key: &ObjectKey, record: &ObjectRecord) -> Result<(), FsError> {
         let record = ObjectRecord { directory: Some(DirectoryRole::Object), mtime: now().0, ..record.clone() };
-        match self.child(parent, &key.name, false).await? {
+        match self.caller.find(path.chain.deepest(), &key.name, false).await? {
             Some(old) if !old.is_directory() => Err(Errno::ENOTDIR.into()),
             Some(old) => {
-                self.check_removal(parent, &old).await?;
+                self.caller.check_removal(&path.directory, &old.attr)?;
                 let is_from_mount = old.record.is_from_mount || old.record.directory.is_none();
                 let record = ObjectRecord { is_from_mount, made_with: old.record.made_with, ..record };
                 self.set_record(old.attr.inode, &record).await
             }
-            None => self.mkdir(parent, &key.name, record).await.map(drop),
+            None => self.mkdir(&path.directory, &key.name, record).await.map(drop),
         }
     }
 
@@ -231,7 +237,7 @@ impl Requester {
         &self,
         (source, bytes): (&ObjectInode, &ObjectBytes),
         range: Range<u64>,
-        begin: impl Future<Output = ApiResult<DraftFile>>,
+        begin: impl Future<Output = ApiResult<TemporaryFile>>,
     ) -> ApiResult<Draft> {
         let inline = |bytes: &bytes::Bytes| bytes.slice(range.start as usize..range.end as usize);
         if let ObjectBytes::Inline(bytes) = bytes
@@ -262,17 +268,17 @@ impl Requester {
             let from = self.walk(source.bucket, &source.key.parents).await?;
             let moved = self.last_of(&from, &source.key, false).await?.filter(ObjectInode::is_file);
             let moved = moved.ok_or_else(ApiError::no_such_key)?;
-            self.check_removal(from.deepest(), &moved).await?;
+            let parent = self.check_removal(from.deepest(), &moved).await?;
             let mut path = self.writable_path(target).await?;
             let expected = self.expectation(&path, target).await.map(|found| found.expected);
             let expected = expected.map_err(|error| {
                 if *error.0.code() == s3s::S3ErrorCode::NoSuchKey { precondition_failed() } else { error }
             })?;
-            let Some(new_parent) = unless(RACES, self.make_parents(&mut path, &target.key).await)? else { continue };
-            let (parent, name, new_name) =
-                (from.deepest().attr.inode, source.key.name.clone(), target.key.name.clone());
-            let rename = Rename { parent, name, new_parent, new_name, mode: RenameMode::Replace, unheld: None };
-            if unless(RACES, self.meta().rename_if(rename, expected).await)?.is_some() {
+            let renamed = async {
+                self.make_parents(&mut path, &target.key).await?;
+                self.caller.rename((&parent, &source.key.name), (&path.directory, &target.key.name), expected).await
+            };
+            if unless(RACES, renamed.await)?.is_some() {
                 self.prune(&from, &source.key).await;
                 return Ok(());
             }

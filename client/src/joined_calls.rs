@@ -1,7 +1,7 @@
 //! Joins the requests for one directory that arrive while an earlier one is on its way.
 //!
 //! Invariant: a batch is sent after each of its requests was made, so no answer is older than its
-//! request. The number of waiting requests is bounded by the number of connections.
+//! request. The number of waiting requests is bounded by the number of callers.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,22 +11,34 @@ use pando_types::FsError;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::limits::BATCH_MAX;
+/// Most requests that are sent to the servers as one.
+const BATCH_MAX: usize = 128;
 
 type Waiting<I, O> = Vec<(I, oneshot::Sender<Result<O, FsError>>)>;
 
 /// A key is present while a task sends its batches.
-pub(crate) struct Batches<K, I, O>(Arc<Mutex<HashMap<K, Waiting<I, O>>>>);
+pub(crate) struct JoinedCalls<K, I, O>(Arc<Mutex<HashMap<K, Waiting<I, O>>>>);
 
-impl<K, I, O> Default for Batches<K, I, O> {
+impl<K, I, O> Default for JoinedCalls<K, I, O> {
     fn default() -> Self {
-        Batches(Arc::default())
+        JoinedCalls(Arc::default())
     }
 }
 
-impl<K: Copy + Eq + Hash + Send + 'static, I: Send + 'static, O: Send + 'static> Batches<K, I, O> {
+impl<K, I, O> Clone for JoinedCalls<K, I, O> {
+    fn clone(&self) -> Self {
+        JoinedCalls(self.0.clone())
+    }
+}
+
+impl<K: Copy + Eq + Hash + Send + 'static, I: Send + 'static, O: Send + 'static> JoinedCalls<K, I, O> {
     /// `send` returns one output for each input, and must be the same for all calls with this key.
-    pub async fn call<F>(&self, key: K, input: I, send: impl Fn(Vec<I>) -> F + Send + 'static) -> Result<O, FsError>
+    pub(crate) async fn call<F>(
+        &self,
+        key: K,
+        input: I,
+        send: impl Fn(Vec<I>) -> F + Send + 'static,
+    ) -> Result<O, FsError>
     where
         F: Future<Output = Result<Vec<O>, FsError>> + Send,
     {
@@ -38,7 +50,7 @@ impl<K: Copy + Eq + Hash + Send + 'static, I: Send + 'static, O: Send + 'static>
             is_first
         };
         if is_first {
-            let batches = Batches(self.0.clone());
+            let batches = self.clone();
             tokio::spawn(async move {
                 while let Some(batch) = batches.take(key) {
                     let (inputs, answers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
@@ -49,7 +61,7 @@ impl<K: Copy + Eq + Hash + Send + 'static, I: Send + 'static, O: Send + 'static>
                 }
             });
         }
-        answered.await.unwrap_or_else(|_| Err(FsError::unavailable("the gateway is stopping")))
+        answered.await.unwrap_or_else(|_| Err(FsError::unavailable("the client is stopping")))
     }
 
     fn take(&self, key: K) -> Option<Waiting<I, O>> {
