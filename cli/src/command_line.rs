@@ -103,7 +103,7 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Top(args) => verbs::top::run(args, cli.json),
         Verb::Snapshot(args) => verbs::snapshot::run(args, cli.json),
         Verb::Clone(args) => block_on(verbs::clone::run(args, cli.json)),
-        Verb::Import(args) => block_on(verbs::import::run(args, cli.json)),
+        Verb::Import(args) => verbs::import::run(args, cli.json),
         Verb::Trash(args) => block_on(verbs::trash::run(args, cli.json)),
         Verb::Tenant(args) => block_on(verbs::tenant::run(args, cli.json)),
         Verb::Session(args) => block_on(verbs::session::run(args, cli.json)),

@@ -56,6 +56,9 @@ class Bucket:
     # Keys that begin with one of these are not listed, and reads of them are refused.
     closed: tuple[str, ...] = ()
     before_page: Callable[[int], Answer | None] = lambda _: None
+    # Gets the key and the first byte of a ranged read, and may wait.
+    before_read: Callable[[str, int], None] = lambda _key, _first: None
+    more_headers: dict[str, str] = field(default_factory=dict)
     # The key and the number of bytes of each read of content.
     reads: list[tuple[str, int]] = field(default_factory=list)
     # The benchmark keeps the pages, so that it does not measure the mock.
@@ -101,11 +104,13 @@ class Bucket:
         if (content := self.objects.get(key)) is None:
             return refusal(404, "NoSuchKey")
         headers = {"ETag": f'"{etag(content)}"', "Last-Modified": "Tue, 14 Nov 2023 22:13:20 GMT"}
+        headers |= self.more_headers
         if self.heeds_if_match and if_match not in (None, headers["ETag"]):
             return refusal(412, "PreconditionFailed")
         if not wanted:
             return 200, headers, content
         first, last = map(int, wanted.removeprefix("bytes=").split("-"))
+        self.before_read(key, first)
         if not (part := content[first : last + 1]):
             return refusal(416, "InvalidRange")
         headers["Content-Range"] = f"bytes {first}-{first + len(part) - 1}/{len(content)}"

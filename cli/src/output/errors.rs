@@ -50,6 +50,9 @@ fn advice(error: &WorkflowError) -> Option<String> {
         }
         WorkflowError::NotInTrash(_) => "`pando trash list DIRECTORY` lists the deleted files".into(),
         WorkflowError::RetentionTooLong => "add --every with a longer interval, like 1h".into(),
+        WorkflowError::EndpointForgotten => {
+            "give --s3-endpoint and --profile again; AWS is https://s3.REGION.amazonaws.com".into()
+        }
         WorkflowError::OtherEndpoint(_) => "leave out --s3-endpoint, or add --force".into(),
         WorkflowError::RefreshWouldEmpty(_) | WorkflowError::ListingIncomplete(..) => {
             "check the credentials, or add --force".into()

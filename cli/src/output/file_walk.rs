@@ -38,7 +38,8 @@ pub fn print(as_json: bool, counts: FileCounts, text: &str) -> anyhow::Result<Ex
     Ok(if counts.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn progress_line(done: &FileCounts, expected: Option<&FileCounts>, seconds: f64) -> String {
+/// What is done and, with `expected`, how long the rest will take.
+pub fn progress_line(done: &FileCounts, expected: Option<&FileCounts>, seconds: f64) -> String {
     let (bytes, rate) = (size::show(done.bytes), done.bytes as f64 / seconds);
     let mut line = match expected {
         Some(all) => {

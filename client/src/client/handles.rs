@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 use pando_types::command::CloneRange;
 use pando_types::request::Content;
@@ -137,6 +138,13 @@ impl Client {
     /// PUNCH_HOLE with KEEP_SIZE, or ZERO_RANGE. EOPNOTSUPP for others.
     pub async fn fallocate(&self, handle: HandleId, mode: i32, offset: u64, length: u64) -> Result<(), FsError> {
         self.shared.files.fallocate(handle, mode, offset, length).await
+    }
+
+    /// Copies the bytes that a file has in an imported object into the store. The file keeps its
+    /// inode, version and times, and a change by another client is never overwritten.
+    #[doc(hidden)]
+    pub fn copy_in(&self, inode: InodeId) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.shared.files.copy_in(inode, u64::MAX))
     }
 
     /// The next data or hole at or after `offset`. ENXIO at or beyond the end.

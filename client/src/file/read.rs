@@ -64,6 +64,8 @@ enum ReadPart {
 enum ReadError {
     /// The segment or the imported object does not exist. The content map may be stale.
     Missing(SegmentError),
+    /// The bucket of an imported object cannot be read. The content map may be stale.
+    Unreachable(SegmentError),
     Other(FsError),
 }
 
@@ -158,9 +160,21 @@ impl Files {
                     tracing::error!(file = self.metadata.path(file.inode), %error, "a file needs a segment that is gone");
                     return Err(error.into());
                 }
+                Err(ReadError::Unreachable(error)) => {
+                    if Box::pin(self.is_still_imported(file, offset, length)).await? {
+                        return Err(self.unreadable(file, error));
+                    }
+                }
                 Err(ReadError::Other(error)) => return Err(error),
             }
         }
+    }
+
+    /// Asks the servers, because the file may have been copied in and its bucket retired.
+    async fn is_still_imported(&self, file: &OpenFile, offset: u64, length: u64) -> Result<bool, FsError> {
+        file.with(|state| state.forget_content());
+        let parts = self.plan(file, offset, length).await?;
+        Ok(parts.iter().any(|part| matches!(part, ReadPart::Stored(extent) if extent.segment.is_foreign())))
     }
 
     /// If the missing segment is on another client's staging disk, pauses briefly and returns true.
@@ -317,11 +331,16 @@ impl Files {
     }
 
     fn read_error(&self, file: &OpenFile, error: SegmentError) -> ReadError {
-        if matches!(error, SegmentError::Missing { .. } | SegmentError::OriginalChanged { .. }) {
-            return ReadError::Missing(error);
+        match error {
+            SegmentError::Missing { .. } | SegmentError::OriginalChanged { .. } => ReadError::Missing(error),
+            SegmentError::OriginalUnreadable { .. } => ReadError::Unreachable(error),
+            _ => ReadError::Other(self.unreadable(file, error)),
         }
+    }
+
+    fn unreadable(&self, file: &OpenFile, error: SegmentError) -> FsError {
         tracing::error!(file = self.metadata.path(file.inode), %error, "bytes of a file cannot be read");
-        ReadError::Other(error.into())
+        error.into()
     }
 
     /// Prefetches the range that the policy chooses, in the background and only into free memory.

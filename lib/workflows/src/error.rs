@@ -12,7 +12,7 @@ use pando_types::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESER
 use pando_types::project::{Amount, TenantName};
 use pando_types::{FileName, FsError};
 
-use crate::limits::{REFRESH_KEYS_MAX, TRASH_SNAPSHOTS_MAX};
+use crate::limits::{REFRESH_KEYS_MAX, SEARCH_INODES_MAX, TRASH_SNAPSHOTS_MAX};
 
 pub(crate) type Result<T> = std::result::Result<T, WorkflowError>;
 
@@ -164,6 +164,18 @@ pub enum WorkflowError {
     TooManyKeys,
     #[error("interrupted; the import is incomplete: run it again to continue")]
     ImportCancelled,
+    #[error("these files were copied in, so their S3 service is not recorded any more; nothing was changed")]
+    EndpointForgotten,
+    #[error("only root may do this, because it looks at the files of all users")]
+    SearchNotRoot,
+    #[error(
+        "one run can look at {SEARCH_INODES_MAX} directories and imported files; give the subdirectories one by one"
+    )]
+    TooManyImported,
+    #[error("{0} is inside a snapshot, whose files cannot be copied in; give the live directory")]
+    CopyInSnapshot(PathBuf),
+    #[error("interrupted; the copy is incomplete: run it again to continue")]
+    CopyCancelled,
 }
 
 /// Adds the action and the path to the error of a system call or of a call to the servers.

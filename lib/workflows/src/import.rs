@@ -1,7 +1,7 @@
 //! Makes the objects of a bucket appear as files, by metadata alone.
 //!
 //! One task lists the bucket while several pages of keys are published. Not here: reading the
-//! bytes (`client/src/file/segments/foreign.rs`).
+//! bytes (`client/src/file/segments/foreign.rs`), and retiring the bucket (`import/retirement.rs`).
 //!
 //! Invariants:
 //! - No request changes the bucket, or reads more than a byte of an object.
@@ -13,6 +13,8 @@ mod endpoint;
 mod files;
 mod record;
 mod removal;
+pub mod retirement;
+mod search;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use self::directories::Directories;
-use self::endpoint::recorded_bucket;
+use self::endpoint::{RecordedBucket, recorded_bucket};
 use self::removal::ListedKeys;
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::{IMPORT_DIRECTORIES_PARALLEL_MAX, IMPORT_PAGES_PARALLEL_MAX};
@@ -54,7 +56,8 @@ pub struct ImportMode {
     pub is_refresh: bool,
     /// Only count, and report what a refresh would replace and remove.
     pub is_dry_run: bool,
-    /// Believe a listing that is empty, lacks whole folders, or comes from another service.
+    /// Believe a listing that is empty, lacks whole folders, or comes from another service. Also
+    /// remove files that were copied in.
     pub is_forced: bool,
 }
 
@@ -73,6 +76,8 @@ pub struct ImportCounts {
     pub removed: u64,
     /// Keys whose name belongs to a file that somebody has made or changed.
     pub kept: u64,
+    /// Files whose objects are gone, and which stay because they were copied in.
+    pub only_here: u64,
     /// Keys that cannot be files.
     pub skipped: u64,
 }
@@ -107,29 +112,12 @@ pub async fn import(
     tls: Option<&Tls>,
     watch: ImportWatch<'_>,
 ) -> Result<ImportCounts> {
-    let (mut bucket, prefix) = parse(source)?;
+    let (bucket, prefix) = parse(source)?;
     must_be_mounted(target)?;
     if !nix::unistd::geteuid().is_root() {
         return Err(WorkflowError::ImportNotRoot);
     }
-    let mut recorded = None;
-    if mode.is_refresh && target.is_dir() {
-        let place = MountPath::connect(target, tls).await?;
-        let origin = format!("s3://{}/{prefix}", bucket.name);
-        let search = async { recorded_bucket(&place.meta, place.inode, &origin).await.context("refresh", target) };
-        recorded = place.close_after(search).await?;
-    }
-    if let Some(recorded) = &recorded {
-        bucket.endpoint = bucket.endpoint.or_else(|| recorded.endpoint.clone());
-        bucket.profile = bucket.profile.or_else(|| recorded.profile.clone());
-    }
-    let store = ForeignStore::open(bucket, Environment::of_process()).await?;
-    if let Some(recorded) = recorded
-        && recorded.endpoint != store.address().endpoint
-        && !mode.is_forced
-    {
-        return Err(WorkflowError::OtherEndpoint(recorded.endpoint.unwrap_or_else(|| "AWS".to_owned())));
-    }
+    let store = open_source(bucket, &prefix, target, mode, tls).await?;
     let first = store.list_page(&prefix, None).await?;
     if first.objects.is_empty() && first.next.is_none() && !mode.is_refresh {
         return Err(WorkflowError::NothingToImport(source.url.clone()));
@@ -167,6 +155,42 @@ pub async fn import(
         }
     };
     place.close_after(work).await
+}
+
+/// Opens the bucket. A refresh asks the service that `target` was imported from.
+async fn open_source(
+    mut bucket: ForeignBucket,
+    prefix: &str,
+    target: &Path,
+    mode: ImportMode,
+    tls: Option<&Tls>,
+) -> Result<ForeignStore> {
+    let mut recorded = None;
+    if mode.is_refresh && target.is_dir() {
+        let place = MountPath::connect(target, tls).await?;
+        let origin = format!("s3://{}/{prefix}", bucket.name);
+        let search = async { recorded_bucket(&place.meta, place.inode, &origin).await.context("refresh", target) };
+        match place.close_after(search).await? {
+            RecordedBucket::Found(found) => recorded = Some(found),
+            // The default service may have another bucket of this name.
+            RecordedBucket::Forgotten if bucket.endpoint.is_none() && !mode.is_forced => {
+                return Err(WorkflowError::EndpointForgotten);
+            }
+            RecordedBucket::Forgotten | RecordedBucket::NoFiles => {}
+        }
+    }
+    if let Some(recorded) = &recorded {
+        bucket.endpoint = bucket.endpoint.or_else(|| recorded.endpoint.clone());
+        bucket.profile = bucket.profile.or_else(|| recorded.profile.clone());
+    }
+    let store = ForeignStore::open(bucket, Environment::of_process()).await?;
+    if let Some(recorded) = recorded
+        && recorded.endpoint != store.address().endpoint
+        && !mode.is_forced
+    {
+        return Err(WorkflowError::OtherEndpoint(recorded.endpoint.unwrap_or_else(|| "AWS".to_owned())));
+    }
+    Ok(store)
 }
 
 /// The bucket, and a prefix that is empty or ends with a slash.

@@ -29,5 +29,11 @@ pub const ENDPOINT_SEARCH_DIRECTORIES_MAX: usize = 256;
 pub const ENDPOINT_SEARCH_NAMES_MAX: u32 = 128;
 /// Most keys and folders of one refresh. Their hashes then take 2 GiB.
 pub const REFRESH_KEYS_MAX: usize = 1 << 28;
+/// Most directories and imported files of one search for them. They then take a few GiB.
+pub const SEARCH_INODES_MAX: usize = 1 << 27;
+/// Directories that such a search lists at once, and files that it looks at in each of them.
+pub const SEARCH_PARALLEL_MAX: usize = 16;
+/// How often a search lists the directories that have changed, before it gives up on a busy tree.
+pub const SEARCH_ROUNDS_MAX: u32 = 8;
 /// The longest key that S3 allows, in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;

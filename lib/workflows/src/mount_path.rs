@@ -12,8 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use pando_client::{Meta, Pool, RetryPolicy, Tls};
-use pando_types::InodeId;
 use pando_types::pando_attributes::{PandoAttribute, RootUid};
+use pando_types::{FsError, InodeId};
 use rustix::fs::StatVfsMountFlags;
 
 use crate::attributes;
@@ -88,6 +88,13 @@ impl MountPath {
     /// Resolves this directory as it is in the snapshot `name`.
     pub async fn inode_in_snapshot(&self, name: &OsStr) -> Result<InodeId> {
         self.inode_below(&Path::new(SNAPSHOTS).join(name)).await
+    }
+
+    /// The path of a live directory: in this mount if it has it, else from the top of the cluster.
+    pub async fn path_of(&self, directory: InodeId) -> std::result::Result<PathBuf, FsError> {
+        let path = self.meta.path_of(directory).await?;
+        let mounted = self.meta.path_of(self.meta.live_inode(self.mount_root)).await?;
+        Ok(path.strip_prefix(mounted).map_or_else(|_| path.clone(), |below| self.mount.join(below)))
     }
 
     async fn resolve(&self, from: InodeId, path: &Path) -> Result<InodeId> {

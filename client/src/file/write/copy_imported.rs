@@ -1,4 +1,4 @@
-//! Copies the bytes of an imported file into the cluster's store before its first write.
+//! Copies the bytes of an imported file into the cluster's store, on request or before a write.
 //!
 //! Invariants:
 //! - The copy changes neither the content nor its version. Each of its commits names the version
@@ -32,39 +32,40 @@ impl Files {
             return Ok(());
         }
         let _commit_lock = file.committing.lock().await;
-        for _ in 0..ATTEMPTS_MAX {
-            if !file.is_imported.load(Ordering::Acquire) {
-                return Ok(());
+        if !file.is_imported.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let kept = file.with(|state| state.pending_cut()).unwrap_or(u64::MAX);
+        if kept > 0 {
+            let copied = Box::pin(self.copy_in(file.inode, kept)).await;
+            file.with(|state| state.forget_content());
+            if let Err(error) = copied {
+                let file = self.metadata.path(file.inode);
+                tracing::error!(file, %error, "an imported file cannot be copied, which a write needs");
+                return Err(error);
             }
-            match Box::pin(self.copy_version(file)).await {
-                Ok(()) => {
-                    file.is_imported.store(false, Ordering::Release);
-                    return Ok(());
-                }
+        }
+        file.is_imported.store(false, Ordering::Release);
+        Ok(())
+    }
+
+    /// Copies the foreign bytes below `end`. The file need not be open.
+    pub(crate) async fn copy_in(&self, inode: InodeId, end: u64) -> Result<(), FsError> {
+        for _ in 0..ATTEMPTS_MAX {
+            match self.copy_version(inode, end).await {
                 Err(error) if error.errno == Errno::EAGAIN => {}
-                Err(error) => {
-                    let file = self.metadata.path(file.inode);
-                    tracing::error!(file, %error, "an imported file cannot be copied, which a write needs");
-                    return Err(error);
-                }
+                copied => return copied,
             }
         }
         Err(FsError::unavailable("other clients kept changing an imported file during its copy"))
     }
 
     /// Copies the foreign bytes of the current version. EAGAIN if the file changes meanwhile.
-    async fn copy_version(&self, file: &OpenFile) -> Result<(), FsError> {
-        let kept = file.with(|state| state.pending_cut()).unwrap_or(u64::MAX);
-        if kept == 0 {
-            return Ok(());
-        }
-        let inode = file.inode;
-        let (version, extents) = self.foreign_extents(inode, kept).await?;
+    async fn copy_version(&self, inode: InodeId, end: u64) -> Result<(), FsError> {
+        let (version, extents) = self.foreign_extents(inode, end).await?;
         let pieces = stream::iter(extents.into_iter().rev().flat_map(pieces_from_the_end));
         let stored = pieces.map(|piece| self.store_piece(inode, piece)).buffered(PIECES_PARALLEL_MAX).boxed();
-        let result = stored.try_for_each(|extent| self.commit_piece(inode, version, extent)).await;
-        file.with(|state| state.forget_content());
-        result
+        stored.try_for_each(|extent| self.commit_piece(inode, version, extent)).await
     }
 
     /// The content version, and its foreign extents below `end`.

@@ -6,11 +6,20 @@ use pando_client::Meta;
 use pando_types::foreign::ForeignBucket;
 use pando_types::{FileKind, FsError, InodeId};
 
-use super::record::{ImportRecord, foreign_object, read_with_records};
+use super::record::{ImportRecord, foreign_object, is_copied_in, read_with_records};
 use crate::limits::{ENDPOINT_SEARCH_DIRECTORIES_MAX, ENDPOINT_SEARCH_NAMES_MAX};
 
+/// What the imported files of a tree say about their service.
+pub(super) enum RecordedBucket {
+    Found(ForeignBucket),
+    /// The files were copied in, and the address has gone with their foreign segments.
+    Forgotten,
+    NoFiles,
+}
+
 /// The address of the first file below `top` that is as imported from below `origin`.
-pub(super) async fn recorded_bucket(meta: &Meta, top: InodeId, origin: &str) -> Result<Option<ForeignBucket>, FsError> {
+pub(super) async fn recorded_bucket(meta: &Meta, top: InodeId, origin: &str) -> Result<RecordedBucket, FsError> {
+    let mut recorded = RecordedBucket::NoFiles;
     let mut left = vec![(top, origin.to_owned())];
     for _ in 0..ENDPOINT_SEARCH_DIRECTORIES_MAX {
         let Some((directory, origin)) = left.pop() else { break };
@@ -22,12 +31,14 @@ pub(super) async fn recorded_bucket(meta: &Meta, top: InodeId, origin: &str) -> 
             let origin = format!("{origin}{}", String::from_utf8_lossy(name.as_bytes()));
             if found.attr.kind == FileKind::Directory {
                 left.push((found.attr.inode, format!("{origin}/")));
-            } else if ImportRecord::of_untouched(&found, &origin).is_some()
-                && let Some(object) = foreign_object(meta, &found).await?
-            {
-                return Ok(Some(object.bucket));
+            } else if ImportRecord::of_untouched(&found, &origin).is_some() {
+                if is_copied_in(&found) {
+                    recorded = RecordedBucket::Forgotten;
+                } else if let Some(object) = foreign_object(meta, &found).await? {
+                    return Ok(RecordedBucket::Found(object.bucket));
+                }
             }
         }
     }
-    Ok(None)
+    Ok(recorded)
 }

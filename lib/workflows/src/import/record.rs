@@ -56,6 +56,11 @@ fn foreign_segment(found: &NamedInode) -> Option<SegmentId> {
     segment.is_foreign().then_some(segment)
 }
 
+/// Whether a file that is as imported has its bytes in the cluster's store.
+pub(super) fn is_copied_in(found: &NamedInode) -> bool {
+    found.attr.size > 0 && foreign_segment(found).is_none()
+}
+
 /// The object that a file is read from. `None` for an empty file.
 pub(super) async fn foreign_object(meta: &Meta, found: &NamedInode) -> Result<Option<ForeignObject>, FsError> {
     let Some(segment) = foreign_segment(found) else { return Ok(None) };

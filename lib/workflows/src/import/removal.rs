@@ -4,7 +4,7 @@
 //! - A file is removed only at the path that the import gave it, and only if it is unchanged.
 //! - A directory is removed only if this step has emptied it and the bucket has nothing below it.
 //! - Unless it is forced, it never empties the tree, and asks the bucket for one object of each
-//!   folder that the listing lacks.
+//!   folder that the listing lacks. It then also leaves the files that were copied in.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use pando_types::foreign::ForeignObject;
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
-use super::record::{ImportRecord, foreign_object, read_with_records};
+use super::record::{ImportRecord, foreign_object, is_copied_in, read_with_records};
 use super::{Import, ImportCounts};
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::{IMPORT_DIRECTORIES_PARALLEL_MAX, KEY_BYTES_MAX, REFRESH_KEYS_MAX};
@@ -150,6 +150,11 @@ impl Import<'_> {
             let relative = format!("{path}{}", String::from_utf8_lossy(name.as_bytes()));
             let found = found.filter(|found| ImportRecord::of_untouched(found, &self.origin(&relative)).is_some());
             let Some(found) = found else { continue };
+            // The object may have been deleted just because this copy exists.
+            if is_copied_in(&found) && !self.mode.is_forced {
+                self.count(|counts| counts.only_here += 1);
+                continue;
+            }
             if needs_proof && let Some(object) = foreign_object(self.meta, &found).await? {
                 self.require_gone(removal, object).await?;
                 needs_proof = false;
