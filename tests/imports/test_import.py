@@ -385,6 +385,13 @@ class ImportTest(unittest.TestCase):
         self.assertEqual((self.run_import(), self.bucket.reads), ({"added": 1}, []))
         self.assertEqual(tree(self.top), self.objects)
 
+    def test_object_with_headers_that_are_not_ascii_is_imported_and_read(self):
+        self.objects["file"], self.bucket.lists_etags = b"content", False
+        names = ("x-amz-meta-title", "Content-Disposition", "x-amz-meta-größe")
+        self.bucket.more_headers = dict.fromkeys(names, "größe")
+        self.assertEqual(self.run_import(), {"added": 1})
+        self.assertEqual(tree(self.top), self.objects)
+
     def test_public_bucket_needs_no_credentials(self):
         self.objects["file"], self.bucket.is_public = b"content", True
         unsigned = {**mock.NO_CREDENTIALS, "AWS_SKIP_SIGNATURE": "true"}

@@ -97,6 +97,7 @@ fn builder(environment: &Environment, route: Route) -> Result<ClientBuilder, Seg
     let mut builder = Client::builder()
         .user_agent(agent.unwrap_or(http::HeaderValue::from_static(concat!("pando/", env!("CARGO_PKG_VERSION")))))
         .https_only(route == Route::Https)
+        .http1_ignore_invalid_headers_in_responses(true)
         .timeout(REQUEST_TIMEOUT)
         .danger_accept_invalid_certs(environment.flag("AWS_ALLOW_INVALID_CERTIFICATES")? == Some(true));
     if route == Route::Direct {
@@ -165,13 +166,23 @@ impl HttpService for HttpTransport {
             }
         };
         let sent = self.0.request(head.method, head.uri.to_string()).headers(head.headers).body(body).send();
-        let response = http::Response::<Body>::from(sent.await.map_err(http_error)?);
+        let mut response = http::Response::<Body>::from(sent.await.map_err(http_error)?);
+        remove_non_ascii(response.headers_mut());
         Ok(response.map(|body| {
             HttpResponseBody::new(body.map_err(http_error).map_frame(move |frame| {
                 progress.report();
                 frame
             }))
         }))
+    }
+}
+
+/// object_store fails a whole read because of such a header, although it only describes the object.
+fn remove_non_ascii(headers: &mut http::HeaderMap) {
+    let unreadable = headers.iter().filter(|(_, value)| value.to_str().is_err());
+    let names: Vec<_> = unreadable.map(|(name, _)| name.clone()).collect();
+    for name in names {
+        headers.remove(name);
     }
 }
 
