@@ -95,6 +95,9 @@ fn chunk_size(line: &[u8]) -> Option<u64> {
 }
 
 #[cfg(test)]
+mod fuzz_test;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
