@@ -71,7 +71,13 @@ class Users(GatewayTest):
         self.assertEqual(fetch(f"{self.key.endpoint}/{self.bucket}/open")[0], 403)
 
     def test_a_gateway_that_cannot_serve_says_why(self):
+        folder = self.enterContext(harness.folder())
+        harness.run("cert", "ca", folder / "ca")
+        for name in ("one", "other"):
+            harness.run("cert", "gateway", folder / "ca", folder / name)
+        mixed = ("--https-cert", folder / "one/cert.pem", "--https-key", folder / "other/key.pem")
         for flags, reason in (
+            (mixed, "does not belong to the HTTPS certificate"),
             (("--listen", "0.0.0.0:0"), "HTTPS"),
             (("--listen", "127.0.0.1:0", "--root", "/absent"), "does not exist"),
             (("--https-cert", os.devnull, "--https-key", os.devnull), "no certificate"),

@@ -59,6 +59,46 @@ class Requests(GatewayTest):
         url = self.presign("get_object", key, 1)
         harness.wait_until("the expiry", lambda: b"expired" in fetch(url)[1])
 
+    def test_ranges_and_dates_that_rfc_9110_allows_are_obeyed_or_ignored(self):
+        self.put("k", b"content")
+        for name, value, status in (
+            ("range", "bytes=0-1,3-4", 200),
+            ("range", "lines=1-2", 200),
+            ("if-modified-since", "yesterday", 200),
+            ("if-modified-since", "Sunday, 06-Nov-94 08:49:37 GMT", 200),
+            ("if-modified-since", "Fri Dec 31 23:59:59 9999", 304),
+            ("if-unmodified-since", "Sunday, 06-Nov-94 08:49:37 GMT", 412),
+        ):
+            answer = self.key.send("GET", f"/{self.bucket}/k", headers={name: value})
+            self.assertEqual((answer.status, answer.body == b"content"), (status, status == 200))
+            url = self.presign("get_object", "k")
+            self.assertEqual(fetch(url, headers={name: value})[0], status, value)
+
+    def test_expires_and_content_headers_are_stored_as_they_are(self):
+        given = {"expires": "0", "content-disposition": 'attachment; filename="größe"'}
+        chunked = {
+            "x-amz-content-sha256": "STREAMING-AWS4-HMAC-SHA256-PAYLOAD",
+            "x-amz-decoded-content-length": "3",
+        }
+        path = f"/{self.bucket}/k"
+        length = len(self.key.signed_chunks(self.key.head("PUT", path), [b"abc"]))
+        head = self.key.head("PUT", path, length, given | chunked)
+        with self.key.connect() as connection:
+            connection.sendall(head + self.key.signed_chunks(head, [b"abc"]))
+            self.assertEqual(receive(connection).outcome, (200, ""))
+        answer = self.key.send("GET", path)
+        stored = {name: answer.headers[name].encode("latin-1").decode() for name in given}
+        self.assertEqual((stored, answer.body), (given, b"abc"))
+
+    def test_unusual_header_does_not_replace_a_signature(self):
+        odd, path = {"expires": "0"}, f"/{self.bucket}/k"
+        wrong = dataclasses.replace(self.key, secret_key="x" * 40)
+        self.assertEqual(wrong.send("PUT", path, b"x", odd).status, 403)
+        self.assertEqual(fetch(self.key.endpoint + path, "PUT", b"x", odd)[0], 403)
+        other_body = odd | {"x-amz-content-sha256": sha256(b"y")}
+        self.assertGreaterEqual(self.key.send("PUT", path, b"x", other_body).status, 400)
+        self.assertEqual(self.keys(), [])
+
     def test_keys_that_are_no_paths_are_refused(self):
         for key in ("a//b", "/a", "a/../b", "..", "./a", "a\0b", ".pando-s3/x"):
             self.assertEqual(self.send("PUT", key), (400, "InvalidArgument"), key)

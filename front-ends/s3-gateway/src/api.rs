@@ -21,10 +21,11 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::dto::*;
 use s3s::route::S3Route;
 use s3s::service::{S3Service, S3ServiceBuilder};
-use s3s::{Body, S3, S3Request, S3Response, S3Result};
+use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
 use crate::access::AccessKeys;
 use crate::error::{ApiResult, refusal, require};
+use crate::headers::unparsable::{self, VerifiedRequest};
 use crate::headers::{query_pairs, text};
 use crate::limits::XML_BYTES_MAX;
 use crate::store::Requester;
@@ -63,14 +64,21 @@ fn page_size(wanted: Option<i32>, most: usize) -> ApiResult<usize> {
 struct Api(Arc<AccessKeys>);
 
 pub(crate) fn service(keys: Arc<AccessKeys>) -> S3Service {
-    let (api, mut config) = (Api(keys), S3Config::default());
+    let api = Api(keys);
+    let routes = Routes { api: api.clone(), plain: builder(api.clone()).build() };
+    let mut builder = builder(api);
+    builder.set_route(routes);
+    builder.build()
+}
+
+fn builder(api: Api) -> S3ServiceBuilder {
+    let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
     let mut builder = S3ServiceBuilder::new(api.clone());
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
     builder.set_auth(api.clone());
-    builder.set_access(api.clone());
-    builder.set_route(api);
-    builder.build()
+    builder.set_access(api);
+    builder
 }
 
 impl Api {
@@ -115,22 +123,46 @@ impl S3Auth for Api {
 impl S3Access for Api {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let may_be_public = self.0.config.allow_public && PUBLIC_OPERATIONS.contains(&context.s3_op().name());
-        require!(context.credentials().is_some() || may_be_public, AccessDenied, "sign the request with an access key");
+        let is_verified = context.extensions_mut().get().is_some_and(VerifiedRequest::is_signed);
+        let is_signed = context.credentials().is_some() || is_verified;
+        require!(is_signed || may_be_public, AccessDenied, "sign the request with an access key");
         Ok(())
     }
 }
 
-/// RenameObject, which `s3s` does not know. It lets only signed requests through.
+/// Takes the requests that `s3s` cannot parse, after it has checked their signatures.
+struct Routes {
+    api: Api,
+    /// The same service without these routes.
+    plain: S3Service,
+}
+
+fn is_rename(method: &Method, uri: &Uri) -> bool {
+    method == Method::PUT && query_pairs(uri.query().unwrap_or_default()).any(|(name, _)| name == "renameObject")
+}
+
 #[async_trait]
-impl S3Route for Api {
-    fn is_match(&self, method: &Method, uri: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
-        method == Method::PUT && query_pairs(uri.query().unwrap_or_default()).any(|(name, _)| name == "renameObject")
+impl S3Route for Routes {
+    fn is_match(&self, method: &Method, uri: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
+        is_rename(method, uri) || unparsable::is_in(uri, headers)
+    }
+
+    /// The plain service checks the other requests.
+    async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
+        let is_allowed = request.credentials.is_some() || !is_rename(&request.method, &request.uri);
+        require!(is_allowed, AccessDenied, "sign the request with an access key");
+        Ok(())
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let request = request.map_input(drop);
-        self.requester(&request).await?.rename_object(&request).await?;
-        Ok(S3Response::new(Body::empty()))
+        if is_rename(&request.method, &request.uri) {
+            let request = request.map_input(drop);
+            self.api.requester(&request).await?.rename_object(&request).await?;
+            return Ok(S3Response::new(Body::empty()));
+        }
+        let response = self.plain.call(unparsable::set_aside(request)?).await;
+        let (head, output) = response.map_err(|_| S3Error::new(S3ErrorCode::InternalError))?.into_parts();
+        Ok(S3Response { output, status: Some(head.status), headers: head.headers, extensions: head.extensions })
     }
 }
 
@@ -140,6 +172,7 @@ macro_rules! operations {
         #[async_trait]
         impl S3 for Api {
             $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
+                let request = unparsable::restore(request);
                 Ok(self.requester(&request).await?.$name(request).await?)
             })*
         }

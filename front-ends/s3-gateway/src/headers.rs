@@ -1,5 +1,7 @@
 //! The headers that several operations share: conditions, metadata, tags, ACLs and checksums.
 
+pub(crate) mod unparsable;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -43,6 +45,12 @@ pub(crate) fn http_date(time: &Timestamp) -> String {
     String::from_utf8(bytes).unwrap_or_default()
 }
 
+/// Accepts the three formats of RFC 9110.
+fn parse_http_date(text: &str) -> Option<Timestamp> {
+    let usual = Timestamp::parse(TimestampFormat::HttpDate, text).ok();
+    usual.or_else(|| httpdate::parse_http_date(text).ok().map(Timestamp::from))
+}
+
 /// The decoded names and values of a query string.
 pub(crate) fn query_pairs(query: &str) -> impl Iterator<Item = (String, String)> {
     let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
@@ -63,7 +71,7 @@ impl Conditions {
     /// `prefix` is the part of the headers' names before `if-`.
     pub fn read(headers: &HeaderMap, prefix: &str) -> Conditions {
         let value = |name: &str| text(headers, &format!("{prefix}if-{name}"));
-        let date = |name| Timestamp::parse(TimestampFormat::HttpDate, value(name)?).ok();
+        let date = |name| parse_http_date(value(name)?);
         Conditions {
             matching: value("match").map(str::to_owned),
             none_matching: value("none-match").map(str::to_owned),
@@ -209,4 +217,46 @@ impl StatedChecksums {
 pub(crate) fn named_algorithm(headers: &HeaderMap, header: &str) -> ApiResult<Option<Algorithm>> {
     let unknown = || refusal!(NotImplemented, "use the checksum CRC32, CRC32C, CRC64NVME, SHA1 or SHA256");
     text(headers, header).map(|name| Algorithm::parse(name).ok_or_else(unknown)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        pairs.iter().for_each(|(name, value)| set(&mut headers, name, value));
+        headers
+    }
+
+    /// `None` for a failed precondition.
+    fn is_modified(pairs: &[(&str, &str)]) -> Option<bool> {
+        let modified = parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
+        Conditions::read(&headers(pairs), "").check("e", &modified).ok()
+    }
+
+    #[test]
+    fn date_counts_in_each_format_and_other_text_is_ignored() {
+        for date in ["Sun, 06 Nov 1994 08:49:37 GMT", "Sunday, 06-Nov-94 08:49:37 GMT", "Sun Nov  6 08:49:37 1994"] {
+            assert_eq!(is_modified(&[("if-modified-since", date)]), Some(false), "{date}");
+        }
+        assert_eq!(is_modified(&[("if-unmodified-since", "Sun Nov  6 08:49:36 1994")]), None);
+        assert_eq!(is_modified(&[("if-modified-since", "0"), ("if-unmodified-since", "0")]), Some(true));
+    }
+
+    #[test]
+    fn etag_wins_over_a_date_and_is_weak_only_in_if_none_match() {
+        let earlier = "Sat, 05 Nov 1994 08:49:37 GMT";
+        assert_eq!(is_modified(&[("if-match", "\"x\", \"e\""), ("if-unmodified-since", earlier)]), Some(true));
+        assert_eq!(is_modified(&[("if-none-match", "W/\"e\""), ("if-modified-since", earlier)]), Some(false));
+        assert_eq!(is_modified(&[("if-match", "W/\"e\"")]), None);
+    }
+
+    #[test]
+    fn record_keeps_only_what_describes_the_object() {
+        let given = headers(&[("content-encoding", "aws-chunked, gzip"), ("x-amz-meta-a", "1"), ("host", "h")]);
+        let kept: Vec<_> = new_record(&given).ok().unwrap().headers.into_iter().collect();
+        assert_eq!(kept, [("content-encoding".into(), "gzip".into()), ("x-amz-meta-a".into(), "1".into())]);
+        assert!(new_record(&headers(&[("x-amz-tagging", "a=1&a=2")])).is_err());
+    }
 }
