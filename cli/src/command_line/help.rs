@@ -28,7 +28,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &["memory_max", "memory_log", "cache_memory", "local_cache", "local_cache_size", "no_passthrough", "no_cache"],
     ),
     ("Writing", &["staging", "staging_size", "staged", "sync_names", "async_names", "async_close"]),
-    ("Access", &["tls", "tenant", "root_squash", "all_squash", "options"]),
+    ("Access", &["tls", "tenant", "root_squash", "all_squash", "no_socket", "options"]),
     ("Network", &["listen", "advertise", "allow_remote", "s3"]),
     ("Object store", &["object_store", "s3_endpoint"]),
     ("Cluster", &["join", "token_file", "zone", "rack", "machine", "replicas", "confirm_reads"]),

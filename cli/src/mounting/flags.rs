@@ -57,6 +57,10 @@ pub struct MountFlags {
     /// access
     #[arg(long, env = "PANDO_NO_CACHE")]
     no_cache: bool,
+    /// Offer no socket to programs on this host, so that the kernel checks every access; batches of
+    /// the Python package are then slower
+    #[arg(long, env = "PANDO_NO_SOCKET")]
+    pub no_socket: bool,
     /// Map root to this user and group, like 1000:100; without a value, to nobody
     #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
         default_missing_value = NOBODY, env = "PANDO_ROOT_SQUASH", conflicts_with = "all_squash")]

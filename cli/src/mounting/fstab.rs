@@ -68,6 +68,7 @@ const FLAGS: &[&str] = &[
     "async_close",
     "async_names",
     "no_cache",
+    "no_socket",
     "root_squash",
     "all_squash",
     "http",

@@ -101,7 +101,7 @@ async fn serve_client(
     tokio::spawn(async move { statfs_client.statfs().await });
     let squash = options.squash;
     let mounted = pando_client_fuse::mount(client.clone(), point.path(), options).await?;
-    let _socket = socket::listen(client, squash, &mounted);
+    let _socket = if flags.no_socket { None } else { socket::listen(client, squash, &mounted) };
     let served = async {
         wait_for_answer(point.path()).await?;
         monitor.add(Arc::new(mounted.probe()));

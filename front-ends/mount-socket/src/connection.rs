@@ -11,11 +11,14 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, getsockopt, recvmsg, sockopt};
+use nix::unistd::{getegid, geteuid, getpid, gettid};
 use pando_client::path::Shortcut;
+use pando_types::caller::User;
 use serde_bytes::ByteBuf;
 
 use crate::limits::{ANSWER_BYTES_MAX, RANGE_BYTES_MAX, WAIT_INTERVAL};
 use crate::messages::{self, FileStatus, ListedPage, ListingStart, PathRange, SocketAnswer, SocketRequest, violation};
+use crate::peer::rights::{ProcessRights, refusal, thread_user};
 use crate::ticket::SocketTicket;
 
 /// Is asked while the mount is silent. If it returns false, the call fails with `Interrupted`. The
@@ -26,20 +29,23 @@ pub type KeepWaiting<'a> = &'a dyn Fn() -> bool;
 pub struct SocketConnection {
     stream: UnixStream,
     window: File,
+    user: User,
 }
 
 impl SocketConnection {
-    /// Connects as the effective user of this process.
+    /// Connects as the effective user of this thread. Fails if the thread's rights are not just
+    /// those of its user and groups, as does a request after they have changed.
     pub fn open(ticket: &SocketTicket, keep_waiting: KeepWaiting) -> io::Result<SocketConnection> {
+        let user = ProcessRights::open("thread-self")?.user()?;
         let stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(&ticket.address)?)?;
         if getsockopt(&stream, sockopt::PeerCredentials)?.uid() != ticket.listener_uid {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "the socket does not belong to the mount's user"));
+            return Err(refusal("the socket does not belong to the mount's user"));
         }
         stream.set_read_timeout(Some(WAIT_INTERVAL))?;
         stream.set_write_timeout(Some(WAIT_INTERVAL))?;
         send(&stream, &SocketRequest::Hello(ticket.to_string()), keep_waiting)?;
         let window = patiently(|| receive_descriptor(&stream), keep_waiting)?;
-        Ok(SocketConnection { stream, window })
+        Ok(SocketConnection { stream, window, user })
     }
 
     /// At most [`crate::PATHS_PER_REQUEST_MAX`] paths.
@@ -91,6 +97,12 @@ impl SocketConnection {
     }
 
     fn ask(&self, request: &SocketRequest, keep_waiting: KeepWaiting) -> io::Result<SocketAnswer> {
+        // Each thread has rights of its own, and the mount sees only those of the main thread. A
+        // mount of 0.2.0 notices no change at all.
+        let has_other_ids = geteuid().as_raw() != self.user.uid || getegid().as_raw() != self.user.gid;
+        if has_other_ids || (gettid() != getpid() && thread_user()? != self.user) {
+            return Err(refusal("the thread has changed its user or groups"));
+        }
         send(&self.stream, request, keep_waiting)?;
         let mut header = [0; 4];
         self.receive(&mut header, keep_waiting)?;

@@ -5,7 +5,8 @@
 //! goes through the kernel, whose caches would otherwise miss it.
 //!
 //! Invariants:
-//! - A caller learns nothing that its system calls on the mount would not tell it.
+//! - A caller learns nothing that its system calls on the mount would not tell it. A caller whose
+//!   rights are not just those of its user and groups is not served (`peer/rights.rs`).
 //! - The socket is only a shortcut. Whatever it does not answer, the caller asks the kernel.
 
 mod connection;

@@ -25,6 +25,8 @@ pub(crate) const HELLO_BYTES_MAX: usize = 256;
 pub(crate) const REQUEST_BYTES_MAX: usize = PATHS_PER_REQUEST_MAX * (4096 + 32);
 /// The largest answer: full pages of the longest names.
 pub(crate) const ANSWER_BYTES_MAX: usize = DIRECTORIES_PER_REQUEST_MAX * ENTRIES_PER_PAGE_MAX as usize * 512;
+/// A file in `/proc` that describes a caller. This has room for 1,024 groups.
+pub(crate) const PROC_FILE_BYTES_MAX: usize = 16 << 10;
 /// How long a new connection may take to show its ticket.
 pub(crate) const HELLO_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long the mount waits for a caller before it frees the connection. The caller connects again.

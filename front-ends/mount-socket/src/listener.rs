@@ -8,6 +8,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
 use std::sync::Arc;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use pando_client::Client;
 use pando_client::path::PathClient;
 use pando_types::InodeId;
@@ -18,10 +19,11 @@ use ring::rand::{SystemRandom, generate};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::limits::{ACCEPT_PAUSE, CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX, HELLO_BYTES_MAX, HELLO_TIME_MAX};
+use crate::limits::{ACCEPT_PAUSE, CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX};
 use crate::messages::{SocketRequest, violation};
 use crate::peer::peer_user;
 use crate::session;
+use crate::session::requests::SocketPeer;
 use crate::ticket::SocketTicket;
 
 /// Maps a caller to the user whose permissions apply, as the mount's squashing does.
@@ -53,6 +55,7 @@ impl MountSocket {
         let address = format!("pando-{:032x}", u128::from_le_bytes(generate(&random).map_err(no_random)?.expose()));
         let listener = std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&address)?)?;
         listener.set_nonblocking(true)?;
+        setsockopt(&listener, sockopt::PassCred, &true)?;
         let admission = Admission { client, key: key.clone(), user_map, connections: Mutex::default() };
         let accepting = tokio::spawn(accept(UnixListener::from_std(listener)?, Arc::new(admission)));
         Ok(MountSocket { address, key, accepting })
@@ -100,16 +103,17 @@ impl Admitted {
         Some(Admitted(admission.clone(), user))
     }
 
-    async fn serve(&self, mut stream: UnixStream) -> io::Result<()> {
+    async fn serve(&self, stream: UnixStream) -> io::Result<()> {
         let Admission { client, key, user_map, .. } = &*self.0;
         let user = user_map(self.1.clone());
-        let ticket = match session::receive(&mut stream, HELLO_BYTES_MAX, HELLO_TIME_MAX).await? {
+        let (peer, hello) = SocketPeer::greet(stream, self.1.clone()).await?;
+        let ticket = match hello {
             SocketRequest::Hello(text) => SocketTicket::parse(&text),
             _ => None,
         };
         let ticket = ticket.filter(|ticket| ticket.is_valid_for(key, user.uid));
         let root = ticket.ok_or_else(|| violation("the caller has no valid ticket"))?.root;
-        session::serve(stream, PathClient::new(client, root, user)).await
+        session::serve(peer, PathClient::new(client, root, user)).await
     }
 }
 

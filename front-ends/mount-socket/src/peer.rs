@@ -1,5 +1,7 @@
 //! Asks the kernel who is at the other end of a Unix socket.
 
+pub(crate) mod rights;
+
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 

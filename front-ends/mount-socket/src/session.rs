@@ -2,43 +2,43 @@
 //!
 //! Invariant: a caller that breaks the protocol or stops reading loses only its own connection.
 
+pub(crate) mod requests;
+
 use std::ffi::OsStr;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use pando_client::path::{PathClient, ReadableFile, Shortcut};
 use pando_types::FileName;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::limits::{
-    ENTRIES_PER_PAGE_MAX, IDLE_TIME_MAX, RANGE_BYTES_MAX, READS_PARALLEL_MAX, REQUEST_BYTES_MAX, WINDOW_BYTES,
-};
+use self::requests::SocketPeer;
+use crate::limits::{ENTRIES_PER_PAGE_MAX, IDLE_TIME_MAX, RANGE_BYTES_MAX, READS_PARALLEL_MAX, WINDOW_BYTES};
 use crate::messages::{self, FileStatus, ListedPage, ListingStart, PathRange, SocketAnswer, SocketRequest, violation};
 use crate::window::SharedWindow;
 
 /// A file that was looked up, with the offset and the length of its range.
 type PlannedRead = (Shortcut<ReadableFile>, u64, usize);
 
-pub(crate) async fn serve(mut stream: UnixStream, paths: PathClient) -> io::Result<()> {
+pub(crate) async fn serve(mut peer: SocketPeer, paths: PathClient) -> io::Result<()> {
     let (mut window, memory) = SharedWindow::new()?;
-    send_descriptor(&stream, memory).await?;
+    send_descriptor(&peer.stream, memory).await?;
     loop {
-        match receive(&mut stream, REQUEST_BYTES_MAX, IDLE_TIME_MAX).await? {
+        match peer.receive().await? {
             SocketRequest::Stat(wanted) => {
                 let wanted: Vec<&Path> = wanted.iter().map(|path| as_path(path)).collect();
                 let found = paths.stat_batch(&wanted).await;
                 let statuses = found.into_iter().map(|found| Some(found?.map(|attr| FileStatus::from(&attr))));
-                send(&mut stream, SocketAnswer::Stat(statuses.collect())).await?;
+                send(&mut peer, SocketAnswer::Stat(statuses.collect())).await?;
             }
-            SocketRequest::List(starts) => send(&mut stream, list(&paths, &starts).await?).await?,
-            SocketRequest::Read(ranges) => read(&mut stream, &paths, &ranges, &mut window).await?,
+            SocketRequest::List(starts) => send(&mut peer, list(&paths, &starts).await?).await?,
+            SocketRequest::Read(ranges) => read(&mut peer, &paths, &ranges, &mut window).await?,
             SocketRequest::Hello(_) | SocketRequest::More => return Err(violation("a request is out of order")),
         }
     }
@@ -56,7 +56,7 @@ async fn list(paths: &PathClient, starts: &[ListingStart]) -> io::Result<SocketA
 
 /// Sends the ranges in order, as many at a time as the window holds.
 async fn read(
-    stream: &mut UnixStream,
+    peer: &mut SocketPeer,
     paths: &PathClient,
     ranges: &[PathRange],
     window: &mut SharedWindow,
@@ -67,16 +67,16 @@ async fn read(
         let length = if let Some(Ok(file)) = &file { file.bytes_in(range.offset, range.length) } else { 0 };
         let (file, length) = if length <= RANGE_BYTES_MAX { (file, length as usize) } else { (None, 0) };
         if round_bytes + length > WINDOW_BYTES {
-            send(stream, fill(paths, std::mem::take(&mut round), window).await).await?;
+            send(peer, fill(paths, std::mem::take(&mut round), window).await).await?;
             round_bytes = 0;
-            if receive(stream, REQUEST_BYTES_MAX, IDLE_TIME_MAX).await? != SocketRequest::More {
+            if peer.receive().await? != SocketRequest::More {
                 return Err(violation("a read was not finished"));
             }
         }
         round.push((file, range.offset, length));
         round_bytes += length;
     }
-    send(stream, fill(paths, round, window).await).await
+    send(peer, fill(paths, round, window).await).await
 }
 
 async fn fill(paths: &PathClient, round: Vec<PlannedRead>, window: &mut SharedWindow) -> SocketAnswer {
@@ -100,19 +100,8 @@ async fn fill(paths: &PathClient, round: Vec<PlannedRead>, window: &mut SharedWi
     SocketAnswer::Read(lengths)
 }
 
-pub(crate) async fn receive(stream: &mut UnixStream, bytes_max: usize, wait: Duration) -> io::Result<SocketRequest> {
-    let receiving = async {
-        let mut header = [0; 4];
-        stream.read_exact(&mut header).await?;
-        let mut message = messages::buffer_for(header, bytes_max)?;
-        stream.read_exact(&mut message).await?;
-        SocketRequest::decode(&message)
-    };
-    timeout(wait, receiving).await?
-}
-
-async fn send(stream: &mut UnixStream, answer: SocketAnswer) -> io::Result<()> {
-    timeout(IDLE_TIME_MAX, stream.write_all(&messages::encode(&answer)?)).await?
+async fn send(peer: &mut SocketPeer, answer: SocketAnswer) -> io::Result<()> {
+    timeout(IDLE_TIME_MAX, peer.stream.write_all(&messages::encode(&answer)?)).await?
 }
 
 async fn send_descriptor(stream: &UnixStream, descriptor: OwnedFd) -> io::Result<()> {

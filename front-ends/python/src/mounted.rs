@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use nix::unistd::{Gid, Uid};
 use pando_client::interruptible::{self, repeat};
 use pando_client::{Errno, FsError};
 use pando_mount_socket::{
@@ -41,8 +40,7 @@ pub(crate) struct MountTransport {
 
 #[derive(Default)]
 struct ConnectionPool {
-    /// The connections, each with the identity that this process had when it connected.
-    idle: Vec<(SocketConnection, (Uid, Gid))>,
+    idle: Vec<SocketConnection>,
     refused: Option<Instant>,
 }
 
@@ -82,18 +80,19 @@ impl MountTransport {
         if self.uses_socket && !self.point.is_mounted() {
             return Ok((0..count).map(|_| None).collect());
         }
-        let (keep_waiting, identity) = (|| signals.check().is_ok(), (Uid::effective(), Gid::effective()));
+        let keep_waiting = || signals.check().is_ok();
         let attempt = |mut connection: SocketConnection| {
             let results = request(&mut connection, &keep_waiting).ok()?;
             let mut pool = self.pool();
             if pool.idle.len() < IDLE_CONNECTIONS_MAX {
-                pool.idle.push((connection, identity));
+                pool.idle.push(connection);
             }
             Some(results)
         };
-        // The mount may have closed an idle connection.
-        let idle = self.pool().idle.pop().filter(|(_, then)| *then == identity);
-        let mut results = idle.and_then(|(connection, _)| attempt(connection));
+        // The mount may have closed an idle connection. It also closes one whose process has
+        // changed its rights.
+        let idle = self.pool().idle.pop();
+        let mut results = idle.and_then(attempt);
         signals.check()?;
         let is_paused = self.pool().refused.is_some_and(|refused| refused.elapsed() < RECONNECT_PAUSE);
         if results.is_none() && self.uses_socket && !is_paused {
