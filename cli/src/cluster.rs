@@ -8,6 +8,7 @@ mod advice;
 pub mod drain;
 pub mod location;
 pub mod lost_staging;
+pub mod mount_relay;
 pub mod owner;
 pub mod project_target;
 pub mod query_target;

@@ -36,3 +36,15 @@ pub const MOUNT_ATTEMPT_TIME_MAX: Duration = Duration::from_secs(180);
 pub const NOTIFY_TIME_MAX: Duration = Duration::from_secs(5);
 /// A FUSE session ends with its last mount. If it lasts longer than this, another mount exists.
 pub const SESSION_END_TIME_MAX: Duration = Duration::from_secs(2);
+/// The queries that a mount runs for its users at once. Each is a process with its own memory.
+pub const MOUNT_QUERIES_MAX: usize = 4;
+/// The same for one user: as many as `pando mcp` runs.
+pub const MOUNT_QUERIES_PER_USER_MAX: usize = pando_insight::limits::MCP_QUERIES_MAX;
+/// The highest `--time-max` of a query that a mount runs.
+pub const MOUNT_QUERY_TIME_MAX: Duration = Duration::from_secs(3600);
+/// The highest `--memory-max` of such a query. It counts in the mount's control group.
+pub const MOUNT_QUERY_MEMORY_BYTES_MAX: u64 = 2 << 30;
+/// The reports that a mount fetches for its users at once. Each one asks every node.
+pub const MOUNT_STATUSES_MAX: usize = 4;
+/// How long a verb waits at a mount's socket. A report takes up to 12 s, and may follow others.
+pub const MOUNT_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);

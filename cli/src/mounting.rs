@@ -7,6 +7,7 @@ pub mod daemon;
 pub mod flags;
 pub mod fstab;
 pub mod processes;
+pub mod questions;
 pub mod ready;
 pub mod remount;
 mod reservation;

@@ -3,10 +3,17 @@
 pub mod rank;
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The unit of times in `/proc`: USER_HZ, which is 100 on all supported architectures.
 const TICKS_PER_SECOND: u64 = 100;
+
+/// The program and arguments of a worker of Data Insight. This is the running program also after
+/// an upgrade has replaced its file.
+pub fn insight_worker() -> (PathBuf, Vec<String>) {
+    ("/proc/self/exe".into(), vec!["insight".into(), "worker".into()])
+}
 
 /// A process. Its start time distinguishes it from a later process with the same pid.
 #[derive(Debug, Clone, PartialEq, Eq)]

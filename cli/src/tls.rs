@@ -17,6 +17,19 @@ pub struct TlsFlag {
 }
 
 impl TlsFlag {
+    pub fn of(folder: Option<PathBuf>) -> TlsFlag {
+        TlsFlag { tls: folder }
+    }
+
+    pub fn is_given(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// The absolute path of the directory.
+    pub fn folder(&self) -> anyhow::Result<Option<PathBuf>> {
+        Ok(self.files()?.and_then(|files| files.ca.parent().map(Path::to_owned)))
+    }
+
     /// The absolute paths of the files. A daemon rereads them after changing its working directory.
     pub fn files(&self) -> anyhow::Result<Option<TlsFiles>> {
         let absolute = |directory: &Path| {

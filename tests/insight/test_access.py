@@ -99,8 +99,15 @@ class Access(unittest.TestCase):
         harness.run("rm", "-r", top)
         self.assertEqual(rows(self.pando.address, sql), before)
 
-    def test_squashed_root_is_refused(self) -> None:
+    def test_squashed_root_sees_what_its_user_sees_or_is_refused(self) -> None:
+        write(self.pando.mount / "squashed/open", b"x")
+        write(self.pando.mount / "squashed/shut/file", b"x").parent.chmod(0o700)
+        settle(self.pando.mount / "squashed")
         with self.pando.mounted("--root-squash") as mount:
+            found = rows(mount / "squashed", "SELECT path FROM files")
+            self.assertEqual(found, [["/squashed/open"]])
+            self.assertIn("squashes root", harness.attempt("insight", "read", mount).stderr)
+        with self.pando.mounted("--root-squash", "--no-socket") as mount:
             self.assertIn("squashes root", harness.attempt("report", "owners", mount).stderr)
 
     def test_tenant_sees_only_its_own_tree(self) -> None:

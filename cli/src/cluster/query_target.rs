@@ -4,6 +4,7 @@
 
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -13,10 +14,11 @@ use pando_client::path::User;
 use pando_insight::job::{QueryScope, TopDirectory, WorkerLimits};
 use pando_insight::runner::QueryRunner;
 
+use super::mount_relay::{ClusterRoute, MountRelay};
 use super::{ClusterArgs, servers};
-use crate::mount_attribute;
 use crate::output::{size, time};
 use crate::tls::TlsFlag;
+use crate::{mount_attribute, process};
 
 /// A worker needs this much before its first row.
 const MEMORY_BYTES_MIN: u64 = 64 << 20;
@@ -74,9 +76,39 @@ impl QueryLimitFlags {
 }
 
 impl QueryTarget {
-    /// Finds the cluster. Fails with the cause if it does not answer.
+    /// Finds the cluster, or a mount that asks it. Fails with the cause if it does not answer.
     pub async fn runner(&self, limits: WorkerLimits) -> anyhow::Result<QueryRunner> {
         let user = self.user()?;
+        let (cluster, below) = self.cluster();
+        let relay = match cluster.route()? {
+            ClusterRoute::Direct(cluster) => return direct_runner(&cluster, below, user, limits).await,
+            ClusterRoute::Mount(relay) => relay,
+        };
+        if self.user.is_some() {
+            bail!("the mount at {} asks only as the caller; leave out --as, or give --tls", relay.point.display());
+        }
+        let (addresses, report) = relay.report()?;
+        super::must_be_available(report)?;
+        let (point, mut path) = split_at_mount(cluster.meta.as_deref().unwrap_or_default())?;
+        path.push(below);
+        let scope = QueryScope { addresses, tls: None, top: TopDirectory { start: None, path }, user };
+        let relay = Arc::new(MountRelay { point });
+        Ok(QueryRunner { worker: process::insight_worker(), scope, limits, relay: Some(relay) })
+    }
+
+    /// For work that needs a connection of its own.
+    pub async fn connected_runner(&self, limits: WorkerLimits) -> anyhow::Result<QueryRunner> {
+        let user = self.user()?;
+        let (cluster, below) = self.cluster();
+        let cluster = match cluster.route()? {
+            ClusterRoute::Direct(with_certificates) => with_certificates,
+            ClusterRoute::Mount(_) => cluster,
+        };
+        direct_runner(&cluster, below, user, limits).await
+    }
+
+    /// The cluster, and the relative path that follows the directory in its META.
+    fn cluster(&self) -> (ClusterArgs, &str) {
         let is_cluster = |word: &&str| {
             let has_cluster = self.meta.is_some() || self.data.is_some();
             !has_cluster || servers(word).is_some() || mount_attribute::enclosing(Path::new(word)).is_some()
@@ -86,14 +118,7 @@ impl QueryTarget {
             other => (self.meta.as_deref(), other.unwrap_or_default()),
         };
         let cluster = ClusterArgs::new(meta.map(str::to_owned), self.data.clone(), self.certificates.clone());
-        let reached = cluster.must_reach().await?;
-        reached.report.map_or(Ok(()), super::must_be_available)?;
-        let mut top = meta.map(top_of).transpose()?.unwrap_or_default();
-        top.path.push(below.trim_start_matches('/'));
-        let tls = self.certificates.files()?.and_then(|files| files.ca.parent().map(Path::to_owned));
-        // This is the running program also after an upgrade has replaced its file.
-        let worker = ("/proc/self/exe".into(), vec!["insight".into(), "worker".into()]);
-        Ok(QueryRunner { worker, scope: QueryScope { addresses: reached.address, tls, top, user }, limits })
+        (cluster, below.trim_start_matches('/'))
     }
 
     fn user(&self) -> anyhow::Result<User> {
@@ -120,16 +145,37 @@ impl QueryTarget {
     }
 }
 
+async fn direct_runner(
+    cluster: &ClusterArgs,
+    below: &str,
+    user: User,
+    limits: WorkerLimits,
+) -> anyhow::Result<QueryRunner> {
+    let reached = cluster.must_reach().await?;
+    reached.report.map_or(Ok(()), super::must_be_available)?;
+    let mut top = cluster.meta.as_deref().map(top_of).transpose()?.unwrap_or_default();
+    top.path.push(below);
+    let scope = QueryScope { addresses: reached.address, tls: cluster.certificates.folder()?, top, user };
+    Ok(QueryRunner { worker: process::insight_worker(), scope, limits, relay: None })
+}
+
+/// The mount point that a path leads to, and the path from there.
+fn split_at_mount(word: &str) -> anyhow::Result<(PathBuf, PathBuf)> {
+    let path = Path::new(word).canonicalize().with_context(|| format!("cannot find {word}"))?;
+    let (point, _) = mount_attribute::enclosing(&path).with_context(|| format!("{word} is not in a mount of Pando"))?;
+    let below = path.strip_prefix(&point)?.to_owned();
+    Ok((point, below))
+}
+
 /// The directory that an address or a path in a mount stands for.
 fn top_of(meta: &str) -> anyhow::Result<TopDirectory> {
     if servers(meta).is_some() {
         return Ok(TopDirectory { start: None, path: meta.split_once('/').map_or("", |(_, path)| path).into() });
     }
-    let path = Path::new(meta).canonicalize().with_context(|| format!("cannot find {meta}"))?;
-    let (point, _) = mount_attribute::enclosing(&path).with_context(|| format!("{meta} is not in a mount of Pando"))?;
+    let (point, path) = split_at_mount(meta)?;
     let RootUid(root) = RootUid::parse(&pando_workflows::attributes::read(&point, PandoAttribute::RootUid.name())?)?;
     if root != 0 && unistd::geteuid().is_root() {
         bail!("the mount at {} squashes root; ask through another mount, or give HOST:PORT", point.display());
     }
-    Ok(TopDirectory { start: Some(mount_attribute::origin(&point)?.inode), path: path.strip_prefix(&point)?.into() })
+    Ok(TopDirectory { start: Some(mount_attribute::origin(&point)?.inode), path })
 }

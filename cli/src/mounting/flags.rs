@@ -58,7 +58,7 @@ pub struct MountFlags {
     #[arg(long, env = "PANDO_NO_CACHE")]
     no_cache: bool,
     /// Offer no socket to programs on this host, so that the kernel checks every access; batches of
-    /// the Python package are then slower
+    /// the Python package are then slower, and `status`, `report` and `query` need their own --tls
     #[arg(long, env = "PANDO_NO_SOCKET")]
     pub no_socket: bool,
     /// Map root to this user and group, like 1000:100; without a value, to nobody

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::monitor::Monitor;
 use crate::mounting::flags::MountFlags;
+use crate::mounting::questions::MountCredentials;
 use crate::mounting::ready::ReadyMessage;
 use crate::mounting::reservation::MountReservation;
 use crate::mounting::retry::RetryFlags;
@@ -42,10 +43,18 @@ pub struct MountSource {
     pub local: Option<Local>,
     /// Certificates, if the cluster uses TLS.
     pub tls: Option<Tls>,
+    /// The folder of those certificates.
+    pub tls_folder: Option<PathBuf>,
     /// The tenant that the mount asks to be confined to.
     pub tenant: Option<TenantName>,
     /// The file that records the session id for the next start.
     pub session_file: Option<PathBuf>,
+}
+
+/// The settings of the kernel's mount and of its socket.
+struct MountStart {
+    options: MountOptions,
+    credentials: MountCredentials,
 }
 
 /// Connects, mounts, announces the mount, serves it, unmounts, and stores the remaining data.
@@ -57,7 +66,10 @@ pub async fn serve(
     stop: &mut StopSignal,
     monitor: &mut Monitor,
 ) -> anyhow::Result<()> {
-    let MountSource { source, retry, address, directory, local, tls, tenant, session_file } = mount_source;
+    let MountSource { source, retry, address, directory, local, tls, tls_folder, tenant, session_file } = mount_source;
+    let is_tenant_proven = tls.as_ref().and_then(|tls| tls.holder()?.tenant).is_some();
+    let credentials =
+        MountCredentials { folder: tls_folder, is_tenant_unproven: tenant.is_some() && !is_tenant_proven };
     let is_remote = local.is_none();
     crate::tls::announce_expiry(tls.clone());
     let config = ClientConfig { local, tls, session_file, ..flags.client_config()? };
@@ -79,7 +91,8 @@ pub async fn serve(
         announce(flags, ready).map(|()| made.keep())
     };
     let options = flags.mount_options(source, directory);
-    let served = serve_client(flags, client.clone(), options, point, on_mounted, stop, monitor).await;
+    let start = MountStart { options, credentials };
+    let served = serve_client(flags, client.clone(), start, point, on_mounted, stop, monitor).await;
     let stored = client.close().await;
     served?;
     stored.map_err(|e| {
@@ -90,7 +103,7 @@ pub async fn serve(
 async fn serve_client(
     flags: &MountFlags,
     client: Client,
-    options: MountOptions,
+    MountStart { options, credentials }: MountStart,
     point: &MountTarget,
     on_mounted: impl FnOnce() -> anyhow::Result<()>,
     stop: &mut StopSignal,
@@ -101,7 +114,7 @@ async fn serve_client(
     tokio::spawn(async move { statfs_client.statfs().await });
     let squash = options.squash;
     let mounted = pando_client_fuse::mount(client.clone(), point.path(), options).await?;
-    let _socket = if flags.no_socket { None } else { socket::listen(client, squash, &mounted) };
+    let _socket = if flags.no_socket { None } else { socket::listen(client, squash, credentials, &mounted) };
     let served = async {
         wait_for_answer(point.path()).await?;
         monitor.add(Arc::new(mounted.probe()));

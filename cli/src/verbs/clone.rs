@@ -8,6 +8,7 @@ use pando_workflows::{CloneCounts, CloneWatch};
 use serde_json::json;
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 use crate::output::progress::ProgressLine;
 use crate::output::{self, human};
 use crate::signals;
@@ -27,9 +28,9 @@ pub struct CloneArgs {
 }
 
 pub async fn run(args: &CloneArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let tls = args.certificates.read()?;
     let source = args.meta.in_mount(&args.source)?;
     let target = args.meta.in_mount(&args.target)?;
+    let tls = certificates_for(&source, &args.certificates).read()?;
     print(&clone(&source, &target, tls.as_ref(), watch()).await?, as_json)?;
     Ok(ExitCode::SUCCESS)
 }

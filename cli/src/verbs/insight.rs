@@ -55,7 +55,7 @@ pub fn run(args: &InsightArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     };
     worker::lower_priority();
     block_on(async {
-        let runner = args.target.runner(QueryLimitFlags::default().or(TIME_DEFAULT)).await?;
+        let runner = args.target.connected_runner(QueryLimitFlags::default().or(TIME_DEFAULT)).await?;
         if args.follow {
             tokio::select! {
                 error = follow(args, &runner, as_json) => return Err(error),

@@ -93,6 +93,7 @@ pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         local: None,
         tenant: stated_tenant(args.tenant.as_ref(), tls.as_ref())?,
         tls,
+        tls_folder: args.certificates.folder()?,
         session_file,
     };
     let shown = escape::shell(point.path());

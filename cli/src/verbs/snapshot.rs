@@ -16,6 +16,7 @@ use pando_workflows::snapshot::{self, ListedSnapshot};
 use serde_json::{Value, json};
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 use crate::output::{self, ListFormat, NullFlag, escape, human, with_name};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
@@ -98,12 +99,14 @@ pub fn run(args: &SnapshotArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         Verb::Show { directory, name } => show(&snapshot::find(&args.meta.in_mount(directory)?, name)?, as_json)?,
         Verb::Diff { directory, before, after, listing, certificates } => {
             let directory = args.meta.in_mount(directory)?;
-            block_on(diff::run(&directory, before, after.as_deref(), certificates, listing.format(as_json)?))?;
+            let certificates = certificates_for(&directory, certificates);
+            block_on(diff::run(&directory, before, after.as_deref(), &certificates, listing.format(as_json)?))?;
         }
         Verb::Restore { directory, name, to, certificates } => {
             let directory = args.meta.in_mount(directory)?;
             let to = to.as_deref().map(|to| args.meta.in_mount(to)).transpose()?;
-            block_on(restore(&directory, name, to.as_deref(), certificates.read()?.as_ref(), as_json))?;
+            let tls = certificates_for(&directory, certificates).read()?;
+            block_on(restore(&directory, name, to.as_deref(), tls.as_ref(), as_json))?;
         }
         Verb::Schedule(schedule) => block_on(schedule::run(schedule, &args.meta, as_json))?,
         Verb::CutOff(args) => block_on(cut_off::run(args, as_json))?,

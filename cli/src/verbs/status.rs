@@ -9,6 +9,7 @@ use pando_client::report::FullReport;
 use serde_json::{Value, json};
 
 use crate::cluster::ClusterArgs;
+use crate::cluster::mount_relay::ClusterRoute;
 use crate::output::human::count;
 use crate::output::{self, nodes, size};
 
@@ -26,7 +27,10 @@ pub struct StatusArgs {
 }
 
 pub async fn run(args: &StatusArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let (address, report) = args.cluster.report().await?;
+    let (address, report) = match args.cluster.route()? {
+        ClusterRoute::Direct(cluster) => cluster.report().await?,
+        ClusterRoute::Mount(relay) => relay.report()?,
+    };
     output::print(as_json, &as_value(&address, &report), as_text(&address, &report))?;
     Ok(match health(&report) {
         "unavailable" => ExitCode::FAILURE,

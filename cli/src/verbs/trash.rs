@@ -9,6 +9,7 @@ use pando_workflows::trash::{self, DeletedFile};
 use serde_json::json;
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 use crate::output::{self, ListFormat, NullFlag, escape, human, time, with_name};
 use crate::tls::TlsFlag;
 use crate::verbs::clone;
@@ -75,29 +76,32 @@ fn retention(text: &str) -> Result<Duration, String> {
 }
 
 pub async fn run(args: &TrashArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let tls = args.certificates.read()?;
+    let (Verb::Keep { directory: path, .. }
+    | Verb::List { directory: path, .. }
+    | Verb::Restore { path, .. }
+    | Verb::Empty { directory: path }
+    | Verb::End { directory: path }) = &args.verb;
+    let path = args.meta.in_mount(path)?;
+    let tls = certificates_for(&path, &args.certificates).read()?;
     let tls = tls.as_ref();
     match &args.verb {
-        Verb::Keep { directory, time, every } => {
-            let directory = trash::keep(&args.meta.in_mount(directory)?, *time, *every, tls).await?;
+        Verb::Keep { time, every, .. } => {
+            let directory = trash::keep(&path, *time, *every, tls).await?;
             let shown = humantime::format_duration(*time);
             let text = format!("files deleted in {} are kept for {shown}", directory.display());
             output::print(as_json, &with_name(json!({ "seconds": time.as_secs() }), "directory", &directory), &text)?;
         }
-        Verb::List { directory, listing } => {
-            list(&args.meta.in_mount(directory)?, tls, listing.format(as_json)?).await?
-        }
-        Verb::Restore { path, to } => {
-            let path = args.meta.in_mount(path)?;
+        Verb::List { listing, .. } => list(&path, tls, listing.format(as_json)?).await?,
+        Verb::Restore { to, .. } => {
             let to = to.as_deref().map(|to| args.meta.in_mount(to)).transpose()?;
             clone::print(&trash::restore(&path, to.as_deref(), tls, clone::watch()).await?, as_json)?;
         }
-        Verb::Empty { directory } => {
-            let count = trash::empty(&args.meta.in_mount(directory)?, tls).await?;
+        Verb::Empty { .. } => {
+            let count = trash::empty(&path, tls).await?;
             output::print(as_json, &json!({ "snapshots": count }), "the trash is empty")?;
         }
         Verb::End { directory } => {
-            let count = trash::end(&args.meta.in_mount(directory)?, tls).await?;
+            let count = trash::end(&path, tls).await?;
             let text = format!("the trash of {} is turned off and deleted", directory.display());
             output::print(as_json, &json!({ "snapshots": count }), &text)?;
         }

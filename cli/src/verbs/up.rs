@@ -102,6 +102,7 @@ async fn start_and_serve(
             directory: String::new(),
             local: Some(server.local()),
             tls,
+            tls_folder: args.settings.certificates.folder()?,
             session_file,
         };
         serve(&args.mount, mount_source, point, &ready, &mut stop, &mut monitor).await

@@ -43,6 +43,16 @@ pub struct WorkerLimits {
     pub memory_bytes: u64,
 }
 
+/// What an asker sends to a mount, which adds the cluster, the top directory and the user.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RelayedQuery {
+    /// From the mount point.
+    pub path: PathBuf,
+    pub query: SqlQuery,
+    pub rows_max: u64,
+    pub limits: WorkerLimits,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum WorkerJob {
     /// Prepares a statement without running it.

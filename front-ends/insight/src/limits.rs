@@ -40,5 +40,7 @@ pub const CHECKSUM_PART_BYTES: u64 = 64 << 10;
 pub const FOOTER_TIME_MAX: Duration = Duration::from_secs(60);
 /// The memory of the worker that parses a footer.
 pub const FOOTER_MEMORY_BYTES_MAX: u64 = 512 << 20;
+/// How long a mount waits for an asker to take the error that ends its query.
+pub const LAST_LINE_TIME_MAX: Duration = Duration::from_secs(5);
 /// A chart with more bars cannot be read.
 pub const BARS_MAX: usize = 60;

@@ -2,19 +2,25 @@
 //!
 //! Not here: what the worker does (`worker.rs`). Invariant: no worker outlives its job's future.
 
+pub mod relay;
+
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
 
+use self::relay::QueryRelay;
 use crate::error::{InsightError, Result, failed};
-use crate::job::{QueryScope, RowCount, SqlQuery, WorkerJob, WorkerLimits, WorkerMessage};
+use crate::job::{QueryScope, RelayedQuery, RowCount, SqlQuery, WorkerJob, WorkerLimits, WorkerMessage};
 use crate::limits::{LINE_BYTES_MAX, MODEL_ANSWER_BYTES_MAX, MODEL_ROWS_MAX};
 use crate::text;
 
+/// The capacity of a pipe.
+const PIPE_BYTES: usize = 64 << 10;
 /// Room for the keys and counts of an answer for a model.
 const FRAME_BYTES: usize = 256;
 /// Longer column names and values are cut for a model. Paths are shorter.
@@ -28,6 +34,8 @@ pub struct QueryRunner {
     pub worker: (PathBuf, Vec<String>),
     pub scope: QueryScope,
     pub limits: WorkerLimits,
+    /// If set, a mount runs the statements. Only the path of the scope then counts.
+    pub relay: Option<Arc<dyn QueryRelay>>,
 }
 
 /// A part of an answer. The columns come first.
@@ -75,13 +83,34 @@ impl QueryRunner {
         Ok(QueryAnswer { total, ..answer })
     }
 
-    pub(crate) async fn run_job(&self, job: WorkerJob, take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
+    pub(crate) async fn run_job(&self, job: WorkerJob, mut take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
+        match (&self.relay, job) {
+            (Some(relay), WorkerJob::Run { scope, query, rows_max }) => {
+                let query = RelayedQuery { path: scope.top.path, query, rows_max, limits: self.limits };
+                let outcome = tokio::time::timeout(self.limits.time, relay::ask(relay.clone(), query, take)).await;
+                outcome.unwrap_or_else(|_| Err(self.too_long()))
+            }
+            (_, job) => {
+                let read = |output| async move {
+                    read_answer(&mut BufReader::with_capacity(PIPE_BYTES, output), &mut take).await
+                };
+                self.run_worker(job, read).await
+            }
+        }
+    }
+
+    /// Gives the output of a new worker to `read`. If that returns `None`, the result is the cause
+    /// of the worker's end.
+    async fn run_worker<T, F>(&self, job: WorkerJob, read: impl FnOnce(ChildStdout) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<Option<T>>>,
+    {
         let mut command = Command::new(&self.worker.0);
         command.args(&self.worker.1).env_remove("PANDO_MODEL_KEY").env("RUST_BACKTRACE", "0").kill_on_drop(true);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.map_err(|error| failed(format!("cannot start a process for the query: {error}")))?;
         let line = serde_json::to_vec(&(self.limits, job)).map_err(failed)?;
-        let outcome = tokio::time::timeout(self.limits.time, self.talk(&mut child, &line, take)).await;
+        let outcome = tokio::time::timeout(self.limits.time, self.talk(&mut child, &line, read)).await;
         // This fails only if the worker has ended.
         child.kill().await.ok();
         outcome.unwrap_or_else(|_| Err(self.too_long()))
@@ -91,7 +120,10 @@ impl QueryRunner {
         InsightError::Time(self.limits.time.as_secs_f64().ceil() as u64)
     }
 
-    async fn talk(&self, child: &mut Child, job: &[u8], mut take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
+    async fn talk<T, F>(&self, child: &mut Child, job: &[u8], read: impl FnOnce(ChildStdout) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<Option<T>>>,
+    {
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(mut input), Some(output), Some(mut errors)) = pipes else {
             return Err(failed("a worker has no pipes"));
@@ -105,21 +137,8 @@ impl QueryRunner {
         // A worker that does not take its job has ended, and the cause is found below.
         input.write_all(job).await.ok();
         drop(input);
-        let (mut output, mut line) = (BufReader::with_capacity(64 << 10, output), Vec::new());
-        loop {
-            line.clear();
-            (&mut output).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line).await.map_err(failed)?;
-            let part = match serde_json::from_slice(&line) {
-                Ok(WorkerMessage::Columns(columns)) => AnswerPart::Columns(columns),
-                Ok(WorkerMessage::Row(row)) => AnswerPart::Row(row),
-                Ok(WorkerMessage::End(count)) => return Ok(count),
-                Ok(WorkerMessage::Error(error)) => return Err(error),
-                Err(_) if line.len() == LINE_BYTES_MAX => return Err(failed("a row is too long; select less of it")),
-                Err(_) => break,
-            };
-            if !take(part) {
-                return Ok(RowCount::default());
-            }
+        if let Some(answer) = read(output).await? {
+            return Ok(answer);
         }
         let (status, last_words) = (child.wait().await.map_err(failed)?, last_words.await.unwrap_or_default());
         Err(match status.signal() {
@@ -129,6 +148,29 @@ impl QueryRunner {
             }
             _ => InsightError::Crashed(format!("{status}; {}", text::shorten(last_words.trim(), 300))),
         })
+    }
+}
+
+/// Passes on the parts of an answer. `None` at a line that is no message, and at the stream's end.
+async fn read_answer(
+    output: &mut (impl AsyncBufRead + Unpin),
+    take: &mut impl FnMut(AnswerPart) -> bool,
+) -> Result<Option<RowCount>> {
+    let mut line = Vec::new();
+    loop {
+        line.clear();
+        (&mut *output).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line).await.map_err(failed)?;
+        let part = match serde_json::from_slice(&line) {
+            Ok(WorkerMessage::Columns(columns)) => AnswerPart::Columns(columns),
+            Ok(WorkerMessage::Row(row)) => AnswerPart::Row(row),
+            Ok(WorkerMessage::End(count)) => return Ok(Some(count)),
+            Ok(WorkerMessage::Error(error)) => return Err(error),
+            Err(_) if line.len() == LINE_BYTES_MAX => return Err(failed("a row is too long; select less of it")),
+            Err(_) => return Ok(None),
+        };
+        if !take(part) {
+            return Ok(Some(RowCount::default()));
+        }
     }
 }
 

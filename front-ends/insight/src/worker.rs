@@ -15,6 +15,9 @@ use crate::limits::LINE_BYTES_MAX;
 use crate::tables::Tables;
 use crate::{formats, sql};
 
+/// From linux/prctl.h.
+const PR_SET_IO_FLUSHER: libc::c_int = 57;
+
 /// Gives this thread, and those that it starts, the lowest priority.
 pub fn lower_priority() {
     // SAFETY: `nice` takes no pointer.
@@ -39,6 +42,10 @@ pub fn serve() -> io::Result<()> {
 
 fn limit(limits: WorkerLimits) -> io::Result<()> {
     lower_priority();
+    // A mount is protected from the OOM killer and from memory reclaim. Its workers must not be.
+    std::fs::write("/proc/self/oom_score_adj", "1000").ok();
+    // SAFETY: takes no pointers.
+    unsafe { libc::prctl(PR_SET_IO_FLUSHER, 0, 0, 0, 0) };
     let bytes = limits.memory_bytes.min(getrlimit(Resource::RLIMIT_DATA)?.1);
     setrlimit(Resource::RLIMIT_DATA, bytes, bytes)?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;

@@ -9,17 +9,23 @@ use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::Path;
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, getsockopt, recvmsg, sockopt};
 use nix::unistd::{getegid, geteuid, getpid, gettid};
 use pando_client::path::Shortcut;
 use pando_types::caller::User;
+use pando_types::level::FeatureLevel;
 use serde_bytes::ByteBuf;
 
-use crate::limits::{ANSWER_BYTES_MAX, RANGE_BYTES_MAX, WAIT_INTERVAL};
+use crate::limits::{ANSWER_BYTES_MAX, HELLO_BYTES_MAX, RANGE_BYTES_MAX, WAIT_INTERVAL};
+use crate::messages::questions::{MountCertificates, StatusAnswer, decode_status};
 use crate::messages::{self, FileStatus, ListedPage, ListingStart, PathRange, SocketAnswer, SocketRequest, violation};
 use crate::peer::rights::{ProcessRights, refusal, thread_user};
 use crate::ticket::SocketTicket;
+
+/// The extended attribute in which a mount gives its ticket.
+const TICKET_ATTRIBUTE: &str = "system.pando.socket";
 
 /// Is asked while the mount is silent. If it returns false, the call fails with `Interrupted`. The
 /// mount's own deadlines limit the wait otherwise, as for a system call.
@@ -33,9 +39,19 @@ pub struct SocketConnection {
 }
 
 impl SocketConnection {
+    /// Gets the ticket of a directory from its mount, and connects with it.
+    pub fn to_mount(directory: &Path, keep_waiting: KeepWaiting) -> io::Result<SocketConnection> {
+        let mut value = [0; HELLO_BYTES_MAX];
+        let length = rustix::fs::getxattr(directory, TICKET_ATTRIBUTE, &mut value[..])
+            .map_err(|_| io::Error::other("the mount offers no socket"))?;
+        let ticket = SocketTicket::parse(&String::from_utf8_lossy(&value[..length]))
+            .ok_or_else(|| io::Error::other("the mount has another version than this package"))?;
+        SocketConnection::open(&ticket, keep_waiting)
+    }
+
     /// Connects as the effective user of this thread. Fails if the thread's rights are not just
     /// those of its user and groups, as does a request after they have changed.
-    pub fn open(ticket: &SocketTicket, keep_waiting: KeepWaiting) -> io::Result<SocketConnection> {
+    fn open(ticket: &SocketTicket, keep_waiting: KeepWaiting) -> io::Result<SocketConnection> {
         let user = ProcessRights::open("thread-self")?.user()?;
         let stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(&ticket.address)?)?;
         if getsockopt(&stream, sockopt::PeerCredentials)?.uid() != ticket.listener_uid {
@@ -94,6 +110,27 @@ impl SocketConnection {
             request = SocketRequest::More;
         }
         Ok(results)
+    }
+
+    pub fn certificates(&mut self, keep_waiting: KeepWaiting) -> io::Result<MountCertificates> {
+        let listener_uid = getsockopt(&self.stream, sockopt::PeerCredentials)?.uid();
+        match self.ask(&SocketRequest::Certificates, keep_waiting)? {
+            SocketAnswer::Certificates(certificates) => Ok(certificates.if_trusted(listener_uid, self.user.uid)),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    pub fn status(&mut self, keep_waiting: KeepWaiting) -> io::Result<StatusAnswer> {
+        match self.ask(&SocketRequest::Status(FeatureLevel::NEWEST), keep_waiting)? {
+            SocketAnswer::Status(level, bytes) => decode_status(level, &bytes),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Sends a query of Data Insight, and returns the stream of its answer. Closing that ends it.
+    pub fn query(self, request: Vec<u8>, keep_waiting: KeepWaiting) -> io::Result<UnixStream> {
+        send(&self.stream, &SocketRequest::Query(request.into()), keep_waiting)?;
+        Ok(self.stream)
     }
 
     fn ask(&self, request: &SocketRequest, keep_waiting: KeepWaiting) -> io::Result<SocketAnswer> {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use pando_client::Client;
-use pando_client::path::PathClient;
 use pando_types::InodeId;
 use pando_types::caller::User;
 use parking_lot::Mutex;
@@ -20,6 +19,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::limits::{ACCEPT_PAUSE, CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX};
+use crate::messages::questions::MountQuestions;
 use crate::messages::{SocketRequest, violation};
 use crate::peer::peer_user;
 use crate::session;
@@ -40,6 +40,7 @@ struct Admission {
     client: Client,
     key: hmac::Key,
     user_map: UserMap,
+    questions: Box<dyn MountQuestions>,
     /// The number of connections of each user, before squashing.
     connections: Mutex<HashMap<u32, usize>>,
 }
@@ -49,14 +50,14 @@ struct Admitted(Arc<Admission>, User);
 
 impl MountSocket {
     /// Listens at a random address in the abstract namespace. Needs a tokio runtime.
-    pub fn listen(client: Client, user_map: UserMap) -> io::Result<MountSocket> {
+    pub fn listen(client: Client, user_map: UserMap, questions: Box<dyn MountQuestions>) -> io::Result<MountSocket> {
         let (random, no_random) = (SystemRandom::new(), |_| io::Error::other("there are no random numbers"));
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &random).map_err(no_random)?;
         let address = format!("pando-{:032x}", u128::from_le_bytes(generate(&random).map_err(no_random)?.expose()));
         let listener = std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&address)?)?;
         listener.set_nonblocking(true)?;
         setsockopt(&listener, sockopt::PassCred, &true)?;
-        let admission = Admission { client, key: key.clone(), user_map, connections: Mutex::default() };
+        let admission = Admission { client, key: key.clone(), user_map, questions, connections: Mutex::default() };
         let accepting = tokio::spawn(accept(UnixListener::from_std(listener)?, Arc::new(admission)));
         Ok(MountSocket { address, key, accepting })
     }
@@ -104,7 +105,7 @@ impl Admitted {
     }
 
     async fn serve(&self, stream: UnixStream) -> io::Result<()> {
-        let Admission { client, key, user_map, .. } = &*self.0;
+        let Admission { client, key, user_map, questions, .. } = &*self.0;
         let user = user_map(self.1.clone());
         let (peer, hello) = SocketPeer::greet(stream, self.1.clone()).await?;
         let ticket = match hello {
@@ -113,7 +114,7 @@ impl Admitted {
         };
         let ticket = ticket.filter(|ticket| ticket.is_valid_for(key, user.uid));
         let root = ticket.ok_or_else(|| violation("the caller has no valid ticket"))?.root;
-        session::serve(peer, PathClient::new(client, root, user)).await
+        session::serve(peer, client, root, user, &**questions).await
     }
 }
 

@@ -1,19 +1,24 @@
 //! The messages on the socket. Each is its length in four bytes, little-endian, and its postcard
 //! encoding.
 //!
-//! Invariant: any change of a message raises the version in the ticket (`ticket.rs`).
+//! Invariant: a new message goes at the end, and an older mount closes the connection at it. Any
+//! other change of a message raises the version in the ticket (`ticket.rs`).
+
+pub(crate) mod questions;
 
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
 use pando_client::path::Shortcut;
+use pando_types::level::FeatureLevel;
 use pando_types::request::DirectoryPage;
 use pando_types::{Attr, FileKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use self::questions::MountCertificates;
 use crate::limits::{DIRECTORIES_PER_REQUEST_MAX, PATHS_PER_REQUEST_MAX};
 
 /// The attributes of a file, as stat(2) has them.
@@ -63,6 +68,11 @@ pub enum SocketRequest {
     /// The caller has copied the bytes of the last answer, and wants the next ranges of its read.
     More,
     List(Vec<ListingStart>),
+    Certificates,
+    /// With the newest level that the caller knows.
+    Status(FeatureLevel),
+    /// The last request of a connection. Data Insight defines it, and the bytes that answer it.
+    Query(ByteBuf),
 }
 
 /// What the mount answers.
@@ -72,6 +82,9 @@ pub(crate) enum SocketAnswer {
     /// The lengths of the next ranges. Their bytes follow each other in the shared memory.
     Read(Vec<Shortcut<u32>>),
     List(Vec<Shortcut<ListedPage>>),
+    Certificates(MountCertificates),
+    /// A [`questions::StatusAnswer`] with the fields of this level.
+    Status(FeatureLevel, ByteBuf),
 }
 
 impl SocketRequest {
@@ -80,6 +93,7 @@ impl SocketRequest {
         let request = decode(bytes)?;
         let is_within_limits = match &request {
             SocketRequest::Hello(_) | SocketRequest::More => true,
+            SocketRequest::Certificates | SocketRequest::Status(_) | SocketRequest::Query(_) => true,
             SocketRequest::Stat(paths) => paths.len() <= PATHS_PER_REQUEST_MAX,
             SocketRequest::Read(ranges) => ranges.len() <= PATHS_PER_REQUEST_MAX,
             SocketRequest::List(starts) => starts.len() <= DIRECTORIES_PER_REQUEST_MAX,

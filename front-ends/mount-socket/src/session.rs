@@ -12,21 +12,31 @@ use std::path::Path;
 
 use futures::stream::{self, StreamExt};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use pando_client::Client;
 use pando_client::path::{PathClient, ReadableFile, Shortcut};
-use pando_types::FileName;
+use pando_types::caller::User;
+use pando_types::{FileName, InodeId};
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use self::requests::SocketPeer;
 use crate::limits::{ENTRIES_PER_PAGE_MAX, IDLE_TIME_MAX, RANGE_BYTES_MAX, READS_PARALLEL_MAX, WINDOW_BYTES};
+use crate::messages::questions::{MountCertificates, MountQuestions, encode_status};
 use crate::messages::{self, FileStatus, ListedPage, ListingStart, PathRange, SocketAnswer, SocketRequest, violation};
 use crate::window::SharedWindow;
 
 /// A file that was looked up, with the offset and the length of its range.
 type PlannedRead = (Shortcut<ReadableFile>, u64, usize);
 
-pub(crate) async fn serve(mut peer: SocketPeer, paths: PathClient) -> io::Result<()> {
+pub(crate) async fn serve(
+    mut peer: SocketPeer,
+    client: &Client,
+    root: InodeId,
+    user: User,
+    questions: &dyn MountQuestions,
+) -> io::Result<()> {
+    let paths = PathClient::new(client, root, user.clone());
     let (mut window, memory) = SharedWindow::new()?;
     send_descriptor(&peer.stream, memory).await?;
     loop {
@@ -39,6 +49,17 @@ pub(crate) async fn serve(mut peer: SocketPeer, paths: PathClient) -> io::Result
             }
             SocketRequest::List(starts) => send(&mut peer, list(&paths, &starts).await?).await?,
             SocketRequest::Read(ranges) => read(&mut peer, &paths, &ranges, &mut window).await?,
+            SocketRequest::Certificates => {
+                let is_squashed = peer.user.uid != user.uid;
+                let certificates =
+                    if is_squashed { MountCertificates::Withheld } else { questions.certificates(&user) };
+                send(&mut peer, SocketAnswer::Certificates(certificates)).await?;
+            }
+            SocketRequest::Status(level) => send(&mut peer, encode_status(&questions.status().await, level)?).await?,
+            SocketRequest::Query(request) => {
+                questions.query(user, root, request.into_vec(), peer.stream).await;
+                return Ok(());
+            }
             SocketRequest::Hello(_) | SocketRequest::More => return Err(violation("a request is out of order")),
         }
     }

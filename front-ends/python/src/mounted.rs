@@ -12,9 +12,7 @@ use std::time::Instant;
 
 use pando_client::interruptible::{self, repeat};
 use pando_client::{Errno, FsError};
-use pando_mount_socket::{
-    FileStatus, KeepWaiting, ListedPage, ListingStart, PathRange, SocketConnection, SocketTicket,
-};
+use pando_mount_socket::{FileStatus, KeepWaiting, ListedPage, ListingStart, PathRange, SocketConnection};
 use rustix::fs::OFlags;
 use serde_bytes::ByteBuf;
 
@@ -26,10 +24,6 @@ use crate::mount_point::{HeldMount, MountPoint};
 use crate::signals::Signals;
 use crate::threads::in_parallel;
 use crate::transport::{Destination, Listing, Outcomes, Shortcuts, Transport, as_path, room_for};
-
-/// The extended attribute in which a mount gives its ticket.
-const TICKET_ATTRIBUTE: &str = "system.pando.socket";
-const TICKET_BYTES_MAX: usize = 256;
 
 pub(crate) struct MountTransport {
     /// Paths start here.
@@ -96,7 +90,7 @@ impl MountTransport {
         signals.check()?;
         let is_paused = self.pool().refused.is_some_and(|refused| refused.elapsed() < RECONNECT_PAUSE);
         if results.is_none() && self.uses_socket && !is_paused {
-            let connection = connect(self.point.path(), &keep_waiting);
+            let connection = SocketConnection::to_mount(self.point.path(), &keep_waiting);
             signals.check()?;
             self.pool().refused = connection.is_err().then(Instant::now);
             results = connection.ok().and_then(attempt);
@@ -176,16 +170,6 @@ impl Transport for MountTransport {
             interruptible::write_file(keep_waiting, &mount.local(path), bytes).map_err(from_io)
         })
     }
-}
-
-/// Gets a ticket from the mount at `point`, and connects with it.
-pub(crate) fn connect(point: &Path, keep_waiting: KeepWaiting) -> io::Result<SocketConnection> {
-    let mut value = [0; TICKET_BYTES_MAX];
-    let length = rustix::fs::getxattr(point, TICKET_ATTRIBUTE, &mut value[..])
-        .map_err(|_| io::Error::other("the mount offers no socket"))?;
-    let ticket = SocketTicket::parse(&String::from_utf8_lossy(&value[..length]))
-        .ok_or_else(|| io::Error::other("the mount has another version than this package"))?;
-    SocketConnection::open(&ticket, keep_waiting)
 }
 
 fn open(path: &Path, keep_waiting: KeepWaiting) -> Result<File, FsError> {

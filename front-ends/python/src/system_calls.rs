@@ -4,6 +4,7 @@ use std::os::fd::{IntoRawFd, RawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use pando_mount_socket::SocketConnection;
 use pyo3::prelude::*;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
@@ -11,7 +12,7 @@ use crate::batches::Batches;
 use crate::checkpoints::Checkpoints;
 use crate::convert::{from_io, os_error};
 use crate::mount_point::MountPoint;
-use crate::mounted::{self, MountTransport};
+use crate::mounted::MountTransport;
 use crate::signals::detached;
 use crate::transport::as_path;
 
@@ -53,7 +54,9 @@ impl MountHandle {
     fn socket_problem(&self, py: Python<'_>) -> PyResult<Option<String>> {
         let _mount = py.detach(|| self.0.hold()).map_err(os_error)?;
         detached(py, |signals| {
-            Ok(mounted::connect(self.0.path(), &|| signals.check().is_ok()).err().map(|error| error.to_string()))
+            Ok(SocketConnection::to_mount(self.0.path(), &|| signals.check().is_ok())
+                .err()
+                .map(|error| error.to_string()))
         })
     }
 }

@@ -9,6 +9,7 @@ use pando_workflows::snapshot::{self, DeletedSnapshots};
 use serde_json::{Value, json};
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 use crate::output::{self, Text, errors, escape, with_name};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
@@ -33,7 +34,7 @@ pub struct DeleteArgs {
 pub fn run(args: &DeleteArgs, meta: &MetaFlag, as_json: bool) -> anyhow::Result<ExitCode> {
     let directory = meta.in_mount(&args.directory)?;
     if args.end_schedules {
-        let tls = args.certificates.read()?;
+        let tls = certificates_for(&directory, &args.certificates).read()?;
         block_on(async { Ok(schedule::end_all(&directory, tls.as_ref()).await?) })?;
     }
     let DeletedSnapshots { deleted, failures } = match args.all {

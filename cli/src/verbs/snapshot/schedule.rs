@@ -7,6 +7,7 @@ use pando_workflows::schedule;
 use serde_json::json;
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 use crate::output::{self, time};
 use crate::tls::TlsFlag;
 
@@ -32,7 +33,7 @@ pub struct ScheduleArgs {
 
 pub async fn run(args: &ScheduleArgs, meta: &MetaFlag, as_json: bool) -> anyhow::Result<()> {
     let directory = meta.in_mount(&args.directory)?;
-    let tls = args.certificates.read()?;
+    let tls = certificates_for(&directory, &args.certificates).read()?;
     let schedules = match (args.every, args.end) {
         (Some(every), _) => schedule::set(&directory, &args.name, every, args.keep, tls.as_ref()).await?,
         (None, true) => schedule::end(&directory, &args.name, tls.as_ref()).await?,

@@ -22,7 +22,7 @@ use crate::peer::rights::{ProcessRights, refusal};
 pub(crate) struct SocketPeer {
     pub(crate) stream: UnixStream,
     /// Before squashing.
-    user: User,
+    pub(crate) user: User,
     pid: libc::pid_t,
     rights: ProcessRights,
     /// The process id and the real ids that came with the first message.
