@@ -70,6 +70,12 @@ class Users(GatewayTest):
                 self.assertEqual(fetch(f"{url}/new", "PUT", b"x")[0], status)
         self.assertEqual(fetch(f"{self.key.endpoint}/{self.bucket}/open")[0], 403)
 
+    def test_root_may_be_a_path_in_a_mount_or_have_an_address(self):
+        (self.pando.mount / "served").mkdir()
+        for root in (self.pando.mount / "served", f"{self.pando.address}/served"):
+            with self.pando.service("s3", "--listen", "127.0.0.1:0", "--root", root) as gateway:
+                self.assertEqual(gateway.ready["root"], "/served")
+
     def test_a_gateway_that_cannot_serve_says_why(self):
         folder = self.enterContext(harness.folder())
         harness.run("cert", "ca", folder / "ca")

@@ -2,7 +2,7 @@
 
 mod key;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use pando_client::{BUFFER_BYTES_MIN, ClientConfig};
 use pando_s3_gateway::{Gateway, GatewayConfig};
 use serde_json::json;
 
-use crate::cluster::ClusterArgs;
+use crate::cluster::{AdminConnection, ClusterArgs, root_path};
 use crate::monitor::{Monitor, MonitorFlags};
 use crate::output::{self, escape, size, time};
 use crate::signals::StopSignal;
@@ -26,7 +26,8 @@ pub struct S3Args {
     verb: Option<Verb>,
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Directory of the cluster whose subdirectories are the buckets
+    /// Directory whose subdirectories are the buckets: a path in a mount, or from the root of the
+    /// file system
     #[arg(long, value_name = "DIR", default_value = "/", value_parser = root, env = "PANDO_S3_ROOT")]
     root: String,
     /// HOST:PORT to listen on; port 0 picks a free port
@@ -79,6 +80,15 @@ enum Verb {
 }
 
 fn root(text: &str) -> Result<String, &'static str> {
+    if root_path::meta_of(Path::new(text)).is_some() { Ok(text.to_owned()) } else { plain_root(text) }
+}
+
+fn translated_root(path: &Path) -> anyhow::Result<String> {
+    let text = path.to_str().context("the path of --root is not UTF-8; rename the directory")?;
+    plain_root(text).map_err(anyhow::Error::msg)
+}
+
+fn plain_root(text: &str) -> Result<String, &'static str> {
     let is_plain = text.starts_with('/') && text.split('/').all(|name| !matches!(name, "." | ".."));
     is_plain.then(|| text.to_owned()).ok_or("give a path from the top of the cluster or tenant, like /buckets")
 }
@@ -103,8 +113,22 @@ fn memory(text: &str) -> Result<u64, String> {
 }
 
 impl S3Args {
+    /// The path of `--root` from the top of the file system.
+    async fn find_root(&self, cluster: &ClusterArgs) -> anyhow::Result<String> {
+        let word = Path::new(&self.root);
+        // A gateway's certificate may not look at the file system before that has a key.
+        if root_path::meta_of(word).is_none() {
+            return Ok(self.root.clone());
+        }
+        let connection = AdminConnection::open(cluster).await?;
+        let root = root_path::translate(&connection, cluster, Path::new("/"), word).await;
+        connection.close().await?;
+        translated_root(&root?)
+    }
+
     async fn config(&self) -> anyhow::Result<GatewayConfig> {
-        let certificates = self.cluster.certificates();
+        let cluster = self.cluster.or_cluster_of(Some(Path::new(&self.root)));
+        let certificates = cluster.certificates();
         let client = ClientConfig { tls: certificates.read()?, memory_max: self.memory_max, ..ClientConfig::default() };
         let mut https = self.https_cert.clone().zip(self.https_key.clone());
         if self.https {
@@ -113,9 +137,9 @@ impl S3Args {
             ensure!(is_gateway, "--https needs a gateway's certificate; create one with `pando cert gateway`");
             https = Some((files.cert, files.key));
         }
-        let defaults = GatewayConfig::new(self.cluster.address().await?, client, self.listen.clone());
+        let defaults = GatewayConfig::new(cluster.address().await?, client, self.listen.clone());
         Ok(GatewayConfig {
-            root: self.root.clone(),
+            root: self.find_root(&cluster).await?,
             https,
             allow_remote: self.allow_remote,
             allow_public: self.allow_public,
@@ -138,13 +162,13 @@ pub async fn run(args: &S3Args, as_json: bool) -> anyhow::Result<ExitCode> {
     let flags =
         MonitorFlags { http: args.http.clone(), http_allow_remote: args.http_allow_remote, slow_operation: None };
     let mut monitor = Monitor::start(&flags).await?;
+    let root = config.root.clone();
     let gateway = Gateway::start(config).await?;
     monitor.add(Arc::new(gateway.probe()));
     monitor.started();
     let (mut stop, url) = (StopSignal::listen()?, gateway.url());
-    let text =
-        format!("the S3 gateway is ready at {url}: buckets in {}; stop it with Ctrl-C", escape::name(&args.root));
-    let json = json!({ "ready": true, "endpoint": url, "root": args.root, "pid": std::process::id() });
+    let text = format!("the S3 gateway is ready at {url}: buckets in {}; stop it with Ctrl-C", escape::name(&root));
+    let json = json!({ "ready": true, "endpoint": url, "root": root, "pid": std::process::id() });
     let printed = output::print(as_json, &json, &text);
     if printed.is_ok() {
         systemd::ready();

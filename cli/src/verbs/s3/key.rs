@@ -47,12 +47,8 @@ pub struct NewKey {
     groups: Vec<u32>,
     /// Directory whose subdirectories are the key's buckets: a path in a mount, or from the root of
     /// the file system or of --tenant [default: the tenant's root, or the gateway's --root]
-    #[arg(long, value_name = "DIR", value_parser = root, env = "PANDO_S3_KEY_ROOT")]
+    #[arg(long, value_name = "DIR", value_parser = super::root, env = "PANDO_S3_KEY_ROOT")]
     root: Option<String>,
-}
-
-fn root(text: &str) -> Result<String, &'static str> {
-    if root_path::meta_of(Path::new(text)).is_some() { Ok(text.to_owned()) } else { super::root(text) }
 }
 
 pub async fn run(verb: &Verb, as_json: bool) -> anyhow::Result<()> {
@@ -104,8 +100,7 @@ async fn find_root(connection: &AdminConnection, new: &NewKey, word: &Path) -> a
     if root_path::find_directory(&connection.meta, &whole).await?.is_none() {
         output::report(&format!("the file system has no directory {}; create it for the key", escape::name(&whole)));
     }
-    let root = root.to_str().context("the path of --root is not UTF-8; rename the directory")?;
-    super::root(root).map_err(anyhow::Error::msg)
+    super::translated_root(&root)
 }
 
 async fn list(connection: &AdminConnection) -> anyhow::Result<(Value, Text)> {
