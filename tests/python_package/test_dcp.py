@@ -15,6 +15,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from pando import _mounts
 from pando.dcp import PandoReader, PandoWriter
+from pando.torch import FileDataset
 from torch.distributed.checkpoint import FileSystemWriter
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
@@ -198,3 +199,11 @@ def test_save_fails_if_its_mount_goes(up, local, method):
         with pytest.raises(dcp.CheckpointException, match=f"Errno {errno.ENOTCONN}"):
             save(fs, "run/1", 1, detach)
         assert os.listdir(service.point) == []
+
+
+def test_dataset_and_writer_take_full_paths_with_the_root_of_the_machine(local, monkeypatch):
+    monkeypatch.setenv("PANDO_PYTHON_TARGET", "/")
+    (local / "sample").write_bytes(b"sample")
+    assert FileDataset.from_directory(local)[0] == b"sample"
+    save(None, f"pando://{local}/run/1", 1)
+    assert loaded_step(None, pando.connect().checkpoints(local / "run")[0]) == 1

@@ -32,14 +32,19 @@ def connect(
 ) -> "Connection":
     """Connects to Pando.
 
-    Without `target`, uses the mount of this node. A directory on a mount, given as a `Path` or as
-    a text that begins with `/` or `.`, uses that mount and becomes the root. Any other text is
-    `HOST:PORT` or `HOST:PORT/DIR` as for `pando mount`, and starts a client in this process.
+    Without `target`, uses the variable `PANDO_PYTHON_TARGET`, or else the mount of this node.
+
+    A directory on a mount, given as a `Path` or as a text that begins with `/` or `.`, uses that
+    mount and becomes the root. `/` uses all mounts, and each path begins with a mount point. Any
+    other text is `HOST:PORT` or `HOST:PORT/DIR` as for `pando mount`, and starts a client in this
+    process.
 
     Only such a client takes the other arguments: the directory of its certificates (default:
     `PANDO_TLS`), its tenant, and its memory for file data in bytes (default: 512 MiB).
     """
-    text = _mounts.default_mount() if target is None else os.fsdecode(target)
+    if target is None:
+        target = os.environ.get(_mounts.TARGET_VARIABLE) or _mounts.default_mount()
+    text = os.fsdecode(target)
     if isinstance(target, os.PathLike) or text.startswith(("/", ".")):
         if (tls, tenant, memory_max) != (None, None, None):
             raise ValueError("a mount has its own tls, tenant and memory_max; leave them out")
@@ -66,18 +71,25 @@ class Connection:
     it returns each failure in the place of its result.
     """
 
+    _settings: Settings
+    # The mount points, if the root is `/` and stands for all of them.
+    _points: list[str]
+
     def __init__(self, settings: Settings) -> None:
         """Use `pando.connect`."""
-        self._settings, self._is_closed = settings, False
-        self._last_link: Link | None = link_for(settings)
-        if isinstance(self._last_link, MountLink):
-            self._settings = settings._replace(point=self._last_link.point)
+        self.__setstate__(settings)
+        if not self._points and isinstance(link := self._link("/"), MountLink):
+            self._settings = settings._replace(point=link.point)
 
     def __getstate__(self) -> Settings:
         return self._settings
 
     def __setstate__(self, settings: Settings) -> None:
-        self._settings, self._is_closed, self._last_link = settings, False, None
+        self._settings = settings
+        self._is_closed = False
+        self._points = _mounts.all_points() if settings.target == "/" and not settings.point else []
+        # By the mount point that their paths begin with. The link of the root has the empty text.
+        self._links: dict[str, Link] = {}
 
     def __repr__(self) -> str:
         return f"pando.connect({self._settings.target!r})"
@@ -90,30 +102,69 @@ class Connection:
 
     def close(self) -> None:
         """Ends this connection. Its open files stay usable."""
-        self._is_closed, self._last_link = True, None
+        self._is_closed = True
+        self._links = {}
 
-    def _link(self) -> Link:
+    def _point_of(self, path: PathName) -> str:
+        """The mount point that a path begins with. Empty unless the root stands for all mounts."""
+        if not self._points:
+            return ""
+        name = "/" + os.fsdecode(path).lstrip("/")
+        for point in self._points:
+            if _mounts.is_within(name, point):
+                return point
+        points = ", ".join(self._points)
+        raise ValueError(f"{name!r} is not on a Pando mount; begin the path with one of {points}")
+
+    def _is_mount_point(self, name: str) -> bool:
+        return "/" + name.strip("/") in self._points
+
+    def _link(self, path: PathName) -> Link:
         if self._is_closed:
             raise ValueError("the connection is closed")
-        return self._link_of_process()
+        return self._link_of_process(self._point_of(path))
 
-    def _link_of_process(self) -> Link:
-        link = self._last_link
+    def _link_of_process(self, point: str = "") -> Link:
+        link = self._links.get(point)
         if link is None or link.process != os.getpid():
-            link = link_for(self._settings)
-            self._last_link = None if self._is_closed else link
+            if point:
+                link = MountLink(Settings(point, None, None, None, point), point)
+            else:
+                link = link_for(self._settings)
+            if not self._is_closed:
+                self._links[point] = link
         return link
 
-    def _mount(self, what: str) -> MountLink:
-        link = self._link()
-        if not isinstance(link, MountLink):
-            raise OSError(errno.EOPNOTSUPP, f"{what} needs a mount; connect through one")
-        return link
+    def _batch(
+        self,
+        paths: list[PathName],
+        call: Callable[[Link, list[tuple[bytes, int]]], list[T]],
+    ) -> list[T]:
+        """Gives each link its encoded paths with their positions, and returns results in order.
+
+        A large batch takes several requests. Sorted, each of them meets only a few directories.
+        """
+        if self._is_closed:
+            raise ValueError("the connection is closed")
+        by_point: dict[str, list[int]] = {}
+        for at, path in enumerate(paths):
+            by_point.setdefault(self._point_of(path), []).append(at)
+        results: dict[int, T] = {}
+        for point, positions in by_point.items():
+            link = self._link_of_process(point)
+            items = sorted((_encode(link, paths[at]), at) for at in positions)
+            results.update(zip((at for _, at in items), call(link, items), strict=True))
+        return [results[at] for at in range(len(paths))]
+
+    def _check_same_mount(self, path: PathName, new_path: PathName) -> None:
+        if self._link(path).point != self._link(new_path).point:
+            reason = "these paths are on two mounts; copy the file instead"
+            raise OSError(errno.EXDEV, reason, os.fsdecode(path), None, os.fsdecode(new_path))
 
     @property
     def transport(self) -> str:
         """`socket`, `in process`, or `system calls` with the reason why the socket is not used."""
-        link = self._link()
+        link = self._link(self._points[0] if self._points else "/")
         if not isinstance(link, MountLink):
             return "in process"
         problem = link.calls.mount.socket_problem()
@@ -123,7 +174,9 @@ class Connection:
 
     def local_path(self, path: PathName) -> str:
         """The path on the mount, for libraries that open or map files themselves."""
-        link = self._mount("a local path")
+        link = self._link(path)
+        if not isinstance(link, MountLink):
+            raise OSError(errno.EOPNOTSUPP, "a local path needs a mount; connect through one")
         return link.calls.local(_encode(link, path))
 
     def _named(self, error: OSError, path: PathName) -> OSError:
@@ -134,7 +187,7 @@ class Connection:
         return error
 
     def _call(self, path: PathName, call: Callable[[Link, bytes], T]) -> T:
-        link = self._link()
+        link = self._link(path)
         try:
             return call(link, _encode(link, path))
         except OSError as error:
@@ -163,22 +216,28 @@ class Connection:
     ) -> list[bytes | OSError]: ...
     def read_many(self, ranges: Iterable[Range], *, return_exceptions: bool = False) -> list[Any]:
         """Reads whole files, or ranges `(path, offset, length)`, which end with their file."""
-        link, paths, encoded = self._link(), [], []
+        paths: list[PathName] = []
+        spans: list[tuple[int, int]] = []
         for item in _items(ranges):
             path, offset, length = item if isinstance(item, tuple) else (item, 0, None)
             length = OFFSET_MAX if length is None else checked_offset("length", length)
             paths.append(path)
-            encoded.append((_encode(link, path), checked_offset("offset", offset), length))
-        return self._results(_in_path_order(link.batches.read, encoded), paths, return_exceptions)
+            spans.append((checked_offset("offset", offset), length))
+        read = self._batch(
+            paths, lambda link, items: link.batches.read([(path, *spans[at]) for path, at in items])
+        )
+        return self._results(read, paths, return_exceptions)
 
     def read_many_into(self, reads: Iterable[tuple[PathName, Buffer, int]]) -> list[int]:
         """`read_into` for many `(path, buffer, offset)`. The buffers must not overlap."""
-        link, items = self._link(), list(reads)
-        encoded = [
-            (_encode(link, path), memory_of(buffer), checked_offset("offset", offset))
-            for path, buffer, offset in items
-        ]
-        return self._results(link.batches.read_into(encoded), [item[0] for item in items], False)
+        wanted = list(reads)
+        paths = [path for path, _, _ in wanted]
+        targets = [(memory_of(buffer), checked_offset("offset", at)) for _, buffer, at in wanted]
+
+        def fill(link: Link, items: list[tuple[bytes, int]]) -> list[int | OSError]:
+            return link.batches.read_into([(path, *targets[at]) for path, at in items])
+
+        return self._results(self._batch(paths, fill), paths, False)
 
     def read_into(self, path: PathName, buffer: Buffer, offset: int = 0) -> int:
         """Fills an array, a CPU tensor or any writable buffer from `offset` of a file.
@@ -194,11 +253,15 @@ class Connection:
 
     def write_many(self, files: Mapping[Any, Buffer]) -> None:
         """Writes each value to its path, like `open(path, "wb")`, `write` and `close`."""
-        link, paths = self._link(), list(files)
-        encoded = [(_encode(link, path), memory_of(files[path])) for path in paths]
-        if len({path for path, _ in encoded}) < len(encoded):
+        paths = list(files)
+        contents = [memory_of(files[path]) for path in paths]
+        if len(set(self._batch(paths, _places))) < len(paths):
             raise ValueError("two keys name the same file; give each file once")
-        self._results(link.batches.write(encoded), paths, False)
+
+        def write(link: Link, items: list[tuple[bytes, int]]) -> list[OSError | None]:
+            return link.batches.write([(path, contents[at]) for path, at in items])
+
+        self._results(self._batch(paths, write), paths, False)
 
     def write(self, path: PathName, data: Buffer) -> None:
         """Writes one whole file."""
@@ -214,14 +277,14 @@ class Connection:
     ) -> list[Stat | OSError]: ...
     def stat_many(self, paths: Iterable[PathName], *, return_exceptions: bool = False) -> list[Any]:
         """The attributes of many files. Follows symlinks."""
-        link, wanted = self._link(), _items(paths)
-        found = _in_path_order(link.batches.stat, [_encode(link, path) for path in wanted])
+        wanted = _items(paths)
+        found = self._batch(wanted, lambda link, items: link.batches.stat([p for p, _ in items]))
         stats = [one if isinstance(one, OSError) else Stat._make(one) for one in found]
         return self._results(stats, wanted, return_exceptions)
 
     def list_directory(self, path: PathName = "/") -> list[tuple[str, Stat]]:
         """The names in a directory, sorted, with their attributes. Does not follow symlinks."""
-        link = self._link()
+        link = self._link(path)
         (listing,) = self._results(
             link.batches.list_directories([_encode(link, path)]), [path], False
         )
@@ -240,7 +303,7 @@ class Connection:
         top = os.fsdecode(path)
         waiting = deque([top])
         while waiting:
-            link = self._link()
+            link = self._link(top)
             step = [waiting.popleft() for _ in range(min(len(waiting), DIRECTORIES_PER_STEP))]
             listings = link.batches.list_directories([_encode(link, one) for one in step])
             for directory, listing in zip(step, listings, strict=True):
@@ -301,7 +364,7 @@ class Connection:
             if self.exists(new_path) and self.stat(new_path).st_ino == self.stat(path).st_ino:
                 raise ValueError(f"{path!r} and {new_path!r} are the same file")
             with self.open(new_path, "wb") as target:
-                if isinstance(self._link(), MountLink):
+                if isinstance(self._link(path), MountLink):
                     # If the kernel refuses, the loop below goes on, and meets any real failure.
                     with suppress(OSError):
                         while os.copy_file_range(
@@ -335,7 +398,7 @@ class Connection:
         """Like `os.makedirs`."""
         name = os.fsdecode(path).rstrip("/")
         parent = os.path.dirname(name)
-        if parent.strip("/") and not self.exists(parent):
+        if parent.strip("/") and not self._is_mount_point(name) and not self.exists(parent):
             self.makedirs(parent, exist_ok=True)
         try:
             self.mkdir(name)
@@ -354,11 +417,11 @@ class Connection:
     def remove_tree(self, path: PathName) -> None:
         """Removes a directory and all below it. Refuses the root and a symlink."""
         name = os.fsdecode(path).rstrip("/")
-        if os.path.basename(name) in ("", ".", ".."):
+        if os.path.basename(name) in ("", ".", "..") or self._is_mount_point(name):
             raise ValueError(f"{path!r} does not end in a name; name the directory to remove")
         if not self.stat(name, follow_symlinks=False).is_dir():
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
-        if isinstance(mount := self._link(), MountLink):
+        if isinstance(mount := self._link(name), MountLink):
             self._call(name, lambda _, at: mount.calls.remove_tree(at))
             return
         directories = [name]
@@ -369,10 +432,10 @@ class Connection:
 
     def rename(self, path: PathName, new_path: PathName, *, replace: bool = True) -> None:
         """Moves a name atomically. With `replace=False`, fails if the new name exists."""
+        self._check_same_mount(path, new_path)
+        encoded = _encode(self._link(new_path), new_path)
         try:
-            self._call(
-                path, lambda link, at: link.calls.rename(at, _encode(link, new_path), replace)
-            )
+            self._call(path, lambda link, at: link.calls.rename(at, encoded, replace))
         except OSError as error:
             error.filename2 = os.fsdecode(new_path)
             raise
@@ -431,7 +494,7 @@ class Connection:
         path = self._checkpoint_path(path)
         started = process_start()
         joined = self._call(path, lambda link, at: link.checkpoints.join(at, rank, started))
-        yield self._below_root(joined[0])
+        yield self._shown(joined[0], path)
         self._call(path, lambda link, at: link.checkpoints.finish(at, joined, rank, ranks))
 
     def checkpoints(self, directory: PathName) -> list[str]:
@@ -452,13 +515,13 @@ class Connection:
         return self._in_run(directory, lambda link, at: link.checkpoints.discard(at))
 
     def _in_run(self, directory: PathName, call: Callable[[Link, bytes], list[str]]) -> list[str]:
-        found = self._call(self._run_path(directory), call)
-        return [self._below_root(path) for path in found]
+        run = self._run_path(directory)
+        return [self._shown(path, run) for path in self._call(run, call)]
 
     def _run_path(self, directory: PathName) -> str:
         """The path from the root of a directory that holds checkpoints."""
         name = os.fsdecode(directory)
-        if self._settings.target.startswith("/"):
+        if not self._points and self._settings.target.startswith("/"):
             name = path_below_root(name, self._settings.target, self.exists)
         return "/" + name.strip("/")
 
@@ -470,22 +533,21 @@ class Connection:
         directory, name = os.path.split(text)
         return os.path.join(self._run_path(directory), name)
 
-    def _below_root(self, path: str) -> str:
-        return path.removeprefix(os.fsdecode(self._link().prefix))
+    def _shown(self, found: str, asked: PathName) -> str:
+        """The reverse of `_encode`, for a path that a call about `asked` has returned."""
+        link = self._link(asked)
+        return os.fsdecode(link.shown_root + os.fsencode(found).removeprefix(link.prefix))
 
 
 def _encode(link: Link, path: PathName) -> bytes:
-    encoded = os.fsencode(path).lstrip(b"/")
+    encoded = (b"/" + os.fsencode(path).lstrip(b"/")).removeprefix(link.shown_root).lstrip(b"/")
     if 0 in encoded:
         raise ValueError("embedded null byte")
     return link.prefix + b"/" + encoded if encoded or not link.prefix else link.prefix
 
 
-def _in_path_order(call: Callable[[list[Any]], list[T]], items: list[Any]) -> list[T]:
-    """A large batch takes several requests. Sorted, each of them meets only a few directories."""
-    order = sorted(range(len(items)), key=items.__getitem__)
-    results = dict(zip(order, call([items[at] for at in order]), strict=True))
-    return [results[at] for at in range(len(items))]
+def _places(link: Link, items: list[tuple[bytes, int]]) -> list[tuple[str, bytes]]:
+    return [(link.point, path) for path, _ in items]
 
 
 def _items(batch: Iterable[T]) -> list[T]:

@@ -19,7 +19,7 @@ T = TypeVar("T")
 class Settings(NamedTuple):
     """All that another process needs to make the same link."""
 
-    # A real path on a mount, or META with an optional directory.
+    # A real path on a mount, `/` for all mounts, or META with an optional directory.
     target: str
     tls: str | None
     tenant: str | None
@@ -119,8 +119,10 @@ class MountCalls:
 
 
 class MountLink:
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, shown_root: str = "") -> None:
+        """The caller's paths begin with `shown_root`, which stands for the target."""
         self.process = os.getpid()
+        self.shown_root = os.fsencode(shown_root)
         self.point, self.has_mounts_below = _mounts.mount_of(settings.target, settings.point)
         self.prefix = os.fsencode(settings.target.removeprefix(self.point.rstrip("/")).rstrip("/"))
         self.calls = MountCalls(self.point)
@@ -149,6 +151,8 @@ class ClusterLink:
         from multiprocessing.util import Finalize
 
         self.process, self.prefix = os.getpid(), b""
+        self.point = ""
+        self.shown_root = b""
         address, _, directory = settings.target.partition("/")
         self.calls = _native.session_class()(
             address, f"/{directory}", settings.tls, settings.tenant, settings.memory_max, _umask()

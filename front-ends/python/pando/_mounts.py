@@ -9,6 +9,7 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 MOUNT_TYPE = "fuse.pando"
 # In a virtual machine the guest cannot tell whether Pando serves it, so it must be named.
 GUEST_TYPE = "virtiofs"
+TARGET_VARIABLE = "PANDO_PYTHON_TARGET"
 
 
 class Mount(NamedTuple):
@@ -53,8 +54,15 @@ def default_mount() -> str:
     if not around:
         raise ValueError(
             f"Pando is mounted at {', '.join(points)}; name one, as in pando.connect({points[0]!r})"
+            f" or in {TARGET_VARIABLE}, or name '/' for all of them"
         )
     return max(around, key=len)
+
+
+def all_points() -> list[str]:
+    """The mount points for the root `/`, longest first. Empty if that root is a mount itself."""
+    points = [mount.point for mount in _table() if mount.kind in (MOUNT_TYPE, GUEST_TYPE)]
+    return [] if "/" in points else sorted(points, key=len, reverse=True)
 
 
 def _point_above(path: str, mounts: list[Mount]) -> str | None:

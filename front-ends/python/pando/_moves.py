@@ -27,6 +27,7 @@ class MovePlan:
 
     def add(self, source: str, target: str, depth: int | None = None) -> None:
         """A directory is merged into one that exists. `depth` levels below it move, or all."""
+        self._fs._check_same_mount(source, target)
         status = self._fs.stat(source, follow_symlinks=False)
         if status.is_dir():
             self._add_directory(source, target, status, depth)

@@ -28,7 +28,7 @@ from torch.distributed.checkpoint.filesystem import FileSystemBase
 from torch.distributed.checkpoint.planner import LoadItemType
 
 from ._checkpoints import mount_point_of, process_start
-from ._connection import Connection, connect
+from ._connection import Connection, _encode, connect
 from ._links import Link
 from ._types import PathName, memory_of
 
@@ -180,7 +180,7 @@ class PandoWriter(FileSystemWriter):
         begun = fs._call(
             path, lambda link, at: link.checkpoints.begin_save(at, started, self.overwrite)
         )
-        directory = fs._below_root(begun)
+        directory = fs._shown(begun, path)
         for earlier in list(self._attempts):
             if not fs.exists(earlier):
                 self._attempts.pop(earlier, None)
@@ -198,9 +198,8 @@ class PandoWriter(FileSystemWriter):
         # A planner that caches plans gives the plan of an earlier save. If this finds the attempt
         # of another save, `finish` refuses it.
         fs = self.connection
-        return fs._below_root(
-            fs._call(self.path, lambda link, at: link.checkpoints.latest_save(at))
-        )
+        latest = fs._call(self.path, lambda link, at: link.checkpoints.latest_save(at))
+        return fs._shown(latest, self.path)
 
     def write_data(self, plan: Any, planner: Any) -> Any:
         directory = self._take_directory(plan.storage_data)
@@ -235,7 +234,7 @@ class PandoWriter(FileSystemWriter):
             data_bytes[stored.relative_path] = max(end, data_bytes.get(stored.relative_path, 0))
 
         def publish(link: Link, at: bytes) -> None:
-            written = link.prefix + os.fsencode(directory)
+            written = _encode(link, directory)
             link.checkpoints.publish_save(at, written, data_bytes, len(results), self.overwrite)
 
         with self._abandoning_on_failure(directory):
