@@ -41,6 +41,7 @@ pub use memory::pressure::Level;
 pub use meta::clone::{CloneProgress, Others};
 pub use meta::diff::{Change, Detail, Difference};
 pub use meta::{Meta, Renamed, Unlinked};
+pub use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 pub use pando_metaclient::{
     CertificateHolder, CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning,
 };

@@ -46,6 +46,7 @@ pub trait CheckpointFiles {
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
     /// Whether this client has lost bytes of a file below a directory.
     fn has_lost_files(&self, directory: &Path) -> io::Result<bool>;
+    /// `path` is not a symbolic link.
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()>;
     fn has_attribute(&self, path: &Path, name: &str) -> bool;
 }

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use pando_types::pando_attributes::PandoAttribute;
-use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, XattrFlags, getxattr, openat, setxattr, unlinkat};
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, XattrFlags, getxattr, lsetxattr, openat, unlinkat};
 use rustix::io::Errno;
 
 use super::files::{CheckpointFiles, ListedName, PathStatus, if_present};
@@ -122,7 +122,7 @@ impl CheckpointFiles for MountedFiles<'_> {
     }
 
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
-        self.call(path, |path| setxattr(path, name, value, XattrFlags::empty()))
+        self.call(path, |path| lsetxattr(path, name, value, XattrFlags::empty()))
     }
 
     fn has_attribute(&self, path: &Path, name: &str) -> bool {

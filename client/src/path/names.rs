@@ -101,6 +101,16 @@ impl PathClient {
         self.client.rmdir(walk.parent().inode, &walk.name()?).await
     }
 
+    /// Like `rm -r` of a directory, but in one change: the tree is removed whole or not at all.
+    /// ENOTDIR for a symlink. The other errors are those of [`crate::Client::remove_tree`].
+    pub async fn remove_tree(&self, path: impl AsRef<Path>) -> Result<(), FsError> {
+        let walk = self.walk(path.as_ref()).await?;
+        refuse_if(!walk.ends_in_name(), Errno::EINVAL)?;
+        let child = walk.lookup().await?.ok_or(Errno::ENOENT)?;
+        refuse_if(!is_directory(&child), Errno::ENOTDIR)?;
+        self.client.remove_tree(&self.user, walk.parent().inode, &walk.name()?, child.inode).await
+    }
+
     /// Like renameat2(2). Written bytes of the renamed files are committed first.
     pub async fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>, mode: RenameMode) -> Result<(), FsError> {
         let (from, to) = (self.walk(from.as_ref()).await?, self.walk(to.as_ref()).await?);

@@ -415,20 +415,14 @@ class Connection:
         self._call(path, lambda link, at: link.calls.remove(at))
 
     def remove_tree(self, path: PathName) -> None:
-        """Removes a directory and all below it. Refuses the root and a symlink."""
+        """Removes a directory and all below it at once, like `pando rm -r`.
+
+        Refuses the root, a symlink and a snapshot. If a part may not be removed, nothing is.
+        """
         name = os.fsdecode(path).rstrip("/")
         if os.path.basename(name) in ("", ".", "..") or self._is_mount_point(name):
             raise ValueError(f"{path!r} does not end in a name; name the directory to remove")
-        if not self.stat(name, follow_symlinks=False).is_dir():
-            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
-        if isinstance(mount := self._link(name), MountLink):
-            self._call(name, lambda _, at: mount.calls.remove_tree(at))
-            return
-        directories = [name]
-        for entry, status in self.list_tree(name):
-            (directories.append if status.is_dir() else self.remove)(entry)
-        for directory in reversed(directories):
-            self.rmdir(directory)
+        self._call(name, lambda link, at: link.calls.remove_tree(at))
 
     def rename(self, path: PathName, new_path: PathName, *, replace: bool = True) -> None:
         """Moves a name atomically. With `replace=False`, fails if the new name exists."""

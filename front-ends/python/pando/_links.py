@@ -92,9 +92,7 @@ class MountCalls:
         self._at(os.remove, path)
 
     def remove_tree(self, path: bytes) -> None:
-        import shutil
-
-        self._at(lambda at, dir_fd: shutil.rmtree(_by_descriptor(at, dir_fd)), path)
+        self.mount.remove_tree(path)
 
     def rename(self, path: bytes, new_path: bytes, replace: bool) -> None:
         def rename_at(at: bytes, dir_fd: int) -> None:

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use nix::libc;
 use nix::unistd::{getegid, geteuid, getgroups};
+use pando_client::checkpoint::files::CheckpointFiles;
 use pando_client::path::{OpenOptions, PathClient, PathFile, RenameMode, SetTime, User};
 use pando_client::{Client, ClientConfig, Errno, FsError, InodeId, TenantName, Tls, TlsFiles};
 use pando_mount_socket::FileStatus;
@@ -18,8 +19,8 @@ use crate::batches::Batches;
 use crate::buffers::{LentBuffer, writable};
 use crate::checkpoints::Checkpoints;
 use crate::cluster::{self, ClusterTransport, FILE_MODE, ProcessRuntime};
-use crate::cluster_files::entries;
-use crate::convert::{StatusFields, os_error, status_fields};
+use crate::cluster_files::{ClusterFiles, entries};
+use crate::convert::{StatusFields, from_io, os_error, status_fields};
 use crate::limits::MEMORY_BYTES_DEFAULT;
 use crate::signals::detached;
 use crate::transport::as_path;
@@ -140,6 +141,17 @@ impl ClusterSession {
 
     fn remove(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
         wait(py, &self.transport.runtime, self.transport.paths.remove(as_path(path)))
+    }
+
+    fn remove_tree(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
+        let transport = &*self.transport;
+        let path = as_path(path);
+        let removed = wait(py, &transport.runtime, async { Ok(transport.paths.remove_tree(path).await) })?;
+        if !removed.as_ref().is_err_and(|error| error.errno == Errno::EOPNOTSUPP) {
+            return removed.map_err(os_error);
+        }
+        let removed = detached(py, |signals| Ok(ClusterFiles { transport, signals }.remove_tree(path)))?;
+        removed.map_err(|error| os_error(from_io(error)))
     }
 
     fn rename(&self, py: Python<'_>, path: &[u8], new_path: &[u8], replace: bool) -> PyResult<()> {

@@ -1,12 +1,18 @@
 //! The class of a mount, and the calls on its paths that Python's `os` module lacks.
 
+use std::io::{self, ErrorKind};
 use std::os::fd::{IntoRawFd, RawFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use pando_client::checkpoint::files::CheckpointFiles;
+use pando_client::checkpoint::mounted::MountedFiles;
+use pando_client::{InodeId, is_snapshot_inode};
 use pando_mount_socket::SocketConnection;
+use pando_types::pando_attributes::REMOVE_TREE;
 use pyo3::prelude::*;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
 
 use crate::batches::Batches;
 use crate::checkpoints::Checkpoints;
@@ -50,6 +56,17 @@ impl MountHandle {
         renamed.map_err(os_error)
     }
 
+    fn remove_tree(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
+        let removed = detached(py, |signals| {
+            Ok(self.0.hold().and_then(|mount| {
+                let keep_waiting = || signals.check().is_ok();
+                let files = MountedFiles { prefix: &mount.prefix, keep_waiting: &keep_waiting };
+                remove_tree(&files, as_path(path)).map_err(from_io)
+            }))
+        });
+        removed?.map_err(os_error)
+    }
+
     /// Why the mount's socket cannot be used, or `None` if it can.
     fn socket_problem(&self, py: Python<'_>) -> PyResult<Option<String>> {
         let _mount = py.detach(|| self.0.hold()).map_err(os_error)?;
@@ -58,5 +75,23 @@ impl MountHandle {
                 .err()
                 .map(|error| error.to_string()))
         })
+    }
+}
+
+fn remove_tree(files: &MountedFiles<'_>, path: &Path) -> io::Result<()> {
+    // `rmdir` would delete a snapshot with all its files.
+    let status = files.link_status(path)?;
+    if status.is_directory && is_snapshot_inode(InodeId(status.inode)) {
+        return Err(Errno::ROFS.into());
+    }
+    // This refuses a symlink and a mount point. Unlike the attribute, it needs no right to write
+    // to an empty directory.
+    match files.remove_directory(path) {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
+        removed => return removed,
+    }
+    match files.set_attribute(path, REMOVE_TREE, b"") {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::OPNOTSUPP) => files.remove_tree(path),
+        removed => removed,
     }
 }
