@@ -1,12 +1,13 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, allow-untyped-decorators, allow-subclassing-any
 # mypy: disable-error-code="import-not-found, var-annotated"
-"""How many requests a call takes."""
+"""How many requests, fetches and bytes of memory a call takes."""
 
 import errno
 import http.client
 import os
 import re
 from contextlib import closing
+from pathlib import Path
 
 import fsspec
 import harness
@@ -14,7 +15,9 @@ import pando
 import pytest
 from harness.waiting import WAIT_SECONDS
 
-from .support import as_user, outcome
+from .support import as_user, content, in_child, outcome
+
+MIB = 1 << 20
 
 
 def count(metrics, series):
@@ -27,6 +30,10 @@ def server_requests(monitor):
     with closing(http.client.HTTPConnection(monitor, timeout=WAIT_SECONDS)) as connection:
         connection.request("GET", "/metrics")
         return count(connection.getresponse().read(), "server_request")
+
+
+def store_calls(point):
+    return count(os.getxattr(point, "pando.metrics"), "store_call")
 
 
 @pytest.mark.parametrize("through_fsspec", [False, True])
@@ -75,3 +82,63 @@ def test_remove_tree_deletes_no_snapshot(fs):
     assert outcome(fs.remove_tree, "data/.snap") == errno.EROFS
     assert outcome(fs.remove_tree, "data") == errno.ENOTEMPTY
     assert fs.snapshots("data") == ["v1"]
+
+
+def test_second_epoch_fetches_nothing_without_a_local_cache(up, local):
+    files = {f"f{number}": content(number, 100_000) for number in range(100)}
+    pando.connect(local).write_many(files)
+    with up.mounted(below=f"/{local.name}") as point:
+        fs = pando.connect(point)
+        assert fs.read_many(files) == list(files.values())
+        before = store_calls(point)
+        assert fs.read_many(files) == list(files.values())
+        assert store_calls(point) - before < 10
+
+
+def test_kept_files_make_room_for_reads_and_writes(up, local):
+    files = {f"f{number}": content(number, 1_000_000) for number in range(80)}
+    pando.connect(local).write_many(files)
+    with up.mounted("--memory-max", "64M", below=f"/{local.name}") as point:
+        fs = pando.connect(point)
+        for _ in range(2):
+            assert fs.read_many(files) == list(files.values())
+        fs.write("all", b"".join(files.values()))
+    assert (local / "all").read_bytes() == b"".join(files.values())
+
+
+def test_kept_file_shows_the_changes_of_another_mount(up, local):
+    (local / "f").write_bytes(content("old", 100_000))
+    with up.mounted(below=f"/{local.name}") as point:
+
+        def read():
+            return as_user(1234, [], lambda: outcome(pando.connect(point).read, "f"))
+
+        assert read() == read() == content("old", 100_000)
+        with (local / "f").open("r+b") as file:
+            file.write(b"new")
+        assert read() == b"new" + content("old", 100_000)[3:]
+        (local / "f").write_bytes(content("other", 100_000))
+        assert read() == content("other", 100_000)
+        (local / "f").chmod(0o600)
+        assert read() == errno.EACCES
+        (local / "f").unlink()
+        assert read() == errno.ENOENT
+
+
+def test_large_read_holds_its_bytes_once(fs):
+    with fs.open("f", "wb") as file:
+        file.write(b"first")
+        file.seek(256 * MIB - 4)
+        file.write(b"last")
+
+    def peak_bytes():
+        return int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) << 10
+
+    def growth():
+        fs.stat("f")
+        before = peak_bytes()
+        data = fs.read("f")
+        assert (len(data), data[:5], data[-4:]) == (256 * MIB, b"first", b"last")
+        return peak_bytes() - before
+
+    assert in_child(growth) < 320 * MIB

@@ -201,6 +201,26 @@ def test_save_fails_if_its_mount_goes(up, local, method):
         assert os.listdir(service.point) == []
 
 
+def test_reader_does_not_read_twice_if_pytorch_cannot_skip_values(fs, monkeypatch):
+    weights = torch.arange(1_000_000)
+    dcp.save({"weights": weights}, storage_writer=PandoWriter("step", fs=fs))
+    assert pando.dcp._can_locate_values()
+    load = torch.load
+    sizes = []
+
+    def load_as_older_versions(stream, **options):
+        sizes.append(stream.readinto(bytearray(2 * weights.nbytes)))
+        stream.seek(0)
+        return load(stream, **options)
+
+    monkeypatch.setattr(torch, "load", load_as_older_versions)
+    monkeypatch.setattr(pando.dcp, "_can_locate_values", pando.dcp._can_locate_values.__wrapped__)
+    loaded = {"weights": torch.zeros_like(weights)}
+    dcp.load(loaded, storage_reader=PandoReader("step", fs=fs))
+    assert loaded["weights"].equal(weights)
+    assert len([size for size in sizes if size >= weights.nbytes]) == 1
+
+
 def test_dataset_and_writer_take_full_paths_with_the_root_of_the_machine(local, monkeypatch):
     monkeypatch.setenv("PANDO_PYTHON_TARGET", "/")
     (local / "sample").write_bytes(b"sample")

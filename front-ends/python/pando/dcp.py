@@ -12,6 +12,7 @@ Invariant: a rank reports its results only if it has written every item of its p
 import copy
 import dataclasses
 import errno
+import functools
 import io
 import itertools
 import os
@@ -332,9 +333,31 @@ def _is_plain(tensor: Any) -> bool:
     return bool(tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
 
 
+class _CountingStream(io.BytesIO):
+    bytes_read = 0
+
+    def readinto(self, buffer: Any, /) -> int:
+        count = super().readinto(buffer)
+        self.bytes_read += count
+        return count
+
+
+@functools.cache
+def _can_locate_values() -> bool:
+    """Whether PyTorch finds a tensor's values without reading them. Older versions read them."""
+    stream = _CountingStream()
+    torch.save(torch.zeros(SMALL_ITEM_BYTES_MAX, dtype=torch.uint8, device="cpu"), stream)
+    stream.seek(0)
+    saved = torch.load(stream, map_location="meta", weights_only=True)
+    start = getattr(saved.untyped_storage(), "_checkpoint_offset", None)
+    return start is not None and stream.bytes_read < SMALL_ITEM_BYTES_MAX
+
+
 def _start_of_same_layout(item: Any, stream: Any, target: Any) -> int | None:
     """Where `stream` has the bytes of `target`, if they need no conversion."""
     if not (target.is_cpu and _is_plain(target) and sys.byteorder == "little"):
+        return None
+    if not _can_locate_values():
         return None
     # For the device `meta`, PyTorch reads only the description, and notes where the values are.
     saved = _decode(item, stream, "meta")

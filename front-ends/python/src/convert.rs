@@ -1,15 +1,16 @@
 //! Turns results and errors into Python objects.
 
 use std::io;
+use std::mem::MaybeUninit;
 
 use pando_client::{Errno, ErrorKind, FsError};
 use pando_mount_socket::FileStatus;
-use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyOSError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
+use pyo3::{IntoPyObjectExt, ffi};
 
-use crate::limits::DETACHED_COPY_BYTES_MIN;
+use crate::limits::{COPY_STEP_BYTES, DETACHED_COPY_BYTES_MIN};
 
 /// The fields of `pando.Stat`, in its order.
 pub(crate) type StatusFields = (u32, u64, u64, u32, u32, u64, i64, i64);
@@ -65,8 +66,24 @@ pub(crate) fn bytes_object(py: Python<'_>, bytes: Vec<u8>) -> PyResult<Bound<'_,
     if bytes.len() < DETACHED_COPY_BYTES_MIN {
         return Ok(PyBytes::new(py, &bytes));
     }
-    PyBytes::new_with(py, bytes.len(), |target| {
-        py.detach(move || target.copy_from_slice(&bytes));
-        Ok(())
-    })
+    // `PyBytes::new_with` would fill the object with zeros, and so take all its memory at once.
+    // SAFETY: this thread is attached. The function returns a new `bytes`, or null and an error.
+    let object = unsafe {
+        let object = ffi::PyBytes_FromStringAndSize(std::ptr::null(), bytes.len().cast_signed());
+        Bound::from_owned_ptr_or_err(py, object)?.cast_into_unchecked::<PyBytes>()
+    };
+    // SAFETY: the object has room for this many bytes, and no other code knows it yet.
+    let target = unsafe { std::slice::from_raw_parts_mut(ffi::PyBytes_AsString(object.as_ptr()).cast(), bytes.len()) };
+    py.detach(move || move_bytes(bytes, target));
+    Ok(object)
+}
+
+/// Copies from the end, because only the end of an allocation can be given back.
+fn move_bytes(mut bytes: Vec<u8>, target: &mut [MaybeUninit<u8>]) {
+    for (number, piece) in target.chunks_mut(COPY_STEP_BYTES).enumerate().rev() {
+        let start = number * COPY_STEP_BYTES;
+        piece.write_copy_of_slice(&bytes[start..]);
+        bytes.truncate(start);
+        bytes.shrink_to_fit();
+    }
 }

@@ -32,6 +32,8 @@ pub(crate) const CREATES_PER_STEP_MAX: usize = 1024;
 pub(crate) const ENTRIES_PER_PAGE: u32 = 1024;
 /// A result of this size is copied into its `bytes` object without the GIL.
 pub(crate) const DETACHED_COPY_BYTES_MIN: usize = 1 << 20;
+/// A large result is freed in steps of this size while it is copied, so it is never held twice.
+pub(crate) const COPY_STEP_BYTES: usize = 8 << 20;
 /// How long after a signal has ended a call of a client without a mount its closes may give up.
 /// This is the time in which the program unwinds and exits.
 pub(crate) const UNWINDING_TIME: Duration = Duration::from_secs(30);

@@ -1,5 +1,5 @@
-//! The memory cache for ranges of segments (chunks) that were prefetched or just written. Segments
-//! never change, so a chunk is never stale.
+//! The memory cache for ranges of segments (chunks) that were prefetched, just written or read by a
+//! batch. Segments never change, so a chunk is never stale.
 //!
 //! Not here: which ranges are prefetched (`prefetch.rs`).
 //!
@@ -27,6 +27,8 @@ use crate::memory::budget::{Budget, MemoryGrant, Purpose};
 const IDLE_TIME: Duration = Duration::from_secs(5);
 /// A block with more runs is not cached: the index would cost as much memory as the data.
 const RUNS_KEPT_MAX: usize = 32;
+/// Fewer bytes are not kept after a read, for the same reason.
+const SPARE_BYTES_MIN: usize = 4096;
 
 /// The result of fetching a chunk, or `None` while the fetch runs.
 type Fetched = Option<Result<Bytes, SegmentError>>;
@@ -134,6 +136,24 @@ impl ChunkCache {
         let has_room = self.find(segment, start, start).is_none() && self.make_room(length);
         let grant = has_room.then(|| self.budget.try_take(Purpose::Spare, length)).flatten()?;
         self.fetching((segment, start), length, grant, true)
+    }
+
+    /// Caches a copy of bytes that were read from `start`, without a beginning that is cached.
+    pub(crate) fn keep_spare(self: &Arc<Self>, segment: SegmentId, start: u64, bytes: &[u8]) {
+        if bytes.len() < SPARE_BYTES_MIN || self.budget.is_short() {
+            return;
+        }
+        let end = start + bytes.len() as u64;
+        let mut at = start;
+        while at < end {
+            let Some(chunk) = self.find(segment, at, end) else { break };
+            at = chunk.start + chunk.length;
+        }
+        if at < end
+            && let Some(fetching) = self.begin_spare(segment, at, end - at)
+        {
+            fetching.finish(Ok(Bytes::copy_from_slice(&bytes[(at - start) as usize..])));
+        }
     }
 
     fn fetching(
@@ -318,6 +338,24 @@ mod tests {
             chunks.begin(segment(n), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
         }
         assert!(chunks.find(segment(1), 0, 1).is_none() && chunks.find(segment(2), 0, 1).is_some());
+    }
+
+    #[tokio::test]
+    async fn kept_bytes_skip_a_cached_beginning_and_give_way_at_once() {
+        let budget = Budget::new(100_000, 10_000);
+        let chunks = ChunkCache::new(budget.clone(), 30_000);
+        let bytes: Vec<u8> = (0..10_000).map(|at| (at % 251) as u8).collect();
+        chunks.keep_spare(segment(1), 500, &bytes[..5000]);
+        chunks.keep_spare(segment(1), 500, &bytes);
+        let rest = chunks.find(segment(1), 6000, 6001).unwrap();
+        assert_eq!(rest.start, 5500);
+        assert_eq!(rest.bytes().await.unwrap().unwrap(), bytes[5000..]);
+        for n in 2..10 {
+            chunks.keep_spare(segment(n), 0, &bytes);
+        }
+        assert_eq!(budget.usage().0, 30_000);
+        chunks.set_share(0);
+        assert_eq!(budget.usage().0, 0);
     }
 
     #[tokio::test]
