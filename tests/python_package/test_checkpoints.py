@@ -6,6 +6,7 @@ import errno
 import json
 import os
 
+import fsspec
 import harness
 import pando
 import pytest
@@ -126,6 +127,8 @@ def test_names_of_a_directory_need_no_right_to_search_it(fs, local):
     (local / "d").chmod(0o744)
     assert fs.list_names("d") == ["a", "b"]
     assert as_user(1234, [], lambda: pando.connect(local).list_names("d")) == ["a", "b"]
+    files = fsspec.filesystem("pando", target=str(local))
+    assert as_user(1234, [], lambda: files.ls("d", detail=False)) == ["/d/a", "/d/b"]
 
 
 @pytest.mark.parametrize("target", ["localhost", "127.0.0.1/team", "127.0.0.1:1,[::1]", "7420", ""])

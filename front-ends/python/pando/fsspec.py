@@ -127,13 +127,13 @@ class PandoFileSystem(AbstractFileSystem):
         """A symlink to a file is listed as a file. No walk follows a symlink to a directory."""
         path = self._strip_protocol(path)
         try:
+            if not detail:
+                return [posixpath.join(path, name) for name in self.connection.list_names(path)]
             listing = self.connection.list_directory(path)
         except NotADirectoryError:
             info = self.info(path)
             return [info if detail else path]
         entries = {posixpath.join(path, name): status for name, status in listing}
-        if not detail:
-            return list(entries)
         links = {name for name, status in entries.items() if status.is_symlink()}
         targets = self.connection.stat_many(links, return_exceptions=True)
         for name, target in zip(links, targets, strict=True):
