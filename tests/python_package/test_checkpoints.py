@@ -62,6 +62,15 @@ def test_rank_that_missed_a_try_does_not_complete_it_after_the_next_has_begun(fs
     assert fs.checkpoints("/") == []
 
 
+def test_discard_keeps_a_rank_that_missed_a_try_from_completing_it(fs):
+    save(fs, "step", 0, 2, b"first")
+    fs.discard_checkpoints("/")
+    for rank in (1, 0):
+        assert not fs.exists("step")
+        save(fs, "step", rank, 2, b"second")
+    assert fs.read_many(["step/0", "step/1"]) == [b"second"] * 2
+
+
 def test_slower_of_two_saves_to_one_path_is_refused(fs):
     with pytest.raises(FileExistsError), fs.checkpoint("step") as directory:
         save(fs, "step", data=b"faster")
