@@ -114,7 +114,9 @@ class Replacing(AnnsBucket):
         def sees_both():
             """A draft has a name only in its first moments."""
             with self.begin_put(self.key, "k", 2 * MIB), contextlib.suppress(FileNotFoundError):
-                modes.update(path.stat().st_mode & 0o777 for path in self.folder.glob(".pando-s3-*"))
+                modes.update(
+                    path.stat().st_mode & 0o777 for path in self.folder.glob(".pando-s3-*")
+                )
             return len(modes) > 1
 
         harness.wait_until("the parts and a draft", sees_both)
