@@ -222,3 +222,18 @@ class ShardedRetirementTest(unittest.TestCase):
         harness.run("gc", cluster.address)
         self.assertEqual(tree(top), files)
         harness.run("fsck", cluster.address)
+
+
+class SeveralShardsTest(unittest.TestCase):
+    def test_status_passes_by_a_snapshot_of_another_tree(self) -> None:
+        cluster = self.enterContext(harness.cluster(nodes=1, shards=3))
+        mount = self.enterContext(cluster.mounted())
+        directories = [mount / f"d{number}" for number in range(8)]
+        for directory in (mount / "other", *directories):
+            directory.mkdir()
+        (mount / "other/.snap/s").mkdir()
+        # The servers drop the old state of the root, which that snapshot does not need.
+        (mount / "later").mkdir()
+        harness.run("gc", cluster.address)
+        for directory in (mount, *directories):
+            self.assertTrue(harness.ask("import", "status", directory)["independent"])

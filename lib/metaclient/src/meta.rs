@@ -199,8 +199,15 @@ impl Meta {
         self.query(inode, ListXattr).await
     }
 
-    /// The parent of a directory. The root is its own parent.
+    /// The parent of a directory. The root is its own parent. ENOENT also outside the tree of a
+    /// snapshot, where the servers drop the history.
     pub async fn parent(&self, inode: InodeId) -> Result<Attr, FsError> {
+        if crate::snapshot_inodes::is_snapshot_inode(inode) {
+            return match self.query(inode, ReadParent).await? {
+                InodeRef::Elsewhere(parent) => self.getattr(parent).await,
+                InodeRef::Here(attr) => Ok(attr),
+            };
+        }
         self.resolve_attr(|| self.query(inode, ReadParent)).await
     }
 
