@@ -85,7 +85,8 @@ impl Client {
         let mut found = Vec::new();
         for files in lost.chunk_by(|one, other| one.1 == other.1) {
             let inodes = files.iter().map(|(inode, _)| *inode);
-            match files[0].1 {
+            let known_directory = files[0].1;
+            match known_directory {
                 Some(directory) if may_be_below(directory) && self.is_within(directory, top).await? => {
                     found.extend(inodes);
                 }
