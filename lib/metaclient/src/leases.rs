@@ -84,11 +84,18 @@ impl HeldLeases {
 
     /// Records the leases that came with an answer.
     pub(crate) fn accept(&self, leases: &[InodeId], recall_count: u64) {
-        let now = Instant::now();
+        self.accept_at(leases, recall_count, Instant::now());
+    }
+
+    fn accept_at(&self, leases: &[InodeId], recall_count: u64, now: Instant) {
         for directory in leases {
             if self.held.contains_key(directory) || self.has_room(now) {
                 let mut held =
                     self.held.entry(*directory).or_insert_with(|| HeldLease { since: self.advance(), renewed: now });
+                // The shard has let it lapse, and has not recalled it for the changes since then.
+                if now.saturating_duration_since(held.renewed) >= 2 * LEASE {
+                    held.since = self.advance();
+                }
                 held.renewed = now;
             }
             // Check after the insert: a recall that this check misses removes the lease itself.
@@ -169,6 +176,18 @@ mod tests {
         assert!(leases.covers(DIR, SHARD, since), "a renewal keeps the lease");
         leases.remove(&[DIR]);
         assert!(!leases.covers(DIR, SHARD, since));
+    }
+
+    #[test]
+    fn lease_that_has_lapsed_begins_anew() {
+        let leases = leased();
+        let since = leases.now();
+        let start = Instant::now();
+        leases.accept_at(&[DIR], leases.recall_count(), start + LEASE);
+        assert!(leases.covers(DIR, SHARD, since));
+        leases.accept_at(&[DIR], leases.recall_count(), start + 3 * LEASE);
+        assert!(!leases.covers(DIR, SHARD, since));
+        assert!(leases.covers(DIR, SHARD, leases.now()));
     }
 
     #[test]
