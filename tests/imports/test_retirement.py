@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import threading
+import time
 import unittest
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -156,6 +157,14 @@ class RetirementTest(unittest.TestCase):
         self.assertIn("s3://data/changed has changed", done.stderr)
         self.assertIn("s3://data/missing was removed", done.stderr)
         self.assertEqual(self.bytes_left(), 10)
+
+    def test_copy_obeys_a_limit_from_its_first_byte(self) -> None:
+        self.objects |= {"one": bytes(3 << 20), "two": bytes(3 << 20)}
+        self.run_import()
+        harness.run("qos", "set", self.top, "--write", "1M")
+        began = time.monotonic()
+        self.copy()
+        self.assertGreater(time.monotonic() - began, 1.5)
 
     def test_killed_copy_continues_with_the_missing_pieces(self) -> None:
         content = noise(17 * MIB)

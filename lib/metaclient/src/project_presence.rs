@@ -10,10 +10,16 @@ use parking_lot::Mutex;
 /// An answer without projects counts only this long after one with projects: several polls.
 const LATE_ANSWER_MAX: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
 pub(crate) struct ProjectPresence {
     exist: AtomicBool,
     last_seen: Mutex<Option<Instant>>,
+}
+
+impl Default for ProjectPresence {
+    /// Limits must also bind a client that has had no answer yet, or that only reads.
+    fn default() -> ProjectPresence {
+        ProjectPresence { exist: AtomicBool::new(true), last_seen: Mutex::default() }
+    }
 }
 
 impl ProjectPresence {
