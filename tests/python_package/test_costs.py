@@ -5,7 +5,10 @@
 import errno
 import http.client
 import os
+import random
 import re
+import subprocess
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -15,7 +18,7 @@ import pando
 import pytest
 from harness.waiting import WAIT_SECONDS
 
-from .support import as_user, content, in_child, outcome
+from .support import as_user, content, errnos, in_child, outcome
 
 MIB = 1 << 20
 
@@ -123,6 +126,80 @@ def test_kept_file_shows_the_changes_of_another_mount(up, local):
         assert read() == errno.EACCES
         (local / "f").unlink()
         assert read() == errno.ENOENT
+
+
+@pytest.mark.parametrize("top", ["data", "data/.snap/v1"])
+def test_warm_batch_over_many_directories_needs_few_requests_and_sees_changes(up, local, top):
+    names = [f"{kind}/{number}" for kind in range(100) for number in range(2)]
+    for kind in range(100):
+        (local / f"data/{kind}").mkdir(parents=True)
+    with pando.connect(f"{up.address}/{local.name}") as other:
+        other.write_many({f"data/{name}": name.encode() for name in names})
+        other.create_snapshot("data", "v1")
+        with up.mounted(below=f"/{local.name}") as point:
+            fs = pando.connect(point)
+
+            def calls_of_an_epoch():
+                random.shuffle(names)
+                before = count(os.getxattr(point, "pando.metrics"), "metadata_call")
+                read = fs.read_many(f"{top}/{name}" for name in names)
+                assert read == [name.encode() for name in names]
+                return count(os.getxattr(point, "pando.metrics"), "metadata_call") - before
+
+            assert calls_of_an_epoch() >= 100
+            harness.wait_until("a warm epoch", lambda: calls_of_an_epoch() < 20)
+            other.write("data/0/0", b"theirs")
+            fs.write("data/1/0", b"mine")
+            fs.rename("data/2/1", "data/2/0")
+            changed = [b"theirs", b"mine", b"2/1"] if top == "data" else [b"0/0", b"1/0", b"2/0"]
+            assert fs.read_many(f"{top}/{kind}/0" for kind in range(3)) == changed
+            other.delete_snapshot("data", "v1")
+            assert outcome(fs.read_many, ["data/.snap/v1/5/0"]) == errno.ENOENT
+
+
+@pytest.mark.parametrize("is_own_change", [True, False])
+def test_warm_batch_obeys_new_permissions(up, local, is_own_change):
+    for name in ("mode", "owner", "acl"):
+        (local / name).write_text(name)
+    os.chown(local / "owner", 1234, 0)
+    (local / "owner").chmod(0o600)
+    with up.mounted(below=f"/{local.name}") as point:
+
+        def read():
+            fs = pando.connect(point)
+            return errnos(fs.read_many(["mode", "owner", "acl"], return_exceptions=True))
+
+        for _ in range(3):
+            assert as_user(1234, [], read) == [b"mode", b"owner", b"acl"]
+        top = point if is_own_change else local
+        (top / "mode").chmod(0o600)
+        os.chown(top / "owner", 0, 0)
+        subprocess.run(["setfacl", "-m", "u:1234:-", top / "acl"], check=True)
+        assert as_user(1234, [], read) == [errno.EACCES] * 3
+
+
+def test_batch_in_a_snapshot_obeys_the_directories_that_were_above_it(local):
+    (local / "shut/open").mkdir(parents=True)
+    (local / "shut/open/f").write_text("secret")
+    (local / "shut").chmod(0o700)
+    (local / ".snap/v1").mkdir()
+    (local / "shut").chmod(0o755)
+    path = "shut/open/.snap/v1/f"
+    assert pando.connect(local).read_many([path]) == [b"secret"]
+    assert as_user(1234, [], lambda: outcome((local / path).read_bytes)) == errno.EACCES
+    assert (
+        as_user(1234, [], lambda: outcome(pando.connect(local).read_many, [path])) == errno.EACCES
+    )
+
+
+def test_new_client_that_only_reads_obeys_a_limit(up, local):
+    files = {f"f{number}": content(number, MIB) for number in range(6)}
+    pando.connect(local).write_many(files)
+    harness.run("qos", "set", local, "--read", "1M")
+    with pando.connect(f"{up.address}/{local.name}") as fs:
+        began = time.monotonic()
+        assert fs.read_many(files) == list(files.values())
+        assert time.monotonic() - began > 1.5
 
 
 def test_large_read_holds_its_bytes_once(fs):

@@ -15,13 +15,26 @@ impl Client {
         if query.content {
             self.note_read(parent);
         }
-        let mut all = self.namespace.read_names(parent, query).await?;
+        Ok(self.with_all_local_changes(self.namespace.read_names(parent, query).await?))
+    }
+
+    /// Like [`Self::read_names`] with content, for names that are likely to be read again.
+    pub(crate) async fn read_kept_names(
+        &self,
+        parent: InodeId,
+        query: ReadNames,
+    ) -> Result<Vec<Option<NamedInode>>, FsError> {
+        self.note_read(parent);
+        Ok(self.with_all_local_changes(self.namespace.read_kept_names(parent, query).await?))
+    }
+
+    fn with_all_local_changes(&self, mut all: Vec<Option<NamedInode>>) -> Vec<Option<NamedInode>> {
         for found in all.iter_mut().flatten() {
             let (stored, is_ahead) = (found.attr.clone(), self.is_ahead(found.attr.inode));
             found.attr = self.with_local_changes(stored.clone());
             found.content.take_if(|_| is_ahead || found.attr.version != stored.version);
         }
-        Ok(all)
+        all
     }
 
     /// Tells `pando report cold` that a file of this directory is read without being opened.

@@ -7,6 +7,8 @@
 //! Invariants: an entry is used only under the lease that it was fetched with, and only if this
 //! client has changed neither its name nor its inode since. Memory is bounded.
 
+mod kept_names;
+
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -19,6 +21,7 @@ use parking_lot::Mutex;
 use super::Namespace;
 use super::own_changes::{ChangeKey, ChangeMark};
 use crate::cache::recent::Recent;
+use kept_names::KeptNames;
 
 /// The directories that are followed. The one that was used longest ago makes room.
 const DIRECTORIES_MAX: usize = 256;
@@ -43,6 +46,7 @@ const CONTENTS: Prices = Prices { per_look: 16, page: (64, 256) };
 pub(super) struct Lookahead {
     directories: Mutex<HashMap<InodeId, Followed>>,
     plain: Recent<InodeId, Validity>,
+    kept: Mutex<KeptNames>,
 }
 
 /// What must still hold for an entry to be used.
@@ -92,7 +96,7 @@ impl<K, V> Sweep<K, V> {
 
 impl Lookahead {
     pub(super) fn new() -> Lookahead {
-        Lookahead { directories: Mutex::default(), plain: Recent::new(PLAIN_MAX) }
+        Lookahead { directories: Mutex::default(), plain: Recent::new(PLAIN_MAX), kept: Mutex::default() }
     }
 
     fn with<T>(&self, directory: InodeId, visit: impl FnOnce(&mut Followed) -> Option<T>) -> Option<T> {
@@ -122,12 +126,15 @@ impl Lookahead {
     }
 
     pub(super) fn drop_directories(&self, directories: &[InodeId]) {
-        let mut all = self.directories.lock();
-        directories.iter().for_each(|directory| drop(all.remove(directory)));
+        for directory in directories {
+            self.directories.lock().remove(directory);
+            self.kept.lock().remove(*directory);
+        }
     }
 
     /// Drops the idle directories, or all of them.
     pub(super) fn shrink(&self, drops_all: bool) {
+        self.kept.lock().shrink(drops_all);
         self.directories.lock().retain(|_, followed| !drops_all && followed.used.elapsed() < IDLE_TIME_MAX);
     }
 }

@@ -1,9 +1,10 @@
 //! Calls on many paths at once. Each directory is resolved and checked once, and one request reads
 //! all wanted names in it.
 //!
-//! Only plain paths take this shortcut: those without symlinks, `.`, `..`, `.snap` and a trailing
-//! slash. For any other path the result is `None`, and the caller makes the single call. A batch
-//! therefore means the same here as on a mount, where an absolute symlink leads elsewhere.
+//! Only plain paths take this shortcut: those without symlinks, `.` and `..` that end neither in
+//! a slash nor in `.snap`. For any other path the result is `None`, and the caller makes the single
+//! call. A batch therefore means the same here as on a mount, where an absolute symlink leads
+//! elsewhere.
 //!
 //! Invariant: a result that is not `None` is the result of the single call.
 
@@ -13,16 +14,17 @@ use std::path::Path;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
-use pando_metaclient::snapshot_inodes::SNAP_NAME;
+use pando_metaclient::snapshot_inodes::{SNAP_NAME, is_snapshot_inode};
 use pando_types::acl::{ACCESS_XATTR, Acl};
 use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile};
 use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, INLINE_BYTES_MAX};
 use pando_types::request::{Content, DirectoryPage, NamedInode, ReadNames};
-use pando_types::{Attr, Errno, FileKind, FileName, FsError, XattrName};
+use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
 
 use super::walk::checked_bytes;
 use super::{PathClient, is_directory, none_if, refuse_if};
 use crate::permission::{self, CHANGE_NAMES, EXECUTE, READ};
+use crate::user_view::UserView;
 
 /// The directories of one batch that are asked at the same time.
 const DIRECTORIES_PARALLEL_MAX: usize = 32;
@@ -123,7 +125,7 @@ impl PathClient {
         files: &[(&Path, &[u8])],
         mode: u32,
     ) -> Vec<(usize, Result<(), FsError>)> {
-        let is_changeable = is_directory(&parent.attr) && !self.client.is_frozen(parent.attr.inode);
+        let is_changeable = is_directory(&parent.attr) && !is_snapshot_inode(parent.attr.inode);
         if !is_changeable || self.check_found(&parent, CHANGE_NAMES).is_err() {
             return Vec::new();
         }
@@ -202,7 +204,10 @@ impl PathClient {
     }
 
     async fn find_root(&self) -> Result<NamedInode, FsError> {
-        let attr = self.client.getattr(self.root).await?;
+        self.with_acl(self.client.getattr(self.root).await?).await
+    }
+
+    async fn with_acl(&self, attr: Attr) -> Result<NamedInode, FsError> {
         let xattr = self.acl_for(&attr, EXECUTE).await?.map(|acl| acl.encode());
         Ok(NamedInode { attr, is_plain: false, xattr, content: None })
     }
@@ -217,16 +222,53 @@ impl PathClient {
     ) -> Vec<(Result<NamedInode, FsError>, Vec<usize>)> {
         let mut by_name: BTreeMap<FileName, Vec<usize>> = BTreeMap::new();
         through.iter().for_each(|at| by_name.entry(paths[*at][depth].clone()).or_default().push(*at));
-        let names = by_name.keys().cloned().collect();
-        let read = async {
-            self.check_found(&directory, EXECUTE)?;
-            let xattr = if self.user.is_root() { None } else { Some(XattrName::new(ACCESS_XATTR)?) };
-            self.client.read_names(directory.attr.inode, ReadNames { names, content, xattr }).await
-        };
-        match read.await {
-            Ok(all) => all.into_iter().map(|one| one.ok_or(Errno::ENOENT.into())).zip(by_name.into_values()).collect(),
-            Err(error) => vec![(Err(error), through)],
+        if let Err(errno) = self.check_found(&directory, EXECUTE) {
+            return vec![(Err(errno.into()), through)];
         }
+        let parent = directory.attr.inode;
+        let is_virtual = |name: &FileName| self.client.are_snapshots(parent) || name.as_bytes() == SNAP_NAME;
+        let (virtual_names, stored): (Vec<_>, Vec<_>) = by_name.into_iter().partition(|(name, _)| is_virtual(name));
+        let mut children = Vec::new();
+        for (name, through) in virtual_names {
+            if let Some(found) = Box::pin(self.find_virtual(parent, &name)).await.transpose() {
+                children.push((found, through));
+            }
+        }
+        if stored.is_empty() {
+            return children;
+        }
+        let (names, throughs): (Vec<_>, Vec<_>) = stored.into_iter().unzip();
+        match self.find_stored(parent, names, content).await {
+            Ok(all) => children.extend(all.into_iter().map(|one| one.ok_or(Errno::ENOENT.into())).zip(throughs)),
+            Err(error) => children.push((Err(error), throughs.concat())),
+        }
+        children
+    }
+
+    async fn find_stored(
+        &self,
+        parent: InodeId,
+        names: Vec<FileName>,
+        content: bool,
+    ) -> Result<Vec<Option<NamedInode>>, FsError> {
+        let xattr = if self.user.is_root() { None } else { Some(XattrName::new(ACCESS_XATTR)?) };
+        let query = ReadNames { names, content, xattr };
+        if content {
+            self.client.read_kept_names(parent, query).await
+        } else {
+            self.client.read_names(parent, query).await
+        }
+    }
+
+    /// Looks up `.snap`, or a snapshot in it. `None` leaves the path to the single call.
+    async fn find_virtual(&self, parent: InodeId, name: &FileName) -> Result<Option<NamedInode>, FsError> {
+        let attr = self.client.lookup(parent, name).await?;
+        // A mount also checks the directories above this root, if it shows them.
+        let from_top = UserView::of(&self.client, self.user.clone());
+        if from_top.check_snapshot_entry(parent, &attr).await.is_err() {
+            return Ok(None);
+        }
+        self.with_acl(attr).await.map(Some)
     }
 
     fn check_found(&self, found: &NamedInode, wanted: u32) -> Result<(), Errno> {
@@ -260,7 +302,10 @@ fn settle(
 fn plain_names(path: &Path) -> Option<Vec<FileName>> {
     checked_bytes(path).ok()?;
     let names = path.as_os_str().as_bytes().split(|byte| *byte == b'/').filter(|name| !name.is_empty());
-    let plain = |name: &[u8]| FileName::new(name).ok().filter(|_| !matches!(name, b"." | b"..") && name != SNAP_NAME);
+    let plain = |name: &[u8]| FileName::new(name).ok().filter(|_| !matches!(name, b"." | b".."));
     let names: Vec<FileName> = names.map(plain).collect::<Option<_>>()?;
+    if names.last().is_some_and(|name| name.as_bytes() == SNAP_NAME) {
+        return None;
+    }
     (names.is_empty() || !path.as_os_str().as_bytes().ends_with(b"/")).then_some(names)
 }
