@@ -11,6 +11,7 @@ use pando_metaclient::snapshot_inodes::{SNAP_NAME, is_snap_directory, is_snapsho
 use pando_metaclient::{Meta, Pool};
 use pando_types::access_key::AccessKeyId;
 use pando_types::caller::User;
+use pando_types::project::TenantName;
 use pando_types::request::{AccessKeyReport, DirectoryPage, NamedInode, ReadNames};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
 
@@ -73,9 +74,14 @@ impl<T> DirectoryChain<T> {
 
 impl UserView {
     /// Connects to the metadata servers alone.
-    pub async fn connect(addresses: &str, config: &ClientConfig, user: User) -> Result<UserView, FsError> {
+    pub async fn connect(
+        addresses: &str,
+        config: &ClientConfig,
+        tenant: Option<TenantName>,
+        user: User,
+    ) -> Result<UserView, FsError> {
         let pool = config.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.tls.clone());
-        Ok(UserView::new(Meta::connect_by(pool, addresses, config.retry).await?, user, None))
+        Ok(UserView::new(Meta::connect_by(pool.with_tenant(tenant), addresses, config.retry).await?, user, None))
     }
 
     /// Uses the connection of a client, but none of its caches.

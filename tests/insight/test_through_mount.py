@@ -180,12 +180,19 @@ class ThroughMount(unittest.TestCase):
                     with connection.makefile() as answer:
                         self.assertIn(said, answer.read())
 
+    def test_mount_below_a_closed_directory_says_why_it_refuses(self) -> None:
+        (self.mount / "home/shut/inner").mkdir()
+        with self.cluster.mounted("--tls", self.keys / "client", below="/home/shut/inner") as mount:
+            self.assertIn("above the mounted one", self.refusal("query", FILES, mount))
+
     def test_tenants_mount_shows_only_the_tenant(self) -> None:
         with self.cluster.mounted("--tls", self.keys / "a") as mount:
             self.assertEqual(self.paths(mount), ["/mine"])
             self.assertEqual(self.ask("status", mount)["bytes"], 6)
         with self.cluster.mounted("--tls", self.keys / "client", "--tenant", "a") as mount:
-            self.assertIn("tenant's certificate", self.refusal("query", FILES, mount))
+            self.assertEqual(self.paths(mount), ["/mine"])
+            sums = "SELECT sha256('/mine') IS NULL, sha256('/home/open') IS NULL"
+            self.assertEqual(self.ask("query", sums, mount)["rows"], [[0, 1]])
             self.assertEqual(self.ask("status", mount)["bytes"], 6)
 
     def test_root_needs_no_flag_unless_it_is_squashed(self) -> None:

@@ -91,7 +91,7 @@ impl QueryTarget {
         super::must_be_available(report)?;
         let (point, mut path) = split_at_mount(cluster.meta.as_deref().unwrap_or_default())?;
         path.push(below);
-        let scope = QueryScope { addresses, tls: None, top: TopDirectory { start: None, path }, user };
+        let scope = QueryScope { addresses, tls: None, tenant: None, top: TopDirectory { start: None, path }, user };
         let relay = Arc::new(MountRelay { point });
         Ok(QueryRunner { worker: process::insight_worker(), scope, limits, relay: Some(relay) })
     }
@@ -155,7 +155,7 @@ async fn direct_runner(
     reached.report.map_or(Ok(()), super::must_be_available)?;
     let mut top = cluster.meta.as_deref().map(top_of).transpose()?.unwrap_or_default();
     top.path.push(below);
-    let scope = QueryScope { addresses: reached.address, tls: cluster.certificates.folder()?, top, user };
+    let scope = QueryScope { addresses: reached.address, tls: cluster.certificates.folder()?, tenant: None, top, user };
     Ok(QueryRunner { worker: process::insight_worker(), scope, limits, relay: None })
 }
 

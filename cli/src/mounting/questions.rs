@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use pando_client::path::User;
-use pando_client::{Client, InodeId};
+use pando_client::{Client, InodeId, TenantName};
 use pando_insight::InsightError;
 use pando_insight::job::{QueryScope, TopDirectory, WorkerLimits};
 use pando_insight::runner::{QueryRunner, relay};
 use pando_mount_socket::{MountCertificates, MountQuestions, StatusAnswer};
+
 use parking_lot::Mutex;
 use tokio::net::UnixStream;
 use tokio::runtime::Handle;
@@ -29,8 +30,8 @@ use crate::process;
 pub struct MountCredentials {
     /// The folder of `--tls`.
     pub folder: Option<PathBuf>,
-    /// Only `--tenant` confines the mount, and no certificate.
-    pub is_tenant_unproven: bool,
+    /// The name of `--tenant`.
+    pub tenant: Option<TenantName>,
 }
 
 pub(super) struct QuestionService {
@@ -53,10 +54,6 @@ impl QuestionService {
     }
 
     fn admit(&self, uid: u32) -> Result<RunningQuery<'_>, String> {
-        // A worker knows its tenant only from its certificate.
-        if self.credentials.is_tenant_unproven {
-            return Err("this mount answers no queries; mount it with the tenant's certificate, or give --tls".into());
-        }
         let mut askers = self.askers.lock();
         if askers.iter().filter(|asker| **asker == uid).count() >= MOUNT_QUERIES_PER_USER_MAX {
             return Err(format!("the mount already runs {MOUNT_QUERIES_PER_USER_MAX} queries of this user; ask later"));
@@ -76,6 +73,7 @@ impl QuestionService {
         let scope = QueryScope {
             addresses: self.client.meta().addresses(),
             tls: self.credentials.folder.clone(),
+            tenant: self.credentials.tenant.clone(),
             top: TopDirectory { start: Some(top), path: PathBuf::new() },
             user,
         };

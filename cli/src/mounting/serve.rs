@@ -67,9 +67,7 @@ pub async fn serve(
     monitor: &mut Monitor,
 ) -> anyhow::Result<()> {
     let MountSource { source, retry, address, directory, local, tls, tls_folder, tenant, session_file } = mount_source;
-    let is_tenant_proven = tls.as_ref().and_then(|tls| tls.holder()?.tenant).is_some();
-    let credentials =
-        MountCredentials { folder: tls_folder, is_tenant_unproven: tenant.is_some() && !is_tenant_proven };
+    let credentials = MountCredentials { folder: tls_folder, tenant: tenant.clone() };
     let is_remote = local.is_none();
     crate::tls::announce_expiry(tls.clone());
     let config = ClientConfig { local, tls, session_file, ..flags.client_config()? };

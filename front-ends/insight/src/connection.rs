@@ -14,15 +14,15 @@ fn certificates(scope: &QueryScope) -> Result<Option<Tls>> {
 
 /// A connection to the object store too, for the bytes of files.
 pub(crate) async fn client(scope: &QueryScope) -> Result<Client> {
-    let (tls, memory_max) = (certificates(scope)?, Some(READ_BUFFER_BYTES));
-    Ok(Client::connect(&scope.addresses, ClientConfig { tls, memory_max, sync_names: true, ..Default::default() })
-        .await?)
+    let tls = certificates(scope)?;
+    let config = ClientConfig { tls, memory_max: Some(READ_BUFFER_BYTES), sync_names: true, ..Default::default() };
+    Ok(Client::connect_as(&scope.addresses, config, scope.tenant.clone()).await?)
 }
 
 /// A connection to the metadata servers alone, with the asker's permissions.
 pub(crate) async fn view(scope: &QueryScope) -> Result<UserView> {
     let config = ClientConfig { tls: certificates(scope)?, ..ClientConfig::default() };
-    Ok(UserView::connect(&scope.addresses, &config, scope.user.clone()).await?)
+    Ok(UserView::connect(&scope.addresses, &config, scope.tenant.clone(), scope.user.clone()).await?)
 }
 
 fn is_gone(error: &FsError) -> bool {

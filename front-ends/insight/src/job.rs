@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pando_types::InodeId;
 use pando_types::caller::User;
+use pando_types::project::TenantName;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -17,6 +18,8 @@ pub struct QueryScope {
     pub addresses: String,
     /// The folder of the certificates.
     pub tls: Option<PathBuf>,
+    /// For a certificate that is not a tenant's, and for a cluster without certificates.
+    pub tenant: Option<TenantName>,
     pub top: TopDirectory,
     pub user: User,
 }

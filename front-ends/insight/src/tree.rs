@@ -110,6 +110,11 @@ async fn find_top(asker: &UserView, top: &TopDirectory) -> Result<(String, Attr)
     let names = wanted.as_os_str().as_bytes().split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
     let names: Vec<FileName> = names.map(|name| FileName::new(name).map_err(|_| refused())).collect::<Result<_>>()?;
     let found: Option<NamedInode> = match asker.clone().without_snapshots().directory_at(&names).await {
+        Err(error) if error.errno == Errno::EACCES && wanted != top.path => {
+            return Err(failed(
+                "this user must be able to search each directory from the file system's root down to DIR, also above the mounted one",
+            ));
+        }
         Err(error) if error.errno == Errno::EACCES => None,
         found => unless_gone(found)?.flatten(),
     };

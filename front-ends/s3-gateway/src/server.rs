@@ -136,7 +136,8 @@ impl Gateway {
 
 /// The connection on which keys are looked up.
 async fn connect(config: &GatewayConfig) -> Result<UserView, GatewayError> {
-    let cluster = UserView::connect(&config.meta, &config.client, User::ROOT).await.map_err(GatewayError::Cluster)?;
+    let cluster =
+        UserView::connect(&config.meta, &config.client, None, User::ROOT).await.map_err(GatewayError::Cluster)?;
     match cluster.find_access_key(PROBE_KEY).await {
         Err(error) if matches!(error.errno, Errno::EACCES | Errno::EPERM) && config.client.tls.is_some() => {
             Err(GatewayError::NotGateway)
