@@ -199,6 +199,31 @@ class Objects(GatewayTest):
         self.assertEqual(sorted(os.listdir(self.folder)), ["b", "taken"])
         self.assertEqual(self.s3.head_object(**self.at("b/to"))["ETag"], etag)
 
+    def test_rename_onto_another_link_of_the_file_removes_only_the_source(self):
+        self.put("one", b"x")
+        os.link(self.folder / "one", self.folder / "two")
+        for source in ("one", "two"):
+            self.s3.rename_object(**self.at("two"), RenameSource=source)
+            self.assertEqual((self.keys(), self.get("two")), (["two"], b"x"))
+
+    def test_a_copy_that_does_not_fit_leaves_no_directory(self):
+        self.put("k", bytes(6 * MIB))
+        harness.run("quota", "set", self.folder, "--bytes", "8M")
+        with self.refused("QuotaExceeded"):
+            self.s3.copy_object(**self.at("d/e/k"), CopySource=f"{self.bucket}/k")
+        self.assertEqual(os.listdir(self.folder), ["k"])
+
+    def test_a_repeated_rename_succeeds_and_moves_nothing_more(self):
+        self.put("from", b"first")
+        rename = {**self.at("to"), "RenameSource": "from", "DestinationIfNoneMatch": "*"}
+        for _ in range(2):
+            self.s3.rename_object(**rename, ClientToken="one")
+        with self.refused("NoSuchKey"):
+            self.s3.rename_object(**rename, ClientToken="two")
+        self.put("from", b"second")
+        self.s3.rename_object(**rename, ClientToken="one")
+        self.assertEqual((self.get("to"), self.get("from")), (b"first", b"second"))
+
     def test_copies_in_other_directories_share_the_stored_bytes(self):
         data = os.urandom(6 * MIB)
         self.put("from/k", data, Metadata={"m": "1"})
@@ -226,6 +251,30 @@ class Objects(GatewayTest):
     def complete(self, upload, parts, **more):
         named = [{"PartNumber": n, "ETag": part["ETag"]} for n, part in enumerate(parts, 1)]
         return self.s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": named}, **more)
+
+    def upload_parts(self, upload, pieces):
+        numbered = enumerate(pieces, 1)
+        return [self.s3.upload_part(**upload, PartNumber=n, Body=piece) for n, piece in numbered]
+
+    def test_completion_needs_room_for_only_one_more_part(self):
+        harness.run("quota", "set", self.folder, "--bytes", "32M")
+        upload = self.begin("d/k")
+        pieces = [os.urandom(5 * MIB) for _ in range(5)] + [b"last"]
+        self.complete(upload, self.upload_parts(upload, pieces))
+        self.assertEqual(md5(self.get("d/k")), md5(b"".join(pieces)))
+        self.assertEqual((os.listdir(self.folder), os.listdir(self.folder / "d")), (["d"], ["k"]))
+
+    def test_completion_that_cannot_fit_keeps_all_parts(self):
+        pieces = [os.urandom(5 * MIB) for _ in range(3)]
+        upload = self.begin("d/k")
+        parts = self.upload_parts(upload, pieces)
+        (self.folder / "d").mkdir()
+        for limits in ({".": "17M"}, {".": "27M", "d": "11M"}):
+            for name, limit in limits.items():
+                harness.run("quota", "set", self.folder / name, "--bytes", limit)
+            with self.refused("QuotaExceeded"):
+                self.complete(upload, parts)
+            self.assertEqual(len(self.s3.list_parts(**upload)["Parts"]), 3)
 
     def test_completion_copies_no_part_and_can_be_repeated(self):
         upload = self.begin("new/k", ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")

@@ -122,11 +122,17 @@ impl TemporaryFile {
         Ok(())
     }
 
-    /// Fills an empty file with ranges of others, one after another. It shares their stored bytes,
-    /// and copies only those that are inline or in another slot.
-    pub async fn concatenate(&mut self, sources: &[(InodeId, Range<u64>)]) -> Result<(), FsError> {
+    /// Whether the same quotas count this file and the files of a directory.
+    pub async fn has_quotas_of(&self, directory: InodeId) -> Result<bool, FsError> {
+        let meta = &self.hidden.owner.meta;
+        let (own, other) = tokio::try_join!(meta.project_id(self.hidden.inode), meta.project_id(directory))?;
+        Ok(own == other)
+    }
+
+    /// Adds ranges of other files at the end of a committed file, which is at `to_offset`. It shares
+    /// their stored bytes, and copies only those that are inline or in another slot.
+    pub async fn concatenate(&mut self, mut to_offset: u64, sources: &[(InodeId, Range<u64>)]) -> Result<(), FsError> {
         let mut ranges = Vec::new();
-        let mut to_offset = 0;
         for (from, range) in sources {
             for from_offset in range.clone().step_by(CLONE_BYTES_MAX as usize) {
                 let length = (range.end - from_offset).min(CLONE_BYTES_MAX);

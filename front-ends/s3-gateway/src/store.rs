@@ -4,11 +4,13 @@
 //! which checks the permission that a mount would check. Symbolic links are never followed.
 
 pub(crate) mod draft;
+pub(crate) mod joining;
 pub(crate) mod listing;
 mod prefixes;
 pub(crate) mod read;
 pub(crate) mod receive;
 mod remove;
+mod rename;
 pub(crate) mod uploads;
 pub(crate) mod write;
 

@@ -3,7 +3,6 @@
 //! Invariant: the object remembers the id of its upload, so that a repeated completion finds it.
 
 use pando_client::permission::READ;
-use pando_types::{Errno, FsError};
 use s3s::S3Request;
 use s3s::dto::*;
 
@@ -13,7 +12,7 @@ use crate::error::{ApiResult, refusal, require, unless};
 use crate::headers::{self, Conditions, StatedChecksums, named_algorithm, text};
 use crate::limits::{PAGE_MAX, PART_BYTES_MIN, PART_CHECKSUMS_MAX, PART_RUNS_MAX, PARTS_MAX};
 use crate::record::{ObjectInode, ObjectRecord, UploadPlan};
-use crate::store::draft::Draft;
+use crate::store::joining::UploadedParts;
 use crate::store::receive::RequestBody;
 use crate::store::uploads::{Upload, no_such_upload, part_name, parts_directory};
 use crate::store::write::WriteTarget;
@@ -198,9 +197,8 @@ impl Requester {
     ) -> ApiResult<ObjectRecord> {
         let names: Vec<_> =
             named.iter().map(|part| part_name(part.part_number.unwrap_or_default())).collect::<ApiResult<_>>()?;
-        let directory = self.parts_of(bucket, upload).await?.attr.inode;
-        let read_parts = || self.caller.lookup_all::<ObjectInode>(directory, names.clone());
-        let found = read_parts().await?;
+        let directory = self.parts_of(bucket, upload).await?;
+        let found = self.caller.lookup_all::<ObjectInode>(directory.attr.inode, names.clone()).await?;
         let mut parts = Vec::with_capacity(named.len());
         for (part, found) in named.iter().zip(found) {
             let missing = || refusal!(InvalidPart, "part {} was not uploaded", part.part_number.unwrap_or_default());
@@ -212,27 +210,8 @@ impl Requester {
         }
         let mut record = joined_record(upload, &parts);
         check_whole(input, &parts, &mut record)?;
-        let sources: Vec<_> = parts.iter().map(|part| (part.attr.inode, 0..part.size())).collect();
-        let draft = async {
-            let mut file = self.begin_beside(target, Some(sources[0].0.slot()), 0).await?;
-            let joined = async {
-                file.concatenate(&sources).await?;
-                // A part that was replaced or removed meanwhile may have lost bytes.
-                let now = read_parts().await?.into_iter().map(|part| part.map(|part| part.attr.inode));
-                match now.eq(sources.iter().map(|source| Some(source.0))) {
-                    true => Ok(()),
-                    false => Err(FsError::from(Errno::EAGAIN)),
-                }
-            };
-            match joined.await {
-                Ok(()) => Ok(Draft::File(file)),
-                Err(error) => {
-                    file.discard().await;
-                    Err(error.into())
-                }
-            }
-        };
-        self.put(target, draft.await, &mut record).await?;
+        let parts = UploadedParts { directory: &directory, names: &names, files: &parts };
+        self.put(target, self.join_parts(target, &parts).await, &mut record).await?;
         Ok(record)
     }
 

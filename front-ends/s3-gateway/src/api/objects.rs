@@ -228,7 +228,9 @@ impl Requester {
         let has_no_condition = Conditions::read(&request.headers, "x-amz-rename-source-").is_empty();
         require!(has_no_condition, NotImplemented, "a rename takes conditions on its destination only");
         let target = WriteTarget::new(bucket, key, Conditions::read(&request.headers, ""))?;
-        self.rename(&WriteTarget::new(bucket, source, Conditions::default())?, &target).await
+        let token = text(&request.headers, "x-amz-client-token");
+        let mark = token.map(|token| md5_hex(format!("{:?}", (token, source, key)).as_bytes()));
+        self.rename(&WriteTarget::new(bucket, source, Conditions::default())?, &target, mark.as_deref()).await
     }
 
     /// AWS documents both `/BUCKET/KEY` and `KEY`. `BUCKET/KEY` is a key if it can be one.

@@ -22,6 +22,15 @@ pub(crate) enum Draft {
 }
 
 impl Draft {
+    /// After a failure, waits until the file is gone, so that its directory can be removed too.
+    pub async fn of_filled<E>(file: TemporaryFile, filled: Result<(), E>) -> Result<Draft, E> {
+        if let Err(error) = filled {
+            file.discard().await;
+            return Err(error);
+        }
+        Ok(Draft::File(file))
+    }
+
     /// Removes what is left of it, and waits for that.
     pub async fn discard(self) {
         if let Draft::File(file) = self {
@@ -64,8 +73,8 @@ impl Requester {
             Draft::Small(bytes) => bytes,
         };
         let mut file = self.begin_draft(directory, None, Some(protection)).await?;
-        file.write(0, bytes).await?;
-        let mut written = Draft::File(file);
+        let filled = file.write(0, bytes).await;
+        let mut written = Draft::of_filled(file, filled).await?;
         self.seal(&mut written, record).await?;
         *draft = written;
         Ok(())

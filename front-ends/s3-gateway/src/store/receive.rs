@@ -139,12 +139,6 @@ impl Requester {
         let permit = self.upload_permits.try_acquire();
         let hashed_bytes_min = if permit.is_ok() { HASHED_BYTES as u64 } else { 1 };
         let read = Box::pin(body.read_large(&mut file, [small.into(), more], hasher, hashed_bytes_min)).await;
-        match read.and_then(|(size, hasher)| body.finish(size, hasher, record)) {
-            Ok(()) => Ok(Draft::File(file)),
-            Err(error) => {
-                file.discard().await;
-                Err(error)
-            }
-        }
+        Draft::of_filled(file, read.and_then(|(size, hasher)| body.finish(size, hasher, record))).await
     }
 }

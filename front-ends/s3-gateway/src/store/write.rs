@@ -14,14 +14,14 @@ use pando_types::{Errno, FsError, SlotId};
 use super::draft::Draft;
 use super::read::ObjectBytes;
 use super::{KeyPath, Requester};
-use crate::error::{ApiError, ApiResult, refusal, require, unless};
-use crate::headers::{Conditions, precondition_failed};
+use crate::error::{ApiError, ApiResult, require, unless};
+use crate::headers::Conditions;
 use crate::key::ObjectKey;
 use crate::limits::{ATTEMPTS_MAX, SMALL_OBJECT_BYTES_MAX};
 use crate::record::{DirectoryRole, ObjectInode, ObjectRecord, PublicAccess, content_stamp, now};
 
 /// The errors after which the names are looked up again.
-const RACES: &[Errno] = &[Errno::ENOENT, Errno::EEXIST, Errno::EAGAIN];
+pub(super) const RACES: &[Errno] = &[Errno::ENOENT, Errno::EEXIST, Errno::EAGAIN];
 const MODE_STICKY: u32 = 0o1000;
 
 /// Where an object is to be written, and under which conditions.
@@ -38,9 +38,9 @@ pub(crate) struct WritablePath {
 }
 
 /// The inode that has a key, and what must still have it when the key is given to another.
-struct Expectation {
-    old: Option<ObjectInode>,
-    expected: Expected,
+pub(super) struct Expectation {
+    pub old: Option<ObjectInode>,
+    pub expected: Expected,
 }
 
 impl<'a> WriteTarget<'a> {
@@ -61,7 +61,7 @@ impl Requester {
     }
 
     /// Checks the conditions and the right to replace.
-    async fn expectation(&self, path: &WritablePath, target: &WriteTarget<'_>) -> ApiResult<Expectation> {
+    pub(super) async fn expectation(&self, path: &WritablePath, target: &WriteTarget<'_>) -> ApiResult<Expectation> {
         let WriteTarget { key, conditions, .. } = target;
         let old = self.last_of(&path.chain, key, false).await?;
         let Some(old) = old.filter(|old| !key.is_directory || old.is_directory_object()) else {
@@ -83,7 +83,7 @@ impl Requester {
     }
 
     /// Makes the missing directories. The errors of [`RACES`].
-    async fn make_parents(&self, path: &mut WritablePath, key: &ObjectKey) -> Result<(), FsError> {
+    pub(super) async fn make_parents(&self, path: &mut WritablePath, key: &ObjectKey) -> Result<(), FsError> {
         for name in &key.parents[path.chain.directories.len() - 1..] {
             let implied = ObjectRecord { directory: Some(DirectoryRole::Implied), ..ObjectRecord::default() };
             let next = match unless(&[Errno::EEXIST], Box::pin(self.mkdir(&path.directory, name, implied)).await)? {
@@ -246,43 +246,15 @@ impl Requester {
             return Ok(Draft::Small(inline(bytes).into()));
         }
         let mut file = begin.await?;
-        match bytes {
-            ObjectBytes::Inline(bytes) => file.write(0, &inline(bytes)).await?,
+        let copied = match bytes {
+            ObjectBytes::Inline(bytes) => file.write(0, &inline(bytes)).await,
             // A copy must outlive the bucket that its source was imported from.
-            ObjectBytes::Stored(open) if source.is_imported() => file.copy(open, range, 0).await?,
+            ObjectBytes::Stored(open) if source.is_imported() => file.copy(open, range, 0).await,
             ObjectBytes::Stored(open) => {
-                let copied = file.concatenate(&[(source.attr.inode, range)]).await;
-                open.check_unchanged().await?;
-                copied?;
+                let copied = file.concatenate(0, &[(source.attr.inode, range)]).await;
+                open.check_unchanged().await.and(copied)
             }
-        }
-        Ok(Draft::File(file))
-    }
-
-    /// Moves a file within its bucket, in one step.
-    pub async fn rename(&self, source: &WriteTarget<'_>, target: &WriteTarget<'_>) -> ApiResult<()> {
-        if source.key.is_directory || target.key.is_directory {
-            return Err(refusal!(InvalidArgument, "only objects can be renamed; rename a directory on a mount"));
-        }
-        for _ in 0..ATTEMPTS_MAX {
-            let from = self.walk(source.bucket, &source.key.parents).await?;
-            let moved = self.last_of(&from, &source.key, false).await?.filter(ObjectInode::is_file);
-            let moved = moved.ok_or_else(ApiError::no_such_key)?;
-            let parent = self.check_removal(from.deepest(), &moved).await?;
-            let mut path = self.writable_path(target).await?;
-            let expected = self.expectation(&path, target).await.map(|found| found.expected);
-            let expected = expected.map_err(|error| {
-                if *error.0.code() == s3s::S3ErrorCode::NoSuchKey { precondition_failed() } else { error }
-            })?;
-            let renamed = async {
-                self.make_parents(&mut path, &target.key).await?;
-                self.caller.rename((&parent, &source.key.name), (&path.directory, &target.key.name), expected).await
-            };
-            if unless(RACES, renamed.await)?.is_some() {
-                self.prune(&from, &source.key).await;
-                return Ok(());
-            }
-        }
-        Err(ApiError::contended())
+        };
+        Ok(Draft::of_filled(file, copied).await?)
     }
 }
