@@ -238,6 +238,22 @@ class ImportTest(unittest.TestCase):
         self.assertEqual((status.st_mode, status.st_uid, status.st_gid), (0o100640, 7, 8))
         self.assertEqual(os.getxattr(self.other / "touched", "system.posix_acl_access"), acl)
 
+    def test_refresh_removes_the_temporary_file_of_a_killed_one(self):
+        self.objects |= {"d/kept": b"x", "d/left": b"x"}
+        self.run_import()
+        del self.objects["d/left"]
+        (self.top / "d/left").rename(self.top / f"d/.pando-import-{7:032x}")
+        (self.top / "d/.pando-import-notes").write_bytes(b"mine")
+        self.run_import("--refresh")
+        self.assertEqual(tree(self.other), {"d/kept": b"x", "d/.pando-import-notes": b"mine"})
+
+    def test_import_into_a_missing_snapshot_makes_no_snapshot(self):
+        self.objects |= {"key": b"x"}
+        self.top.mkdir(exist_ok=True)
+        words = ("import", "s3://data", self.top / ".snap/typo", "--s3-endpoint", self.bucket.url)
+        self.assertIn("inside a snapshot", harness.attempt(*words, env=mock.CREDENTIALS).stderr)
+        self.assertNotIn("typo", os.listdir(self.top / ".snap"))
+
     def test_failed_listing_removes_nothing(self):
         self.objects |= {f"{n}": b"x" for n in range(6)}
         self.bucket.page_keys = 2

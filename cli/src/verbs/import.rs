@@ -13,6 +13,7 @@ use pando_workflows::import::{ImportCounts, ImportEvent, ImportMode, ImportSourc
 use serde_json::json;
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 use crate::output::progress::ProgressLine;
 use crate::output::{self, human, size};
 use crate::runtime::block_on;
@@ -70,11 +71,12 @@ pub fn run(args: &ImportArgs, as_json: bool) -> anyhow::Result<ExitCode> {
 async fn import_bucket(args: &ImportArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let url = args.source.clone().context("give a bucket")?;
     let directory = args.directory.as_ref().context("give a directory")?;
-    let tls = args.certificates.read()?;
+    let directory = args.meta.in_mount(directory)?;
+    let tls = certificates_for(&directory, &args.certificates).read()?;
     let (endpoint, profile) = (args.s3_endpoint.clone(), args.profile.clone());
     let source = ImportSource { url, endpoint, profile };
     let mode = ImportMode { is_refresh: args.refresh, is_dry_run: args.dry_run, is_forced: args.force };
-    let counts = import(&source, &args.meta.in_mount(directory)?, mode, tls.as_ref(), watch()).await?;
+    let counts = import(&source, &directory, mode, tls.as_ref(), watch()).await?;
     let ImportCounts { listed, bytes, added, unchanged, replaced, outdated, removed, kept, skipped, .. } = counts;
     let json = json!({
         "listed": listed, "bytes": bytes, "added": added, "unchanged": unchanged, "replaced": replaced,

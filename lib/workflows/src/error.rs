@@ -152,6 +152,10 @@ pub enum WorkflowError {
     NotABucket,
     #[error("only root may import, because every mount reads the objects with its own credentials")]
     ImportNotRoot,
+    #[error("a tenant may not import; do it through a mount of the whole file system, with its certificate")]
+    ImportByTenant,
+    #[error("{0} would be inside a snapshot, which is read-only; give a live directory")]
+    ImportInSnapshot(PathBuf),
     #[error("there are no objects below {0}; give a bucket, or a folder in it, that has some")]
     NothingToImport(String),
     #[error("these files were imported from {0}, and a refresh must ask the same service; nothing was changed")]

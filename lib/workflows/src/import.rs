@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_client::{Environment, ForeignStore, ListedObject, Meta, ObjectPage, SegmentError, Tls};
 use pando_types::foreign::ForeignBucket;
-use pando_types::{Attr, FileKind, FileName, Timestamp};
+use pando_types::{Attr, FileKind, FileName, InodeId, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -123,11 +123,18 @@ pub async fn import(
         return Err(WorkflowError::NothingToImport(source.url.clone()));
     }
     if !target.exists() && !mode.is_dry_run {
+        // `mkdir` would make a snapshot.
+        if target.iter().any(|name| name == SNAPSHOTS) {
+            return Err(WorkflowError::ImportInSnapshot(target.into()));
+        }
         std::fs::create_dir_all(target).context("create", target)?;
     }
     must_be_writable(target)?;
     let place = MountPath::connect(target, tls).await?;
     let work = async {
+        if place.meta.root() != InodeId::ROOT {
+            return Err(WorkflowError::ImportByTenant);
+        }
         let top = place.meta.getattr(place.inode).await.context("find", &place.path)?;
         if top.kind != FileKind::Directory {
             return Err(WorkflowError::NotADirectory(place.path.clone()));
@@ -144,15 +151,18 @@ pub async fn import(
             listed_keys: mode.is_refresh.then(Mutex::default),
             counts: Mutex::default(),
             displaced: Mutex::default(),
+            temporaries: Mutex::default(),
             on_event: Mutex::new(watch.on_event),
         };
         let (sender, pages) = mpsc::channel(IMPORT_PAGES_PARALLEL_MAX);
         // The task ends with the page after the receiver is dropped.
         tokio::spawn(list(store, prefix, first, sender));
-        tokio::select! {
+        let counts = tokio::select! {
             () = watch.cancel => Err(WorkflowError::ImportCancelled),
             counts = import.run(pages) => counts,
-        }
+        };
+        import.remove_temporaries().await;
+        counts
     };
     place.close_after(work).await
 }
@@ -236,6 +246,8 @@ struct Import<'a> {
     counts: Mutex<ImportCounts>,
     /// Files that were counted as added, and then made way for a directory.
     displaced: Mutex<u64>,
+    /// The temporary names in use, each with its directory.
+    temporaries: Mutex<BTreeMap<FileName, InodeId>>,
     on_event: Mutex<OnImportEvent<'a>>,
 }
 

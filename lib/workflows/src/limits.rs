@@ -37,3 +37,5 @@ pub const SEARCH_PARALLEL_MAX: usize = 16;
 pub const SEARCH_ROUNDS_MAX: u32 = 8;
 /// The longest key that S3 allows, in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
+/// How long an import that has failed tries to remove its temporary files.
+pub const IMPORT_CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(2);

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use pando_workflows::import::retirement::{CopyEvent, CopyWatch, TreeCopy};
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 #[cfg(feature = "mount")]
 use crate::mounting::daemon;
 use crate::output::progress::ProgressLine;
@@ -49,8 +50,8 @@ pub fn run(args: &ImportCopyArgs, as_json: bool) -> anyhow::Result<ExitCode> {
 }
 
 async fn copy(args: &ImportCopyArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let tls = args.certificates.read()?;
     let directory = std::path::absolute(args.meta.in_mount(&args.directory)?)?;
+    let tls = certificates_for(&directory, &args.certificates).read()?;
     let copy = TreeCopy::prepare(&directory, tls.as_ref()).await?;
     #[cfg(feature = "mount")]
     if args.daemon {

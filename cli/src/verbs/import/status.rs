@@ -9,6 +9,7 @@ use pando_workflows::import::retirement::{
 use serde_json::{Value, json};
 
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::certificates_for;
 use crate::output::progress::ProgressLine;
 use crate::output::{self, Text, escape, human, size, with_name};
 use crate::tls::TlsFlag;
@@ -29,8 +30,8 @@ pub struct ImportStatusArgs {
 }
 
 pub async fn run(args: &ImportStatusArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let tls = args.certificates.read()?;
     let directory = args.meta.in_mount(&args.directory)?;
+    let tls = certificates_for(&directory, &args.certificates).read()?;
     let mut progress = ProgressLine::start();
     let mut count = 0u64;
     let mut files = Vec::new();

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures::future::join_all;
 use pando_client::ListedObject;
 use pando_types::acl::{DEFAULT_XATTR, PERMISSION_BITS};
 use pando_types::command::{
@@ -19,8 +20,10 @@ use super::directories::NAME_OF_A_DIRECTORY;
 use super::record::{ImportRecord, read_with_records};
 use super::{Import, NamedObjects, UMASK};
 use crate::error::{PathContext, Result};
-use crate::limits::IMPORT_ATTEMPTS_MAX;
+use crate::limits::{IMPORT_ATTEMPTS_MAX, IMPORT_CLEAN_UP_TIME_MAX};
 
+/// How the name of a replacement begins until it has the attributes of the old file.
+pub(super) const TEMPORARY_PREFIX: &str = ".pando-import-";
 /// The errors after which a name is looked up again.
 const RACES: [Errno; 4] = [Errno::EEXIST, Errno::EAGAIN, Errno::ENOENT, Errno::EISDIR];
 
@@ -126,7 +129,8 @@ impl Import<'_> {
         old: &NamedInode,
         random: u128,
     ) -> std::result::Result<(), FsError> {
-        let name = FileName::new(format!(".pando-import-{random:032x}").as_bytes())?;
+        let name = FileName::new(format!("{TEMPORARY_PREFIX}{random:032x}").as_bytes())?;
+        self.temporaries.lock().insert(name.clone(), parent);
         let files = vec![PublishedFile { name: name.clone(), expected: Expected::Nothing, ..file.clone() }];
         let made = self.meta.publish(Publish { parent, mode: 0o600, umask: 0, uid: 0, gid: 0, files }).await?;
         let inode = made.into_iter().next().ok_or(Errno::EIO)??.inode;
@@ -152,7 +156,16 @@ impl Import<'_> {
         if renamed.is_err() {
             self.meta.unlink_if(parent, &name, Expected::Anything).await.ok();
         }
+        self.temporaries.lock().remove(&name);
         renamed
+    }
+
+    /// Removes the temporary files of the replacements that a failure or a signal has ended.
+    pub(super) async fn remove_temporaries(&self) {
+        let temporaries = std::mem::take(&mut *self.temporaries.lock());
+        let removals = temporaries.iter().map(|(name, parent)| self.remove_file(*parent, name, Expected::Anything));
+        // The next refresh removes what is left.
+        tokio::time::timeout(IMPORT_CLEAN_UP_TIME_MAX, join_all(removals)).await.ok();
     }
 
     /// How to publish an object. `None` means that its name stays as it is, and is counted so.
