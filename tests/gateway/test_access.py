@@ -76,6 +76,17 @@ class Users(GatewayTest):
             with self.pando.service("s3", "--listen", "127.0.0.1:0", "--root", root) as gateway:
                 self.assertEqual(gateway.ready["root"], "/served")
 
+    def test_a_directory_in_meta_is_obeyed_or_named_in_a_warning(self):
+        (self.pando.mount / "team/inner").mkdir(parents=True)
+        for meta in (f"{self.pando.address}/team", self.pando.mount / "team"):
+            for flags, root in (((), "/team"), (("--root", "/inner"), "/team/inner")):
+                key = harness.ask("s3", "key", "create", "--meta", meta, *flags)
+                self.assertEqual(key["root"].rstrip("/"), root)
+            warning = harness.attempt("s3", "key", "create", meta).stderr
+            self.assertIn("opens all buckets", warning)
+        for meta in (self.pando.address, self.pando.mount):
+            self.assertEqual(harness.attempt("s3", "key", "create", meta).stderr, "")
+
     def test_a_gateway_that_cannot_serve_says_why(self):
         folder = self.enterContext(harness.folder())
         harness.run("cert", "ca", folder / "ca")

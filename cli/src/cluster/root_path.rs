@@ -12,7 +12,7 @@ use pando_client::{Errno, FileKind, InodeId, Meta};
 use super::location::{ClusterPath, below_top};
 use super::{AdminConnection, ClusterArgs};
 use crate::mount_attribute;
-use crate::output::escape;
+use crate::output::{self, escape};
 
 /// The META that a path contains: its addresses, or the mount point that it lies below.
 pub fn meta_of(word: &Path) -> Option<String> {
@@ -20,6 +20,32 @@ pub fn meta_of(word: &Path) -> Option<String> {
         Some(named) => Some(named.addresses),
         None => split_at_mount(word)?.0.into_os_string().into_string().ok(),
     }
+}
+
+impl ClusterArgs {
+    /// A path from the directory that `--meta` names, in a form that needs no flag. `None` if the
+    /// flag names no directory, or the path says itself where it starts.
+    pub fn below_meta_flag(&self, word: &Path) -> Option<PathBuf> {
+        let meta = self.meta_flag.value().filter(|meta| names_directory(meta) && meta_of(word).is_none())?;
+        Some(Path::new(meta).join(word.strip_prefix("/").unwrap_or(word)))
+    }
+
+    /// For a verb that would give access to more than the directory in its argument META.
+    pub fn warn_of_unused_directory(&self, advice: &str) {
+        if let Some(meta) = self.meta.as_deref().filter(|meta| names_directory(meta)) {
+            output::report(&format!("{} selects only the cluster, and no directory; {advice}", escape::name(meta)));
+        }
+    }
+}
+
+/// Whether a META leads to another directory than the top of the file system.
+fn names_directory(meta: &str) -> bool {
+    let meta = Path::new(meta);
+    if let Some(named) = ClusterPath::parse(meta) {
+        return named.path != Path::new("/");
+    }
+    let Some((point, below)) = split_at_mount(meta) else { return false };
+    below.iter().next().is_some() || mount_attribute::origin(&point).is_ok_and(|origin| origin.inode != InodeId::ROOT)
 }
 
 /// The path that `word` stands for, from the directory `top`, which is `/` or a tenant's root.
@@ -30,6 +56,8 @@ pub async fn translate(
     word: &Path,
 ) -> anyhow::Result<PathBuf> {
     let meta = &connection.meta;
+    let below_flag = cluster.below_meta_flag(word);
+    let word = below_flag.as_deref().unwrap_or(word);
     let shown = escape::name(word);
     let within_top = |path: &Path| match path.strip_prefix(top) {
         Ok(below) => Ok(Path::new("/").join(below)),

@@ -117,7 +117,10 @@ impl S3Args {
     async fn find_root(&self, cluster: &ClusterArgs) -> anyhow::Result<String> {
         let word = Path::new(&self.root);
         // A gateway's certificate may not look at the file system before that has a key.
-        if root_path::meta_of(word).is_none() {
+        if root_path::meta_of(word).is_none() && cluster.below_meta_flag(word).is_none() {
+            if self.root == "/" {
+                cluster.warn_of_unused_directory("give --root to serve only a part of the file system");
+            }
             return Ok(self.root.clone());
         }
         let connection = AdminConnection::open(cluster).await?;

@@ -70,10 +70,13 @@ pub async fn run(verb: &Verb, as_json: bool) -> anyhow::Result<()> {
 
 async fn create(connection: &AdminConnection, new: &NewKey) -> anyhow::Result<(Value, Text)> {
     let (uid, gid) = (new.uid.unwrap_or(getuid().as_raw()), new.gid.or(new.uid).unwrap_or(getgid().as_raw()));
-    let root = match &new.root {
-        Some(root) => Some(find_root(connection, new, Path::new(root)).await?),
+    let root = match new.root.as_ref().map(PathBuf::from).or_else(|| new.cluster.below_meta_flag(Path::new("/"))) {
+        Some(root) => Some(find_root(connection, new, &root).await?),
         None => None,
     };
+    if root.is_none() && new.tenant.is_none() {
+        new.cluster.warn_of_unused_directory("the key opens all buckets, unless you give --root or --tenant");
+    }
     let holder = KeyHolder { tenant: new.tenant.clone(), uid, gid, groups: new.groups.clone(), root };
     let key = connection.watch(connection.meta.create_access_key(holder)).await?;
     let (mut json, secret) = (as_value(&key), key.secret.context("the server has sent no secret")?.0);
