@@ -8,10 +8,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from . import contents
+from . import backend, contents
 from .contents import write
 from .shell import output
-from .wheel import wheel
+from .wheel import LIBRARY, wheel_of_library
+
+# That of RHEL 8, which PyTorch's wheels also ask for.
+WHEEL_GLIBC = "2.28"
 
 
 def files_below(root: Path) -> list[str]:
@@ -67,6 +70,8 @@ def main() -> None:
     usage = "where to put them (default: packages in the cache folder)"
     parser.add_argument("folder", nargs="?", type=Path, metavar="DIR", help=usage)
     parser.add_argument("--fast", action="store_true", help="compress less")
+    # `./dev package` gives this with the release build. PANDO_BIN has its module beside it.
+    parser.add_argument("--build-module", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     folder = (args.folder or Path(os.environ["PANDO_CACHE"], "packages")).absolute()
     program = Path(os.environ["PANDO_BIN"]).absolute()
@@ -77,8 +82,11 @@ def main() -> None:
     version = output(program, "--version").split()[1]
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="pando-package-") as scratch:
-        for make in (deb, tarball, wheel):
-            made = make(program, version, 1 if args.fast else 6, Path(scratch))
+        library = program.with_name(LIBRARY)
+        if args.build_module:
+            library = backend.build_library(WHEEL_GLIBC, Path(scratch))
+        for make, built in ((deb, program), (tarball, program), (wheel_of_library, library)):
+            made = make(built, version, 1 if args.fast else 6, Path(scratch))
             print(shutil.move(made, folder / made.name))
 
 

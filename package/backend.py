@@ -84,13 +84,18 @@ def get_requires_for_build_wheel(config_settings: Settings = None) -> list[str]:
     return [ZIG] if _glibc(config_settings) else []
 
 
+def build_library(glibc: str | None, scratch: Path) -> Path:
+    """The native module, for this version of glibc or for that of this machine."""
+    return _build_library(_linker(glibc, scratch) if glibc else None)
+
+
 def build_wheel(
     wheel_directory: str, config_settings: Settings = None, metadata_directory: object = None
 ) -> str:
     version = _version()
     glibc = _glibc(config_settings)
     with tempfile.TemporaryDirectory(prefix="pando-wheel-") as scratch:
-        library = _build_library(_linker(glibc, Path(scratch)) if glibc else None)
+        library = build_library(glibc, Path(scratch))
         made = wheel.wheel_of_library(library, version, COMPRESSION_LEVEL, Path(scratch))
         shutil.copyfile(made, Path(wheel_directory, made.name))
     return made.name

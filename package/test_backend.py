@@ -58,7 +58,8 @@ def test_failed_build_shows_the_compilers_message(tmp_path):
     assert "no linker" in done.stderr and "could not build the native module" in done.stderr
 
 
-def test_setting_for_an_old_glibc_gives_a_wheel_for_it(tmp_path, monkeypatch):
+@pytest.fixture
+def cargo_that_links(tmp_path, monkeypatch):
     # Since glibc 2.34, the functions for threads have new versions.
     source = tmp_path / "lib.rs"
     source.write_text('#[no_mangle] pub extern "C" fn f() { std::thread::spawn(|| ()); }')
@@ -66,6 +67,16 @@ def test_setting_for_an_old_glibc_gives_a_wheel_for_it(tmp_path, monkeypatch):
     rustc = f'rustc --crate-type=cdylib -o {library} {source} "$last"'
     build = f"for last; do :; done; {rustc} && {report(library)}"
     monkeypatch.setenv("PATH", path_with_cargo(tmp_path, build))
+
+
+@pytest.mark.usefixtures("cargo_that_links")
+def test_package_of_the_release_build_has_a_wheel_for_an_old_glibc(tmp_path):
+    made = output(sys.executable, "-Bm", "package", "--fast", "--build-module", tmp_path)
+    assert "-cp310-abi3-manylinux_2_28_" in made.splitlines()[-1]
+
+
+@pytest.mark.usefixtures("cargo_that_links")
+def test_setting_for_an_old_glibc_gives_a_wheel_for_it(tmp_path):
     assert backend.get_requires_for_build_wheel() == []
     assert backend.get_requires_for_build_wheel({"glibc": "2.28"}) == [backend.ZIG]
     assert "-cp310-abi3-manylinux_2_28_" in backend.build_wheel(str(tmp_path), {"glibc": "2.28"})
