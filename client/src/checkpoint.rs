@@ -39,8 +39,8 @@ pub mod order;
 #[doc(hidden)]
 pub mod ranks;
 
-/// The file that marks a checkpoint. It holds the number of ranks, and its mtime is the time of
-/// publication.
+/// The file that marks a checkpoint. It holds the number of ranks. Its mtime is the time of
+/// publication, or the start of a save by the Python package's writer for PyTorch.
 pub const MARKER_FILE: &str = ".pando-checkpoint";
 
 /// A published checkpoint.
@@ -48,7 +48,7 @@ pub const MARKER_FILE: &str = ".pando-checkpoint";
 pub struct Checkpoint {
     /// The directory of the checkpoint.
     pub path: PathBuf,
-    /// The time of publication.
+    /// The mtime of its [`MARKER_FILE`].
     pub time: SystemTime,
     /// How many ranks wrote it.
     pub ranks: u32,
@@ -114,7 +114,8 @@ pub fn discard(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Deletes all but the latest `keep` checkpoints of a directory. Each disappears atomically. Also
 /// deletes the remains of an interrupted call, unused attempts at published checkpoints, and the
-/// attempts that are older than a checkpoint that it deletes.
+/// attempts that began before a checkpoint that it deletes. A checkpoint stays if this user may
+/// not change its directory, or if it has a snapshot of its own.
 ///
 /// Many ranks may call this concurrently. Each call returns the checkpoints that it deleted.
 pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
@@ -279,6 +280,22 @@ mod tests {
         assert_eq!(done(&path, 0, 1, late).unwrap(), Progress::Published);
         assert_eq!(done(&path, 0, 1, early).unwrap_err().kind(), ErrorKind::AlreadyExists);
         assert_eq!(fs::read_to_string(path.join("0.pt")).unwrap(), "late");
+    }
+
+    #[test]
+    fn prune_leaves_the_attempts_of_a_rank_that_is_ahead() {
+        let directory = tempfile::tempdir().unwrap();
+        let since = start();
+        for rank in [1, 0] {
+            for name in ["step-1", "step-2", "step-3"] {
+                let path = directory.path().join(name);
+                begin(&path, since).unwrap();
+                done(&path, rank, 2, since).unwrap();
+                prune(directory.path(), 1).unwrap();
+                start();
+            }
+        }
+        assert_eq!(names(directory.path()), ["step-3"]);
     }
 
     #[test]

@@ -71,6 +71,52 @@ def test_discard_keeps_a_rank_that_missed_a_try_from_completing_it(fs):
     assert fs.read_many(["step/0", "step/1"]) == [b"second"] * 2
 
 
+def test_attempt_with_lost_bytes_is_not_published_and_can_be_discarded(fs, local):
+    harness.run("quota", "set", local, "--bytes", "1M")
+
+    def save_too_much():
+        with fs.checkpoint("step") as directory:
+            files = [fs.open(f"{directory}/{name}", "wb", buffering=0) for name in "ab"]
+            for file in files:
+                file.write(bytes(800_000))
+            assert [outcome(file.close) for file in files] == [None, errno.EDQUOT]
+
+    assert outcome(save_too_much) == errno.EIO
+    assert fs.discard_checkpoints("/") == ["/step"]
+    assert os.listdir(local) == []
+
+
+def test_prune_leaves_protected_checkpoints_and_deletes_the_rest(local):
+    os.chown(local, 1234, 1234)
+
+    def run():
+        fs = pando.connect(local)
+        for name in ("read-only", "frozen", "plain", "latest"):
+            save(fs, name)
+        (local / "read-only").chmod(0o555)
+        fs.create_snapshot("frozen", "own")
+        fs.create_snapshot("/", "above")
+        return fs.prune_checkpoints("/", 1)
+
+    assert as_user(1234, [], run) == ["/plain"]
+    assert sorted(os.listdir(local)) == ["frozen", "latest", "read-only"]
+
+
+def test_unfinished_copy_does_not_take_the_place_of_its_original(fs, local):
+    save(fs, "step")
+    fs.mkdir("copy")
+    fs.write("copy/.pando-checkpoint", fs.read("step/.pando-checkpoint"))
+    assert fs.prune_checkpoints("/", 1) == []
+    save(fs, "next")
+    assert sorted(fs.prune_checkpoints("/", 1)) == ["/copy", "/step"]
+    assert os.listdir(local) == ["next"]
+
+
+def test_checkpoint_below_a_missing_snapshot_makes_no_snapshot(fs):
+    assert outcome(save, fs, ".snap/typo/step") == errno.EROFS
+    assert "typo" not in fs.snapshots("/")
+
+
 def test_slower_of_two_saves_to_one_path_is_refused(fs):
     with pytest.raises(FileExistsError), fs.checkpoint("step") as directory:
         save(fs, "step", data=b"faster")

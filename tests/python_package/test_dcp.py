@@ -227,3 +227,15 @@ def test_dataset_and_writer_take_full_paths_with_the_root_of_the_machine(local, 
     assert FileDataset.from_directory(local)[0] == b"sample"
     save(None, f"pando://{local}/run/1", 1)
     assert loaded_step(None, pando.connect().checkpoints(local / "run")[0]) == 1
+
+
+def test_writer_objects_to_a_path_that_means_another_place_to_open(
+    up, local, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("PANDO_PYTHON_TARGET", str(up.mount))
+    monkeypatch.chdir(local)
+    with pytest.warns(UserWarning, match=f"write {local}/run/1"):
+        assert PandoWriter("run/1").path == "/run/1"
+    with pytest.raises(OSError, match="like a mount point"):
+        PandoWriter(tmp_path / "run/1")
+    assert PandoWriter(f"pando://{tmp_path}/run/1").path == f"{tmp_path}/run/1"

@@ -5,15 +5,16 @@
 //! The Python package 0.2.0 used `DIR/.NAME.saving` and `DIR/NAME/.pando.saving`.
 //!
 //! Invariant: files are renamed before they are deleted. Publishing renames them too, so only one
-//! of the two succeeds, and a checkpoint never lacks files that a removal has taken.
+//! of the two succeeds, and a checkpoint never lacks files that a removal has taken. Files with lost
+//! bytes cannot be renamed, so their attempt is marked as spoiled instead.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::files::{CheckpointFiles, if_present, if_visible, parent_of};
+use super::files::{CheckpointFiles, if_present, if_visible, is_created, parent_of};
 use super::order::ORIGINAL_ATTRIBUTE;
 use super::{MARKER_FILE, refused};
 
@@ -27,6 +28,8 @@ pub(super) const RANKS: &str = "ranks";
 pub(super) const INNER_ATTEMPTS: &str = ".pando-attempts";
 /// The name that the files of an attempt have while they are deleted.
 const DISCARDED: &str = "discarded";
+/// The file that forbids publishing an attempt whose files are deleted in place.
+const SPOILED: &str = "spoiled";
 const OLD_SUFFIX: &str = "saving";
 const OLD_INNER_ATTEMPT: &str = ".pando.saving";
 /// How often a removal starts again, because a rank has added a file meanwhile.
@@ -125,7 +128,14 @@ fn remove_once(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<()> 
     for entry in files.list(directory)? {
         if holds_files(&entry.name) {
             if_present(files.remove_tree(&discarded))?;
-            if_present(files.rename(&directory.join(entry.name), &discarded))?;
+            let written = directory.join(entry.name);
+            match if_present(files.rename(&written, &discarded)) {
+                Err(_) if files.has_lost_files(&written)? => {
+                    is_created(files.create_new(&directory.join(SPOILED)))?;
+                    if_present(files.remove_tree(&written))?;
+                }
+                renamed => drop(renamed?),
+            }
         }
     }
     for entry in files.list(directory)? {
@@ -149,20 +159,37 @@ pub(super) fn sync_files(files: &dyn CheckpointFiles, directory: &Path) -> io::R
     if files.has_lost_files(directory)? {
         return Err(io::Error::other("a file of the checkpoint has lost bytes; write it again or remove it"));
     }
+    // After the check above, because the removal of a file ends its loss.
+    if files.exists(&directory.with_file_name(SPOILED))? {
+        return Err(refused(ErrorKind::NotFound, "this attempt was discarded; begin the checkpoint again"));
+    }
     Ok(())
 }
 
-/// Adds the marker to the files of an attempt.
+/// Adds the marker to the files of an attempt. The caller syncs their directory.
 pub(super) fn write_marker(files: &dyn CheckpointFiles, directory: &Path, ranks: u32) -> io::Result<()> {
     let marker = directory.join(MARKER_FILE);
     files.write(&marker, format!("{ranks}\n").as_bytes())?;
-    mark_as_original(files, &marker);
-    files.sync_directory(directory)
+    mark_as_original(files, &marker)
 }
 
-pub(super) fn mark_as_original(files: &dyn CheckpointFiles, path: &Path) {
+/// The start of the attempt whose files are in `directory`.
+pub(super) fn start_of(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<SystemTime> {
+    Ok(files.status(&directory.with_file_name(BEGUN))?.modified)
+}
+
+/// Gives one of the files of an attempt the attribute of an original, with the attempt's start.
+pub(super) fn mark_as_original(files: &dyn CheckpointFiles, path: &Path) -> io::Result<()> {
+    let start = start_of(files, parent_of(path))?.duration_since(UNIX_EPOCH).unwrap_or_default();
     // On a file system without attributes, `prune` is only more careful.
-    let _ = files.set_attribute(path, ORIGINAL_ATTRIBUTE, b"1");
+    let _ = files.set_attribute(path, ORIGINAL_ATTRIBUTE, start.as_nanos().to_string().as_bytes());
+    Ok(())
+}
+
+/// The start that [`mark_as_original`] has recorded.
+pub(super) fn recorded_start(files: &dyn CheckpointFiles, path: &Path) -> Option<SystemTime> {
+    let nanoseconds = String::from_utf8(files.attribute(path, ORIGINAL_ATTRIBUTE)?).ok()?.parse().ok()?;
+    UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
 
 /// `DIR/.NAME.SUFFIX` for `DIR/NAME`.

@@ -122,8 +122,14 @@ pub fn publish(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> 
 fn publish_files(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> io::Result<()> {
     check_complete(files, save)?;
     attempts::sync_files(files, &save.directory)?;
-    attempts::mark_as_original(files, &save.directory.join(INDEX_FILE));
+    attempts::mark_as_original(files, &save.directory.join(INDEX_FILE))?;
     attempts::write_marker(files, &save.directory, save.ranks)?;
+    // Saves in the background can end in another order than that of their steps.
+    let start = attempts::start_of(files, &save.directory)?;
+    for name in [INDEX_FILE, MARKER_FILE] {
+        files.set_modified(&save.directory.join(name), start)?;
+    }
+    files.sync_directory(&save.directory)?;
     let begun = attempts::all(files, path)?;
     let own = begun.iter().find(|attempt| attempt.directory == parent_of(&save.directory)).ok_or_else(superseded)?;
     for earlier in begun.iter().filter(|other| other.number <= own.number && *other != own) {
@@ -290,6 +296,22 @@ mod tests {
             true
         };
         at_each_moment(save, |path, _| assert_eq!(loaded(path), 3));
+    }
+
+    #[test]
+    fn saves_that_overlap_are_listed_in_the_order_of_their_starts() {
+        let run = tempfile::tempdir().unwrap();
+        let paths = ["b", "c", "a"].map(|name| run.path().join(name));
+        let saves = paths.each_ref().map(|path| {
+            // File times advance in steps of some milliseconds.
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            written(path, 1)
+        });
+        for at in [2, 0, 1] {
+            publish(&local_files(), &paths[at], &saves[at]).unwrap();
+        }
+        let listed = list(run.path()).unwrap().0.into_iter().rev().map(|checkpoint| checkpoint.path);
+        assert_eq!(listed.collect::<Vec<_>>(), paths);
     }
 
     #[test]

@@ -7,6 +7,9 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::SystemTime;
 
+/// The directory that lists the snapshots of its parent.
+pub(super) const SNAPSHOTS: &str = ".snap";
+
 /// The attributes of a file or a directory.
 #[derive(Debug, Clone, Copy)]
 pub struct PathStatus {
@@ -48,7 +51,11 @@ pub trait CheckpointFiles {
     fn has_lost_files(&self, directory: &Path) -> io::Result<bool>;
     /// `path` is not a symbolic link.
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()>;
-    fn has_attribute(&self, path: &Path, name: &str) -> bool;
+    /// `None` also if it cannot be read.
+    fn attribute(&self, path: &Path, name: &str) -> Option<Vec<u8>>;
+    fn set_modified(&self, path: &Path, time: SystemTime) -> io::Result<()>;
+    /// EACCES unless this user may add and remove the names of a directory.
+    fn check_changeable(&self, directory: &Path) -> io::Result<()>;
 }
 
 impl dyn CheckpointFiles + '_ {
@@ -64,6 +71,10 @@ impl dyn CheckpointFiles + '_ {
 
     pub(super) fn make_directories(&self, path: &Path) -> io::Result<()> {
         if if_present(self.status(path))?.is_none() {
+            // `mkdir` would make a snapshot.
+            if parent_of(path).ends_with(SNAPSHOTS) {
+                return Err(rustix::io::Errno::ROFS.into());
+            }
             if parent_of(path) != path {
                 self.make_directories(parent_of(path))?;
             }

@@ -5,16 +5,16 @@
 //! Invariants: only a directory with the marker is deleted as a whole. Of another one, only the
 //! files of a save that this module has published are deleted.
 
-use std::io;
+use std::collections::HashSet;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::attempts::{self, Attempt, RANKS, hidden_sibling, split_hidden};
 use super::clock::FileClock;
 use super::coordinated::{INDEX_FILE, is_data, rank_of};
-use super::files::{CheckpointFiles, if_present, if_visible};
-use super::order::{self, ORIGINAL_ATTRIBUTE};
-use super::{MARKER_FILE, Staged};
+use super::files::{CheckpointFiles, SNAPSHOTS, if_present, if_visible};
+use super::{MARKER_FILE, Staged, order};
 
 /// The suffix of a checkpoint that is being deleted.
 const DELETED: &str = "deleted";
@@ -23,7 +23,7 @@ const DELETED: &str = "deleted";
 #[derive(Debug, Clone)]
 pub struct ListedCheckpoint {
     pub path: PathBuf,
-    /// The time of publication.
+    /// The mtime of its marker, or else of its index.
     pub(super) time: SystemTime,
     /// The number of ranks by the names of the data files, if the checkpoint has no marker.
     pub(super) unmarked_ranks: Option<u32>,
@@ -44,10 +44,24 @@ impl ListedCheckpoint {
         self.unmarked_ranks.is_none()
     }
 
-    /// Whether it was published where it is, and is neither a copy nor from another writer.
-    fn is_original(&self, files: &dyn CheckpointFiles) -> bool {
+    /// The start of its attempt. `None` for a copy, and for a checkpoint of another writer.
+    fn start(&self, files: &dyn CheckpointFiles) -> Option<SystemTime> {
         let name = if self.is_marked() { MARKER_FILE } else { INDEX_FILE };
-        files.has_attribute(&self.path.join(name), ORIGINAL_ATTRIBUTE)
+        attempts::recorded_start(files, &self.path.join(name))
+    }
+
+    /// Whether somebody keeps it, by its permissions or by a snapshot of its own.
+    fn is_protected(&self, files: &dyn CheckpointFiles) -> io::Result<bool> {
+        if files.check_changeable(&self.path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+            return Ok(true);
+        }
+        let snapshots = if_visible(files.list(&self.path.join(SNAPSHOTS)))?.unwrap_or_default();
+        if snapshots.is_empty() || !self.is_marked() {
+            return Ok(false);
+        }
+        let inherited = if_visible(files.list(&self.path.with_file_name(SNAPSHOTS)))?.unwrap_or_default();
+        let inherited: HashSet<_> = inherited.into_iter().map(|snapshot| snapshot.name).collect();
+        Ok(snapshots.iter().any(|snapshot| !inherited.contains(&snapshot.name)))
     }
 }
 
@@ -90,31 +104,32 @@ fn staged_of(files: &dyn CheckpointFiles, path: PathBuf, attempt: Attempt) -> io
 /// See [`super::discard`].
 pub fn discard(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<Vec<PathBuf>> {
     let (_, staged) = list(files, directory)?;
-    staged.iter().try_for_each(|staged| attempts::remove(files, &staged.attempt.directory))?;
+    let mut result = Ok(());
+    for staged in &staged {
+        result = result.and(attempts::remove(files, &staged.attempt.directory));
+    }
+    result?;
     Ok(staged.into_iter().map(|staged| staged.path).collect())
 }
 
-/// See [`super::prune`].
+/// See [`super::prune`]. What cannot be deleted does not keep the rest from being deleted.
 pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
     let (published, staged) = list(files, directory)?;
-    let old = all_but_latest(files, directory, published, keep);
-    let latest_old = old.iter().find(|checkpoint| checkpoint.is_original(files)).map(|checkpoint| checkpoint.time);
+    let old = all_but_latest(files, directory, published, keep)?;
+    let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
+    let mut result = Ok(());
     for staged in &staged {
-        // More checkpoints than are kept have been published since it began.
-        let is_overtaken = latest_old.is_some_and(|time| staged.attempt.begun < time);
+        // More checkpoints than are kept have been begun after it, and published.
+        let is_overtaken = latest_old_start.is_some_and(|start| staged.attempt.begun < start);
         if is_overtaken || has_lost_its_name(files, staged)? {
-            attempts::remove(files, &staged.attempt.directory)?;
+            result = result.and(attempts::remove(files, &staged.attempt.directory));
         }
     }
     let mut deleted = Vec::new();
     for checkpoint in old {
-        let is_deleted = if checkpoint.is_marked() {
-            if_present(files.rename(&checkpoint.path, &hidden_sibling(&checkpoint.path, DELETED)?))?.is_some()
-        } else {
-            if_present(remove_unmarked(files, &checkpoint))? == Some(true)
-        };
-        if is_deleted {
-            deleted.push(checkpoint.path);
+        match if_present(withdraw(files, &checkpoint)) {
+            Ok(Some(true)) => deleted.push(checkpoint.path),
+            other => result = result.and(other.map(drop)),
         }
     }
     for entry in files.list(directory)? {
@@ -123,10 +138,19 @@ pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::
             && split_hidden(&entry.name).is_some_and(|(_, suffix)| suffix == DELETED)
             && time_of_file(files, &path.join(MARKER_FILE))?.is_some()
         {
-            if_present(remove_marked(files, &path))?;
+            result = result.and(if_present(remove_marked(files, &path)).map(drop));
         }
     }
-    Ok(deleted)
+    result.map(|()| deleted)
+}
+
+/// Takes a checkpoint out of the list in one step. Returns false if it has to stay.
+fn withdraw(files: &dyn CheckpointFiles, checkpoint: &ListedCheckpoint) -> io::Result<bool> {
+    if !checkpoint.is_marked() {
+        return remove_unmarked(files, checkpoint);
+    }
+    files.rename(&checkpoint.path, &hidden_sibling(&checkpoint.path, DELETED)?)?;
+    Ok(true)
 }
 
 /// Whether an attempt can no longer be published. A coordinated save can replace a checkpoint.
@@ -137,31 +161,45 @@ fn has_lost_its_name(files: &dyn CheckpointFiles, staged: &Staged) -> io::Result
 
 /// See [`super::prunable`].
 pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
-    let old = all_but_latest(files, directory, list(files, directory)?.0, keep);
+    let old = all_but_latest(files, directory, list(files, directory)?.0, keep)?;
     Ok(old.into_iter().map(|checkpoint| checkpoint.path).collect())
 }
 
+/// `published` has the latest first.
 fn all_but_latest(
     files: &dyn CheckpointFiles,
     directory: &Path,
     mut published: Vec<ListedCheckpoint>,
     keep: usize,
-) -> Vec<ListedCheckpoint> {
+) -> io::Result<Vec<ListedCheckpoint>> {
     // The age of a checkpoint dated in the future is unknown, and so is the state of one that
     // another writer has saved. They are neither counted nor deleted.
     let horizon = FileClock::read(files, directory).horizon();
     published.retain(|checkpoint| checkpoint.time < horizon);
     // A symbolic link is only another name, and must not take the place of its own target.
     published.retain(|checkpoint| files.link_status(&checkpoint.path).is_ok_and(|status| status.is_directory));
-    published.retain(|checkpoint| checkpoint.is_marked() || checkpoint.is_original(files));
+    let mut run = Vec::new();
+    for checkpoint in published {
+        let is_original = checkpoint.start(files).is_some();
+        if is_original || checkpoint.is_marked() {
+            run.push((checkpoint, is_original));
+        }
+    }
     let names: Vec<_> =
-        published.iter().map(|each| each.path.file_name().unwrap_or_default().to_string_lossy()).collect();
-    let run: Vec<_> = published.iter().zip(&names).map(|(checkpoint, name)| (checkpoint.time, name.as_ref())).collect();
-    let keep = keep as u64;
-    let counted = published.iter().zip(order::count_newer(&run));
-    let old =
-        counted.filter(|(each, newer)| newer.if_copied >= keep || newer.if_original >= keep && each.is_original(files));
-    old.map(|(checkpoint, _)| checkpoint.clone()).collect()
+        run.iter().map(|(checkpoint, _)| checkpoint.path.file_name().unwrap_or_default().to_string_lossy()).collect();
+    let dated: Vec<_> =
+        run.iter().zip(&names).map(|((checkpoint, _), name)| (checkpoint.time, name.as_ref())).collect();
+    let mut old = Vec::new();
+    let mut newer_originals = 0;
+    for ((checkpoint, is_original), newer) in run.iter().zip(order::count_newer(&dated)) {
+        // A copy may be unfinished, so it does not take the place of an original.
+        let newer = if *is_original { newer_originals } else { newer.if_copied };
+        newer_originals += u64::from(*is_original);
+        if newer >= keep as u64 && !checkpoint.is_protected(files)? {
+            old.push(checkpoint.clone());
+        }
+    }
+    Ok(old)
 }
 
 /// Removes the marker last, because a later call only deletes directories that have it.

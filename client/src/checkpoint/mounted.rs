@@ -7,9 +7,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use pando_types::pando_attributes::PandoAttribute;
-use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, XattrFlags, getxattr, lsetxattr, openat, unlinkat};
+use rustix::fs::{
+    Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, XattrFlags, accessat, getxattr, lsetxattr, openat, unlinkat,
+};
 use rustix::io::Errno;
 
 use super::files::{CheckpointFiles, ListedName, PathStatus, if_present};
@@ -125,8 +128,19 @@ impl CheckpointFiles for MountedFiles<'_> {
         self.call(path, |path| lsetxattr(path, name, value, XattrFlags::empty()))
     }
 
-    fn has_attribute(&self, path: &Path, name: &str) -> bool {
-        self.call(path, |path| getxattr(path, name, &mut [0_u8; ATTRIBUTE_BYTES_MAX][..])).is_ok()
+    fn attribute(&self, path: &Path, name: &str) -> Option<Vec<u8>> {
+        let mut value = [0; ATTRIBUTE_BYTES_MAX];
+        let length = self.call(path, |path| getxattr(path, name, &mut value[..])).ok()?;
+        Some(value[..length].to_vec())
+    }
+
+    fn set_modified(&self, path: &Path, time: SystemTime) -> io::Result<()> {
+        let file = interruptible::open(self.keep_waiting, &self.local(path), OFlags::RDONLY)?;
+        repeat(self.keep_waiting, || file.set_modified(time))
+    }
+
+    fn check_changeable(&self, directory: &Path) -> io::Result<()> {
+        self.call(directory, |path| accessat(CWD, path, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS))
     }
 }
 

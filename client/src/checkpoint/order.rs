@@ -5,7 +5,8 @@
 
 use std::collections::HashMap;
 
-/// The extended attribute of a marker whose mtime is the time of publication.
+/// The extended attribute of a marker that has its original mtime. It holds the start of the
+/// attempt, in nanoseconds.
 pub const ORIGINAL_ATTRIBUTE: &str = "user.pando.published";
 
 /// How many checkpoints are newer than one.

@@ -178,6 +178,7 @@ fn report(
         }
         may_publish()?;
         attempts::write_marker(files, &own.directory, ranks)?;
+        files.sync_directory(&own.directory)?;
         files.rename(&own.directory, path)?;
         Ok(Progress::Published)
     });

@@ -22,6 +22,11 @@ impl PathClient {
         self.resolve(path.as_ref(), Follow::Yes).await
     }
 
+    /// Like access(2). `wanted` has bits of [`crate::permission`], such as `READ`.
+    pub async fn access(&self, path: impl AsRef<Path>, wanted: u32) -> Result<(), FsError> {
+        self.check_access(&self.stat(path).await?, wanted).await
+    }
+
     /// Like lstat(2): does not follow a symlink at the end of the path.
     pub async fn lstat(&self, path: impl AsRef<Path>) -> Result<Attr, FsError> {
         self.resolve(path.as_ref(), Follow::No).await

@@ -28,7 +28,7 @@ from torch.distributed.checkpoint import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.filesystem import FileSystemBase
 from torch.distributed.checkpoint.planner import LoadItemType
 
-from ._checkpoints import mount_point_of, process_start
+from ._checkpoints import check_meaning, mount_point_of, process_start
 from ._connection import Connection, _encode, connect
 from ._links import Link
 from ._types import PathName, memory_of
@@ -65,7 +65,12 @@ class _DurableWriter(io.BufferedWriter):
 
 def _connection_for(path: PathName) -> Connection:
     """A connection through the mount that has the path, or else through the default one."""
-    return connect(mount_point_of(os.fsdecode(path)))
+    text = os.fsdecode(path)
+    point = mount_point_of(text)
+    connection = connect(point)
+    if point is None and not text.startswith(SCHEME):
+        check_meaning(text, connection._settings.target, connection.exists)
+    return connection
 
 
 class _Files(FileSystemBase):

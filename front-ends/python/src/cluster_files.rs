@@ -2,12 +2,13 @@
 
 use std::io;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pando_client::checkpoint::files::{CheckpointFiles, ListedName, PathStatus, if_present};
-use pando_client::path::{OpenOptions, PathClient, RenameMode, XattrMode};
+use pando_client::path::{OpenOptions, PathClient, RenameMode, SetTime, XattrMode};
+use pando_client::permission::CHANGE_NAMES;
 use pando_client::{FileKind, FsError};
-use pando_types::Attr;
+use pando_types::{Attr, Timestamp};
 
 use crate::cluster::{ClusterTransport, FILE_MODE};
 use crate::convert::to_io;
@@ -98,8 +99,17 @@ impl CheckpointFiles for ClusterFiles<'_> {
         self.wait(self.paths().setxattr(path, name.as_bytes(), value, XattrMode::Any))
     }
 
-    fn has_attribute(&self, path: &Path, name: &str) -> bool {
-        self.wait(self.paths().getxattr(path, name.as_bytes())).is_ok()
+    fn attribute(&self, path: &Path, name: &str) -> Option<Vec<u8>> {
+        self.wait(self.paths().getxattr(path, name.as_bytes())).ok()
+    }
+
+    fn set_modified(&self, path: &Path, time: SystemTime) -> io::Result<()> {
+        let time = Timestamp(0).plus(time.duration_since(UNIX_EPOCH).unwrap_or_default());
+        self.wait(self.paths().set_times(path, None, Some(SetTime::At(time)))).map(drop)
+    }
+
+    fn check_changeable(&self, directory: &Path) -> io::Result<()> {
+        self.wait(self.paths().access(directory, CHANGE_NAMES))
     }
 }
 
