@@ -7,6 +7,8 @@
 
 mod scan;
 
+use std::collections::BTreeMap;
+
 use pando_metaclient::snapshot_inodes::{SNAP_NAME, is_snap_directory, is_snapshot_inode};
 use pando_metaclient::{Meta, Pool};
 use pando_types::access_key::AccessKeyId;
@@ -193,14 +195,8 @@ impl UserView {
         let xattr = self.own_xattr.clone();
         let send = move |names: Vec<FileName>| {
             let meta = meta.clone();
-            let mut query = ReadNames { names: names.clone(), content, xattr: xattr.clone() };
-            query.names.sort();
-            query.names.dedup();
-            async move {
-                let distinct = query.names.clone();
-                let found = read_names(&meta, parent, query).await?;
-                Ok(names.iter().map(|name| found[distinct.binary_search(name).ok()?].clone()).collect())
-            }
+            let query = ReadNames { names, content, xattr: xattr.clone() };
+            async move { read_repeated_names(&meta, parent, query).await }
         };
         Ok(self.lookups.call((parent, content), name.clone(), send).await?.map(T::from))
     }
@@ -259,4 +255,25 @@ async fn read_names(meta: &Meta, parent: InodeId, query: ReadNames) -> Result<Ve
         Err(error) if error.errno == Errno::ENOENT => Ok(vec![None; count]),
         found => found,
     }
+}
+
+/// Asks for each name once. Only the results of a repeated name are copied.
+async fn read_repeated_names(
+    meta: &Meta,
+    parent: InodeId,
+    query: ReadNames,
+) -> Result<Vec<Option<NamedInode>>, FsError> {
+    let mut results = vec![None; query.names.len()];
+    let mut places = BTreeMap::<FileName, Vec<usize>>::new();
+    for (at, name) in query.names.into_iter().enumerate() {
+        places.entry(name).or_default().push(at);
+    }
+    let (names, places): (Vec<_>, Vec<_>) = places.into_iter().unzip();
+    let all = read_names(meta, parent, ReadNames { names, ..query }).await?;
+    for (found, places) in all.into_iter().zip(places) {
+        for (at, found) in places.iter().zip(std::iter::repeat_n(found, places.len())) {
+            results[*at] = found;
+        }
+    }
+    Ok(results)
 }

@@ -41,7 +41,7 @@ impl UserClient {
         old: FoundInode<'_>,
         directory: FoundInode<'_>,
     ) -> Result<Option<FileProtection>, FsError> {
-        let (names, default_acl) = tokio::try_join!(self.xattr_names(old), self.xattr(directory, DEFAULT_XATTR))?;
+        let (names, has_default_acl) = tokio::try_join!(self.xattr_names(old), self.has_default_acl(directory))?;
         let is_writable = self.user().uid == old.attr.uid || self.may(old, WRITE).await?;
         let is_readable = names.iter().any(is_user_xattr) && self.may(old, READ).await?;
         let mut xattrs = Vec::new();
@@ -60,7 +60,7 @@ impl UserClient {
         let create = self.new_inode(directory.attr.inode, &FileName::new(b"new")?, NewNode::File);
         let (mode, gid) = permission::inherited_mode_and_group(&create, directory.attr);
         let created = FileProtection { uid: create.uid, gid, mode, xattrs: Vec::new() };
-        Ok((default_acl.is_some() || kept != created).then_some(kept))
+        Ok((has_default_acl || kept != created).then_some(kept))
     }
 
     /// Gives a new file the protection of the file that it will replace.
@@ -108,6 +108,23 @@ impl UserClient {
             None => access.equivalent_mode().is_none() || directory.attr.mode & !MODE_SETGID != mode,
         };
         Ok(has_other_access || self.acl(directory, DEFAULT_XATTR).await? != Some(inherited))
+    }
+
+    /// The replacements in one directory share a request.
+    async fn has_default_acl(&self, directory: FoundInode<'_>) -> Result<bool, FsError> {
+        if directory.is_plain {
+            return Ok(false);
+        }
+        let inode = directory.attr.inode;
+        let meta = self.meta.clone();
+        let send = move |askers: Vec<()>| {
+            let meta = meta.clone();
+            async move {
+                let names = meta.listxattr(inode).await?;
+                Ok(vec![names.iter().any(|name| name.as_bytes() == DEFAULT_XATTR); askers.len()])
+            }
+        };
+        self.shared.default_acls.call(inode, (), send).await
     }
 
     async fn xattr_names(&self, inode: FoundInode<'_>) -> Result<Vec<XattrName>, FsError> {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 /// Most open connections. For a further one, the oldest ends after its current request.
 pub const CONNECTIONS_MAX: usize = 2048;
-/// Most bodies whose pieces are collected for the hashing thread. Each holds about 2 MiB beside the
-/// file buffers. Further ones hand over each piece by itself.
-pub const UPLOADS_MAX: usize = 64;
+/// Most bodies that another thread hashes. Each holds about 2 MiB beside the file buffers. Further
+/// ones keep the cores busy anyway, and are hashed where they are read.
+pub const UPLOADS_MAX: usize = 16;
 /// A signed chunk above this size needs one of [`LARGE_CHUNK_BODIES_MAX`] places. SDKs send less.
 pub const SMALL_CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// Most bodies with larger signed chunks that are received at once.

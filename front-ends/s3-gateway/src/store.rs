@@ -164,7 +164,9 @@ impl Requester {
         names: Vec<FileName>,
     ) -> Result<Vec<(FileName, ObjectInode)>, FsError> {
         let found = self.caller.lookup_all(directory, names.clone()).await?;
-        Ok(names.into_iter().zip(found).filter_map(|(name, inode)| Some((name, inode?))).collect())
+        let mut inodes = Vec::with_capacity(names.len());
+        inodes.extend(names.into_iter().zip(found).filter_map(|(name, inode)| Some((name, inode?))));
+        Ok(inodes)
     }
 
     /// The next page of a directory, without permission checks. `None` after the last one.

@@ -106,7 +106,8 @@ impl Responder {
         if XML_OPERATIONS.contains(&operation) {
             head.extensions.insert(body.keep_xml());
         }
-        let response = self.service.call(Request::from_parts(head, Body::http_body(body.clone()))).await;
+        // Boxed, because the future is large, and each layer above would copy it.
+        let response = Box::pin(self.service.call(Request::from_parts(head, Body::http_body(body.clone())))).await;
         (operation, Ok(response.unwrap_or_else(|_| failure())))
     }
 }

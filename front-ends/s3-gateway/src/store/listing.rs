@@ -151,7 +151,6 @@ impl Requester {
             if !(is_reached || is_directory && bound.starts_with(key.as_bytes())) {
                 continue;
             }
-            let is_object = !is_directory || inode.is_directory_object();
             if let Some(common) = query.roll_up(&key) {
                 if is_reached {
                     bound = past(common);
@@ -159,10 +158,14 @@ impl Requester {
                 }
                 continue;
             }
-            if is_reached && is_object {
+            if !is_directory {
+                entries.push((key, Some(inode)));
+                continue;
+            }
+            if is_reached && inode.is_directory_object() {
                 entries.push((key.clone(), Some(inode.clone())));
             }
-            if is_directory && self.may_list(&directory.inode, &inode).await? {
+            if self.may_list(&directory.inode, &inode).await? {
                 stack.push(ListedDirectory::new(key, inode));
             }
         }
@@ -197,7 +200,8 @@ impl Requester {
         directory.cursor = page.last().cloned();
         names.extend(page);
         names.retain(|name| name.as_bytes().starts_with(begin));
-        let mut found = Vec::new();
+        debug_assert!(directory.ahead.is_empty(), "names are read when all earlier ones are used");
+        directory.ahead.reserve(names.len());
         for (name, inode) in self.inodes(id, names).await? {
             let is_old = |time| is_older(time, self.config.upload_expiry);
             if time_of_draft(&name).is_some_and(is_old) && is_old(inode.attr.mtime) && !self.caller.is_frozen(id) {
@@ -206,25 +210,28 @@ impl Requester {
             let Ok(name) = str::from_utf8(name.as_bytes()) else { continue };
             let key = [&*directory.key, name, if inode.is_directory() { "/" } else { "" }].concat();
             if (inode.is_file() || inode.is_directory()) && !name.starts_with(HIDDEN) && key.len() <= KEY_BYTES_MAX {
-                found.push(self.unless_empty_prefix(key, inode, query));
+                directory.ahead.push_back((key, inode));
             }
         }
-        let found: Vec<_> = stream::iter(found).buffered(SEARCHES_MAX).boxed().try_collect().await?;
-        directory.ahead.extend(found.into_iter().flatten());
-        Ok(())
+        self.remove_empty_prefixes(&mut directory.ahead, query).await
     }
 
-    /// Leaves out a directory that would be a common prefix of no key.
-    async fn unless_empty_prefix(
+    /// Leaves out each directory that would be a common prefix of no key.
+    async fn remove_empty_prefixes(
         &self,
-        key: String,
-        inode: ObjectInode,
+        entries: &mut VecDeque<(String, ObjectInode)>,
         query: &ListQuery<'_>,
-    ) -> Result<Option<(String, ObjectInode)>, FsError> {
-        let is_prefix = inode.is_directory() && query.roll_up(&key).is_some();
-        if is_prefix && !Box::pin(self.holds_object(&inode)).await? {
-            return Ok(None);
+    ) -> Result<(), FsError> {
+        let is_prefix = |(key, inode): &(String, ObjectInode)| inode.is_directory() && query.roll_up(key).is_some();
+        let mut searches = Vec::new();
+        for entry in entries.iter() {
+            if is_prefix(entry) {
+                searches.push(Box::pin(self.holds_object(&entry.1)));
+            }
         }
-        Ok(Some((key, inode)))
+        let found: Vec<bool> = stream::iter(searches).buffered(SEARCHES_MAX).boxed().try_collect().await?;
+        let mut found = found.into_iter();
+        entries.retain(|entry| !is_prefix(entry) || found.next() == Some(true));
+        Ok(())
     }
 }

@@ -62,12 +62,11 @@ impl RequestBody {
     }
 
     /// Writes the rest of the body, while another thread hashes it. Returns the size.
-    async fn read_large(
+    async fn read_hashing_apart(
         &mut self,
         file: &mut TemporaryFile,
         first: [Bytes; 2],
         hasher: BodyHasher,
-        hashed_bytes_min: u64,
     ) -> ApiResult<(u64, BodyHasher)> {
         let (mut first, mut hashing) = (first.into_iter(), hash_apart(hasher, Vec::new()));
         let (mut pieces, mut size, mut hashed) = (Vec::new(), 0, 0);
@@ -75,12 +74,29 @@ impl RequestBody {
             file.write(size, &piece).await?;
             size += piece.len() as u64;
             pieces.push(piece);
-            if size - hashed >= hashed_bytes_min {
+            if size - hashed >= HASHED_BYTES as u64 {
                 hashing = hash_apart(joined(hashing).await?, std::mem::take(&mut pieces));
                 hashed = size;
             }
         }
         Ok((size, joined(hash_apart(joined(hashing).await?, pieces)).await?))
+    }
+
+    /// Writes and hashes the rest of the body, and holds only one piece. Returns the size.
+    async fn read_hashing_here(
+        &mut self,
+        file: &mut TemporaryFile,
+        first: [Bytes; 2],
+        mut hasher: BodyHasher,
+    ) -> ApiResult<(u64, BodyHasher)> {
+        let mut first = first.into_iter();
+        let mut size = 0;
+        while let Some(piece) = if let Some(piece) = first.next() { Some(piece) } else { self.next().await? } {
+            file.write(size, &piece).await?;
+            size += piece.len() as u64;
+            hasher.update(&piece);
+        }
+        Ok((size, hasher))
     }
 
     fn finish(&self, size: u64, hasher: BodyHasher, record: &mut ObjectRecord) -> ApiResult<()> {
@@ -137,8 +153,12 @@ impl Requester {
         let mut file = begin.await?;
         // No upload waits for a permit, because a slow client or a limit can hold one for long.
         let permit = self.upload_permits.try_acquire();
-        let hashed_bytes_min = if permit.is_ok() { HASHED_BYTES as u64 } else { 1 };
-        let read = Box::pin(body.read_large(&mut file, [small.into(), more], hasher, hashed_bytes_min)).await;
+        let first = [small.into(), more];
+        let read = if permit.is_ok() {
+            Box::pin(body.read_hashing_apart(&mut file, first, hasher)).await
+        } else {
+            Box::pin(body.read_hashing_here(&mut file, first, hasher)).await
+        };
         Draft::of_filled(file, read.and_then(|(size, hasher)| body.finish(size, hasher, record))).await
     }
 }

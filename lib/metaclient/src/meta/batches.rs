@@ -25,15 +25,27 @@ impl Meta {
     /// several requests, the parts are read one after another. ENOENT, ENOTDIR.
     pub async fn read_names(&self, parent: InodeId, query: ReadNames) -> Result<Vec<Option<NamedInode>>, FsError> {
         let reads = self.read_names_in_place(parent, &query).await?;
+        let mut all = Vec::with_capacity(reads.len());
+        let mut skipped = Vec::new();
+        for (at, read) in reads.into_iter().enumerate() {
+            all.push(match read {
+                NameRead::Absent => None,
+                NameRead::Found(found) => Some(*found),
+                NameRead::Skipped => {
+                    skipped.push(at);
+                    None
+                }
+            });
+        }
         let query = &query;
-        let complete = stream::iter(reads.into_iter().enumerate()).map(|(at, read)| async move {
-            match read {
-                NameRead::Absent => Ok(None),
-                NameRead::Found(found) => Ok(Some(*found)),
-                NameRead::Skipped => Box::pin(self.read_name(parent, &query.names[at], query)).await,
-            }
+        let singles = stream::iter(skipped).map(|at| async move {
+            Ok::<_, FsError>((at, Box::pin(self.read_name(parent, &query.names[at], query)).await?))
         });
-        complete.buffered(GETATTRS_MAX).boxed().try_collect().await
+        let mut singles = singles.buffered(GETATTRS_MAX).boxed();
+        while let Some((at, found)) = singles.try_next().await? {
+            all[at] = found;
+        }
+        Ok(all)
     }
 
     /// Like [`Meta::read_names`], but leaves the skipped names to the caller.
