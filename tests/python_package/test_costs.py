@@ -76,6 +76,13 @@ def test_tree_is_removed_only_with_the_permissions_of_rm(local):
     assert os.listdir(local) == ["mine"]
 
 
+def test_remove_tree_deletes_nothing_outside_pando(local, tmp_path):
+    (tmp_path / "tree/inner").mkdir(parents=True)
+    (local / "out").symlink_to(tmp_path)
+    assert outcome(pando.connect(local).remove_tree, "out/tree") == errno.EXDEV
+    assert (tmp_path / "tree/inner").exists()
+
+
 def test_remove_tree_deletes_no_snapshot(fs):
     fs.mkdir("data")
     assert outcome(fs.remove_tree, fs.create_snapshot("data", "v1")) == errno.EROFS

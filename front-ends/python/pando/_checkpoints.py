@@ -3,12 +3,9 @@
 The protocol is in the native module.
 """
 
-import errno
 import os
 import time
-import warnings
 from collections.abc import Callable
-from pathlib import Path
 
 from . import _mounts
 
@@ -24,31 +21,6 @@ def process_start() -> float:
 def mount_point_of(path: str) -> str | None:
     """The point of the Pando mount in which an absolute path lies for `open`."""
     return _mounts.point_above(os.path.realpath(path)) if path.startswith("/") else None
-
-
-def check_meaning(path: str, root: str, exists: Callable[[str], bool]) -> None:
-    """Objects to a path that starts at the default `root`, if it looks like one for `open`."""
-    if not path.startswith("/"):
-        here = os.getcwd()
-        if here != root and _mounts.point_above(here) is not None:
-            meant = os.path.abspath(path)
-            reason = (
-                f"{path} starts at {root}, not at the working directory; for that write {meant}"
-            )
-            warnings.warn(reason, stacklevel=4)
-        return
-    local = next(parent for parent in (Path(path), *Path(path).parents) if os.path.exists(parent))
-    if root != "/" and _is_empty(local) and not exists(str(local)):
-        reason = f"{local} is empty, like a mount point; mount Pando there, or write pando://{path}"
-        raise OSError(errno.ENOTCONN, reason)
-
-
-def _is_empty(directory: Path) -> bool:
-    try:
-        with os.scandir(directory) as entries:
-            return next(entries, None) is None
-    except OSError:
-        return False
 
 
 def path_below_root(directory: str, root: str, exists: Callable[[str], bool]) -> str:

@@ -5,6 +5,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from operator import itemgetter
 from typing import IO, Any, Literal, TypeVar, overload
 
 from . import _mounts, _pando
@@ -146,15 +147,23 @@ class Connection:
         """
         if self._is_closed:
             raise ValueError("the connection is closed")
+        results: list[Any] = [None] * len(paths)
+        for point, positions in self._positions_by_point(paths).items():
+            link = self._link_of_process(point)
+            items = [(_encode(link, paths[at]), at) for at in positions]
+            # Comparing only the paths is twice as fast as comparing the pairs.
+            items.sort(key=itemgetter(0))
+            for (_, at), result in zip(items, call(link, items), strict=True):
+                results[at] = result
+        return results
+
+    def _positions_by_point(self, paths: list[PathName]) -> Mapping[str, Iterable[int]]:
+        if paths and not self._points:
+            return {"": range(len(paths))}
         by_point: dict[str, list[int]] = {}
         for at, path in enumerate(paths):
             by_point.setdefault(self._point_of(path), []).append(at)
-        results: dict[int, T] = {}
-        for point, positions in by_point.items():
-            link = self._link_of_process(point)
-            items = sorted((_encode(link, paths[at]), at) for at in positions)
-            results.update(zip((at for _, at in items), call(link, items), strict=True))
-        return [results[at] for at in range(len(paths))]
+        return by_point
 
     def _check_same_mount(self, path: PathName, new_path: PathName) -> None:
         if self._link(path).point != self._link(new_path).point:
@@ -534,7 +543,9 @@ class Connection:
 
 
 def _encode(link: Link, path: PathName) -> bytes:
-    encoded = (b"/" + os.fsencode(path).lstrip(b"/")).removeprefix(link.shown_root).lstrip(b"/")
+    encoded = os.fsencode(path).lstrip(b"/")
+    if link.shown_root:
+        encoded = (b"/" + encoded).removeprefix(link.shown_root).lstrip(b"/")
     if 0 in encoded:
         raise ValueError("embedded null byte")
     return link.prefix + b"/" + encoded if encoded or not link.prefix else link.prefix

@@ -4,6 +4,7 @@ A link belongs to one process. Connections with the same settings share a client
 bytes that begin with `/`.
 """
 
+import errno
 import os
 import threading
 import weakref
@@ -92,6 +93,9 @@ class MountCalls:
         self._at(os.remove, path)
 
     def remove_tree(self, path: bytes) -> None:
+        parent = os.path.realpath(self.local(os.path.dirname(path)))
+        if _mounts.point_above(parent) is None:
+            raise OSError(errno.EXDEV, f"this path leads to {parent}, which is not in Pando")
         self.mount.remove_tree(path)
 
     def rename(self, path: bytes, new_path: bytes, replace: bool) -> None:

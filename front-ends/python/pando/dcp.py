@@ -19,8 +19,10 @@ import os
 import posixpath
 import sys
 import uuid
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -28,7 +30,7 @@ from torch.distributed.checkpoint import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.filesystem import FileSystemBase
 from torch.distributed.checkpoint.planner import LoadItemType
 
-from ._checkpoints import check_meaning, mount_point_of, process_start
+from ._checkpoints import mount_point_of, process_start
 from ._connection import Connection, _encode, connect
 from ._links import Link
 from ._types import PathName, memory_of
@@ -69,8 +71,34 @@ def _connection_for(path: PathName) -> Connection:
     point = mount_point_of(text)
     connection = connect(point)
     if point is None and not text.startswith(SCHEME):
-        check_meaning(text, connection._settings.target, connection.exists)
+        _check_meaning(text, connection)
     return connection
+
+
+def _check_meaning(path: str, connection: Connection) -> None:
+    """Objects to a path that starts at the default root, if it looks like one for `open`."""
+    root = connection._settings.target
+    if not path.startswith("/"):
+        here = os.getcwd()
+        if here != root and mount_point_of(here) is not None:
+            meant = os.path.abspath(path)
+            reason = (
+                f"{path} starts at {root}, not at the working directory; for that write {meant}"
+            )
+            warnings.warn(reason, stacklevel=4)
+        return
+    local = next(parent for parent in (Path(path), *Path(path).parents) if os.path.exists(parent))
+    if root != "/" and _is_empty(local) and not connection.exists(local):
+        reason = f"{local} is empty, like a mount point; mount Pando there, or write pando://{path}"
+        raise OSError(errno.ENOTCONN, reason)
+
+
+def _is_empty(directory: Path) -> bool:
+    try:
+        with os.scandir(directory) as entries:
+            return next(entries, None) is None
+    except OSError:
+        return False
 
 
 class _Files(FileSystemBase):
