@@ -174,7 +174,11 @@ impl ClusterArgs {
                 (address.server, Some(address.cluster))
             }
         };
-        let pool = Pool::new().with_tls(self.certificates.read()?);
+        let certificates = match self.meta()?.filter(|meta| servers(meta).is_none()) {
+            Some(path) => mount_relay::certificates_for(Path::new(path), &self.certificates),
+            None => self.certificates.clone(),
+        };
+        let pool = Pool::new().with_tls(certificates.read()?);
         match (report::ask_full(&pool, &address).await, cluster) {
             (Err(ReportError::Unreachable(reasons)), _) => {
                 Err(ReportError::Unreachable(advice::merge_repeats(&reasons)).into())

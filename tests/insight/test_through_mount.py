@@ -198,6 +198,8 @@ class ThroughMount(unittest.TestCase):
     def test_root_needs_no_flag_unless_it_is_squashed(self) -> None:
         home = self.mount / "home"
         self.assertEqual(harness.ask("status", self.mount)["health"], "ok")
+        harness.run("node", "list", self.mount)
+        harness.run("import", "status", home)
         self.assertEqual(len(rows(home, FILES, "--time-max", "2h")), 3)
         self.assertEqual(rows(home, FILES, "--as", "nobody"), [["/home/open"]])
         work = write(self.mount / "work/file", b"x").parent

@@ -5,8 +5,8 @@
 //! The Python package 0.2.0 used `DIR/.NAME.saving` and `DIR/NAME/.pando.saving`.
 //!
 //! Invariant: files are renamed before they are deleted. Publishing renames them too, so only one
-//! of the two succeeds, and a checkpoint never lacks files that a removal has taken. Files with lost
-//! bytes cannot be renamed, so their attempt is marked as spoiled instead.
+//! of the two succeeds, and a checkpoint never lacks files that a removal has taken. Files with
+//! lost bytes cannot be renamed, so their attempt is marked as spoiled instead.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};

@@ -129,8 +129,8 @@ impl TemporaryFile {
         Ok(own == other)
     }
 
-    /// Adds ranges of other files at the end of a committed file, which is at `to_offset`. It shares
-    /// their stored bytes, and copies only those that are inline or in another slot.
+    /// Adds ranges of other files at the end of a committed file, which is at `to_offset`. It
+    /// shares their stored bytes, and copies only those that are inline or in another slot.
     pub async fn concatenate(&mut self, mut to_offset: u64, sources: &[(InodeId, Range<u64>)]) -> Result<(), FsError> {
         let mut ranges = Vec::new();
         for (from, range) in sources {

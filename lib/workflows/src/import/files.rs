@@ -84,6 +84,7 @@ impl Import<'_> {
                     Err(error) if RACES.contains(&error.errno) => _ = again.insert(name, object),
                     Err(error) => return Err(error),
                 }
+                self.report_progress();
             } else {
                 let (files, sources) = batches.entry(permissions).or_default();
                 files.push(file);
