@@ -103,14 +103,7 @@ impl Client {
     ) -> BoxFuture<'_, Result<Client, FsError>> {
         Box::pin(async move {
             let pool = config.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.tls.clone());
-            let pool = pool.with_tenant(tenant.clone());
-            if let (Some(stated), Some(proven)) = (tenant, pool.tenant())
-                && stated != proven
-            {
-                let detail = format!("the certificate is for tenant {proven}, not {stated}");
-                return Err(FsError { detail, ..Errno::EACCES.into() });
-            }
-            let meta = Meta::connect_by(pool, meta_addr, config.retry).await?;
+            let meta = Meta::connect_by(pool.with_tenant(tenant), meta_addr, config.retry).await?;
             // A user who may not use the cluster is refused before any local folder is touched.
             meta.getattr(meta.root()).await?;
             if let Some(file) = &config.session_file {

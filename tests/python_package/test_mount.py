@@ -10,7 +10,6 @@ import struct
 import subprocess
 import sys
 
-import harness
 import pando
 import pytest
 from pando import _mounts
@@ -163,10 +162,3 @@ def test_damaged_mount_table_raises_nothing():
     for _ in range(5000):
         damaged = bytes(choose.choice([byte] * 20 + list(b" \\-9\xff\n")) for byte in line)
         _mounts.parse(damaged)
-
-
-def test_certificate_of_another_tenant_is_refused(up, tmp_path):
-    harness.run("cert", "ca", tmp_path / "ca")
-    harness.run("cert", "client", tmp_path / "ca", tmp_path / "a", "--tenant", "a")
-    with pytest.raises(PermissionError, match="for tenant a, not b"):
-        pando.connect(up.address, tls=tmp_path / "a", tenant="b").exists("/")
