@@ -130,8 +130,12 @@ fn without_a_majority_server_and_mount_are_healthy_but_not_ready() {
 #[test]
 fn slow_operation_lines_of_mount_and_server_name_the_wait_and_the_same_op() {
     let pando = up(&["--slow-operation", "1us"]);
-    fs::create_dir(pando.path("d")).unwrap();
     fs::write(pando.path("f"), vec![7; 100_000]).unwrap();
+    // On a busy machine an answer can be there before its caller waits for it.
+    for number in 0..8 {
+        std::thread::sleep(Duration::from_millis(50));
+        fs::create_dir(pando.path(format!("d{number}"))).unwrap();
+    }
     let line = |parts: &[&str]| {
         let has_all = |line: &&str| parts.iter().all(|part| line.contains(part));
         wait_for(&format!("a line with {parts:?}"), DEADLINE, || pando.log().lines().find(has_all).map(String::from))
