@@ -239,13 +239,13 @@ class ImportTest(unittest.TestCase):
         self.assertEqual(os.getxattr(self.other / "touched", "system.posix_acl_access"), acl)
 
     def test_refresh_removes_the_temporary_file_of_a_killed_one(self):
-        self.objects |= {"d/kept": b"x", "d/left": b"x"}
+        self.objects |= {"d/kept": b"x", "d/left": b"x", "d/mine": b"mine"}
         self.run_import()
         del self.objects["d/left"]
         (self.top / "d/left").rename(self.top / f"d/.pando-import-{7:032x}")
-        (self.top / "d/.pando-import-notes").write_bytes(b"mine")
+        (self.top / "d/mine").rename(self.top / "d/.pando-import-notes")
         self.run_import("--refresh")
-        self.assertEqual(tree(self.other), {"d/kept": b"x", "d/.pando-import-notes": b"mine"})
+        self.assertEqual(tree(self.other), {**self.objects, "d/.pando-import-notes": b"mine"})
 
     def test_import_into_a_missing_snapshot_makes_no_snapshot(self):
         self.objects |= {"key": b"x"}

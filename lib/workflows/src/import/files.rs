@@ -23,12 +23,18 @@ use crate::error::{PathContext, Result};
 use crate::limits::{IMPORT_ATTEMPTS_MAX, IMPORT_CLEAN_UP_TIME_MAX};
 
 /// How the name of a replacement begins until it has the attributes of the old file.
-pub(super) const TEMPORARY_PREFIX: &str = ".pando-import-";
+const TEMPORARY_PREFIX: &str = ".pando-import-";
 /// The errors after which a name is looked up again.
 const RACES: [Errno; 4] = [Errno::EEXIST, Errno::EAGAIN, Errno::ENOENT, Errno::EISDIR];
 
 /// The mode, the umask, the owner and the group of a file.
 type Permissions = (u32, u32, u32, u32);
+
+/// Whether a name is the prefix with 32 hexadecimal digits. Users may have similar names.
+pub(super) fn is_temporary(name: &FileName) -> bool {
+    let id = name.as_bytes().strip_prefix(TEMPORARY_PREFIX.as_bytes());
+    id.is_some_and(|id| id.len() == 32 && id.iter().all(u8::is_ascii_hexdigit))
+}
 
 impl Import<'_> {
     /// Brings the files of these objects up to date, in a directory below the target.

@@ -18,7 +18,7 @@ use pando_types::foreign::ForeignObject;
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
-use super::files::TEMPORARY_PREFIX;
+use super::files::is_temporary;
 use super::record::{ImportRecord, foreign_object, is_copied_in, read_with_records};
 use super::{Import, ImportCounts};
 use crate::error::{PathContext, Result, WorkflowError};
@@ -149,10 +149,7 @@ impl Import<'_> {
         let mut needs_proof = !path.is_empty() && !removal.keys.contains(path) && !self.mode.is_forced;
         for (name, found) in names.into_iter().zip(found) {
             // A killed refresh has left it. One that still runs starts this file again.
-            if name.as_bytes().starts_with(TEMPORARY_PREFIX.as_bytes())
-                && found.as_ref().is_some_and(|found| found.xattr.is_some())
-                && !removal.is_trial
-            {
+            if is_temporary(&name) && found.as_ref().is_some_and(|found| found.xattr.is_some()) && !removal.is_trial {
                 self.remove_file(directory, &name, Expected::Anything).await?;
                 continue;
             }
