@@ -151,7 +151,7 @@ class Connection:
         for point, positions in self._positions_by_point(paths).items():
             link = self._link_of_process(point)
             items = [(_encode(link, paths[at]), at) for at in positions]
-            # Comparing only the paths is twice as fast as comparing the pairs.
+            # Comparing only the paths is faster than comparing the pairs.
             items.sort(key=itemgetter(0))
             for (_, at), result in zip(items, call(link, items), strict=True):
                 results[at] = result

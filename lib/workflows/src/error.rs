@@ -152,7 +152,7 @@ pub enum WorkflowError {
     NotABucket,
     #[error("only root may import, because every mount reads the objects with its own credentials")]
     ImportNotRoot,
-    #[error("a tenant may not import; do it through a mount of the whole file system, with its certificate")]
+    #[error("a tenant may not import; use a mount and a certificate that are not a tenant's")]
     ImportByTenant,
     #[error("{0} would be inside a snapshot, which is read-only; give a live directory")]
     ImportInSnapshot(PathBuf),
