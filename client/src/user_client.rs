@@ -43,8 +43,6 @@ struct SharedByUsers {
     client: Client,
     /// By directory, user and group.
     publishes: JoinedCalls<(InodeId, u32, u32), PublishedFile, Result<Attr, Errno>>,
-    /// By directory.
-    default_acls: JoinedCalls<InodeId, (), bool>,
     /// The work that follows a drop.
     tasks: TaskTracker,
 }
@@ -97,8 +95,7 @@ impl UserClient {
         let config = ClientConfig { sync_names: true, async_close: false, ..config };
         let client = Client::connect_as(addresses, config, tenant).await?;
         let view = UserView::new(client.meta().clone(), User::ROOT, Some(own_xattr));
-        let shared =
-            SharedByUsers { client, publishes: JoinedCalls::default(), default_acls: JoinedCalls::default(), tasks };
+        let shared = SharedByUsers { client, publishes: JoinedCalls::default(), tasks };
         Ok(UserClient { view, shared: Arc::new(shared) })
     }
 

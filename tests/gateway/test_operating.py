@@ -3,12 +3,13 @@
 import dataclasses
 import http.client
 import json
+import re
 import resource
 from urllib.parse import urlsplit
 
 import harness
 
-from .serving import GatewayTest, start_gateway
+from .serving import GatewayTest, new_key, start_gateway
 from .signing import Answer
 
 ORIGIN = "https://app.example.org"
@@ -52,6 +53,23 @@ class Operating(GatewayTest):
         self.assertIn('pando_s3_request_seconds_count{operation="PutObject"} 1', metrics)
         self.assertIn("pando_s3_refused_requests_total 1", metrics)
         self.assertIn("pando_s3_received_bytes_total 5", metrics)
+
+    def test_small_put_looks_up_only_its_bucket(self):
+        monitor = f"127.0.0.1:{harness.free_port()}"
+        pando = self.enterContext(harness.up("--http", monitor, "--s3", "127.0.0.1:0"))
+        key = new_key(pando.address, pando.process.ready["s3_endpoint"])
+
+        def requests():
+            metrics = fetch(f"http://{monitor}/metrics").body.decode()
+            counts = re.findall(r"^pando_server_request_seconds_count\S* (\d+)$", metrics, re.M)
+            return sum(map(int, counts))
+
+        self.assertEqual(key.send("PUT", "/data").status, 200)
+        for what in ("new", "replaced"):
+            before = requests()
+            for number in range(100):
+                self.assertEqual(key.send("PUT", f"/data/{number}", what.encode()).status, 200)
+            self.assertIn(requests() - before, range(200, 250), what)
 
     def test_only_named_origins_may_call_from_a_browser(self):
         asking = {"origin": ORIGIN, "access-control-request-headers": "x-amz-meta-a"}

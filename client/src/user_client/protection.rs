@@ -5,7 +5,8 @@
 
 use pando_types::acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR, PERMISSION_BITS};
 use pando_types::attr::MODE_SETGID;
-use pando_types::command::{AttrChange, NewNode, XattrMode};
+use pando_types::command::{AttrChange, Expected, NewNode, XattrMode};
+use pando_types::level::FeatureLevel;
 use pando_types::{Errno, FileName, FsError, InodeId, XattrName};
 
 use super::UserClient;
@@ -34,6 +35,12 @@ impl FileProtection {
 }
 
 impl UserClient {
+    /// The condition under which [`Self::publish`] needs no [`Self::protection_of`]. `None` if the
+    /// cluster's level is too low for it.
+    pub fn unprotected(&self) -> Option<Expected> {
+        (self.meta.level() >= FeatureLevel::UNPROTECTED_FILES).then_some(Expected::Unprotected)
+    }
+
     /// What a file that replaces `old` must keep. `None` if a new file of the user in
     /// `directory` has all of it. ENOENT.
     pub async fn protection_of(
@@ -41,7 +48,8 @@ impl UserClient {
         old: FoundInode<'_>,
         directory: FoundInode<'_>,
     ) -> Result<Option<FileProtection>, FsError> {
-        let (names, has_default_acl) = tokio::try_join!(self.xattr_names(old), self.has_default_acl(directory))?;
+        let (names, names_above) = tokio::try_join!(self.xattr_names(old), self.xattr_names(directory))?;
+        let has_default_acl = names_above.iter().any(|name| name.as_bytes() == DEFAULT_XATTR);
         let is_writable = self.user().uid == old.attr.uid || self.may(old, WRITE).await?;
         let is_readable = names.iter().any(is_user_xattr) && self.may(old, READ).await?;
         let mut xattrs = Vec::new();
@@ -108,23 +116,6 @@ impl UserClient {
             None => access.equivalent_mode().is_none() || directory.attr.mode & !MODE_SETGID != mode,
         };
         Ok(has_other_access || self.acl(directory, DEFAULT_XATTR).await? != Some(inherited))
-    }
-
-    /// The replacements in one directory share a request.
-    async fn has_default_acl(&self, directory: FoundInode<'_>) -> Result<bool, FsError> {
-        if directory.is_plain {
-            return Ok(false);
-        }
-        let inode = directory.attr.inode;
-        let meta = self.meta.clone();
-        let send = move |askers: Vec<()>| {
-            let meta = meta.clone();
-            async move {
-                let names = meta.listxattr(inode).await?;
-                Ok(vec![names.iter().any(|name| name.as_bytes() == DEFAULT_XATTR); askers.len()])
-            }
-        };
-        self.shared.default_acls.call(inode, (), send).await
     }
 
     async fn xattr_names(&self, inode: FoundInode<'_>) -> Result<Vec<XattrName>, FsError> {

@@ -46,6 +46,8 @@ impl FeatureLevel {
     pub const RESTORES: FeatureLevel = FeatureLevel(3);
     /// A file without a name, which ends with its session, can get a name again.
     pub const UNNAMED_FILES: FeatureLevel = FeatureLevel(3);
+    /// A published file can ask to replace only a file on which nobody has set anything.
+    pub const UNPROTECTED_FILES: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

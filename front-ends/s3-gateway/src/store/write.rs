@@ -156,9 +156,15 @@ impl Requester {
         if let (true, Draft::Small(bytes)) = (key.is_directory, &*draft) {
             record.bytes.clone_from(bytes);
         }
+        // Few files are protected, so a small one is first sent without a lookup of the old one.
+        let is_plain_put = matches!(draft, Draft::Small(_)) && !key.is_directory && target.conditions.is_empty();
+        let mut first_try = if is_plain_put { self.caller.unprotected() } else { None };
         for _ in 0..ATTEMPTS_MAX {
             let mut path = self.writable_path(target).await?;
-            let Expectation { old, expected } = self.expectation(&path, target).await?;
+            let Expectation { old, expected } = match first_try.take() {
+                Some(expected) => Expectation { old: None, expected },
+                None => self.expectation(&path, target).await?,
+            };
             let named = async {
                 self.make_parents(&mut path, key).await?;
                 if key.is_directory {

@@ -335,9 +335,9 @@ fn xattrs_have_modes_namespaces_and_limits() {
     world.fsck();
 }
 
-const NONE: u32 = u32::MAX;
+pub(super) const NONE: u32 = u32::MAX;
 
-fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
+pub(super) fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let mut bytes = vec![2, 0, 0, 0];
     for (tag, permissions, id) in entries {
         bytes.extend([tag.to_le_bytes(), permissions.to_le_bytes()].concat());

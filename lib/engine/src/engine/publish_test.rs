@@ -1,10 +1,13 @@
 //! Changes of names under a condition, imported files, and notes.
 
-use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile, Rename, RenameMode};
+use pando_types::command::{
+    AttrChange, Envelope, Expected, Publish, PublishedContent, PublishedFile, Rename, RenameMode, XattrMode,
+};
 use pando_types::foreign::{ForeignBucket, ForeignObject};
 use pando_types::note::Note;
-use pando_types::{Attr, Command, Errno, Reply, SegmentId, ShardId, SlotId};
+use pando_types::{Attr, Command, Errno, FeatureLevel, InodeId, OpId, Reply, SegmentId, SessionId, ShardId, SlotId};
 
+use super::data_test::{NONE, acl};
 use super::harness_test::{ROOT, World, name, xname};
 use crate::read;
 
@@ -47,6 +50,70 @@ fn each_published_file_meets_its_condition_or_fails_alone() {
     assert_eq!(results[0].as_ref().map(|attr| (attr.mode, attr.size, attr.version)), Ok((0o644, 3, 1)));
     assert_eq!(read::free_orphans(&world.view(), ShardId(0), 10).unwrap(), [a]);
     world.fsck();
+}
+
+fn publish_unprotected(world: &mut World, text: &str) -> Result<InodeId, Errno> {
+    let new = file(text, Expected::Unprotected, PublishedContent::Inline(b"new".to_vec()));
+    publish(world, vec![new]).remove(0).map(|attr| attr.inode)
+}
+
+fn named_acl() -> Vec<u8> {
+    acl(&[(1, 6, NONE), (2, 4, 1000), (4, 4, NONE), (16, 4, NONE), (32, 4, NONE)])
+}
+
+#[test]
+fn unprotected_file_is_replaced_and_one_with_any_setting_stays() {
+    let mut world = World::new();
+    let first = publish_unprotected(&mut world, "plain").unwrap();
+    let second = publish_unprotected(&mut world, "plain").unwrap();
+    assert_ne!(first, second);
+    world.removexattr(second, "trusted.a");
+    assert!(publish_unprotected(&mut world, "plain").is_ok());
+
+    let names = ["mode", "setuid", "owner", "group", "acl", "note", "only note"];
+    let inodes = names.map(|text| publish_unprotected(&mut world, text).unwrap());
+    let same = AttrChange::default();
+    world.setattr(inodes[0], AttrChange { mode: Some(0o600), ..same }, None).unwrap();
+    world.setattr(inodes[1], AttrChange { mode: Some(0o4644), ..same }, None).unwrap();
+    world.setattr(inodes[2], AttrChange { uid: Some(7), ..same }, None).unwrap();
+    world.setattr(inodes[3], AttrChange { gid: Some(7), ..same }, None).unwrap();
+    world.setxattr(inodes[4], "system.posix_acl_access", &named_acl(), XattrMode::Any);
+    world.setxattr(inodes[5], "user.note", b"", XattrMode::Any);
+    world.setxattr(inodes[6], "user.note", b"", XattrMode::Any);
+    world.removexattr(inodes[6], "trusted.a");
+    for (text, inode) in names.into_iter().zip(inodes) {
+        assert_eq!(publish_unprotected(&mut world, text), Err(Errno::EEXIST), "{text}");
+        assert_eq!(world.lookup(ROOT, text), Some(inode));
+    }
+    world.dir(ROOT, "d");
+    assert_eq!(publish_unprotected(&mut world, "d"), Err(Errno::EISDIR));
+    world.fsck();
+}
+
+#[test]
+fn file_is_protected_from_what_its_replacement_would_inherit() {
+    let mut world = World::new();
+    publish_unprotected(&mut world, "f").unwrap();
+    let setgid = |mode| AttrChange { mode: Some(mode), gid: Some(9), ..AttrChange::default() };
+    world.setattr(ROOT, setgid(0o2755), None).unwrap();
+    assert_eq!(publish_unprotected(&mut world, "f"), Err(Errno::EEXIST));
+    world.setattr(ROOT, setgid(0o755), None).unwrap();
+    assert!(publish_unprotected(&mut world, "f").is_ok());
+    world.setxattr(ROOT, "system.posix_acl_default", &named_acl(), XattrMode::Any);
+    assert_eq!(publish_unprotected(&mut world, "f"), Err(Errno::EEXIST));
+}
+
+#[test]
+fn unprotected_needs_its_level_and_a_publish() {
+    let unlink = Command::UnlinkIf { parent: ROOT, name: name("f"), expected: Expected::Unprotected };
+    let op = OpId { session: SessionId(7), sequence: 1 };
+    assert_eq!(Envelope { op, acked: 0, command: unlink }.validate(), Err(Errno::EINVAL));
+    let level = |expected| {
+        let files = vec![file("f", expected, PublishedContent::Inline(Vec::new()))];
+        Command::Publish(Publish { parent: ROOT, mode: 0, umask: 0, uid: 0, gid: 0, files }).facts().level
+    };
+    assert_eq!(level(Expected::Nothing), FeatureLevel(2));
+    assert_eq!(level(Expected::Unprotected), FeatureLevel::UNPROTECTED_FILES);
 }
 
 #[test]

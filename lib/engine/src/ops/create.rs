@@ -85,6 +85,19 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
     Ok(if delegated { Reply::Delegated(attr) } else { Reply::Inode(attr) })
 }
 
+/// Whether `create` would give a file the owner, group and mode of `other`, and no ACL.
+pub(super) fn has_same_permissions<V: View>(
+    txn: &Txn<'_, V>,
+    create: &Create,
+    parent: &Head,
+    other: &Head,
+) -> Result<bool, OpError> {
+    let inherited = acl::inherit(txn, create, parent)?;
+    let new = new_inode(txn, create, parent).head;
+    let is_same = (new.kind, new.uid, new.gid, inherited.mode) == (other.kind, other.uid, other.gid, other.mode);
+    Ok(is_same && inherited.xattrs().is_empty())
+}
+
 /// Checks the arguments and returns the slot of the new inode.
 fn check(create: &Create, parent: &Head) -> Result<SlotId, Errno> {
     match &create.node {

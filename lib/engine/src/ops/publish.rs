@@ -74,6 +74,7 @@ pub(super) fn publish<V: View>(txn: &mut Txn<'_, V>, publish: &Publish) -> Resul
         }
         checked.push(match check(txn, DentryPosition { parent: publish.parent, name: &file.name }, file.expected) {
             Ok(Some((_, head))) if head.is_dir() => Err(Errno::EISDIR),
+            Ok(Some(old)) if is_kept(txn, (publish, &directory), file, old)? => Err(Errno::EEXIST),
             Ok(replaced) => {
                 amount += Amount { inodes: 1, bytes: file.content.bytes() };
                 Ok(replaced.map(|(id, _)| id))
@@ -102,21 +103,44 @@ pub(super) fn publish<V: View>(txn: &mut Txn<'_, V>, publish: &Publish) -> Resul
     Ok(Reply::Committed(results))
 }
 
+/// Whether [`Expected::Unprotected`] keeps `file` from replacing an inode.
+fn is_kept<V: View>(
+    txn: &Txn<'_, V>,
+    (publish, directory): (&Publish, &Head),
+    file: &PublishedFile,
+    (id, head): (InodeId, Head),
+) -> Result<bool, OpError> {
+    if file.expected != Expected::Unprotected {
+        return Ok(false);
+    }
+    // The attributes of an inode in another shard cannot be read, so each one counts.
+    let has_own_xattr = match &file.xattr {
+        Some((name, _)) if txn.owns(id.slot()) => xattr::get(txn, id, name.as_bytes())?.is_some(),
+        _ => false,
+    };
+    let has_other_xattrs = head.xattrs > has_own_xattr.into();
+    Ok(has_other_xattrs || !create::has_same_permissions(txn, &new_file(publish, file), directory, &head)?)
+}
+
+fn new_file(publish: &Publish, file: &PublishedFile) -> Create {
+    let &Publish { parent, mode, umask, uid, gid, .. } = publish;
+    Create { parent, name: file.name.clone(), node: NewNode::File, mode, umask, uid, gid }
+}
+
 fn put_file<V: View>(
     txn: &mut Txn<'_, V>,
     (publish, directory): (&Publish, &Head),
     file: &PublishedFile,
     replaced: Option<InodeId>,
 ) -> Result<Attr, OpError> {
-    let &Publish { parent, mode, umask, uid, gid, .. } = publish;
+    let parent = publish.parent;
     if let Some(replaced) = replaced {
         let position = DentryPosition { parent, name: &file.name };
         names::remove_dentry(txn, position);
         names::touch(txn, parent, -1, 0)?;
         names::drop_link(txn, replaced, position.as_link(directory), SessionId::LEADER, None)?;
     }
-    let new = Create { parent, name: file.name.clone(), node: NewNode::File, mode, umask, uid, gid };
-    let Reply::Inode(Attr { inode: id, .. }) = create::create(txn, &new)? else {
+    let Reply::Inode(Attr { inode: id, .. }) = create::create(txn, &new_file(publish, file))? else {
         return Err(Corrupt("a published file was not created".into()).into());
     };
     let size = file.content.bytes();

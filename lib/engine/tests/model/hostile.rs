@@ -189,7 +189,7 @@ impl Hostile {
 
     fn expected(&mut self) -> Expected {
         let content = Expected::Content { inode: self.inode(), version: self.0.below(3) };
-        *self.0.pick(&[Expected::Anything, Expected::Anything, Expected::Nothing, content])
+        *self.0.pick(&[Expected::Anything, Expected::Anything, Expected::Nothing, Expected::Unprotected, content])
     }
 
     fn published(&mut self) -> PublishedFile {

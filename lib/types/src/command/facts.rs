@@ -8,8 +8,8 @@
 use super::delegation::{Delivery, LocalChange};
 use super::size::{self, COMMAND_BYTES, NUMBER_BYTES};
 use super::{
-    CloneFiles, Command, Commit, Create, Decide, FileCommit, NearQuota, NewNode, Publish, PublishedContent, Rename,
-    XattrMode, validate,
+    CloneFiles, Command, Commit, Create, Decide, Expected, FileCommit, NearQuota, NewNode, Publish, PublishedContent,
+    Rename, XattrMode, validate,
 };
 use crate::attr::{AttrChange, FileKind};
 use crate::error::Errno;
@@ -126,10 +126,10 @@ impl Command {
             Unlink { parent, .. } => names_in(*parent),
             Rmdir { parent, name } => rmdir(*parent, name),
             Rename(names) => rename(names),
-            RenameIf(names, _) => rename(names).since(2),
-            UnlinkIf { parent, .. } => names_in(*parent).since(2),
+            RenameIf(names, expected) => rename(names).expecting(*expected),
+            UnlinkIf { parent, expected, .. } => names_in(*parent).expecting(*expected),
             Detach { parent, name, .. } => rmdir(*parent, name).root_only().since(2),
-            Publish(files) => publish(files).since(2),
+            Publish(files) => publish(files),
             Link { inode, parent, .. } => link(*inode, *parent),
             LinkOrphan { inode, parent, .. } => link(*inode, *parent).since(3),
             SetAttr { inode, change, size } => set_attr(*inode, change, *size),
@@ -285,6 +285,7 @@ fn publish(publish: &Publish) -> CommandFacts<'_> {
     CommandFacts {
         needs_root: publish.files.iter().any(|file| matches!(file.content, PublishedContent::Foreign(..))),
         validity: publish.validate(),
+        level: publish.files.iter().map(|file| file.expected.level()).fold(FeatureLevel(2), Ord::max),
         ..names_in(publish.parent).growing().plus_bytes(publish.files.iter().map(size::published).sum())
     }
 }
@@ -398,6 +399,11 @@ impl<'a> CommandFacts<'a> {
 
     fn since(self, level: u16) -> Self {
         Self { level: FeatureLevel(level), ..self }
+    }
+
+    /// For a command that makes no new file to compare the old one with.
+    fn expecting(self, expected: Expected) -> Self {
+        Self { level: expected.level(), ..self }.invalid_if(expected == Expected::Unprotected, Errno::EINVAL)
     }
 
     fn at(self, inode: InodeId) -> Self {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::attr::{Attr, Timestamp};
 use crate::foreign::ForeignObject;
 use crate::ids::{InodeId, SegmentId};
+use crate::level::FeatureLevel;
 use crate::name::{FileName, XattrName};
 
 /// What a name must refer to when a command is applied.
@@ -18,12 +19,21 @@ pub enum Expected {
         inode: InodeId,
         version: u64,
     },
+    /// Nothing, or a file that loses nothing but its content when it is replaced: it has the owner,
+    /// group and mode that the new file gets, and no other extended attribute. Otherwise EEXIST.
+    /// Only in a [`Publish`].
+    Unprotected,
 }
 
 impl Expected {
     /// The content that these attributes describe.
     pub fn content_of(attr: &Attr) -> Expected {
         Expected::Content { inode: attr.inode, version: attr.version }
+    }
+
+    /// The lowest level at which a command can have this condition.
+    pub(super) fn level(self) -> FeatureLevel {
+        if self == Expected::Unprotected { FeatureLevel::UNPROTECTED_FILES } else { FeatureLevel(2) }
     }
 }
 
