@@ -7,8 +7,6 @@
 
 mod scan;
 
-use std::collections::BTreeMap;
-
 use pando_metaclient::snapshot_inodes::{SNAP_NAME, is_snap_directory, is_snapshot_inode};
 use pando_metaclient::{Meta, Pool};
 use pando_types::access_key::AccessKeyId;
@@ -263,14 +261,14 @@ async fn read_repeated_names(
     parent: InodeId,
     query: ReadNames,
 ) -> Result<Vec<Option<NamedInode>>, FsError> {
-    let mut results = vec![None; query.names.len()];
-    let mut places = BTreeMap::<FileName, Vec<usize>>::new();
-    for (at, name) in query.names.into_iter().enumerate() {
-        places.entry(name).or_default().push(at);
-    }
-    let (names, places): (Vec<_>, Vec<_>) = places.into_iter().unzip();
+    let asked = query.names;
+    let mut order: Vec<usize> = (0..asked.len()).collect();
+    order.sort_unstable_by_key(|at| &asked[*at]);
+    let groups: Vec<&[usize]> = order.chunk_by(|one, other| asked[*one] == asked[*other]).collect();
+    let names = groups.iter().map(|places| asked[places[0]].clone()).collect();
     let all = read_names(meta, parent, ReadNames { names, ..query }).await?;
-    for (found, places) in all.into_iter().zip(places) {
+    let mut results = vec![None; asked.len()];
+    for (found, places) in all.into_iter().zip(groups) {
         for (at, found) in places.iter().zip(std::iter::repeat_n(found, places.len())) {
             results[*at] = found;
         }

@@ -70,13 +70,17 @@ pub(crate) struct Conditions {
 impl Conditions {
     /// `prefix` is the part of the headers' names before `if-`.
     pub fn read(headers: &HeaderMap, prefix: &str) -> Conditions {
-        let value = |name: &str| text(headers, &format!("{prefix}if-{name}"));
+        let value = |wanted: &str| {
+            let is_wanted = |name: &HeaderName| name.as_str().strip_prefix(prefix) == Some(wanted);
+            let (_, value) = headers.iter().find(|(name, _)| is_wanted(name))?;
+            str::from_utf8(value.as_bytes()).ok()
+        };
         let date = |name| parse_http_date(value(name)?);
         Conditions {
-            matching: value("match").map(str::to_owned),
-            none_matching: value("none-match").map(str::to_owned),
-            modified_since: date("modified-since"),
-            unmodified_since: date("unmodified-since"),
+            matching: value("if-match").map(str::to_owned),
+            none_matching: value("if-none-match").map(str::to_owned),
+            modified_since: date("if-modified-since"),
+            unmodified_since: date("if-unmodified-since"),
         }
     }
 

@@ -17,6 +17,9 @@ pub const LOG_LINES_MAX: usize = 16 << 10;
 pub const LOGGED_PATH_BYTES_MAX: usize = 1100;
 /// Largest buffer of one connection, and so the most bytes in the headers of a request.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 256 << 10;
+/// Most bytes of one read from a connection. hyper doubles a buffer that a read has filled, so this
+/// keeps the buffers of an upload at 64 KiB each.
+pub const SOCKET_READ_BYTES_MAX: u64 = 63 << 10;
 /// A connection ends if it sends no headers, no part of a body, or takes no bytes for this long.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Requests may finish for this long after the gateway is told to stop.

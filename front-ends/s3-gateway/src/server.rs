@@ -212,9 +212,9 @@ impl GatewayTasks {
         let abort = self.abort.clone();
         let service = hyper::service::service_fn(move |request| {
             let responder = responder.clone();
-            let task = serving.spawn(
-                abort.clone().run_until_cancelled_owned(async move { responder.respond(request, client).await }),
-            );
+            // Boxed, because each wrapper would copy the large future.
+            let answer = Box::pin(async move { responder.respond(request, client).await });
+            let task = serving.spawn(abort.clone().run_until_cancelled_owned(answer));
             async move { Ok::<_, Infallible>(task.await.ok().flatten().unwrap_or_else(failure)) }
         });
         let mut builder = http1::Builder::new();

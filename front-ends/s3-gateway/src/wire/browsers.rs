@@ -2,7 +2,8 @@
 //!
 //! Invariant: no answer permits cookies, so a page needs a signature like every other client.
 
-use http::{HeaderMap, Response};
+use http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderMap, HeaderValue, Response};
 use s3s::Body;
 
 use crate::error::{ApiResult, require};
@@ -42,6 +43,6 @@ pub(super) fn share(answer: &mut HeaderMap, origin: Option<&str>) {
 
 /// All tenants share the gateway's origin, so a stored page gets none, and runs no script.
 pub(super) fn confine(answer: &mut HeaderMap) {
-    set(answer, "content-security-policy", "sandbox");
-    set(answer, "x-content-type-options", "nosniff");
+    answer.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    answer.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }

@@ -122,10 +122,10 @@ fn check_signature(request: &Parts, query: &[(String, String)], config: &Gateway
         return check_signed(request, config, parameter("X-Amz-Credential"), parameter("X-Amz-SignedHeaders"));
     }
     let Some(authorization) = authorization else { return Ok(()) };
-    let fields = || authorization.split([',', ' ']);
-    let field = |name: &str| fields().find_map(|field| field.strip_prefix(name));
+    let fields: Vec<&str> = authorization.split(' ').flat_map(|word| word.split(',')).collect();
+    let field = |name: &str| fields.iter().find_map(|field| field.strip_prefix(name));
     let count =
-        fields().filter(|field| field.starts_with("SignedHeaders=") || field.starts_with("Credential=")).count();
+        fields.iter().filter(|field| field.starts_with("SignedHeaders=") || field.starts_with("Credential=")).count();
     require!(count == 2, AuthorizationHeaderMalformed, "the authorization needs one Credential and one SignedHeaders");
     check_signed(request, config, field("Credential="), field("SignedHeaders="))
 }

@@ -4,11 +4,11 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
-use crate::limits::SILENCE_MAX;
+use crate::limits::{SILENCE_MAX, SOCKET_READ_BYTES_MAX};
 
 /// Runs while an operation makes no progress.
 #[derive(Default)]
@@ -41,7 +41,7 @@ impl AsyncRead for WatchedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
+        Pin::new(&mut (&mut self.0).take(SOCKET_READ_BYTES_MAX)).poll_read(context, buffer)
     }
 }
 
