@@ -26,6 +26,8 @@ pub(crate) struct OpenFile {
     pub(crate) is_staged: AtomicBool,
     /// The file may have bytes in an imported object, which a write must copy first.
     pub(crate) is_imported: AtomicBool,
+    /// The blocks that a read fetches stay in spare memory.
+    pub(crate) keeps_blocks: bool,
     failure: Mutex<Option<FsError>>,
     failures: AtomicU64,
     /// The number of the last failure that was reported to an operation by name (rename, link).
@@ -48,6 +50,7 @@ impl OpenFile {
             local: Mutex::default(),
             is_staged: AtomicBool::new(false),
             is_imported: AtomicBool::new(false),
+            keeps_blocks: false,
             failure: Mutex::default(),
             failures: AtomicU64::new(0),
             reported_by_name: AtomicU64::new(0),

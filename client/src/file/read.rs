@@ -281,9 +281,7 @@ impl Files {
             let is_cached = since.is_none() && to <= SEGMENT_BYTES_MAX as u64;
             let copy = if is_cached { self.shared_copy(file, segment) } else { None };
             pieces.push(
-                self.fetch_part(file.inode, segment, at..to, copy)
-                    .await
-                    .map_err(|error| self.read_error(file, error))?,
+                self.fetch_part(file, segment, at..to, copy).await.map_err(|error| self.read_error(file, error))?,
             );
             at = to;
         }
@@ -296,7 +294,7 @@ impl Files {
     /// Reads a range of a segment from `copy`. On a miss, fetches the range and adds it to `copy`.
     async fn fetch_part(
         &self,
-        inode: InodeId,
+        file: &OpenFile,
         segment: SegmentId,
         range: Range<u64>,
         copy: Option<Arc<PartialCopy>>,
@@ -307,9 +305,12 @@ impl Files {
             CLIENT.local_cache_hits.inc();
             return Ok(bytes);
         }
-        let account = self.pay_read(inode, segment, range.end - range.start).await;
+        let account = self.pay_read(file.inode, segment, range.end - range.start).await;
         let (start, bytes) = self.fetch_blocks(segment, range.clone()).await?;
         self.pay_surplus(account, (bytes.len() as u64).saturating_sub(range.end - range.start)).await;
+        if file.keeps_blocks {
+            self.chunks.keep_spare(segment, start, bytes.clone());
+        }
         if let Some(copy) = copy {
             CLIENT.local_cache_misses.inc();
             self.cache_shared(copy, start, &bytes).await;

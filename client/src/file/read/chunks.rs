@@ -138,21 +138,29 @@ impl ChunkCache {
         self.fetching((segment, start), length, grant, true)
     }
 
-    /// Caches a copy of bytes that were read from `start`, without a beginning that is cached.
-    pub(crate) fn keep_spare(self: &Arc<Self>, segment: SegmentId, start: u64, bytes: &[u8]) {
+    /// Caches bytes that were read from `start`, except for the parts that are cached.
+    pub(crate) fn keep_spare(self: &Arc<Self>, segment: SegmentId, start: u64, bytes: Bytes) {
         if bytes.len() < SPARE_BYTES_MIN || self.budget.is_short() {
             return;
         }
         let end = start + bytes.len() as u64;
         let mut at = start;
         while at < end {
-            let Some(chunk) = self.find(segment, at, end) else { break };
-            at = chunk.start + chunk.length;
-        }
-        if at < end
-            && let Some(fetching) = self.begin_spare(segment, at, end - at)
-        {
-            fetching.finish(Ok(Bytes::copy_from_slice(&bytes[(at - start) as usize..])));
+            if let Some(chunk) = self.find(segment, at, at) {
+                at = chunk.start + chunk.length;
+                continue;
+            }
+            let to = self.next_start(segment, at).map_or(end, |next| next.min(end));
+            if let Some(fetching) = self.begin_spare(segment, at, to - at) {
+                // A slice would keep memory alive that the budget does not count.
+                let part = &bytes[(at - start) as usize..(to - start) as usize];
+                fetching.finish(Ok(if part.len() == bytes.len() {
+                    bytes.clone()
+                } else {
+                    Bytes::copy_from_slice(part)
+                }));
+            }
+            at = to;
         }
     }
 
@@ -341,17 +349,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn kept_bytes_skip_a_cached_beginning_and_give_way_at_once() {
+    async fn kept_bytes_are_charged_once_and_give_way_at_once() {
         let budget = Budget::new(100_000, 10_000);
         let chunks = ChunkCache::new(budget.clone(), 30_000);
-        let bytes: Vec<u8> = (0..10_000).map(|at| (at % 251) as u8).collect();
-        chunks.keep_spare(segment(1), 500, &bytes[..5000]);
-        chunks.keep_spare(segment(1), 500, &bytes);
-        let rest = chunks.find(segment(1), 6000, 6001).unwrap();
-        assert_eq!(rest.start, 5500);
-        assert_eq!(rest.bytes().await.unwrap().unwrap(), bytes[5000..]);
+        let bytes: Bytes = (0..10_000).map(|at| (at % 251) as u8).collect();
+        chunks.keep_spare(segment(1), 1000, bytes.slice(500..5000));
+        chunks.keep_spare(segment(1), 500, bytes.clone());
+        assert_eq!(budget.usage().0, 10_000);
+        let kept = chunks.find(segment(1), 6000, 6001).unwrap();
+        assert_eq!(kept.start, 5500);
+        assert_eq!(kept.bytes().await.unwrap().unwrap(), bytes[5000..]);
         for n in 2..10 {
-            chunks.keep_spare(segment(n), 0, &bytes);
+            chunks.keep_spare(segment(n), 0, bytes.clone());
         }
         assert_eq!(budget.usage().0, 30_000);
         chunks.set_share(0);

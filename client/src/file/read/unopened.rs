@@ -12,8 +12,6 @@ use pando_types::{Attr, FsError};
 use super::READ_BYTES_MAX;
 use crate::file::Files;
 use crate::file::metrics::count;
-use crate::file::open_file::OpenFile;
-use crate::file::state::ByteSource;
 
 impl Files {
     /// Returns `None` if this client has changes of the file that only a handle can see.
@@ -27,30 +25,17 @@ impl Files {
         if self.is_ahead(attr.inode) {
             return Ok(None);
         }
-        let file = Arc::new(self.new_file(attr.clone(), false));
+        let mut file = self.new_file(attr.clone(), false);
         if let Some(page) = page.filter(|page| page.attr.version == attr.version) {
             file.with(|state| state.insert_page(0, page));
         }
-        let bytes = self.read_file(&file, None, offset, length.min(READ_BYTES_MAX)).await?;
-        count(&self.segments.traffic.read, bytes.len());
+        let length = length.min(READ_BYTES_MAX);
+        let is_whole = offset == 0 && length as u64 >= attr.size;
         let has_local_copy = self.cache_key(&file).is_some() || self.is_cached_by_segment(attr.size);
-        if offset == 0 && bytes.len() as u64 == attr.size && !has_local_copy {
-            self.keep_whole_file(&file, &bytes);
-        }
+        // No page cache gets these bytes, and the next epoch will want them again.
+        file.keeps_blocks = is_whole && !has_local_copy;
+        let bytes = self.read_file(&Arc::new(file), None, offset, length).await?;
+        count(&self.segments.traffic.read, bytes.len());
         Ok(Some(bytes))
-    }
-
-    /// Keeps a file in spare memory for the next epoch, because no page cache gets its bytes. No
-    /// other task has `file`, so its content map is the one that `bytes` were read with.
-    fn keep_whole_file(&self, file: &OpenFile, bytes: &[u8]) {
-        let size = bytes.len() as u64;
-        let mut at = 0;
-        while at < size {
-            let Ok((source, end)) = file.with(|state| state.source(at, size)) else { return };
-            if let ByteSource::Stored(extent) = source {
-                self.chunks.keep_spare(extent.segment, extent.segment_offset, &bytes[at as usize..end as usize]);
-            }
-            at = end;
-        }
     }
 }
