@@ -46,7 +46,7 @@ pub struct GuestSession {
 impl GuestSession {
     /// Finds the root directory and opens the client's session.
     pub async fn open(client: Client, options: &GuestOptions) -> Result<GuestSession, MountError> {
-        let root = resolve_directory(&client, client.meta().root(), &options.directory).await?;
+        let root = resolve_directory(&client, client.root(), &options.directory).await?;
         let config = VfsConfig {
             root,
             caches: !options.cache_time.is_zero(),

@@ -47,7 +47,7 @@ pub struct Mounted {
 pub async fn mount(client: Client, mountpoint: &Path, options: MountOptions) -> Result<Mounted, MountError> {
     let runtime = Handle::current();
     let path = mountpoint.to_path_buf();
-    let root = resolve_directory(&client, client.meta().root(), &options.directory).await?;
+    let root = resolve_directory(&client, client.root(), &options.directory).await?;
     let mut staged = Vec::new();
     for path in &options.staged {
         staged.push(resolve_directory(&client, root, path).await?);

@@ -10,6 +10,7 @@
 mod batches;
 mod config;
 mod handles;
+mod project_list;
 mod projects;
 mod publishing;
 mod remove_tree;
@@ -166,6 +167,26 @@ impl Client {
     /// Names the file system, and tells it from every other.
     pub async fn cluster_id(&self) -> Result<String, FsError> {
         Ok(self.meta().mount_info().await?.cluster.to_string())
+    }
+
+    /// The top directory of the file system, or of this client's tenant.
+    pub fn root(&self) -> InodeId {
+        self.meta().root()
+    }
+
+    /// The addresses of all nodes, as [`Client::connect`] takes them.
+    pub fn addresses(&self) -> String {
+        self.meta().addresses()
+    }
+
+    /// Opens the session before the first change needs it.
+    pub async fn open_session(&self) -> Result<(), FsError> {
+        self.meta().join(InodeId::ROOT).await
+    }
+
+    /// Succeeds if the leader of every shard answers.
+    pub async fn check_ready(&self) -> Result<(), FsError> {
+        self.meta().totals().await.map(drop)
     }
 
     /// The metadata connection, for administration.

@@ -71,7 +71,7 @@ impl QuestionService {
             Err(reason) => return relay::refuse(stream, InsightError::Failed(reason)).await,
         };
         let scope = QueryScope {
-            addresses: self.client.meta().addresses(),
+            addresses: self.client.addresses(),
             tls: self.credentials.folder.clone(),
             tenant: self.credentials.tenant.clone(),
             top: TopDirectory { start: Some(top), path: PathBuf::new() },

@@ -3,11 +3,13 @@
 //! `mkdir` in it creates a snapshot and `rmdir` deletes one. The name `.snap` is reserved in every
 //! directory. Not here: reading snapshots, which needs no special case above `metaclient`.
 
+use pando_metaclient::SnapshotAncestor;
 use pando_metaclient::snapshot_inodes::{SNAP_NAME, is_snap_directory, is_snapshot_inode, parent_of_snap_directory};
 use pando_types::command::Create;
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, Timestamp};
 
 use super::Client;
+use crate::permission;
 
 /// Whether a name is `.snap`.
 pub(super) fn is_reserved(name: &FileName) -> bool {
@@ -55,6 +57,12 @@ impl Client {
     /// Whether an inode is in a snapshot and so never changes.
     pub fn is_frozen(&self, inode: InodeId) -> bool {
         is_snapshot_inode(inode) && !self.are_snapshots(inode)
+    }
+
+    /// The directories below `root` that the path to `.snap/NAME` skips, and that not every user
+    /// could search.
+    pub async fn closed_ancestors(&self, snapshot: InodeId, root: InodeId) -> Result<Vec<SnapshotAncestor>, FsError> {
+        Ok(permission::closed_ancestors(&self.meta().snapshot_ancestors(snapshot).await?, root))
     }
 
     /// Looks up `.snap` in `parent`.

@@ -153,7 +153,7 @@ impl Vfs {
         match self.config.caches && self.fixed_ttl.get().is_none() {
             true => self.client.keep(Arc::new(self.kernel_cache.clone())).await,
             // The servers know their mounts by their sessions.
-            false => self.client.meta().join(InodeId::ROOT).await,
+            false => self.client.open_session().await,
         }
     }
 

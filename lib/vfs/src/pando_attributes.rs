@@ -29,7 +29,7 @@ impl MountReport<'_> {
                 self.add_read_ahead(&mut page);
                 page.text().replace("# EOF\n", "") + &self.client.metrics(self.inodes.len())
             }
-            PandoAttribute::Origin => FileOrigin { inode, addresses: self.client.meta().addresses() }.to_string(),
+            PandoAttribute::Origin => FileOrigin { inode, addresses: self.client.addresses() }.to_string(),
             PandoAttribute::RootUid => RootUid(self.config.squash.map_or(0, |squash| squash.uid)).to_string(),
             PandoAttribute::Created => SnapshotCreated(self.client.snapshot_created(inode).await?).to_string(),
             PandoAttribute::Staged => {

@@ -20,7 +20,7 @@ pub const COPY_BYTES_MAX: u64 = 32 << 20;
 const CREATE_TRIES: u32 = 5;
 /// The most directories in a path of 4096 bytes. Renames on other mounts can make the recorded
 /// parents form a cycle.
-pub(super) const DEPTH_MAX: usize = 2048;
+const DEPTH_MAX: usize = 2048;
 
 /// The arguments of a write, without its bytes.
 #[derive(Debug, Clone, Copy)]

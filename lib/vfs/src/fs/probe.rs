@@ -45,6 +45,6 @@ impl MountProbe {
     /// Succeeds if the leader of every shard answers. The caller sets the deadline.
     pub async fn check_ready(&self) -> Result<(), FsError> {
         let client = self.0.upgrade().map(|fs| fs.client.clone()).ok_or_else(|| FsError::unavailable("unmounted"))?;
-        client.meta().totals().await.map(drop)
+        client.check_ready().await
     }
 }

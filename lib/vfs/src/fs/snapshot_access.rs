@@ -83,6 +83,6 @@ impl KernelRequest {
         if self.fs.inodes.parent(parent) == Some(root) {
             return Ok(Vec::new());
         }
-        Ok(permission::closed_ancestors(&self.client.meta().snapshot_ancestors(snapshot).await?, root))
+        self.client.closed_ancestors(snapshot, root).await
     }
 }
