@@ -20,6 +20,7 @@ from .serving import MIB, boto, new_key, start_gateway
 from .signing import TIMEOUT_SECONDS, Signer, receive
 
 CONNECTIONS = 32
+SMALL_LOADS = ("PUT", "GET", "overwrite")
 PEER_KEY = ("BENCHMARK", "benchmark-secret")
 LENGTH = re.compile(rb"content-length: (\d+)", re.IGNORECASE)
 
@@ -121,7 +122,8 @@ def small_objects(key: Signer, count: int) -> list[float]:
         paths = (f"/bench/small{turn}/{number}" for number in range(count))
         return load(key, [key.head(method, path, len(body)) + body for path in paths])
 
-    return [median(partial(rate, "PUT", os.urandom(4096))), median(partial(rate, "GET", b""))]
+    put = partial(rate, "PUT", os.urandom(4096))
+    return [median(put), median(partial(rate, "GET", b"")), median(put)]
 
 
 def pages(key: Signer, count: int) -> list[float]:
@@ -223,7 +225,7 @@ def main() -> None:
         key = new_key(pando.address, gateway.ready["endpoint"])
         assert key.send("PUT", "/bench").status == 200
         rates, times = small_objects(key, sizes.requests), pages(key, max(sizes.keys, 2000))
-        for name, rate in zip(("PUT", "GET"), rates, strict=True):
+        for name, rate in zip(SMALL_LOADS, rates, strict=True):
             report(f"4 KiB {name}, {CONNECTIONS} connections", rate, "/s")
         report(f"slowest page of 1,000 of {sizes.keys} keys", max(times), "ms")
         report("  to the fastest", max(times) / min(times), "x", "at most 2")
@@ -233,7 +235,7 @@ def main() -> None:
                 continue
             with peer(program, pando.folder) as other:
                 theirs = small_objects(other, sizes.requests)
-                for name, own, rate in zip(("PUT", "GET"), rates, theirs, strict=True):
+                for name, own, rate in zip(SMALL_LOADS, rates, theirs, strict=True):
                     report(
                         f"4 KiB {name} to {label} ({rate:.0f}/s)",
                         own / rate,
