@@ -204,7 +204,9 @@ impl From<SegmentError> for FsError {
     fn from(error: SegmentError) -> FsError {
         let detail = error.to_string();
         match error {
-            SegmentError::Missing { .. } | SegmentError::Corrupt { .. } => FsError::corrupt(detail),
+            SegmentError::Missing { .. } | SegmentError::Corrupt { .. } | SegmentError::OriginalChanged { .. } => {
+                FsError::corrupt(detail)
+            }
             SegmentError::Full { .. } => FsError { kind: ErrorKind::User, errno: Errno::ENOSPC, detail },
             _ => FsError::unavailable(detail),
         }
