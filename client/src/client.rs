@@ -40,6 +40,7 @@ use crate::file::{Buffers, Files, Metadata};
 use crate::file_locks::Locks;
 use crate::memory::pressure::Level;
 use crate::namespace::Namespace;
+use crate::protection::ProtectionStep;
 use crate::recalls::{ClientRecalls, Keeper};
 pub use config::ClientConfig;
 use config::{buffers, open_cache};
@@ -460,6 +461,15 @@ impl Client {
     pub async fn removexattr(&self, inode: InodeId, name: &XattrName) -> Result<(), FsError> {
         self.commit_before_xattr(inode, name).await?;
         self.namespace.removexattr(inode, name).await
+    }
+
+    /// Checks no permission.
+    pub(crate) async fn make_protection_step(&self, inode: InodeId, step: ProtectionStep) -> Result<(), FsError> {
+        match step {
+            ProtectionStep::Attributes(change) => self.setattr(inode, change, None, None).await.map(drop),
+            ProtectionStep::SetXattr(name, value) => self.setxattr(inode, &name, value, XattrMode::Any).await,
+            ProtectionStep::RemoveXattr(name) => self.removexattr(inode, &name).await,
+        }
     }
 
     /// The fsync of a directory: delivers the names and attributes set in it, and commits all

@@ -19,6 +19,8 @@ mod memory;
 mod namespace;
 pub mod path;
 pub mod permission;
+#[doc(hidden)]
+pub mod protection;
 mod range_set;
 mod recalls;
 #[doc(hidden)]

@@ -13,6 +13,7 @@ mod attributes;
 mod batch;
 mod names;
 mod open;
+mod protection;
 mod walk;
 mod xattr;
 
@@ -57,7 +58,7 @@ impl PathClient {
     pub fn new(client: &Client, root: InodeId, user: User) -> PathClient {
         PathClient {
             client: client.as_user(user.clone()),
-            root: if root == InodeId::ROOT { client.meta().root() } else { root },
+            root: if root == InodeId::ROOT { client.root() } else { root },
             user,
             umask: DEFAULT_UMASK,
             protections: *HOST_PROTECTIONS,

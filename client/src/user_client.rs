@@ -22,14 +22,13 @@ use tokio_util::task::TaskTracker;
 use crate::client::{Client, ClientConfig};
 use crate::joined_calls::JoinedCalls;
 use crate::permission::{self, CHANGE_NAMES};
+use crate::protection::FILE_MODE;
 use crate::user_view::{FoundInode, UserView};
-pub use protection::FileProtection;
 pub use temporary::TemporaryFile;
 pub use versioned::VersionedFile;
 
 /// The umask of all new files and directories.
 pub const UMASK: u32 = 0o022;
-const FILE_MODE: u32 = 0o666;
 const DIRECTORY_MODE: u32 = 0o777;
 
 /// A user's view, with a client for changes. The client closes after its last user and file.

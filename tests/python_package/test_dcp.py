@@ -239,3 +239,19 @@ def test_writer_objects_to_a_path_that_means_another_place_to_open(
     with pytest.raises(OSError, match="like a mount point"):
         PandoWriter(tmp_path / "run/1")
     assert PandoWriter(f"pando://{tmp_path}/run/1").path == f"{tmp_path}/run/1"
+
+
+def test_save_over_a_private_checkpoint_is_private_from_its_first_byte(fs, local):
+    def modes():
+        return {path.stat().st_mode & 0o777 for path in local.rglob("*.distcp")}
+
+    save(fs, "latest", 1)
+    assert modes() == {0o644}
+    (data,) = local.glob("latest/*.distcp")
+    data.chmod(0o600)
+    seen = []
+    save(fs, "latest", 2, before("finish", lambda: seen.append(modes())))
+    assert seen == [{0o600}]
+    (data,) = local.glob("latest/*.distcp")
+    assert data.stat().st_mode & 0o777 == 0o600
+    assert loaded_step(fs, "latest") == 2

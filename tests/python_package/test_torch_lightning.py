@@ -113,6 +113,15 @@ def test_killed_save_leaves_the_old_checkpoint_and_the_next_removes_its_remains(
     assert os.listdir(local) == ["last.ckpt"]
 
 
+def test_private_checkpoint_stays_private(run, local):
+    path = local / "run/last.ckpt"
+    PandoCheckpointIO().save_checkpoint({"step": 1}, f"{run}/last.ckpt")
+    path.chmod(0o400)
+    PandoCheckpointIO().save_checkpoint({"step": 2}, f"{run}/last.ckpt")
+    assert torch.load(path) == {"step": 2}
+    assert path.stat().st_mode & 0o777 == 0o400
+
+
 def test_save_that_a_later_one_overtakes_fails(run):
     plugin = PandoCheckpointIO()
     path = f"{run}/last.ckpt"

@@ -73,7 +73,7 @@ impl OpenOptions {
 /// An open file. Dropping it closes it in the background, where a failure is only logged.
 pub struct PathFile {
     paths: PathClient,
-    inode: InodeId,
+    pub(super) inode: InodeId,
     handle: HandleId,
     /// The handle alone cannot tell: a read-only open that truncates has a write handle.
     is_writable: bool,

@@ -5,34 +5,14 @@
 
 use pando_types::acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR, PERMISSION_BITS};
 use pando_types::attr::MODE_SETGID;
-use pando_types::command::{AttrChange, Expected, NewNode, XattrMode};
+use pando_types::command::{Expected, NewNode};
 use pando_types::level::FeatureLevel;
-use pando_types::{Errno, FileName, FsError, InodeId, XattrName};
+use pando_types::{Errno, FileName, FsError, XattrName};
 
 use super::UserClient;
 use crate::permission::{self, READ, WRITE};
+use crate::protection::{FileProtection, is_user_xattr};
 use crate::user_view::FoundInode;
-
-/// The owner, group, mode and extended attributes that a file passes on to its replacement.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileProtection {
-    uid: u32,
-    gid: u32,
-    /// Without setuid and setgid, which a write clears too.
-    mode: u32,
-    xattrs: Vec<(XattrName, Vec<u8>)>,
-}
-
-impl FileProtection {
-    /// Whether some users may not read the file.
-    pub fn is_private(&self) -> bool {
-        self.has_acl() || self.mode & 0o044 != 0o044
-    }
-
-    fn has_acl(&self) -> bool {
-        self.xattrs.iter().any(|(name, _)| name.as_bytes() == ACCESS_XATTR)
-    }
-}
 
 impl UserClient {
     /// The condition under which [`Self::publish`] needs no [`Self::protection_of`]. `None` if the
@@ -48,48 +28,18 @@ impl UserClient {
         old: FoundInode<'_>,
         directory: FoundInode<'_>,
     ) -> Result<Option<FileProtection>, FsError> {
-        let (names, names_above) = tokio::try_join!(self.xattr_names(old), self.xattr_names(directory))?;
+        let (mut names, names_above) = tokio::try_join!(self.xattr_names(old), self.xattr_names(directory))?;
         let has_default_acl = names_above.iter().any(|name| name.as_bytes() == DEFAULT_XATTR);
         let is_writable = self.user().uid == old.attr.uid || self.may(old, WRITE).await?;
-        let is_readable = names.iter().any(is_user_xattr) && self.may(old, READ).await?;
-        let mut xattrs = Vec::new();
-        for name in names {
-            let is_kept = name.as_bytes() == ACCESS_XATTR || (is_user_xattr(&name) && is_writable && is_readable);
-            if is_kept && let Some(value) = self.xattr(old, name.as_bytes()).await? {
-                xattrs.push((name, value));
-            }
+        if names.iter().any(is_user_xattr) && !(is_writable && self.may(old, READ).await?) {
+            names.retain(|name| !is_user_xattr(name));
         }
-        let kept = FileProtection {
-            uid: if is_writable { old.attr.uid } else { self.user().uid },
-            gid: old.attr.gid,
-            mode: old.attr.mode & PERMISSION_BITS,
-            xattrs,
-        };
+        let uid = if is_writable { old.attr.uid } else { self.user().uid };
+        let value = |name| async move { self.client().getxattr(old.attr.inode, &name).await };
+        let kept = FileProtection::of_file(uid, old.attr.gid, old.attr.mode).with_xattrs(names, value).await?;
         let create = self.new_inode(directory.attr.inode, &FileName::new(b"new")?, NewNode::File);
         let (mode, gid) = permission::inherited_mode_and_group(&create, directory.attr);
-        let created = FileProtection { uid: create.uid, gid, mode, xattrs: Vec::new() };
-        Ok((has_default_acl || kept != created).then_some(kept))
-    }
-
-    /// Gives a new file the protection of the file that it will replace.
-    pub(super) async fn protect(&self, file: InodeId, protection: &FileProtection) -> Result<(), FsError> {
-        // An inherited ACL would come into force with the mode.
-        if !protection.has_acl() {
-            match self.client().removexattr(file, &XattrName::new(ACCESS_XATTR)?).await {
-                Err(error) if error.errno != Errno::ENODATA => return Err(error),
-                _ => {}
-            }
-        }
-        let mut change = AttrChange { uid: Some(protection.uid), gid: Some(protection.gid), ..AttrChange::default() };
-        // An ACL sets the mode itself. Before that, its mask would be the group's permission.
-        if !protection.has_acl() {
-            change.mode = Some(protection.mode);
-        }
-        self.client().setattr(file, change, None, None).await?;
-        for (name, value) in &protection.xattrs {
-            self.client().setxattr(file, name, value.clone(), XattrMode::Any).await?;
-        }
-        Ok(())
+        Ok((has_default_acl || kept != FileProtection::of_file(create.uid, gid, mode)).then_some(kept))
     }
 
     /// Whether a directory has a quota, limits, or extended attributes that it has not inherited
@@ -122,22 +72,13 @@ impl UserClient {
         if inode.is_plain { Ok(Vec::new()) } else { self.client().listxattr(inode.attr.inode).await }
     }
 
-    async fn xattr(&self, inode: FoundInode<'_>, name: &[u8]) -> Result<Option<Vec<u8>>, FsError> {
+    async fn acl(&self, inode: FoundInode<'_>, name: &[u8]) -> Result<Option<Acl>, FsError> {
         if inode.is_plain {
             return Ok(None);
         }
         match self.client().getxattr(inode.attr.inode, &XattrName::new(name)?).await {
             Err(error) if error.errno == Errno::ENODATA => Ok(None),
-            value => value.map(Some),
+            value => Ok(Acl::decode(&value?)?),
         }
     }
-
-    async fn acl(&self, inode: FoundInode<'_>, name: &[u8]) -> Result<Option<Acl>, FsError> {
-        let Some(value) = self.xattr(inode, name).await? else { return Ok(None) };
-        Ok(Acl::decode(&value)?)
-    }
-}
-
-fn is_user_xattr(name: &XattrName) -> bool {
-    name.as_bytes().starts_with(b"user.")
 }

@@ -13,8 +13,9 @@ use pando_types::command::{CloneRange, Expected, NewNode};
 use pando_types::{Attr, Errno, FeatureLevel, FileName, FsError, InodeId, SlotId};
 use tokio::sync::Mutex;
 
-use super::{DIRECTORY_MODE, FileProtection, UserClient, VersionedFile, WritableDirectory};
+use super::{DIRECTORY_MODE, UserClient, VersionedFile, WritableDirectory};
 use crate::file::handle::{HandleId, OpenMode};
+use crate::protection::{FileProtection, PRIVATE_FILE_MODE};
 
 /// A file keeps its hidden name for this long. Giving it up and getting it back costs two changes,
 /// which only a file that takes much longer can afford.
@@ -71,8 +72,7 @@ impl UserClient {
             place.above_own_directory = Some(directory.inode);
         }
         if protection.is_some() {
-            // Whoever opens it now could read it later.
-            create.mode = 0o600;
+            create.mode = PRIVATE_FILE_MODE;
         }
         place.directory = Some(create.parent);
         let created = if near.is_some() {
@@ -99,7 +99,8 @@ impl TemporaryFile {
     /// Gives it the protection of the file that it will replace.
     pub async fn protect(&mut self, protection: FileProtection) -> Result<(), FsError> {
         if self.protection.as_ref() != Some(&protection) {
-            Box::pin(self.hidden.owner.protect(self.hidden.inode, &protection)).await?;
+            let client = self.hidden.owner.client();
+            Box::pin(protection.apply(|step| client.make_protection_step(self.hidden.inode, step))).await?;
             self.protection = Some(protection);
         }
         Ok(())

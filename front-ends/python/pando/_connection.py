@@ -357,6 +357,24 @@ class Connection:
 
         return self._call(path, open_on)
 
+    def _create_like(self, path: str, model: str, buffering: int = -1) -> IO[Any]:
+        """Like `open(path, "xb")`. If `model` is a file, the new one gets what was set on it."""
+
+        def create_on(link: Link, encoded: bytes) -> IO[Any]:
+            if isinstance(link, MountLink):
+                return link.calls.create_like(encoded, _encode(link, model), buffering)
+            from ._files import open_file
+
+            created = link.calls.create_like(encoded, _encode(link, model))
+            file = open_file(path, "wb", buffering, {}, lambda _: (created, link))
+            link.files.add(file)
+            return file
+
+        return self._call(path, create_on)
+
+    def _mkdir_like(self, path: str, model: str) -> None:
+        self._call(path, lambda link, at: link.calls.mkdir_like(at, _encode(link, model)))
+
     def sync(self, file: IO[Any]) -> None:
         """Makes an open file durable, with its name: `flush`, and `os.fsync` on both transports."""
         file.flush()
@@ -373,15 +391,17 @@ class Connection:
             if self.exists(new_path) and self.stat(new_path).st_ino == self.stat(path).st_ino:
                 raise ValueError(f"{path!r} and {new_path!r} are the same file")
             with self.open(new_path, "wb") as target:
-                if isinstance(self._link(path), MountLink):
-                    # If the kernel refuses, the loop below goes on, and meets any real failure.
-                    with suppress(OSError):
-                        while os.copy_file_range(
-                            source.fileno(), target.fileno(), CLONE_STEP_BYTES
-                        ):
-                            pass
-                while step := source.read(COPY_STEP_BYTES):
-                    target.write(step)
+                self._copy_bytes(path, source, target)
+
+    def _copy_bytes(self, path: PathName, source: IO[Any], target: IO[Any]) -> None:
+        """`source` is the file at `path`, without a buffer."""
+        if isinstance(self._link(path), MountLink):
+            # If the kernel refuses, the loop below goes on, and meets any real failure.
+            with suppress(OSError):
+                while os.copy_file_range(source.fileno(), target.fileno(), CLONE_STEP_BYTES):
+                    pass
+        while step := source.read(COPY_STEP_BYTES):
+            target.write(step)
 
     # Names
 

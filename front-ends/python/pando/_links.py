@@ -74,6 +74,15 @@ class MountCalls:
 
         return open(os.fsdecode(self._point + path), mode, buffering, opener=opener, **text)
 
+    def create_like(self, path: bytes, model: bytes, buffering: int) -> IO[Any]:
+        def opener(*_: object) -> int:
+            return self.mount.create_like(path, model)
+
+        return open(os.fsdecode(self._point + path), "wb", buffering, opener=opener)
+
+    def mkdir_like(self, path: bytes, model: bytes) -> None:
+        self.mount.mkdir_like(path, model)
+
     def stat(self, path: bytes) -> tuple[int, ...]:
         return _fields(self._at(os.stat, path))
 

@@ -104,7 +104,7 @@ class MovePlan:
 def _copy_and_remove(fs: Connection, source: str, target: str, *, replace: bool) -> None:
     status = fs.stat(source, follow_symlinks=False)
     if status.is_dir():
-        fs.mkdir(target)
+        fs._mkdir_like(target, source)
         for name, _ in fs.list_directory(source):
             _copy_and_remove(fs, f"{source}/{name}", f"{target}/{name}", replace=False)
         fs.rmdir(source)
@@ -114,7 +114,8 @@ def _copy_and_remove(fs: Connection, source: str, target: str, *, replace: bool)
         if status.is_symlink():
             fs.symlink(fs.readlink(source), hidden)
         elif status.is_file():
-            fs.copy(source, hidden)
+            with fs.open(source, "rb", 0) as original, fs._create_like(hidden, source) as copy:
+                fs._copy_bytes(source, original, copy)
         else:
             raise OSError(errno.EXDEV, "a special file cannot be copied", source, None, target)
         fs.rename(hidden, target, replace=replace)

@@ -22,6 +22,7 @@ import uuid
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,9 @@ from ._links import Link
 from ._types import PathName, memory_of
 
 SCHEME = "pando://"
+# An empty file in an attempt, with the protection of the data that the save replaces. The index
+# does not name it, so it is deleted before the publication.
+MODEL_FILE = "__model.distcp"
 WRITE_BUFFER_BYTES = 1 << 20
 # Smaller items are read in batches, each of at most LOAD_STEP_BYTES.
 SMALL_ITEM_BYTES_MAX = 256 << 10
@@ -48,7 +52,8 @@ class _DurableWriter(io.BufferedWriter):
     """Syncs only its own file. Without a descriptor, PyTorch would sync the whole machine."""
 
     def __init__(self, connection: Connection, path: str) -> None:
-        raw: Any = connection.open(path, "wb", buffering=0)
+        model = posixpath.join(posixpath.dirname(path), MODEL_FILE)
+        raw: Any = connection._create_like(path, model, buffering=0)
         super().__init__(raw, WRITE_BUFFER_BYTES)
         self._connection = connection
         self._has_failed = False
@@ -99,6 +104,16 @@ def _is_empty(directory: Path) -> bool:
             return next(entries, None) is None
     except OSError:
         return False
+
+
+def _make_model(fs: Connection, path: str, directory: str) -> None:
+    """Only the coordinator lists the old checkpoint, which has a file for each rank."""
+    if not fs.exists(path):
+        return
+    data = [name for name in fs.list_names(path) if fnmatchcase(name, "__*.distcp")]
+    if data:
+        model = posixpath.join(directory, MODEL_FILE)
+        fs._create_like(model, posixpath.join(path, min(data))).close()
 
 
 class _Files(FileSystemBase):
@@ -219,6 +234,8 @@ class PandoWriter(FileSystemWriter):
             if not fs.exists(earlier):
                 self._attempts.pop(earlier, None)
         self._attempts[directory] = path
+        with self._abandoning_on_failure(directory):
+            _make_model(fs, path, directory)
         return [
             dataclasses.replace(plan, storage_data=_Destination(f"__{rank}_", directory))
             for rank, plan in enumerate(plans)

@@ -327,8 +327,10 @@ class PandoFileSystem(AbstractFileSystem):
             file = self.connection.open(path, mode)
             file.size = file.seek(0, os.SEEK_END)
             file.seek(0)
+        elif written == path:
+            file = self._with_parent(path, lambda: self.connection.open(path, mode))
         else:
-            file = self._with_parent(written, lambda: self.connection.open(written, mode))
+            file = self._with_parent(written, lambda: self.connection._create_like(written, path))
         file.fs, file.path = self, path
         if written != path:
             file.commit = lambda: self._commit(file, written, path, mode == "wb")

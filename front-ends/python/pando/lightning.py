@@ -47,7 +47,7 @@ class PandoCheckpointIO(*_base_classes()):
         _remove_unfinished(fs, directory, prefix)
         hidden = posixpath.join(directory, prefix + uuid.uuid4().hex)
         try:
-            with fs.open(hidden, "xb") as file:
+            with fs._create_like(hidden, target) as file:
                 torch.save(checkpoint, file)
                 fs.sync(file)
             fs.rename(hidden, target)

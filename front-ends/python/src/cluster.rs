@@ -12,6 +12,7 @@ use std::time::Instant;
 use futures::future::ready;
 use futures::stream::{self, StreamExt};
 use pando_client::path::{OpenOptions, PathClient, PathFile};
+use pando_client::protection::FILE_MODE;
 use pando_client::{Client, Errno, FileKind, FileName, FsError};
 use pando_mount_socket::{FileStatus, ListedPage, ListingStart, PathRange, RANGE_BYTES_MAX};
 use serde_bytes::ByteBuf;
@@ -23,9 +24,6 @@ use crate::limits::{
 };
 use crate::signals::{Interrupted, Signals};
 use crate::transport::{Destination, Listing, Outcomes, Shortcuts, Transport, as_path, complete, room_for};
-
-/// The mode of a new file before the umask, as with Python's `open`.
-pub(crate) const FILE_MODE: u32 = 0o666;
 
 /// A runtime that only the process that started it shuts down.
 pub(crate) struct ProcessRuntime {

@@ -7,10 +7,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use pando_client::checkpoint::files::{CheckpointFiles, ListedName, PathStatus, if_present};
 use pando_client::path::{OpenOptions, PathClient, RenameMode, SetTime, XattrMode};
 use pando_client::permission::CHANGE_NAMES;
+use pando_client::protection::FILE_MODE;
 use pando_client::{FileKind, FsError};
 use pando_types::{Attr, Timestamp};
 
-use crate::cluster::{ClusterTransport, FILE_MODE};
+use crate::cluster::ClusterTransport;
 use crate::convert::to_io;
 use crate::limits::ENTRIES_PER_PAGE;
 use crate::signals::{Interrupted, Signals};

@@ -9,6 +9,7 @@ use nix::libc;
 use nix::unistd::{getegid, geteuid, getgroups};
 use pando_client::checkpoint::files::CheckpointFiles;
 use pando_client::path::{OpenOptions, PathClient, PathFile, RenameMode, SetTime, User};
+use pando_client::protection::FILE_MODE;
 use pando_client::{Client, ClientConfig, Errno, FsError, InodeId, TenantName, Tls, TlsFiles};
 use pando_mount_socket::FileStatus;
 use pando_types::Attr;
@@ -18,7 +19,7 @@ use pyo3::prelude::*;
 use crate::batches::Batches;
 use crate::buffers::{LentBuffer, writable};
 use crate::checkpoints::Checkpoints;
-use crate::cluster::{self, ClusterTransport, FILE_MODE, ProcessRuntime};
+use crate::cluster::{self, ClusterTransport, ProcessRuntime};
 use crate::cluster_files::{ClusterFiles, entries};
 use crate::convert::{StatusFields, from_io, os_error, status_fields};
 use crate::limits::MEMORY_BYTES_DEFAULT;
@@ -116,6 +117,15 @@ impl ClusterSession {
         options = if has(libc::O_APPEND) { options.append() } else { options };
         let file = wait(py, &self.transport.runtime, self.transport.paths.open(as_path(path), options))?;
         Ok(ClusterFile { file: Mutex::new(Some(Arc::new(file))), transport: self.transport.clone() })
+    }
+
+    fn create_like(&self, py: Python<'_>, path: &[u8], model: &[u8]) -> PyResult<ClusterFile> {
+        let file = wait(py, &self.transport.runtime, self.transport.paths.create_like(as_path(path), as_path(model)))?;
+        Ok(ClusterFile { file: Mutex::new(Some(Arc::new(file))), transport: self.transport.clone() })
+    }
+
+    fn mkdir_like(&self, py: Python<'_>, path: &[u8], model: &[u8]) -> PyResult<()> {
+        wait(py, &self.transport.runtime, self.transport.paths.mkdir_like(as_path(path), as_path(model)))
     }
 
     fn stat(&self, py: Python<'_>, path: &[u8]) -> PyResult<StatusFields> {

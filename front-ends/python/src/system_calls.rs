@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use pando_client::checkpoint::files::CheckpointFiles;
 use pando_client::checkpoint::mounted::MountedFiles;
-use pando_client::{InodeId, is_snapshot_inode};
+use pando_client::protection::mounted::{create_like, mkdir_like};
+use pando_client::{FsError, InodeId, is_snapshot_inode};
 use pando_mount_socket::SocketConnection;
 use pando_types::pando_attributes::REMOVE_TREE;
 use pyo3::prelude::*;
@@ -17,7 +18,7 @@ use rustix::io::Errno;
 use crate::batches::Batches;
 use crate::checkpoints::Checkpoints;
 use crate::convert::{from_io, os_error};
-use crate::mount_point::MountPoint;
+use crate::mount_point::{HeldMount, MountPoint};
 use crate::mounted::MountTransport;
 use crate::signals::detached;
 use crate::transport::as_path;
@@ -57,14 +58,23 @@ impl MountHandle {
     }
 
     fn remove_tree(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
-        let removed = detached(py, |signals| {
-            Ok(self.0.hold().and_then(|mount| {
-                let keep_waiting = || signals.check().is_ok();
-                let files = MountedFiles { prefix: &mount.prefix, keep_waiting: &keep_waiting };
-                remove_tree(&files, as_path(path)).map_err(from_io)
-            }))
-        });
-        removed?.map_err(os_error)
+        self.run(py, |mount, keep_waiting| {
+            remove_tree(&MountedFiles { prefix: &mount.prefix, keep_waiting }, as_path(path)).map_err(from_io)
+        })
+    }
+
+    /// Returns a descriptor, which the caller closes.
+    fn create_like(&self, py: Python<'_>, path: &[u8], model: &[u8]) -> PyResult<RawFd> {
+        let file = self.run(py, |mount, keep_waiting| {
+            create_like(keep_waiting, &mount.local(as_path(path)), &mount.local(as_path(model)))
+        })?;
+        Ok(file.into_raw_fd())
+    }
+
+    fn mkdir_like(&self, py: Python<'_>, path: &[u8], model: &[u8]) -> PyResult<()> {
+        self.run(py, |mount, keep_waiting| {
+            mkdir_like(keep_waiting, &mount.local(as_path(path)), &mount.local(as_path(model)))
+        })
     }
 
     /// Why the mount's socket cannot be used, or `None` if it can.
@@ -75,6 +85,19 @@ impl MountHandle {
                 .err()
                 .map(|error| error.to_string()))
         })
+    }
+}
+
+impl MountHandle {
+    /// Gives `call` the mount, and a function that says no after a signal.
+    fn run<T: Send>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&HeldMount, &dyn Fn() -> bool) -> Result<T, FsError> + Send,
+    ) -> PyResult<T> {
+        let result =
+            detached(py, |signals| Ok(self.0.hold().and_then(|mount| call(&mount, &|| signals.check().is_ok()))));
+        result?.map_err(os_error)
     }
 }
 

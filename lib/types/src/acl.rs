@@ -80,6 +80,32 @@ impl Acl {
         }
     }
 
+    /// The ACL that grants the same permissions as a mode.
+    pub fn of_mode(mode: u32) -> Acl {
+        let entries = [Owner, OwningGroup, Other].map(|tag| AclEntry { tag, permissions: 0, id: NO_ID });
+        let mut acl = Acl { entries: entries.into() };
+        acl.chmod(mode);
+        acl
+    }
+
+    /// Takes away what a user could gain if the file got another owning group. Members of the old
+    /// group then count as others, and anybody may be a member of the new one.
+    pub fn narrow_for_another_group(&mut self) {
+        let common = |tags: &[Tag]| {
+            let entries = self.entries.iter().filter(|entry| tags.contains(&entry.tag));
+            entries.fold(7, |common, entry| common & entry.permissions)
+        };
+        let of_group = common(&[OwningGroup, Group, Other]);
+        let of_others = common(&[OwningGroup, Mask, Other]);
+        for entry in &mut self.entries {
+            match entry.tag {
+                OwningGroup => entry.permissions = of_group,
+                Other => entry.permissions = of_others,
+                _ => {}
+            }
+        }
+    }
+
     /// Linux's xattr form.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(4 + self.entries.len() * ENTRY_BYTES);

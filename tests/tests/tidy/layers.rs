@@ -126,7 +126,7 @@ pub const LAYERS: &[Layer] = &[
             "namespace",
             "file",
             "cache",
-            "access checkpoint",
+            "access checkpoint protection",
             "detached folder_lock folder_version interruptible joined_calls memory permission range_set unnoted",
         ],
     },

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a draft gets its name in one step, after its bytes and its record are committed.
 
-use pando_client::user_client::{FileProtection, TemporaryFile, UserClient, WritableDirectory};
+use pando_client::protection::FileProtection;
+use pando_client::user_client::{TemporaryFile, UserClient, WritableDirectory};
 use pando_client::user_view::LookedUp;
 use pando_types::command::{Expected, PublishedContent, PublishedFile};
 use pando_types::{Errno, FileName, FsError, InodeId, SlotId, Timestamp};
