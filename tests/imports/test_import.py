@@ -193,6 +193,20 @@ class ImportTest(unittest.TestCase):
         self.assertEqual(sorted(os.listdir(self.other)), ["limited", "stays"])
         self.assertEqual(os.listdir(self.other / "limited"), [])
 
+    def test_refresh_keeps_an_emptied_directory_that_has_permissions_of_its_own(self):
+        self.objects |= {"mode/f": b"x", "owner/f": b"x", "acl/f": b"x", "stays": b"x"}
+        self.run_import()
+        (self.top / "mode").chmod(0o700)
+        os.chown(self.top / "owner", 7, 8)
+        subprocess.run(["setfacl", "-dm", "u:7:rx", self.top / "acl"], check=True)
+        self.objects["acl/inherited/f"] = b"x"
+        self.run_import()
+        for key in set(self.objects) - {"stays"}:
+            del self.objects[key]
+        self.run_import("--refresh")
+        self.assertEqual(sorted(os.listdir(self.other)), ["acl", "mode", "owner", "stays"])
+        self.assertEqual(os.listdir(self.other / "acl"), [])
+
     def test_refresh_asks_the_service_of_the_import(self):
         self.objects["deep/down/f"] = b"x"
         self.run_import()

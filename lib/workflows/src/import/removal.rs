@@ -13,14 +13,16 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_client::{Environment, ForeignBuckets, SegmentError};
+use pando_types::acl::{Acl, DEFAULT_XATTR, PERMISSION_BITS};
+use pando_types::attr::MODE_SETGID;
 use pando_types::command::Expected;
 use pando_types::foreign::ForeignObject;
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
-use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
+use pando_types::{Errno, FileKind, FileName, FsError, InodeId, XattrName};
 
 use super::files::is_temporary;
 use super::record::{ImportRecord, foreign_object, is_copied_in, read_with_records};
-use super::{Import, ImportCounts};
+use super::{Import, ImportCounts, UMASK};
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::{IMPORT_DIRECTORIES_PARALLEL_MAX, KEY_BYTES_MAX, REFRESH_KEYS_MAX};
 
@@ -203,18 +205,43 @@ impl Import<'_> {
         ignoring(self.meta.unlink_if(directory, name, expected).await.map(|_| true), &[Errno::ENOENT, Errno::EAGAIN])
     }
 
-    /// Returns false if the directory has to stay: it has other files, a snapshot or a quota.
+    /// Returns false if the directory has to stay: it has other files, a snapshot or settings.
     async fn remove_directory(
         &self,
         parent: InodeId,
         name: &FileName,
         directory: InodeId,
     ) -> std::result::Result<bool, FsError> {
-        if ignoring(self.meta.is_project_root(directory).await, &[Errno::ENOENT])? {
+        if ignoring(self.has_settings(parent, directory).await, &[Errno::ENOENT])? {
             return Ok(false);
         }
         let reasons = [Errno::ENOTEMPTY, Errno::EBUSY, Errno::ENOENT, Errno::ENOTDIR];
         ignoring(self.meta.rmdir(parent, name).await.map(|()| true), &reasons)
+    }
+
+    /// Whether a directory would come back without a quota, limits or permissions that it has now.
+    async fn has_settings(&self, parent: InodeId, directory: InodeId) -> std::result::Result<bool, FsError> {
+        let meta = self.meta;
+        let (attr, above, names) =
+            tokio::try_join!(meta.getattr(directory), meta.getattr(parent), meta.listxattr(directory))?;
+        let has_other_owner = attr.uid != self.top.uid || ![self.top.gid, above.gid].contains(&attr.gid);
+        if has_other_owner || meta.is_project_root(directory).await? {
+            return Ok(true);
+        }
+        let mode = attr.mode & !MODE_SETGID;
+        let inherited = match meta.getxattr(parent, &XattrName::new(DEFAULT_XATTR)?).await {
+            Err(error) if error.errno == Errno::ENODATA => {
+                return Ok(!names.is_empty() || mode != PERMISSION_BITS & !UMASK);
+            }
+            inherited => inherited?,
+        };
+        // A new directory gets its parent's default ACL as both of its ACLs.
+        for name in &names {
+            if meta.getxattr(directory, name).await? != inherited {
+                return Ok(true);
+            }
+        }
+        Ok(names.is_empty() || Acl::decode(&inherited)?.is_none_or(|acl| acl.mode() != mode))
     }
 }
 
