@@ -88,3 +88,16 @@ def test_tree_that_a_move_has_to_copy_keeps_what_was_set(files, local, monkeypat
     monkeypatch.setattr(files.connection, "rename", within_directory)
     files.mv("d/*", "e", recursive=True)
     assert [rights(local / "e/sub"), rights(local / "e/sub/f")] == before
+
+
+@pytest.mark.parametrize("maxdepth", [2, 3])
+def test_move_with_a_depth_keeps_directories_private(files, local, maxdepth):
+    (local / "d/sub/deep").mkdir(parents=True)
+    for name in ("d", "d/sub"):
+        os.chown(local / name, ANN, TEAM)
+        (local / name).chmod(0o750)
+    before = rights(local / "d")
+    inode = (local / "d").stat().st_ino
+    files.mv("d", "e", recursive=True, maxdepth=maxdepth)
+    assert rights(local / "e") == rights(local / "e/sub") == before
+    assert ((local / "e").stat().st_ino == inode) == (maxdepth == 3)

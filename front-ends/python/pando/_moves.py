@@ -42,13 +42,21 @@ class MovePlan:
             raise OSError(errno.EINVAL, "a directory cannot move into itself", source, None, target)
         if present and not present.is_dir():
             raise OSError(errno.ENOTDIR, "a directory cannot replace a file", source, None, target)
-        if not present and depth is None:
+        if not present and (depth is None or self._is_within(source, depth)):
             self._add_rename(source, target, status)
             return
         below = None if depth is None else depth - 1
         for name, _ in self._fs.list_directory(source):
             self.add(posixpath.join(source, name), posixpath.join(target, name), below)
         self._merged[source] = target
+
+    def _is_within(self, directory: str, depth: int) -> bool:
+        """Whether `depth` levels below a directory are all of its tree."""
+        return depth > 0 and all(
+            self._is_within(posixpath.join(directory, name), depth - 1)
+            for name, status in self._fs.list_directory(directory)
+            if status.is_dir()
+        )
 
     def _add_rename(self, source: str, target: str, status: Stat) -> None:
         if self._targets.get(source, target) != target:
@@ -82,11 +90,13 @@ class MovePlan:
     def run(self, *, may_copy: bool) -> None:
         """With `may_copy`, a file that cannot be renamed (EXDEV) is copied and removed."""
         self._check()
-        directories = set(self._merged.values())
+        for source, target in reversed(self._merged.items()):
+            if not self._fs.exists(target):
+                self._fs.makedirs(posixpath.dirname(target.rstrip("/")), exist_ok=True)
+                self._fs._mkdir_like(target, source)
         if self._creates_parents:
-            directories.update(map(posixpath.dirname, self._targets.values()))
-        for directory in directories:
-            self._fs.makedirs(directory, exist_ok=True)
+            for directory in set(map(posixpath.dirname, self._targets.values())):
+                self._fs.makedirs(directory, exist_ok=True)
         for source, target in self._targets.items():
             # A target that has appeared since the check may be another file of this move.
             replace = source in self._replaced or len(self._targets) == 1

@@ -270,7 +270,7 @@ class PandoFileSystem(AbstractFileSystem):
             plan.add(source, self._target_of_name(path1, path2), depth)
         else:
             self._plan_matches(plan, path1, self._strip_protocol(path2), recursive, maxdepth)
-        plan.run(may_copy=not is_one_name)
+        plan.run(may_copy=not is_one_name or maxdepth is not None)
 
     def _target_of_name(self, path1: Any, path2: Any) -> Any:
         source = self._strip_protocol(path1)
