@@ -115,7 +115,7 @@ pub fn discard(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// Deletes all but the latest `keep` checkpoints of a directory. Each disappears atomically. Also
 /// deletes the remains of an interrupted call, unused attempts at published checkpoints, and the
 /// attempts that began before a checkpoint that it deletes. A checkpoint stays if this user may
-/// not change its directory, or if it has a snapshot of its own.
+/// not change its directory, if it has a snapshot of its own, or if a save is replacing it.
 ///
 /// Many ranks may call this concurrently. Each call returns the checkpoints that it deleted.
 pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {

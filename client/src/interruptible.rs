@@ -33,6 +33,10 @@ pub fn open(keep_waiting: &dyn Fn() -> bool, path: &Path, flags: OFlags) -> io::
 /// Like [`std::fs::write`], but also reports a failure of the close, which stores the bytes.
 pub fn write_file(keep_waiting: &dyn Fn() -> bool, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = open(keep_waiting, path, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)?;
+    write_and_close(keep_waiting, file, bytes)
+}
+
+pub(crate) fn write_and_close(keep_waiting: &dyn Fn() -> bool, file: File, bytes: &[u8]) -> io::Result<()> {
     let written = write_all(keep_waiting, &file, bytes);
     if !keep_waiting() {
         // The close would wait for the servers again. Without a thread, it happens here.

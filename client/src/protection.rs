@@ -60,7 +60,9 @@ impl FileProtection {
         F: Future<Output = Result<Vec<u8>, FsError>>,
     {
         for name in names {
-            if !is_user_xattr(&name) && ![ACCESS_XATTR, DEFAULT_XATTR].contains(&name.as_bytes()) {
+            // Pando's own attributes describe the old content.
+            let is_of_user = is_user_xattr(&name) && !name.as_bytes().starts_with(b"user.pando.");
+            if !is_of_user && ![ACCESS_XATTR, DEFAULT_XATTR].contains(&name.as_bytes()) {
                 continue;
             }
             match getxattr(name.clone()).await {

@@ -18,6 +18,8 @@ from pando.dcp import PandoReader, PandoWriter
 from pando.torch import FileDataset
 from torch.distributed.checkpoint import FileSystemWriter
 
+from .support import as_user
+
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 torch.set_num_threads(1)
 
@@ -255,3 +257,21 @@ def test_save_over_a_private_checkpoint_is_private_from_its_first_byte(fs, local
     (data,) = local.glob("latest/*.distcp")
     assert data.stat().st_mode & 0o777 == 0o600
     assert loaded_step(fs, "latest") == 2
+
+
+def test_owner_can_go_on_after_saves_of_root(fs, local):
+    save(fs, "latest", 1)
+    subprocess.run(["chown", "-R", "1001:1001", local], check=True)
+    save(fs, "latest", 2)
+    assert {path.stat().st_uid for path in local.rglob("*")} == {1001}
+    save_and_die(fs, "latest")
+    assert as_user(1001, [], lambda: pando.connect(local).discard_checkpoints("/")) == ["/latest"]
+    assert hidden(local) == []
+
+
+def test_prune_leaves_an_old_checkpoint_that_a_save_is_replacing(fs):
+    for step in (1, 2, 3):
+        save(fs, f"/run/{step}", step)
+    save(fs, "/run/1", 4, before("finish", lambda: fs.prune_checkpoints("/run", keep=1)))
+    assert fs.checkpoints("/run") == ["/run/1", "/run/3"]
+    assert loaded_step(fs, "/run/1") == 4

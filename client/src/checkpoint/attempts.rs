@@ -113,6 +113,10 @@ pub(super) fn remove(files: &dyn CheckpointFiles, directory: &Path) -> io::Resul
             removed = remove_once(files, directory);
         }
     }
+    if removed.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+        let reason = format!("you may not delete the unfinished attempt {}; ask its owner", directory.display());
+        return Err(refused(ErrorKind::PermissionDenied, &reason));
+    }
     if_present(removed)?;
     if parent_of(directory).ends_with(INNER_ATTEMPTS) {
         // This fails while another attempt is there.
@@ -169,8 +173,12 @@ pub(super) fn sync_files(files: &dyn CheckpointFiles, directory: &Path) -> io::R
 /// Adds the marker to the files of an attempt. The caller syncs their directory.
 pub(super) fn write_marker(files: &dyn CheckpointFiles, directory: &Path, ranks: u32) -> io::Result<()> {
     let marker = directory.join(MARKER_FILE);
-    files.write(&marker, format!("{ranks}\n").as_bytes())?;
+    files.write(&marker, &marker_bytes(ranks))?;
     mark_as_original(files, &marker)
+}
+
+pub(super) fn marker_bytes(ranks: u32) -> Vec<u8> {
+    format!("{ranks}\n").into_bytes()
 }
 
 /// The start of the attempt whose files are in `directory`.

@@ -17,7 +17,7 @@ use std::time::SystemTime;
 
 use super::attempts::{self, BEGUN, FILES, INNER_ATTEMPTS, hidden_sibling};
 use super::clock::FileClock;
-use super::files::{CheckpointFiles, if_present, parent_of};
+use super::files::{CheckpointFiles, if_present, is_created, parent_of};
 use super::{MARKER_FILE, refused};
 
 pub(super) const INDEX_FILE: &str = ".metadata";
@@ -65,18 +65,20 @@ pub fn begin(files: &dyn CheckpointFiles, path: &Path, since: SystemTime, may_re
 
 /// Returns `None` if another attempt has this number or a higher one.
 fn start(files: &dyn CheckpointFiles, path: &Path, number: u32, is_inside: bool) -> io::Result<Option<PathBuf>> {
+    // Whoever may replace a checkpoint must be able to remove a killed attempt in it.
+    let make = |new: &Path| if is_inside { files.make_directory_like(new, path) } else { files.make_directory(new) };
     let attempt = if is_inside {
-        files.make_directory_if_absent(&path.join(INNER_ATTEMPTS))?;
+        is_created(make(&path.join(INNER_ATTEMPTS)))?;
         path.join(INNER_ATTEMPTS).join(number.to_string())
     } else {
         hidden_sibling(path, &number.to_string())?
     };
-    if !files.make_directory_if_absent(&attempt)? {
+    if !is_created(make(&attempt))? {
         return Ok(None);
     }
     // A number is used again after its attempt has gone, and ranks of that attempt may still write.
     let directory = attempt.join(format!("{FILES}.{:016x}", RandomState::new().hash_one(SystemTime::now())));
-    let made = files.make_directory(&directory).and_then(|()| files.create_new(&attempt.join(BEGUN)));
+    let made = make(&directory).and_then(|()| files.create_new(&attempt.join(BEGUN)));
     // A later attempt that is being published has not seen this one, and would not delete it.
     let is_latest = made
         .and_then(|()| attempts::all(files, path))
@@ -122,11 +124,15 @@ pub fn publish(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> 
 fn publish_files(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> io::Result<()> {
     check_complete(files, save)?;
     attempts::sync_files(files, &save.directory)?;
-    attempts::mark_as_original(files, &save.directory.join(INDEX_FILE))?;
-    attempts::write_marker(files, &save.directory, save.ranks)?;
+    files.write_like(
+        &save.directory.join(MARKER_FILE),
+        &path.join(MARKER_FILE),
+        &attempts::marker_bytes(save.ranks),
+    )?;
     // Saves in the background can end in another order than that of their steps.
     let start = attempts::start_of(files, &save.directory)?;
     for name in [INDEX_FILE, MARKER_FILE] {
+        attempts::mark_as_original(files, &save.directory.join(name))?;
         files.set_modified(&save.directory.join(name), start)?;
     }
     files.sync_directory(&save.directory)?;

@@ -36,6 +36,10 @@ pub trait CheckpointFiles {
     fn link_status(&self, path: &Path) -> io::Result<PathStatus>;
     fn list(&self, directory: &Path) -> io::Result<Vec<ListedName>>;
     fn make_directory(&self, path: &Path) -> io::Result<()>;
+    /// Gives the new directory the protection of `model`.
+    fn make_directory_like(&self, path: &Path, model: &Path) -> io::Result<()>;
+    /// Creates and closes a file with the protection of `model`, if there is one.
+    fn write_like(&self, path: &Path, model: &Path, bytes: &[u8]) -> io::Result<()>;
     /// Creates an empty file, or fails with `AlreadyExists`.
     fn create_new(&self, path: &Path) -> io::Result<()>;
     /// Creates or overwrites a file, and closes it.

@@ -119,14 +119,12 @@ pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
     let mut result = Ok(());
     for staged in &staged {
-        // More checkpoints than are kept have been begun after it, and published.
-        let is_overtaken = latest_old_start.is_some_and(|start| staged.attempt.begun < start);
-        if is_overtaken || has_lost_its_name(files, staged)? {
+        if is_overtaken(staged, latest_old_start) || has_lost_its_name(files, staged)? {
             result = result.and(attempts::remove(files, &staged.attempt.directory));
         }
     }
     let mut deleted = Vec::new();
-    for checkpoint in old {
+    for checkpoint in without_new_saves(old, &staged, latest_old_start) {
         match if_present(withdraw(files, &checkpoint)) {
             Ok(Some(true)) => deleted.push(checkpoint.path),
             other => result = result.and(other.map(drop)),
@@ -142,6 +140,23 @@ pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::
         }
     }
     result.map(|()| deleted)
+}
+
+/// Whether more checkpoints than are kept have been begun after an attempt, and published.
+fn is_overtaken(staged: &Staged, latest_old_start: Option<SystemTime>) -> bool {
+    latest_old_start.is_some_and(|start| staged.attempt.begun < start)
+}
+
+/// Leaves out the checkpoints in whose directories a save may be running.
+fn without_new_saves(
+    mut old: Vec<ListedCheckpoint>,
+    staged: &[Staged],
+    latest_old_start: Option<SystemTime>,
+) -> Vec<ListedCheckpoint> {
+    for staged in staged.iter().filter(|staged| !is_overtaken(staged, latest_old_start)) {
+        old.retain(|checkpoint| !staged.attempt.directory.starts_with(&checkpoint.path));
+    }
+    old
 }
 
 /// Takes a checkpoint out of the list in one step. Returns false if it has to stay.
@@ -161,8 +176,10 @@ fn has_lost_its_name(files: &dyn CheckpointFiles, staged: &Staged) -> io::Result
 
 /// See [`super::prunable`].
 pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
-    let old = all_but_latest(files, directory, list(files, directory)?.0, keep)?;
-    Ok(old.into_iter().map(|checkpoint| checkpoint.path).collect())
+    let (published, staged) = list(files, directory)?;
+    let old = all_but_latest(files, directory, published, keep)?;
+    let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
+    Ok(without_new_saves(old, &staged, latest_old_start).into_iter().map(|checkpoint| checkpoint.path).collect())
 }
 
 /// `published` has the latest first.

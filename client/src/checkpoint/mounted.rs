@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use pando_types::FsError;
 use pando_types::pando_attributes::PandoAttribute;
 use rustix::fs::{
     Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, XattrFlags, accessat, getxattr, lsetxattr, openat, unlinkat,
@@ -17,6 +18,7 @@ use rustix::io::Errno;
 
 use super::files::{CheckpointFiles, ListedName, PathStatus, if_present};
 use crate::interruptible::{self, repeat};
+use crate::protection::mounted::{create_like, mkdir_like};
 
 /// Enough for a count in decimal digits.
 const ATTRIBUTE_BYTES_MAX: usize = 20;
@@ -81,6 +83,15 @@ impl CheckpointFiles for MountedFiles<'_> {
         self.call(path, |path| fs::create_dir(path))
     }
 
+    fn make_directory_like(&self, path: &Path, model: &Path) -> io::Result<()> {
+        mkdir_like(self.keep_waiting, &self.local(path), &self.local(model)).map_err(os_error)
+    }
+
+    fn write_like(&self, path: &Path, model: &Path, bytes: &[u8]) -> io::Result<()> {
+        let file = create_like(self.keep_waiting, &self.local(path), &self.local(model)).map_err(os_error)?;
+        interruptible::write_and_close(self.keep_waiting, file, bytes)
+    }
+
     fn create_new(&self, path: &Path) -> io::Result<()> {
         // An interrupted call may still take effect, and a second one would then get EEXIST.
         let is_first = std::cell::Cell::new(true);
@@ -142,6 +153,10 @@ impl CheckpointFiles for MountedFiles<'_> {
     fn check_changeable(&self, directory: &Path) -> io::Result<()> {
         self.call(directory, |path| accessat(CWD, path, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS))
     }
+}
+
+fn os_error(error: FsError) -> io::Error {
+    io::Error::from_raw_os_error(error.errno.0)
 }
 
 fn status_of(metadata: &Metadata) -> io::Result<PathStatus> {

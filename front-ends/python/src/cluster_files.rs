@@ -11,7 +11,7 @@ use pando_client::protection::FILE_MODE;
 use pando_client::{FileKind, FsError};
 use pando_types::{Attr, Timestamp};
 
-use crate::cluster::ClusterTransport;
+use crate::cluster::{ClusterTransport, write_all};
 use crate::convert::to_io;
 use crate::limits::ENTRIES_PER_PAGE;
 use crate::signals::{Interrupted, Signals};
@@ -53,6 +53,16 @@ impl CheckpointFiles for ClusterFiles<'_> {
 
     fn make_directory(&self, path: &Path) -> io::Result<()> {
         self.wait(self.paths().mkdir(path, DIRECTORY_MODE)).map(drop)
+    }
+
+    fn make_directory_like(&self, path: &Path, model: &Path) -> io::Result<()> {
+        self.wait(self.paths().mkdir_like(path, model))
+    }
+
+    fn write_like(&self, path: &Path, model: &Path, bytes: &[u8]) -> io::Result<()> {
+        let file = self.wait(self.paths().create_like(path, model))?;
+        self.wait(write_all(&file, 0, bytes))?;
+        self.wait(file.close())
     }
 
     fn create_new(&self, path: &Path) -> io::Result<()> {

@@ -35,6 +35,7 @@ pub(crate) fn from_io(error: io::Error) -> FsError {
     let errno = match error.kind() {
         io::ErrorKind::NotFound => Errno::ENOENT,
         io::ErrorKind::AlreadyExists => Errno::EEXIST,
+        io::ErrorKind::PermissionDenied => Errno::EACCES,
         io::ErrorKind::InvalidInput => Errno::EINVAL,
         io::ErrorKind::ResourceBusy => Errno::EBUSY,
         io::ErrorKind::StaleNetworkFileHandle => Errno::ESTALE,
