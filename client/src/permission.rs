@@ -74,10 +74,14 @@ pub fn setattr_access(user: &User, attr: &Attr, change: &mut AttrChange) -> Resu
     if is_owner_or_root(user, attr) {
         return Ok(0);
     }
-    let times = [change.atime, change.mtime];
-    let chooses_time = times.iter().any(|time| matches!(time, Some(SetTime::At(_))));
-    require(change.mode.is_none() && change.uid.is_none() && change.gid.is_none() && !chooses_time, Errno::EPERM)?;
-    Ok(if times == [None; 2] { 0 } else { WRITE })
+    require(!needs_ownership(change), Errno::EPERM)?;
+    Ok(if change.atime.is_none() && change.mtime.is_none() { 0 } else { WRITE })
+}
+
+/// Whether only the owner or root may make a change.
+pub fn needs_ownership(change: &AttrChange) -> bool {
+    let chooses_time = [change.atime, change.mtime].iter().any(|time| matches!(time, Some(SetTime::At(_))));
+    change.mode.is_some() || change.uid.is_some() || change.gid.is_some() || chooses_time
 }
 
 /// Fails with EPERM if a user other than the owner sets only one of the two times. This is apart
@@ -114,7 +118,8 @@ fn is_owner_or_root(user: &User, attr: &Attr) -> bool {
     user.is_root() || user.uid == attr.uid
 }
 
-fn is_sticky(directory: &Attr) -> bool {
+/// Whether only owners may remove or replace the names of a directory.
+pub fn is_sticky(directory: &Attr) -> bool {
     directory.mode & MODE_STICKY != 0
 }
 

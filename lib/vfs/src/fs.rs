@@ -32,6 +32,7 @@ mod attributes;
 mod files;
 mod locks;
 mod names;
+mod ownership;
 mod pages;
 mod probe;
 mod projects;

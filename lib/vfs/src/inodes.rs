@@ -33,6 +33,11 @@ pub(crate) struct Inodes {
 struct KernelInode {
     lookups: u64,
     summary: InodeSummary,
+    owner: u32,
+    /// The owner before the last change of `owner`.
+    former_owner: Option<u32>,
+    /// When the last lookup began. `owner` is no older.
+    looked_up: Moment,
     size: u64,
     /// The kernel was sent a smaller size before, and may have ignored the later one.
     has_grown: bool,
@@ -93,6 +98,9 @@ impl KernelInode {
         KernelInode {
             lookups,
             summary: InodeSummary { kind: FileKind::Directory, nlink: 2, setgid: None, parent: None },
+            owner: 0,
+            former_owner: None,
+            looked_up: Moment::FIRST,
             size: 0,
             has_grown: false,
             mtime: Timestamp(0),
@@ -108,6 +116,10 @@ impl KernelInode {
 
     fn note(&mut self, attr: &Attr) {
         self.has_grown |= self.lookups > 0 && attr.size > self.size;
+        if self.owner != attr.uid {
+            self.former_owner = Some(self.owner);
+            self.owner = attr.uid;
+        }
         self.summary.setgid = setgid(attr);
         (self.size, self.mtime, self.version) = (attr.size, attr.mtime, attr.version);
         (self.summary.kind, self.summary.nlink) = (attr.kind, attr.nlink);
@@ -136,6 +148,7 @@ impl Inodes {
     pub(crate) fn count_lookup(&self, attr: &Attr, dentry: Option<(InodeId, &FileName)>, since: Moment) -> bool {
         let mut record = self.table.entry(attr.inode).or_insert_with(|| KernelInode::new(0));
         record.note(attr);
+        record.looked_up = since;
         record.lookups += 1;
         if let Some((parent, name)) = dentry {
             self.note_name(attr.inode, &record, name);
@@ -171,6 +184,25 @@ impl Inodes {
     pub(crate) fn note_setgid(&self, attr: &Attr) {
         if let Some(mut record) = self.table.get_mut(&attr.inode) {
             record.summary.setgid = setgid(attr);
+        }
+    }
+
+    /// If the kernel was last told that `uid` owns the inode: a moment before that was read.
+    pub(crate) fn owned_since(&self, inode: InodeId, uid: u32) -> Option<Moment> {
+        self.table.get(&inode).filter(|record| record.owner == uid).map(|record| record.looked_up)
+    }
+
+    /// Whether `uid` was the owner before the present one. True only once.
+    pub(crate) fn take_former_owner(&self, inode: InodeId, uid: u32) -> bool {
+        self.table
+            .get_mut(&inode)
+            .is_some_and(|mut record| record.former_owner.take_if(|former| *former == uid).is_some())
+    }
+
+    /// After a `chown` on this mount, whose result the kernel has before its next check.
+    pub(crate) fn forget_former_owner(&self, inode: InodeId) {
+        if let Some(mut record) = self.table.get_mut(&inode) {
+            record.former_owner = None;
         }
     }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use pando_client::{DirectorySpace, HandleId};
+use pando_client::{DirectorySpace, HandleId, permission};
 use pando_types::command::{AttrChange, SetTime};
 use pando_types::{Attr, Errno, FsError, InodeId};
 
@@ -53,6 +53,9 @@ impl KernelRequest {
         if self.is_squashed {
             self.check_setattr(inode, &mut change, args.size.is_some() && args.handle.is_none()).await?;
         }
+        if args.size.is_none() && permission::needs_ownership(&change) {
+            self.refuse_former_owner(inode).await?;
+        }
         if args.size.is_some() || args.uid.is_some() || args.gid.is_some() {
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
@@ -67,6 +70,7 @@ impl KernelRequest {
         }
         self.fs.inodes.invalidate_xattrs(inode);
         self.fs.inodes.note_attr(&attr);
+        self.fs.inodes.forget_former_owner(inode);
         Ok((attr, self.attr_ttl(inode, since)))
     }
 

@@ -5,6 +5,7 @@
 //! Invariant: with squashing the kernel caches no name, so every path walk is checked.
 
 use pando_client::permission::{self, CHANGE_NAMES, EXECUTE, READ, WRITE};
+use pando_types::acl::{ACCESS_XATTR, DEFAULT_XATTR};
 use pando_types::command::AttrChange;
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
@@ -52,9 +53,17 @@ impl KernelRequest {
         self.require(Need::Access(inode, mask)).await
     }
 
-    /// Fails if a squashed caller lacks the permission. The kernel has checked other callers.
+    /// Fails if a squashed caller lacks the permission. The kernel has checked other callers, but
+    /// perhaps against an old owner.
     pub(super) async fn require(&self, need: Need<'_>) -> Result<(), FsError> {
-        if self.is_squashed { self.check(need).await } else { Ok(()) }
+        match need {
+            _ if self.is_squashed => self.check(need).await,
+            Need::Name(parent, name) | Need::Move(parent, name, _) => {
+                self.refuse_former_owner_of_name(parent, name).await
+            }
+            Need::SetXattr(inode, ACCESS_XATTR | DEFAULT_XATTR) => self.refuse_former_owner(inode).await,
+            _ => Ok(()),
+        }
     }
 
     async fn check(&self, need: Need<'_>) -> Result<(), FsError> {
