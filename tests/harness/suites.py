@@ -58,7 +58,9 @@ _TORCH_FILES = _files(
 
 SUITES: dict[str, PythonSuite] = {
     "checks": PythonSuite(
-        _files(*(f"tests/{tool}/test_*.py" for tool in ("soak", "compat", "runner", "harness"))),
+        _files(
+            *(f"tests/{tool}/test_*.py" for tool in ("soak", "compat", "far", "runner", "harness"))
+        ),
         needs_program=False,
         needs_root=False,
     ),
