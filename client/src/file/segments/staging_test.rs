@@ -276,8 +276,9 @@ async fn file_whose_staged_segment_is_lost_fails_fsync_and_is_not_published() {
     for segment in setup.server.segments_of(FILE) {
         disk.find(segment).unwrap().delete(segment).await.unwrap();
     }
-    setup.faults.clear();
+    // An upload that has read the segment before its loss must still be refused.
     setup.eventually_stored().await;
+    setup.faults.clear();
     for _ in 0..2 {
         assert_eq!(client.fsync(handle).await.unwrap_err().errno, Errno::EIO);
         assert!(client.refuse_lost(FILE).await.is_err());
