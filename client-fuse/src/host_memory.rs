@@ -13,7 +13,7 @@ use pando_client::{Jobs, Level};
 use pando_vfs::{ThreadId, Vfs};
 use tokio::sync::watch;
 
-use crate::limits::{DEFAULT_READ_AHEAD_KB, LIMITED_READ_AHEAD_KB};
+use crate::limits::DEFAULT_READ_AHEAD_KB;
 
 /// `PR_SET_IO_FLUSHER` (linux/prctl.h).
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
@@ -26,8 +26,7 @@ const ARENAS_MAX: libc::c_int = 2;
 const TRIM_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of recent threads whose control groups are checked.
 const OPENERS: usize = 16;
-/// The fixed inode numbers of the host's namespaces (linux/proc_ns.h).
-const HOST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+/// The fixed inode number of the host's user namespace (linux/proc_ns.h).
 const HOST_USER_NAMESPACE: u64 = 0xEFFF_FFFD;
 
 /// Keeps the kernel from waiting for the mount when it reclaims memory for this process. If the
@@ -68,8 +67,8 @@ pub(crate) fn page_bytes() -> usize {
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
-/// The kernel's read-ahead for a mount. INIT can negotiate at most 128 KiB. With 16 MiB, buffered
-/// and mapped sequential reads from a store with latency are 17 times faster.
+/// The kernel's read-ahead for a mount. INIT can negotiate at most 128 KiB, which takes eight times
+/// as many requests.
 pub(crate) struct ReadAhead {
     /// The file in sysfs that sets it.
     setting: PathBuf,
@@ -83,7 +82,7 @@ impl ReadAhead {
             let device = device_number.ok_or(io::ErrorKind::NotFound)?;
             let setting = PathBuf::from(format!("/sys/class/bdi/{device}/read_ahead_kb"));
             let mut read_ahead = ReadAhead { setting, kb: DEFAULT_READ_AHEAD_KB };
-            read_ahead.write(fs, wanted_kb(Level::Free, is_contained()))?;
+            read_ahead.write(fs, Level::Free.read_ahead_kb())?;
             io::Result::Ok(read_ahead)
         };
         fs.report_read_ahead(u64::from(DEFAULT_READ_AHEAD_KB) << 10);
@@ -110,15 +109,6 @@ impl ReadAhead {
         fs.report_read_ahead(u64::from(kb) << 10);
         Ok(())
     }
-}
-
-/// Whether the mount has a memory limit, or cannot see the limits of all its callers.
-fn is_contained() -> bool {
-    pando_client::is_limited() || is_outside_namespace("pid", HOST_PID_NAMESPACE)
-}
-
-fn wanted_kb(level: Level, is_limited: bool) -> u32 {
-    if is_limited { level.read_ahead_kb().min(LIMITED_READ_AHEAD_KB) } else { level.read_ahead_kb() }
 }
 
 /// The threads that have opened files most recently.
@@ -152,14 +142,11 @@ pub(crate) async fn follow_pressure(
     mut read_ahead: Option<ReadAhead>,
 ) {
     let (mut jobs, begun) = (Jobs::default(), Instant::now());
-    // Once set, this stays set: the next job opens its files before its control group is seen.
-    let mut is_limited = is_contained();
     loop {
         let Some(fs) = fs.upgrade() else { return };
         let level = jobs.level(&openers.distinct(), begun.elapsed()).max(*pressure.borrow_and_update());
-        is_limited |= jobs.any_limited();
         if let Some(read_ahead) = &mut read_ahead {
-            read_ahead.set(&fs, wanted_kb(level, is_limited));
+            read_ahead.set(&fs, level.read_ahead_kb());
         }
         // Pruning blocks until requests in progress end.
         let _ = tokio::task::spawn_blocking(move || fs.prune_idle_inodes(fs.client().inodes_max())).await;

@@ -1,7 +1,5 @@
 //! The limits of the FUSE mount, each with its reason.
 
-/// Read-ahead for programs with a memory limit: an open file keeps the value it was opened with.
-pub(crate) const LIMITED_READ_AHEAD_KB: u32 = 4096;
 /// The kernel's read-ahead unless the mount can raise it.
 pub(crate) const DEFAULT_READ_AHEAD_KB: u32 = 128;
 /// Fewer descriptors get a warning: a loader with 1,000 cached shards open needs 2,000.

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a stale entry costs time, never correctness.
 
+pub(crate) mod admission;
 pub(crate) mod incarnation;
 pub(crate) mod local;
 pub(crate) mod pages;

@@ -435,6 +435,12 @@ impl Client {
         self.shared.files.unstored(inode).await
     }
 
+    /// Lets the reads of an open file make room in the local cache, however much the other files
+    /// there are used.
+    pub fn keep_in_local_cache(&self, inode: InodeId) {
+        self.shared.files.keep_in_local_cache(inode);
+    }
+
     /// The local staging folder, if staging is on.
     pub fn staging_folder(&self) -> Option<&Path> {
         self.shared.files.staging_folder()

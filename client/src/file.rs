@@ -6,12 +6,13 @@
 //!   reads them.
 //! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
 //! - `losses.rs` remembers the files whose bytes had to be dropped.
-//! - `reclaim.rs` frees memory, and `projects.rs` keeps to byte limits.
+//! - `reclaim.rs` frees memory, `projects.rs` keeps to byte limits, and `transfers.rs` limits the
+//!   bytes on their way to and from the store.
 //!
 //! Not here: names and directories (`namespace.rs`).
 //!
-//! Invariants: bytes are stored before they are committed, and committed before fsync returns.
-//! Every buffer takes its memory from the budget.
+//! Invariants: bytes are stored before their commit or travel with it, and are committed before
+//! fsync returns. Every buffer takes its memory from the budget.
 
 mod commit;
 pub(crate) mod handle;
@@ -28,9 +29,10 @@ mod read;
 mod reclaim;
 pub(crate) mod segments;
 mod state;
+mod transfers;
 mod write;
 
-pub(crate) use metadata::{Committed, Metadata};
+pub(crate) use metadata::{Committed, Metadata, OutgoingCommit};
 pub use open_files::{BUFFER_BYTES_MIN, Usage};
 pub(crate) use open_files::{Buffers, Files};
 

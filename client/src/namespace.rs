@@ -23,13 +23,14 @@ use std::sync::atomic::AtomicBool;
 use futures::future::BoxFuture;
 use pando_metaclient::{BootInstant, Meta, Moment, Renamed, Unlinked};
 use pando_types::caller::User;
-use pando_types::command::{AttrChange, CloneRange, Commit, Create, Rename, RenameMode, XattrMode};
-use pando_types::request::{BandwidthGrant, Content, DirectoryPage, ReadDir, TakeBandwidth};
+use pando_types::command::{AttrChange, CloneRange, Commit, Create, LoggedObject, Rename, RenameMode, XattrMode};
+use pando_types::request::{BandwidthGrant, Content, DirectoryPage, LoggedBytes, ReadDir, TakeBandwidth};
 use pando_types::{
-    Attr, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId, XattrName,
+    Attr, Errno, ErrorKind, Extent, FeatureLevel, FileKind, FileName, FsError, InodeId, ProjectId, SegmentId,
+    SessionId, ShardId, XattrName,
 };
 
-use crate::file::{Committed, Metadata};
+use crate::file::{Committed, Metadata, OutgoingCommit};
 use delegation::{DelegatedLookup, Delegations, HeldDelegation, LocalOutcome};
 use name_hints::NameHints;
 use own_changes::OwnChanges;
@@ -519,8 +520,8 @@ impl Namespace {
 
     /// Delivers a commit through the delegation that all its files belong to. Returns the commit as
     /// the error if there is no such delegation.
-    async fn commit_through_delegation(&self, commit: Commit) -> Result<Committed, Commit> {
-        let delegations: Vec<_> = commit.files.iter().map(|file| self.delegations().of(file.inode)).collect();
+    async fn commit_through_delegation(&self, commit: OutgoingCommit) -> Result<Committed, OutgoingCommit> {
+        let delegations: Vec<_> = commit.inodes().map(|inode| self.delegations().of(inode)).collect();
         let is_same = |delegation: &Arc<HeldDelegation>, other: &Option<Arc<HeldDelegation>>| {
             other.as_ref().is_some_and(|other| Arc::ptr_eq(other, delegation))
         };
@@ -548,8 +549,17 @@ impl Namespace {
         Err(commit)
     }
 
+    async fn send_commit(&self, commit: OutgoingCommit) -> Committed {
+        let changes = self.changes();
+        let _running = changes.begin(commit.inodes().map(|inode| changes.inode(inode)).collect::<Vec<_>>());
+        match self.commit_through_delegation(commit).await {
+            Ok(committed) => committed,
+            Err(commit) => self.commit_at_shard(commit).await,
+        }
+    }
+
     /// Sends a commit directly to the shard, and caches the results in the files' delegations.
-    async fn commit_at_shard(&self, commit: Commit) -> Committed {
+    async fn commit_at_shard(&self, OutgoingCommit { commit, object }: OutgoingCommit) -> Committed {
         let delegations: Vec<_> = commit.files.iter().map(|file| self.delegations().of(file.inode)).collect();
         let counted: Vec<_> = delegations
             .into_iter()
@@ -558,7 +568,10 @@ impl Namespace {
         for (_, delegation) in counted.iter().flatten() {
             delegation.deliver().await;
         }
-        let results = self.meta.commit(commit).await?;
+        let results = match object {
+            Some(object) => self.meta.commit_logged(commit, object).await?,
+            None => self.meta.commit(commit).await?,
+        };
         for (delegation, attr) in counted.iter().zip(&results) {
             if let (Some((change_count, delegation)), Ok(attr)) = (delegation, attr) {
                 delegation.record_commit(*change_count, attr);
@@ -586,14 +599,23 @@ impl Metadata for Namespace {
     }
 
     fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed> {
-        Box::pin(async move {
-            let changes = self.changes();
-            let _running = changes.begin(commit.files.iter().map(|file| changes.inode(file.inode)).collect::<Vec<_>>());
-            match self.commit_through_delegation(commit).await {
-                Ok(committed) => committed,
-                Err(commit) => self.commit_at_shard(commit).await,
-            }
-        })
+        Box::pin(self.send_commit(OutgoingCommit { commit, object: None }))
+    }
+
+    fn takes_logged(&self) -> bool {
+        self.meta.level() >= FeatureLevel::LOGGED_SEGMENTS
+    }
+
+    fn commit_logged(&self, commit: Commit, object: LoggedObject) -> BoxFuture<'_, Committed> {
+        Box::pin(self.send_commit(OutgoingCommit { commit, object: Some(object) }))
+    }
+
+    fn logged_bytes(&self, inode: InodeId, part: Extent) -> BoxFuture<'_, Result<LoggedBytes, FsError>> {
+        Box::pin(self.meta.logged_bytes(inode, part))
+    }
+
+    fn live_inode(&self, inode: InodeId) -> InodeId {
+        self.meta.live_inode(inode)
     }
 
     fn release_orphans(&self, inodes: Vec<InodeId>) -> BoxFuture<'_, Result<(), FsError>> {

@@ -57,9 +57,19 @@ impl RangeSet {
         self.ranges.range(..=at).next_back().map(|(_, &e)| e).filter(|&e| e > at)
     }
 
+    /// The start of the range that contains `at`.
+    pub(crate) fn start_of(&self, at: u64) -> Option<u64> {
+        self.ranges.range(..=at).next_back().filter(|(_, end)| **end > at).map(|(start, _)| *start)
+    }
+
     /// The start of the first range that starts after `at`.
     pub(crate) fn next_start(&self, at: u64) -> Option<u64> {
         self.ranges.range(at + 1..).next().map(|(&s, _)| s)
+    }
+
+    /// The end of the last range that starts before `at`.
+    pub(crate) fn previous_end(&self, at: u64) -> Option<u64> {
+        self.ranges.range(..at).next_back().map(|(_, &end)| end)
     }
 
     /// Whether all of `[from, to)` is in the set.

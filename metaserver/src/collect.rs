@@ -1,4 +1,5 @@
 //! Garbage collection on a shard's leader: orphans, history, and dead, sparse and leaked segments.
+//! Also the moves that save requests to the store: of logged segments, and of small extents.
 //!
 //! The engine's effects report new garbage at once, and periodic scans find the rest. Batches are
 //! bounded and rate limited. Not here: deciding what is garbage (engine). Invariant: every step is
@@ -20,7 +21,10 @@ use crate::leader::Leader;
 use crate::node::peers::PeerClient;
 use crate::tasks::{Pace, Tasks};
 
+mod copy;
 mod history;
+mod join;
+mod logged;
 pub(crate) mod orphans;
 mod repack;
 pub(crate) mod segments;
@@ -61,6 +65,9 @@ impl Collectors {
             listing: Mutex::default(),
             history: Mutex::default(),
             repacks: Mutex::new(repack::Repacker::new(self.peers.clone())),
+            moving_logged: Mutex::default(),
+            appended: join::AppendedFiles::default(),
+            join_cursor: Mutex::default(),
             cancel_history_scan: Notify::new(),
             trim_rate: self.trim_rate,
         });
@@ -68,6 +75,8 @@ impl Collectors {
         tasks.spawn(collector.clone().run(effects));
         tasks.spawn(collector.clone().run_history());
         tasks.spawn(collector.clone().run_repacks());
+        let mover = collector.clone();
+        tasks.spawn(async move { mover.run_logged().await });
         tasks.spawn(collector.run_leaks());
     }
 
@@ -87,6 +96,11 @@ pub(crate) struct Collector {
     history: Mutex<Option<history::HistoryScan>>,
     /// Held for a round of repacking.
     repacks: Mutex<repack::Repacker>,
+    /// Held while logged segments are moved.
+    moving_logged: Mutex<()>,
+    appended: join::AppendedFiles,
+    /// Where the search for small extents goes on. Held for a round of joining.
+    join_cursor: Mutex<join::JoinCursor>,
     /// Cancels the background history scan when a collection is requested.
     cancel_history_scan: Notify,
     /// The most history records freed per second in the background.
@@ -106,13 +120,20 @@ impl Collector {
         let orphans = orphans::collect_all(&self.leader, pace).await?;
         self.cancel_history_scan.notify_waiters();
         self.collect_history(pace).await?;
-        self.repacks.lock().await.run(&self.leader, &self.store, pace).await?;
+        self.move_logged().await?;
+        self.repack(pace).await?;
         let dead_segments = segments::collect_dead(&self.leader.replica, &self.store.opened()?, pace).await?;
         let (leaked_segments, objects) = match self.leader.replica.shard {
             ShardId(0) => self.collect_leaked(pace).await?,
             _ => (0, 0),
         };
         Ok(Collected { orphans, dead_segments, leaked_segments, objects })
+    }
+
+    /// Joins small extents, and then rewrites the segments that are sparse.
+    async fn repack(&self, pace: Pace) -> Result<(), FsError> {
+        let joined = self.join_extents(pace).await;
+        self.repacks.lock().await.run(&self.leader, &self.store, pace).await.and(joined)
     }
 
     async fn collect_leaked(&self, pace: Pace) -> Result<(u64, u64), FsError> {
@@ -220,12 +241,12 @@ impl Collector {
         }
     }
 
-    /// Rewrites sparse segments. Runs until it is dropped.
+    /// Repacks in rounds. Runs until it is dropped.
     async fn run_repacks(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
             if self.leader.is_active()
-                && let Err(error) = self.repacks.lock().await.run(&self.leader, &self.store, Pace::Background).await
+                && let Err(error) = self.repack(Pace::Background).await
             {
                 warn!(shard = %self.leader.replica.shard, %error, "repacking failed and will be retried");
             }

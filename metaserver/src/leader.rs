@@ -18,6 +18,7 @@ use clients::Clients;
 use delegations::DelegationWaits;
 use file_locks::LockWaits;
 use hot_directories::HotDirectories;
+use intake::LogIntake;
 use leases::Leases;
 use load::Load;
 use open_files::OpenFiles;
@@ -28,6 +29,7 @@ mod clients;
 mod delegations;
 mod file_locks;
 mod hot_directories;
+pub(crate) mod intake;
 pub(crate) mod leases;
 mod load;
 mod open_files;
@@ -47,6 +49,7 @@ pub(crate) struct Leader {
     pub clients: Clients,
     pub open_files: OpenFiles,
     pub hot_directories: HotDirectories,
+    pub intake: LogIntake,
     pub load: Load,
     /// The shard may have detached directories.
     pub has_detached: AtomicBool,
@@ -63,6 +66,7 @@ impl Leader {
             clients: Clients::default(),
             open_files: OpenFiles::default(),
             hot_directories: HotDirectories::default(),
+            intake: LogIntake::default(),
             load: Load::default(),
             has_detached: AtomicBool::new(true),
             stalled: StalledWork::default(),

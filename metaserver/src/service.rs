@@ -25,6 +25,7 @@ use crate::node::LocalNode;
 mod cluster;
 mod detached;
 mod file;
+mod logged;
 mod monitor;
 mod peer;
 mod session;

@@ -16,6 +16,8 @@ Completed = subprocess.CompletedProcess[str]
 
 # Twice the time for which a verb retries by itself.
 VERB_SECONDS = 60
+# Makes a client treat a directory as it treats a bucket.
+FAR_STORE = {"PANDO_STORE_DISTANCE": "far"}
 # The program would take these for flags.
 _CALLERS_SETTINGS = {item for item in os.environ.items() if item[0].startswith("PANDO_")}
 

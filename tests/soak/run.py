@@ -10,6 +10,7 @@ from random import Random
 
 from harness import sandbox
 from harness.deployment import REPLICAS
+from harness.program import FAR_STORE
 from harness.waiting import HarnessError, NotYetError, expect, retry
 
 from . import checks
@@ -87,7 +88,8 @@ class Run:
         cluster = self._cluster
         cluster.start_founder()
         first, *others = self._points
-        mounts = [cluster.mount_at(first, "--async-names"), *map(cluster.mount_at, others)]
+        deferring = cluster.mount_at(first, "--async-names", env=FAR_STORE)
+        mounts = [deferring, *map(cluster.mount_at, others)]
         self._features.set_up()
         workers = make_workers(self._points, self._seed) | {"features": self._features}
         load = Load(self._journals, workers)

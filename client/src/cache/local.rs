@@ -4,7 +4,8 @@
 //! Layout: a complete copy is `DIR/CLUSTER/INODE-VERSION-SIZE` (numbers in hex), and a partial copy
 //! is `part-N`. Each has a file of checksums (`pages.rs`).
 //!
-//! Not here: which reads use the cache (`file/read/local_cache.rs`).
+//! Not here: which reads use the cache (`file/read/local_cache.rs`), and which entries make room
+//! for a new one (`admission.rs`).
 //!
 //! Invariants:
 //! - A complete copy never changes.
@@ -15,6 +16,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, Permissions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +30,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
+use crate::cache::admission::{Admission, MissHistory};
 use crate::cache::incarnation::{self, ClusterHistory};
 use crate::cache::pages::ChecksummedFile;
 use crate::range_set::RangeSet;
@@ -71,11 +74,13 @@ struct CacheIndex {
     /// The disk space of all entries.
     bytes: u64,
     parts: u64,
+    misses: MissHistory,
 }
 
 struct CacheEntry {
     content: ContentId,
     used: u64,
+    used_at: Instant,
     /// The disk space of this entry.
     bytes: u64,
     cached: Cached,
@@ -147,7 +152,8 @@ impl DiskCache {
                 _ => ChecksummedFile::remove(&entry.path()),
             }
         }
-        let (writes, evicted) = (Arc::new(Semaphore::new(WRITES_MAX)), index.evict(0, config.bytes_max));
+        let (writes, evicted) =
+            (Arc::new(Semaphore::new(WRITES_MAX)), index.evict(0, config.bytes_max, Admission::ALWAYS));
         let (bytes_max, index, lock) = (config.bytes_max, Mutex::new(index), Mutex::new(lock));
         let cache = DiskCache { folder, bytes_max, index, writes, lock, has_failed: AtomicBool::new(false) };
         cache.delete(evicted);
@@ -156,6 +162,15 @@ impl DiskCache {
 
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
+    }
+
+    /// Whether a range of this content is cached. Opens nothing, and does not count as a use.
+    pub(crate) fn has(&self, content: ContentId, range: Range<u64>) -> bool {
+        match self.lock().entries.get(&content.owner).filter(|entry| entry.content == content).map(|e| &e.cached) {
+            Some(Cached::Complete { .. }) => true,
+            Some(Cached::Partial { present, .. }) => present.lock().contains(range.start, range.end),
+            None => false,
+        }
     }
 
     /// Returns the complete copy of this content. Drops a copy of any other version of the file.
@@ -213,6 +228,22 @@ impl DiskCache {
         matches!(checked, Checked::At(_)).then_some(copy)
     }
 
+    /// Records that a read was served from the cache.
+    pub(crate) fn note_hit(&self) {
+        let mut index = self.lock();
+        index.uses += 1;
+        let now = index.uses;
+        index.misses.note_hit(now);
+    }
+
+    /// Records that an opened file is not in the cache, and decides what may make room for it.
+    pub(crate) fn note_miss(&self, inode: InodeId) -> Admission {
+        let mut index = self.lock();
+        index.uses += 1;
+        let now = index.uses;
+        index.misses.note_miss(inode, now)
+    }
+
     /// Drops a copy that is unreadable or damaged.
     pub(crate) fn forget(&self, content: ContentId, reason: &io::Error) {
         let mut index = self.lock();
@@ -226,7 +257,7 @@ impl DiskCache {
 
     /// Opens or creates the partial copy of this content. Returns `None` if the copy is complete
     /// already, or if the content cannot be cached.
-    pub(crate) fn begin(&self, content: ContentId) -> Option<Arc<PartialCopy>> {
+    pub(crate) fn begin(&self, content: ContentId, admission: Admission) -> Option<Arc<PartialCopy>> {
         if content.size < COPY_BYTES_MIN || content.disk_bytes() > self.bytes_max {
             return None;
         }
@@ -257,7 +288,7 @@ impl DiskCache {
             None => {}
         }
         let mut evicted: Vec<_> = index.remove(content.owner).into_iter().collect();
-        evicted.extend(index.evict(COPY_BYTES_MIN, self.bytes_max));
+        evicted.extend(index.evict(COPY_BYTES_MIN, self.bytes_max, admission));
         let part = self.create_partial(&mut index, content);
         drop(index);
         self.delete(evicted);
@@ -306,6 +337,7 @@ impl DiskCache {
         part: Arc<PartialCopy>,
         offset: u64,
         bytes: Bytes,
+        admission: Admission,
         memory: impl Send + 'static,
     ) {
         let Ok(permit) = self.writes.clone().acquire_owned().await else { return };
@@ -313,11 +345,11 @@ impl DiskCache {
         spawn_blocking(move || {
             let _held = (permit, memory);
             let (end, room) = (offset + bytes.len() as u64, ChecksummedFile::disk_bytes(bytes.len() as u64));
-            if part.present().contains(offset, end) || !cache.resize(&part, room, 0) {
+            if part.present().contains(offset, end) || !cache.resize(&part, room, 0, admission) {
                 return;
             }
             if part.pages.write(offset, &bytes).is_err() {
-                cache.resize(&part, 0, room);
+                cache.resize(&part, 0, room, admission);
                 return;
             }
             let (known, is_whole) = {
@@ -329,16 +361,16 @@ impl DiskCache {
             };
             match is_whole {
                 true => cache.finish(&part),
-                false => drop(cache.resize(&part, 0, known)),
+                false => drop(cache.resize(&part, 0, known, admission)),
             }
         });
     }
 
     /// Changes the disk space that is counted for a partial copy. Returns false if the copy was
     /// dropped or the cache is full.
-    fn resize(&self, part: &Arc<PartialCopy>, more: u64, less: u64) -> bool {
+    fn resize(&self, part: &Arc<PartialCopy>, more: u64, less: u64, admission: Admission) -> bool {
         let mut index = self.lock();
-        let evicted = index.evict(more, self.bytes_max);
+        let evicted = index.evict(more, self.bytes_max, admission);
         let has_room = index.bytes + more <= self.bytes_max;
         let resized = has_room
             && index.part(part).is_some_and(|entry| {
@@ -402,7 +434,8 @@ impl CacheIndex {
         self.uses += 1;
         self.bytes += bytes;
         self.order.insert(self.uses, content.owner);
-        self.entries.insert(content.owner, CacheEntry { content, used: self.uses, bytes, cached });
+        self.entries
+            .insert(content.owner, CacheEntry { content, used: self.uses, used_at: Instant::now(), bytes, cached });
     }
 
     fn touch(&mut self, owner: Owner) {
@@ -410,6 +443,7 @@ impl CacheIndex {
         self.uses += 1;
         self.order.remove(&entry.used);
         entry.used = self.uses;
+        entry.used_at = Instant::now();
         self.order.insert(self.uses, owner);
     }
 
@@ -420,12 +454,17 @@ impl CacheIndex {
         Some(entry)
     }
 
-    /// Removes the least recently used idle entries until `more` bytes fit, and returns them.
-    fn evict(&mut self, more: u64, bytes_max: u64) -> Vec<CacheEntry> {
+    /// Removes the least recently used idle entries until `more` bytes fit, as far as `admission`
+    /// allows, and returns them.
+    fn evict(&mut self, more: u64, bytes_max: u64, admission: Admission) -> Vec<CacheEntry> {
         let mut evicted = Vec::new();
         while self.bytes + more > bytes_max {
             let is_idle = |owner: &&Owner| self.entries.get(owner).is_some_and(CacheEntry::is_idle);
             let Some(oldest) = self.order.values().find(is_idle).copied() else { break };
+            let entry = &self.entries[&oldest];
+            if !admission.evicts(entry.used, entry.used_at.elapsed()) {
+                break;
+            }
             evicted.extend(self.remove(oldest));
         }
         evicted
@@ -491,6 +530,11 @@ impl LocalCopy {
 impl PartialCopy {
     pub(crate) fn content(&self) -> ContentId {
         self.content
+    }
+
+    /// Whether all bytes of a range are cached.
+    pub(crate) fn has(&self, range: Range<u64>) -> bool {
+        self.present().contains(range.start, range.end)
     }
 
     /// Reads the pages from `from` up to at least `least`, or returns `None` if a byte is missing.
@@ -574,11 +618,11 @@ mod tests {
     }
 
     async fn fill(cache: &Arc<DiskCache>, content: ContentId) {
-        let part = cache.begin(content).unwrap();
+        let part = cache.begin(content, Admission::ALWAYS).unwrap();
         let Owner::File(inode) = content.owner else { panic!("only copies of files become complete") };
         let bytes = Bytes::from(vec![inode.0 as u8; SIZE as usize]);
-        cache.add(part.clone(), 49_152, bytes.slice(49_152..), ()).await;
-        cache.add(part, 0, bytes.slice(..61_440), ()).await;
+        cache.add(part.clone(), 49_152, bytes.slice(49_152..), Admission::ALWAYS, ()).await;
+        cache.add(part, 0, bytes.slice(..61_440), Admission::ALWAYS, ()).await;
         drop(found(cache, content).await);
     }
 
@@ -586,11 +630,11 @@ mod tests {
     async fn complete_copy_is_found_and_survives_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let cache = open(folder.path(), 3);
-        let part = cache.begin(content(1, 1)).unwrap();
-        cache.add(part, 4096, Bytes::from(vec![1; 8192]), ()).await;
+        let part = cache.begin(content(1, 1), Admission::ALWAYS).unwrap();
+        cache.add(part, 4096, Bytes::from(vec![1; 8192]), Admission::ALWAYS, ()).await;
         wait_for(|| (cache.lock().bytes > 0).then_some(())).await;
         wait_for(|| cache.lock().entries[&content(1, 1).owner].is_idle().then_some(())).await;
-        let part = cache.begin(content(1, 1)).unwrap();
+        let part = cache.begin(content(1, 1), Admission::ALWAYS).unwrap();
         assert_eq!(part.clone().read(8192, 12_288).await.unwrap().unwrap(), vec![1; 4096], "kept after close");
         assert!(part.read(0, 8192).await.is_none() && cache.find(content(1, 1)).is_none());
         assert_eq!(

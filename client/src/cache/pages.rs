@@ -109,7 +109,7 @@ impl ChecksummedFile {
     /// Writes whole pages; the last one of the file may be shorter.
     pub(crate) fn write(&self, from: u64, bytes: &[u8]) -> io::Result<()> {
         let checksums: Vec<u8> =
-            bytes.chunks(PAGE_BYTES as usize).flat_map(|page| crc32c::crc32c(page).to_le_bytes()).collect();
+            bytes.chunks(PAGE_BYTES as usize).flat_map(|page| pando_segments::crc32c(page).to_le_bytes()).collect();
         self.bytes.write_all_at(bytes, from)?;
         self.checksums.write_all_at(&checksums, from / PAGE_BYTES * 4)
     }
@@ -125,7 +125,8 @@ impl ChecksummedFile {
         let pages = bytes.chunks(PAGE_BYTES as usize);
         let mut checksums = vec![0; pages.len() * 4];
         self.checksums.read_exact_at(&mut checksums, from / PAGE_BYTES * 4)?;
-        let is_intact = pages.zip(checksums.chunks(4)).all(|(page, sum)| crc32c::crc32c(page).to_le_bytes() == sum);
+        let is_intact =
+            pages.zip(checksums.chunks(4)).all(|(page, sum)| pando_segments::crc32c(page).to_le_bytes() == sum);
         if is_intact { Ok(bytes.into()) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 

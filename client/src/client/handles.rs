@@ -93,6 +93,11 @@ impl Client {
         self.shared.files.read_unopened(attr, page, offset, length).await
     }
 
+    /// Starts to fetch the ranges of small files that lie near each other in the store.
+    pub(crate) fn prefetch_batch(&self, reads: &[(&Content, std::ops::Range<u64>)]) {
+        self.shared.files.prefetch_batch(reads);
+    }
+
     /// Writes all of `data`, at the end of the file if the handle appends. Does not wait while
     /// buffer memory is free. `kill_privileges` clears suid and sgid, as an unprivileged write
     /// does.

@@ -4,7 +4,7 @@
 //! for (`commit/writeback.rs`).
 //!
 //! Invariants:
-//! - Bytes are stored before they are committed.
+//! - Bytes are stored before they are committed, unless they travel with their commit.
 //! - One inode has at most one commit in progress.
 //! - Every failure is reported. A loss of bytes is reported by every later call (`losses.rs`).
 //! - Committing a clean file costs nothing.
@@ -218,7 +218,7 @@ impl Files {
             let (mut attempt, append_deadline) = (0, Instant::now() + APPEND_TIME_MAX);
             let (mut releases, mut refusal) = (Some(files.orphan_releases()), Ok(()));
             while attempt < ATTEMPTS_MAX {
-                let inline_max = files.inline_mover.inline_max();
+                let inline_max = files.inline_mover.inline_max(file.inode);
                 files.resolve_unknown_commit(&file).await?;
                 if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
                     files.fetch_base(&file).await?;
@@ -266,7 +266,7 @@ impl Files {
         let Some((from, is_in_bytes)) = evidence else { return Ok(()) };
         let found = async {
             let page = self.metadata.content(file.inode, from).await?;
-            let bytes = if is_in_bytes { self.committed_bytes(&page, from).await? } else { Vec::new() };
+            let bytes = if is_in_bytes { self.committed_bytes(file.inode, &page, from).await? } else { Vec::new() };
             Ok((page, bytes))
         };
         let (page, bytes) = found.await.inspect_err(|error: &FsError| {
@@ -283,12 +283,11 @@ impl Files {
 
     /// The committed bytes of a small file from offset `from`. Another client may have moved them
     /// from the inode to a segment.
-    async fn committed_bytes(&self, page: &Content, from: u64) -> Result<Vec<u8>, FsError> {
+    async fn committed_bytes(&self, inode: InodeId, page: &Content, from: u64) -> Result<Vec<u8>, FsError> {
         let mut bytes = page.inline.get(from as usize..).unwrap_or_default().to_vec();
         for extent in page.extents.iter().filter_map(|extent| extent.clip(from, from + DOUBTFUL_BYTES_MAX)) {
             bytes.resize((extent.offset - from) as usize, 0);
-            let range = extent.segment_offset..extent.segment_offset + extent.length;
-            bytes.extend_from_slice(&self.segments.read(extent.segment, range).await?);
+            bytes.extend_from_slice(&self.read_extent(inode, extent).await?);
         }
         Ok(bytes)
     }

@@ -20,6 +20,8 @@ use crate::file::{Buffers, Files};
 
 #[path = "write/append_test.rs"]
 mod append;
+#[path = "far_test.rs"]
+mod far;
 #[path = "losses_test.rs"]
 mod losses;
 
@@ -170,7 +172,10 @@ fn inode_of(setup: &Setup, handle: HandleId) -> InodeId {
 /// Runs random operations on one file. Every read must return the written bytes, and so must a read
 /// by another client after each commit.
 async fn random_work(seed: u64, buffer_bytes: usize, size_max: usize, page: u64) {
-    let setup = setup(buffer_bytes).await;
+    random_work_in(&setup(buffer_bytes).await, seed, buffer_bytes, size_max, page).await;
+}
+
+async fn random_work_in(setup: &Setup, seed: u64, buffer_bytes: usize, size_max: usize, page: u64) {
     let mut random = Random::new(seed);
     let mut reference = Vec::new();
     let mut handle = setup.create(1).await;
@@ -193,8 +198,8 @@ async fn random_work(seed: u64, buffer_bytes: usize, size_max: usize, page: u64)
                 let (from, to) = (offset.min(reference.len()), (offset + length).min(reference.len()));
                 assert!(read[..] == reference[from..to.max(from)], "seed {seed}, step {step}: {offset} + {length}");
             }
-            5 => check_holes(&setup, handle, &reference).await,
-            _ => change(&setup, handle, &mut random, &mut reference, size_max).await,
+            5 => check_holes(setup, handle, &reference).await,
+            _ => change(setup, handle, &mut random, &mut reference, size_max).await,
         }
     }
     let shown = setup.files.overlay(&setup.server.attr(InodeId(1))).unwrap();
@@ -203,7 +208,7 @@ async fn random_work(seed: u64, buffer_bytes: usize, size_max: usize, page: u64)
     assert!(setup.read_elsewhere(1).await == reference, "seed {seed}, at the end");
     assert_eq!(setup.files.table.len(), 0);
     assert!(!setup.files.any_uncommitted());
-    wait_until_memory_is_free(&setup).await;
+    wait_until_memory_is_free(setup).await;
     assert!(setup.files.budget.usage().1 <= buffer_bytes as u64);
 }
 

@@ -3,13 +3,25 @@
 //! Not here: names and directories.
 
 use futures::future::BoxFuture;
-use pando_types::command::Commit;
+use pando_types::command::{Commit, LoggedObject};
 use pando_types::foreign::ForeignObject;
-use pando_types::request::{BandwidthGrant, Content, TakeBandwidth};
-use pando_types::{Attr, Errno, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
+use pando_types::request::{BandwidthGrant, Content, LoggedBytes, TakeBandwidth};
+use pando_types::{Attr, Errno, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 /// The answers of a commit, one per file.
 pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
+
+/// A commit, with the object of its segment if that travels through the log.
+pub(crate) struct OutgoingCommit {
+    pub(crate) commit: Commit,
+    pub(crate) object: Option<LoggedObject>,
+}
+
+impl OutgoingCommit {
+    pub(crate) fn inodes(&self) -> impl Iterator<Item = InodeId> {
+        self.commit.files.iter().map(|file| file.inode)
+    }
+}
 
 /// The metadata servers as open files use them. Every call has a deadline.
 pub(crate) trait Metadata: Send + Sync + 'static {
@@ -22,6 +34,23 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     /// Adds stored bytes to files of one shard. After an error, the commit may or may not be
     /// applied.
     fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed>;
+    /// Whether the servers take segments through their log.
+    fn takes_logged(&self) -> bool {
+        false
+    }
+    /// Like [`Self::commit`], with the object of the only segment. EBUSY if nothing was applied and
+    /// the bytes must go to the store.
+    fn commit_logged(&self, _commit: Commit, _object: LoggedObject) -> BoxFuture<'_, Committed> {
+        Box::pin(async { Err(FsError::user(Errno::EBUSY)) })
+    }
+    /// A part of an extent whose segment came through the log.
+    fn logged_bytes(&self, _inode: InodeId, _part: Extent) -> BoxFuture<'_, Result<LoggedBytes, FsError>> {
+        Box::pin(async { Ok(LoggedBytes::Stored) })
+    }
+    /// The id that an inode of a snapshot has in the live tree. Other inodes keep theirs.
+    fn live_inode(&self, inode: InodeId) -> InodeId {
+        inode
+    }
     /// Reports that these orphans, all of one shard, are closed.
     fn release_orphans(&self, inodes: Vec<InodeId>) -> BoxFuture<'_, Result<(), FsError>>;
     /// A new id for a segment that will be committed to this inode's shard.

@@ -9,6 +9,7 @@ use pando_types::request::Content;
 use pando_types::{FsError, InodeId};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::cache::admission::Admission;
 use crate::file::losses::lost_bytes;
 use crate::file::read::local_cache::CachedCopy;
 use crate::file::read::prefetch::ReadStreams;
@@ -22,6 +23,8 @@ pub(crate) struct OpenFile {
     pub(crate) committing: Arc<tokio::sync::Mutex<()>>,
     pub(crate) streams: Mutex<ReadStreams>,
     pub(crate) local: Mutex<Option<CachedCopy>>,
+    /// Set at the first miss in the local cache.
+    pub(crate) admission: Mutex<Option<Admission>>,
     /// The file's bytes may be committed while they are only on the staging disk.
     pub(crate) is_staged: AtomicBool,
     /// The file may have bytes in an imported object, which a write must copy first.
@@ -48,6 +51,7 @@ impl OpenFile {
             committing: Arc::default(),
             streams: Mutex::default(),
             local: Mutex::default(),
+            admission: Mutex::default(),
             is_staged: AtomicBool::new(false),
             is_imported: AtomicBool::new(false),
             keeps_blocks: false,

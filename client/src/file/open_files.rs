@@ -28,10 +28,11 @@ use crate::file::open_table::{AfterClose, OpenTable, UnlinkGuard};
 use crate::file::orphans::ClosedOrphans;
 use crate::file::projects::{self, ProjectAccounts};
 use crate::file::read::chunks::ChunkCache;
-use crate::file::read::prefetch;
+use crate::file::read::neighbours::Neighbours;
 use crate::file::segments::Segments;
 use crate::file::segments::staging::{StagingArea, StagingDisk};
 use crate::file::state::FileState;
+use crate::file::transfers::TransferWindow;
 use crate::file::{metrics, orphans, reclaim, segments};
 use crate::memory::budget::Budget;
 use crate::memory::host::SampleLog;
@@ -45,10 +46,12 @@ pub const BUFFER_BYTES_MIN: u64 = 64 << 20;
 const REPLACED_TIME_MIN: Duration = Duration::from_secs(1);
 /// The budget divided by this is reserved for reads in progress.
 pub(super) const READ_RESERVE: u64 = 8;
-/// The budget divided by this may hold prefetched data and recently written small files.
-pub(super) const CHUNK_SHARE: u64 = 3;
-/// The limit of concurrent uploads of blocks of large files.
-const UPLOADS_MAX: usize = 8;
+/// The uploads and the prefetch requests that keep a near store busy.
+pub(super) const NEAR_UPLOADS: u32 = 8;
+const NEAR_FETCHES: u32 = 16;
+/// With a far store, streams use small blocks up to this offset. A `close` waits for the last
+/// block, and a large one takes three times as long. That matters less for a larger file.
+const FAR_SMALL_BLOCKS_UNTIL: u64 = 1 << 30;
 /// The limit of closed files that wait for a background commit. Beyond it, a close commits at once.
 const CLOSED_MAX: u32 = 1024;
 /// For this many files, the client remembers which version the kernel has cached.
@@ -94,12 +97,13 @@ pub(crate) struct Files {
     pub(crate) losses: Arc<Losses>,
     handles: DashMap<HandleId, Arc<FileHandle>>,
     last_handle: AtomicU64,
-    pub(super) uploads: Arc<Semaphore>,
+    pub(super) uploads: Arc<TransferWindow>,
     /// Files may be committed after their close.
     pub(super) async_close: bool,
     /// One permit for each closed file that is not committed yet.
     pub(super) closed: Arc<Semaphore>,
-    pub(super) fetches: Arc<Semaphore>,
+    pub(super) fetches: Arc<TransferWindow>,
+    pub(super) neighbours: Mutex<Neighbours>,
     pub(super) packer: Arc<Packer>,
     pub(super) inline_mover: Arc<InlineMover>,
     pub(super) chunks: Arc<ChunkCache>,
@@ -126,11 +130,15 @@ impl Files {
         let (unused, unused_queue) = mpsc::channel(UNUSED_MAX);
         let staging = buffers.staging.take();
         let traffic = Arc::<metrics::Traffic>::default();
+        // Blocks are spilled only while they wait for an upload, so some must have to wait.
+        let upload_bytes_max = if staging.is_some() { buffer_bytes / 2 } else { buffer_bytes };
+        let uploads = transfer_window(&store, upload_bytes_max, NEAR_UPLOADS);
+        let fetches = transfer_window(&store, buffer_bytes, NEAR_FETCHES);
         let area = |disk| StagingArea::start(disk, store.clone(), traffic.clone(), metadata.clone(), &budget);
         let staging = staging.map(area);
         let segments = Segments::new(store, staging, traffic, metadata.clone());
         let packer = Packer::new(metadata.clone(), segments.clone());
-        let chunks = ChunkCache::new(budget.clone(), buffer_bytes / CHUNK_SHARE);
+        let chunks = ChunkCache::new(budget.clone(), chunk_share(buffer_bytes));
         let files = Arc::new(Files {
             inline_mover: InlineMover::start(packer.clone(), chunks.clone(), budget.clone()),
             packer,
@@ -144,10 +152,11 @@ impl Files {
             losses: Arc::default(),
             handles: DashMap::new(),
             last_handle: AtomicU64::new(0),
-            uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            uploads,
             async_close,
             closed: Arc::new(Semaphore::new(CLOSED_MAX as usize)),
-            fetches: Arc::new(Semaphore::new(prefetch::FETCHES_MAX)),
+            fetches,
+            neighbours: Mutex::default(),
             chunks,
             kernel_versions: Recent::new(KERNEL_VERSIONS_MAX),
             unused,
@@ -218,7 +227,10 @@ impl Files {
 
     pub(super) fn new_file(&self, attr: Attr, new: bool) -> OpenFile {
         let inode = attr.inode;
-        let state = FileState::new(attr, new, &self.budget, Some(self.unused.clone()), self.losses.clone());
+        let mut state = FileState::new(attr, new, &self.budget, Some(self.unused.clone()), self.losses.clone());
+        if self.segments.store.is_far() {
+            state.large_blocks_from = FAR_SMALL_BLOCKS_UNTIL;
+        }
         OpenFile::new(inode, state, self.uncommitted.clone())
     }
 
@@ -404,6 +416,16 @@ impl Drop for OpenGuard<'_> {
             self.files.leave(inode);
         }
     }
+}
+
+/// The part of a budget that may hold prefetched data and recently written small files: a third of
+/// a small budget, which writers need, and up to two thirds of a large one.
+pub(super) fn chunk_share(budget_bytes: u64) -> u64 {
+    (budget_bytes + budget_bytes.saturating_sub(4 * BUFFER_BYTES_MIN)) / 3
+}
+
+pub(super) fn transfer_window(store: &Store, bytes_max: u64, near_transfers: u32) -> Arc<TransferWindow> {
+    if store.is_far() { TransferWindow::adaptive(bytes_max) } else { TransferWindow::fixed(near_transfers) }
 }
 
 fn check_kind(kind: FileKind) -> Result<(), FsError> {

@@ -7,9 +7,13 @@
 //! - A random read fetches only the checksum blocks of its own range.
 //! - Damaged bytes are never returned. The read fails, and the log names the file.
 
+mod ahead;
 pub(super) mod chunks;
 pub(super) mod local_cache;
+mod logged;
+pub(super) mod neighbours;
 pub(super) mod prefetch;
+mod spans;
 mod unopened;
 
 use std::ops::Range;
@@ -20,16 +24,17 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_metrics::{CLIENT, Wait};
 use pando_segments::SegmentError;
-use pando_types::limits::SEGMENT_BYTES_MAX;
-use pando_types::{Errno, Extent, FsError, InodeId, SegmentId};
+use pando_types::limits::{CHECKSUM_BLOCK_BYTES, SEGMENT_BYTES_MAX};
+use pando_types::request::LoggedBytes;
+use pando_types::{Errno, Extent, FsError, SegmentId};
 
-use crate::cache::local::PartialCopy;
 use crate::cache::pages::ChecksummedFile;
 use crate::file::Files;
 use crate::file::handle::{HandleId, SeekTo};
 use crate::file::metrics::count;
 use crate::file::open_file::OpenFile;
-use crate::file::read::prefetch::FETCH_BYTES;
+use crate::file::read::ahead::ends_extent;
+use crate::file::read::chunks::ChunkKind;
 use crate::file::state::{ByteSource, FileState, MissingPage};
 use crate::memory::budget::Purpose;
 
@@ -48,7 +53,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(1);
 /// The largest read. It must fit into the read reserve of the smallest budget.
 const READ_BYTES_MAX: usize = 8 << 20;
 /// Parts of one read that are fetched at the same time.
-const PARTS_PARALLEL_MAX: usize = 8;
+const PARTS_PARALLEL_MAX: usize = 32;
 /// The limit of content map pages for one read. A read only needs more if the file changes faster
 /// than it can be read.
 const PAGES_PER_READ_MAX: usize = 64;
@@ -66,7 +71,13 @@ enum ReadError {
     Missing(SegmentError),
     /// The bucket of an imported object cannot be read. The content map may be stale.
     Unreachable(SegmentError),
+    /// The shard says that the content map is stale.
+    Moved,
     Other(FsError),
+}
+
+fn changing_too_fast() -> FsError {
+    FsError::unavailable("the file changes faster than it can be read")
 }
 
 fn missing_segment(error: &SegmentError) -> Option<SegmentId> {
@@ -109,7 +120,7 @@ impl Files {
         let (from, to) = ChecksummedFile::around(offset, length as u64);
         let bytes = match Wait::LocalCache.during(self.read_local(file, content, from, to)).await {
             Some(bytes) => {
-                CLIENT.local_cache_hits.inc();
+                self.count_local_hit();
                 bytes
             }
             None => {
@@ -135,7 +146,7 @@ impl Files {
         loop {
             let parts = self.plan(file, offset, length).await?;
             let version = file.with(|state| state.version());
-            self.prefetch(file, offset, length);
+            self.prefetch(file, offset, length, since.is_some());
             match self.fetch_parts(file, parts, since).await {
                 Ok(bytes) => return Ok(bytes),
                 // Another client may have overwritten the file, or a server repacked it, even
@@ -165,6 +176,10 @@ impl Files {
                         return Err(self.unreadable(file, error));
                     }
                 }
+                Err(ReadError::Moved) if begun.elapsed() < CHANGING_TIME_MAX => {
+                    file.with(|state| state.forget_content())
+                }
+                Err(ReadError::Moved) => return Err(changing_too_fast()),
                 Err(ReadError::Other(error)) => return Err(error),
             }
         }
@@ -224,7 +239,7 @@ impl Files {
                 }
             }
         }
-        Err(FsError::unavailable("the file changes faster than it can be read"))
+        Err(changing_too_fast())
     }
 
     async fn fetch_parts(
@@ -265,25 +280,17 @@ impl Files {
         let mut at = extent.segment_offset;
         let mut pieces: Vec<Bytes> = Vec::new();
         while at < end {
-            let found = self.chunks.find(segment, at, end);
-            if let Some(chunk) = found.filter(|chunk| since.is_none_or(|since| chunk.begun >= since)) {
-                let (start, to) = (chunk.start, end.min(chunk.start + chunk.length));
-                if let Some(Ok(bytes)) = Wait::Store.during(chunk.bytes()).await {
-                    pieces.push(bytes.slice((at - start) as usize..(to - start) as usize));
-                    at = to;
-                    continue;
+            let piece = match self.read_chunk(file, segment, at..end, since).await {
+                Some(piece) => piece,
+                None => {
+                    let to = self.chunks.next_start(segment, at).map_or(end, |start| start.min(end));
+                    let offset = extent.offset + (at - extent.segment_offset);
+                    self.fetch_part(file, Extent { offset, length: to - at, segment, segment_offset: at }, since)
+                        .await?
                 }
-                // The prefetch failed or was cancelled. Fetch the range here, and report that
-                // result.
-            }
-            let to = self.chunks.next_start(segment, at).map_or(end, |start| start.min(end));
-            // Only an imported object has bytes beyond the size of a segment.
-            let is_cached = since.is_none() && to <= SEGMENT_BYTES_MAX as u64;
-            let copy = if is_cached { self.shared_copy(file, segment) } else { None };
-            pieces.push(
-                self.fetch_part(file, segment, at..to, copy).await.map_err(|error| self.read_error(file, error))?,
-            );
-            at = to;
+            };
+            at += piece.len() as u64;
+            pieces.push(piece);
         }
         Ok(match pieces.len() {
             1 => pieces.remove(0),
@@ -291,36 +298,79 @@ impl Files {
         })
     }
 
-    /// Reads a range of a segment from `copy`. On a miss, fetches the range and adds it to `copy`.
-    async fn fetch_part(
+    /// The start of a range, if a chunk has it. After a prefetch has failed or was cancelled, the
+    /// caller fetches the range, and reports that result.
+    async fn read_chunk(
         &self,
         file: &OpenFile,
         segment: SegmentId,
         range: Range<u64>,
-        copy: Option<Arc<PartialCopy>>,
-    ) -> Result<Bytes, SegmentError> {
+        since: Option<Instant>,
+    ) -> Option<Bytes> {
+        let chunk = self.chunks.find(segment, range.start, range.end)?;
+        if since.is_some_and(|since| chunk.begun < since) {
+            return None;
+        }
+        let (start, kind) = (chunk.start, chunk.kind);
+        let bytes = Wait::Store.during(chunk.bytes()).await?.ok()?;
+        let from = (range.start - start) as usize;
+        let to = bytes.len().min((range.end - start) as usize);
+        if from >= to {
+            return None;
+        }
+        if kind == ChunkKind::Region
+            && let Some(copy) = self.shared_copy(file, segment)
+        {
+            let blocks = from - from % CHECKSUM_BLOCK_BYTES..bytes.len().min(to.next_multiple_of(CHECKSUM_BLOCK_BYTES));
+            self.cache_shared(file, copy, start + blocks.start as u64, &bytes.slice(blocks)).await;
+        }
+        Some(bytes.slice(from..to))
+    }
+
+    /// Reads a part of an extent from the shard, from the local cache or from the store.
+    async fn fetch_part(&self, file: &OpenFile, part: Extent, since: Option<Instant>) -> Result<Bytes, ReadError> {
+        let segment = part.segment;
+        let range = part.segment_offset..part.segment_offset + part.length;
+        // Only an imported object has bytes beyond the size of a segment.
+        let is_cached = since.is_none() && range.end <= SEGMENT_BYTES_MAX as u64;
+        let copy = if is_cached { self.shared_copy(file, segment) } else { None };
         if let Some(copy) = &copy
             && let Some(bytes) = Wait::LocalCache.during(self.read_shared(copy, &range)).await
         {
-            CLIENT.local_cache_hits.inc();
+            self.count_local_hit();
             return Ok(bytes);
         }
-        let account = self.pay_read(file.inode, segment, range.end - range.start).await;
-        let (start, bytes) = self.fetch_blocks(segment, range.clone()).await?;
-        self.pay_surplus(account, (bytes.len() as u64).saturating_sub(range.end - range.start)).await;
+        let account = self.pay_read(file.inode, segment, part.length).await;
+        match self.read_logged(file.inode, part).await.map_err(ReadError::Other)? {
+            LoggedBytes::Found(bytes) => return Ok(bytes),
+            LoggedBytes::Moved => return Err(ReadError::Moved),
+            LoggedBytes::Stored => {}
+        }
+        let fetched = self.fetch_blocks(file, part).await;
+        let (start, bytes) = fetched.map_err(|error| self.read_error(file, error))?;
+        self.pay_surplus(account, (bytes.len() as u64).saturating_sub(part.length)).await;
         if file.keeps_blocks {
             self.chunks.keep_spare(segment, start, bytes.clone());
         }
         if let Some(copy) = copy {
-            CLIENT.local_cache_misses.inc();
-            self.cache_shared(copy, start, &bytes).await;
+            self.cache_shared(file, copy, start, &bytes).await;
         }
         Ok(bytes.slice((range.start - start) as usize..(range.end - start) as usize))
     }
 
     /// Fetches the checksum blocks around a range. If the range is only a part of one block, the
     /// block is cached for the next read, or for the next small file.
-    async fn fetch_blocks(&self, segment: SegmentId, range: Range<u64>) -> Result<(u64, Bytes), SegmentError> {
+    async fn fetch_blocks(&self, file: &OpenFile, part: Extent) -> Result<(u64, Bytes), SegmentError> {
+        let segment = part.segment;
+        let range = part.segment_offset..part.segment_offset + part.length;
+        // A whole extent at the start of a segment that is not known yet is mostly alone there.
+        if range.start == 0 && self.segments.block(segment, 0).is_none() && file.with(|state| ends_extent(state, part))
+        {
+            let bytes = self.segments.read_to_end(segment, range.clone()).await?;
+            if bytes.len() as u64 >= range.end {
+                return Ok((0, bytes));
+            }
+        }
         let block = self.segments.block(segment, range.start).filter(|block| *block != range && block.end >= range.end);
         let begin = |block: &Range<u64>| self.chunks.begin_spare(segment, block.start, block.end - block.start);
         let Some((block, fetching)) = block.and_then(|block| begin(&block).map(|fetching| (block, fetching))) else {
@@ -342,43 +392,6 @@ impl Files {
     fn unreadable(&self, file: &OpenFile, error: SegmentError) -> FsError {
         tracing::error!(file = self.metadata.path(file.inode), %error, "bytes of a file cannot be read");
         error.into()
-    }
-
-    /// Prefetches the range that the policy chooses, in the background and only into free memory.
-    fn prefetch(self: &Arc<Self>, file: &Arc<OpenFile>, offset: u64, length: u64) {
-        let (size, window_max) = (file.with(|state| state.size()), self.pressure.borrow().look_ahead_bytes());
-        if self.is_cached_by_segment(size) {
-            return;
-        }
-        let window_max = window_max.min(self.prefetch_bytes_max(file.inode));
-        let ahead = {
-            let mut streams = file.streams.lock();
-            streams.read(offset, length, size, window_max)
-        };
-        if ahead.is_empty() {
-            return;
-        }
-        // Unknown pages of the content map are only fetched when a read reaches them.
-        let Ok(parts) = file.with(|state| plan_stored(state, ahead.start, ahead.end)) else { return };
-        for extent in parts {
-            let end = extent.segment_offset + extent.length;
-            let mut at = extent.segment_offset;
-            while at < end {
-                let to = end.min(at / FETCH_BYTES * FETCH_BYTES + FETCH_BYTES);
-                self.prefetch_chunk(file.inode, extent.segment, at, to);
-                at = to;
-            }
-        }
-    }
-
-    fn prefetch_chunk(self: &Arc<Self>, inode: InodeId, segment: SegmentId, at: u64, to: u64) {
-        let Some(fetching) = self.chunks.begin(segment, at, to - at) else { return };
-        let files = self.clone();
-        tokio::spawn(async move {
-            files.pay_read(inode, segment, to - at).await;
-            let _permit = files.fetches.acquire().await;
-            fetching.finish(files.segments.read(segment, at..to).await);
-        });
     }
 
     /// See [`crate::Client::seek`].
@@ -436,20 +449,6 @@ fn push_stored(parts: &mut Vec<ReadPart>, extent: Extent) {
         }
         _ => parts.push(ReadPart::Stored(extent)),
     }
-}
-
-/// The stored extents in a range, as far as the content map is known.
-fn plan_stored(state: &FileState, from: u64, to: u64) -> Result<Vec<Extent>, MissingPage> {
-    let mut extents = Vec::new();
-    let mut at = from;
-    while at < to {
-        let Ok((source, end)) = state.source(at, to) else { break };
-        if let ByteSource::Stored(extent) = source {
-            extents.push(extent);
-        }
-        at = end;
-    }
-    Ok(extents)
 }
 
 /// The offset of the next data or hole. Returns `None` if there is none.

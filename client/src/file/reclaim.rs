@@ -10,7 +10,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::file::open_files::{BUFFER_BYTES_MIN, CHUNK_SHARE, Files, READ_RESERVE};
+use crate::file::open_files::{BUFFER_BYTES_MIN, Files, NEAR_UPLOADS, READ_RESERVE, chunk_share};
 use crate::memory::host::{self, SampleLog};
 use crate::memory::pressure::Level;
 
@@ -30,7 +30,7 @@ pub(super) async fn follow_pressure(files: Weak<Files>, bytes: u64, sample_log: 
         if files.pressure.send_if_modified(|current| std::mem::replace(current, level) != level) {
             tracing::info!(?level, ?signals, "the host's memory: buffers may take {} MiB", limit >> 20);
             files.budget.set_limit(limit, limit / READ_RESERVE);
-            files.chunks.set_share(limit / CHUNK_SHARE);
+            files.chunks.set_share(chunk_share(limit));
         }
         Some((limit, files.budget.usage().0))
     };
@@ -69,7 +69,8 @@ impl Files {
         }
         // The running uploads will free memory. Sealing blocks early would create many small
         // segments.
-        if self.uploads.available_permits() == 0 && !self.segments.can_spill() {
+        let is_uploading = self.uploads.is_full() || self.uploads.running() >= NEAR_UPLOADS as usize;
+        if is_uploading && !self.segments.can_spill() {
             return false;
         }
         let dirtiest = self.table.all().into_iter().max_by_key(|file| file.with(|state| state.dirty_bytes()));

@@ -129,6 +129,23 @@ impl Segments {
         Ok(found)
     }
 
+    /// Reads from the start of a block up to the end of the range or of the data, which is probably
+    /// near; see [`Store::read_to_end`].
+    pub(crate) async fn read_to_end(&self, id: SegmentId, range: Range<u64>) -> Result<Bytes, SegmentError> {
+        if id.is_foreign() {
+            return Ok(self.read_around(id, range).await?.1);
+        }
+        if let Some(disk) = self.disk(id) {
+            match disk.read_to_end(id, range.clone()).await {
+                Err(SegmentError::Missing { .. }) => {}
+                done => return Ok(done?.1),
+            }
+        }
+        let (_, bytes) = self.store.read_to_end(id, range).await?;
+        count(&self.traffic.fetched, bytes.len());
+        Ok(bytes)
+    }
+
     /// As [`Store::block`].
     pub(crate) fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
         match id.is_foreign() {
@@ -164,7 +181,8 @@ impl Segments {
     }
 
     async fn is_stored(&self, id: SegmentId) -> Result<bool, SegmentError> {
-        if id.is_foreign() || self.stored.find(&id).is_some() {
+        // A logged segment is safe with the servers until the store has it.
+        if id.is_foreign() || id.is_logged() || self.stored.find(&id).is_some() {
             return Ok(true);
         }
         match self.store.read(id, 0..1).await {

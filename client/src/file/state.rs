@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use pando_types::command::AttrChange;
-use pando_types::limits::BLOCK_BYTES_SMALL;
+use pando_types::limits::{BLOCK_BYTES_SMALL, SMALL_BLOCKS_UNTIL};
 use pando_types::request::Content;
 use pando_types::{Attr, Extent, InodeId, SegmentId, Timestamp};
 use tokio::sync::mpsc;
@@ -43,8 +43,9 @@ use crate::memory::budget::{Budget, MemoryGrant};
 
 /// The limit of runs in one block, so that its extents always fit into one commit.
 pub(crate) const RUNS_PER_BLOCK_MAX: usize = 1024;
-/// Write-back commits a file that has more pieces, so that their number stays bounded.
-pub(crate) const PIECES_MAX: usize = 8 << 10;
+/// Write-back commits a file that has more pieces, so that their number stays bounded. They hold
+/// 128 GiB of a stream, including its small blocks.
+pub(crate) const PIECES_MAX: usize = (8 << 10) + 256;
 /// Write-back also commits a file that has more punched ranges than this.
 pub(crate) const PUNCHES_MAX: usize = 512;
 
@@ -102,6 +103,8 @@ pub(crate) struct FileState {
     pub(crate) directory: Option<InodeId>,
     /// A `close` has returned without waiting for the changes that are uncommitted now.
     pub(crate) is_closed_early: bool,
+    /// The offset from which a stream is sealed in large blocks.
+    pub(crate) large_blocks_from: u64,
 }
 
 impl FileState {
@@ -135,6 +138,7 @@ impl FileState {
             losses,
             directory: None,
             is_closed_early: false,
+            large_blocks_from: SMALL_BLOCKS_UNTIL,
         }
     }
 
@@ -366,9 +370,9 @@ impl FileState {
     /// are too many dirty runs.
     pub(crate) fn seal_full(&mut self, from: u64, to: u64) -> Vec<Arc<SealedBlock>> {
         let mut sealed = Vec::new();
-        let mut at = block_of(from).0;
+        let mut at = block_of(from, self.large_blocks_from).0;
         while at < to {
-            let (start, size) = block_of(at);
+            let (start, size) = block_of(at, self.large_blocks_from);
             if self.dirty.written().contains(start, start + size) {
                 sealed.extend(self.seal(start, start + size, size));
             }
@@ -386,7 +390,7 @@ impl FileState {
         while let Some(first) = self.dirty.written().first() {
             // Only a completely written range becomes a large block. Random writes get small
             // blocks.
-            let (start, size) = block_of(first);
+            let (start, size) = block_of(first, self.large_blocks_from);
             let full = self.dirty.written().contains(start, start + size);
             let (end, bytes) = if full { (start + size, size) } else { (u64::MAX, BLOCK_BYTES_SMALL as u64) };
             match self.seal(first, end, bytes) {

@@ -4,14 +4,14 @@
 //! content map. It panics on a commit that no client may send.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
-use pando_segments::{Store, StoreConfig, StoreFaults, StoreRetryPolicy};
-use pando_types::command::{Commit, CommitContent, FileCommit, SetTime};
+use pando_segments::{Store, StoreConfig, StoreFaults, StoreRetryPolicy, Writer, format};
+use pando_types::command::{Commit, CommitContent, FileCommit, LoggedObject, SetTime};
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, INLINE_BYTES_MAX};
-use pando_types::request::Content;
+use pando_types::request::{Content, LoggedBytes};
 use pando_types::{Attr, Errno, Extent, FileKind, FsError, InodeId, SegmentId, SessionId, ShardId, Timestamp};
 
 use crate::file::Files;
@@ -76,6 +76,7 @@ struct FakeFile {
 pub(crate) struct FakeServer {
     files: Mutex<HashMap<InodeId, FakeFile>>,
     sequence: AtomicU64,
+    moves: AtomicU64,
     segments: Mutex<HashSet<SegmentId>>,
     pub(crate) commits: AtomicU64,
     pub(crate) pages: AtomicU64,
@@ -86,6 +87,9 @@ pub(crate) struct FakeServer {
     pub(crate) page: AtomicU64,
     /// The registered staging disks.
     pub(crate) staged: Mutex<BTreeMap<SessionId, String>>,
+    pub(crate) takes_logged: AtomicBool,
+    pub(crate) is_log_full: AtomicBool,
+    logged: Mutex<HashMap<SegmentId, LoggedObject>>,
 }
 
 impl FakeServer {
@@ -107,6 +111,36 @@ impl FakeServer {
 
     pub(crate) fn inline_of(&self, inode: InodeId) -> Vec<u8> {
         self.files.lock().unwrap()[&inode].inline.clone()
+    }
+
+    /// Moves the extents of all logged segments into one stored segment.
+    pub(crate) async fn move_logged(&self, store: &Store) {
+        let mut extents = Vec::new();
+        for (inode, file) in self.files.lock().unwrap().iter() {
+            extents.extend(
+                file.extents.iter().filter(|extent| extent.segment.is_logged()).map(|extent| (*inode, *extent)),
+            );
+        }
+        extents.sort();
+        if extents.is_empty() {
+            return;
+        }
+        let mut writer = Writer::new();
+        let offsets = Vec::from_iter(
+            extents.iter().map(|(inode, from)| writer.push_slice(*inode, from.offset, &self.logged_part(*from))),
+        );
+        let segment = SegmentId { session: SessionId(2), sequence: self.moves.fetch_add(1, Ordering::Relaxed) };
+        store.put(segment, writer.finish().0).await.unwrap();
+        let mut files = self.files.lock().unwrap();
+        for ((inode, from), segment_offset) in extents.into_iter().zip(offsets) {
+            let unchanged = files.get_mut(&inode).unwrap().extents.iter_mut().find(|extent| **extent == from);
+            unchanged.into_iter().for_each(|extent| *extent = Extent { segment, segment_offset, ..from });
+        }
+    }
+
+    fn logged_part(&self, part: Extent) -> Vec<u8> {
+        let object = &self.logged.lock().unwrap()[&part.segment];
+        format::read_unsealed(&object.0, part.segment_offset..part.segment_offset + part.length).unwrap().to_vec()
     }
 
     fn apply_all(&self, commit: &Commit) -> Vec<Result<Attr, Errno>> {
@@ -238,6 +272,25 @@ impl Metadata for FakeServer {
                 None => Ok(results),
             }
         })
+    }
+
+    fn takes_logged(&self) -> bool {
+        self.takes_logged.load(Ordering::Relaxed)
+    }
+
+    fn commit_logged(&self, commit: Commit, object: LoggedObject) -> BoxFuture<'_, Committed> {
+        if self.is_log_full.load(Ordering::Relaxed) {
+            return Box::pin(async { Err(FsError::user(Errno::EBUSY)) });
+        }
+        self.logged.lock().unwrap().insert(object.segment_in(&commit).unwrap(), object);
+        self.commit(commit)
+    }
+
+    fn logged_bytes(&self, inode: InodeId, part: Extent) -> BoxFuture<'_, Result<LoggedBytes, FsError>> {
+        let has_part = |extent: &Extent| extent.clip(part.offset, part.end()) == Some(part);
+        let is_there = self.files.lock().unwrap()[&inode].extents.iter().any(has_part);
+        let answer = if is_there { LoggedBytes::Found(self.logged_part(part).into()) } else { LoggedBytes::Moved };
+        Box::pin(async { Ok(answer) })
     }
 
     fn release_orphans(&self, inodes: Vec<InodeId>) -> BoxFuture<'_, Result<(), FsError>> {

@@ -12,8 +12,8 @@
 //!
 //! | level | falls after | buffers | prefetch for a stream | kernel read-ahead |
 //! | --- | --- | --- | --- | --- |
-//! | Free | | 100 % | 64 MiB | 16 MiB |
-//! | Caution | 10 s | 75 % | 16 MiB | 4 MiB |
+//! | Free | | 100 % | as the buffers allow | 1 MiB |
+//! | Caution | 10 s | 75 % | 16 MiB | 1 MiB |
 //! | Pressure | 20 s | 50 % | 1 MiB | 128 KiB |
 //! | Critical | 30 s | the minimum | none | 128 KiB |
 //!
@@ -92,12 +92,13 @@ impl Level {
 
     /// The prefetch limit for one stream.
     pub fn look_ahead_bytes(self) -> u64 {
-        [64 << 20, 16 << 20, 1 << 20, 0][self as usize]
+        [16 << 30, 16 << 20, 1 << 20, 0][self as usize]
     }
 
-    /// The read-ahead size for the kernel, in KiB.
+    /// The read-ahead size for the kernel, in KiB. The kernel also reads this much around each
+    /// page fault, so larger windows are left to the client, which can tell faults from streams.
     pub fn read_ahead_kb(self) -> u32 {
-        [16384, 4096, 128, 128][self as usize]
+        [1024, 1024, 128, 128][self as usize]
     }
 
     fn falls_after(self) -> Duration {

@@ -69,6 +69,18 @@ impl PathClient {
         found.into_iter().map(|found| readable(found?).transpose()).collect()
     }
 
+    /// [`Self::find_batch`] for paths with the offset and length that will be read. Small files
+    /// that lie near each other in the store are fetched with one request.
+    pub async fn find_ranges(&self, ranges: &[(&Path, u64, u64)]) -> Vec<Shortcut<ReadableFile>> {
+        let found = self.find_batch(&Vec::from_iter(ranges.iter().map(|(path, ..)| *path))).await;
+        let reads = found.iter().zip(ranges).filter_map(|(file, (_, offset, length))| {
+            let content = file.as_ref()?.as_ref().ok()?.content.as_ref()?;
+            Some((content, *offset..offset.saturating_add(*length)))
+        });
+        self.client.prefetch_batch(&Vec::from_iter(reads));
+        found
+    }
+
     /// Reads at most 8 MiB of a file without opening it. `None` if the file has uncommitted
     /// changes, or has been removed since it was found.
     pub async fn read_found(&self, file: &ReadableFile, offset: u64, length: usize) -> Shortcut<Bytes> {

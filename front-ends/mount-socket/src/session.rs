@@ -82,9 +82,9 @@ async fn read(
     ranges: &[PathRange],
     window: &mut SharedWindow,
 ) -> io::Result<()> {
-    let wanted: Vec<&Path> = ranges.iter().map(|range| as_path(&range.path)).collect();
+    let wanted = Vec::from_iter(ranges.iter().map(|range| (as_path(&range.path), range.offset, range.length)));
     let (mut round, mut round_bytes) = (Vec::new(), 0);
-    for (file, range) in paths.find_batch(&wanted).await.into_iter().zip(ranges) {
+    for (file, range) in paths.find_ranges(&wanted).await.into_iter().zip(ranges) {
         let length = if let Some(Ok(file)) = &file { file.bytes_in(range.offset, range.length) } else { 0 };
         let (file, length) = if length <= RANGE_BYTES_MAX { (file, length as usize) } else { (None, 0) };
         if round_bytes + length > WINDOW_BYTES {

@@ -177,8 +177,8 @@ impl Transport for ClusterTransport {
     }
 
     fn read_shortcut(&self, ranges: &[PathRange], signals: &Signals) -> Shortcuts<Vec<u8>> {
-        let paths: Vec<&Path> = ranges.iter().map(|range| as_path(&range.path)).collect();
-        let found = self.runtime.wait(signals, self.paths.find_batch(&paths))?;
+        let wanted = Vec::from_iter(ranges.iter().map(|range| (as_path(&range.path), range.offset, range.length)));
+        let found = self.runtime.wait(signals, self.paths.find_ranges(&wanted))?;
         let reads = found.into_iter().zip(ranges).map(|(file, range)| async move {
             let file = match file? {
                 Ok(file) => file,

@@ -228,6 +228,8 @@ mod intent_test;
 #[cfg(test)]
 mod level_test;
 #[cfg(test)]
+mod logged_test;
+#[cfg(test)]
 mod names_test;
 #[cfg(test)]
 mod project_test;

@@ -182,6 +182,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Detached => self.detached(InodeId(id), value)?,
             KeyKind::Foreign => self.foreign(key, value)?,
             KeyKind::Note => self.note(InodeId(id), value)?,
+            KeyKind::Logged => self.logged(key, value)?,
             KeyKind::AccessKey => drop((keys::access_key::parse(rest)?, keys::access_key::decode(value)?)),
             KeyKind::Removed => {}
             KeyKind::Level => drop(keys::level::decode(value)?),

@@ -30,6 +30,7 @@ pub mod inode;
 pub mod intent;
 pub mod layout;
 pub mod level;
+pub mod logged;
 pub mod moving;
 pub mod note;
 pub mod op_result;
@@ -101,6 +102,8 @@ pub enum KeyKind {
     Foreign = 0x2d,
     /// What Data Insight has noted about an inode.
     Note = 0x2e,
+    /// The object of a segment that is not in the store yet.
+    Logged = 0x2f,
     /// Clock, generation, session counter and totals of a shard.
     State = 0x40,
     /// The mark of the last applied batch.
@@ -145,7 +148,7 @@ pub enum KeyKind {
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 40] = {
+    pub const ALL: [KeyKind; 41] = {
         use KeyKind::*;
         [
             Counter,
@@ -168,6 +171,7 @@ impl KeyKind {
             Detached,
             Foreign,
             Note,
+            Logged,
             State,
             Applied,
             Session,
@@ -233,6 +237,7 @@ impl KeyKind {
             KeyKind::Detached => Format::Detached,
             KeyKind::Foreign => Format::ForeignObject,
             KeyKind::Note => Format::Note,
+            KeyKind::Logged => Format::LoggedSegment,
             KeyKind::AccessKey => Format::AccessKey,
         }
     }
@@ -335,8 +340,8 @@ mod tests {
             bytes,
             [
                 0x10, 0x11, 0x12, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x2a, 0x2b,
-                0x2c, 0x2d, 0x2e, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50,
-                0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d
+                0x2c, 0x2d, 0x2e, 0x2f, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f,
+                0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d
             ],
             "byte values are never reused"
         );

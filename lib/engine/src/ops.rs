@@ -29,6 +29,7 @@ mod file_lock;
 mod fragment;
 mod intent;
 mod link;
+mod logged;
 mod names;
 mod note;
 mod orphan;
@@ -167,6 +168,8 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::LinkOrphan { inode, parent, name } => link::link_orphan(txn, session, *inode, *parent, name),
         Command::SetAttr { inode, change, size } => setattr::setattr(txn, *inode, change, *size),
         Command::Commit(commit) => commit::commit(txn, commit),
+        Command::CommitLogged(files, object) => logged::commit(txn, files, object, commit::commit),
+        Command::Unlog { segments } => logged::unlog(txn, segments),
         Command::SetXattr { inode, name, value, mode } => xattr::set(txn, *inode, name, value, *mode),
         Command::RemoveXattr { inode, name } => xattr::remove(txn, *inode, name),
         Command::ReleaseOrphans { inodes } => orphan::release(txn, session, inodes),

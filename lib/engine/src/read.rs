@@ -12,11 +12,13 @@ mod file_lock;
 mod history;
 mod inode;
 mod links;
+mod logged;
 mod names;
 mod projects;
 mod scan;
 mod segment_users;
 mod segments;
+mod small_extents;
 mod snapshot_view;
 mod xattr;
 
@@ -36,6 +38,7 @@ pub use inode::{
     is_unfragmented_directory, refuse_delegated,
 };
 pub use links::{LinkedFile, linked_files, named_files};
+pub use logged::{has_extent, logged_object, logged_segments};
 pub use names::names;
 pub use projects::{parent_id, project, projects, recount, reservations, retags, tallies};
 pub use scan::{scan_names, sum_inodes};
@@ -44,5 +47,6 @@ pub use segments::{
     LiveExtent, SparseSegments, extents_in, extents_in_slot, foreign_object, is_segment_live, segments_in_snapshots,
     sparse_segments,
 };
+pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;
 pub use xattr::{getxattr, listxattr};

@@ -21,6 +21,8 @@ use crate::retry::CallFailure;
 use crate::session::{ClientSession, PendingOp};
 use crate::snapshot_inodes::changes_snapshot;
 
+/// The error of a commit that was not applied, because its segments may be collected.
+pub(crate) const SEGMENTS_ENDED: &str = "the session that stored these bytes has ended";
 /// The time allowed for closing a session. A shard that misses the request lets the session expire.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -79,7 +81,7 @@ impl Calls {
             let envelope = &mut message.request.change_mut().expect("the message was made of a change").envelope;
             let facts = envelope.command.facts();
             if facts.has_foreign_segment(session.id) {
-                return Err(FsError::unavailable("the session that stored these bytes has ended"));
+                return Err(FsError::unavailable(SEGMENTS_ENDED));
             }
             let repeatable = facts.repeatable;
             envelope.op = op.id();

@@ -65,6 +65,7 @@ impl ServerSeries {
 pub struct StoreSeries {
     pub calls: Timings,
     pub errors: Counter,
+    pub hedges: Counter,
 }
 
 impl StoreSeries {
@@ -72,6 +73,7 @@ impl StoreSeries {
     pub fn add_to(&self, page: &mut Page) {
         page.timings("store_call_seconds", "Calls to the object store, each try", &self.calls);
         page.number("store_errors_total", "Tries of these calls that failed", self.errors.get());
+        page.number("store_hedges_total", "Stalled tries that were sent a second time", self.hedges.get());
     }
 }
 
@@ -105,6 +107,6 @@ pub fn request_kind(request: &Request) -> Option<&'static str> {
         Query::Lookup(_) | Query::GetAttr(_) | Query::ReadParent(_) | Query::ReadProjectId(_) => "lookup",
         Query::ReadDir(_) => "readdir",
         Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => "read",
-        Query::ReadNames(_) => "read",
+        Query::ReadNames(_) | Query::ReadLogged(_) => "read",
     })
 }

@@ -26,9 +26,13 @@
 //! - Decoding never panics, and allocates no more than the size of its input.
 //! - A released version never changes. A new layout gets a new version and its own golden bytes.
 
+use std::ops::Range;
+
 use bytes::{Buf, BufMut};
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX};
 use pando_types::{Format, InodeId, SegmentId, SessionId};
+
+use crate::crc::crc32c;
 
 /// The layout's version.
 pub const VERSION: u32 = Format::Segment.only().number as u32;
@@ -88,7 +92,7 @@ pub enum FormatError {
 
 impl Checks {
     /// Where the owner table is in the object.
-    pub fn owners_range(&self) -> std::ops::Range<u64> {
+    pub fn owners_range(&self) -> Range<u64> {
         self.data_length..self.data_length + u64::from(self.owner_count) * OWNER_BYTES as u64
     }
 
@@ -102,7 +106,7 @@ impl Checks {
     pub fn verify(&self, offset: u64, blocks: &[u8]) -> Result<(), u64> {
         let first = (offset / CHECKSUM_BLOCK_BYTES as u64) as usize;
         for (i, block) in blocks.chunks(CHECKSUM_BLOCK_BYTES).enumerate() {
-            if self.crcs.get(first + i) != Some(&crc32c::crc32c(block)) {
+            if self.crcs.get(first + i) != Some(&crc32c(block)) {
                 return Err((first + i) as u64);
             }
         }
@@ -119,10 +123,10 @@ pub fn encode_footer(data_length: u64, owners: &[SegmentOwner], crcs: &[u32]) ->
         out.put_u32_le(owner.segment_offset);
         out.put_u32_le(owner.length);
     }
-    let owners_crc = crc32c::crc32c(&out);
+    let owners_crc = crc32c(&out);
     let checks_from = out.len();
     crcs.iter().for_each(|crc| out.put_u32_le(*crc));
-    let checks_crc = crc32c::crc32c(&out[checks_from..]);
+    let checks_crc = crc32c(&out[checks_from..]);
     let trailer_from = out.len();
     out.put_u64_le(data_length);
     out.put_u32_le(owners.len() as u32);
@@ -130,7 +134,7 @@ pub fn encode_footer(data_length: u64, owners: &[SegmentOwner], crcs: &[u32]) ->
     out.put_u32_le(owners_crc);
     out.put_u32_le(checks_crc);
     out.put_u32_le(0);
-    let crc = crc32c::crc32c(&out[trailer_from..]);
+    let crc = crc32c(&out[trailer_from..]);
     out.put_u32_le(crc);
     out
 }
@@ -140,7 +144,7 @@ pub fn encode_seal(id: SegmentId) -> [u8; SEAL_BYTES] {
     let mut seal = [0; SEAL_BYTES];
     seal[..8].copy_from_slice(&id.session.0.to_le_bytes());
     seal[8..16].copy_from_slice(&id.sequence.to_le_bytes());
-    let crc = crc32c::crc32c(&seal[..20]);
+    let crc = crc32c(&seal[..20]);
     seal[20..24].copy_from_slice(&crc.to_le_bytes());
     seal[24..28].copy_from_slice(&VERSION.to_le_bytes());
     seal[28..].copy_from_slice(&MAGIC);
@@ -155,7 +159,7 @@ pub fn decode_tail(id: SegmentId, tail: &[u8], object_bytes: u64) -> Result<Chec
     check_seal(id, seal)?;
     let (rest, trailer) = rest.split_last_chunk::<TRAILER_BYTES>().ok_or(Damaged("its trailer is missing"))?;
     let (covered, crc) = trailer.split_at(TRAILER_BYTES - 4);
-    if crc32c::crc32c(covered).to_le_bytes() != crc {
+    if crc32c(covered).to_le_bytes() != crc {
         return Err(Damaged("its trailer is damaged"));
     }
     let mut fields = covered;
@@ -176,12 +180,40 @@ pub fn decode_tail(id: SegmentId, tail: &[u8], object_bytes: u64) -> Result<Chec
     }
     let checks_from = rest.len().checked_sub(check_count * 4).ok_or(Damaged("its checksums are cut off"))?;
     let checks = &rest[checks_from..];
-    if crc32c::crc32c(checks) != checks_crc {
+    if crc32c(checks) != checks_crc {
         return Err(Damaged("its checksums are damaged"));
     }
     let (words, _) = checks.as_chunks::<4>();
     let crcs = words.iter().map(|word| u32::from_le_bytes(*word)).collect();
     Ok(Checks { data_length, owner_count, owners_crc, crcs })
+}
+
+/// Decodes the checks of an object that has no seal, as [`crate::Writer::finish`] returns it.
+pub fn decode_unsealed(object: &[u8]) -> Result<Checks, FormatError> {
+    let id = SegmentId { session: SessionId(0), sequence: 0 };
+    let tail = [&object[object.len().saturating_sub(TAIL_BYTES_MAX)..], &encode_seal(id)].concat();
+    decode_tail(id, &tail, (object.len() + SEAL_BYTES) as u64)
+}
+
+/// A verified range of the data in an object that has no seal.
+pub fn read_unsealed(object: &[u8], range: Range<u64>) -> Result<&[u8], FormatError> {
+    let checks = decode_unsealed(object)?;
+    if range.start > range.end || range.end > checks.data_length {
+        return Err(FormatError::Damaged("it has less data than expected"));
+    }
+    let block = CHECKSUM_BLOCK_BYTES as u64;
+    let start = range.start - range.start % block;
+    let end = range.end.next_multiple_of(block).min(checks.data_length);
+    let verified = checks.verify(start, &object[start as usize..end as usize]);
+    verified.map_err(|_| FormatError::Damaged("a checksum of its data is wrong"))?;
+    Ok(&object[range.start as usize..range.end as usize])
+}
+
+/// The owner table of an object that has no seal.
+pub fn owners_of_unsealed(object: &[u8]) -> Result<Vec<SegmentOwner>, FormatError> {
+    let checks = decode_unsealed(object)?;
+    let Range { start, end } = checks.owners_range();
+    decode_owners(&checks, &object[start as usize..end as usize])
 }
 
 fn check_seal(id: SegmentId, seal: &[u8; SEAL_BYTES]) -> Result<(), FormatError> {
@@ -197,7 +229,7 @@ fn check_seal(id: SegmentId, seal: &[u8; SEAL_BYTES]) -> Result<(), FormatError>
         VERSION => {}
         found => return Err(Version { found }),
     }
-    if crc32c::crc32c(&seal[..20]) != crc {
+    if crc32c(&seal[..20]) != crc {
         return Err(Damaged("its seal is damaged"));
     }
     match found == id {
@@ -210,7 +242,7 @@ fn check_seal(id: SegmentId, seal: &[u8; SEAL_BYTES]) -> Result<(), FormatError>
 pub fn decode_owners(checks: &Checks, bytes: &[u8]) -> Result<Vec<SegmentOwner>, FormatError> {
     use FormatError::Damaged;
     let (entries, rest) = bytes.as_chunks::<OWNER_BYTES>();
-    if entries.len() != checks.owner_count as usize || !rest.is_empty() || crc32c::crc32c(bytes) != checks.owners_crc {
+    if entries.len() != checks.owner_count as usize || !rest.is_empty() || crc32c(bytes) != checks.owners_crc {
         return Err(Damaged("its owner table is damaged"));
     }
     let mut owners = Vec::with_capacity(entries.len());

@@ -12,12 +12,14 @@
 //! - [`Store::read`] returns the written bytes or an error.
 //! - A segment is durable when its put returns.
 
+mod crc;
 pub mod error;
 pub mod faults;
 pub mod format;
 pub mod store;
 pub mod writer;
 
+pub use crc::crc32c;
 pub use error::SegmentError;
 pub use faults::{Fault, StoreFaults, StoreOperation};
 pub use format::SegmentOwner;

@@ -16,6 +16,7 @@ mod classify;
 mod credentials;
 mod environment;
 pub(crate) mod foreign;
+mod hedge;
 mod identity;
 mod listing;
 mod local;
@@ -48,11 +49,14 @@ use pando_types::request::MountInfo;
 pub use self::environment::Environment;
 pub use self::local::Disk;
 use self::objects::Objects;
-use self::reader::Reader;
+use self::reader::{RangeEnd, Reader};
 pub use self::retry::StoreRetryPolicy;
 use crate::error::SegmentError;
 use crate::faults::StoreFaults;
 use crate::format::{self, SegmentOwner};
+
+/// Overrides [`Store::is_far`] with `far` or `near`.
+const DISTANCE_VARIABLE: &str = "PANDO_STORE_DISTANCE";
 
 /// Where a cluster's segments are. Credentials are never part of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,6 +135,17 @@ impl Store {
         self.rebuilt(|objects| objects.policy = policy)
     }
 
+    /// The same store, treated as far or as near.
+    pub fn with_distance(self, is_far: bool) -> Store {
+        self.rebuilt(|objects| objects.is_far = is_far)
+    }
+
+    /// Whether a request takes so long that avoiding it or repeating it is worth more work. That
+    /// holds for a bucket and not for a directory, unless the environment says otherwise.
+    pub fn is_far(&self) -> bool {
+        self.objects().is_far
+    }
+
     fn rebuilt(self, change: impl FnOnce(&mut Objects)) -> Store {
         let mut objects = self.objects().clone();
         change(&mut objects);
@@ -201,7 +216,18 @@ impl Store {
 
     /// Like [`Store::read`], but returns the whole blocks and the offset of the first.
     pub async fn read_around(&self, id: SegmentId, range: Range<u64>) -> Result<(u64, Bytes), SegmentError> {
-        self.reader.read_around(id, self.key(id), range).await
+        self.reader.read_blocks(id, self.key(id), range, RangeEnd::Inside).await
+    }
+
+    /// Like [`Store::read_around`], for a range in which the data probably ends. Returns the blocks
+    /// up to that end. If the guess is right, one request brings them and their checksums.
+    pub async fn read_to_end(&self, id: SegmentId, range: Range<u64>) -> Result<(u64, Bytes), SegmentError> {
+        self.reader.read_blocks(id, self.key(id), range, RangeEnd::NearEnd).await
+    }
+
+    /// The data length of a segment, if that is known without a request.
+    pub fn known_length(&self, id: SegmentId) -> Option<u64> {
+        self.reader.known_length(id)
     }
 
     /// The block that a read at offset `at` would fetch, if that is known without a request. A
@@ -312,11 +338,17 @@ fn open_blocking(config: &StoreConfig, environment: &Environment) -> Result<Stor
         let why = format!("the cluster id {:?} is not 1 to 64 letters, digits, - or _", config.cluster);
         return Err(address_error(url, &why));
     }
-    let (objects, prefix) = match (url.strip_prefix("file://"), url.strip_prefix("s3://")) {
+    let (mut objects, prefix) = match (url.strip_prefix("file://"), url.strip_prefix("s3://")) {
         (Some(directory), _) => (open_local(directory, &config.cluster)?, Path::default()),
         (_, Some(rest)) => open_s3(url, rest, config.s3_endpoint.as_deref(), environment)?,
         _ if url.contains('@') => return Err(address_error("...", "it is of an unknown kind")),
         _ => return Err(address_error(url, "it is of an unknown kind")),
+    };
+    objects.is_far = match environment.value(DISTANCE_VARIABLE).map(str::trim) {
+        None => objects.is_far,
+        Some(word) if word.eq_ignore_ascii_case("far") => true,
+        Some(word) if word.eq_ignore_ascii_case("near") => false,
+        Some(_) => return Err(environment::bad_setting(DISTANCE_VARIABLE, "it must be `far` or `near`")),
     };
     Ok(Store { reader: Arc::new(Reader::new(objects)), cluster: prefix.join(config.cluster.as_str()) })
 }

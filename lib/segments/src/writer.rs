@@ -12,6 +12,7 @@ use bytes::{Bytes, BytesMut};
 use pando_types::InodeId;
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX};
 
+use crate::crc::crc32c_append;
 use crate::format::{SegmentOwner, encode_footer};
 
 /// Slices below this size are copied into one buffer.
@@ -114,7 +115,7 @@ impl Writer {
         let mut filled = self.length % CHECKSUM_BLOCK_BYTES;
         while !data.is_empty() {
             let (now, later) = data.split_at(data.len().min(CHECKSUM_BLOCK_BYTES - filled));
-            self.crc = crc32c::crc32c_append(self.crc, now);
+            self.crc = crc32c_append(self.crc, now);
             filled += now.len();
             if filled == CHECKSUM_BLOCK_BYTES {
                 self.crcs.push(std::mem::take(&mut self.crc));

@@ -42,7 +42,7 @@ mod size;
 mod validate;
 
 pub use self::clone::{CloneFiles, CloneRange};
-pub use self::commit::{Commit, CommitContent, FileCommit, NewSegment};
+pub use self::commit::{Commit, CommitContent, FileCommit, LoggedObject, NewSegment};
 pub use self::create::{Create, NewNode};
 pub use self::facts::{CommandFacts, HomeInodes, SentBy, Touches};
 pub use self::publish::{Expected, Publish, PublishedContent, PublishedFile};
@@ -360,6 +360,11 @@ pub enum Command {
     /// Gives a name to an orphan that the session holds. EXDEV if the name is in another shard.
     /// Reply: [`Reply::Inode`].
     LinkOrphan { inode: InodeId, parent: InodeId, name: FileName },
+    /// Like `Commit`, with the object of its only segment, which is not in the store. EBUSY if the
+    /// log takes no more bytes now; the sender then stores them. Reply: [`Reply::Committed`].
+    CommitLogged(Commit, LoggedObject),
+    /// Drops the objects of logged segments that the store has now. Reply: [`Reply::Done`].
+    Unlog { segments: Vec<SegmentId> },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -43,6 +43,13 @@ impl Extent {
         self.range().end()
     }
 
+    /// Whether `next` continues this extent, in the file and in the segment.
+    pub fn leads_to(self, next: Extent) -> bool {
+        self.end() == next.offset
+            && self.segment == next.segment
+            && self.segment_offset + self.length == next.segment_offset
+    }
+
     /// The part of this extent inside `[from, to)`, if any.
     pub fn clip(self, from: u64, to: u64) -> Option<Extent> {
         let start = self.offset.max(from);

@@ -147,6 +147,9 @@ impl fmt::Display for SegmentId {
 /// Session ids from here on are those of the last tenant id, which is never given out.
 const FOREIGN_SESSIONS: u64 = (u32::MAX as u64) << 32;
 
+/// The highest bit of a segment's number. No session counts that far.
+const LOGGED_BIT: u64 = 1 << (SegmentId::NUMBER_BITS - 1);
+
 impl SegmentId {
     /// Bits of the number within a session.
     pub const NUMBER_BITS: u32 = 44;
@@ -167,6 +170,22 @@ impl SegmentId {
     /// Whether it stands for an object in another bucket; see [`crate::foreign`].
     pub fn is_foreign(self) -> bool {
         self.session.0 >= FOREIGN_SESSIONS
+    }
+
+    /// The id under which this segment travels through the log.
+    pub fn logged(self) -> SegmentId {
+        SegmentId { sequence: self.sequence | LOGGED_BIT, ..self }
+    }
+
+    /// Whether it came through the log. Its shard then knows whether the store has it.
+    pub fn is_logged(self) -> bool {
+        self.sequence & LOGGED_BIT != 0 && !self.is_foreign()
+    }
+
+    /// The id that the same session gives to its next segment, if that is of the same slot.
+    pub fn next(self) -> Option<SegmentId> {
+        let next = SegmentId { sequence: self.sequence.checked_add(1)?, ..self };
+        (!self.is_foreign() && !next.is_logged() && next.slot() == self.slot()).then_some(next)
     }
 
     /// The slot of its files.

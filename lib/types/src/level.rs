@@ -49,6 +49,11 @@ impl FeatureLevel {
     /// A published file can ask to replace only a file on which nobody has set anything.
     pub const UNPROTECTED_FILES: FeatureLevel = FeatureLevel(3);
 
+    /// A small segment can travel with its commit, and stays in the state until it is moved.
+    pub const LOGGED_SEGMENTS: FeatureLevel = FeatureLevel(3);
+    /// A repack joins the extents that follow each other in their file and in the new segment.
+    pub const JOINED_EXTENTS: FeatureLevel = FeatureLevel(3);
+
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {
         FIRST_RELEASES.get(usize::from(self.0).checked_sub(1)?).copied()

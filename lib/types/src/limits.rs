@@ -30,6 +30,9 @@ pub const INLINE_BYTES_MAX: usize = 16 << 10;
 /// Largest file whose bytes stay in its inode. Larger files move to a shared segment soon after
 /// their commit.
 pub const INLINE_BYTES_KEPT_MAX: usize = 4096;
+/// Largest segment that can travel through the log, with its footer. A larger one takes a tenth of
+/// the time of an upload there, and holds up the other commands of its entry.
+pub const LOGGED_BYTES_MAX: usize = 512 << 10;
 /// Bytes under one CRC32C in a segment.
 pub const CHECKSUM_BLOCK_BYTES: usize = 64 << 10;
 /// Largest segment, in bytes of data.
@@ -38,8 +41,11 @@ pub const SEGMENT_BYTES_MAX: usize = 16 << 20;
 pub const OWNERS_PER_SEGMENT_MAX: usize = EXTENTS_PER_COMMIT_MAX;
 /// Bytes of segment checksums that a store caches: enough for about 7,000 of the largest segments.
 pub const FOOTER_CACHE_BYTES: usize = 8 << 20;
-/// Most concurrent requests to the object store; further ones wait. More would only queue there.
-pub const STORE_REQUESTS_MAX: usize = 128;
+/// Most concurrent requests to a bucket; further ones wait. At 70 MB/s each they carry over
+/// 20 GB/s, and their sockets stay within the usual limit of 1,024 descriptors.
+pub const STORE_REQUESTS_MAX: usize = 512;
+/// Most concurrent requests to a directory. Each takes a thread.
+pub const DIRECTORY_REQUESTS_MAX: usize = 128;
 /// The lowest concurrency while the store reports overload: one long upload must not block reads.
 pub const STORE_REQUESTS_MIN: usize = 4;
 /// Largest file of CA certificates for the object store; many times a system's whole bundle.

@@ -17,6 +17,10 @@ pub const VALUE_BYTES_MAX: usize = 64 << 10;
 /// Setting this attribute of a directory removes the directory with everything below it.
 pub const REMOVE_TREE: &str = "pando.remove";
 
+/// Reading this attribute of an open file lets the file into a full local cache. It is empty, and
+/// absent if the mount has no local cache.
+pub const WARM: &str = "pando.warm";
+
 /// An extended attribute that a mount computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PandoAttribute {

@@ -3,9 +3,9 @@
 //! Invariants: files are started in the order in which they are found. Memory does not grow with
 //! their number. A file that fails does not stop the others.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirEntryExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, mpsc};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::limits::WALK_QUEUE_MAX;
+use crate::limits::{WALK_QUEUE_MAX, WALK_SORTED_MAX};
 
 const DIRECT_ALIGNMENT_BYTES: usize = 4096;
 
@@ -136,22 +136,13 @@ impl WalkWorker<'_> {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Reads a whole file through the caches.
-    pub fn read(&mut self, path: &Path) -> io::Result<()> {
-        self.read_with_flags(path, 0)
-    }
-
     /// Reads a whole file from where it is stored, bypassing the caches.
     pub fn read_direct(&mut self, path: &Path) -> io::Result<()> {
-        self.read_with_flags(path, nix::libc::O_DIRECT)
+        self.read_all(open(path, nix::libc::O_DIRECT)?)
     }
 
-    fn read_with_flags(&mut self, path: &Path, flags: i32) -> io::Result<()> {
-        // Without O_NONBLOCK, opening a pipe would wait for a writer.
-        let mut file = OpenOptions::new().read(true).custom_flags(flags | nix::libc::O_NONBLOCK).open(path)?;
-        if !file.metadata()?.is_file() {
-            return Err(io::Error::other("it is not a file"));
-        }
+    /// Reads an open file to its end.
+    pub fn read_all(&mut self, mut file: File) -> io::Result<()> {
         // Local file systems need an aligned buffer for O_DIRECT.
         let start = self.buffer.as_ptr().align_offset(DIRECT_ALIGNMENT_BYTES);
         let end = start + self.buffer.len() - DIRECT_ALIGNMENT_BYTES;
@@ -162,6 +153,16 @@ impl WalkWorker<'_> {
             }
         }
     }
+}
+
+/// Opens a regular file for reading.
+pub(crate) fn open(path: &Path, flags: i32) -> io::Result<File> {
+    // Without O_NONBLOCK, opening a pipe would wait for a writer.
+    let file = OpenOptions::new().read(true).custom_flags(flags | nix::libc::O_NONBLOCK).open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a file"));
+    }
+    Ok(file)
 }
 
 /// Counts files and their sizes without reading them, until `stop` is set.
@@ -180,6 +181,28 @@ pub(crate) fn measure(search: impl Fn(VisitPath) -> io::Result<()>, stop: &Atomi
     Ok(total)
 }
 
+/// The entries of a directory, each batch in the order of their inode numbers. That is the order
+/// in which they were written, so the files of one segment are read together.
+struct OrderedEntries {
+    listing: fs::ReadDir,
+    /// The next entry is last.
+    batch: Vec<fs::DirEntry>,
+}
+
+impl OrderedEntries {
+    fn new(listing: fs::ReadDir) -> OrderedEntries {
+        OrderedEntries { listing, batch: Vec::new() }
+    }
+
+    fn next(&mut self) -> io::Result<Option<fs::DirEntry>> {
+        if self.batch.is_empty() {
+            self.batch = self.listing.by_ref().take(WALK_SORTED_MAX).collect::<io::Result<_>>()?;
+            self.batch.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.ino()));
+        }
+        Ok(self.batch.pop())
+    }
+}
+
 /// Visits the regular files below `top`. Follows no symbolic link except `top` itself.
 ///
 /// A directory that cannot be listed is visited too, so that it is reported as a failure. A
@@ -193,16 +216,15 @@ pub(crate) fn search_tree(top: &Path, visit: VisitPath) -> io::Result<()> {
         return Ok(());
     }
     // One open directory per level. Entries are read on demand.
-    let mut levels = vec![fs::read_dir(top)?];
+    let mut levels = vec![OrderedEntries::new(fs::read_dir(top)?)];
     while let Some(level) = levels.last_mut() {
-        let Some(entry) = level.next() else {
+        let Some(entry) = level.next()? else {
             levels.pop();
             continue;
         };
-        let entry = entry?;
         let (path, kind) = (entry.path(), entry.file_type()?);
         match kind.is_dir().then(|| fs::read_dir(&path)) {
-            Some(Ok(level)) => levels.push(level),
+            Some(Ok(level)) => levels.push(OrderedEntries::new(level)),
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => {}
             None if !kind.is_file() => {}
             _ if !visit(path) => return Ok(()),
@@ -224,7 +246,7 @@ mod tests {
                 Ok(())
             };
             let walk = FileWalk { threads: 2, skip_missing, is_repeatable: false, on_event: &|_| () };
-            let counts = walk.run(search, |worker, path| worker.read(path)).unwrap();
+            let counts = walk.run(search, |worker, path| worker.read_all(open(path, 0)?)).unwrap();
             assert_eq!((counts.files, counts.failed), (0, failed));
         }
     }

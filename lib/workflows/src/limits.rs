@@ -39,3 +39,5 @@ pub const SEARCH_ROUNDS_MAX: u32 = 8;
 pub const KEY_BYTES_MAX: usize = 1024;
 /// How long an import that has failed tries to remove its temporary files.
 pub const IMPORT_CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(2);
+/// Most entries of one directory that a walk sorts together. They take some tens of MB.
+pub(crate) const WALK_SORTED_MAX: usize = 256 << 10;

@@ -8,10 +8,13 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use pando_types::pando_attributes::WARM;
 use parking_lot::Mutex;
+use rustix::fs::fgetxattr;
 
+use crate::attributes;
 use crate::error::{PathContext, Result};
-use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, search_tree};
+use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, WalkWorker, open, search_tree};
 use crate::limits::LIST_LINE_BYTES_MAX;
 use crate::mount_path::{canonicalize_parent, must_be_mounted};
 
@@ -29,8 +32,17 @@ pub enum WarmSelection<'a> {
 pub fn warm(top: &Path, selection: WarmSelection, threads: usize, on_event: OnWalkEvent) -> Result<FileCounts> {
     must_be_mounted(top)?;
     let skip_missing = matches!(selection, WarmSelection::Tree);
+    let has_local_cache = attributes::read(top, WARM).is_ok();
+    let warm_file = |worker: &mut WalkWorker, path: &Path| {
+        let file = open(path, 0)?;
+        if has_local_cache {
+            // A symbolic link may have led out of the mount.
+            let _ = fgetxattr(&file, WARM, &mut [0; 0]);
+        }
+        worker.read_all(file)
+    };
     let read = |is_repeatable, search: &(dyn Fn(VisitPath) -> io::Result<()> + Sync)| {
-        FileWalk { threads, skip_missing, is_repeatable, on_event }.run(search, |worker, path| worker.read(path))
+        FileWalk { threads, skip_missing, is_repeatable, on_event }.run(search, warm_file)
     };
     match selection {
         WarmSelection::Tree => read(true, &|visit| search_tree(top, visit)).context("read", top),

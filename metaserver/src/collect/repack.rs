@@ -4,8 +4,7 @@
 //! A segment stays if a snapshot needs it, because a copy would only add to the store. The
 //! exception is a snapshot of a schedule: those follow each other, and the segment would never be
 //! freed.
-//! Invariant: a new segment belongs to an open session until it is committed, so the search for
-//! leaked segments spares it.
+//! Not here: writing the new segments (`copy.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -14,17 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use pando_engine::read::{self, LiveExtent};
 use pando_engine::{ReadError, View};
-use pando_segments::{SegmentError, Store, Writer};
-use pando_types::command::{MovedExtent, NewSegment, Repack};
-use pando_types::limits::{EXTENTS_PER_REPACK_MAX, SEGMENT_BYTES_MAX};
-use pando_types::request::{CloseSession, KeepAlive, ListSchedules, ListSnapshots, ListStaged, OpenSession};
-use pando_types::{
-    Command, Extent, FeatureLevel, FsError, Generation, InodeId, Reply, Schedule, SegmentId, SessionId, ShardId,
-    Snapshots,
-};
+use pando_segments::{SegmentError, Store};
+use pando_types::request::{ListSchedules, ListSnapshots, ListStaged};
+use pando_types::{FeatureLevel, FsError, Generation, InodeId, Schedule, SegmentId, ShardId, Snapshots};
 use tokio::time::Instant;
 use tracing::{error, warn};
 
+use super::copy::{CopySession, SegmentCopy};
 use crate::cluster::store::NodeStore;
 use crate::leader::Leader;
 use crate::node::peers::PeerClient;
@@ -34,10 +29,8 @@ use crate::tasks::Pace;
 const RECORDS_PER_ROUND: usize = 64 << 10;
 /// The sparse segments whose files are searched together.
 const SEGMENTS_PER_BATCH: usize = 64;
-/// The bytes that a shard reads and writes in a second, in the background.
-const BYTES_PER_SECOND: u64 = 64 << 20;
 /// A round in the background ends after this, so that `pando gc` need not wait long for it.
-const ROUND_TIME_MAX: Duration = Duration::from_secs(30);
+pub(super) const ROUND_TIME_MAX: Duration = Duration::from_secs(30);
 /// The most shared segments that are remembered, so that their footers are not read again.
 const SHARED_MAX: usize = 256 << 10;
 
@@ -112,17 +105,9 @@ impl Repacker {
             if extents.is_empty() {
                 continue;
             }
-            // As for a mount, shard 0 refuses the session if the store has moved, and refuses a
-            // move of the store while the session is open.
-            let request = OpenSession { client_key: 0, store_moves: Some(store.info().store_moves) };
-            let (store, session) = (store.opened()?, self.peers.ask_shard(ShardId(0), None, request).await?);
-            let (peers, writer, moves) = (&*self.peers, Writer::new(), Vec::new());
-            let copied =
-                SegmentCopy { leader, peers, store, session, number: 0, pace, writer, moves }.all(extents).await;
-            let closed = leader.close_session(session).await;
-            peers.ask_shard(ShardId(0), None, CloseSession { shard: ShardId(0), session }).await?;
-            closed?;
-            copied?;
+            let session = CopySession::open(leader, &self.peers, store, pace).await?;
+            let copied = copy_all(&session, extents).await;
+            session.close().await.and(copied)?;
         }
         Ok(())
     }
@@ -157,6 +142,12 @@ impl Repacker {
             self.shared.insert(sparse);
         }
         Ok(movable)
+    }
+
+    /// The snapshots that no schedule will delete.
+    pub async fn lasting_snapshots(&mut self, leader: &Leader) -> Result<Snapshots, FsError> {
+        self.update_lasting(leader).await?;
+        Ok(self.lasting.clone())
     }
 
     /// Finds the snapshots that no schedule will delete.
@@ -219,7 +210,7 @@ fn incomplete(segments: &[Sparse], extents: &[LiveExtent]) -> BTreeSet<SegmentId
 }
 
 /// Reports a segment that cannot be read, unless it is on a staging disk or has died meanwhile.
-async fn note_unreadable(
+pub(super) async fn note_unreadable(
     leader: &Leader,
     peers: &PeerClient,
     store: &Store,
@@ -236,7 +227,7 @@ async fn note_unreadable(
                 && leader.replica.read(|view| read::is_segment_live(view, id)).await?
         }
         _ => {
-            warn!(%error, "a sparse segment cannot be read yet");
+            warn!(%error, "a segment that is due for a repack cannot be read yet");
             false
         }
     };
@@ -246,72 +237,27 @@ async fn note_unreadable(
     Ok(())
 }
 
-/// Fills and commits new segments in one session.
-struct SegmentCopy<'a> {
-    leader: &'a Leader,
-    peers: &'a PeerClient,
-    store: Store,
-    session: SessionId,
-    number: u64,
-    pace: Pace,
-    writer: Writer,
-    moves: Vec<MovedExtent>,
-}
-
-impl SegmentCopy<'_> {
-    async fn all(&mut self, by_segment: BTreeMap<SegmentId, Vec<LiveExtent>>) -> Result<(), FsError> {
-        self.leader.join_session(self.session).await?;
-        for (id, extents) in by_segment {
-            let from = extents.iter().map(|found| found.extent.segment_offset).min().unwrap_or(0);
-            let to = extents.iter().map(|found| found.extent.segment_offset + found.extent.length).max().unwrap_or(0);
-            let bytes = match self.store.read(id, from..to).await {
-                Ok(bytes) => bytes,
-                // Damage must not stop the other segments.
-                Err(error) => {
-                    note_unreadable(self.leader, self.peers, &self.store, id, &error).await?;
-                    continue;
-                }
-            };
-            self.pause(to - from).await?;
-            for LiveExtent { inode, extent, .. } in extents {
-                let start = (extent.segment_offset - from) as usize;
-                // A copy, so that the whole old segment does not stay in memory.
-                self.add(inode, extent, Bytes::copy_from_slice(&bytes[start..][..extent.length as usize])).await?;
+/// Copies the extents of each segment into new segments.
+async fn copy_all(session: &CopySession<'_>, by_segment: BTreeMap<SegmentId, Vec<LiveExtent>>) -> Result<(), FsError> {
+    let mut copy = SegmentCopy::default();
+    for (id, extents) in by_segment {
+        let from = extents.iter().map(|found| found.extent.segment_offset).min().unwrap_or(0);
+        let to = extents.iter().map(|found| found.extent.segment_offset + found.extent.length).max().unwrap_or(0);
+        let bytes = match session.store.read(id, from..to).await {
+            Ok(bytes) => bytes,
+            // Damage must not stop the other segments.
+            Err(error) => {
+                note_unreadable(session.leader, session.peers, &session.store, id, &error).await?;
+                continue;
             }
-        }
-        self.commit().await
-    }
-
-    async fn add(&mut self, inode: InodeId, from: Extent, bytes: Bytes) -> Result<(), FsError> {
-        let is_full = self.writer.data_length() + from.length > SEGMENT_BYTES_MAX as u64;
-        if is_full || self.moves.len() >= EXTENTS_PER_REPACK_MAX {
-            self.commit().await?;
-        }
-        let segment_offset = self.writer.push(inode, from.offset, bytes);
-        self.moves.push(MovedExtent { inode, from, segment_offset });
-        Ok(())
-    }
-
-    async fn commit(&mut self) -> Result<(), FsError> {
-        let Some(first) = self.moves.first() else { return Ok(()) };
-        self.number += 1;
-        let id = SegmentId::new(self.session, first.inode.slot(), self.number);
-        let (object, length) = std::mem::replace(&mut self.writer, Writer::new()).finish();
-        self.store.put(id, object).await?;
-        self.pause(length).await?;
-        let repack = Repack { segment: NewSegment { id, length }, moves: std::mem::take(&mut self.moves) };
-        match self.leader.replica.propose_in_background(Command::Repack(repack)).await? {
-            Reply::Done => Ok(()),
-            reply => Err(FsError::unavailable(format!("a repack was answered with {reply:?}"))),
+        };
+        session.pause(to - from).await?;
+        for LiveExtent { inode, extent, .. } in extents {
+            let start = (extent.segment_offset - from) as usize;
+            // A copy, so that the whole old segment does not stay in memory.
+            let bytes = Bytes::copy_from_slice(&bytes[start..][..extent.length as usize]);
+            session.add(&mut copy, inode, extent, bytes).await?;
         }
     }
-
-    /// Keeps to the rate, and renews the session in both shards.
-    async fn pause(&self, bytes: u64) -> Result<(), FsError> {
-        if matches!(self.pace, Pace::Background) {
-            tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)).await;
-        }
-        self.leader.clients.renew(self.session);
-        self.peers.ask_shard(ShardId(0), None, KeepAlive { shard: ShardId(0), session: self.session }).await
-    }
+    session.commit(copy).await
 }

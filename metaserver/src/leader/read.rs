@@ -3,13 +3,15 @@
 //! Invariants: a read waits for the intent locks on its records; a directory that is delegated to
 //! another client is recalled first, because the shard's copy of it is outdated.
 
+use bytes::Bytes;
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
-use pando_engine::{IntentLocks, ReadError, View, read};
+use pando_engine::{Corrupt, IntentLocks, ReadError, View, read};
+use pando_segments::format;
 use pando_types::caller::Caller;
 use pando_types::fragments::{Cut, Fragments};
-use pando_types::request::{InodeQuery, InodeRef, Located, Partial, Query, Response};
-use pando_types::{Attr, FileKind, FsError, InodeId, SlotId};
+use pando_types::request::{InodeQuery, InodeRef, Located, LoggedBytes, Partial, Query, Response};
+use pando_types::{Attr, Extent, FileKind, FsError, InodeId, SlotId};
 
 use super::Leader;
 
@@ -22,7 +24,7 @@ impl Leader {
             Query::ReadDir(_) | Query::ReadNames(_) => locks.has_names_in(inode),
             // No cross-shard change affects these answers.
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
-            Query::ReadProjectId(_) => false,
+            Query::ReadProjectId(_) | Query::ReadLogged(_) => false,
         };
         let read = |view: &AnyView<'_>, slots: &Slots| {
             run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller))
@@ -85,7 +87,20 @@ pub(super) fn run_query(
         Query::ListXattr(query) => query.respond(read::listxattr(view, inode)?),
         Query::ReadParent(query) => query.respond(read::parent(view, slots, inode)?),
         Query::ReadProjectId(query) => query.respond(read::project(view, inode)?),
+        Query::ReadLogged(query) => query.respond(logged_bytes(view, inode, query.part)?),
     })
+}
+
+/// Only a reader of the file gets the bytes, because the segment may hold those of other files.
+fn logged_bytes(view: &impl View, inode: InodeId, part: Extent) -> Result<LoggedBytes, ReadError> {
+    if !read::has_extent(view, inode, &part)? {
+        // An absent file is refused, as in every other read.
+        return read::getattr(view, inode).map(|_| LoggedBytes::Moved);
+    }
+    let Some(object) = read::logged_object(view, part.segment)? else { return Ok(LoggedBytes::Stored) };
+    let bytes = format::read_unsealed(&object, part.segment_offset..part.segment_offset + part.length);
+    let bytes = bytes.map_err(|why| Corrupt(format!("the logged segment {} is damaged: {why}", part.segment)))?;
+    Ok(LoggedBytes::Found(Bytes::copy_from_slice(bytes)))
 }
 
 /// Adds a directory's fragments to its own part of an answer. They are omitted until the first name

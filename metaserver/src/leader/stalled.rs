@@ -1,4 +1,4 @@
-//! The background work of a shard that cannot go on, for the status: purges and repacks.
+//! The background work of a shard that cannot go on, for the status: purges, repacks and moves.
 //!
 //! Invariant: an entry stays only while its work keeps failing. A new leader finds it again.
 
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pando_engine::{ReadError, View, read};
-use pando_types::{Errno, InodeId, SegmentId, ShardId, Snapshots};
+use pando_types::{Errno, FsError, InodeId, SegmentId, ShardId, Snapshots};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -30,6 +30,8 @@ pub(crate) struct StalledWork {
     purges: Mutex<BTreeMap<InodeId, (Instant, PurgeFailure)>>,
     /// The segments that a repack has found missing or damaged.
     damaged: Mutex<BTreeSet<SegmentId>>,
+    /// Since when logged segments cannot be moved to the store, and the last reason.
+    moves: Mutex<Option<(Instant, String)>>,
 }
 
 impl StalledWork {
@@ -46,6 +48,24 @@ impl StalledWork {
     /// Whether a purge has begun to fail within this time.
     pub fn has_purge_failure_within(&self, time: Duration) -> bool {
         self.purges.lock().values().any(|(since, _)| since.elapsed() < time)
+    }
+
+    /// Records the result of moving logged segments.
+    pub fn set_move_failure(&self, error: Option<&FsError>) {
+        let mut moves = self.moves.lock();
+        let since = moves.as_ref().map_or_else(Instant::now, |(since, _)| *since);
+        *moves = error.map(|error| (since, error.to_string()));
+    }
+
+    /// A sentence if logged segments could not be moved for a long time.
+    pub fn move_problem(&self, shard: ShardId) -> Option<String> {
+        let moves = self.moves.lock();
+        let (since, why) = moves.as_ref().filter(|(since, _)| since.elapsed() > WAIT_MAX)?;
+        let seconds = since.elapsed().as_secs();
+        Some(format!(
+            "shard {shard} could not move small files to the object store for {seconds} s ({why}); they are \
+             safe on the servers, but check that its leader may write to the store"
+        ))
     }
 
     /// Returns whether the damage is news.

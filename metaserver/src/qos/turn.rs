@@ -96,7 +96,7 @@ fn demand_of<'a>(leader: &Leader, caller: &Caller, command: &'a Command) -> Dema
         Command::Lock { change: LockChange::Release(_) | LockChange::HandBack(_), .. }
         | Command::ReleaseOrphans { .. } => Demand { may_wait: false, ..demand },
         // A client commits its closed files before it returns a directory.
-        Command::Commit(_) | Command::ReserveInodes { .. } => {
+        Command::Commit(_) | Command::CommitLogged(..) | Command::ReserveInodes { .. } => {
             Demand { may_wait: !leader.is_returning(caller.session), ..demand }
         }
         Command::Deliver(delivery) => {
@@ -119,7 +119,9 @@ fn first_inode(delivery: &Delivery) -> InodeId {
         Some(LocalChange::SetAttr { inode, .. }) => *inode,
         Some(LocalChange::Remove { parent, .. }) => *parent,
         Some(LocalChange::Rename { rename, .. }) => rename.parent,
-        Some(LocalChange::Commit(commit)) => commit.files.first().map_or(delivery.directory, |file| file.inode),
+        Some(LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _)) => {
+            commit.files.first().map_or(delivery.directory, |file| file.inode)
+        }
         None => delivery.directory,
     }
 }

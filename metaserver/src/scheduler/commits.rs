@@ -7,7 +7,6 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use pando_types::command::Commit;
-use pando_types::delegation::LocalChange;
 use pando_types::{Command, InodeId};
 use tokio::time::Instant;
 
@@ -57,10 +56,10 @@ pub(crate) struct UnreportedCommits(pub HashMap<InodeId, u64>);
 impl UnreportedCommits {
     pub fn add(&mut self, command: &Command) {
         match command {
-            Command::Commit(commit) => self.add_commit(commit, None),
+            Command::Commit(commit) | Command::CommitLogged(commit, _) => self.add_commit(commit, None),
             Command::Deliver(delivery) => {
                 for delivered in &delivery.changes {
-                    if let LocalChange::Commit(commit) = &delivered.change {
+                    if let Some(commit) = delivered.change.commit() {
                         self.add_commit(commit, Some(delivery.directory));
                     }
                 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pando_types::command::delegation::LocalChange;
-use pando_types::request::Response;
+use pando_types::request::{LoggedBytes, Response};
 use pando_types::{Command, LogEntry};
 
 /// The size of receiving, routing and answering any request, and of reading one record.
@@ -56,12 +56,12 @@ pub(super) fn size_of_command(command: &Command) -> u32 {
         Command::Repack(repack) => each(repack.moves.len(), CHANGE_SIZE / 2),
         Command::Annotate { inodes, .. } => each(inodes.len(), 2),
         Command::Purge { .. } => each(pando_types::limits::ENTRIES_PER_PURGE_MAX, CHANGE_SIZE / 2),
-        Command::Commit(commit) => each(commit.files.len(), CHANGE_SIZE / 2),
+        Command::Commit(commit) | Command::CommitLogged(commit, _) => each(commit.files.len(), CHANGE_SIZE / 2),
         Command::Deliver(delivery) => each(delivery.changes.len(), CHANGE_SIZE),
         Command::CloneFiles(clone) => each(clone.files.len(), CHANGE_SIZE),
         Command::Reclaim { inodes } | Command::ReleaseOrphans { inodes } => each(inodes.len(), CHANGE_SIZE / 2),
         Command::DropHistory { records } => each(records.len(), 2),
-        Command::ForgetSegments { segments } => each(segments.len(), 2),
+        Command::ForgetSegments { segments } | Command::Unlog { segments } => each(segments.len(), 2),
         Command::TakeNames { parts, .. } => parts.iter().map(|(_, names)| each(names.len(), 4)).sum(),
         Command::ReleaseNames { hold, .. } => hold.saturating_mul(4),
         Command::Retag { .. } => RETAG_SIZE,
@@ -78,10 +78,9 @@ pub(super) fn size_of_entries(entries: &[LogEntry]) -> u32 {
 
 /// The operations that a limit counts for a command: one, or one for each file of a batch.
 pub(super) fn operations_of(command: &Command) -> u32 {
-    let of_change =
-        |change: &LocalChange| if let LocalChange::Commit(commit) = change { commit.files.len() } else { 1 };
+    let of_change = |change: &LocalChange| change.commit().map_or(1, |commit| commit.files.len());
     let operations = match command {
-        Command::Commit(commit) => commit.files.len(),
+        Command::Commit(commit) | Command::CommitLogged(commit, _) => commit.files.len(),
         Command::Deliver(delivery) => delivery.changes.iter().map(|delivered| of_change(&delivered.change)).sum(),
         Command::CloneFiles(clone) => clone.files.len(),
         Command::Publish(publish) => publish.files.len(),
@@ -102,6 +101,7 @@ pub(super) fn size_of_answer(answer: &Response) -> u32 {
         Response::Content(content) => content.extents.len() / 4 + content.inline.len() / 1024,
         Response::Names(names) => 3 * names.len(),
         Response::Bytes(bytes) => bytes.len() / 1024,
+        Response::Logged(LoggedBytes::Found(bytes)) => bytes.len() / 1024,
         _ => 0,
     };
     size as u32

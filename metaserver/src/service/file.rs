@@ -11,7 +11,7 @@ use pando_types::{
     Command, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId, Timestamp,
 };
 
-use super::{answer, read_shard, session};
+use super::{answer, logged, read_shard, session};
 use crate::cross_shard::removed;
 use crate::node::LocalNode;
 use crate::placement::slots;
@@ -34,10 +34,12 @@ pub(super) async fn read_inode(
             Some(generation) => leader.read_snapshot(generation, read.inode, &read.query).await,
         }
     });
-    match &turn {
-        Some(turn) => turn.measure(answer).await,
-        None => answer.await,
-    }
+    let answer = match &turn {
+        Some(turn) => turn.measure(answer).await?,
+        None => answer.await?,
+    };
+    logged::hide_from_old_client(&leader, caller, &answer).await?;
+    Ok(answer)
 }
 
 pub(super) async fn dispatch(
@@ -86,9 +88,12 @@ pub(super) async fn dispatch(
 async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: ApplyChange) -> Result<Reply, FsError> {
     let ApplyChange { mut envelope, is_retry } = request;
     envelope.validate()?;
-    let facts = envelope.command.facts();
-    let (leader, may_cross) = (node.route_all(epoch, facts.home.iter())?, facts.may_cross);
+    let leader = node.route_all(epoch, envelope.command.facts().home.iter())?;
     leader.clients.renew(envelope.op.session);
+    // Before the turn, so that a wait holds no place in the scheduler.
+    logged::admit(&leader, caller, &mut envelope.command).await;
+    let facts = envelope.command.facts();
+    let may_cross = facts.may_cross;
     let turn = turn::of_change(&leader, caller, &envelope.command).await?;
     admission::admit_change(node, &leader, caller, &facts, is_retry)?;
     if !is_retry {

@@ -263,6 +263,7 @@ fn leads_upward(query: &Query) -> bool {
         | Query::ReadDir(_)
         | Query::ReadNames(_)
         | Query::ReadLink(_)
+        | Query::ReadLogged(_)
         | Query::ReadProjectId(_)
         | Query::GetXattr(_)
         | Query::ListXattr(_) => false,

@@ -66,6 +66,7 @@ async fn read_led(
     let stalled = &node.leader(replica.shard)?.stalled;
     problems.extend(stalled.cut_off_problems(&replica.summary().snapshots));
     problems.extend(stalled.purge_problems());
+    problems.extend(stalled.move_problem(replica.shard));
     problems.extend(replica.read(|view| stalled.damage_problem(view, replica.shard)).await?);
     let mut root = None;
     if replica.shard == ShardId(0) {

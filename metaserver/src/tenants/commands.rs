@@ -103,7 +103,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
             visit(inode, None);
             visit(parent, None);
         }
-        Commit(commit) => commit.files.iter_mut().for_each(|file| visit(&mut file.inode, None)),
+        Commit(all) | CommitLogged(all, _) => all.files.iter_mut().for_each(|file| visit(&mut file.inode, None)),
         Deliver(delivery) => each_delivered(delivery, &mut |inode| visit(inode, None)),
         CloneRange(range) => [&mut range.from, &mut range.to].into_iter().for_each(|inode| visit(inode, None)),
         ClonePast { generation, range } => {
@@ -123,7 +123,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
         | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
-        | SkipSessions { .. } => {
+        | SkipSessions { .. } | Unlog { .. } => {
             return Err(FsError::user(Errno::EPERM));
         }
     }
@@ -142,7 +142,9 @@ fn each_delivered(delivery: &mut Delivery, visit: &mut impl FnMut(&mut InodeId))
             LocalChange::Rename { rename, .. } => {
                 [&mut rename.parent, &mut rename.new_parent].into_iter().for_each(&mut *visit)
             }
-            LocalChange::Commit(commit) => commit.files.iter_mut().for_each(|file| visit(&mut file.inode)),
+            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => {
+                commit.files.iter_mut().for_each(|file| visit(&mut file.inode))
+            }
         }
     }
 }

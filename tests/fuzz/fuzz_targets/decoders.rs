@@ -47,6 +47,11 @@ mod tokens;
 #[path = "../../../front-ends/virtio-fs/src/wire.rs"]
 mod wire;
 
+/// The checksum that `format` expects.
+mod crc {
+    pub use crc32c::crc32c;
+}
+
 /// The error type that `frame` expects.
 mod error {
     #[derive(Debug)]
@@ -187,6 +192,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Detached => drop(keys::detached::decode(bytes)),
         KeyKind::Foreign => drop(keys::foreign::decode(bytes)),
         KeyKind::Note => drop(keys::note::decode(bytes)),
+        KeyKind::Logged => drop(keys::logged::decode(bytes)),
         KeyKind::AccessKey => drop((keys::access_key::parse(bytes), keys::access_key::decode(bytes))),
         KeyKind::Level => round_trip!(bytes, keys::level::decode, |level: &_| keys::level::encode(*level)),
         KeyKind::Divergence => drop(keys::divergence::decode(bytes)),
@@ -214,6 +220,7 @@ fn acl(bytes: &[u8]) {
 fn segment(bytes: &[u8]) {
     let id = SegmentId { session: SessionId(1), sequence: 2 };
     let _ = format::decode_tail(id, bytes, bytes.len() as u64);
+    let _ = (format::owners_of_unsealed(bytes), format::read_unsealed(bytes, 0..1));
     let Some((fields, tables)) = bytes.split_first_chunk::<16>() else { return };
     let number = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
     let (data_length, owner_count, check_count) = (u64::from(number(0)), number(8), number(12));
@@ -227,6 +234,9 @@ fn segment(bytes: &[u8]) {
     footer.put_u32_le(0);
     let crc = crc32c::crc32c(&footer[tables.len()..]);
     footer.put_u32_le(crc);
+    let unsealed = [&vec![0; data_length.min(1 << 16) as usize][..], &footer].concat();
+    let _ =
+        (format::owners_of_unsealed(&unsealed), format::read_unsealed(&unsealed, u64::from(number(4))..data_length));
     let object = [&footer[..], &format::encode_seal(id)].concat();
     let tail = &object[object.len().saturating_sub(format::TAIL_BYTES_MAX)..];
     let Ok(checks) = format::decode_tail(id, tail, data_length + object.len() as u64) else { return };

@@ -48,6 +48,7 @@ fn accepts_any_arguments(command: &Command) -> bool {
             | Command::DropHistory { .. }
             | Command::Purge { .. }
             | Command::Repack(_)
+            | Command::Unlog { .. }
             | Command::SetAccessKey { .. }
     )
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use pando_engine::kv::mem::MemKv;
 use pando_engine::{Engine, Kv, View, keys};
 use pando_types::command::{
-    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename,
-    RenameMode, XattrMode,
+    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, LoggedObject, NewNode, NewSegment,
+    Rename, RenameMode, XattrMode,
 };
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::file_lock::{Flavour, Lock, LockChange, Owner};
@@ -21,6 +21,8 @@ pub const SHARD: ShardId = ShardId(0);
 /// The client of all samples; the first session that a shard opens.
 pub const SESSION: SessionId = SessionId(1);
 
+/// The sequence of a segment that travels through the log.
+const LOGGED_SEQUENCE: u64 = 1 << 43 | 3;
 const ROOT: InodeId = InodeId::ROOT;
 
 /// An entry with one command of the client.
@@ -97,6 +99,10 @@ pub fn commands() -> Vec<Command> {
         Command::Commit(commit(CommitContent::Extents(extents(1)), Some(1))),
         Command::Commit(commit(CommitContent::Appended { extents: extents(2), from: 10, length: 90 }, Some(2))),
         Command::Commit(commit(CommitContent::AppendedInline(b"more".to_vec()), None)),
+        Command::CommitLogged(
+            commit(CommitContent::Extents(extents(LOGGED_SEQUENCE)), Some(LOGGED_SEQUENCE)),
+            LoggedObject(vec![7; 120]),
+        ),
         Command::Link { inode: file, parent: ROOT, name: name("h") },
         Command::SetXattr { inode: file, name: xattr.clone(), value: b"v".to_vec(), mode: XattrMode::Any },
         Command::SetAttr { inode: file, change: AttrChange::default(), size: Some(7) },

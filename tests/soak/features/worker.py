@@ -10,6 +10,7 @@ from random import Random
 
 from harness.deployment import Deployment
 from harness.process import Mount
+from harness.program import FAR_STORE
 from harness.waiting import HarnessError, expect
 
 from ..journal import Change
@@ -35,6 +36,8 @@ STEPS: dict[str, tuple[Callable[[Driver], None], int]] = {
     "restore": (snapshot_steps.restore, 2),
     "trash": (snapshot_steps.trash, 2),
 }
+# The other mounts treat the store as far, and so commit small files through the log.
+NEAR_MOUNT = "blue"
 # Bounds the tree, and with it the time of a comparison.
 NAMES_MAX = 60
 # Some kinds of steps find nothing to work on in some trees.
@@ -61,7 +64,8 @@ class FeatureWorker:
 
     def _mount(self, name: str, *flags: str) -> Path:
         point = self._deployment.folder / name
-        self._mounts.append(self._deployment.mount_at(point, *flags))
+        env = None if name == NEAR_MOUNT else FAR_STORE
+        self._mounts.append(self._deployment.mount_at(point, *flags, env=env))
         return point
 
     def unmount(self) -> None:

@@ -30,15 +30,24 @@ fn seed() -> u64 {
 
 #[test]
 fn acknowledged_changes_survive_repeated_kills() {
+    kill_repeatedly(Vec::new(), KILLS);
+}
+
+#[test]
+fn acknowledged_changes_survive_repeated_kills_with_a_far_store() {
+    kill_repeatedly(crate::far_store::far(), KILLS / 2);
+}
+
+fn kill_repeatedly(envs: Vec<(String, String)>, kills: u32) {
     let seed = seed();
     let mut random = Random::new(seed);
     // The load expects names to be durable without fsync.
-    let mut pando = Pando::prepare(Options { args: vec!["--sync-names".into()], ..Options::default() });
+    let mut pando = Pando::prepare(Options { args: vec!["--sync-names".into()], envs, ..Options::default() });
     pando.start();
     let mut writers: Vec<Writer> =
         (0..4).map(|index| Writer::new(pando.path(format!("writer-{index}")), seed ^ (index << 32), index)).collect();
     writers.iter().for_each(Writer::make_folder);
-    for round in 0..KILLS {
+    for round in 0..kills {
         let delay = Duration::from_millis(10 + random.below(350));
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -61,8 +70,8 @@ fn acknowledged_changes_survive_repeated_kills() {
         pando.fsck();
     }
     let acknowledged: u64 = writers.iter().map(|writer| writer.acknowledged).sum();
-    eprintln!("{KILLS} kills, {acknowledged} acknowledged operations");
-    assert!(acknowledged > u64::from(KILLS) * 4, "the load made too little progress: {acknowledged} operations");
+    eprintln!("{kills} kills, {acknowledged} acknowledged operations");
+    assert!(acknowledged > u64::from(kills) * 4, "the load made too little progress: {acknowledged} operations");
     if !pando.is_plain() {
         assert_gc_removes_crash_garbage(&pando, &mut writers);
     }
@@ -71,6 +80,11 @@ fn acknowledged_changes_survive_repeated_kills() {
 #[test]
 fn closed_files_in_a_new_directory_survive_kills() {
     kill_in_new_directories(Options::default(), true);
+}
+
+#[test]
+fn closed_files_in_a_new_directory_survive_kills_with_a_far_store() {
+    kill_in_new_directories(Options { envs: crate::far_store::far(), ..Options::default() }, true);
 }
 
 #[test]

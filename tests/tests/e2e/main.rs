@@ -22,6 +22,7 @@ mod delegation;
 mod escaping;
 mod external_suites;
 mod failover;
+mod far_store;
 mod faults;
 mod fragments;
 mod full_disk;

@@ -186,7 +186,7 @@ fn checkpoint_is_saved_and_loaded_under_changing_memory_pressure() {
 }
 
 #[test]
-fn read_ahead_starts_lower_in_a_cgroup_with_a_limit() {
+fn read_ahead_is_small_enough_for_a_cgroup_with_a_limit() {
     needs::pando();
     let group = Cgroup::new(2048 * MIB).unwrap_or_else(|| needs::skip("root, and a memory controller"));
     let mut setup = SingleServer::start(0);
@@ -194,7 +194,7 @@ fn read_ahead_starts_lower_in_a_cgroup_with_a_limit() {
     let device = fs::metadata(setup.mount(0)).unwrap().dev();
     let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
     let kb: u32 = fs::read_to_string(setting).unwrap().trim().parse().unwrap();
-    assert!(kb <= 4096, "{kb} KiB");
+    assert!(kb <= 1024, "{kb} KiB");
 }
 
 #[test]

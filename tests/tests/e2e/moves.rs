@@ -140,6 +140,7 @@ fn single_node_follows_its_store_into_a_bucket_and_does_not_return_when_it_is_re
     write(pando.mount(), 2);
     pando.restart();
     assert_files(pando.mount(), &[1, 2]);
+    assert_done(&pando.verb(&["gc"]));
     assert_eq!((segments_below(&server.bucket()).len(), segments_below(&pando.data().join("objects")).len()), (2, 1));
 }
 

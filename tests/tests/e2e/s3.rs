@@ -152,11 +152,11 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
     server.stop();
     std::thread::scope(|scope| {
         // The three failing writes run concurrently, because each waits for all retries.
-        scope.spawn(|| assert_errno(put(&paths[0], &seeded(2, 100_000)), libc::EIO));
+        scope.spawn(|| assert_errno(put(&paths[0], &seeded(2, 700_000)), libc::EIO));
         scope.spawn(|| assert_errno(put(&paths[1], &seeded(2, 9 << 20)), libc::EIO));
         scope.spawn(|| {
             let file = File::create(pando.path("fsync")).unwrap();
-            let written = file.write_all_at(&seeded(2, 50_000), 0);
+            let written = file.write_all_at(&seeded(2, 600_000), 0);
             assert_errno(written.and_then(|()| file.sync_all()), libc::EIO);
         });
         // Inline files and renames do not need the store.
@@ -165,11 +165,13 @@ fn store_outage_gives_eio_and_keeps_the_old_content() {
         fs::rename(pando.path("inline"), pando.path("renamed")).unwrap();
         assert!(start.elapsed() < Duration::from_secs(5), "waited for the store: {:?}", start.elapsed());
     });
+    put(&pando.path("logged"), &seeded(4, 100_000)).unwrap();
     server.resume();
     pando.restart();
     assert_same_bytes(&fs::read(&paths[0]).unwrap(), &seeded(1, 100_000));
     assert_same_bytes(&fs::read(&paths[1]).unwrap(), &seeded(1, 9 << 20));
     assert_eq!(fs::read(pando.path("renamed")).unwrap(), b"in the inode");
+    assert_same_bytes(&fs::read(pando.path("logged")).unwrap(), &seeded(4, 100_000));
     put(&paths[0], &seeded(3, 100_000)).unwrap();
     assert_same_bytes(&fs::read(&paths[0]).unwrap(), &seeded(3, 100_000));
     pando.fsck();

@@ -66,11 +66,11 @@ fn bucket_without_an_identity_object_gets_one() {
     fs::remove_file(pando.data().join("meta/BUCKET")).unwrap();
     fs::remove_file(&identity).unwrap();
     pando.restart();
-    fs::write(pando.path("file"), seeded(1, 100_000)).unwrap();
+    fs::write(pando.path("file"), seeded(1, 1 << 20)).unwrap();
     // If the identity is deleted by mistake, the segments still prove that the bucket is right.
     fs::remove_file(&identity).unwrap();
     pando.restart();
-    assert_same_bytes(&fs::read(pando.path("file")).unwrap(), &seeded(1, 100_000));
+    assert_same_bytes(&fs::read(pando.path("file")).unwrap(), &seeded(1, 1 << 20));
     assert!(identity.exists());
 }
 

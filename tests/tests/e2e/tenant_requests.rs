@@ -160,7 +160,10 @@ fn overwrite(inodes: &[InodeId]) -> Commit {
 }
 
 fn reads(Targets { directory, file }: Targets, snapshot: Option<Generation>) -> Vec<Request> {
-    let queries: [(InodeId, Query); 10] = [
+    let segment = pando_types::SegmentId::new(SessionId(1), file.slot(), 1).logged();
+    let part = pando_types::Extent { offset: 0, length: 1, segment, segment_offset: 0 };
+    let queries: [(InodeId, Query); 11] = [
+        (file, ReadLogged { part }.into()),
         (file, ReadProjectId.into()),
         (directory, Lookup { name: name("file") }.into()),
         (directory, GetAttr.into()),

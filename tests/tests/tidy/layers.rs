@@ -189,7 +189,11 @@ pub const LAYERS: &[Layer] = &[
         imports: "types",
         floors: &["engine", "ops", "digest fsck txn", "intent_locks read", "keys", "error", "access effect kv"],
     },
-    Layer { folder: "lib/segments", imports: "metrics types", floors: &["store", "error writer", "faults format"] },
+    Layer {
+        folder: "lib/segments",
+        imports: "metrics types",
+        floors: &["store", "error writer", "faults format", "crc"],
+    },
     Layer { folder: "lib/metrics", imports: "types", floors: &["series", "operation page", "slow_log timings wait"] },
     Layer {
         folder: "lib/types",

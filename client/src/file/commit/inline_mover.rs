@@ -74,10 +74,11 @@ impl InlineMover {
         self.waiting.lock()
     }
 
-    /// The largest file size that may be committed inline at the moment.
-    pub(crate) fn inline_max(&self) -> usize {
+    /// The largest file size that may be committed inline at the moment. A logged segment is as
+    /// fast, and the servers move it.
+    pub(crate) fn inline_max(&self, inode: InodeId) -> usize {
         let has_room = self.lock().bytes + INLINE_BYTES_MAX as u64 <= self.bytes_max && !self.budget.is_short();
-        if has_room { INLINE_BYTES_MAX } else { INLINE_BYTES_KEPT_MAX }
+        if has_room && !self.packer.may_log(inode) { INLINE_BYTES_MAX } else { INLINE_BYTES_KEPT_MAX }
     }
 
     /// Queues the whole content of a file that was just committed inline, unless it is small enough

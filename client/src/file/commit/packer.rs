@@ -1,25 +1,29 @@
 //! Group commit: files that are closed at the same time share one segment and one command.
 //!
 //! The next batch collects files while earlier batches are running. No file waits for a batch to
-//! fill.
+//! fill. If the store is far, a small segment travels with its command instead of being uploaded.
 //!
 //! Not here: the content of a file's commit (`state/commit.rs`).
 //!
 //! Invariants:
 //! - A batch belongs to one slot, and fits into one segment and one command.
-//! - At most [`BATCHES_MAX`] batches of a queue are running.
+//! - At most [`BATCHES_MAX`] batches of a queue are running, and further ones only if they are
+//!   large.
 //! - Every item gets exactly one outcome.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use pando_segments::Writer;
-use pando_types::command::{Commit, CommitContent, FileCommit, NewSegment};
+use pando_types::command::{Commit, CommitContent, FileCommit, LoggedObject, NewSegment};
 use pando_types::limits::{
-    ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX,
+    ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, LOGGED_BYTES_MAX, OWNERS_PER_SEGMENT_MAX,
+    SEGMENT_BYTES_MAX,
 };
-use pando_types::{Attr, Errno, Extent, FsError, InodeId, SlotId};
+use pando_types::{Attr, Errno, Extent, FsError, InodeId, SegmentId, ShardId, SlotId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
@@ -31,6 +35,11 @@ use crate::file::state::sealed::{SealedBlock, SegmentLocation};
 
 /// The limit of running batches for each queue. One is uploaded while the other is committed.
 const BATCHES_MAX: usize = 2;
+/// A further batch starts if this many bytes wait. Its upload takes longer than the store's answer,
+/// so collecting more would only delay it.
+const LARGE_BATCH_BYTES: usize = 2 << 20;
+/// After a shard has refused a segment, segments go to the store for this long.
+const LOG_PAUSE: Duration = Duration::from_secs(1);
 /// The limit for the encoded size of all items of a command.
 const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX / 2;
 
@@ -84,11 +93,22 @@ pub(crate) struct Packer {
     metadata: Arc<dyn Metadata>,
     segments: Segments,
     queues: Mutex<HashMap<(SlotId, CommitQueue), QueueState>>,
+    /// When each shard has last refused a segment.
+    refusals: Mutex<HashMap<ShardId, Instant>>,
 }
 
 impl Packer {
     pub(crate) fn new(metadata: Arc<dyn Metadata>, segments: Segments) -> Arc<Packer> {
-        Arc::new(Packer { metadata, segments, queues: Mutex::default() })
+        Arc::new(Packer { metadata, segments, queues: Mutex::default(), refusals: Mutex::default() })
+    }
+
+    /// Whether a small segment of this file would travel through the log now.
+    pub(crate) fn may_log(&self, inode: InodeId) -> bool {
+        if !self.segments.store.is_far() || !self.metadata.takes_logged() {
+            return false;
+        }
+        let shard = self.metadata.shard(inode);
+        self.refusals.lock().get(&shard).is_none_or(|at| at.elapsed() > LOG_PAUSE)
     }
 
     /// Commits one file, together with other waiting files. The deadlines of store and metadata
@@ -144,7 +164,7 @@ impl Packer {
         let batch = {
             let mut queues = self.lock();
             let queue = queues.get_mut(&key)?;
-            if queue.waiting.is_empty() || queue.running >= BATCHES_MAX {
+            if queue.waiting.is_empty() || (queue.running >= BATCHES_MAX && !is_large(&queue.waiting)) {
                 return None;
             }
             queue.running += 1;
@@ -159,75 +179,69 @@ impl Packer {
         }))
     }
 
-    async fn run_batch(&self, batch: Vec<Item>, kind: CommitQueue) {
-        let stored = match kind {
-            CommitQueue::Plain => batch.into_iter().map(|item| (item, Vec::new())).collect(),
-            CommitQueue::Packed | CommitQueue::Staged | CommitQueue::Moved => {
-                match self.store_together(batch, kind).await {
-                    Ok(stored) => stored,
-                    Err((batch, error)) => {
-                        for item in batch {
-                            item.finish(CommitOutcome::Unstored(error.clone()));
-                        }
-                        return;
-                    }
-                }
+    async fn run_batch(&self, mut batch: Vec<Item>, kind: CommitQueue) {
+        if kind == CommitQueue::Plain {
+            return self.commit(batch.into_iter().map(|item| (item, Vec::new())).collect()).await;
+        }
+        if kind != CommitQueue::Moved && fits_into_log(&batch) && self.may_log(batch[0].inode) {
+            batch = self.commit_through_log(batch).await;
+        }
+        match self.store_together(&batch, kind).await {
+            Ok(locations) => self.commit(batch.into_iter().zip(locations).collect()).await,
+            Err(error) => batch.into_iter().for_each(|item| item.finish(CommitOutcome::Unstored(error.clone()))),
+        }
+    }
+
+    /// Sends the blocks of all items with their commit. Returns the items if that is not possible.
+    async fn commit_through_log(&self, batch: Vec<Item>) -> Vec<Item> {
+        let inode = batch[0].inode;
+        let id = match self.metadata.segment_id(inode).await {
+            Ok(id) => id.logged(),
+            Err(error) => {
+                batch.into_iter().for_each(|item| item.finish(CommitOutcome::Unstored(error.clone())));
+                return Vec::new();
             }
         };
-        self.commit(stored).await;
+        let (parts, locations) = pack(&batch, id);
+        let object = LoggedObject(parts.concat());
+        if object.0.len() > LOGGED_BYTES_MAX {
+            return batch;
+        }
+        let refused = self.try_commit(batch.into_iter().zip(locations).collect(), Some(object)).await;
+        if !refused.is_empty() {
+            tracing::debug!(%inode, "the log of the file's shard takes no more bytes now; they are uploaded");
+            self.refusals.lock().insert(self.metadata.shard(inode), Instant::now());
+        }
+        refused.into_iter().map(|(item, _)| item).collect()
     }
 
     /// Stores the blocks of all items in one segment.
-    async fn store_together(
-        &self,
-        batch: Vec<Item>,
-        kind: CommitQueue,
-    ) -> Result<Vec<(Item, BlockLocations)>, (Vec<Item>, FsError)> {
-        let Some(inode) = batch.first().map(|item| item.inode) else { return Ok(Vec::new()) };
-        let id = match self.metadata.segment_id(inode).await {
-            Ok(id) => id,
-            Err(error) => return Err((batch, error)),
-        };
-        let mut writer = Writer::new();
-        let mut bases = Vec::new();
-        for item in &batch {
-            for block in &item.prepared.blocks {
-                bases.push(writer.data_length());
-                for run in block.runs().unwrap_or_default() {
-                    writer.push(item.inode, run.offset, run.data);
-                }
-            }
-        }
-        let (object, length) = writer.finish();
-        let stored = if kind == CommitQueue::Staged {
-            self.segments.stage(id, object, batch.iter().map(|item| item.inode).collect()).await
+    async fn store_together(&self, batch: &[Item], kind: CommitQueue) -> Result<Vec<BlockLocations>, FsError> {
+        let Some(first) = batch.first() else { return Ok(Vec::new()) };
+        let id = self.metadata.segment_id(first.inode).await?;
+        let (object, locations) = pack(batch, id);
+        if kind == CommitQueue::Staged {
+            self.segments.stage(id, object, batch.iter().map(|item| item.inode).collect()).await?;
         } else {
-            self.segments.put(id, object).await
-        };
-        if let Err(error) = stored {
-            return Err((batch, error.into()));
+            self.segments.put(id, object).await?;
         }
-        let mut bases = bases.into_iter();
-        let location = |item: Item| {
-            let blocks = item.prepared.blocks.iter().cloned();
-            let packed = blocks
-                .zip(bases.by_ref())
-                .map(|(block, base)| (block, SegmentLocation { segment: id, base, length }))
-                .collect();
-            (item, packed)
-        };
-        Ok(batch.into_iter().map(location).collect())
+        Ok(locations)
     }
 
     async fn commit(&self, mut stored: Vec<(Item, BlockLocations)>) {
         while !stored.is_empty() {
-            stored = self.try_commit(stored).await;
+            stored = self.try_commit(stored, None).await;
         }
     }
 
-    /// Returns the items to retry. After ENOSPC these are the items that need no space: a
-    /// truncation frees space, and must not fail because of other files in its batch.
-    async fn try_commit(&self, stored: Vec<(Item, BlockLocations)>) -> Vec<(Item, BlockLocations)> {
+    /// Returns the items to retry: all, if the log has refused `object`. After ENOSPC these are the
+    /// items that need no space: a truncation frees space, and must not fail because of other files
+    /// in its batch.
+    async fn try_commit(
+        &self,
+        stored: Vec<(Item, BlockLocations)>,
+        object: Option<LoggedObject>,
+    ) -> Vec<(Item, BlockLocations)> {
         let mut commit = Commit { files: Vec::new(), segments: Vec::new() };
         let mut sent = Vec::new();
         for (item, packed) in stored {
@@ -243,11 +257,14 @@ impl Packer {
         commit.segments.sort_by_key(|s| s.id);
         commit.segments.dedup_by_key(|s| s.id);
         let contents: Vec<_> = commit.files.iter().map(|f| f.content.clone()).collect();
-        let result = match sent.is_empty() {
-            true => return Vec::new(),
-            false => self.metadata.commit(commit).await,
+        let is_logged = object.is_some();
+        let result = match object {
+            _ if sent.is_empty() => return Vec::new(),
+            Some(object) => self.metadata.commit_logged(commit, object).await,
+            None => self.metadata.commit(commit).await,
         };
         match result {
+            Err(error) if is_logged && error == FsError::user(Errno::EBUSY) => return sent,
             Ok(results) if results.len() == sent.len() => {
                 for (((item, packed), content), result) in sent.into_iter().zip(contents).zip(results) {
                     item.finish(match result {
@@ -269,7 +286,10 @@ impl Packer {
                 return rest.into_iter().map(|(one, _)| one).collect();
             }
             Err(error) => sent.into_iter().for_each(|(item, packed)| {
-                packed.iter().for_each(|(block, location)| block.mark_in_doubt(location.segment));
+                // The extents of a logged segment move at once, so its bytes are the evidence.
+                if !is_logged {
+                    packed.iter().for_each(|(block, location)| block.mark_in_doubt(location.segment));
+                }
                 item.finish(CommitOutcome::Failed(error.clone()));
             }),
         }
@@ -321,6 +341,39 @@ impl Item {
     }
 }
 
+fn is_large(waiting: &VecDeque<Item>) -> bool {
+    waiting.iter().map(Item::data_bytes).sum::<usize>() >= LARGE_BATCH_BYTES
+}
+
+/// Whether the bytes of a batch are few, and can be searched for if its commit gets no answer. That
+/// search includes the holes after a truncation.
+fn fits_into_log(batch: &[Item]) -> bool {
+    let is_compact = |item: &Item| {
+        let end = item.prepared.pieces.last().map_or(0, |piece| piece.offset + piece.length);
+        item.prepared.commit.cut.is_none_or(|cut| end.saturating_sub(cut) <= LOGGED_BYTES_MAX as u64)
+    };
+    batch.iter().map(Item::data_bytes).sum::<usize>() < LOGGED_BYTES_MAX && batch.iter().all(is_compact)
+}
+
+/// Builds the segment of a batch. Returns its object, and the locations of each item's blocks.
+fn pack(batch: &[Item], segment: SegmentId) -> (Vec<Bytes>, Vec<BlockLocations>) {
+    let length = batch.iter().map(Item::data_bytes).sum::<usize>() as u64;
+    let mut writer = Writer::new();
+    let mut locations = Vec::new();
+    for item in batch {
+        let mut blocks = Vec::new();
+        for block in &item.prepared.blocks {
+            blocks.push((block.clone(), SegmentLocation { segment, base: writer.data_length(), length }));
+            for run in block.runs().unwrap_or_default() {
+                writer.push(item.inode, run.offset, run.data);
+            }
+        }
+        locations.push(blocks);
+    }
+    assert_eq!(writer.data_length(), length, "the blocks of a commit stay in memory until it has ended");
+    (writer.finish().0, locations)
+}
+
 /// Takes as many items from the front as fit into a batch, and at least one.
 fn next_batch(waiting: &mut VecDeque<Item>) -> Vec<Item> {
     let (mut batch, mut data, mut extents, mut command): (Vec<Item>, _, _, _) = (Vec::new(), 0, 0, 0);
@@ -363,13 +416,7 @@ fn file_commit(item: &Item, packed: &BlockLocations) -> Option<(FileCommit, Vec<
 /// Appends an extent, or extends the last one if the two are contiguous.
 fn push_joined(extents: &mut Vec<Extent>, extent: Extent) {
     match extents.last_mut() {
-        Some(last)
-            if last.end() == extent.offset
-                && last.segment == extent.segment
-                && last.segment_offset + last.length == extent.segment_offset =>
-        {
-            last.length += extent.length;
-        }
+        Some(last) if last.leads_to(extent) => last.length += extent.length,
         _ => extents.push(extent),
     }
 }

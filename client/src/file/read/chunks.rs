@@ -9,6 +9,7 @@
 //! - Chunks that were read to their end are evicted first.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -33,6 +34,17 @@ const SPARE_BYTES_MIN: usize = 4096;
 /// The result of fetching a chunk, or `None` while the fetch runs.
 type Fetched = Option<Result<Bytes, SegmentError>>;
 
+/// Why a chunk is in the cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChunkKind {
+    /// It was prefetched or written as a part of one file.
+    Stream,
+    /// It has the neighbours of a small file. It starts with a checksum block.
+    Region,
+    /// No reader is expected, so the chunk is evicted before prefetched ones.
+    Spare,
+}
+
 /// The cached chunks of one client.
 pub(crate) struct ChunkCache {
     index: Mutex<ChunkIndex>,
@@ -47,6 +59,8 @@ struct ChunkIndex {
     order: BTreeMap<i64, (SegmentId, u64)>,
     clock: i64,
     bytes: u64,
+    /// The bytes of the chunks that wait for their readers.
+    unread_bytes: u64,
 }
 
 struct Chunk {
@@ -54,16 +68,19 @@ struct Chunk {
     used: i64,
     begun: Instant,
     touched: Instant,
-    /// No reader is expected, so the chunk is evicted before prefetched ones.
-    is_spare: bool,
+    kind: ChunkKind,
     fetched: watch::Receiver<Fetched>,
-    _grant: MemoryGrant,
+    grant: MemoryGrant,
 }
 
 impl Chunk {
     fn new(length: u64, fetched: watch::Receiver<Fetched>, grant: MemoryGrant) -> Chunk {
         let now = Instant::now();
-        Chunk { length, used: 0, begun: now, touched: now, is_spare: false, fetched, _grant: grant }
+        Chunk { length, used: 0, begun: now, touched: now, kind: ChunkKind::Stream, fetched, grant }
+    }
+
+    fn unread_bytes(&self) -> u64 {
+        if self.used > 0 { self.length } else { 0 }
     }
 }
 
@@ -72,6 +89,7 @@ pub(crate) struct ChunkRef {
     /// Offset of the chunk in the segment's data.
     pub(crate) start: u64,
     pub(crate) length: u64,
+    pub(crate) kind: ChunkKind,
     /// When the fetch started.
     pub(crate) begun: Instant,
     fetched: watch::Receiver<Fetched>,
@@ -102,14 +120,37 @@ impl ChunkCache {
     /// `to`.
     pub(crate) fn find(&self, segment: SegmentId, at: u64, to: u64) -> Option<ChunkRef> {
         let mut index = self.lock();
-        let (&key, chunk) = index.chunks.range(..=(segment, at)).next_back()?;
-        let (length, end) = (chunk.length, key.1 + chunk.length);
-        if key.0 != segment || end <= at {
-            return None;
+        let (start, chunk) = index.holding(segment, at)?;
+        let found = ChunkRef {
+            start,
+            length: chunk.length,
+            kind: chunk.kind,
+            begun: chunk.begun,
+            fetched: chunk.fetched.clone(),
+        };
+        index.touch((segment, start), to >= start + found.length);
+        Some(found)
+    }
+
+    /// The kind of the chunk that holds offset `at`. Does not count as a use.
+    pub(crate) fn kind_at(&self, segment: SegmentId, at: u64) -> Option<ChunkKind> {
+        self.lock().holding(segment, at).map(|(_, chunk)| chunk.kind)
+    }
+
+    /// Whether one chunk holds all of a range.
+    pub(crate) fn covers(&self, segment: SegmentId, range: &Range<u64>) -> bool {
+        self.lock().holding(segment, range.start).is_some_and(|(start, chunk)| start + chunk.length >= range.end)
+    }
+
+    /// The bytes that can be prefetched without evicting a chunk that waits for its reader.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        let mut index = self.lock();
+        while let Some((_, &key)) = index.order.range(0..).next()
+            && index.chunks[&key].touched.elapsed() > IDLE_TIME
+        {
+            index.touch(key, true);
         }
-        let (fetched, begun) = (chunk.fetched.clone(), chunk.begun);
-        index.touch(key, to >= end);
-        Some(ChunkRef { start: key.1, length, begun, fetched })
+        self.share.load(Ordering::Relaxed).saturating_sub(index.unread_bytes)
     }
 
     /// Where the first chunk after `at` begins.
@@ -119,14 +160,23 @@ impl ChunkCache {
         (key.0 == segment).then_some(key.1)
     }
 
-    /// Reserves a chunk for prefetching. Returns `None` if it is cached already, or memory is
-    /// short.
-    pub(crate) fn begin(self: &Arc<Self>, segment: SegmentId, start: u64, length: u64) -> Option<ChunkFetch> {
-        if self.find(segment, start, start).is_some() || !self.make_room(length) {
+    /// Reserves a chunk for prefetching, in place of the chunks within its range. Returns `None` if
+    /// it is cached already, or memory is short.
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        segment: SegmentId,
+        range: Range<u64>,
+        kind: ChunkKind,
+    ) -> Option<ChunkFetch> {
+        let length = range.end - range.start;
+        if self.covers(segment, &range) || !self.make_room(length) {
             return None;
         }
         let grant = self.budget.try_take(Purpose::Buffer, length)?;
-        self.fetching((segment, start), length, grant, false)
+        // A search only looks at the nearest chunk, so these would hide the new one.
+        let hidden = self.lock().remove_within(segment, &range);
+        drop(hidden);
+        self.fetching((segment, range.start), length, grant, kind)
     }
 
     /// Like [`Self::begin`], for a checksum block of which a reader needs only a part. The block is
@@ -135,7 +185,7 @@ impl ChunkCache {
     pub(crate) fn begin_spare(self: &Arc<Self>, segment: SegmentId, start: u64, length: u64) -> Option<ChunkFetch> {
         let has_room = self.find(segment, start, start).is_none() && self.make_room(length);
         let grant = has_room.then(|| self.budget.try_take(Purpose::Spare, length)).flatten()?;
-        self.fetching((segment, start), length, grant, true)
+        self.fetching((segment, start), length, grant, ChunkKind::Spare)
     }
 
     /// Caches bytes that were read from `start`, except for the parts that are cached.
@@ -169,10 +219,10 @@ impl ChunkCache {
         key: (SegmentId, u64),
         length: u64,
         grant: MemoryGrant,
-        is_spare: bool,
+        kind: ChunkKind,
     ) -> Option<ChunkFetch> {
         let (sender, fetched) = watch::channel(None);
-        self.lock().put(key, Chunk { is_spare, ..Chunk::new(length, fetched, grant) })?;
+        self.lock().put(key, Chunk { kind, ..Chunk::new(length, fetched, grant) })?;
         Some(ChunkFetch { chunks: self.clone(), key, fetched: sender, done: false })
     }
 
@@ -219,13 +269,11 @@ impl ChunkCache {
         let mut evicted = Vec::new();
         let mut index = self.lock();
         while freed < bytes {
-            let Some((&used, &key)) = index.order.first_key_value() else { break };
-            if !index.chunks.get(&key).is_none_or(&may_evict) {
+            let Some((_, &key)) = index.order.first_key_value() else { break };
+            if !may_evict(&index.chunks[&key]) {
                 break;
             }
-            index.order.remove(&used);
-            if let Some(chunk) = index.chunks.remove(&key) {
-                index.bytes -= chunk.length;
+            if let Some(chunk) = index.remove(key) {
                 freed += chunk.length;
                 evicted.push(chunk);
             }
@@ -243,13 +291,20 @@ impl ChunkCache {
         over == 0 || self.shrink(over) >= over
     }
 
-    fn remove(&self, key: (SegmentId, u64)) {
+    /// Removes the chunk of a fetch that has failed, or shortens it to the bytes that there are.
+    fn settle(&self, key: (SegmentId, u64), fetched: &watch::Sender<Fetched>, length: u64) {
         let mut index = self.lock();
-        if let Some(chunk) = index.chunks.remove(&key) {
-            index.bytes -= chunk.length;
-            index.order.remove(&chunk.used);
-            drop(index);
+        let is_changed = |chunk: &Chunk| chunk.length != length && chunk.fetched.same_channel(&fetched.subscribe());
+        if !index.chunks.get(&key).is_some_and(is_changed) {
+            return;
         }
+        let Some(mut chunk) = index.remove(key) else { return };
+        let unused = chunk.grant.split(chunk.length - length);
+        if length > 0 {
+            index.put(key, Chunk { length, ..chunk });
+        }
+        drop(index);
+        drop(unused);
     }
 
     fn lock(&self) -> MutexGuard<'_, ChunkIndex> {
@@ -258,16 +313,38 @@ impl ChunkCache {
 }
 
 impl ChunkIndex {
+    /// The chunk that holds offset `at`, with its start.
+    fn holding(&self, segment: SegmentId, at: u64) -> Option<(u64, &Chunk)> {
+        let (key, chunk) = self.chunks.range(..=(segment, at)).next_back()?;
+        (key.0 == segment && at < key.1 + chunk.length).then_some((key.1, chunk))
+    }
+
     fn touch(&mut self, key: (SegmentId, u64), finished: bool) {
         self.clock += 1;
         // Finished and spare chunks are evicted before all others, in the order of their last use.
         if let Some(chunk) = self.chunks.get_mut(&key) {
-            let used = if finished || chunk.is_spare { i64::MIN + self.clock } else { self.clock };
             self.order.remove(&chunk.used);
-            chunk.used = used;
+            self.unread_bytes -= chunk.unread_bytes();
+            chunk.used = if finished || chunk.kind == ChunkKind::Spare { i64::MIN + self.clock } else { self.clock };
             chunk.touched = Instant::now();
-            self.order.insert(used, key);
+            self.unread_bytes += chunk.unread_bytes();
+            self.order.insert(chunk.used, key);
         }
+    }
+
+    fn remove(&mut self, key: (SegmentId, u64)) -> Option<Chunk> {
+        let chunk = self.chunks.remove(&key)?;
+        self.bytes -= chunk.length;
+        self.unread_bytes -= chunk.unread_bytes();
+        self.order.remove(&chunk.used);
+        Some(chunk)
+    }
+
+    fn remove_within(&mut self, segment: SegmentId, range: &Range<u64>) -> Vec<Chunk> {
+        let starting = self.chunks.range((segment, range.start)..(segment, range.end));
+        let within: Vec<_> =
+            starting.filter(|(key, chunk)| key.1 + chunk.length <= range.end).map(|(key, _)| *key).collect();
+        within.into_iter().filter_map(|key| self.remove(key)).collect()
     }
 
     /// Returns `None` and does nothing if the chunk exists.
@@ -276,7 +353,7 @@ impl ChunkIndex {
             return None;
         }
         self.bytes += chunk.length;
-        self.chunks.insert(key, chunk);
+        self.chunks.insert(key, Chunk { used: 0, ..chunk });
         self.touch(key, false);
         Some(())
     }
@@ -292,9 +369,11 @@ impl ChunkRef {
 }
 
 impl ChunkFetch {
-    /// Passes the result to all waiting readers. A failure is not cached.
+    /// Passes the result to all waiting readers. A failure is not cached. The bytes are fewer than
+    /// were reserved if the segment ends earlier.
     pub(crate) fn finish(mut self, result: Result<Bytes, SegmentError>) {
-        self.done = result.is_ok();
+        self.chunks.settle(self.key, &self.fetched, result.as_ref().map_or(0, |bytes| bytes.len() as u64));
+        self.done = true;
         self.fetched.send_replace(Some(result));
     }
 }
@@ -302,7 +381,7 @@ impl ChunkFetch {
 impl Drop for ChunkFetch {
     fn drop(&mut self) {
         if !self.done {
-            self.chunks.remove(self.key);
+            self.chunks.settle(self.key, &self.fetched, 0);
         }
     }
 }
@@ -320,17 +399,32 @@ mod tests {
     async fn chunk_is_fetched_once_for_all_readers() {
         let budget = Budget::new(1000, 100);
         let chunks = ChunkCache::new(budget.clone(), 300);
-        let fetching = chunks.begin(segment(1), 100, 50).unwrap();
-        assert!(chunks.begin(segment(1), 100, 50).is_none());
+        let fetching = chunks.begin(segment(1), 100..150, ChunkKind::Stream).unwrap();
+        assert!(chunks.begin(segment(1), 100..150, ChunkKind::Stream).is_none());
         assert!(chunks.find(segment(1), 99, 99).is_none() && chunks.find(segment(2), 120, 120).is_none());
         assert_eq!(chunks.next_start(segment(1), 0), Some(100));
         let waiting = tokio::spawn(chunks.find(segment(1), 149, 149).unwrap().bytes());
         fetching.finish(Ok(Bytes::from(vec![7; 50])));
         assert_eq!(waiting.await.unwrap().unwrap().unwrap().len(), 50);
-        let failing = chunks.begin(segment(1), 200, 50).unwrap();
+        let failing = chunks.begin(segment(1), 200..250, ChunkKind::Stream).unwrap();
         drop(failing);
         assert!(chunks.find(segment(1), 200, 200).is_none(), "a cancelled fetch leaves no chunk");
         assert_eq!(budget.usage().0, 50);
+    }
+
+    #[tokio::test]
+    async fn region_replaces_the_blocks_in_it_and_shrinks_to_its_segment() {
+        let budget = Budget::new(1000, 100);
+        let chunks = ChunkCache::new(budget.clone(), 500);
+        let replaced = chunks.begin_spare(segment(1), 0, 10).unwrap();
+        chunks.begin_spare(segment(1), 50, 10).unwrap().finish(Ok(Bytes::from(vec![1; 10])));
+        let region = chunks.begin(segment(1), 0..400, ChunkKind::Region).unwrap();
+        drop(replaced);
+        assert_eq!((chunks.kind_at(segment(1), 70), chunks.free_bytes()), (Some(ChunkKind::Region), 100));
+        region.finish(Ok(Bytes::from(vec![1; 150])));
+        assert_eq!((chunks.kind_at(segment(1), 150), chunks.free_bytes(), budget.usage().0), (None, 350, 150));
+        assert!(chunks.find(segment(1), 100, 150).is_some());
+        assert_eq!(chunks.free_bytes(), 500, "it is read to its end");
     }
 
     #[tokio::test]
@@ -338,12 +432,12 @@ mod tests {
         let budget = Budget::new(1000, 200);
         let chunks = ChunkCache::new(budget.clone(), 300);
         let full = budget.try_take(Purpose::Buffer, 800).unwrap();
-        assert!(chunks.begin(segment(1), 0, 100).is_none());
+        assert!(chunks.begin(segment(1), 0..100, ChunkKind::Stream).is_none());
         chunks.begin_spare(segment(1), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
         assert!(chunks.find(segment(1), 10, 20).is_some());
         drop(full);
         for n in 2..5 {
-            chunks.begin(segment(n), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+            chunks.begin(segment(n), 0..100, ChunkKind::Stream).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
         }
         assert!(chunks.find(segment(1), 0, 1).is_none() && chunks.find(segment(2), 0, 1).is_some());
     }
@@ -372,12 +466,12 @@ mod tests {
         let budget = Budget::new(1000, 100);
         let chunks = ChunkCache::new(budget.clone(), 300);
         for n in 0..3 {
-            assert!(chunks.begin(segment(9), 0, 301).is_none(), "larger than the share");
-            chunks.begin(segment(n), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+            assert!(chunks.begin(segment(9), 0..301, ChunkKind::Stream).is_none(), "larger than the share");
+            chunks.begin(segment(n), 0..100, ChunkKind::Stream).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
         }
-        assert!(chunks.begin(segment(3), 0, 100).is_none(), "the others wait for their readers");
+        assert!(chunks.begin(segment(3), 0..100, ChunkKind::Stream).is_none(), "the others wait for their readers");
         assert!(chunks.find(segment(2), 0, 100).is_some(), "read to its end");
-        chunks.begin(segment(3), 0, 100).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+        chunks.begin(segment(3), 0..100, ChunkKind::Stream).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
         assert!(chunks.find(segment(2), 0, 0).is_none() && chunks.find(segment(0), 0, 0).is_some());
         assert_eq!(budget.usage().0, 300);
         assert!(chunks.find(segment(3), 0, 100).is_some());

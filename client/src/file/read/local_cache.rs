@@ -10,10 +10,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pando_metaclient::snapshot_inodes::is_snapshot_inode;
-use pando_types::SegmentId;
+use pando_metrics::CLIENT;
+use pando_types::{Attr, Extent, InodeId, SegmentId};
 use parking_lot::MutexGuard;
 
-use crate::cache::local::{COPY_BYTES_MIN, ContentId, LocalCopy, PartialCopy};
+use crate::cache::admission::Admission;
+use crate::cache::local::{COPY_BYTES_MIN, ContentId, DiskCache, LocalCopy, PartialCopy};
 use crate::cache::pages::ChecksummedFile;
 use crate::file::Files;
 use crate::file::handle::HandleId;
@@ -41,14 +43,41 @@ impl Files {
     /// See [`crate::Client::local_copy`].
     pub(crate) fn local_copy(&self, id: HandleId) -> Option<Arc<LocalCopy>> {
         let file = self.handle(id).ok()?.file.clone();
-        self.local.as_ref()?.find_checked(committed(&file)?)
+        let cache = self.local.as_ref()?;
+        cache.find_checked(self.committed(&file)?).inspect(|_| cache.note_hit())
+    }
+
+    /// See [`crate::Client::keep_in_local_cache`].
+    pub(crate) fn keep_in_local_cache(&self, inode: InodeId) {
+        if let Some(file) = self.table.find(inode) {
+            *file.admission.lock() = Some(Admission::ALWAYS);
+        }
+    }
+
+    pub(super) fn count_local_hit(&self) {
+        CLIENT.local_cache_hits.inc();
+        self.local.iter().for_each(|cache| cache.note_hit());
+    }
+
+    /// The entries that may make room for a file. The first call after an open counts as its miss.
+    fn admission(&self, cache: &DiskCache, file: &OpenFile) -> Admission {
+        *file.admission.lock().get_or_insert_with(|| cache.note_miss(self.metadata.live_inode(file.inode)))
     }
 
     /// The key of the file's content in the local cache. Returns `None` if there is no cache, or if
     /// the file has uncommitted changes.
     pub(super) fn cache_key(&self, file: &OpenFile) -> Option<ContentId> {
+        self.local.as_ref().and_then(|_| self.committed(file))
+    }
+
+    fn committed(&self, file: &OpenFile) -> Option<ContentId> {
         // Inode numbers in snapshots are only valid in this process, but the cache outlives it.
-        self.local.as_ref().filter(|_| !is_snapshot_inode(file.inode)).and_then(|_| committed(file))
+        let inode = Some(self.metadata.live_inode(file.inode)).filter(|inode| !is_snapshot_inode(*inode))?;
+        // One lock covers both reads. A commit between them would give new bytes the old version.
+        file.with(|state| {
+            let is_committed = state.is_clean() && !state.lost;
+            is_committed.then(|| ContentId::of_file(inode, state.version(), state.size()))
+        })
     }
 
     /// Reads whole pages, if they are cached and intact.
@@ -62,7 +91,10 @@ impl Files {
                 None => false,
             };
             if !is_current {
-                let begin = || cache.begin(content).map(CachedCopy::Partial);
+                let begin = || {
+                    let has_copy = content.size() >= COPY_BYTES_MIN;
+                    has_copy.then(|| cache.begin(content, self.admission(cache, file)))?.map(CachedCopy::Partial)
+                };
                 *local = cache.find(content).map(|copy| CachedCopy::Complete(content, copy)).or_else(begin);
             }
             match &*local {
@@ -86,7 +118,26 @@ impl Files {
     /// the file is not cached by segment.
     pub(super) fn shared_copy(&self, file: &OpenFile, segment: SegmentId) -> Option<Arc<PartialCopy>> {
         let is_cached = self.is_cached_by_segment(file.with(|state| state.size()));
-        self.local.as_ref().filter(|_| is_cached)?.begin(ContentId::of_segment(segment))
+        let cache = self.local.as_ref().filter(|_| is_cached)?;
+        let content = ContentId::of_segment(segment);
+        cache.begin(content, Admission::IF_FREE).or_else(|| cache.begin(content, self.admission(cache, file)))
+    }
+
+    /// Whether the cached copy of its segment has an extent of a small file.
+    pub(super) fn has_shared_copy(&self, file: &OpenFile, extent: Extent) -> bool {
+        let range = extent.segment_offset..extent.segment_offset + extent.length;
+        self.shared_copy(file, extent.segment).is_some_and(|copy| copy.has(range))
+    }
+
+    /// Whether the local cache has a part of a file that is not open.
+    pub(super) fn is_cached_locally(&self, attr: &Attr, part: Extent) -> bool {
+        let Some(cache) = &self.local else { return false };
+        if self.is_cached_by_segment(attr.size) {
+            return cache
+                .has(ContentId::of_segment(part.segment), part.segment_offset..part.segment_offset + part.length);
+        }
+        let content = ContentId::of_file(self.metadata.live_inode(attr.inode), attr.version, attr.size);
+        cache.has(content, part.offset..part.end())
     }
 
     /// Whether a file of this size is cached by its shared segments. Such a file is fetched in
@@ -104,43 +155,36 @@ impl Files {
         Some(bytes.slice((range.start - from) as usize..(range.end - from) as usize))
     }
 
-    /// Caches whole pages of a shared segment.
-    pub(super) async fn cache_shared(&self, part: Arc<PartialCopy>, offset: u64, bytes: &Bytes) {
+    /// Caches whole pages of a shared segment that a read has missed.
+    pub(super) async fn cache_shared(&self, file: &OpenFile, part: Arc<PartialCopy>, offset: u64, bytes: &Bytes) {
+        CLIENT.local_cache_misses.inc();
         if *self.pressure.borrow() < Level::Pressure {
-            self.write_to_cache(part, offset, bytes).await;
+            self.write_to_cache(file, part, offset, bytes).await;
         }
     }
 
     /// Writes bytes to the cache, if the budget has memory to hold them meanwhile.
-    async fn write_to_cache(&self, part: Arc<PartialCopy>, offset: u64, bytes: &Bytes) {
+    async fn write_to_cache(&self, file: &OpenFile, part: Arc<PartialCopy>, offset: u64, bytes: &Bytes) {
         if let Some(cache) = &self.local
             && let Some(memory) = self.budget.try_take(Purpose::Buffer, bytes.len() as u64)
         {
-            cache.add(part, offset, bytes.clone(), memory).await;
+            cache.add(part, offset, bytes.clone(), self.admission(cache, file), memory).await;
         }
     }
 
     /// Caches whole pages that were read, unless the file has changed since.
     pub(super) async fn cache_pages(&self, file: &OpenFile, content: ContentId, offset: u64, bytes: &Bytes) {
-        if committed(file) != Some(content) || *self.pressure.borrow() >= Level::Pressure {
+        if self.committed(file) != Some(content) || *self.pressure.borrow() >= Level::Pressure {
             return;
         }
         let part = match &*lock(file) {
             Some(CachedCopy::Partial(part)) if part.content() == content => part.clone(),
             _ => return,
         };
-        self.write_to_cache(part, offset, bytes).await;
+        self.write_to_cache(file, part, offset, bytes).await;
     }
 }
 
 fn lock(file: &OpenFile) -> MutexGuard<'_, Option<CachedCopy>> {
     file.local.lock()
-}
-
-fn committed(file: &OpenFile) -> Option<ContentId> {
-    // One lock covers both reads. A commit between them would give new bytes the old version.
-    file.with(|state| {
-        let is_committed = state.is_clean() && !state.lost;
-        is_committed.then(|| ContentId::of_file(file.inode, state.version(), state.size()))
-    })
 }

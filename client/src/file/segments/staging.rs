@@ -14,7 +14,7 @@
 //! - Segments that an earlier process has staged are uploaded by this one.
 //! - The size limit holds. If the disk is full or fails, segments go directly to the store.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
@@ -23,21 +23,23 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt, TryStreamExt};
+use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store, StoreConfig};
-use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX};
+use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX, STORE_REQUESTS_MAX};
 use pando_types::{Format, FsError, InodeId, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use crate::file::metadata::Metadata;
 use crate::file::metrics::{Traffic, count};
+use crate::file::open_files::{NEAR_UPLOADS, transfer_window};
+use crate::file::transfers::TransferWindow;
 use crate::memory::budget::{Budget, MemoryGrant, Purpose};
 
-/// The budget divided by this holds segments while they are copied from the disk to the store.
+/// The budget divided by this is reserved for segments that are copied from the disk to the store.
 const COPY_SHARE: u64 = 8;
-/// The limit of concurrent copies.
-const COPIES_MAX: u64 = 8;
+/// The most copies for which memory is reserved. Further ones use free memory.
+const RESERVED_COPIES_MAX: u64 = 8;
 /// The pause after a failed upload.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A session is unregistered only after this long without new segments, because each change costs a
@@ -82,9 +84,18 @@ pub(crate) struct StagingArea {
     /// The sessions that the servers know to have segments on this disk.
     registered: tokio::sync::Mutex<HashSet<SessionId>>,
     added: Notify,
+    window: Arc<TransferWindow>,
+    budget: Arc<Budget>,
+    /// One permit for each segment that `memory` holds.
     copies: Semaphore,
     /// Memory for copies, reserved at the start. Copies free memory, so they must not wait for it.
     memory: Option<MemoryGrant>,
+}
+
+/// The memory of one copy.
+struct CopyMemory<'a> {
+    _reserved: Option<SemaphorePermit<'a>>,
+    _free: Option<MemoryGrant>,
 }
 
 #[derive(Default)]
@@ -186,12 +197,14 @@ impl StagingArea {
         budget: &Arc<Budget>,
     ) -> Arc<StagingArea> {
         let segment = SEGMENT_BYTES_MAX as u64;
-        let copies = (budget.limit_for(Purpose::Buffer) / COPY_SHARE / segment).clamp(1, COPIES_MAX);
+        let copies = (budget.limit_for(Purpose::Buffer) / COPY_SHARE / segment).clamp(1, RESERVED_COPIES_MAX);
         let mut index = DiskIndex::default();
         disk.left.iter().for_each(|(id, bytes)| {
             index.insert(*id, DiskSegment { bytes: *bytes, is_staged: true, is_complete: true })
         });
         let area = Arc::new(StagingArea {
+            window: transfer_window(&store, budget.limit() / 2, NEAR_UPLOADS),
+            budget: budget.clone(),
             disk,
             store,
             traffic,
@@ -284,14 +297,29 @@ impl StagingArea {
 
     /// Uploads a segment and deletes it from the disk.
     pub(crate) async fn finish(&self, id: SegmentId) -> Result<(), SegmentError> {
-        let _permit = self.copies.acquire().await;
+        let Some(bytes) = self.lock().segments.get(&id).map(|segment| segment.bytes) else { return Ok(()) };
+        let permit = self.window.acquire(bytes).await;
+        let _memory = self.copy_memory(bytes).await;
+        // The segment may have been deleted during the wait.
         let segment = self.lock().segments.get(&id).copied();
         if let Some(segment) = segment {
             self.disk.store(segment.is_staged).copy_to(id, &self.store).await?;
+            permit.finish();
             count(&self.traffic.stored, segment.bytes as usize);
             self.delete(id).await;
         }
         Ok(())
+    }
+
+    /// Reserved memory if some is unused, or else free memory, or else waits for reserved memory.
+    async fn copy_memory(&self, bytes: u64) -> CopyMemory<'_> {
+        if let Ok(permit) = self.copies.try_acquire() {
+            return CopyMemory { _reserved: Some(permit), _free: None };
+        }
+        match self.budget.try_take(Purpose::Buffer, bytes) {
+            Some(grant) => CopyMemory { _reserved: None, _free: Some(grant) },
+            None => CopyMemory { _reserved: self.copies.acquire().await.ok(), _free: None },
+        }
     }
 
     /// Deletes a segment from the disk.
@@ -357,30 +385,53 @@ impl StagingArea {
         Ok(())
     }
 
-    /// Uploads all staged segments. Returns false if an upload must be retried.
+    /// Uploads staged segments, including those that are staged meanwhile. Returns false if an
+    /// upload must be retried.
     async fn store_all(&self) -> bool {
-        let whole: Vec<_> = self.lock().staged().filter(|(_, segment)| segment.is_complete).map(|(id, _)| id).collect();
-        let results = stream::iter(whole).map(|id| async move { (id, self.finish(id).await) });
-        let results: Vec<_> = results.buffer_unordered(COPIES_MAX as usize).collect().await;
-        let mut all = true;
-        for (id, result) in results {
-            match result {
-                Ok(()) => {}
-                Err(error @ (SegmentError::Corrupt { .. } | SegmentError::Missing { .. })) => {
-                    // The file stays on the disk, so that an operator can try to recover data from
-                    // it.
-                    tracing::error!(%error, "staged bytes are lost; the file ranges that need them cannot be read");
-                    let files = self.lock().files.remove(&id).unwrap_or_default();
-                    self.note_lost(id, files);
-                    self.lock().remove(id);
+        let mut queue = VecDeque::new();
+        let mut begun = HashSet::new();
+        let mut running = FuturesUnordered::new();
+        let mut are_all_stored = true;
+        loop {
+            if queue.is_empty() && are_all_stored {
+                let index = self.lock();
+                let complete = index.staged().filter(|(_, segment)| segment.is_complete).map(|(id, _)| id);
+                queue.extend(complete.filter(|id| !begun.contains(id)));
+            }
+            while running.len() < STORE_REQUESTS_MAX
+                && let Some(id) = queue.pop_front()
+            {
+                begun.insert(id);
+                running.push(async move { (id, self.finish(id).await) });
+            }
+            tokio::select! {
+                ended = running.next() => {
+                    let Some((id, result)) = ended else { return are_all_stored };
+                    begun.remove(&id);
+                    are_all_stored &= self.note_upload(id, result);
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "staged bytes cannot be stored yet");
-                    all = false;
-                }
+                () = self.added.notified() => {}
             }
         }
-        all
+    }
+
+    /// Returns false if the upload must be retried.
+    fn note_upload(&self, id: SegmentId, result: Result<(), SegmentError>) -> bool {
+        match result {
+            Ok(()) => true,
+            Err(error @ (SegmentError::Corrupt { .. } | SegmentError::Missing { .. })) => {
+                // The file stays on the disk, so that an operator can try to recover data from it.
+                tracing::error!(%error, "staged bytes are lost; the file ranges that need them cannot be read");
+                let files = self.lock().files.remove(&id).unwrap_or_default();
+                self.note_lost(id, files);
+                self.lock().remove(id);
+                true
+            }
+            Err(error) => {
+                tracing::warn!(%error, "staged bytes cannot be stored yet");
+                false
+            }
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskIndex> {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pando_types::limits::{BLOCK_BYTES_LARGE, BLOCK_BYTES_SMALL, CHECKSUM_BLOCK_BYTES, SMALL_BLOCKS_UNTIL};
+use pando_types::limits::{BLOCK_BYTES_LARGE, BLOCK_BYTES_SMALL, CHECKSUM_BLOCK_BYTES};
 
 use crate::memory::budget::{Budget, MemoryGrant};
 use crate::range_set::RangeSet;
@@ -32,9 +32,9 @@ pub(crate) struct ByteRun {
     pub(crate) data: Bytes,
 }
 
-/// The start and size of the file's block that contains `offset`.
-pub(crate) fn block_of(offset: u64) -> (u64, u64) {
-    let size = if offset < SMALL_BLOCKS_UNTIL { BLOCK_BYTES_SMALL } else { BLOCK_BYTES_LARGE } as u64;
+/// The start and size of the block that contains `offset`. Large blocks begin at `large_from`.
+pub(crate) fn block_of(offset: u64, large_from: u64) -> (u64, u64) {
+    let size = if offset < large_from { BLOCK_BYTES_SMALL } else { BLOCK_BYTES_LARGE } as u64;
     (offset / size * size, size)
 }
 
@@ -332,6 +332,7 @@ mod tests {
 
     #[test]
     fn blocks_grow_with_the_offset() {
+        let block_of = |offset| block_of(offset, 64 << 20);
         assert_eq!(block_of((4 << 20) + 1), (4 << 20, 4 << 20));
         assert_eq!(block_of((64 << 20) - 1), (60 << 20, 4 << 20));
         assert_eq!(block_of(64 << 20), (64 << 20, 16 << 20));

@@ -96,7 +96,7 @@ pub(crate) struct CommitEvidence {
     pub(crate) from: u64,
     /// The commit's segments. No other commit refers to them.
     segments: Vec<SegmentId>,
-    /// The commit's inline bytes, if it has no segments.
+    /// The commit's inline or logged bytes, if it has no segments in the store.
     bytes: Vec<u8>,
     /// The size after the commit, if no other client has written.
     size: u64,
@@ -117,7 +117,7 @@ impl CommitEvidence {
         }
         match is_cut {
             true => page.attr.size == self.size && bytes.starts_with(own) && bytes[own.len()..].iter().all(|b| *b == 0),
-            false => !own.is_empty() && bytes.windows(own.len()).any(|part| part == own),
+            false => !own.is_empty() && memchr::memmem::find(bytes, own).is_some(),
         }
     }
 }

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use pando_segments::Writer;
 use pando_types::{FsError, SegmentId};
-use tokio::sync::SemaphorePermit;
 
 use crate::file::Files;
 use crate::file::open_file::OpenFile;
 use crate::file::state::sealed::{BlockStatus, SealedBlock, SegmentLocation};
+use crate::file::transfers::TransferPermit;
 
 /// How often a block that waits for its upload checks whether memory is short.
 const SPILL_INTERVAL: Duration = Duration::from_millis(50);
@@ -46,7 +46,7 @@ impl Files {
             return self.finish_spilled(block).await;
         };
         let is_staged = file.is_staged.load(Ordering::Relaxed);
-        let mut permit = self.upload_permit(!is_staged).await;
+        let mut permit = self.upload_permit(block.length, !is_staged).await;
         let id: SegmentId = self.metadata.segment_id(file.inode).await?;
         let mut writer = Writer::new();
         for run in runs {
@@ -60,12 +60,13 @@ impl Files {
                 block.spilled(location);
                 return self.finish_spilled(block).await;
             }
-            permit = self.upload_permit(false).await;
+            permit = self.upload_permit(length, false).await;
         }
         if is_staged {
             self.segments.stage(id, object, vec![file.inode]).await?;
         } else {
             self.segments.put(id, object).await?;
+            permit.take().into_iter().for_each(TransferPermit::finish);
         }
         drop(permit);
         block.stored(location);
@@ -74,11 +75,11 @@ impl Files {
 
     /// Waits for a permit to upload. Returns `None` if the block should be spilled instead, because
     /// memory is short.
-    async fn upload_permit(&self, may_spill: bool) -> Option<SemaphorePermit<'_>> {
-        let mut acquire = pin!(self.uploads.acquire());
+    async fn upload_permit(&self, bytes: u64, may_spill: bool) -> Option<TransferPermit> {
+        let mut acquire = pin!(self.uploads.acquire(bytes));
         loop {
             match tokio::time::timeout(SPILL_INTERVAL, acquire.as_mut()).await {
-                Ok(permit) => return permit.ok(),
+                Ok(permit) => return Some(permit),
                 Err(_) if may_spill && self.budget.is_short() && self.segments.can_spill() => return None,
                 Err(_) => {}
             }

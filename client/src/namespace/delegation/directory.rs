@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use pando_metaclient::{BootInstant, Meta, clock};
 use pando_metrics::Wait;
-use pando_types::command::{AttrChange, Commit, Create, NewNode, Rename};
+use pando_types::command::{AttrChange, Create, NewNode, Rename};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, DELEGATION_TTL_MS, ENTRY_BYTES_MAX, INODES_PER_RESERVE_MAX};
 use pando_types::request::{DirectoryPage, ReadDir};
@@ -26,7 +26,7 @@ use tokio::sync::{Notify, oneshot};
 use super::lost_changes::{LostChanges, affected_inodes};
 use super::tree::{DelegatedLookup, DelegatedTree};
 use crate::detached::detached;
-use crate::file::Committed;
+use crate::file::{Committed, OutgoingCommit};
 
 /// How long changes are batched unless a caller waits. It is longer than a server's fsync, and
 /// short enough that a crash loses little.
@@ -326,18 +326,22 @@ impl HeldDelegation {
 
     /// Queues a commit behind the earlier changes. Returns it if the delegation accepts no commits,
     /// or does not cache all its files.
-    pub(crate) fn commit(&self, commit: Commit) -> Result<oneshot::Receiver<Committed>, Commit> {
+    pub(crate) fn commit(&self, commit: OutgoingCommit) -> Result<oneshot::Receiver<Committed>, OutgoingCommit> {
         let mut state = self.lock();
         if matches!(state.phase, Phase::Adopting | Phase::New | Phase::Returning | Phase::Ended) {
             return Err(commit);
         }
         // A file that was only renamed or unlinked here may have a name that other clients cache.
-        if !commit.files.iter().all(|file| state.tree.has_inode(file.inode)) {
+        if !commit.inodes().all(|inode| state.tree.has_inode(inode)) {
             return Err(commit);
         }
         let (sender, answer) = oneshot::channel();
         let now = state.now();
-        state.push(now, LocalChange::Commit(commit), Some(sender));
+        let change = match commit.object {
+            Some(object) => LocalChange::CommitLogged(commit.commit, object),
+            None => LocalChange::Commit(commit.commit),
+        };
+        state.push(now, change, Some(sender));
         Ok(answer)
     }
 

@@ -10,7 +10,7 @@ use crate::kv::View;
 use crate::read::{self, SnapshotView};
 
 /// Replaces the list by one new snapshot of each directory. Returns the last generation.
-fn taken(world: &mut World, directories: &[InodeId]) -> Generation {
+pub(super) fn taken(world: &mut World, directories: &[InodeId]) -> Generation {
     let first = world.engine.generation().0;
     let snapshot = |(at, directory): (usize, &InodeId)| Snapshot {
         generation: Generation(first + at as u64),

@@ -11,7 +11,9 @@ use crate::keys::op_result::{self, OpResults};
 use crate::keys::orphan::{self, Orphan};
 use crate::keys::segment::{self, Segment};
 use crate::keys::session::{self, Session};
-use crate::keys::{detached, extent, foreign, history, moving, note, owner, snapshot_name, snapshot_owner, snapshots};
+use crate::keys::{
+    detached, extent, foreign, history, logged, moving, note, owner, snapshot_name, snapshot_owner, snapshots,
+};
 use crate::kv::View;
 
 impl<V: View> Check<'_, V> {
@@ -127,6 +129,15 @@ impl<V: View> Check<'_, V> {
         let (id, object) = (segment::parse(key)?, foreign::decode(value)?);
         let is_known = self.view.get(&segment::key(id))?.or(self.view.get(&segment::dead_key(id))?).is_some();
         self.expect(is_known, || format!("the imported object {object} has no segment"));
+        Ok(())
+    }
+
+    pub(super) fn logged(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let id = segment::parse(key)?;
+        let object_bytes = logged::decode(value)?.len() as u64;
+        let record = self.view.get(&segment::key(id))?.map(|value| Segment::decode(&value)).transpose()?;
+        let is_needed = id.is_logged() && record.is_some_and(|record| record.length < object_bytes);
+        self.expect(is_needed, || format!("the logged object of segment {id} fits no live segment"));
         Ok(())
     }
 

@@ -53,6 +53,7 @@ fn rewrite(kind: KeyKind, level: FeatureLevel, bytes: &[u8]) -> Result<Vec<u8>, 
         KeyKind::Detached => detached::encode(detached::decode(bytes)?.as_ref()),
         KeyKind::Foreign => foreign::encode(&foreign::decode(bytes)?),
         KeyKind::Note => note::encode(&note::decode(bytes)?),
+        KeyKind::Logged => logged::encode(logged::decode(bytes)?),
         KeyKind::AccessKey => access_key::encode(&access_key::decode(bytes)?),
         KeyKind::Level => level::encode(level::decode(bytes)?),
     })

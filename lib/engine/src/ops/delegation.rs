@@ -11,7 +11,7 @@ use pando_types::{Errno, FileKind, FileName, InodeId, ProjectId, Reply, SessionI
 
 use super::commit::growth::{self, Part};
 use super::names::DentryPosition;
-use super::{OpError, commit, create, names, removed_trees, rename, reservation, setattr, unlink};
+use super::{OpError, commit, create, logged, names, removed_trees, rename, reservation, setattr, unlink};
 use crate::error::EngineError;
 use crate::keys::delegation::Delegation;
 use crate::keys::inode::{ADOPTED, DELEGATED, Head, IS_FRAGMENT, IS_FRAGMENTED, Inode};
@@ -141,7 +141,7 @@ fn parts(changes: &[Delivered], mut paid: Reservation) -> impl Iterator<Item = P
         LocalChange::Create { create, inode } => {
             Some(Part::Create { parent: create.parent, inode: *inode, payer: paid.take() })
         }
-        LocalChange::Commit(commit) => Some(Part::Commit(commit)),
+        LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => Some(Part::Commit(commit)),
         LocalChange::SetAttr { .. } | LocalChange::Remove { .. } | LocalChange::Rename { .. } => None,
     })
 }
@@ -159,7 +159,9 @@ fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
         LocalChange::Rename { rename, inode } => {
             [rename.parent, rename.new_parent, *inode].iter().all(|other| other.slot() == slot)
         }
-        LocalChange::Commit(commit) => commit.files.iter().all(|file| file.inode.slot() == slot),
+        LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => {
+            commit.files.iter().all(|file| file.inode.slot() == slot)
+        }
     }
 }
 
@@ -174,7 +176,7 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
         LocalChange::Rename { rename: Rename { parent, name, new_parent, new_name, .. }, inode } => {
             locked(*parent, name) || locked(*new_parent, new_name) || is_held(*inode)
         }
-        LocalChange::SetAttr { .. } | LocalChange::Commit(_) => false,
+        LocalChange::SetAttr { .. } | LocalChange::Commit(_) | LocalChange::CommitLogged(..) => false,
     }
 }
 
@@ -187,6 +189,7 @@ fn execute<V: View>(
         LocalChange::Create { create, inode } => create_with_reserved_id(txn, delegation, create, *inode, paid.take()),
         LocalChange::SetAttr { inode, change } => setattr::setattr(txn, *inode, change, None).map(|_| Reply::Done),
         LocalChange::Commit(commit) => commit::commit_within_allowance(txn, commit),
+        LocalChange::CommitLogged(files, object) => logged::commit(txn, files, object, commit::commit_within_allowance),
         LocalChange::Remove { parent, name, inode } => match kind_of(txn, *parent, name, *inode)? {
             // The directory that holds this delivery's delegation must outlive it.
             FileKind::Directory if load(txn, *inode)?.is_some() => Err(Errno::EBUSY.into()),

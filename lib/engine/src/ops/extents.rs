@@ -32,7 +32,8 @@ pub(super) fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, new: &Extent) -> R
     txn.allocate(id, new.length, 0)
 }
 
-/// Replaces an extent by one of the same range. The caller counts the new segment's live bytes.
+/// Replaces an extent by one that ends at the same offset. If that begins earlier, it takes the
+/// place of an extent that this command has stored. The caller counts the new segment's live bytes.
 pub(super) fn replace<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -41,7 +42,7 @@ pub(super) fn replace<V: View>(
 ) -> Result<(), EngineError> {
     remove(txn, id, old, old.length)?;
     store(txn, id, new);
-    txn.allocate(id, new.length, 0)
+    txn.allocate(id, old.length, 0)
 }
 
 /// Adds extents of committed segments to a file that has no extents.

@@ -1,11 +1,11 @@
-//! Repack: points extents to a copy of their bytes.
+//! Repack: points extents to a copy of their bytes, and joins those that become contiguous.
 //!
 //! Not here: choosing and copying (metaserver). Invariant: no file changes its bytes, size,
 //! version or times.
 
 use pando_types::command::{MovedExtent, NewSegment, Repack};
 use pando_types::limits::{EXTENTS_PER_REPACK_MAX, SEGMENT_BYTES_MAX};
-use pando_types::{Errno, Extent, Reply};
+use pando_types::{Errno, Extent, FeatureLevel, InodeId, Reply};
 
 use super::{OpError, extents, segments};
 use crate::kv::View;
@@ -31,12 +31,19 @@ pub(super) fn repack<V: View>(txn: &mut Txn<'_, V>, repack: &Repack) -> Result<R
     if !txn.session_alive(id.session)? {
         return Err(Errno::ESTALE.into());
     }
+    let joins = txn.level() >= FeatureLevel::JOINED_EXTENTS;
     let mut live = 0;
+    let mut last: Option<(InodeId, Extent)> = None;
     for MovedExtent { inode, from, segment_offset } in &repack.moves {
         let present = extents::within(txn, *inode, (from.offset, from.end()), EXTENTS_PER_REPACK_MAX)?;
         for part in present.into_iter().filter(|part| from.clip(part.offset, part.end()) == Some(*part)) {
             let segment_offset = segment_offset + (part.offset - from.offset);
-            extents::replace(txn, *inode, &part, &Extent { segment: id, segment_offset, ..part })?;
+            let mut new = Extent { segment: id, segment_offset, ..part };
+            if let Some((_, before)) = last.filter(|(file, before)| joins && file == inode && before.leads_to(new)) {
+                new = Extent { length: before.length + new.length, ..before };
+            }
+            extents::replace(txn, *inode, &part, &new)?;
+            last = Some((*inode, new));
             live += part.length;
         }
     }

@@ -5,6 +5,7 @@ use pando_types::{Reply, SegmentId};
 use super::OpError;
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
+use crate::keys::logged;
 use crate::keys::segment::{self, Segment};
 use crate::kv::View;
 use crate::txn::Txn;
@@ -41,8 +42,13 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) 
     if live > 0 {
         let birth = txn.generation();
         txn.put(segment::key(id), Segment { live, birth, ..record }.encode());
+        return Ok(());
+    }
+    txn.delete(segment::key(id));
+    if id.is_logged() && txn.get(&logged::key(id))?.is_some() {
+        // The store has nothing to delete.
+        txn.delete(logged::key(id));
     } else {
-        txn.delete(segment::key(id));
         mark_dead(txn, id, record.length);
     }
     Ok(())

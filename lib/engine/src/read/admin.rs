@@ -89,7 +89,8 @@ pub fn dead_segments(view: &impl View, shard: ShardId, limit: usize) -> Result<V
 }
 
 /// Up to `limit` segments that files or snapshots refer to, with their lengths. They belong to the
-/// inclusive range of `slots`, and follow the segment `last`.
+/// inclusive range of `slots`, and follow the segment `last`. Those that are in the log and not in
+/// the store are left out.
 pub fn live_segments(
     view: &impl View,
     slots: (SlotId, SlotId),
@@ -100,8 +101,18 @@ pub fn live_segments(
     let parse = |key: &[u8], value: &[u8]| Ok((segment::parse(key)?, segment::Segment::decode(value)?.length));
     each_slot_of(view, &[(last.map_or(slots.0, SegmentId::slot), slots.1)], |slot| {
         let prefix = keys::slot_prefix(slot, KeyKind::Segment);
-        let from = last.filter(|last| last.slot() == slot).map_or(prefix.clone(), |last| after(&segment::key(last)));
-        live.extend(collect(view, &from, &after(&prefix), limit - live.len(), parse)?);
+        let mut last = last.filter(|last| last.slot() == slot);
+        while live.len() < limit {
+            let from = last.map_or(prefix.clone(), |last| after(&segment::key(last)));
+            let page = collect(view, &from, &after(&prefix), limit - live.len(), parse)?;
+            let Some((end, _)) = page.last() else { break };
+            last = Some(*end);
+            for (id, length) in page {
+                if super::logged_object(view, id)?.is_none() {
+                    live.push((id, length));
+                }
+            }
+        }
         Ok(live.len() < limit)
     })?;
     Ok(live)

@@ -39,7 +39,8 @@ pub fn sparse_segments(
         for (id, record) in collect(view, &from, &after(&prefix), left, parse)? {
             left -= 1;
             page.last = (left == 0).then_some(id);
-            if !id.is_foreign() && record.live < record.length.div_ceil(2) {
+            let is_sparse = !id.is_foreign() && record.live < record.length.div_ceil(2);
+            if is_sparse && super::logged_object(view, id)?.is_none() {
                 page.found.push((id, record.live));
             }
         }

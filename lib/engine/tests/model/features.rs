@@ -69,6 +69,7 @@ const STEP_WEIGHTS: &[(u64, Step)] = &[
     (5, Run::adopt),
     (7, Run::deliver),
     (4, Run::repack),
+    (2, Run::unlog),
     (3, Run::collect),
     (1, Run::split),
 ];
@@ -77,7 +78,7 @@ const STEP_WEIGHTS: &[(u64, Step)] = &[
 #[rustfmt::skip]
 const FREQUENT_OUTCOMES: &[&str] = &[
     "Create done", "Create EEXIST", "Create EDQUOT", "Create ENOENT",
-    "Commit done", "Commit EDQUOT",
+    "Commit done", "Commit EDQUOT", "CommitLogged done", "CommitLogged EDQUOT", "unlogged", "logged segment dropped",
     "Link done", "Link EXDEV", "Link ENOENT",
     "Rename done", "Rename EDQUOT", "Rename ENOENT",
     "Unlink done", "Rmdir done", "Rmdir ENOTEMPTY", "ReleaseOrphans done",
@@ -125,8 +126,10 @@ struct Run {
     counter: u64,
     tree: Tree,
     snapshots: Vec<TakenSnapshot>,
-    /// The object store.
+    /// The object store, and the objects in the shards' states.
     store: BTreeMap<SegmentId, Bytes>,
+    /// The segments whose objects are only in a shard's state.
+    logged: BTreeSet<SegmentId>,
     /// The files without a name that the client has open.
     open: BTreeSet<InodeId>,
     /// The files that have ever had two names. They need not have their directory's project.
@@ -154,6 +157,7 @@ impl Run {
             tree: Tree::new(),
             snapshots: Vec::new(),
             store: BTreeMap::new(),
+            logged: BTreeSet::new(),
             open: BTreeSet::new(),
             once_linked: BTreeSet::new(),
             unchecked: Amount::ZERO,
@@ -168,6 +172,7 @@ impl Run {
         while self.step < STEPS {
             self.step += 1;
             self.random_step()(self);
+            self.forget_dropped_objects();
             if !self.breaches.is_empty() {
                 return;
             }

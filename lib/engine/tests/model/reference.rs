@@ -209,7 +209,7 @@ impl Model {
             Command::Link { inode, parent, name } => self.link(*inode, *parent, name),
             Command::LinkOrphan { inode, parent, name } => self.link_orphan(session, *inode, *parent, name),
             Command::SetAttr { inode, change, size } => self.setattr(*inode, change, *size),
-            Command::Commit(commit) => self.commit(commit),
+            Command::Commit(commit) | Command::CommitLogged(commit, _) => self.commit(commit),
             Command::CloneRange(range) => self.clone_range(range, None),
             Command::SetXattr { inode, name, value, mode } => self.setxattr(*inode, name, value, *mode),
             Command::RemoveXattr { inode, name } => {
@@ -257,6 +257,7 @@ impl Model {
             | Command::Detach { .. }
             | Command::Purge { .. }
             | Command::Repack(_)
+            | Command::Unlog { .. }
             | Command::Publish(_)
             | Command::RenameIf(..)
             | Command::UnlinkIf { .. }

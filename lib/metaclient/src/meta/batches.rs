@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use pando_types::command::{Expected, Publish, PublishedContent, PublishedFile, Rename};
+use pando_types::command::{Commit, Expected, LoggedObject, Publish, PublishedContent, PublishedFile, Rename};
 use pando_types::foreign::ForeignObject;
 use pando_types::limits::{ENTRY_BYTES_MAX, FILES_PER_PUBLISH_MAX, NAMES_PER_READ_MAX, NOTES_PER_COMMAND_MAX};
 use pando_types::note::Note;
-use pando_types::request::{NameRead, NamedInode, ReadForeignObject, ReadNames};
-use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, InodeId, Reply, SegmentId};
+use pando_types::request::{LoggedBytes, NameRead, NamedInode, ReadForeignObject, ReadLogged, ReadNames};
+use pando_types::{Attr, Command, Errno, Extent, FileKind, FileName, FsError, InodeId, Reply, SegmentId};
 
 use super::{GETATTRS_MAX, LOOKUPS_MAX, Meta, Renamed, Unlinked};
+use crate::calls::SEGMENTS_ENDED;
 use crate::reply::FromReply;
 use crate::snapshot_inodes::is_snapshot_inode;
 
@@ -191,6 +192,28 @@ impl Meta {
     /// The imported object that a foreign segment stands for. ENOENT if no file has it any more.
     pub async fn foreign_object(&self, segment: SegmentId) -> Result<ForeignObject, FsError> {
         self.calls.ask(segment.slot(), ReadForeignObject { segment }).await
+    }
+
+    /// Commits files of one slot together with the object of their segment; see
+    /// [`Command::CommitLogged`].
+    #[doc(hidden)]
+    pub async fn commit_logged(
+        &self,
+        commit: Commit,
+        object: LoggedObject,
+    ) -> Result<Vec<Result<Attr, Errno>>, FsError> {
+        let slot = object.segment_in(&commit)?.slot();
+        match self.calls.change(slot, Command::CommitLogged(commit, object)).await {
+            // Nothing was applied, and the sender still has the bytes.
+            Err(error) if error.detail == SEGMENTS_ENDED => Err(FsError::user(Errno::EBUSY)),
+            result => result,
+        }
+    }
+
+    /// Reads a part of an extent whose segment came through the log.
+    #[doc(hidden)]
+    pub async fn logged_bytes(&self, inode: InodeId, part: Extent) -> Result<LoggedBytes, FsError> {
+        self.query(inode, ReadLogged { part }).await
     }
 
     /// Stores notes about any number of inodes; see [`Command::Annotate`].

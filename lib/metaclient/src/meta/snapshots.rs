@@ -132,7 +132,7 @@ impl Meta {
             }
             Query::GetXattr(_) => Err(FsError::user(Errno::ENODATA)),
             Query::ReadProjectId(query) => Ok(query.respond(self.project_id(directory).await?)),
-            Query::ReadContent(_) | Query::ReadLink(_) => {
+            Query::ReadContent(_) | Query::ReadLink(_) | Query::ReadLogged(_) => {
                 Err(FsError::bug(format!("the .snap directory {number} was read as a file")))
             }
         }

@@ -16,13 +16,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::path::Path;
-use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutOptions, PutPayload};
+use object_store::{
+    GetOptions, GetRange, GetResult, GetResultPayload, ObjectStore, ObjectStoreExt, PutOptions, PutPayload,
+};
 use pando_metrics::Wait;
-use pando_types::limits::SEGMENT_BYTES_MAX;
+use pando_types::limits::{DIRECTORY_REQUESTS_MAX, SEGMENT_BYTES_MAX, STORE_REQUESTS_MAX};
 use tokio::time::Instant;
 
-use super::classify::classify;
+use super::classify::{classify, classify_io};
 use super::credentials::Keys;
+use super::hedge::{Hedging, RequestClass};
 use super::retry::StoreRetryPolicy;
 use super::s3::Bucket;
 use super::throttle::Throttle;
@@ -35,6 +38,10 @@ const SHARED_BYTES_MAX: u64 = 60_000_000;
 /// The same limit for a directory, which reports no progress. It covers all concurrent uploads and
 /// staged copies of a client.
 const DIRECTORY_SHARED_BYTES_MAX: u64 = 16 * SEGMENT_BYTES_MAX as u64;
+
+/// A read of a directory from this size on is worth a second hand-over to a blocking thread, which
+/// spares it the zeroing of its buffer.
+const LARGE_READ_BYTES: u64 = 512 << 10;
 
 /// How often the deadline of a running request is recomputed.
 const DEADLINE_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,6 +81,9 @@ pub(crate) struct Objects {
     pub(crate) name: Arc<str>,
     pub(crate) policy: StoreRetryPolicy,
     pub(crate) faults: Option<StoreFaults>,
+    /// See [`crate::Store::is_far`].
+    pub(super) is_far: bool,
+    hedging: Arc<Hedging>,
     throttle: Arc<Throttle>,
     /// The total size of all running transfers.
     transfer_bytes: Arc<AtomicU64>,
@@ -95,7 +105,9 @@ impl Objects {
             Some(_) => StoreRetryPolicy::LOCAL,
             None => StoreRetryPolicy::REMOTE,
         };
+        let requests_max = if directory.is_some() { DIRECTORY_REQUESTS_MAX } else { STORE_REQUESTS_MAX };
         Objects {
+            is_far: directory.is_none(),
             store,
             bucket: None,
             expected_identity: None,
@@ -105,7 +117,8 @@ impl Objects {
             name: name.into(),
             policy,
             faults: None,
-            throttle: Arc::new(Throttle::new()),
+            hedging: Arc::new(Hedging::new()),
+            throttle: Arc::new(Throttle::new(requests_max)),
             transfer_bytes: Arc::default(),
         }
     }
@@ -118,6 +131,12 @@ impl Objects {
     /// The same store for a call that a person waits for.
     pub(super) fn interactive(&self) -> Objects {
         Objects { policy: self.policy.interactive(), ..self.clone() }
+    }
+
+    /// The same store for an object that is rewritten. A second request might land after the next
+    /// version.
+    pub(super) fn without_hedging(&self) -> Objects {
+        Objects { is_far: false, ..self.clone() }
     }
 
     /// Stores an object; durable when this returns.
@@ -163,7 +182,7 @@ impl Objects {
     pub(crate) async fn read_exact(&self, key: &Path, range: Range<u64>) -> Result<Bytes, RequestFailure> {
         let wanted = range.end - range.start;
         let whole = |bytes: Bytes| if bytes.len() as u64 == wanted { Ok(bytes) } else { Err(RequestFailure::Short) };
-        if self.bucket.is_some() {
+        if self.directory.is_none() || wanted >= LARGE_READ_BYTES {
             return whole(self.read(key, GetRange::Bounded(range)).await?.bytes);
         }
         self.call(StoreOperation::Get, wanted, |faults, _| {
@@ -196,11 +215,20 @@ impl Objects {
                     Err(error) => return Err(self.classify_read(key, &error).await),
                 };
                 let object_bytes = got.meta.size;
-                let bytes = got.bytes().await.map_err(|e| self.classify(&e))?;
+                let bytes = self.body(got).await?;
                 Ok(ObjectPart { bytes: damage(&faults, bytes), object_bytes })
             }
         })
         .await
+    }
+
+    async fn body(&self, got: GetResult) -> Result<Bytes, RequestFailure> {
+        let GetResultPayload::File(file, _) = got.payload else {
+            return got.bytes().await.map_err(|e| self.classify(&e));
+        };
+        let read = tokio::task::spawn_blocking(move || super::local::read_range(&file, got.range)).await;
+        let read = read.map_err(|_| RequestFailure::Other(self.failed("a read was interrupted", false)))?;
+        read.map_err(|error| RequestFailure::Other(classify_io(&error, &self.name)))
     }
 
     /// Deletes an object. Succeeds if the object does not exist.
@@ -265,7 +293,7 @@ impl Objects {
                 None => None,
             };
             let try_began = Instant::now();
-            let tried = Wait::Store.during(self.try_once(operation, bytes, &one_try)).await;
+            let tried = Wait::Store.during(self.try_hedged(operation, bytes, &one_try)).await;
             super::metrics::count_try(operation, try_began.into_std(), tried.as_ref().err());
             let failure = match tried {
                 Ok(value) => return Ok(value),
@@ -304,7 +332,8 @@ impl Objects {
         }
     }
 
-    async fn try_once<T, F>(
+    /// Makes one try, and hedges it if the store is far.
+    async fn try_hedged<T, F>(
         &self,
         operation: StoreOperation,
         bytes: u64,
@@ -314,11 +343,32 @@ impl Objects {
         F: Future<Output = Result<T, RequestFailure>>,
     {
         let _permit = self.throttle.admit().await;
+        let progress = TransferProgress::default();
+        let first = self.try_once(operation, bytes, progress.clone(), one_try);
+        match RequestClass::of(operation, bytes) {
+            Some(class) if self.is_far => {
+                let second = || self.try_once(operation, bytes, TransferProgress::default(), one_try);
+                Box::pin(self.hedging.run(class, &progress, || !self.throttle.is_slowed(), first, second)).await
+            }
+            _ => first.await,
+        }
+    }
+
+    async fn try_once<T, F>(
+        &self,
+        operation: StoreOperation,
+        bytes: u64,
+        progress: TransferProgress,
+        one_try: &impl Fn(Vec<Fault>, TransferProgress) -> F,
+    ) -> Result<T, RequestFailure>
+    where
+        F: Future<Output = Result<T, RequestFailure>>,
+    {
         self.transfer_bytes.fetch_add(bytes, Ordering::Relaxed);
         let _transfer = TransferGuard(&self.transfer_bytes, bytes);
         let faults = self.faults.as_ref().map(|faults| faults.take(operation)).unwrap_or_default();
         let lost = faults.contains(&Fault::LoseAnswer);
-        let (began, progress) = (Instant::now(), TransferProgress::default());
+        let began = Instant::now();
         let mut answer = std::pin::pin!(async {
             self.apply_faults(&faults).await?;
             one_try(faults, progress.clone()).await

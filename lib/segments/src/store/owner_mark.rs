@@ -29,7 +29,11 @@ impl Store {
     /// Replaces the node's mark durably.
     pub async fn put_owner_mark(&self, node: NodeId, mark: Bytes) -> Result<(), SegmentError> {
         let objects = self.objects().interactive();
-        objects.put(&self.owner_key(node), vec![mark]).await.map_err(|failure| objects.to_error(failure))
+        objects
+            .without_hedging()
+            .put(&self.owner_key(node), vec![mark])
+            .await
+            .map_err(|failure| objects.to_error(failure))
     }
 
     fn owner_key(&self, node: NodeId) -> Path {

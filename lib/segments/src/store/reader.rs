@@ -2,6 +2,7 @@
 //!
 //! A read fetches the 64 KiB blocks around its range, and takes their checksums from a cache. On a
 //! miss, the segment's tail is fetched in parallel with the data, once for all concurrent readers.
+//! A read near the end of the data takes the tail from its own answer.
 //!
 //! Not here: requests and retries (`objects.rs`), prefetching (the client).
 //!
@@ -26,9 +27,21 @@ use parking_lot::Mutex;
 
 use crate::error::SegmentError;
 use crate::format::{self, Checks, FormatError, SegmentOwner, TAIL_BYTES_MAX};
-use crate::store::objects::{Objects, RequestFailure};
+use crate::store::objects::{ObjectPart, Objects, RequestFailure};
 
 type Fetch = BoxFuture<'static, Result<Arc<Checks>, SegmentError>>;
+
+/// A read near the end asks for this much more. It covers the footer of over a thousand files.
+const FOOTER_BYTES_USUAL: u64 = 32 << 10;
+
+/// Where the range of a read ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RangeEnd {
+    /// Within the data. Less data is damage.
+    Inside,
+    /// Probably at or after the end of the data.
+    NearEnd,
+}
 
 /// Reads from one store.
 #[derive(Debug)]
@@ -53,32 +66,37 @@ impl Reader {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
-        let (start, bytes) = self.read_around(id, key, range.clone()).await?;
+        let (start, bytes) = self.read_blocks(id, key, range.clone(), RangeEnd::Inside).await?;
         Ok(bytes.slice((range.start - start) as usize..(range.end - start) as usize))
     }
 
     /// Reads the whole blocks around a range. Returns their offset and their bytes.
-    pub(crate) fn read_around<'a>(
+    pub(crate) fn read_blocks<'a>(
         self: &'a Arc<Self>,
         id: SegmentId,
         key: Path,
         range: Range<u64>,
+        range_end: RangeEnd,
     ) -> BoxFuture<'a, Result<(u64, Bytes), SegmentError>> {
         // Boxed, so that each crate that reads a file does not compile the store's retries again.
         Box::pin(async move {
-            match self.read_once(id, &key, &range).await {
+            match self.read_once(id, &key, &range, range_end).await {
                 Err(SegmentError::Corrupt { .. }) => {
                     self.forget(id);
-                    self.read_once(id, &key, &range).await
+                    self.read_once(id, &key, &range, range_end).await
                 }
                 done => done,
             }
         })
     }
 
+    pub(crate) fn known_length(&self, id: SegmentId) -> Option<u64> {
+        Some(self.cache.lock().find(id)?.data_length)
+    }
+
     /// The block that holds a byte, if the segment's checks are in the cache.
     pub(crate) fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
-        let data_length = self.cache.lock().find(id)?.data_length;
+        let data_length = self.known_length(id)?;
         let start = at - at % CHECKSUM_BLOCK_BYTES as u64;
         (at < data_length).then(|| start..data_length.min(start + CHECKSUM_BLOCK_BYTES as u64))
     }
@@ -145,25 +163,26 @@ impl Reader {
         id: SegmentId,
         key: &Path,
         range: &Range<u64>,
+        range_end: RangeEnd,
     ) -> Result<(u64, Bytes), SegmentError> {
         let block = CHECKSUM_BLOCK_BYTES as u64;
         let start = range.start - range.start % block;
         let end = range.end.checked_next_multiple_of(block).unwrap_or(u64::MAX);
+        let needed = match range_end {
+            RangeEnd::Inside => range.clone(),
+            RangeEnd::NearEnd => range.start..range.start.saturating_add(1),
+        };
         let cached = self.cache.lock().find(id);
         let (checks, bytes) = match cached {
             Some(checks) => {
-                self.check_end(id, &checks, range)?;
+                self.check_end(id, &checks, &needed)?;
                 let blocks = start..end.min(checks.data_length);
                 let read = self.objects.read_exact(key, blocks).await;
                 (checks, read.map_err(|failure| self.segment_error(id, failure))?)
             }
             None => {
-                let blocks = async {
-                    let read = self.objects.read(key, GetRange::Bounded(start..end)).await;
-                    read.map_err(|failure| self.segment_error(id, failure))
-                };
-                let (checks, part) = futures::try_join!(self.checks(id, key), blocks)?;
-                self.check_end(id, &checks, range)?;
+                let (checks, part) = self.read_with_checks(id, key, start..end, range_end).await?;
+                self.check_end(id, &checks, &needed)?;
                 // The last block may be short, so the fetched range may extend into the footer.
                 let length = end.min(checks.data_length) - start;
                 if (part.bytes.len() as u64) < length {
@@ -174,6 +193,35 @@ impl Reader {
         };
         checks.verify(start, &bytes).map_err(|block| self.checksum_error(id, block))?;
         Ok((start, bytes))
+    }
+
+    /// Fetches blocks of a segment whose checks are not cached. The bytes are not verified yet.
+    async fn read_with_checks(
+        self: &Arc<Self>,
+        id: SegmentId,
+        key: &Path,
+        blocks: Range<u64>,
+        range_end: RangeEnd,
+    ) -> Result<(Arc<Checks>, ObjectPart), SegmentError> {
+        let read = |range: Range<u64>| async move {
+            let read = self.objects.read(key, GetRange::Bounded(range)).await;
+            read.map_err(|failure| self.segment_error(id, failure))
+        };
+        if range_end == RangeEnd::Inside {
+            return futures::try_join!(self.checks(id, key), read(blocks));
+        }
+        let part = read(blocks.start..blocks.end.saturating_add(FOOTER_BYTES_USUAL)).await?;
+        let reaches_end = blocks.start + part.bytes.len() as u64 == part.object_bytes;
+        let tail = &part.bytes[part.bytes.len().saturating_sub(TAIL_BYTES_MAX)..];
+        let checks = match format::decode_tail(id, tail, part.object_bytes) {
+            Ok(checks) if reaches_end => {
+                let checks = Arc::new(checks);
+                self.cache.lock().insert(id, Arc::clone(&checks), FOOTER_CACHE_BYTES);
+                checks
+            }
+            _ => self.checks(id, key).await?,
+        };
+        Ok((checks, part))
     }
 
     fn checksum_error(&self, id: SegmentId, block: u64) -> SegmentError {

@@ -4,28 +4,30 @@
 
 use std::time::Duration;
 
-use pando_types::limits::{STORE_REQUESTS_MAX, STORE_REQUESTS_MIN};
+use pando_types::limits::STORE_REQUESTS_MIN;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+/// The limit after the first busy answer.
+const BUSY_REQUESTS_MAX: usize = 64;
 /// Busy answers within this time halve the limit once.
 const HALVING_INTERVAL: Duration = Duration::from_millis(500);
 /// The limit doubles after each such time without a busy answer.
 const DOUBLING_INTERVAL: Duration = Duration::from_secs(2);
-const HALVINGS_MAX: u32 = (STORE_REQUESTS_MAX / STORE_REQUESTS_MIN).ilog2();
 
 /// An adaptive limit for concurrent requests.
 #[derive(Debug)]
 pub(super) struct Throttle {
+    requests_max: usize,
     permits: Semaphore,
     /// How often the limit was halved, and the time of the last halving.
     halved: Mutex<Option<(u32, Instant)>>,
 }
 
 impl Throttle {
-    pub(super) fn new() -> Throttle {
-        Throttle { permits: Semaphore::new(STORE_REQUESTS_MAX), halved: Mutex::default() }
+    pub(super) fn new(requests_max: usize) -> Throttle {
+        Throttle { requests_max, permits: Semaphore::new(requests_max), halved: Mutex::default() }
     }
 
     /// Waits for a permit. The deadlines of earlier requests limit the wait.
@@ -36,10 +38,17 @@ impl Throttle {
 
     /// Notes a busy answer.
     pub(super) fn slow_down(&self) {
+        let halvings_max = (self.requests_max / STORE_REQUESTS_MIN).ilog2();
         let mut halved = self.halved.lock();
         if halved.is_none_or(|(_, at)| at.elapsed() >= HALVING_INTERVAL) {
-            *halved = Some(((remaining(*halved) + 1).min(HALVINGS_MAX), Instant::now()));
+            let halvings = (remaining(*halved) + 1).max((self.requests_max / BUSY_REQUESTS_MAX).max(1).ilog2());
+            *halved = Some((halvings.min(halvings_max), Instant::now()));
         }
+    }
+
+    /// Whether the store has recently said that it is busy.
+    pub(super) fn is_slowed(&self) -> bool {
+        remaining(*self.halved.lock()) > 0
     }
 }
 
@@ -49,11 +58,13 @@ fn remaining(halved: Option<(u32, Instant)>) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use pando_types::limits::STORE_REQUESTS_MAX;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn busy_answers_lower_the_limit_and_it_recovers() {
-        let throttle = Throttle::new();
+        let throttle = Throttle::new(STORE_REQUESTS_MAX);
         let limit = async || STORE_REQUESTS_MAX / throttle.admit().await.num_permits();
         for expected in [64, 32, 16, 8, 4, 4] {
             (0..100).for_each(|_| throttle.slow_down());
@@ -62,7 +73,9 @@ mod tests {
         }
         tokio::time::sleep(DOUBLING_INTERVAL).await;
         assert_eq!(limit().await, 8);
-        tokio::time::sleep(4 * DOUBLING_INTERVAL).await;
+        assert!(throttle.is_slowed());
+        tokio::time::sleep(6 * DOUBLING_INTERVAL).await;
         assert_eq!(limit().await, STORE_REQUESTS_MAX);
+        assert!(!throttle.is_slowed());
     }
 }

@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,8 +16,10 @@ use object_store::client::{
 };
 use pando_types::input;
 use pando_types::limits::CA_BUNDLE_BYTES_MAX;
+use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Body, Certificate, Client, ClientBuilder, NoProxy, Proxy};
+use tokio::time::Instant;
 
 use super::classify::root_cause;
 use super::environment::{Environment, Profile, bad_setting};
@@ -43,14 +44,39 @@ pub(super) enum Route {
     Direct,
 }
 
-/// Records whether a request has transferred bytes. It is passed in the request's extensions.
-#[derive(Debug, Clone, Default)]
-pub(super) struct TransferProgress(Arc<AtomicBool>);
+/// Records when a request has transferred bytes. It is passed in the request's extensions.
+#[derive(Debug, Clone)]
+pub(super) struct TransferProgress(Arc<Mutex<Movement>>);
+
+#[derive(Debug)]
+struct Movement {
+    has_moved: bool,
+    last: Instant,
+    longest_silence: Duration,
+}
+
+impl Default for TransferProgress {
+    fn default() -> TransferProgress {
+        let movement = Movement { has_moved: false, last: Instant::now(), longest_silence: Duration::ZERO };
+        TransferProgress(Arc::new(Mutex::new(movement)))
+    }
+}
 
 impl TransferProgress {
     /// Whether bytes have moved since the last call.
     pub(super) fn take(&self) -> bool {
-        self.0.swap(false, Ordering::Relaxed)
+        std::mem::take(&mut self.0.lock().has_moved)
+    }
+
+    /// The time since bytes have moved, or since the request began.
+    pub(super) fn silence(&self) -> Duration {
+        self.0.lock().last.elapsed()
+    }
+
+    /// The longest silence so far, including the present one.
+    pub(super) fn longest_silence(&self) -> Duration {
+        let movement = self.0.lock();
+        movement.longest_silence.max(movement.last.elapsed())
     }
 
     pub(super) fn into_extensions(self) -> http::Extensions {
@@ -60,7 +86,10 @@ impl TransferProgress {
     }
 
     fn report(&self) {
-        self.0.store(true, Ordering::Relaxed);
+        let mut movement = self.0.lock();
+        let now = Instant::now();
+        let longest_silence = movement.longest_silence.max(now - movement.last);
+        *movement = Movement { has_moved: true, last: now, longest_silence };
     }
 }
 

@@ -29,7 +29,8 @@ impl Command {
             | JoinSession { .. } | CloseSession { .. } | SkipSessions { .. } | Reclaim { .. } | ForgetSegments { .. }
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
-            | GrantAllowance { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. } => (None, None),
+            | GrantAllowance { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. } | CommitLogged(..)
+            | Unlog { .. } => (None, None),
         };
         first.into_iter().chain(second.filter(|second| first != Some(*second)))
     }

@@ -1,10 +1,14 @@
 //! The arguments of a commit, which makes stored bytes part of files.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::attr::{AttrChange, Timestamp};
+use crate::error::Errno;
 use crate::extent::{Extent, FileRange};
 use crate::ids::{InodeId, SegmentId, SessionId};
+use crate::limits::LOGGED_BYTES_MAX;
 
 /// See [`super::Command::Commit`]. A segment is committed by at most one command, and only to files
 /// of its slot.
@@ -21,6 +25,28 @@ impl Commit {
     /// be collected at any moment, because its session may have ended.
     pub(super) fn has_foreign_segment(&self, session: SessionId) -> bool {
         self.segments.iter().any(|segment| segment.id.session != session)
+    }
+}
+
+/// The object of a segment without its seal, on its way through the log. The leader empties it to
+/// refuse it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedObject(#[serde(with = "serde_bytes")] pub Vec<u8>);
+
+impl LoggedObject {
+    /// The segment that this is the object of. EINVAL unless the commit has just one that fits.
+    pub fn segment_in(&self, commit: &Commit) -> Result<SegmentId, Errno> {
+        let fits = |length: u64| length < self.0.len() as u64 && self.0.len() <= LOGGED_BYTES_MAX;
+        match commit.segments[..] {
+            [NewSegment { id, length }] if id.is_logged() && fits(length) => Ok(id),
+            _ => Err(Errno::EINVAL),
+        }
+    }
+}
+
+impl fmt::Debug for LoggedObject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "LoggedObject({} bytes)", self.0.len())
     }
 }
 

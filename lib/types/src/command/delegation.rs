@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::attr::Timestamp;
-use crate::command::{AttrChange, Commit, Create, Rename};
+use crate::command::{AttrChange, Commit, Create, LoggedObject, Rename};
 use crate::ids::InodeId;
 use crate::level::FeatureLevel;
 use crate::name::FileName;
@@ -50,6 +50,8 @@ pub enum LocalChange {
     Remove { parent: InodeId, name: FileName, inode: InodeId },
     /// This inode, which is not a directory, has moved to a name that was free.
     Rename { rename: Rename, inode: InodeId },
+    /// See [`crate::Command::CommitLogged`].
+    CommitLogged(Commit, LoggedObject),
 }
 
 impl LocalChange {
@@ -58,6 +60,16 @@ impl LocalChange {
         match self {
             LocalChange::Create { .. } | LocalChange::SetAttr { .. } | LocalChange::Commit(_) => FeatureLevel::FIRST,
             LocalChange::Remove { .. } | LocalChange::Rename { .. } => FeatureLevel::ADOPTION,
+            LocalChange::CommitLogged(..) => FeatureLevel::LOGGED_SEGMENTS,
+        }
+    }
+
+    /// The commit, if the change is one of either kind.
+    pub fn commit(&self) -> Option<&Commit> {
+        match self {
+            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => Some(commit),
+            LocalChange::Create { .. } | LocalChange::SetAttr { .. } => None,
+            LocalChange::Remove { .. } | LocalChange::Rename { .. } => None,
         }
     }
 }

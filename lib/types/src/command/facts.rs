@@ -5,11 +5,11 @@
 //! its row. Computing a row does not allocate. The engine reads `sender`, `home`, `may_cross` and
 //! `waits_for_generation` when it replays a log, so these never change for an existing command.
 
-use super::delegation::{Delivery, LocalChange};
+use super::delegation::Delivery;
 use super::size::{self, COMMAND_BYTES, NUMBER_BYTES};
 use super::{
-    CloneFiles, Command, Commit, Create, Decide, Expected, FileCommit, NearQuota, NewNode, Publish, PublishedContent,
-    Rename, XattrMode, validate,
+    CloneFiles, Command, Commit, Create, Decide, Expected, FileCommit, LoggedObject, NearQuota, NewNode, Publish,
+    PublishedContent, Rename, XattrMode, validate,
 };
 use crate::attr::{AttrChange, FileKind};
 use crate::error::Errno;
@@ -136,6 +136,7 @@ impl Command {
             SetXattr { inode, value, mode, .. } => set_xattr(*inode, value, *mode),
             RemoveXattr { inode, .. } => attributes_of(*inode).crossing(),
             Commit(files) => commit(files),
+            CommitLogged(files, object) => commit_logged(files, object).since(3),
             CloneRange(range) => attributes_of(range.to).using(range.from).growing(),
             ClonePast { range, .. } => attributes_of(range.to).growing(),
             CloneFiles(clone) => clone_files(clone).root_only(),
@@ -168,6 +169,7 @@ impl Command {
             CloseSession { session } => bookkeeping(LeaderFor(*session)),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()),
+            Unlog { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()).since(3),
             DropHistory { records } => bookkeeping(Leader).plus_bytes(records.iter().map(size::bytes).sum()),
             SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
             Split { slots, mark, .. } => bookkeeping(Leader).plus_numbers(2 * slots.len()).plus_bytes(mark.len()),
@@ -178,9 +180,7 @@ impl Command {
             SetAccessKey { .. } => bookkeeping(Leader).plus_bytes(size::ACCESS_KEY_BYTES).since(2),
 
             SetProjects(projects) => bookkeeping(AnyLeader).plus_bytes(size::projects(projects)).since(2),
-            MarkProject { directory: at } | Retag { directory: at } => {
-                change(Leader, Nothing).at(*at).crossing().since(2)
-            }
+            MarkProject { directory } | Retag { directory } => tagging(*directory).since(2),
             RecallAllowance { .. } | GrantAllowance { .. } => bookkeeping(Leader).since(2),
             NearQuota(near) => near_quota(near).since(2),
         }
@@ -211,7 +211,7 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
-            | Annotate { .. } | SkipSessions { .. } => {}
+            | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } => {}
             // Its sender has sorted the names into fragments.
             Publish(_) => {}
         }
@@ -326,6 +326,14 @@ fn commit(commit: &Commit) -> CommandFacts<'_> {
     }
 }
 
+fn commit_logged<'a>(files: &'a Commit, object: &LoggedObject) -> CommandFacts<'a> {
+    CommandFacts { validity: object.segment_in(files).map(drop), ..commit(files).plus_bytes(object.0.len()) }
+}
+
+fn tagging<'a>(directory: InodeId) -> CommandFacts<'a> {
+    change(SentBy::Leader, Touches::Nothing).at(directory).crossing()
+}
+
 fn clone_files(clone: &CloneFiles) -> CommandFacts<'_> {
     names_in(clone.parent)
         .growing()
@@ -388,11 +396,10 @@ impl<'a> CommandFacts<'a> {
     pub fn has_foreign_segment(&self, session: SessionId) -> bool {
         match self.bulk {
             Some(Bulk::Commit(commit)) => commit.has_foreign_segment(session),
-            Some(Bulk::Delivery(delivery)) => delivery.changes.iter().any(|delivered| match &delivered.change {
-                LocalChange::Commit(commit) => commit.has_foreign_segment(session),
-                LocalChange::Create { .. } | LocalChange::SetAttr { .. } => false,
-                LocalChange::Remove { .. } | LocalChange::Rename { .. } => false,
-            }),
+            Some(Bulk::Delivery(delivery)) => {
+                let mut commits = delivery.changes.iter().filter_map(|delivered| delivered.change.commit());
+                commits.any(|commit| commit.has_foreign_segment(session))
+            }
             None => false,
         }
     }

@@ -45,6 +45,7 @@ impl Delivered {
             LocalChange::Create { create, .. } => create.name.as_bytes().len() + symlink_target(create),
             LocalChange::SetAttr { .. } => 0,
             LocalChange::Commit(files) => commit(files),
+            LocalChange::CommitLogged(files, object) => commit(files) + bytes(&object.0),
             LocalChange::Remove { name, .. } => name.as_bytes().len(),
             LocalChange::Rename { rename, .. } => rename.name.as_bytes().len() + rename.new_name.as_bytes().len(),
         };

@@ -61,6 +61,7 @@ fn delivery(delivery: &Delivery, session: SessionId) -> Result<(), Errno> {
         LocalChange::Create { create: new, .. } => create(new),
         LocalChange::SetAttr { change, .. } => attr_change(change),
         LocalChange::Commit(files) => commit(files, session),
+        LocalChange::CommitLogged(files, object) => object.segment_in(files).and_then(|_| commit(files, session)),
         LocalChange::Remove { .. } | LocalChange::Rename { .. } => Ok(()),
     })
 }

@@ -223,6 +223,9 @@ formats! {
     AccessKey "S3 key" {
         1, level 2, since (0, 2, 0), ALWAYS, b"\x01\0\x01\x02\x01\x03\x01\x01/\0\x080123456789abcdef";
     }
+    LoggedSegment "record of a logged segment" {
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01object";
+    }
 
     // Values inside records.
     StoredReply "stored reply" {

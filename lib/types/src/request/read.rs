@@ -2,6 +2,7 @@
 //!
 //! Invariant: a live read sees every change that was acknowledged before the read was sent.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Ask, Request, Response};
@@ -83,6 +84,7 @@ queries! {
     ReadParent => InodeRef,
     ReadProjectId => crate::project::ProjectId,
     ReadNames => Vec<NameRead>,
+    ReadLogged => LoggedBytes,
 }
 
 /// Looks a name up in a directory.
@@ -100,6 +102,23 @@ pub struct GetAttr;
 pub struct ReadContent {
     /// Extents that end at or before this byte are left out.
     pub offset: u64,
+}
+
+/// Reads bytes of a file that lie in one extent of a logged segment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLogged {
+    pub part: Extent,
+}
+
+/// The answer to [`ReadLogged`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LoggedBytes {
+    /// The bytes, verified by their checksums.
+    Found(Bytes),
+    /// The store has the segment.
+    Stored,
+    /// The file has other extents by now.
+    Moved,
 }
 
 /// Reads a page of a directory in name order, without `.` and `..`.

@@ -127,6 +127,7 @@ responses! {
     CheckedSegments(super::CheckedSegments),
     FoundFiles(super::FoundFiles),
     ProjectIds(Vec<ProjectId>),
+    Logged(super::LoggedBytes),
 }
 
 impl Answer for () {

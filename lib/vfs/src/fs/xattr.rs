@@ -4,7 +4,7 @@
 
 use pando_client::permission;
 use pando_types::command::XattrMode;
-use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, VALUE_BYTES_MAX};
+use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, VALUE_BYTES_MAX, WARM};
 use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
 
@@ -39,6 +39,10 @@ impl KernelRequest {
                 return Ok(XattrReply::Size(VALUE_BYTES_MAX as u32));
             }
             return reply_for_buffer(self.fs.report(&self.client).attribute(attribute, inode).await?, size);
+        }
+        if name == WARM.as_bytes() && self.client.has_local_cache() {
+            self.client.keep_in_local_cache(inode);
+            return reply_for_buffer(Vec::new(), size);
         }
         if name == TICKET_ATTRIBUTE {
             return reply_for_buffer(self.socket_ticket(inode)?, size);

@@ -96,11 +96,7 @@ pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> T
 }
 
 fn committed_files(delivered: &Delivered) -> impl Iterator<Item = InodeId> {
-    let files = match &delivered.change {
-        LocalChange::Commit(commit) => commit.files.as_slice(),
-        _ => &[],
-    };
-    files.iter().map(|file| file.inode)
+    delivered.change.commit().into_iter().flat_map(|commit| &commit.files).map(|file| file.inode)
 }
 
 fn delivered(changes: &[Delivered]) -> Touched {
@@ -111,7 +107,9 @@ fn delivered(changes: &[Delivered]) -> Touched {
             LocalChange::SetAttr { inode, .. } => touched.files.push(*inode),
             LocalChange::Remove { parent, inode, .. } => touched.directories.extend([*parent, *inode]),
             LocalChange::Rename { rename, .. } => touched.directories.extend([rename.parent, rename.new_parent]),
-            LocalChange::Commit(commit) => touched.files.extend(commit.files.iter().map(|file| file.inode)),
+            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => {
+                touched.files.extend(commit.files.iter().map(|file| file.inode))
+            }
         }
     }
     touched

@@ -83,6 +83,27 @@ impl Run {
         }
     }
 
+    /// Stores a logged segment under its own name.
+    pub(super) fn unlog(&mut self) {
+        let Some(id) = self.pick(&Vec::from_iter(self.logged.iter().copied())) else { return };
+        self.logged.remove(&id);
+        assert_eq!(self.lead(self.shards.owner(id.slot()), Command::Unlog { segments: vec![id] }), Reply::Done);
+        assert_eq!(read::logged_object(&self.view(), id).unwrap(), None);
+        self.count("unlogged");
+    }
+
+    /// Nobody can read a logged segment once its object has left the state.
+    pub(super) fn forget_dropped_objects(&mut self) {
+        let view = self.view();
+        for id in self.logged.clone() {
+            if read::logged_object(&view, id).unwrap().is_none() {
+                self.logged.remove(&id);
+                self.store.remove(&id);
+                self.count("logged segment dropped");
+            }
+        }
+    }
+
     pub(super) fn collect(&mut self) {
         for shard in self.shard_ids() {
             self.reclaim_orphans(shard);
@@ -116,9 +137,11 @@ impl Run {
     }
 
     fn delete_dead_segments(&mut self, shard: ShardId) {
+        self.forget_dropped_objects();
         let segments = read::dead_segments(&self.view(), shard, usize::MAX).unwrap();
         for segment in &segments {
-            assert!(self.store.remove(segment).is_some(), "segment {segment} has died twice");
+            // A refused commit leaves a dead segment, also if its object was never stored.
+            assert!(self.store.remove(segment).is_some() || segment.is_logged(), "segment {segment} has died twice");
             self.count("segment deleted");
         }
         assert_eq!(self.lead(shard.0 as usize, Command::ForgetSegments { segments }), Reply::Done);

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use pando_types::command::{
-    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, NewSegment, Rename,
-    RenameMode,
+    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, LoggedObject, NewNode, NewSegment,
+    Rename, RenameMode,
 };
-use pando_types::{Command, Extent, FileName, InodeId, Reply, SegmentId, SessionId, SlotId};
+use pando_types::{Command, Extent, FeatureLevel, FileName, InodeId, Reply, SegmentId, SessionId, SlotId};
 
 use super::rules::Removal;
 use super::tree::{Bytes, NamedInode};
@@ -125,8 +125,20 @@ impl Run {
     }
 
     pub(super) fn write_to(&mut self, file: InodeId) {
-        let commit = self.random_commit(self.client, file);
-        self.request(Command::Commit(commit));
+        let mut commit = self.random_commit(self.client, file);
+        if self.shards.level < FeatureLevel::LOGGED_SEGMENTS || self.one_in(2) {
+            self.request(Command::Commit(commit));
+            return;
+        }
+        let bytes = self.store.remove(&commit.segments[0].id).unwrap();
+        let id = commit.segments[0].id.logged();
+        commit.segments[0].id = id;
+        let CommitContent::Extents(extents) = &mut commit.files[0].content else { unreachable!() };
+        extents[0].segment = id;
+        let object = LoggedObject(vec![0; bytes.len() + 1]);
+        self.store.insert(id, bytes);
+        self.logged.insert(id);
+        self.request(Command::CommitLogged(commit, object));
     }
 
     pub(super) fn link(&mut self) {

@@ -86,7 +86,9 @@ impl Run {
                 (self.snapshots.iter().any(|taken| tree.is_within(taken.directory, *directory)), Errno::ENOTEMPTY),
                 (self.tenant_roots().iter().any(|root| tree.is_within(*root, *directory)), Errno::EBUSY),
             ]),
-            Command::Commit(commit) => applicable([(!tree.files.contains_key(&commit.files[0].inode), Errno::ENOENT)]),
+            Command::Commit(commit) | Command::CommitLogged(commit, _) => {
+                applicable([(!tree.files.contains_key(&commit.files[0].inode), Errno::ENOENT)])
+            }
             Command::CloneRange(clone) | Command::ClonePast { range: clone, .. } => applicable([
                 (clone.from.slot() != clone.to.slot(), Errno::EXDEV),
                 (clone.from == clone.to && matches!(command, Command::CloneRange(_)), Errno::EINVAL),
@@ -164,7 +166,7 @@ impl Run {
     /// The file that a command writes, with its content afterwards.
     fn new_content(&self, command: &Command) -> Option<(InodeId, Bytes)> {
         match command {
-            Command::Commit(commit) => {
+            Command::Commit(commit) | Command::CommitLogged(commit, _) => {
                 let file = &commit.files[0];
                 let mut content = self.tree.files.get(&file.inode)?.clone();
                 if let Some(cut) = file.cut {
@@ -239,7 +241,10 @@ impl Run {
             (Command::Purge { directory }, Reply::Reclaimed { inodes }) => {
                 return self.apply_purge(*directory, *inodes);
             }
-            (Command::Commit(_) | Command::CloneRange(_) | Command::ClonePast { .. }, _) => {
+            (
+                Command::Commit(_) | Command::CommitLogged(..) | Command::CloneRange(_) | Command::ClonePast { .. },
+                _,
+            ) => {
                 let (file, content) = self.new_content(command).unwrap();
                 self.tree.files.insert(file, content);
             }

@@ -17,7 +17,7 @@ use super::{Breach, Run};
 const ATTEMPTS_MAX: usize = 60;
 
 /// The kinds of records that a refusal leaves alone. It may use up ids and leave a dead segment.
-pub const FILE_RECORDS: [KeyKind; 13] = [
+pub const FILE_RECORDS: [KeyKind; 14] = [
     KeyKind::SnapshotUsage,
     KeyKind::History,
     KeyKind::HistoryIndex,
@@ -28,6 +28,7 @@ pub const FILE_RECORDS: [KeyKind; 13] = [
     KeyKind::Orphan,
     KeyKind::OrphanIndex,
     KeyKind::Segment,
+    KeyKind::Logged,
     KeyKind::Reservation,
     KeyKind::Retag,
     KeyKind::Detached,
