@@ -8,6 +8,7 @@ from harness.deployment import Deployment, Shard
 from harness.local import write_config
 from harness.process import Process
 from harness.program import HangError, Program
+from harness.sandbox import tool
 from harness.waiting import HarnessError, NotYetError, expect, retry
 
 from .host import Host, make_bridge
@@ -51,6 +52,8 @@ class Cluster(Deployment):
         """Starts the first node. It keeps this configuration until it is replaced."""
         founder = self.nodes[0]
         self.objects.mkdir()
+        # As a mount of its own, the store can be made slow.
+        tool("mount", "--bind", self.objects, self.objects)
         founder.configure(object_store=f"file://{self.objects}")
         self._first_start(founder)
         shutil.copy(founder.data / "TOKEN", self.folder)

@@ -16,6 +16,7 @@ from harness.waiting import HarnessError, expect, retry
 
 from .cluster import Cluster, Node
 from .host import CLIENT_IP
+from .slow_store import hold_opens
 
 T = TypeVar("T")
 
@@ -213,6 +214,17 @@ def flip_bit(context: FaultContext) -> None:
     node.launch()
 
 
+def slow_store(context: FaultContext) -> None:
+    share = context.variant([0.5, 1.0, 0.1])
+    context.log(f"hold {share:.0%} of the requests to the store")
+    # The number of requests varies, and must not change what the seed chooses later.
+    random = Random(context.random.random())
+    objects = context.cluster.objects
+    held = hold_opens(objects, context.hold_seconds, lambda: random.random() < share)
+    context.log(f"  {held} were held")
+    context.cluster.check_alive()
+
+
 # The first round has this order: a drain while there is one shard, the rest with two.
 FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "drain": drain,
@@ -226,5 +238,6 @@ FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "lose-log": lose_log,
     "flip-bit": flip_bit,
     "replace": replace,
+    "slow-store": slow_store,
     "kill-all": kill_all,
 }
