@@ -181,7 +181,8 @@ def cache(system: System) -> Steps:
         if snapshot := system.snapshot(root / "data"):
             places["the same below .snap"] = snapshot
     for row, place in places.items():
-        with system.mounted(cache_mib=_size(SAMPLES) // 2 // MIB) as root:
+        # The default buffers would hold the whole dataset.
+        with system.mounted(buffer_mib=64, cache_mib=_size(SAMPLES) // 2 // MIB) as root:
             # The first epoch fills the cache. More workers only shorten the run.
             with system.measured():
                 _epoch(root / "data" / place, SAMPLES, seed=1, workers=32)
