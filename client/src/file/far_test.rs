@@ -91,7 +91,8 @@ async fn small_file_costs_one_request_however_it_is_read() {
     let data = Random::new(1).bytes(315 << 10);
     setup.write_file(1, &data).await;
     for step in [4096, MIB] {
-        let (reader, before) = (setup.cold_client(), setup.faults.calls(StoreOperation::Get));
+        let reader = setup.cold_client();
+        let before = setup.faults.calls(StoreOperation::Get);
         let handle = reader.open_for_test(InodeId(1), READ).await.unwrap().handle;
         for (number, part) in data.chunks(step).enumerate() {
             assert!(reader.read(handle, (number * step) as u64, step).await.unwrap() == part);
@@ -176,7 +177,8 @@ async fn file_matches_the_model_while_its_bytes_are_logged_and_moved() {
     for seed in 300..306 {
         let setup = Arc::new(far_setup(32 * MIB).await);
         setup.server.takes_logged.store(true, Ordering::Relaxed);
-        let (server, store) = (setup.server.clone(), setup.store.clone());
+        let server = setup.server.clone();
+        let store = setup.store.clone();
         let mover = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(3)).await;

@@ -311,7 +311,8 @@ impl Files {
         if since.is_some_and(|since| chunk.begun < since) {
             return None;
         }
-        let (start, kind) = (chunk.start, chunk.kind);
+        let start = chunk.start;
+        let kind = chunk.kind;
         let bytes = Wait::Store.during(chunk.bytes()).await?.ok()?;
         let from = (range.start - start) as usize;
         let to = bytes.len().min((range.end - start) as usize);

@@ -58,7 +58,8 @@ impl Collector {
             *cursor = None;
         }
         loop {
-            let (shard, start) = (replica.shard, *cursor);
+            let shard = replica.shard;
+            let start = *cursor;
             let page = replica.read_long(move |view| read::small_runs(view, shard, start, EXTENTS_PER_ROUND)).await?;
             *cursor = self.join_runs(page.runs, pace, deadline).await?.or(page.next);
             if cursor.is_none() || pace == Pace::Background {

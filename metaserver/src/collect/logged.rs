@@ -104,7 +104,8 @@ impl Collector {
 
     /// Moves the full groups, or all. Opens the session if it needs one.
     async fn move_groups<'a>(&'a self, session: &mut Option<CopySession<'a>>, moves_all: bool) -> Result<(), FsError> {
-        let (replica, intake) = (&self.leader.replica, &self.leader.intake);
+        let replica = &self.leader.replica;
+        let intake = &self.leader.intake;
         let _moving = self.moving_logged.lock().await;
         intake.begin_search();
         if replica.proposer.level() < FeatureLevel::LOGGED_SEGMENTS {

@@ -57,7 +57,8 @@ fn assert_files(directory: &Path, count: u64) {
 #[test]
 fn closed_small_files_need_no_store_and_reach_it_after_client_and_server_were_killed() {
     let mut setup = start(2);
-    let (folder, away) = (cluster_folder(&setup), setup.objects().join("away"));
+    let folder = cluster_folder(&setup);
+    let away = setup.objects().join("away");
     fs::rename(&folder, &away).unwrap();
     write_files(&setup.mount(0).join("d"), 100);
     setup.kill_mount(0);
@@ -95,7 +96,8 @@ fn appends_to_a_large_file_from_two_mounts_cost_the_mounts_no_upload() {
 #[test]
 fn snapshot_and_clone_of_logged_files_keep_their_bytes_and_free_them() {
     let setup = start(2);
-    let (original, copy) = (setup.mount(0).join("d"), setup.mount(0).join("copy"));
+    let original = setup.mount(0).join("d");
+    let copy = setup.mount(0).join("copy");
     write_files(&original, 10);
     fs::create_dir(original.join(".snap/s")).unwrap();
     verb(&["clone", original.to_str().unwrap(), copy.to_str().unwrap()]);

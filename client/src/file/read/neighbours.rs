@@ -88,7 +88,8 @@ impl Neighbours {
 
 /// Whether `extent` is the first file of the region that follows that of `before`.
 fn begins_region_after(extent: Extent, before: Extent) -> bool {
-    let (region, last) = (Region::of(extent), Region::of(before));
+    let region = Region::of(extent);
+    let last = Region::of(before);
     extent.segment_offset <= region.start
         && [None, Some(u64::MAX)].iter().any(|bytes| last.next(*bytes) == Some(region))
 }
