@@ -19,7 +19,7 @@ from harness.sandbox import tool
 from . import floors
 from .files import Checkpoint, SmallFile, check, content, read_tree, write_tree
 from .floors import MIB
-from .report import Figure
+from .report import NO_LATENCY, Figure
 from .store import FAR, NEAR, SLOW_EVERY, Distance
 from .systems import Cost, System
 
@@ -30,7 +30,8 @@ GIB = 1 << 30
 # Pando's default on a machine with up to 25 GiB of memory. Only the floors use it.
 DEFAULT_BUFFER_BYTES = 512 * MIB
 LARGE_BUFFER_MIB = 2048
-SLOW_MOTION = 10
+# The CPU time of a checkpoint is then shorter than one of its requests.
+SLOW_MOTION = 30
 WORKERS = 8
 LINE_BYTES = 200
 
@@ -244,6 +245,21 @@ def slow_motion(system: System) -> Steps:
     return checkpoint(", slow motion", distance, SLOW_MOTION, system)
 
 
+def no_latency(system: System) -> Steps:
+    """What the processors allow: the loads that they limit, with a store that answers at once."""
+    for row, work in ("save a checkpoint", CHECKPOINT.save), ("load it", CHECKPOINT.load):
+        with system.mounted() as root, system.measured(NEAR) as cost:
+            work(root)
+        yield Figure(row + NO_LATENCY, "MB/s", CHECKPOINT.size / 1e6 / cost.seconds)
+    yield from _write_dataset(system, SAMPLES)
+    with system.mounted() as root, system.measured(NEAR) as cost:
+        read_tree(root / "data", SAMPLES[:200], workers=1)
+    yield Figure("200 files in order" + NO_LATENCY, "files/s", 200 / cost.seconds)
+    with system.mounted() as root, system.measured(NEAR) as cost:
+        system.warm(root / "data")
+    yield Figure("warm 800 files" + NO_LATENCY, "files/s", len(SAMPLES) / cost.seconds)
+
+
 def stalls(system: System) -> Steps:
     with system.mounted() as root:
         CHECKPOINT.save(root)
@@ -298,6 +314,7 @@ LOADS: dict[str, Callable[[System], Steps]] = {
     "log-fsync": partial(log, "log, 100 lines with fsync", _append_with_fsync),
     "log-append": partial(log, "log, 100 lines with >>", _append_with_close),
     "log-read": log_read,
+    "no-latency": no_latency,
     "dataset": dataset,
     "cache": cache,
     "retinanet": retinanet,

@@ -9,6 +9,8 @@ TEXT_COLOUR = "#768390"
 BAR_COLOURS = {"Pando": "#2f9e63", "JuiceFS": "#8b949e"}
 # The plot shows only rates, so a longer bar is always better.
 PLOTTED_UNITS = ("MB/s", "files/s", "lines/s")
+# Ends the loads that only measure a floor. They are not plotted.
+NO_LATENCY = ", no latency"
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,7 @@ def plot(rows: list[Row], systems: list[str]) -> str:
     text(left - 10, 18, "longer is better", "end")
     y = 34
     for row in rows:
-        if row.unit not in PLOTTED_UNITS:
+        if row.unit not in PLOTTED_UNITS or row.load.endswith(NO_LATENCY):
             continue
         text(left - 10, y + len(row.values) * bar_height / 2 + 3, row.load, "end")
         for system, value in row.values.items():

@@ -24,9 +24,9 @@ const UNIT_BYTES: u64 = 1 << 20;
 /// The smallest window holds the largest transfer.
 const UNITS_MIN: u32 = (SEGMENT_BYTES_MAX as u64 / UNIT_BYTES) as u32;
 /// The first window of a far store is half of the largest, within these limits. They carry over
-/// 1 GB/s and over 4 GB/s to S3, so a checkpoint does not end before its window has grown.
+/// 1 GB/s and 10 GB/s to S3, so a checkpoint does not end before its window has grown.
 const UNITS_FIRST_MIN: u32 = 128;
-const UNITS_FIRST_MAX: u32 = 512;
+const UNITS_FIRST_MAX: u32 = 1024;
 
 /// Limits the transfers in one direction.
 pub(crate) struct TransferWindow {

@@ -13,6 +13,8 @@ const GAIN_MIN: f64 = 1.2;
 const KEPT_MIN: f64 = 0.92;
 /// The rounds between two tries. A failed try then costs a few percent of the rate.
 const HOLD_ROUNDS: u32 = 12;
+/// If the first transfers take longer, the first window is probably too large for the network.
+const TRANSFER_SECONDS_MAX: f64 = 5.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Direction {
@@ -65,6 +67,9 @@ impl WindowPolicy {
             return;
         }
         let rate = f64::from(self.limit) * f64::from(self.units) / self.unit_seconds;
+        if self.round == 0 && self.unit_seconds / f64::from(self.units) > TRANSFER_SECONDS_MAX {
+            self.phase = Phase::Holding { rounds: 0, next: Direction::Down };
+        }
         self.round += 1;
         self.units = 0;
         self.unit_seconds = 0.0;
