@@ -487,6 +487,23 @@ impl Client {
         self.namespace.sync(inode).await
     }
 
+    /// Makes all names and closed files of this client durable. Fails if any change is lost, and
+    /// leaves the report of that loss to the sync of its directory.
+    pub async fn sync_own_changes(&self) -> Result<(), FsError> {
+        let delegations = self.namespace.delegations();
+        self.shared.files.commit_closed().await?;
+        delegations.deliver_all().await;
+        if self.shared.files.losses.is_empty() && delegations.lost.is_empty() {
+            return Ok(());
+        }
+        Err(FsError::unavailable("this client has lost a change; its log names the file"))
+    }
+
+    /// The time that a write gets now: the machine's, unless the cluster disagrees.
+    pub fn time(&self) -> pando_types::Timestamp {
+        pando_metaclient::clock::now()
+    }
+
     /// The capacity and usage of the file system.
     pub async fn statfs(&self) -> Result<Space, FsError> {
         let totals = self.totals().await?;

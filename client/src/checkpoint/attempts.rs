@@ -163,6 +163,11 @@ fn holds_files(name: &OsStr) -> bool {
 /// wrote a file knows of its loss, and another one may publish.
 pub(super) fn sync_files(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<()> {
     files.sync_tree(directory)?;
+    check_synced_files(files, directory)
+}
+
+/// The checks of [`sync_files`].
+pub(super) fn check_synced_files(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<()> {
     if files.has_lost_files(directory)? {
         return Err(io::Error::other("a file of the checkpoint has lost bytes; write it again or remove it"));
     }

@@ -5,12 +5,18 @@
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// The directory that lists the snapshots of its parent.
 pub(super) const SNAPSHOTS: &str = ".snap";
 /// So many names are removed one by one, which frees their space at once.
 const REMOVED_NAMES_MAX: u64 = 64;
+/// Of those, so many may be directories, whose sizes are not known.
+const REMOVED_DIRECTORIES_MAX: u64 = 8;
+/// A rank waits for the work of another in pauses that double. When these add up to ten seconds, it
+/// takes the other for dead.
+const FIRST_PAUSE: Duration = Duration::from_millis(40);
+const PAUSES: u32 = 8;
 
 /// The attributes of a file or a directory.
 #[derive(Debug, Clone, Copy)]
@@ -73,6 +79,9 @@ pub trait CheckpointFiles {
     fn detach_tree(&self, path: &Path) -> io::Result<()>;
     /// Makes the names in a directory and its closed files durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
+    /// Makes all names and closed files of this client durable, without a walk. Returns false if
+    /// it cannot, or has lost a change anywhere. `directory` only names the file system.
+    fn sync_own_changes(&self, directory: &Path) -> bool;
     /// Whether this client has lost bytes of a file below a directory.
     fn has_lost_files(&self, directory: &Path) -> io::Result<bool>;
     /// `path` is not a symbolic link.
@@ -82,6 +91,9 @@ pub trait CheckpointFiles {
     fn set_modified(&self, path: &Path, time: SystemTime) -> io::Result<()>;
     /// EACCES unless this user may add and remove the names of a directory.
     fn check_changeable(&self, directory: &Path) -> io::Result<()>;
+    fn pause(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
 }
 
 impl dyn CheckpointFiles + '_ {
@@ -116,9 +128,25 @@ impl dyn CheckpointFiles + '_ {
         }
     }
 
+    /// Waits for another rank to move or remove a directory. Returns false if it stays.
+    pub(super) fn wait_until_gone(&self, directory: &Path) -> io::Result<bool> {
+        for pause in 0..PAUSES {
+            self.pause(FIRST_PAUSE * (1 << pause));
+            if !self.exists(directory)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    pub(super) fn has_many_directories(&self, directory: &Path) -> bool {
+        matches!(self.counts(directory), Ok(Some(counts)) if counts.directories > REMOVED_DIRECTORIES_MAX)
+    }
+
     /// Detaches a directory that has many names. Returns false if they must be removed one by one.
     pub(super) fn detach_if_large(&self, directory: &Path) -> bool {
-        let is_large = matches!(self.counts(directory), Ok(Some(counts)) if counts.names > REMOVED_NAMES_MAX);
+        let Ok(Some(counts)) = self.counts(directory) else { return false };
+        let is_large = counts.names > REMOVED_NAMES_MAX || counts.directories > REMOVED_DIRECTORIES_MAX;
         is_large && self.detach_tree(directory).is_ok()
     }
 

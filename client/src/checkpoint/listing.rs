@@ -136,6 +136,11 @@ pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::
             && split_hidden(&entry.name).is_some_and(|(_, suffix)| suffix == DELETED)
             && time_of_file(files, &path.join(MARKER_FILE))?.is_some()
         {
+            // The check of a user's permissions visits each directory, so one rank is enough.
+            let is_own = deleted.iter().any(|own| hidden_sibling(own, DELETED).is_ok_and(|own| own == path));
+            if !is_own && files.has_many_directories(&path) && files.wait_until_gone(&path)? {
+                continue;
+            }
             result = result.and(if_present(remove_marked(files, &path)).map(drop));
         }
     }

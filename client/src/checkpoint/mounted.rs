@@ -7,10 +7,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use pando_types::FsError;
-use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE};
+use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, SYNCED, TIME};
 use rustix::fs::{
     Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, StatxFlags, XattrFlags, accessat, getxattr, lsetxattr, openat,
     statx, unlinkat,
@@ -101,6 +101,9 @@ impl CheckpointFiles for MountedFiles<'_> {
     }
 
     fn time_of_new_file(&self, directory: &Path) -> Option<SystemTime> {
+        if let Some(nanos) = self.attribute(directory, TIME) {
+            return Some(SystemTime::UNIX_EPOCH + Duration::from_nanos(str::from_utf8(&nanos).ok()?.parse().ok()?));
+        }
         let file = interruptible::open(self.keep_waiting, &self.local(directory), OFlags::WRONLY | OFlags::TMPFILE);
         file.ok()?.metadata().ok()?.modified().ok()
     }
@@ -153,6 +156,10 @@ impl CheckpointFiles for MountedFiles<'_> {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let directory = interruptible::open(self.keep_waiting, &self.local(path), OFlags::RDONLY)?;
         repeat(self.keep_waiting, || Ok(rustix::fs::fsync(&directory)?))
+    }
+
+    fn sync_own_changes(&self, directory: &Path) -> bool {
+        self.attribute(directory, SYNCED).is_some()
     }
 
     fn has_lost_files(&self, directory: &Path) -> io::Result<bool> {

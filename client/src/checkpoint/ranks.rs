@@ -17,9 +17,13 @@ use super::{MARKER_FILE, Progress, refused};
 
 /// The directory with a file for each rank that has joined the attempt.
 const JOINED: &str = "joined";
-/// With the number of ranks, the name of a file that says: the marks had this total. Later ranks
-/// with the same total need not list them.
+/// With the number of ranks, the name of a file that says: a rank has reported this total. Only the
+/// rank that creates it lists the marks.
 const TOTAL: &str = "total-";
+/// Of many ranks that all find the last mark, the one that creates this file publishes.
+const PUBLISHER: &str = "publisher";
+/// With more ranks, none does work that another does too, or that grows with their number.
+const FEW_RANKS_MAX: u32 = 16;
 const NAME_TAKEN: &str = "another attempt has taken this name; it has no files of this one";
 
 /// The attempt that a rank writes to.
@@ -175,7 +179,17 @@ fn report(
     ranks: u32,
     may_publish: impl Fn() -> io::Result<()>,
 ) -> io::Result<Progress> {
+    let mut cleans_up = ranks <= FEW_RANKS_MAX;
     let progress = mark_done(files, own, rank, ranks).and_then(|done| {
+        if done < ranks {
+            return Ok(Progress::Waiting(done));
+        }
+        if ranks > FEW_RANKS_MAX {
+            become_publisher(files, own)?;
+            cleans_up = true;
+        }
+        // A rank that disagrees may have left its mark before it noticed.
+        let done = check_totals(files, &own.directory.with_file_name(RANKS), ranks)?;
         if done < ranks {
             return Ok(Progress::Waiting(done));
         }
@@ -188,7 +202,9 @@ fn report(
     // Two ranks may both see that all are done. The slower one fails, and finds their files here.
     match if_present(files.link_status(path))? {
         Some(status) if status.inode == own.inode => {
-            let _ = attempts::remove(files, parent_of(&own.directory));
+            if cleans_up {
+                let _ = attempts::remove(files, parent_of(&own.directory));
+            }
             // Make the rename durable.
             files.sync_directory(parent_of(path))?;
             Ok(Progress::Published)
@@ -201,32 +217,64 @@ fn report(
     }
 }
 
-/// Returns the number of ranks that are done.
-fn mark_done(files: &dyn CheckpointFiles, own: &JoinedAttempt, rank: u32, ranks: u32) -> io::Result<u32> {
+/// Returns once this rank should publish. Fails if the attempt has gone meanwhile.
+fn become_publisher(files: &dyn CheckpointFiles, own: &JoinedAttempt) -> io::Result<()> {
+    if is_created(files.create_new(&own.directory.with_file_name(PUBLISHER)))? {
+        return Ok(());
+    }
+    files.wait_until_gone(&own.directory)?;
+    check_present(files, own)
+}
+
+fn check_present(files: &dyn CheckpointFiles, own: &JoinedAttempt) -> io::Result<()> {
     if if_present(files.status(&own.directory))?.is_none_or(|status| status.inode != own.inode) {
         return Err(refused(ErrorKind::NotFound, "this attempt was discarded; begin the checkpoint again"));
     }
-    attempts::sync_files(files, &own.directory)?;
+    Ok(())
+}
+
+/// Returns the number of marks.
+fn mark_done(files: &dyn CheckpointFiles, own: &JoinedAttempt, rank: u32, ranks: u32) -> io::Result<u32> {
+    check_present(files, own)?;
+    // A walk would also visit the directories of all other ranks.
+    if ranks > FEW_RANKS_MAX && files.sync_own_changes(&own.directory) {
+        attempts::check_synced_files(files, &own.directory)?;
+    } else {
+        attempts::sync_files(files, &own.directory)?;
+    }
     let marks = own.directory.with_file_name(RANKS);
     files.make_directory_if_absent(&marks)?;
-    let total = own.directory.with_file_name(format!("{TOTAL}{ranks}"));
-    let is_agreed = files.exists(&total)?;
-    if !is_agreed {
-        check_totals(files, &marks, ranks)?;
-    }
+    agree_on_total(files, &marks, ranks)?;
     files.write(&marks.join(format!("{rank}-of-{ranks}")), b"")?;
     files.sync_directory(&marks)?;
-    if !is_agreed {
-        // Of two ranks that disagree, at least one sees the mark of the other here.
-        check_totals(files, &marks, ranks)?;
-        is_created(files.create_new(&total))?;
+    Ok(files.count_names(&marks)? as u32)
+}
+
+/// Fails if another rank has reported another total.
+fn agree_on_total(files: &dyn CheckpointFiles, marks: &Path, ranks: u32) -> io::Result<()> {
+    let own = format!("{TOTAL}{ranks}");
+    let path = marks.with_file_name(&own);
+    if files.exists(&path)? {
+        return Ok(());
     }
-    let done = files.count_names(&marks)?;
-    if done >= u64::from(ranks) {
-        // A rank that disagrees may have left its mark before it noticed.
-        return check_totals(files, &marks, ranks);
+    let check_others = || {
+        let mut names =
+            files.list(parent_of(marks))?.into_iter().map(|entry| entry.name.to_string_lossy().into_owned());
+        let other = names.find(|name| name.starts_with(TOTAL) && *name != own);
+        other.map_or(Ok(()), |other| Err(disagreement(&other[TOTAL.len()..], ranks)))
+    };
+    check_others()?;
+    if !is_created(files.create_new(&path))? {
+        return Ok(());
     }
-    Ok(done as u32)
+    // Of two ranks that disagree, at least one sees the other here. One of 0.2.0 has only a mark.
+    let checked = check_others().and_then(|()| check_totals(files, marks, ranks));
+    checked.map(drop).inspect_err(|_| drop(files.remove_file(&path)))
+}
+
+fn disagreement(other: &str, ranks: u32) -> io::Error {
+    let reason = format!("the ranks disagree on their number: one reported {other}, another a total of {ranks}");
+    refused(ErrorKind::InvalidInput, &reason)
 }
 
 /// Lists the marks, and counts them. Fails unless all have the same total.
@@ -235,10 +283,40 @@ fn check_totals(files: &dyn CheckpointFiles, marks: &Path, ranks: u32) -> io::Re
     for mark in files.list(marks)? {
         let name = mark.name.to_string_lossy();
         if name.rsplit('-').next() != Some(&ranks.to_string()) {
-            let reason = format!("the ranks disagree on their number: one reported {name}, another a total of {ranks}");
-            return Err(refused(ErrorKind::InvalidInput, &reason));
+            return Err(disagreement(&name, ranks));
         }
         done += 1;
     }
     Ok(done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{begin, done};
+    use super::*;
+
+    const MANY: u32 = 2 * FEW_RANKS_MAX;
+
+    #[test]
+    fn many_ranks_that_report_at_once_publish_and_leave_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = &directory.path().join("step");
+        begin(path, None).unwrap();
+        let progress: Vec<_> = std::thread::scope(|scope| {
+            let ranks =
+                Vec::from_iter((0..MANY).map(|rank| scope.spawn(move || done(path, rank, MANY, None).unwrap())));
+            ranks.into_iter().map(|rank| rank.join().unwrap()).collect()
+        });
+        assert!(progress.contains(&Progress::Published) && !progress.contains(&Progress::Waiting(MANY)));
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn checkpoint_is_published_although_its_publisher_has_died() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("step");
+        std::fs::write(begin(&path, None).unwrap().with_file_name(PUBLISHER), "").unwrap();
+        (1..MANY).for_each(|rank| assert_eq!(done(&path, rank, MANY, None).unwrap(), Progress::Waiting(rank)));
+        assert_eq!(done(&path, 0, MANY, None).unwrap(), Progress::Published);
+    }
 }

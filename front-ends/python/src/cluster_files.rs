@@ -57,7 +57,7 @@ impl CheckpointFiles for ClusterFiles<'_> {
     }
 
     fn time_of_new_file(&self, _directory: &Path) -> Option<SystemTime> {
-        None
+        Some(UNIX_EPOCH + Duration::from_nanos(self.transport.client.time().0.try_into().ok()?))
     }
 
     fn make_directory(&self, path: &Path) -> io::Result<()> {
@@ -112,6 +112,10 @@ impl CheckpointFiles for ClusterFiles<'_> {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.wait(self.paths().sync_directory(path))
+    }
+
+    fn sync_own_changes(&self, _directory: &Path) -> bool {
+        self.wait(self.transport.client.sync_own_changes()).is_ok()
     }
 
     fn has_lost_files(&self, directory: &Path) -> io::Result<bool> {

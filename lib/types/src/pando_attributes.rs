@@ -20,6 +20,11 @@ pub const REMOVE_TREE: &str = "pando.remove";
 /// Reading this attribute of an open file lets the file into a full local cache. It is empty, and
 /// absent if the mount has no local cache.
 pub const WARM: &str = "pando.warm";
+/// Reading this attribute makes all names and closed files of the mount durable. It is empty, and
+/// fails with EIO if a change was lost.
+pub const SYNCED: &str = "pando.synced";
+/// The time that the mount gives to a write now, in nanoseconds since 1970.
+pub const TIME: &str = "pando.time";
 
 /// An extended attribute that a mount computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! The counts are bounded and in memory only; a new leader detects the same load a second later.
 //! Not here: spreading a hot directory over shards (`cross_shard/fragments.rs`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pando_types::limits::DIR_CREATES_PER_SECOND_WHOLE_MAX;
@@ -17,6 +17,9 @@ use tokio::time::Instant;
 const COUNTED_MAX: usize = 16;
 /// How many large directories can wait to be fragmented.
 const LARGE_MAX: usize = 64;
+/// So many creates of a client in a period do not count. The ranks of a checkpoint make a few names
+/// each, and fragments would only multiply their lookups and polls.
+const FEW_CREATES: u32 = 4;
 /// The length of one counting period.
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -34,9 +37,13 @@ struct Counts {
 struct Count {
     directory: InodeId,
     creates: u32,
-    /// The session of the first create. `shared` is set once another session creates a name.
-    first: SessionId,
-    shared: bool,
+    by_session: BTreeMap<SessionId, u32>,
+}
+
+impl Count {
+    fn beyond_few(&self) -> u32 {
+        self.by_session.values().map(|creates| creates.saturating_sub(FEW_CREATES)).sum()
+    }
 }
 
 impl HotDirectories {
@@ -45,9 +52,9 @@ impl HotDirectories {
         let counts = &mut self.lock().directories;
         if let Some(count) = counts.iter_mut().find(|count| count.directory == directory) {
             count.creates += 1;
-            count.shared |= count.first != session;
+            *count.by_session.entry(session).or_default() += 1;
         } else if counts.len() < COUNTED_MAX {
-            counts.push(Count { directory, creates: 1, first: session, shared: false });
+            counts.push(Count { directory, creates: 1, by_session: BTreeMap::from([(session, 1)]) });
         } else {
             counts.iter_mut().for_each(|count| count.creates -= 1);
             counts.retain(|count| count.creates > 0);
@@ -70,7 +77,7 @@ impl HotDirectories {
         let time = now.saturating_duration_since(since);
         if time >= PERIOD {
             let hot = f64::from(DIR_CREATES_PER_SECOND_WHOLE_MAX) * time.as_secs_f64();
-            let is_hot = |count: &Count| count.shared && f64::from(count.creates) > hot;
+            let is_hot = |count: &Count| count.by_session.len() > 1 && f64::from(count.beyond_few()) > hot;
             found.extend(counts.directories.drain(..).filter(is_hot).map(|count| count.directory));
             counts.since = Some(now);
         }
@@ -97,6 +104,8 @@ mod tests {
             hot_directories.count_create(SHARED, SessionId(n % 3));
             // This directory gets as many creates, but from one client only.
             hot_directories.count_create(InodeId(7), SessionId(9));
+            // And this one gets two from each of many clients.
+            hot_directories.count_create(InodeId(8), SessionId(n / 2));
             if n % 2 == 0 {
                 hot_directories.count_create(InodeId(2000 + n), SessionId(n));
             }

@@ -65,6 +65,10 @@ impl LostChanges {
         Err(error)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     /// Fails if a loss is not reported yet. The errors stay recorded for their inodes.
     pub(super) fn report_all(&self) -> Result<(), FsError> {
         let mut result = Ok(());

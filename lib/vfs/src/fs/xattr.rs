@@ -4,7 +4,7 @@
 
 use pando_client::permission;
 use pando_types::command::XattrMode;
-use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, VALUE_BYTES_MAX, WARM};
+use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, SYNCED, TIME, VALUE_BYTES_MAX, WARM};
 use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
 
@@ -43,6 +43,13 @@ impl KernelRequest {
         if name == WARM.as_bytes() && self.client.has_local_cache() {
             self.client.keep_in_local_cache(inode);
             return reply_for_buffer(Vec::new(), size);
+        }
+        if name == SYNCED.as_bytes() {
+            Box::pin(self.client.sync_own_changes()).await?;
+            return reply_for_buffer(Vec::new(), size);
+        }
+        if name == TIME.as_bytes() {
+            return reply_for_buffer(self.client.time().0.to_string().into_bytes(), size);
         }
         if name == TICKET_ATTRIBUTE {
             return reply_for_buffer(self.socket_ticket(inode)?, size);
