@@ -108,6 +108,7 @@ impl Namespace {
     /// Frees what was fetched ahead and is not being used, or all of it.
     pub(crate) fn shrink_ahead(&self, drops_all: bool) {
         self.shared.lookahead.shrink(drops_all);
+        self.meta.suspend_copies(drops_all);
     }
 
     /// Records that another client needs a directory, so that it is not asked for again soon.
@@ -601,6 +602,14 @@ impl Metadata for Namespace {
 
     fn content_for_open(&self, inode: InodeId) -> BoxFuture<'_, Result<Content, FsError>> {
         Box::pin(async move {
+            if let Some(content) = self.kept_content(inode) {
+                return Ok(content);
+            }
+            if self.delegations().of(inode).is_none()
+                && let Some(content) = self.meta.copied_content(inode).await?
+            {
+                return Ok(content);
+            }
             match self.content_ahead(inode).await {
                 Some(content) => Ok(content),
                 None => self.content(inode, 0).await,

@@ -3,6 +3,7 @@
 //! Invariant: all progress is recorded in the shards' logs, so another leader can finish the work.
 
 mod attempt;
+pub(crate) mod away_sessions;
 pub(crate) mod change;
 pub(crate) mod cut_off;
 pub(crate) mod fragments;

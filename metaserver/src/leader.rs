@@ -1,8 +1,8 @@
 //! A shard leader's memory of its clients: sessions, leases, delegations, locks and open files.
 //!
-//! Every replica has a [`Leader`], which gets requests only while the replica leads. Not here:
-//! other shards and nodes. Invariant: none of this memory is replicated; a new leader rebuilds it
-//! from the state and from its clients' requests.
+//! Every replica has a [`Leader`]. While the replica follows, it only reads copies and snapshots.
+//! Not here: other shards and nodes. Invariant: none of this memory is replicated; a new leader
+//! rebuilds it from the state and from its clients' requests.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -26,6 +26,7 @@ use stalled::StalledWork;
 
 mod change;
 mod clients;
+pub(crate) mod copies;
 mod delegations;
 mod file_locks;
 mod hot_directories;
@@ -56,6 +57,7 @@ pub(crate) struct Leader {
     /// The shard may have detached directories.
     pub has_detached: AtomicBool,
     pub stalled: StalledWork,
+    pub unconfirmed: copies::UnconfirmedReads,
     leases: Leases,
     delegation_waits: DelegationWaits,
     lock_waits: LockWaits,
@@ -72,6 +74,7 @@ impl Leader {
             load: Load::default(),
             has_detached: AtomicBool::new(true),
             stalled: StalledWork::default(),
+            unconfirmed: copies::UnconfirmedReads::default(),
             leases: Leases::default(),
             delegation_waits: DelegationWaits::default(),
             lock_waits: LockWaits::default(),

@@ -24,6 +24,7 @@ use replicas::RunningReplicas;
 pub(crate) mod attached;
 pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
+pub(crate) mod long_reads;
 pub(crate) mod peers;
 pub(crate) mod poll_groups;
 pub(crate) mod project_memory;
@@ -56,6 +57,7 @@ pub(crate) struct LocalNode {
     pub trim_rate: u32,
     /// The most sessions of clients in a shard that this node leads.
     pub mounts_max: usize,
+    pub long_reads: long_reads::LongReads,
     pub poll_groups: poll_groups::PollGroups,
     /// Bounds the samples of activity that are taken at the same time.
     pub activity_samples: tokio::sync::Semaphore,

@@ -204,8 +204,10 @@ pub(crate) fn note_removed(kv: &Arc<AnyKv>, id: ShardId) -> Result<(), MachineEr
 }
 
 /// The part of a shard's state that readers need in memory.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct ShardSummary {
+    /// Counts the images that have begun to replace the state. During one there are no slots.
+    pub images: u64,
     pub slots: Slots,
     pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,

@@ -65,12 +65,13 @@ impl Work<'_> {
         match self {
             Work::Change(command) => cost::operations_of(command),
             Work::Read(Query::ReadNames(read)) => read.names.len().clamp(1, DIR_ENTRIES_PER_PAGE_MAX) as u32,
+            Work::Read(Query::ReadCopies(read)) => read.wanted.len().clamp(1, DIR_ENTRIES_PER_PAGE_MAX) as u32,
             _ => 1,
         }
     }
 }
 
-/// The scheduler of one shard. Only a leader's gets requests.
+/// The scheduler of one replica. A follower's gets only reads without a limit.
 pub(crate) struct Scheduler {
     queues: Mutex<Queues>,
     request_price: Price,
@@ -321,7 +322,7 @@ impl Turn<'_> {
         });
         let result = timed.await;
         let (size, price) = (result.as_ref().map_or(0, cost::size_of_answer), &self.scheduler.request_price);
-        if matches!(result, Ok(Response::Directory(_))) {
+        if matches!(result, Ok(Response::Directory(_) | Response::Copies(_))) {
             self.charge_listing(price.of(REQUEST_SIZE + size).max(busy.min(LISTING_COST_MAX)));
             return result;
         }

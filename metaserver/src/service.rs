@@ -22,6 +22,7 @@ use crate::incarnation;
 use crate::leader::leases::scope;
 use crate::node::LocalNode;
 
+mod any_replica;
 mod cluster;
 mod detached;
 mod file;

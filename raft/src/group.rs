@@ -192,6 +192,13 @@ impl Group {
         self.0.state.applied_next().saturating_sub(1)
     }
 
+    /// Waits until the entry at `index` is applied. Returns false after `timeout`.
+    pub async fn wait_applied(&self, index: u64, timeout: Duration) -> bool {
+        let is_applied = |_: &Metrics| self.0.state.applied_next() > index;
+        self.0.state.applied_next() > index
+            || self.0.raft.wait(Some(timeout)).metrics(is_applied, "an entry is applied").await.is_ok()
+    }
+
     /// Whether the replica works: neither the replica nor the node's log has failed.
     pub fn is_working(&self) -> bool {
         self.0.metrics.borrow_watched().running_state.is_ok() && self.0.log.failure().message().is_none()

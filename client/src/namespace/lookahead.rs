@@ -1,4 +1,5 @@
-//! Fetches the attributes and content maps of a directory's files before they are asked for.
+//! Fetches the attributes and content maps of a directory's files before they are asked for. This
+//! serves the directories that are too large or too busy for a copy (`pando_metaclient`).
 //!
 //! A program that has looked at several files of a directory will want more. Each look earns the
 //! directory some credit, and a page is fetched when the credit pays for it, so a wrong guess at
@@ -185,7 +186,7 @@ impl Namespace {
 
     /// Records a lookup that has found a file.
     pub(super) fn note_lookup(&self, parent: InodeId, found: &Attr) {
-        if found.kind != FileKind::Directory && self.is_leased(parent) {
+        if found.kind != FileKind::Directory && self.is_leased(parent) && !self.meta.has_copy(parent) {
             self.lookahead().follow(parent, |followed| followed.attributes.earn(&ATTRIBUTES));
         }
     }
@@ -244,12 +245,9 @@ impl Namespace {
         Ok(())
     }
 
-    /// Records an open, and returns the file's content map if it is kept, was fetched ahead or is
-    /// in the next page.
+    /// Records an open, and returns the file's content map if it was fetched ahead or is in the
+    /// next page.
     pub(super) async fn content_ahead(&self, inode: InodeId) -> Option<Content> {
-        if let Some(content) = self.kept_content(inode) {
-            return Some(content);
-        }
         let parent = self.hints().parent(inode).filter(|parent| self.is_leased(*parent))?;
         self.lookahead().follow(parent, |followed| followed.contents.earn(&CONTENTS));
         let take = |followed: &mut Followed| {

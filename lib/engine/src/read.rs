@@ -7,6 +7,7 @@ mod admin;
 mod ancestors;
 mod changes;
 mod content;
+mod copies;
 mod directory;
 mod file_lock;
 mod history;
@@ -23,13 +24,14 @@ mod snapshot_view;
 mod xattr;
 
 pub use admin::{
-    access_key, access_keys, dead_segments, decided, detached, free_orphans, generation, live_segments,
-    named_snapshots, removed_shards, schedules, segments_in_use, session_times, sessions, shard_map, shards, slots,
-    snapshot_owners, snapshot_usage, snapshots, staged, totals, upper_half_slots, usage,
+    access_key, access_keys, all_holdings, dead_segments, decided, detached, free_orphans, generation, holdings,
+    live_segments, named_snapshots, removed_shards, schedules, segments_in_use, session_times, sessions, shard_map,
+    shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals, upper_half_slots, usage,
 };
 pub use ancestors::ancestry;
 pub use changes::changed_directories;
 pub use content::{content, readlink};
+pub use copies::copies;
 pub use directory::{dentry, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
 pub use history::unneeded_history;

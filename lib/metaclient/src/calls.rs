@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 use futures::future::{BoxFuture, join_all};
 use pando_types::caller::User;
 use pando_types::request::{
-    Answer, ApplyChange, Ask, CloseSession, JoinSession, OpenSession, Request, RequestMessage, Response,
+    Answer, ApplyChange, Ask, CloseSession, InodeRead, JoinSession, OpenSession, Request, RequestMessage, Response,
 };
 use pando_types::{Command, Envelope, Errno, FsError, OpId, Reply, SessionId, ShardId, SlotId};
 
 use crate::connection::{ClusterConnection, ROOT_SLOT};
+use crate::copies::changes::OwnChange;
 use crate::previous_session::SessionFile;
-use crate::recall_loop::{self, keep_alive};
+use crate::recall_loop::{self, declare, keep_alive};
 use crate::reply::FromReply;
 use crate::retry::CallFailure;
 use crate::session::{ClientSession, PendingOp};
@@ -43,8 +44,36 @@ impl Calls {
 
     /// The untyped form of [`Calls::ask`].
     pub(crate) async fn send(&self, slot: SlotId, request: Request) -> Result<Response, FsError> {
-        self.join_in_background(slot);
-        Ok(self.connection.send(slot, &mut self.message(request), self.connection.deadline()).await?)
+        let deadline = self.connection.deadline();
+        let read = if let Request::Read(read) = &request { Some(read) } else { None };
+        // A snapshot needs no lease, and its files are not freed.
+        if read.is_none_or(|read| read.snapshot.is_none()) {
+            self.join_in_background(slot);
+            self.use_slot(slot, deadline).await?;
+        }
+        // A client without a cache would pay for the follower's round trip in every call.
+        let tries_follower = self.connection.leases.are_enabled() && read.is_some_and(InodeRead::is_for_any_replica);
+        let mut message = self.message(request);
+        if !tries_follower {
+            return Ok(self.connection.send(slot, &mut message, deadline).await?);
+        }
+        match self.connection.ask_follower(slot, &message).await {
+            Some(answer) => answer,
+            None => Ok(self.connection.send(slot, &mut message, self.connection.deadline()).await?),
+        }
+    }
+
+    /// Records the use of a slot, and declares it if the session has joined its shard.
+    pub(crate) async fn use_slot(&self, slot: SlotId, deadline: Instant) -> Result<(), FsError> {
+        let ClusterConnection { router, leases, sessions, .. } = &*self.connection;
+        let shard = router.shard(slot);
+        let must_declare = leases.holdings.lock().note_request(shard, slot, leases.are_enabled());
+        if must_declare && let Some(session) = sessions.live() {
+            (Box::pin(declare::update(&self.connection, &session, shard, deadline))
+                as BoxFuture<'_, Result<(), FsError>>)
+                .await?;
+        }
+        Ok(())
     }
 
     fn message(&self, request: impl Into<Request>) -> RequestMessage {
@@ -58,7 +87,15 @@ impl Calls {
 
     /// The box keeps the futures of all verbs small, and far from the compiler's nesting limit.
     fn apply_boxed(&self, slot: SlotId, command: Command) -> BoxFuture<'_, Result<Reply, FsError>> {
-        Box::pin(self.apply(slot, command))
+        Box::pin(async move {
+            let caches = self.connection.leases.are_enabled();
+            let mut change = caches.then(|| OwnChange::begin(&self.connection.copies, &command));
+            let reply = self.apply(slot, command).await?;
+            if let Some(change) = &mut change {
+                change.add_reply(&reply);
+            }
+            Ok(reply)
+        })
     }
 
     /// Sends a change with retries. It keeps its op id once an attempt may have been applied. It is
@@ -131,10 +168,13 @@ impl Calls {
     /// Returns the live session, after opening it and joining the slot's shard if necessary.
     pub(crate) async fn session(&self, slot: SlotId, deadline: Instant) -> Result<Arc<ClientSession>, FsError> {
         let shard = self.connection.router.shard(slot);
+        self.use_slot(slot, deadline).await?;
         if let Some(session) = self.connection.sessions.live().filter(|session| session.has_joined(shard)) {
             return Ok(session);
         }
-        (Box::pin(self.open_and_join(shard, slot, deadline)) as BoxFuture<'_, _>).await
+        let session = (Box::pin(self.open_and_join(shard, slot, deadline)) as BoxFuture<'_, _>).await?;
+        self.use_slot(slot, deadline).await?;
+        Ok(session)
     }
 
     async fn open_and_join(
@@ -155,7 +195,7 @@ impl Calls {
         };
         if !session.has_joined(shard) {
             self.connection.call(slot, JoinSession { shard, session: session.id }, deadline).await?;
-            session.mark_joined(shard);
+            declare::mark_joined(&self.connection, &session, shard);
             recall_loop::start(&self.connection, &session, shard);
         }
         Ok(session)
@@ -177,6 +217,8 @@ impl Calls {
         if let Some(file) = file {
             file.write(session.id);
         }
+        connection.leases.holdings.lock().begin_session();
+        declare::mark_joined(connection, &session, ShardId(0));
         connection.sessions.replace(session.clone());
         recall_loop::start(connection, &session, ShardId(0));
         keep_alive::start(connection, session.clone());
@@ -184,7 +226,7 @@ impl Calls {
     }
 
     /// Joins the slot's shard if leases are enabled: a shard grants them only to known sessions.
-    fn join_in_background(&self, slot: SlotId) {
+    pub(crate) fn join_in_background(&self, slot: SlotId) {
         let ClusterConnection { router, leases, sessions, .. } = &*self.connection;
         let shard = router.shard(slot);
         let must_join = leases.are_enabled() && sessions.live().is_none_or(|session| !session.has_joined(shard));

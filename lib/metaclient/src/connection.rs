@@ -2,6 +2,7 @@
 //!
 //! Not here: opening the session and sending changes (`calls.rs`).
 
+mod followers;
 pub(crate) mod node_poll;
 
 use std::sync::OnceLock;
@@ -10,11 +11,13 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use pando_rpc::Pool;
 use pando_types::request::{Answer, Ask, ReadRoot, ReadShardMap, ReadTotals, Request, RequestMessage, Response};
-use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, InodeId, SessionId, SlotId};
+use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, InodeId, MapEpoch, SessionId, SlotId};
 use parking_lot::Mutex;
 
+use self::followers::Followers;
 use self::node_poll::NodePollers;
 use crate::cluster_choice;
+use crate::copies::CopyTable;
 use crate::fragments::FragmentMaps;
 use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
@@ -43,8 +46,10 @@ pub(crate) struct ClusterConnection {
     /// The number of moves of the object store when this client first asked for its location.
     pub(crate) store_moves: OnceLock<u32>,
     pub(crate) leases: HeldLeases,
-    /// The slots when the recall loops last looked. No lease is from an older map.
-    pub(crate) followed_slots: Mutex<SlotsByShard>,
+    /// The map and its slots when the recall loops last looked. No lease is older.
+    pub(crate) followed_slots: Mutex<(MapEpoch, SlotsByShard)>,
+    pub(crate) copies: Mutex<CopyTable>,
+    pub(crate) followers: Followers,
     pub(crate) node_pollers: NodePollers,
     pub(crate) held_back: HeldBackCalls,
     pub(crate) recall_handler: RegisteredHandler,
@@ -64,7 +69,9 @@ impl ClusterConnection {
             session_file: Mutex::default(),
             store_moves: OnceLock::new(),
             leases: HeldLeases::default(),
-            followed_slots: Mutex::default(),
+            followed_slots: Mutex::new((MapEpoch(0), SlotsByShard::new())),
+            copies: Mutex::default(),
+            followers: Followers::default(),
             node_pollers: NodePollers::default(),
             held_back: HeldBackCalls::default(),
             recall_handler: RegisteredHandler::default(),

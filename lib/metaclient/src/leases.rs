@@ -12,16 +12,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use pando_types::holdings::Declaration;
 use pando_types::limits::{DELEGATION_TTL_MS, LEASE_MS};
-use pando_types::{InodeId, ShardId};
+use pando_types::{InodeId, ShardId, SlotId};
 use parking_lot::Mutex;
 
 use crate::boot_clock::BootInstant;
+use crate::holdings::OwnHoldings;
 
 /// The most leases held, at about 50 bytes each. Further ones are ignored until some expire.
 const LEASES_MAX: usize = 256 << 10;
 /// The least time between two sweeps of a full table, because a sweep visits every lease.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
+/// Attaching takes a few round trips. Reads that did not wait for it would all go to the leader,
+/// one for each file, just when thousands of clients attach.
+const ATTACH_WAIT_MAX: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
 
@@ -49,6 +54,16 @@ pub struct HeldLeases {
     /// For each shard, when the last answered poll was sent.
     confirmed: DashMap<ShardId, BootInstant>,
     enabled: AtomicBool,
+    attachments: DashMap<ShardId, Attachment>,
+    pub(crate) holdings: Mutex<OwnHoldings>,
+}
+
+/// Whether a shard's leader grants leases to this client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attachment {
+    Confirmed,
+    /// A read has missed it, and reads wait for it until this time.
+    Awaited(Instant),
 }
 
 struct HeldLease {
@@ -83,8 +98,32 @@ impl HeldLeases {
     }
 
     /// Records the leases that came with an answer.
-    pub(crate) fn accept(&self, leases: &[InodeId], recall_count: u64) {
+    fn accept(&self, leases: &[InodeId], recall_count: u64) {
         self.accept_at(leases, recall_count, Instant::now());
+    }
+
+    /// Like [`HeldLeases::accept`], but first removes the leases in slots that are not declared.
+    pub(crate) fn accept_declared(
+        &self,
+        leases: &mut Vec<InodeId>,
+        recall_count: u64,
+        shard_of: impl Fn(SlotId) -> ShardId,
+    ) {
+        leases.retain(|lease| {
+            let shard = shard_of(lease.slot());
+            self.holdings.lock().note_lease(shard, lease.slot())
+        });
+        self.accept(leases, recall_count);
+    }
+
+    /// Records that a shard has confirmed a declaration.
+    pub(crate) fn confirm_declaration(&self, shard: ShardId, declaration: Declaration) {
+        let mut holdings = self.holdings.lock();
+        // An answer on its way may be from a leader whose successor has not waited in these slots.
+        if holdings.adds_slots(shard, declaration) {
+            self.recall_count.fetch_add(1, Ordering::AcqRel);
+        }
+        holdings.confirm(shard, declaration);
     }
 
     fn accept_at(&self, leases: &[InodeId], recall_count: u64, now: Instant) {
@@ -149,6 +188,23 @@ impl HeldLeases {
     /// Records that a shard's answers to earlier polls count no more.
     pub(crate) fn unconfirm(&self, shard: ShardId) {
         self.confirmed.remove(&shard);
+        self.attachments.remove_if(&shard, |_, attachment| *attachment == Attachment::Confirmed);
+    }
+
+    pub(crate) fn note_attached(&self, shard: ShardId) {
+        self.attachments.insert(shard, Attachment::Confirmed);
+    }
+
+    /// Begins to await a shard's attachment, unless it is confirmed or was awaited before.
+    pub(crate) fn await_attachment(&self, shard: ShardId) -> Attachment {
+        *self.attachments.entry(shard).or_insert_with(|| Attachment::Awaited(Instant::now() + ATTACH_WAIT_MAX))
+    }
+
+    /// Whether the wait for a shard's attachment has been in vain.
+    pub(crate) fn is_attachment_overdue(&self, shard: ShardId) -> bool {
+        self.attachments
+            .get(&shard)
+            .is_some_and(|state| matches!(*state, Attachment::Awaited(until) if until <= Instant::now()))
     }
 
     /// Removes the leases on all directories that `is_lost` selects.

@@ -1,14 +1,16 @@
 //! Calls to the metadata servers: routing, retries, the session, client leases and snapshot inodes.
 //!
-//! Start at [`Meta`]. Not here: file content, delegations and caches (`client`).
+//! Start at [`Meta`]. Not here: file content, delegations and open files (`client`).
 
 mod boot_clock;
 mod calls;
 pub mod clock;
 mod cluster_choice;
 mod connection;
+mod copies;
 mod fragments;
 mod held_back;
+mod holdings;
 mod leases;
 mod link_rounds;
 pub mod meta;

@@ -1,6 +1,6 @@
 //! [`Meta`], with one async function per verb. This file has the verbs on names and attributes.
 //!
-//! Not here: open files, uncommitted bytes and caches (the crate `client`).
+//! Not here: open files and uncommitted bytes (the crate `client`).
 //!
 //! Invariants: a change takes effect once, however often it is sent. A read sees every change that
 //! was acknowledged before. Every call ends within the policy's deadline, unless a server holds it
@@ -12,6 +12,7 @@ mod bandwidth;
 mod batches;
 pub mod checks;
 pub mod clone;
+mod copies;
 pub mod diff;
 mod file_locks;
 mod fragments;
@@ -32,8 +33,8 @@ use pando_rpc::Pool;
 use pando_types::caller::User;
 use pando_types::command::{CloneRange, Commit, Create, Rename, XattrMode};
 use pando_types::request::{
-    Answer, Content, DirectoryEntry, DirectoryPage, GetAttr, GetXattr, InodeQuery, InodeRef, ListXattr, Partial,
-    ReadContent, ReadDir, ReadLink, ReadParent,
+    Answer, Content, DirectoryEntry, DirectoryPage, GetAttr, GetXattr, InodeQuery, InodeRead, InodeRef, ListXattr,
+    Partial, ReadContent, ReadDir, ReadLink, ReadParent,
 };
 use pando_types::{
     Attr, Command, Errno, FileName, FsError, InodeId, SegmentId, ShardId, XattrName, command::AttrChange,
@@ -322,7 +323,7 @@ impl Meta {
     async fn query<Q: InodeQuery>(&self, inode: InodeId, query: Q) -> Result<Q::Answer, FsError> {
         Q::Answer::from_response(match is_snapshot_inode(inode) {
             true => self.read_snapshot_inode(inode, query.into()).await?,
-            false => self.calls.send(inode.slot(), query.of(inode).into()).await?,
+            false => self.read(InodeRead { inode, snapshot: None, query: query.into() }).await?,
         })
     }
 }

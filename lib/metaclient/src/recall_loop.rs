@@ -1,10 +1,12 @@
 //! Polls each shard for recalls. A poll is answered when there is a recall, or after a second.
 //!
-//! Every shard that knows the session is polled, so that a new leader soon learns that the client
-//! has dropped the leases of earlier leaders. Not here: acting on a recall (`recall_handler.rs`).
+//! Every shard that knows the session is polled unless the client is away from it, so that a new
+//! leader soon learns that the client has dropped the leases of earlier leaders. Not here: acting
+//! on a recall (`recall_handler.rs`).
 //!
 //! Invariant: a poll confirms a recall only after the recalled leases are dropped.
 
+pub(crate) mod declare;
 pub(crate) mod keep_alive;
 
 use std::sync::{Arc, Weak};
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use pando_types::limits::DELEGATION_TTL_MS;
-use pando_types::request::{Listener, PollRecalls, Recalled};
+use pando_types::request::{KeepAlive, Listener, PollRecalls, Recalled};
 use pando_types::{ErrorKind, FeatureLevel, FsError, InodeId, MapEpoch, ShardId, SlotId};
 
 use crate::boot_clock::BootInstant;
@@ -23,14 +25,17 @@ use crate::session::ClientSession;
 const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
 /// Caches are dropped this long before the leader may assume that they are.
 const MARGIN: Duration = Duration::from_millis(200);
+/// While the leader is being searched, a server that takes longer to answer is passed over.
+const SEARCH_ATTEMPT: Duration = Duration::from_millis(400);
 /// The wait after a failed poll.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The wait after a poll of a shard that does not know the session.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Starts polling a shard for as long as the session lives, unless a loop is running already.
+/// Polls a shard until the session ends or the client is away, unless a loop is running already.
 pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>, shard: ShardId) {
-    if session.start_polling(shard) {
+    let is_away = connection.leases.holdings.lock().is_away(shard);
+    if !is_away && session.start_polling(shard) {
         let recalls = RecallLoop {
             session: session.clone(),
             shard,
@@ -42,6 +47,13 @@ pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<ClientSes
         };
         tokio::spawn(recalls.run(Arc::downgrade(connection)));
     }
+}
+
+fn end_session(session: &ClientSession, shard: ShardId) {
+    if !session.has_ended() {
+        tracing::warn!(session = %session.id, %shard, "the metadata server has ended this client's session");
+    }
+    session.end();
 }
 
 /// The polls of one session at one shard.
@@ -71,6 +83,9 @@ impl RecallLoop {
                 if self.session.has_ended() {
                     return self.drop_leases(&connection);
                 }
+                if self.stop_if_away(&connection) {
+                    return;
+                }
                 self.listener.keeps = connection.leases.are_enabled() && self.session.has_joined(self.shard);
                 let sent = BootInstant::now();
                 let timeout = if has_leases { (TTL - MARGIN).saturating_sub(confirmed.elapsed()) } else { TTL };
@@ -89,6 +104,9 @@ impl RecallLoop {
                             has_leases = false;
                             self.drop_leases(&connection);
                         }
+                        if !has_leases && error.kind == ErrorKind::Unavailable {
+                            self.find_leader(&connection).await;
+                        }
                         // The session may not have joined this shard yet.
                         let is_unknown = error.kind == ErrorKind::Stale;
                         tokio::time::sleep(if is_unknown { UNKNOWN_PAUSE } else { PAUSE }).await;
@@ -96,6 +114,26 @@ impl RecallLoop {
                 }
             }
         })
+    }
+
+    /// The lock makes sure that a client that comes back either keeps this loop or starts another.
+    fn stop_if_away(&self, connection: &ClusterConnection) -> bool {
+        let holdings = connection.leases.holdings.lock();
+        let is_away = holdings.is_away(self.shard);
+        if is_away {
+            connection.leases.unconfirm(self.shard);
+            self.session.stop_polling(self.shard);
+        }
+        is_away
+    }
+
+    /// A poll would wait for a silent leader again, while its successor waits for this client.
+    async fn find_leader(&self, connection: &ClusterConnection) {
+        if let Some((slot, _)) = self.slots.first() {
+            let request = KeepAlive { shard: self.shard, session: self.session.id };
+            // The next poll meets any error again.
+            let _ = connection.call_patiently(*slot, request, SEARCH_ATTEMPT, Instant::now() + TTL).await;
+        }
     }
 
     async fn poll(&mut self, connection: &Arc<ClusterConnection>, deadline: Instant) -> Result<Recalled, FsError> {
@@ -150,6 +188,9 @@ impl RecallLoop {
                 handler.leases_recalled(&recalled.leases);
             }
             self.listener.dropped = recalled.number;
+            if self.listener.keeps {
+                connection.leases.note_attached(self.shard);
+            }
         }
         connection.leases.confirm(self.shard, sent);
         connection.projects.observe(recalled.has_projects);
@@ -173,6 +214,11 @@ impl RecallLoop {
 /// attaches to a shard, and the first one does the work.
 fn drop_leases_of_split_shards(connection: &ClusterConnection) {
     let mut followed = connection.followed_slots.lock();
+    let (followed_epoch, followed) = &mut *followed;
+    let epoch = connection.router.epoch();
+    if std::mem::replace(followed_epoch, epoch) == epoch {
+        return;
+    }
     let present = connection.router.all_slots();
     let split = followed.iter().filter(|(shard, slots)| present.get(shard) != Some(slots));
     let void = Vec::from_iter(split.flat_map(|(_, slots)| slots.iter().copied()));

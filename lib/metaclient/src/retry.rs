@@ -106,10 +106,15 @@ pub(crate) fn call<'a>(
             let left = deadline.saturating_duration_since(sent);
             let recall_count = leases.recall_count();
             let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
-                Ok(answer) => {
+                Ok(mut answer) => {
                     observe(router, &address, &answer, sent);
-                    leases.accept(&answer.leases, recall_count);
+                    leases.accept_declared(&mut answer.leases, recall_count, |slot| router.shard(slot));
                     attempts.after_answer(router, slot, &address, answer.result, policy)
+                }
+                // The deadline has cut the attempt short, which says nothing about the server.
+                Err(error @ RpcError::TimedOut { .. }) if left < policy.attempt / 10 => {
+                    attempts.may_be_applied = true;
+                    NextStep::After(left, error.to_string())
                 }
                 Err(error) => attempts.after_rpc_error(router, slot, &address, error, policy),
             };
@@ -213,7 +218,7 @@ impl Attempts {
             }
             ErrorKind::Throttled(after_ms) if error.is_held_back() => {
                 (self.accepted, self.failed, self.redirects) = (true, 0, 0);
-                NextStep::HeldBack(2 * jittered(Duration::from_millis(after_ms.clamp(1, HELD_BACK_WAIT_MS_MAX))), error)
+                NextStep::HeldBack(held_back_wait(after_ms), error)
             }
             ErrorKind::Throttled(after_ms) => {
                 self.met_busy_server = true;
@@ -274,6 +279,11 @@ impl Attempts {
         self.failed += 1;
         jittered(full)
     }
+}
+
+/// How long a call waits that a server has held back.
+pub(crate) fn held_back_wait(after_ms: u64) -> Duration {
+    2 * jittered(Duration::from_millis(after_ms.clamp(1, HELD_BACK_WAIT_MS_MAX)))
 }
 
 /// A random 50 to 100 % of a wait, so that clients do not retry together.

@@ -171,6 +171,16 @@ impl Router {
         .unwrap_or_else(|| self.seeds[self.seed.load(Ordering::Relaxed) % self.seeds.len()].clone())
     }
 
+    /// The replica of a slot's shard that has this turn, unless it is the presumed leader.
+    pub(crate) fn follower(&self, slot: SlotId, turn: usize) -> Option<String> {
+        let replica = self.read(|table| {
+            let map = table.map.as_ref()?;
+            let replicas = &map.shard_of(slot)?.replicas;
+            map.address_of(replicas[turn.checked_rem(replicas.len())?]).map(str::to_owned)
+        });
+        replica.filter(|address| *address != self.address(slot))
+    }
+
     /// Uses a map that a server sent. Returns false if the map is invalid, is older than the one in
     /// use, or belongs to another cluster or incarnation.
     pub(crate) fn adopt(&self, mut map: ShardMap) -> bool {

@@ -110,9 +110,13 @@ impl ClientSession {
         self.joined.write().insert(shard);
     }
 
-    /// Returns true once per shard while the session lives. The caller then starts the recall loop.
+    /// Returns true if the session lives and the shard has no recall loop. The caller starts one.
     pub(crate) fn start_polling(&self, shard: ShardId) -> bool {
         !self.has_ended() && self.polled.lock().insert(shard)
+    }
+
+    pub(crate) fn stop_polling(&self, shard: ShardId) {
+        self.polled.lock().remove(&shard);
     }
 
     /// Returns true once for each shard, or again after [`Self::ask_again`].

@@ -114,6 +114,6 @@ pub fn request_kind(request: &Request) -> Option<&'static str> {
         Query::Lookup(_) | Query::GetAttr(_) | Query::ReadParent(_) | Query::ReadProjectId(_) => "lookup",
         Query::ReadDir(_) => "readdir",
         Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => "read",
-        Query::ReadNames(_) | Query::ReadLogged(_) => "read",
+        Query::ReadNames(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => "read",
     })
 }

@@ -16,6 +16,7 @@ mod server;
 mod socket_owner;
 pub mod time_scale;
 mod tls;
+mod transport;
 
 pub use deadline::Deadline;
 pub use error::RpcError;
@@ -27,3 +28,4 @@ pub use server::{Access, RpcServer};
 pub use tls::holder::CertificateHolder;
 pub use tls::validity::{CertificateInfo, expiry_warning};
 pub use tls::{Role, Tls, TlsError, TlsFiles};
+pub use transport::Transport;

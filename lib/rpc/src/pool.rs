@@ -9,10 +9,11 @@ use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::{Buf, Bytes, BytesMut};
 use dashmap::DashMap;
+use futures::future::BoxFuture;
 use pando_types::caller::Peer;
 use pando_types::limits::{CONNECTIONS_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::project::TenantName;
@@ -34,6 +35,7 @@ use crate::frame::READ_BYTES;
 use crate::hello::{self, Introduction};
 use crate::local::Local;
 use crate::tls::{Tls, explain_tls_error};
+use crate::transport::Transport;
 
 mod server_users;
 
@@ -55,10 +57,26 @@ pub struct Pool {
     connections: DashMap<String, Arc<Mutex<Option<Arc<Connection>>>>>,
     faults: Option<Arc<Faults>>,
     local: Option<Local>,
+    transport: Option<Arc<dyn Transport>>,
     tls: Option<Tls>,
     server_users: ServerUsers,
     /// The host and the tenant that each connection states.
     peer: OnceLock<Arc<Peer>>,
+}
+
+impl Transport for Pool {
+    fn certificate_end(&self) -> Option<SystemTime> {
+        self.tls()?.valid_until()
+    }
+
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        request: &'a RequestMessage,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>> {
+        Box::pin(Pool::call(self, address, request, timeout))
+    }
 }
 
 impl Pool {
@@ -75,6 +93,11 @@ impl Pool {
     /// A pool that reaches one server without a connection, since it is in this process.
     pub fn with_local(local: Local) -> Pool {
         Pool { local: Some(local), ..Pool::default() }
+    }
+
+    /// A pool that opens no connections, and sends every call through `transport`.
+    pub fn with_transport(transport: Arc<dyn Transport>) -> Pool {
+        Pool { transport: Some(transport), ..Pool::default() }
     }
 
     /// The same pool, with TLS on every connection if there are certificates.
@@ -120,6 +143,9 @@ impl Pool {
         request: &RequestMessage,
         timeout: Duration,
     ) -> Result<ResponseMessage, RpcError> {
+        if let Some(transport) = &self.transport {
+            return transport.call(address, request, timeout).await;
+        }
         let deadline = Deadline::after(timeout);
         let timed_out = || RpcError::TimedOut { address: address.to_string(), waited_ms: deadline.waited_ms() };
         if let Some(local) = self.local.as_ref().filter(|local| local.is_at(address)) {

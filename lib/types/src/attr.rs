@@ -69,7 +69,7 @@ pub const MODE_SETUID: u32 = 0o4000;
 pub const MODE_SETGID: u32 = 0o2000;
 
 /// The fields of `stat`, and the content version.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Attr {
     pub inode: InodeId,
     pub kind: FileKind,

@@ -365,6 +365,9 @@ pub enum Command {
     CommitLogged(Commit, LoggedObject),
     /// Drops the objects of logged segments that the store has now. Reply: [`Reply::Done`].
     Unlog { segments: Vec<SegmentId> },
+    /// Records what a session may hold in this shard, unless a later declaration is recorded.
+    /// ESTALE if the session has ended.
+    Declare { session: SessionId, declaration: crate::holdings::Declaration },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

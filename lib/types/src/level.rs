@@ -59,6 +59,10 @@ impl FeatureLevel {
     pub const NODE_REQUESTS: FeatureLevel = FeatureLevel(3);
     /// Clients of this level's releases get leases on files with several names.
     pub const LINK_LEASES: FeatureLevel = FeatureLevel(3);
+    /// Clients keep copies of directories. Any replica answers for those, and for snapshots.
+    pub const COPIES: FeatureLevel = FeatureLevel(3);
+    /// A session's record says where its client may hold leases, and whether it polls the shard.
+    pub const HOLDINGS: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

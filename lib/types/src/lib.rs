@@ -19,6 +19,7 @@ pub mod foreign;
 pub mod format;
 pub mod fragments;
 pub mod hash;
+pub mod holdings;
 pub mod ids;
 pub mod input;
 pub mod intent;

@@ -215,8 +215,18 @@ pub const CHANGES_PER_PAGE_MAX: usize = 16 << 10;
 /// The longest time that a client caches data under a client lease. It bounds the lease tables, and
 /// the time for which a frozen mount can show stale data.
 pub const LEASE_MS: u64 = 60_000;
-/// Most client leases of a shard, at about 50 bytes each. Further answers carry no lease.
-pub const LEASES_PER_SHARD_MAX: usize = 1 << 20;
+/// Most client leases of a shard, at about 70 bytes each: 800 directories for each of 10,000
+/// mounts. Further answers carry no lease.
+pub const LEASES_PER_SHARD_MAX: usize = 1 << 23;
+/// Inodes in one request for copies.
+pub const COPIES_PER_READ_MAX: usize = 1024;
+/// Directory entries in one answer with copies, which takes a server a few milliseconds. A larger
+/// directory is never copied.
+pub const COPIED_ENTRIES_MAX: usize = 4096;
+/// Reads that a follower has its leader confirm with one request.
+pub const READS_PER_CONFIRMATION_MAX: usize = 256;
+/// Sessions in one question to shard 0.
+pub const SESSIONS_PER_REQUEST_MAX: usize = 16 << 10;
 /// Most recalled leases and orphans in one answer to a client.
 pub const RECALLS_PER_ANSWER_MAX: usize = 4096;
 /// A session that has been silent for this long is ended through the log, in milliseconds.
@@ -267,6 +277,8 @@ pub const GUEST_CONNECTIONS_MAX: usize = 64;
 const _: () = assert!(FRAME_BYTES_MAX >= 2 * ENTRY_BYTES_MAX);
 const _: () = assert!(PROPOSAL_BYTES_QUEUED_MAX >= 2 * ENTRY_BYTES_MAX);
 const _: () = assert!(DIR_ENTRIES_PER_PAGE_MAX * (NAME_BYTES_MAX + 256) < FRAME_BYTES_MAX);
+const _: () = assert!(COPIED_ENTRIES_MAX * (NAME_BYTES_MAX + 256) + 2 * NAMES_ANSWER_BYTES_MAX < FRAME_BYTES_MAX);
+const _: () = assert!(READS_PER_CONFIRMATION_MAX * COPIES_PER_READ_MAX * 10 < FRAME_BYTES_MAX);
 const _: () = assert!(EXTENTS_PER_PAGE_MAX * 64 < FRAME_BYTES_MAX);
 const _: () = assert!(NAMES_PER_MOVE * (NAME_BYTES_MAX + 32) < ENTRY_BYTES_MAX);
 const _: () = assert!(EXTENTS_PER_COMMIT_MAX * 64 <= ENTRY_BYTES_MAX);

@@ -136,7 +136,9 @@ impl ShardMap {
     }
 
     pub fn shard(&self, id: ShardId) -> Option<&Shard> {
-        self.shards.iter().find(|s| s.id == id)
+        // Shards are numbered in the order of the list, so the search is rarely needed.
+        let at_its_number = self.shards.get(id.0 as usize).filter(|shard| shard.id == id);
+        at_its_number.or_else(|| self.shards.iter().find(|shard| shard.id == id))
     }
 
     /// This map with another leader hint. Leaders change without a new epoch.

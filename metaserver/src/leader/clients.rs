@@ -90,7 +90,7 @@ impl Clients {
         self.table.iter().filter(|client| client.last_active.is_some() && TenantId::of(*client.key()) == tenant).count()
     }
 
-    pub(super) fn has_session(&self, session: SessionId) -> bool {
+    pub fn has_session(&self, session: SessionId) -> bool {
         self.table.get(&session).is_some_and(|client| client.last_active.is_some())
     }
 
@@ -114,6 +114,10 @@ impl Clients {
         let mut sessions: Vec<SessionId> = expired.map(|client| *client.key()).collect();
         sessions.sort_unstable();
         sessions
+    }
+
+    pub(super) fn is_expired(&self, session: SessionId, ttl: Duration) -> bool {
+        self.table.get(&session).and_then(|client| client.last_active).is_some_and(|at| at.elapsed() > ttl)
     }
 
     /// Makes the sessions equal to the sorted list `open`. Added sessions get a full TTL.

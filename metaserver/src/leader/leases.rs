@@ -6,63 +6,56 @@
 //! by ranges of inodes, which take the place of a directory here. Those are also recalled from the
 //! client that makes the change, because it may not know which file a name leads to.
 //!
-//! Leases are in memory only. A new leader therefore delays changes until each client has dropped
-//! its older leases, or they have expired. Not here: delivering recalls (`recalls.rs`). Invariant:
-//! while a change is in progress, no other client gets a lease on a directory that it touches.
+//! Not here: delivering recalls (`recalls.rs`), the leases of earlier leaders (`leases/old.rs`).
+//! Invariant: while a change is in progress, no other client gets a lease on a directory that it
+//! touches.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use pando_engine::{Kv, ReadError, View, read};
+use pando_engine::{Kv, read};
 use pando_metrics::Wait;
 use pando_types::caller::TenantId;
+use pando_types::holdings::SlotMask;
 use pando_types::limits::{LEASE_MS, LEASES_PER_SHARD_MAX};
 use pando_types::{Command, FsError, InodeId, Reply, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::Leader;
-use super::clients::POLL_TTL;
-use super::sessions::is_open;
 use scope::{Touched, relinked, relinked_by, touched};
 
 pub(crate) mod in_doubt;
+mod old;
 pub(crate) mod scope;
 
 /// A lease's lifetime on the server. A client may cache answers for [`LEASE_MS`] after the grant,
-/// and use each for [`LEASE_MS`] more.
-const LEASE_LIFETIME: Duration = Duration::from_millis(2 * LEASE_MS + 1000);
+/// and use each for [`LEASE_MS`] more. The grant can take as long as an attempt to reach it.
+const LEASE_LIFETIME: Duration = Duration::from_millis(2 * LEASE_MS + 4000);
 /// After a recall, other clients get no lease on the directory for this long, so that a series of
 /// changes needs only one recall.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// The least time between two sweeps of a full stripe.
+/// The least time between two sweeps of a stripe while the table is full.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 /// The number of separately locked parts of the table.
 const STRIPES: usize = 64;
-/// How often a new leader checks whether all clients have attached.
-const ATTACH_POLL: Duration = Duration::from_millis(2);
 
 /// The client leases of one shard.
 pub(crate) struct Leases {
     stripes: Vec<Mutex<Stripe>>,
     hash: RandomState,
-    /// The latest term in which all leases of earlier leaders are known to be dropped or expired.
-    clean_term: AtomicU64,
-    /// The latest term in which this replica has led, and when it first waited for old leases in
-    /// it.
-    leader_since: Mutex<Option<(u64, Instant)>>,
-    /// A term, and the sessions that were not attached in it when they were last checked.
-    unattached: Mutex<Option<(u64, Vec<SessionId>)>>,
+    /// The number of leases in all stripes, and its limit.
+    count: AtomicUsize,
+    count_max: usize,
+    old: old::OldLeases,
     in_doubt: Mutex<in_doubt::InDoubt>,
 }
 
 #[derive(Default)]
 struct Stripe {
     directories: HashMap<InodeId, Directory>,
-    /// The number of leases in this stripe.
-    leases: usize,
     /// When expired leases were last removed.
     swept: Option<Instant>,
 }
@@ -89,9 +82,9 @@ impl Default for Leases {
         Leases {
             stripes,
             hash: RandomState::new(),
-            clean_term: AtomicU64::new(0),
-            leader_since: Mutex::new(None),
-            unattached: Mutex::new(None),
+            count: AtomicUsize::new(0),
+            count_max: LEASES_PER_SHARD_MAX,
+            old: old::OldLeases::default(),
             in_doubt: Mutex::default(),
         }
     }
@@ -118,11 +111,10 @@ impl Leases {
     /// Grants or renews a lease, if possible. `is_leasable` is called only for a new lease.
     fn grant(&self, session: SessionId, directory: InodeId, now: Instant, is_leasable: impl FnOnce() -> bool) -> bool {
         let mut stripe = self.stripe(directory);
-        if stripe.leases >= LEASES_PER_SHARD_MAX / STRIPES {
-            stripe.sweep(now);
-            if stripe.leases >= LEASES_PER_SHARD_MAX / STRIPES {
-                return false;
-            }
+        let is_full = || self.count.load(Ordering::Relaxed) >= self.count_max;
+        let pause = if is_full() { SWEEP_PAUSE } else { LEASE_LIFETIME };
+        if stripe.swept.is_none_or(|at| now >= at + pause) {
+            self.count.fetch_sub(stripe.sweep(now), Ordering::Relaxed);
         }
         let entry = stripe.directories.entry(directory).or_default();
         let is_blocked = entry.changing.iter().any(|other| *other != session)
@@ -134,9 +126,9 @@ impl Leases {
                 (holder.until, holder.recall) = (until, None);
                 true
             }
-            None if is_leasable() => {
+            None if !is_full() && is_leasable() => {
                 entry.holders.insert(session, Holder { until, recall: None });
-                stripe.leases += 1;
+                self.count.fetch_add(1, Ordering::Relaxed);
                 true
             }
             None => false,
@@ -180,7 +172,7 @@ impl Leases {
         if !waits.is_empty() || removed > 0 || entry.reserved.is_some() {
             entry.reserve(by, now);
         }
-        stripe.leases -= removed;
+        self.count.fetch_sub(removed, Ordering::Relaxed);
         waits
     }
 
@@ -195,7 +187,7 @@ impl Leases {
             }
         }
         let removed = before - entry.holders.len();
-        stripe.leases -= removed;
+        self.count.fetch_sub(removed, Ordering::Relaxed);
     }
 }
 
@@ -206,20 +198,15 @@ impl Stripe {
         }
     }
 
-    /// Removes expired leases, at most once per [`SWEEP_PAUSE`].
-    fn sweep(&mut self, now: Instant) {
-        if self.swept.is_some_and(|at| now < at + SWEEP_PAUSE) {
-            return;
-        }
+    /// Removes expired leases, and returns their number.
+    fn sweep(&mut self, now: Instant) -> usize {
         self.swept = Some(now);
-        debug_assert_eq!(self.leases, self.directories.values().map(|entry| entry.holders.len()).sum::<usize>());
-        let mut leases = 0;
+        let mut removed = 0;
         self.directories.retain(|_, entry| {
-            entry.holders.retain(|_, holder| holder.until > now);
-            leases += entry.holders.len();
+            removed += entry.holders.extract_if(.., |_, holder| holder.until <= now).count();
             !entry.is_idle(now)
         });
-        self.leases = leases;
+        removed
     }
 }
 
@@ -263,7 +250,9 @@ impl Leader {
     /// Revokes the other clients' leases that `command` invalidates. Hold the guard until the
     /// change is applied, then pass it to [`Leader::complete_change`].
     pub(crate) async fn revoke_leases(&self, command: &Command, by: SessionId) -> Result<ChangeGuard<'_>, FsError> {
-        self.wait_for_old_leases(by).await?;
+        self.find_old_leases().await?;
+        // The longest wait comes before the state is read.
+        self.wait_for_old_leases(by, SlotMask::of(command.facts().home.first().map(InodeId::slot))).await;
         let Touched { mut directories, files, removed } = touched(&self.replica.kv.view(), command, by);
         directories.extend(self.covering_directories(&files));
         directories.extend(relinked(&self.replica.kv.view(), &self.replica.summary().slots, command));
@@ -296,6 +285,7 @@ impl Leader {
         directories.sort_unstable();
         directories.dedup();
         directories.retain(|directory| !guard.directories.contains(directory));
+        self.wait_for_old_leases(guard.by, SlotMask::of(directories.iter().map(|directory| directory.slot()))).await;
         let mut waits = Vec::new();
         for directory in directories {
             let recall = |holder| self.clients.recall_lease(holder, directory);
@@ -327,62 +317,12 @@ impl Leader {
         Ok(reply)
     }
 
-    /// Waits until no client other than `by` relies on a lease of an earlier leader.
-    pub(crate) async fn wait_for_old_leases(&self, by: SessionId) -> Result<(), FsError> {
-        let term = self.replica.group.term();
-        while self.leases.clean_term.load(Ordering::Acquire) != term {
-            let since = {
-                let mut leader_since = self.leases.leader_since.lock();
-                leader_since
-                    .filter(|(of, _)| *of == term)
-                    .unwrap_or_else(|| *leader_since.insert((term, Instant::now())))
-                    .1
-            };
-            let unattached = self.replica.read(|view| self.some_unattached(view, term)).await?;
-            if unattached.is_empty() || since.elapsed() > POLL_TTL {
-                self.leases.clean_term.store(term, Ordering::Release);
-            } else if unattached == [by] {
-                return Ok(());
-            } else {
-                Wait::Recall.during(tokio::time::sleep(ATTACH_POLL)).await;
-            }
-        }
-        Ok(())
-    }
-
-    /// Up to two sessions that may rely on leases from before `term`. All calls of a term together
-    /// read the list of sessions once.
-    fn some_unattached(&self, view: &impl View, term: u64) -> Result<Vec<SessionId>, ReadError> {
-        let shard = self.replica.shard;
-        let mut known = self.leases.unattached.lock();
-        let (_, sessions) = match &mut *known {
-            Some(known) if known.0 == term => known,
-            other => other.insert((term, read::sessions(view, shard)?)),
-        };
-        let mut found = Vec::new();
-        while found.len() < 2
-            && let Some(session) = sessions.pop()
-        {
-            if !self.clients.is_attached(session, term) && is_open(view, shard, session).unwrap_or(true) {
-                found.push(session);
-            }
-        }
-        sessions.extend(&found);
-        Ok(found)
-    }
-
     /// Whether another client has changed a directory within the last second, or is changing it.
     pub(crate) fn is_changed_by_others(&self, directory: InodeId, by: SessionId) -> bool {
         self.leases.stripe(directory).directories.get(&directory).is_some_and(|entry| {
             entry.changing.iter().any(|other| *other != by)
                 || entry.reserved.is_some_and(|(owner, until)| owner != by && until > Instant::now())
         })
-    }
-
-    /// Whether a live session may not have contacted this leader yet.
-    pub(crate) fn is_new_leader(&self) -> bool {
-        let leader_since = self.leases.leader_since.lock();
-        leader_since.is_none_or(|(_, since)| since.elapsed() <= pando_rpc::time_scale::session_ttl())
     }
 
     /// Grants a lease if the client polls for recalls and no change conflicts with it.
@@ -451,10 +391,12 @@ mod tests {
 
     #[test]
     fn leases_are_bounded_and_expire() {
-        let (leases, now) = (Leases::default(), Instant::now());
+        let leases = Leases { count_max: 10_000, ..Leases::default() };
+        let now = Instant::now();
         let grant = |inode: u64, now| leases.grant(READER, InodeId(inode), now, || true);
-        let granted = (0..LEASES_PER_SHARD_MAX as u64 * 2).filter(|inode| grant(*inode, now)).count();
-        assert_eq!(granted, LEASES_PER_SHARD_MAX);
+        let granted = (0..20_000).filter(|inode| grant(*inode, now)).count();
+        assert_eq!(granted, 10_000);
+        assert!(grant(0, now), "a full table renews its leases");
         assert!(grant(u64::MAX, now + LEASE_LIFETIME * 2));
     }
 

@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use pando_engine::read;
 use pando_types::caller::TenantId;
+use pando_types::holdings::SlotMask;
 use pando_types::request::InodeRange;
 use pando_types::{FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -183,8 +183,9 @@ impl Leader {
             return Ok(inodes);
         }
         // A new leader must first learn which clients poll for recalls.
-        self.wait_for_old_leases(SessionId::LEADER).await?;
-        let sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
+        self.find_old_leases().await?;
+        self.wait_for_old_leases(SessionId::LEADER, SlotMask::ALL).await;
+        let sessions = self.present_sessions().await?;
         let clients = self.clients.pollers(sessions, self.is_new_leader());
         if clients.iter().all(|session| TenantId::of(*session) == TenantId::DEFAULT) {
             return Ok(self.closed_among(inodes, &clients, pace));

@@ -10,7 +10,7 @@ use pando_engine::{Corrupt, IntentLocks, ReadError, View, read};
 use pando_segments::format;
 use pando_types::caller::Caller;
 use pando_types::fragments::{Cut, Fragments};
-use pando_types::request::{InodeQuery, InodeRef, Located, LoggedBytes, Partial, Query, Response};
+use pando_types::request::{Copies, InodeQuery, InodeRef, Located, LoggedBytes, Partial, Query, Response};
 use pando_types::{Attr, Extent, FileKind, FsError, InodeId, SlotId};
 
 use super::Leader;
@@ -18,13 +18,14 @@ use super::Leader;
 impl Leader {
     /// Answers a query about an inode of this shard.
     pub async fn read_live(&self, caller: &Caller, inode: InodeId, query: &Query) -> Result<Response, FsError> {
+        debug_assert!(!matches!(query, Query::ReadCopies(_)), "live copies are read under their leases");
         let is_locked = |locks: &IntentLocks| match query {
             Query::Lookup(lookup) => locks.is_name_locked(inode, &lookup.name),
             Query::GetAttr(_) | Query::ReadParent(_) => locks.is_inode_locked(inode),
             Query::ReadDir(_) | Query::ReadNames(_) => locks.has_names_in(inode),
             // No cross-shard change affects these answers.
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
-            Query::ReadProjectId(_) | Query::ReadLogged(_) => false,
+            Query::ReadProjectId(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => false,
         };
         let read = |view: &AnyView<'_>, slots: &Slots| {
             run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller))
@@ -88,6 +89,11 @@ pub(super) fn run_query(
         Query::ReadParent(query) => query.respond(read::parent(view, slots, inode)?),
         Query::ReadProjectId(query) => query.respond(read::project(view, inode)?),
         Query::ReadLogged(query) => query.respond(logged_bytes(view, inode, query.part)?),
+        // Only in a snapshot: live copies need leases (`copies.rs`).
+        Query::ReadCopies(query) => {
+            let copies = read::copies(view, slots, None, inode, &query.wanted, |_| true)?;
+            query.respond(Copies { leases: Vec::new(), copies })
+        }
     })
 }
 

@@ -11,8 +11,9 @@ use pando_engine::keys::session;
 use pando_engine::{ReadError, View, read};
 use pando_rpc::time_scale::session_ttl;
 use pando_types::caller::TenantId;
+use pando_types::holdings::{Declaration, Holdings};
 use pando_types::limits::SESSION_TTL_MS;
-use pando_types::{Command, FsError, Reply, SessionId, ShardId};
+use pando_types::{Command, Errno, FsError, Reply, SessionId, ShardId};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -64,6 +65,51 @@ impl Leader {
         Ok(())
     }
 
+    /// Records what a session may hold. Fails as `Stale` if the session has ended.
+    pub(crate) async fn declare(&self, session: SessionId, declaration: Declaration) -> Result<(), FsError> {
+        let is_away = declaration.holdings == Holdings::Away;
+        if is_away && self.replica.shard == ShardId(0) {
+            return Err(FsError::user(Errno::EINVAL));
+        }
+        self.clients.renew(session);
+        match self.replica.proposer.propose_own(Command::Declare { session, declaration }).await? {
+            Reply::Done if is_away => Ok(()),
+            Reply::Done => {
+                self.clients.add_session(session);
+                // The client may open a file before its first poll.
+                self.clients.with_queue_or_new(session, |_| ());
+                Ok(())
+            }
+            Reply::Refused(Errno::ESTALE) => Err(FsError::stale(format!("session {session} has ended"))),
+            other => Err(FsError::bug(format!("a declaration was answered with {other:?}"))),
+        }
+    }
+
+    /// The open sessions whose clients are not away, in order.
+    pub(super) async fn present_sessions(&self) -> Result<Vec<SessionId>, FsError> {
+        let all = self.replica.read(|view| read::all_holdings(view, self.replica.shard)).await?;
+        Ok(all.into_iter().filter(|(_, holdings)| *holdings != Holdings::Away).map(|(session, _)| session).collect())
+    }
+
+    /// Ends the silent sessions. Those that are away are only forgotten here.
+    async fn close_expired(&self, ttl: Duration) -> Result<(), FsError> {
+        let shard = self.replica.shard;
+        for session in self.clients.expired(Instant::now(), ttl) {
+            let holdings = self.replica.read(|view| read::holdings(view, shard, session)).await?;
+            // The client may have come back while others were closed.
+            if !self.clients.is_expired(session, ttl) {
+                continue;
+            }
+            if holdings == Some(Holdings::Away) {
+                self.clients.remove_session(session);
+            } else {
+                self.close_session(session).await?;
+                info!(%shard, %session, "ended a silent session");
+            }
+        }
+        Ok(())
+    }
+
     /// Ends a session through the log.
     pub(crate) async fn close_session(&self, session: SessionId) -> Result<Reply, FsError> {
         self.clients.remove_session(session);
@@ -83,8 +129,9 @@ impl Leader {
     }
 
     async fn reload_sessions(&self) -> Result<(), FsError> {
-        let open_sessions = self.replica.read(|view| read::sessions(view, self.replica.shard)).await?;
-        self.clients.set_sessions(&open_sessions);
+        // This starts the time of the old leases, also if no change comes for a while.
+        self.find_old_leases().await?;
+        self.clients.set_sessions(&self.present_sessions().await?);
         Ok(())
     }
 }
@@ -116,14 +163,8 @@ pub(crate) async fn expire(leader: Arc<Leader>, ttl: Duration) {
             }
         }
         leader.close_evicted().await;
-        while let Some(session) = leader.clients.expired(Instant::now(), ttl).first().copied() {
-            match leader.close_session(session).await {
-                Ok(_) => info!(shard = %leader.replica.shard, %session, "ended a silent session"),
-                Err(error) => {
-                    warn!(shard = %leader.replica.shard, %session, %error, "cannot end a silent session yet");
-                    break;
-                }
-            }
+        if let Err(error) = leader.close_expired(ttl).await {
+            warn!(shard = %leader.replica.shard, %error, "cannot end a silent session yet");
         }
     }
 }

@@ -3,6 +3,7 @@
 //! That state is immutable, so intent locks and delegations do not apply. Invariant: a generation
 //! is read only after it has ended in this shard.
 
+use pando_engine::IntentLocks;
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
 use pando_engine::read::{self, SnapshotView};
@@ -15,21 +16,17 @@ use super::read::run_query;
 use crate::tasks::run_blocking;
 
 impl Leader {
-    /// Answers a query about an inode in a snapshot. Fails with ESTALE if the snapshot was deleted.
-    pub async fn read_snapshot(
-        &self,
-        generation: Generation,
-        inode: InodeId,
-        query: &Query,
-    ) -> Result<Response, FsError> {
-        let read = |view: &AnyView<'_>, slots: &Slots| {
+    /// Answers a confirmed query about an inode in a snapshot. Fails with ESTALE if the snapshot
+    /// was deleted.
+    pub fn read_snapshot(&self, generation: Generation, inode: InodeId, query: &Query) -> Result<Response, FsError> {
+        let read = |view: &AnyView<'_>, slots: &Slots, _: &IntentLocks| {
             let has_ended = read::generation(view, self.replica.shard)? > generation;
             // This can be slow in a directory that has grown since the snapshot.
             let run =
                 || run_blocking(|| run_query(&SnapshotView::new(view, generation), slots, inode, query, |_| Ok(())));
             has_ended.then(run).transpose()
         };
-        let answer = self.read_slot(inode.slot(), |_| false, read).await;
+        let answer = self.replica.read_confirmed(inode.slot(), read);
         self.check_snapshot_exists(generation)?;
         answer?.ok_or_else(|| FsError::unavailable("this snapshot is being made"))
     }

@@ -12,7 +12,8 @@ use dashmap::DashMap;
 use futures::future::BoxFuture;
 use pando_metrics::Wait;
 use pando_raft::{PeerAnswer, PeerError, Peers};
-use pando_rpc::{Pool, RpcError};
+use pando_rpc::RpcError;
+pub use pando_rpc::Transport;
 use pando_types::request::{Answer, Ask, FileRequest, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{ErrorKind, FsError, NodeId, ShardId};
@@ -24,38 +25,6 @@ use crate::cluster::Cluster;
 pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after every known node was tried without success.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
-
-/// Delivers a request and returns its answer: over real connections, or over a simulated network.
-/// After any error other than [`RpcError::Connect`], the request may have been executed.
-pub trait Transport: Send + Sync + 'static {
-    /// Sends `request`, and waits at most `timeout` for the answer.
-    fn call<'a>(
-        &'a self,
-        address: &'a str,
-        request: &'a RequestMessage,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>>;
-
-    /// When this node's certificate expires, if the transport uses TLS.
-    fn certificate_end(&self) -> Option<SystemTime> {
-        None
-    }
-}
-
-impl Transport for Pool {
-    fn certificate_end(&self) -> Option<SystemTime> {
-        self.tls()?.valid_until()
-    }
-
-    fn call<'a>(
-        &'a self,
-        address: &'a str,
-        request: &'a RequestMessage,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>> {
-        Box::pin(Pool::call(self, address, request, timeout))
-    }
-}
 
 /// The client with which this node calls the other nodes.
 pub(crate) struct PeerClient {

@@ -6,9 +6,12 @@
 use std::sync::Arc;
 
 use pando_engine::read;
-use pando_types::request::{Ask, ReadTotals, TakePart, Totals};
+use pando_types::caller::Caller;
+use pando_types::request::{Ask, InodeRead, ReadTotals, TakePart, Totals};
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, Errno, ErrorKind, FsError, InodeId, MapEpoch, Reply, SessionId, ShardId, SlotId};
+use pando_types::{
+    Command, Errno, ErrorKind, FeatureLevel, FsError, InodeId, MapEpoch, Reply, SessionId, ShardId, SlotId,
+};
 
 use super::LocalNode;
 use super::peers::ASK_TIMEOUT;
@@ -28,9 +31,23 @@ impl LocalNode {
             None => map.shard(shard).and_then(|shard| shard.leader.or(shard.replicas.first().copied())),
         };
         match hint {
-            Some(_) => Err(redirect(ShardMap::clone(&map).led_by(shard, hint))),
+            Some(_) => Err(redirect(self.with_surveyed_leaders(&map).led_by(shard, hint))),
             None => Err(FsError::unavailable(format!("shard {shard} is electing a leader"))),
         }
+    }
+
+    /// With the leaders of the last round of pings, one redirect serves a client for all shards.
+    fn with_surveyed_leaders(&self, map: &ShardMap) -> ShardMap {
+        let mut map = map.clone();
+        // Only a node that leads a shard pings the others.
+        if !self.leaders().is_empty() {
+            let loads = self.loads.borrow().clone();
+            for shard in &mut map.shards {
+                shard.leader =
+                    loads.get(&shard.id).map(|(leader, _)| *leader).filter(|leader| shard.replicas.contains(leader));
+            }
+        }
+        map
     }
 
     /// Like [`LocalNode::leader`], for work that involves no client.
@@ -54,6 +71,26 @@ impl LocalNode {
         let map = self.check_epoch(epoch)?;
         let shard = map.shard_of(inode.slot()).ok_or_else(|| FsError::bug("the shard map has a gap"))?;
         self.leader(shard.id)
+    }
+
+    /// Like [`LocalNode::leader_of`], but also returns a follower if that may answer the read. An
+    /// older client takes whoever answers for the leader.
+    pub fn reader_of(&self, epoch: MapEpoch, caller: &Caller, read: &InodeRead) -> Result<Arc<Leader>, FsError> {
+        if read.is_for_any_replica()
+            && self.cluster.level.present() >= FeatureLevel::COPIES
+            && Some(caller.release) >= FeatureLevel::COPIES.first_release()
+            && let Some(shard) = self.check_epoch(epoch)?.shard_of(read.inode.slot())
+            && let Some(local) = self.running.find(shard.id, Arc::clone)
+        {
+            return Ok(local);
+        }
+        self.leader_of(epoch, read.inode)
+    }
+
+    /// The error for a read that a follower cannot answer after all.
+    pub fn redirect_to_leader(&self, follower: &Leader) -> FsError {
+        let shard = follower.replica.shard;
+        self.leader(shard).err().unwrap_or_else(|| FsError::unavailable(format!("shard {shard} has a new leader")))
     }
 
     /// The leader of the shard that owns all `inodes`, or of shard 0 if there are none. Fails with

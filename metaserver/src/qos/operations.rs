@@ -61,9 +61,9 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
     }
 }
 
-/// Returns the schedulers that need more ticks. Those of followers get no more requests.
+/// Returns the schedulers that need more ticks.
 fn tick(node: &LocalNode) -> Vec<Arc<Scheduler>> {
-    let replicas = node.leaders().into_iter().map(|leader| leader.replica.clone());
+    let replicas = node.replicas().into_iter();
     let busy = replicas.filter(|replica| replica.scheduler.tick(&replica.summary().projects));
     busy.map(|replica| replica.scheduler.clone()).collect()
 }

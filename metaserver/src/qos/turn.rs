@@ -54,6 +54,14 @@ pub(crate) async fn of_read<'a>(
     take(leader, caller, demand).await
 }
 
+/// Whether a limit on operations applies to a read.
+pub(crate) fn is_limited(leader: &Leader, caller: &Caller, read: &InodeRead) -> bool {
+    let Some(table) = leader.replica.projects_if_any() else { return false };
+    let demand = Demand { snapshot: read.snapshot, ..Demand::new(Some(read.inode), Work::Read(&read.query)) };
+    let project = payer_of(leader, caller, &table, &demand, Instant::now());
+    table.chain(project).any(|(_, project)| project.qos.ops.is_some())
+}
+
 /// The turn of a change. Hold it until the change is applied.
 pub(crate) async fn of_change<'a>(
     leader: &'a Leader,
@@ -141,11 +149,7 @@ async fn take<'a, 'w>(
         return Ok(None);
     };
     let (demand, now) = (demand(), Instant::now());
-    // A tenant pays for requests about nothing too, so that they cannot fill the queue of others.
-    let project = match (project_of(leader, &table, &demand, now), caller.tenant_name()) {
-        (ProjectId::NONE, Some(name)) => table.find_tenant(name).unwrap_or_default(),
-        (project, _) => project,
-    };
+    let project = payer_of(leader, caller, &table, &demand, now);
     let class = Class::of(&table, project, demand.urgency);
     let may_wait = demand.may_wait && !recall_if_limited(leader, caller, &table, class, demand.work);
     let mut turn = scheduler.enter(&table, (class, caller.session), demand.work, may_wait, now);
@@ -168,6 +172,14 @@ fn recall_if_limited(leader: &Leader, caller: &Caller, table: &Projects, class: 
     };
     table.chain(class.owner).any(|(_, project)| project.qos.ops.is_some())
         && leader.ask_to_return(directory, caller.session)
+}
+
+/// A tenant pays for requests about nothing too, so that they cannot fill the queue of others.
+fn payer_of(leader: &Leader, caller: &Caller, table: &Arc<Projects>, demand: &Demand<'_>, now: Instant) -> ProjectId {
+    match (project_of(leader, table, demand, now), caller.tenant_name()) {
+        (ProjectId::NONE, Some(name)) => table.find_tenant(name).unwrap_or_default(),
+        (project, _) => project,
+    }
 }
 
 /// An inode that is absent or cannot be read belongs to no project. The request reports the error.

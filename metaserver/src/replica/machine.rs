@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyKv;
 use pando_engine::{Applied, Effect, Engine, EngineError, Kv, read};
 use pando_raft::{Flusher, ImageSource, Machine, MachineError};
@@ -78,8 +79,13 @@ impl StateMachine {
                 || !Arc::ptr_eq(&published.projects, self.engine.projects());
             if changed {
                 let (slots, locks, snapshots) = (slots.clone(), locks.clone(), snapshots.clone());
-                *published =
-                    Arc::new(ShardSummary { slots, locks, snapshots, projects: self.engine.projects().clone() });
+                *published = Arc::new(ShardSummary {
+                    slots,
+                    locks,
+                    snapshots,
+                    projects: self.engine.projects().clone(),
+                    images: published.images,
+                });
             }
             changed
         });
@@ -155,6 +161,10 @@ impl Machine for StateMachine {
         mark: &[u8],
         chunks: &mut dyn Iterator<Item = Result<Bytes, MachineError>>,
     ) -> Result<(), MachineError> {
+        self.summary.send_modify(|published| {
+            let images = published.images + 1;
+            *published = Arc::new(ShardSummary { slots: Slots::of([]), images, ..ShardSummary::clone(published) });
+        });
         image::read(self.engine.kv(), self.engine.shard(), chunks)?;
         self.engine = Engine::open(self.engine.kv().clone(), self.engine.shard()).map_err(MachineError::new)?;
         // The mark comes last: a crash before it leaves a state without one, and the image is read

@@ -1,6 +1,7 @@
 //! Linearizable reads: confirm leadership with a read fence, then read a view of the state.
 //!
-//! Not here: the queries (`pando_engine::read`). Invariant: every read follows a fence.
+//! Not here: the queries (`pando_engine::read`). Invariant: every read follows a fence, of this
+//! replica or of its leader.
 
 use std::time::Duration;
 
@@ -60,6 +61,24 @@ impl Replica {
         Ok(read(&view, &summary.slots))
     }
 
+    /// Reads from a slot after the shard's leader has confirmed the read. This replica may follow.
+    pub(crate) fn read_confirmed<T>(
+        &self,
+        slot: SlotId,
+        read: impl FnOnce(&AnyView<'_>, &Slots, &IntentLocks) -> Result<T, ReadError>,
+    ) -> Result<T, FsError> {
+        // The locks are from before the view and the slots from after it, as in `read_slot`.
+        let before = self.summary();
+        let view = self.kv.view();
+        let after = self.summary();
+        // An image erases a follower's state, and so does its removal after it has stopped.
+        let is_whole = before.slots.has(slot) && before.images == after.images && self.group.is_working();
+        if !is_whole || !after.slots.has(slot) {
+            return Err(FsError::unavailable("these files are moving to another shard or node"));
+        }
+        read(&view, &after.slots, &before.locks).map_err(|e| self.read_error(e))
+    }
+
     /// Like [`Replica::read`], but on a blocking thread, for reads that take seconds.
     pub(crate) async fn read_long<T: Send + 'static>(
         &self,
@@ -90,7 +109,7 @@ impl Replica {
         page.await?.ok_or_else(|| FsError::unavailable("these files are moving to another shard"))
     }
 
-    async fn fence(&self) -> Result<(), FsError> {
+    pub(crate) async fn fence(&self) -> Result<(), FsError> {
         Wait::Majority.during(self.group.read_fence()).await.map_err(|failure| match failure {
             ProposeError::TooLarge { .. } => FsError::bug(failure.to_string()),
             ProposeError::NotLeader { .. } | ProposeError::Unavailable(_) | ProposeError::Fatal(_) => {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pando_types::command::delegation::LocalChange;
-use pando_types::request::{LoggedBytes, Response};
+use pando_types::request::{CopyBody, InodeCopy, LoggedBytes, Response};
 use pando_types::{Command, LogEntry};
 
 /// The size of receiving, routing and answering any request, and of reading one record.
@@ -99,12 +99,21 @@ pub(super) fn size_of_answer(answer: &Response) -> u32 {
             entries.len() / 4 + entries.iter().filter(|entry| entry.attr.is_some()).count()
         }
         Response::Content(content) => content.extents.len() / 4 + content.inline.len() / 1024,
+        Response::Copies(answer) => answer.copies.iter().flatten().map(size_of_copy).sum(),
         Response::Names(names) => 3 * names.len(),
         Response::Bytes(bytes) => bytes.len() / 1024,
         Response::Logged(LoggedBytes::Found(bytes)) => bytes.len() / 1024,
         _ => 0,
     };
     size as u32
+}
+
+fn size_of_copy(copy: &InodeCopy) -> usize {
+    3 + match &copy.body {
+        CopyBody::Entries { .. } | CopyBody::SameEntries => copy.attr.size as usize * 5 / 4,
+        CopyBody::Content(content) => content.extents.len() / 4 + content.inline.len() / 1024,
+        CopyBody::None | CopyBody::Target(_) => 0,
+    }
 }
 
 #[cfg(test)]

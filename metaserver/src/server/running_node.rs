@@ -114,6 +114,7 @@ impl RunningNode {
                 disk_space,
                 trim_rate,
                 mounts_max,
+                long_reads: Default::default(),
                 poll_groups: Default::default(),
                 activity_samples: tokio::sync::Semaphore::new(pando_types::limits::ACTIVITY_SAMPLES_MAX),
                 qos: Default::default(),
@@ -135,6 +136,7 @@ impl RunningNode {
         service.serve(node, collectors.clone());
         tasks.spawn(mover::run(node.clone()));
         tasks.spawn(replicas::follow_splits(node.clone()));
+        tasks.spawn(crate::cross_shard::away_sessions::run(node.clone()));
         tasks.spawn(outcome::run(node.clone()));
         tasks.spawn(clock_survey::run(node.clone()));
         tasks.spawn(compare::run(node.clone(), compare::INTERVAL));

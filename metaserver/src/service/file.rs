@@ -14,7 +14,7 @@ use pando_types::{
     Command, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId, Timestamp,
 };
 
-use super::{answer, logged, node_poll, read_shard, session};
+use super::{answer, any_replica, logged, node_poll, read_shard, session};
 use crate::cross_shard::removed;
 use crate::node::LocalNode;
 use crate::placement::slots;
@@ -29,13 +29,19 @@ pub(super) async fn read_inode(
     epoch: MapEpoch,
     read: InodeRead,
 ) -> Result<Response, FsError> {
-    let leader = node.route(epoch, read.inode)?;
+    let leader = node.reader_of(epoch, caller, &read)?;
+    // Only the leader takes a shard's part of a limit.
+    if read.is_for_any_replica() && !leader.is_active() && turn::is_limited(&leader, caller, &read) {
+        return Err(node.redirect_to_leader(&leader));
+    }
+    leader.load.add();
     let turn = turn::of_read(&leader, caller, &read).await?;
     let answer = std::pin::pin!(async {
-        match read.snapshot {
-            None => leader.read_live(caller, read.inode, &read.query).await,
-            Some(generation) => leader.read_snapshot(generation, read.inode, &read.query).await,
+        if read.is_for_any_replica() {
+            return Box::pin(any_replica::read(node, &leader, caller, &read)).await;
         }
+        node.long_reads.wait(&read.query).await?;
+        leader.read_live(caller, read.inode, &read.query).await
     });
     let answer = match &turn {
         Some(turn) => turn.measure(answer).await?,
@@ -56,6 +62,7 @@ pub(super) async fn dispatch(
         FileRequest::OpenSession(request) => answer(request, |r| session::open(node, caller, r)).await,
         FileRequest::JoinSession(request) => answer(request, |r| session::join(node, caller, r)).await,
         FileRequest::KeepAlive(request) => answer(request, |r| session::keep_alive(node, epoch, r)).await,
+        FileRequest::DeclareHoldings(request) => answer(request, |r| session::declare(node, r)).await,
         FileRequest::CloseSession(request) => answer(request, |r| session::close(node, r)).await,
         FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, caller, epoch, r)).await,
         FileRequest::PollNode(request) => {

@@ -10,12 +10,12 @@ use pando_types::caller::Caller;
 use pando_types::command::SentBy;
 use pando_types::comparison::DigestProgress;
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
-use pando_types::request::{NodeClocks, PeerRequest, Response};
+use pando_types::request::{ConfirmReads, ConfirmedReads, NodeClocks, PeerRequest, Response};
 use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
 
 use super::answer;
 use crate::collect::segments;
-use crate::cross_shard::{logged, outcome, removed};
+use crate::cross_shard::{away_sessions, logged, outcome, removed};
 use crate::node::LocalNode;
 use crate::placement::{membership, shards};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
@@ -60,6 +60,8 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::TraceAncestors(request) => answer(request, |r| removed::trace(node, r.directory).boxed()).await,
         PeerRequest::BeginIncarnation(request) => answer(request, |r| incarnation::begin(node, r.after).boxed()).await,
         PeerRequest::MoveLogged(request) => answer(request, |r| logged::move_now(node, r.shard).boxed()).await,
+        PeerRequest::ConfirmReads(request) => answer(request, |r| confirm_reads(node, r).boxed()).await,
+        PeerRequest::FindEndedSessions(request) => answer(request, |r| away_sessions::ended(node, r).boxed()).await,
         PeerRequest::ReadClocks(request) => {
             let clock = &node.cluster.clock;
             answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await
@@ -72,6 +74,10 @@ async fn raft(node: &LocalNode, shard: ShardId, message: Bytes) -> Result<Bytes,
         PeerError::Unreachable(detail) => FsError::unavailable(detail),
         PeerError::TimedOut => FsError::unavailable(error.to_string()),
     })
+}
+
+async fn confirm_reads(node: &LocalNode, request: ConfirmReads) -> Result<ConfirmedReads, FsError> {
+    node.leader(request.shard)?.confirm_reads(request.reads).await
 }
 
 async fn propose_part(node: &LocalNode, shard: ShardId, command: Command) -> Result<Reply, FsError> {

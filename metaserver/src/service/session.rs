@@ -2,8 +2,8 @@
 
 use pando_types::caller::Caller;
 use pando_types::request::{
-    CloseSession, FileRequest, JoinSession, KeepAlive, OpenSession, PollNode, PollRecalls, Recalled, Request,
-    StatusRequest,
+    CloseSession, DeclareHoldings, FileRequest, JoinSession, KeepAlive, OpenSession, PollNode, PollRecalls, Recalled,
+    Request, StatusRequest,
 };
 use pando_types::{FsError, MapEpoch, SessionId, ShardId};
 
@@ -29,6 +29,10 @@ pub(super) async fn keep_alive(node: &LocalNode, epoch: MapEpoch, request: KeepA
     // A client with an old map must learn of new shards, where its session needs renewal too.
     node.check_epoch(epoch)?;
     node.leader(request.shard)?.keep_alive(request.session).await
+}
+
+pub(super) async fn declare(node: &LocalNode, request: DeclareHoldings) -> Result<(), FsError> {
+    node.leader(request.shard)?.declare(request.session, request.declaration).await
 }
 
 pub(super) async fn close(node: &LocalNode, request: CloseSession) -> Result<(), FsError> {
@@ -60,6 +64,7 @@ pub(super) fn of_request(request: &Request) -> Option<SessionId> {
         Request::File(
             FileRequest::JoinSession(JoinSession { session, .. })
             | FileRequest::KeepAlive(KeepAlive { session, .. })
+            | FileRequest::DeclareHoldings(DeclareHoldings { session, .. })
             | FileRequest::PollRecalls(PollRecalls { session, .. })
             | FileRequest::PollNode(PollNode { session, .. }),
         ) => Some(*session),

@@ -9,15 +9,16 @@ use std::future::ready;
 use futures::FutureExt;
 use pando_engine::read;
 use pando_types::caller::Caller;
+use pando_types::limits::COPIES_PER_READ_MAX;
 use pando_types::project::{ProjectReport, TenantName};
 use pando_types::report::{ClusterReport, FullReport, RootFigures, ShardFigures};
 use pando_types::request::{
-    Answer, ApplyChange, FileRequest, InodeRead, InodeRef, InodeVersion, Query, Request, Response, StatusRequest,
-    Totals,
+    Answer, ApplyChange, CopyPart, FileRequest, InodeRead, InodeRef, InodeVersion, Query, Request, Response,
+    StatusRequest, Totals, WantedCopy, WantedLeases,
 };
 use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, ProjectId, SessionId, ShardId};
 
-use super::{answer, file, read_shard};
+use super::{answer, any_replica, file, read_shard};
 use crate::node::LocalNode;
 use crate::projects::usage;
 use crate::qos::turn;
@@ -83,12 +84,26 @@ struct Confined<'a> {
 impl Confined<'_> {
     async fn read(&self, mut read: InodeRead) -> Result<Response, FsError> {
         let (node, tenant) = (self.node, self.tenant);
-        let leader = node.leader_of(self.epoch, read.inode)?;
+        let leader = node.reader_of(self.epoch, &self.caller, &read)?;
+        let is_confirmed = read.is_for_any_replica();
+        if is_confirmed {
+            any_replica::confirm(node, &leader, WantedLeases { session: self.caller.session, leases: Vec::new() })
+                .await?;
+        }
         if let Some(generation) = &mut read.snapshot {
             *generation = tenant.confine_generation(node, &leader.replica, *generation).await?;
         }
         let snapshot = read.snapshot;
-        read.inode = tenant.confine(node, InodeVersion { inode: read.inode, snapshot }).await?;
+        let is_own = |inode| is_confirmed && tenant.has_in_local_state(node, InodeVersion { inode, snapshot });
+        if !is_own(read.inode) {
+            read.inode = tenant.confine(node, InodeVersion { inode: read.inode, snapshot }).await?;
+        }
+        if let Query::ReadCopies(query) = &mut read.query {
+            // A longer list is refused.
+            for wanted in query.wanted.iter_mut().take(COPIES_PER_READ_MAX).filter(|wanted| !is_own(wanted.inode)) {
+                *wanted = WantedCopy { inode: unused_id(wanted.inode, 0), part: CopyPart::Content };
+            }
+        }
         let (inode, leads_upward) = (read.inode, leads_upward(&read.query));
         let response = file::read_inode(node, &self.caller, self.epoch, read).await?;
         if !leads_upward {
@@ -112,6 +127,7 @@ impl Confined<'_> {
             FileRequest::ReadApplied(_) | FileRequest::ScanNames(_) | FileRequest::SumInodes(_) => {}
             FileRequest::JoinSession(join) => self.check_session(join.session)?,
             FileRequest::KeepAlive(keep) => self.check_session(keep.session)?,
+            FileRequest::DeclareHoldings(declare) => self.check_session(declare.session)?,
             FileRequest::PollRecalls(poll) => self.check_session(poll.session)?,
             FileRequest::PollNode(poll) => self.check_session(poll.session)?,
             FileRequest::CloseSession(close) if tenant.has_session(close.session) => {}
@@ -269,6 +285,7 @@ fn leads_upward(query: &Query) -> bool {
         | Query::ReadNames(_)
         | Query::ReadLink(_)
         | Query::ReadLogged(_)
+        | Query::ReadCopies(_)
         | Query::ReadProjectId(_)
         | Query::GetXattr(_)
         | Query::ListXattr(_) => false,

@@ -71,8 +71,12 @@ impl Tenant {
         let Some(shard) = node.cluster.map().ok().and_then(|map| Some(map.shard_of(version.inode.slot())?.id)) else {
             return false;
         };
-        let is_led = node.leader(shard).is_ok();
-        is_led && project(&node.kv.view(), version).ok().flatten().is_some_and(|found| self.has_project(node, found))
+        node.leader(shard).is_ok() && self.has_in_local_state(node, version)
+    }
+
+    /// Whether this node's state shows the inode as the tenant's. Call it after a fence.
+    pub fn has_in_local_state(self, node: &LocalNode, version: InodeVersion) -> bool {
+        project(&node.kv.view(), version).ok().flatten().is_some_and(|found| self.has_project(node, found))
     }
 }
 

@@ -7,10 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use pando_client::checkpoint::{self, Progress};
+use pando_metaclient::{Meta, RetryPolicy};
 use pando_tests::cluster::Cluster;
 use pando_tests::needs;
 use pando_tests::pando::{DEADLINE, text, wait_for};
 use pando_tests::port::Port;
+use pando_types::command::{Create, NewNode};
+use pando_types::{FileName, InodeId};
 
 use crate::adoption::requests;
 use crate::monitoring::{get, value};
@@ -218,7 +221,7 @@ fn rank_lists_no_marks_or_files_of_others_and_pruning_removes_no_name_by_itself(
     let other = counted.cluster.mount();
     let ranks = 200;
     let files = checkpoint::begin(&mount.join("run/step-1"), None).unwrap();
-    write_files(&files, ranks as usize);
+    (0..ranks).for_each(|rank| drop(write_files(&files.join(rank.to_string()), 1)));
     for rank in 0..ranks - 2 {
         assert_eq!(
             checkpoint::done(&mount.join("run/step-1"), rank, ranks, None).unwrap(),
@@ -255,4 +258,63 @@ fn full_server_refuses_a_mount_and_still_answers_its_administrator() {
     cluster.fsck();
     fs::write(mounts[0].join("file"), b"x").unwrap();
     assert_eq!(fs::read(mounts[1].join("file")).unwrap(), b"x");
+}
+
+#[test]
+fn new_mount_reads_quiet_directories_whole_and_sees_each_later_change() {
+    needs::pando();
+    let mut cluster = Cluster::start(3);
+    let writer = cluster.mount();
+    let names = write_files(&writer.join("packages"), 40);
+    for directory in (0..8).map(|number| writer.join(format!("env/d{number}"))) {
+        write_files(&directory, 40);
+        fs::hard_link(writer.join("packages/m0.py"), directory.join("linked")).unwrap();
+    }
+    // A directory is copied once it has been unchanged for a while.
+    let reader = wait_for("few requests", DEADLINE, || {
+        std::thread::sleep(Duration::from_secs(2));
+        let reader = cluster.mount();
+        for directory in fs::read_dir(reader.join("env")).unwrap().map(|entry| entry.unwrap().path()) {
+            names.iter().for_each(|name| drop(fs::read(directory.join(name)).unwrap()));
+            fs::read(directory.join("linked")).unwrap();
+        }
+        (requests(&reader) <= 80).then_some(reader)
+    });
+    for (changer, first) in [(&writer, 0), (&reader, 4)] {
+        let path = |mount: &Path, offset: u32, name: &str| mount.join(format!("env/d{}/{name}", first + offset));
+        fs::write(path(changer, 0, "m1.py"), "new").unwrap();
+        assert_eq!(fs::read(path(&reader, 0, "m1.py")).unwrap(), b"new");
+        fs::rename(path(changer, 1, "m1.py"), path(changer, 2, "moved")).unwrap();
+        assert_eq!([1, 2].map(|offset| fs::read_dir(path(&reader, offset, "")).unwrap().count()), [40, 42]);
+        fs::write(changer.join("packages/m0.py"), first.to_string()).unwrap();
+        assert_eq!(fs::read_to_string(path(&reader, 3, "linked")).unwrap(), first.to_string());
+    }
+}
+
+#[test]
+fn thousand_library_clients_keep_their_sessions_through_a_failover_without_an_error() {
+    needs::pando();
+    let (_, most) = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).unwrap();
+    nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, most, most).unwrap();
+    let mut cluster = Cluster::start(3);
+    let addresses = cluster.addresses();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let connect = |_| runtime.block_on(Meta::connect(&addresses, RetryPolicy::default())).unwrap();
+    let clients = Vec::from_iter((0..1000).map(connect));
+    let create_on_all = |round: &str| {
+        let creates = clients.iter().cloned().enumerate().map(|(number, client)| {
+            let name = FileName::new(format!("{round}-{number}").as_bytes()).unwrap();
+            let create =
+                Create { parent: InodeId::ROOT, name, node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
+            runtime.spawn(async move { client.create(create).await.map(|_| client.session()).unwrap() })
+        });
+        futures::future::try_join_all(Vec::from_iter(creates))
+    };
+    let sessions = runtime.block_on(create_on_all("before")).unwrap();
+    let leader = cluster.leader();
+    let during = create_on_all("during");
+    cluster.kill(leader);
+    assert_eq!(runtime.block_on(during).unwrap(), sessions);
+    assert_eq!(runtime.block_on(create_on_all("after")).unwrap(), sessions);
+    assert_eq!(runtime.block_on(clients[0].getattr(InodeId::ROOT)).unwrap().size, 3000);
 }

@@ -18,6 +18,7 @@ use pando_types::command::{
 };
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockChange, Owner};
+use pando_types::holdings::{Declaration, Holdings};
 use pando_types::request::*;
 use pando_types::shard_map::ShardMap;
 use pando_types::{
@@ -159,10 +160,16 @@ fn overwrite(inodes: &[InodeId]) -> Commit {
     Commit { files: inodes.iter().map(file).collect(), segments: Vec::new() }
 }
 
+fn copies_of(Targets { directory, file }: Targets) -> ReadCopies {
+    let parts = [(directory, CopyPart::Entries { digest: None }), (file, CopyPart::File), (file, CopyPart::Content)];
+    ReadCopies { wanted: parts.map(|(inode, part)| WantedCopy { inode, part }).to_vec() }
+}
+
 fn reads(Targets { directory, file }: Targets, snapshot: Option<Generation>) -> Vec<Request> {
     let segment = pando_types::SegmentId::new(SessionId(1), file.slot(), 1).logged();
     let part = pando_types::Extent { offset: 0, length: 1, segment, segment_offset: 0 };
-    let queries: [(InodeId, Query); 11] = [
+    let queries: [(InodeId, Query); 12] = [
+        (file, copies_of(Targets { directory, file }).into()),
         (file, ReadLogged { part }.into()),
         (file, ReadProjectId.into()),
         (directory, Lookup { name: name("file") }.into()),
@@ -287,6 +294,8 @@ fn check_leases(red: &RawClient, own: Targets, other: Targets) {
         assert_eq!(red.outcome(Lookup { name: name("absent") }.of(other.directory)).1, []);
         red.outcome(GetAttr.of(own.directory)).1.contains(&own.directory).then_some(())
     });
+    assert!(red.ask(copies_of(own).of(own.directory)).unwrap().copies[2].is_some());
+    assert_eq!(red.ask(copies_of(other).of(own.directory)), Ok(Copies { leases: Vec::new(), copies: vec![None; 3] }));
 }
 
 /// The leader asks a client whether it has a deleted file open, but only about its tenant's files.
@@ -318,6 +327,7 @@ fn check_sessions(red: &RawClient, blue: &RawClient, of_blue: Targets) {
         vec![
             KeepAlive { shard, session }.into(),
             JoinSession { shard, session }.into(),
+            DeclareHoldings { shard, session, declaration: Declaration { number: 1, holdings: Holdings::ANY } }.into(),
             PollRecalls { shard, session, listener, open: Vec::new() }.into(),
             ApplyChange::retry(envelope).into(),
         ]

@@ -15,6 +15,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod client;
+mod clock;
 mod disk;
 mod faults;
 mod final_checks;
@@ -22,9 +23,11 @@ mod fragments;
 mod ledger;
 mod log_entries;
 mod maintenance;
+mod mounts;
 mod net;
 mod operation_limits;
 mod private_names;
+mod processor;
 mod projects;
 mod quotas;
 mod random;

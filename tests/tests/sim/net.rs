@@ -5,7 +5,7 @@
 //! Every message is encoded and decoded as on the wire. A handler keeps running after its caller
 //! has timed out, but a crash of its node aborts it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -19,7 +19,11 @@ use pando_types::{FeatureLevel, Format, FormatVersion, Release, codec};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::processor::Processor;
 use crate::random::Random;
+
+/// How the addresses of real clients begin.
+pub const MOUNT: &str = "mount";
 
 /// Fault rates per thousand messages.
 #[derive(Debug, Clone, Copy, Default)]
@@ -41,12 +45,12 @@ pub struct Net {
 
 #[derive(Default)]
 struct NetState {
-    up: BTreeMap<String, Endpoint>,
+    up: HashMap<String, Endpoint>,
     /// The pairs (from, to) of addresses whose messages are dropped.
     cut: BTreeSet<(String, String)>,
     rates: Rates,
     /// The highest feature level of each node's program. It decides the version of messages.
-    programs: BTreeMap<String, FeatureLevel>,
+    programs: HashMap<String, FeatureLevel>,
 }
 
 type Answer = Result<ResponseMessage, RpcError>;
@@ -56,6 +60,8 @@ type Answer = Result<ResponseMessage, RpcError>;
 struct Endpoint {
     service: Arc<Service>,
     alive: watch::Receiver<bool>,
+    /// Without one, work takes no time.
+    processor: Option<Arc<Processor>>,
 }
 
 /// The transport of one sender.
@@ -73,7 +79,12 @@ impl Net {
     }
 
     pub fn listen(&self, address: &str, service: Arc<Service>, alive: watch::Receiver<bool>) {
-        self.lock().up.insert(address.to_owned(), Endpoint { service, alive });
+        self.lock().up.insert(address.to_owned(), Endpoint { service, alive, processor: None });
+    }
+
+    /// Charges the requests to a running node to this processor.
+    pub fn charge(&self, address: &str, processor: Arc<Processor>) {
+        self.lock().up.get_mut(address).unwrap().processor = Some(processor);
     }
 
     pub fn close(&self, address: &str) {
@@ -88,7 +99,7 @@ impl Net {
         self.lock().programs.insert(address.to_owned(), level_max);
     }
 
-    /// The newest version of messages that both programs know. Clients have the oldest program.
+    /// The newest version of messages that both programs know. The default is the oldest program.
     fn common_version(&self, from: &str, to: &str) -> &'static FormatVersion {
         let programs = &self.lock().programs;
         Format::Message.at(programs.get(from).min(programs.get(to)).copied().unwrap_or_default())
@@ -124,7 +135,8 @@ impl Net {
     }
 
     fn is_cut(&self, from: &str, to: &str) -> bool {
-        self.lock().cut.contains(&(from.to_owned(), to.to_owned()))
+        let cut = &self.lock().cut;
+        !cut.is_empty() && cut.contains(&(from.to_owned(), to.to_owned()))
     }
 
     /// Waits for the latency of a message. Returns false if the message is lost.
@@ -153,20 +165,18 @@ impl Net {
             let (net, endpoint, message) = (self.clone(), endpoint.clone(), message.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_micros(net.random.below(3_000_000))).await;
-                let _ = endpoint.answer(version, message).await;
+                let _ = endpoint.answer(version, message, 0, false).await;
             });
         }
         self.trace(&from, &to, "asks", &message.request);
-        let request = message.request.clone();
-        let Some(answer) = endpoint.answer(version, message).await else {
+        let traced = self.traced.then(|| message.request.clone());
+        let Some(answer) = endpoint.answer(version, message, body.len(), from.starts_with(MOUNT)).await else {
             return Some(Err(RpcError::Disconnected { address: to }));
         };
-        self.trace(
-            &to,
-            &from,
-            &format!("answers {:?}", codec::decode::<ResponseMessage>(Format::Message, &answer).ok()),
-            &request,
-        );
+        if let Some(request) = traced {
+            let decoded = codec::decode::<ResponseMessage>(Format::Message, &answer).ok();
+            self.trace(&to, &from, &format!("answers {decoded:?}"), &request);
+        }
         let arrives = self.transmit(&to, &from).await;
         arrives.then(|| {
             codec::decode(Format::Message, &answer).map_err(|source| RpcError::Damaged { address: to, source })
@@ -176,10 +186,26 @@ impl Net {
 
 impl Endpoint {
     /// The encoded answer, unless the node crashes before it is given.
-    async fn answer(mut self, version: &'static FormatVersion, message: RequestMessage) -> Option<Vec<u8>> {
+    async fn answer(
+        mut self,
+        version: &'static FormatVersion,
+        message: RequestMessage,
+        bytes: usize,
+        is_from_client: bool,
+    ) -> Option<Vec<u8>> {
         let service = self.service.clone();
         let caller = message.caller(TenantId::DEFAULT, Release::CURRENT);
-        let answering = tokio::spawn(async move { codec::encode(version, &service.handle(caller, message).await) });
+        self.processor.iter().for_each(|processor| processor.count(&message.request, is_from_client));
+        let handler = Box::pin(async move { codec::encode(version, &service.handle(caller, message).await) });
+        if let Some(processor) = &self.processor {
+            // A large cluster cannot afford a second task for each message.
+            return tokio::select! {
+                biased;
+                _ = self.alive.wait_for(|alive| !alive) => None,
+                answer = processor.run(bytes, is_from_client, handler) => Some(answer),
+            };
+        }
+        let answering = tokio::spawn(handler);
         let abort = answering.abort_handle();
         tokio::select! {
             biased;

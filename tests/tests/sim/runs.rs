@@ -9,7 +9,9 @@ use pando_segments::{Store, StoreConfig};
 
 use crate::random::seed_system;
 use crate::world::World;
-use crate::{log_entries, maintenance, projects, quotas, random_faults, retries, scenarios, snapshots, upgrade};
+use crate::{
+    clock, log_entries, maintenance, mounts, projects, quotas, random_faults, retries, scenarios, snapshots, upgrade,
+};
 
 const SCENARIO: &str = "PANDO_SIM";
 const SEED: &str = "PANDO_SEED";
@@ -56,17 +58,20 @@ impl Run {
 
     /// Executes the run in a child process.
     pub fn run_in_child(&self) -> Digest {
+        let output = self.output_of_child();
+        Digest(output.lines().find_map(|line| line.find("digest ").map(|at| line[at..].to_owned())).unwrap())
+    }
+
+    /// Like [`Run::run_in_child`], and returns all that the run has printed.
+    pub fn output_of_child(&self) -> String {
         let Output { status, stdout, stderr } = Command::new(std::env::current_exe().unwrap())
             .args([TEST, "--exact", "--nocapture"])
             .envs([(SCENARIO, self.scenario.clone()), (SEED, self.seed.to_string())])
             .output()
             .unwrap();
         let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-        let digest = stdout.lines().find_map(|line| line.split_once("digest ")).map(|(_, digest)| digest.to_owned());
-        match digest.filter(|_| status.success()) {
-            Some(digest) => Digest(format!("digest {digest}")),
-            None => panic!("{SCENARIO}={} {SEED}={} ./dev test sim {TEST}\n{stderr}", self.scenario, self.seed),
-        }
+        assert!(status.success(), "{SCENARIO}={} {SEED}={} ./dev test sim {TEST}\n{stderr}", self.scenario, self.seed);
+        stdout.into_owned()
     }
 }
 
@@ -93,10 +98,20 @@ fn simulate(seed: u64, scenario: &str) -> Digest {
     seed_system(seed);
     let dir = tempfile::tempdir().unwrap();
     let store = store(&dir.path().join("objects"));
+    let with_mounts = scenario.strip_prefix("mounts/");
+    if with_mounts.is_some() {
+        clock::stop();
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let world = World::new(seed, dir.path(), store);
-        run_scenario(scenario, world.clone()).await;
+        let world = Arc::new(if with_mounts.is_some() { world.for_mounts() } else { world });
+        if let Some(scenario) = with_mounts {
+            clock::follow_runtime();
+            mounts::run_scenario(scenario, world.clone()).await;
+        } else {
+            run_scenario(scenario, world.clone()).await;
+        }
         let (lines, time) = world.length();
         let what = format!(
             "digest {:016x} of {lines} events in {:.3} s of {scenario} {seed}",

@@ -39,6 +39,8 @@ pub struct World {
     pub net: Arc<Net>,
     pub random: Random,
     options: RaftOptions,
+    session_ttl: Duration,
+    skew_max_ms: u64,
     dir: PathBuf,
     store: Store,
     began: Instant,
@@ -86,7 +88,7 @@ struct EventDigest {
     lines: u64,
 }
 
-fn mem(kv: &AnyKv) -> &MemKv {
+pub fn mem(kv: &AnyKv) -> &MemKv {
     match kv {
         AnyKv::Mem(mem) => mem,
         AnyKv::Rocks(_) => panic!("a simulated node has its state in memory"),
@@ -99,17 +101,19 @@ pub fn address(node: NodeId) -> String {
 
 impl World {
     /// A world without nodes. `store` is never written to.
-    pub fn new(seed: u64, dir: &Path, store: Store) -> Arc<World> {
+    pub fn new(seed: u64, dir: &Path, store: Store) -> World {
         let random = Random::new(seed, "world");
         let (net, (alive, operates)) = (Net::new(seed), watch::channel(true));
         // Flush so often that a replica that was down needs an image.
         let options = RaftOptions { flush_entries: random.between(20, 120), ..RaftOptions::default() };
-        Arc::new(World {
+        World {
             seed,
             operator: net.transport(OPERATOR, operates),
             net,
             random,
             options,
+            session_ttl: Duration::from_secs(3600),
+            skew_max_ms: 2000,
             dir: dir.to_owned(),
             store,
             began: Instant::now(),
@@ -117,7 +121,17 @@ impl World {
             machines: Mutex::default(),
             events: Mutex::default(),
             _operator_alive: alive,
-        })
+        }
+    }
+
+    /// The same world with the product's settings and good clocks, for real clients.
+    pub fn for_mounts(self) -> World {
+        World {
+            options: RaftOptions::default(),
+            session_ttl: pando_rpc::time_scale::session_ttl(),
+            skew_max_ms: 10,
+            ..self
+        }
     }
 
     fn machines(&self) -> MutexGuard<'_, BTreeMap<NodeId, Machine>> {
@@ -192,9 +206,10 @@ impl World {
         self.record(&"split", &shard);
     }
 
-    fn add(&self, node: NodeId) {
+    /// Adds a machine with empty disks.
+    pub fn add(&self, node: NodeId) {
         let disk = SimDisk::new(Arc::new(Random::new(self.seed, &format!("disk of {node}"))));
-        let skew = self.random.between(0, 4000) as i64 - 2000;
+        let skew = self.random.between(0, 2 * self.skew_max_ms) as i64 - self.skew_max_ms as i64;
         let (kv, program) = (Arc::new(AnyKv::Mem(MemKv::new())), *self.program.lock().unwrap());
         let machine = Machine { kv, disk, skew, program, level: Arc::new(program.into()), starts: 0, up: None };
         self.machines().insert(node, machine);
@@ -206,8 +221,17 @@ impl World {
         let service = Arc::new(Service::default());
         self.net.listen(&address(node), service.clone(), is_alive.clone());
         let parts = self.parts(node, is_alive);
+        // A state that was prepared for a new node has no logs yet.
+        if joined.is_some() && self.machines()[&node].starts == 1 {
+            let shards = pando_engine::read::shards(&pando_engine::Kv::view(&*parts.kv)).unwrap();
+            for shard in shards {
+                let mark = pando_engine::Engine::open(parts.kv.clone(), shard).unwrap().applied().unwrap().to_vec();
+                parts.host.accept_lost_log(shard, node, &mark).await.unwrap();
+            }
+        }
         let seeds = self.nodes().into_iter().filter(|other| *other != node).map(address).collect();
-        let (founding, labels) = (node == NodeId(1) && self.machines()[&node].starts == 1, Labels::default());
+        let (founding, labels) =
+            (node == NodeId(1) && joined.is_none() && self.machines()[&node].starts == 1, Labels::default());
         let membership =
             NodeMembership { address: address(node), labels, founding, replicas: 3, seeds, joined, last_map: None };
         let mut running = match RunningNode::start(parts, membership.clone()).await {
@@ -246,7 +270,7 @@ impl World {
             store: NodeStore::new(info, Ok(self.store.clone())).into(),
             transport: Arc::new(self.net.transport(&address(node), is_alive)),
             clock: Clock::new(move || Timestamp(1_800_000_000_000_000_000 + skew + began.elapsed().as_nanos() as i64)),
-            session_ttl: Duration::from_secs(3600),
+            session_ttl: self.session_ttl,
             trim_rate: 10_000,
             mounts_max: pando_types::limits::SESSIONS_MAX,
             disk_space: Some(DiskSpace::with_probe(move || disk.is_nearly_full())),

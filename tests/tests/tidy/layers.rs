@@ -139,9 +139,9 @@ pub const LAYERS: &[Layer] = &[
             "calls",
             "recall_loop",
             "connection",
-            "report retry",
+            "copies report retry",
             "cluster_choice leases recall_handler snapshot_inodes",
-            "boot_clock clock fragments held_back link_rounds previous_session project_presence reply router session snapshot_access",
+            "boot_clock clock fragments held_back holdings link_rounds previous_session project_presence reply router session snapshot_access",
         ],
     },
     Layer {
@@ -166,7 +166,12 @@ pub const LAYERS: &[Layer] = &[
     Layer {
         folder: "lib/rpc",
         imports: "types",
-        floors: &["pool", "server", "frame local", "deadline error fault handler hello socket_owner time_scale tls"],
+        floors: &[
+            "pool",
+            "server",
+            "frame local transport",
+            "deadline error fault handler hello socket_owner time_scale tls",
+        ],
     },
     Layer {
         folder: "raft",
@@ -187,7 +192,7 @@ pub const LAYERS: &[Layer] = &[
     Layer {
         folder: "lib/engine",
         imports: "types",
-        floors: &["engine", "ops", "digest fsck txn", "intent_locks read", "keys", "error", "access effect kv"],
+        floors: &["engine", "ops", "digest fsck txn", "read", "intent_locks", "keys", "error", "access effect kv"],
     },
     Layer {
         folder: "lib/segments",
@@ -201,7 +206,7 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "request",
             "command",
-            "access_key caller foreign fragments intent note snapshot",
+            "access_key caller foreign fragments holdings intent note snapshot",
             "acl name project report",
             "withdrawn",
             "error pando_attributes status",

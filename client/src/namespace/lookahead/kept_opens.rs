@@ -130,7 +130,7 @@ impl Namespace {
     }
 
     /// The first page of a file's content map, if it is kept and current.
-    pub(super) fn kept_content(&self, inode: InodeId) -> Option<Content> {
+    pub(in crate::namespace) fn kept_content(&self, inode: InodeId) -> Option<Content> {
         let (content, cover) = self.lookahead().opens.contents.lock().find(inode)?;
         self.holds(inode, cover).then_some(content)
     }

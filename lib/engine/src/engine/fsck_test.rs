@@ -204,7 +204,7 @@ fn damaged_segments_are_reported() {
 
 #[test]
 fn damaged_sessions_are_reported() {
-    let opened = session::Session { acked: 500, opened: Timestamp(0), mount_id: 0 };
+    let opened = session::Session { acked: 500, opened: Timestamp(0), mount_id: 0, declaration: None };
     broken("never opened", |s| s.put(session::key(SHARD, SessionId(9)), opened.encode()));
     broken("outside its window", |s| s.put(session::key(SHARD, s.world.session), opened.encode()));
     broken("is not open", |s| s.delete(session::key(SHARD, s.world.session)));

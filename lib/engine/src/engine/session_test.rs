@@ -1,8 +1,10 @@
-//! The ids of sessions.
+//! The ids and the holdings of sessions.
 
-use pando_types::{Command, Reply};
+use pando_types::holdings::{Declaration, Holdings, SlotMask};
+use pando_types::{Command, Errno, Reply, SlotId};
 
-use super::harness_test::World;
+use super::harness_test::{SHARD, World};
+use crate::read;
 
 #[test]
 fn skipped_session_ids_stay_unused_and_never_use_up_the_rest() {
@@ -13,4 +15,21 @@ fn skipped_session_ids_stay_unused_and_never_use_up_the_rest() {
         world.lead(Command::SkipSessions { count: u32::MAX });
     }
     assert!(world.open_session().0 < 7 << 29);
+}
+
+#[test]
+fn delayed_declaration_neither_replaces_a_later_one_nor_opens_a_session() {
+    let mut world = World::new();
+    let session = world.open_session();
+    let declare = |number, holdings| Command::Declare { session, declaration: Declaration { number, holdings } };
+    let recorded = |world: &World| read::holdings(&world.view(), SHARD, session).unwrap();
+    assert_eq!(recorded(&world), Some(Holdings::ANY));
+    let present = Holdings::Present(SlotMask::of([SlotId(70)]));
+    for command in [declare(2, present), declare(1, Holdings::Away), Command::JoinSession { session }] {
+        assert_eq!(world.lead(command), Reply::Done);
+        assert_eq!(recorded(&world), Some(present));
+    }
+    world.lead(Command::CloseSession { session });
+    assert_eq!(world.lead(declare(3, present)), Reply::Refused(Errno::ESTALE));
+    assert_eq!(recorded(&world), None);
 }

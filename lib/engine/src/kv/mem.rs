@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::{Batch, BatchWrite, Kv, KvError, Record, ScanVisitor, View};
@@ -15,6 +16,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 #[derive(Debug, Default)]
 pub struct MemKv {
     state: Mutex<MemState>,
+    keys_used: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
@@ -46,7 +48,15 @@ impl MemKv {
     /// A new store with only the flushed data, as after a crash.
     pub fn after_crash(&self) -> MemKv {
         let durable = self.lock().durable.clone();
-        MemKv { state: Mutex::new(MemState { map: durable.clone(), durable, ..MemState::default() }) }
+        MemKv {
+            state: Mutex::new(MemState { map: durable.clone(), durable, ..MemState::default() }),
+            ..MemKv::default()
+        }
+    }
+
+    /// How many keys have been read or written.
+    pub fn keys_used(&self) -> u64 {
+        self.keys_used.load(Ordering::Relaxed)
     }
 
     fn lock(&self) -> MutexGuard<'_, MemState> {
@@ -61,7 +71,7 @@ impl Kv for MemKv {
         let mut state = self.lock();
         let is_unreadable = state.unreadable > 0;
         state.unreadable = state.unreadable.saturating_sub(1);
-        MemView { map: state.map.clone(), is_unreadable }
+        MemView { map: state.map.clone(), is_unreadable, keys_used: self.keys_used.clone() }
     }
 
     fn write(&self, batch: Batch) -> Result<(), KvError> {
@@ -71,6 +81,7 @@ impl Kv for MemKv {
             Some(left) => *left -= 1,
             None => {}
         }
+        self.keys_used.fetch_add(batch.0.len() as u64, Ordering::Relaxed);
         let map = Arc::make_mut(&mut state.map);
         for change in batch.0 {
             match change {
@@ -98,10 +109,12 @@ impl Kv for MemKv {
 pub struct MemView {
     map: Arc<Map>,
     is_unreadable: bool,
+    keys_used: Arc<AtomicU64>,
 }
 
 impl View for MemView {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
+        self.keys_used.fetch_add(1, Ordering::Relaxed);
         if self.is_unreadable { Err(KvError::Injected) } else { Ok(self.map.get(key).cloned()) }
     }
 
@@ -112,6 +125,7 @@ impl View for MemView {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
         if from < to {
             for (key, value) in self.map.range::<[u8], _>((Included(from), Excluded(to))) {
+                self.keys_used.fetch_add(1, Ordering::Relaxed);
                 if let ControlFlow::Break(()) = visit(key, value) {
                     break;
                 }
@@ -124,6 +138,7 @@ impl View for MemView {
         if from >= to {
             return Ok(None);
         }
+        self.keys_used.fetch_add(1, Ordering::Relaxed);
         let mut range = self.map.range::<[u8], _>((Included(from), Excluded(to)));
         Ok(range.next_back().map(|(key, value)| (key.clone(), value.clone())))
     }

@@ -1,6 +1,7 @@
 //! Sessions: opened and closed by the leader.
 
 use pando_types::caller::TenantId;
+use pando_types::holdings::Declaration;
 use pando_types::{Errno, Reply, SessionId};
 
 use super::OpError;
@@ -45,6 +46,15 @@ pub(super) fn join<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<
         txn.effect(Effect::SessionOpened(session));
     }
     Ok(Reply::Done)
+}
+
+/// Records what a session may hold. ESTALE if it has ended.
+pub(super) fn declare<V: View>(
+    txn: &mut Txn<'_, V>,
+    session: SessionId,
+    declaration: Declaration,
+) -> Result<Reply, OpError> {
+    if txn.declare(session, declaration)? { Ok(Reply::Done) } else { Err(Errno::ESTALE.into()) }
 }
 
 /// Ends a session. Its orphan records stay, and [`crate::read::free_orphans`] finds them.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use pando_types::access_key::{AccessKey, AccessKeyId};
+use pando_types::holdings::Holdings;
 use pando_types::intent::{Decided, IntentId};
 use pando_types::limits::{SCHEDULES_MAX, SNAPSHOTS_MAX, STAGED_SESSIONS_MAX};
 use pando_types::request::Totals;
@@ -45,6 +46,20 @@ pub fn staged(view: &impl View) -> Result<Vec<(SessionId, String)>, ReadError> {
 pub fn sessions(view: &impl View, shard: ShardId) -> Result<Vec<SessionId>, ReadError> {
     let prefix = session::prefix(shard);
     collect(view, &prefix, &after(&prefix), usize::MAX, |key, _| session::parse(&key[PREFIX_BYTES..]))
+}
+
+/// The open sessions, each with what it may hold in the shard.
+pub fn all_holdings(view: &impl View, shard: ShardId) -> Result<Vec<(SessionId, Holdings)>, ReadError> {
+    let prefix = session::prefix(shard);
+    collect(view, &prefix, &after(&prefix), usize::MAX, |key, value| {
+        Ok((session::parse(&key[PREFIX_BYTES..])?, session::Session::decode(value)?.holdings()))
+    })
+}
+
+/// What a session may hold in the shard. `None` if it is not open.
+pub fn holdings(view: &impl View, shard: ShardId, id: SessionId) -> Result<Option<Holdings>, ReadError> {
+    let Some(value) = view.get(&session::key(shard, id))? else { return Ok(None) };
+    Ok(Some(session::Session::decode(&value)?.holdings()))
 }
 
 /// The open sessions, each with the time at which it came to the shard.

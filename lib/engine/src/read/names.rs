@@ -13,7 +13,7 @@ use crate::keys::slots::Slots;
 use crate::kv::View;
 
 /// An upper bound of an encoded extent.
-const EXTENT_BYTES: usize = 50;
+pub(super) const EXTENT_BYTES: usize = 50;
 
 /// One result for each name. ENOENT, ENOTDIR, E2BIG.
 pub fn names(view: &impl View, slots: &Slots, parent: InodeId, query: &ReadNames) -> Result<Vec<NameRead>, ReadError> {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use pando_types::caller::TenantId;
+use pando_types::holdings::Declaration;
 use pando_types::limits::SESSION_WINDOW_OPS;
 use pando_types::{Format, OpId, Reply, SessionId, codec};
 
@@ -49,7 +50,7 @@ impl<V: View> Txn<'_, V> {
         self.state.sessions += 1;
         let upper = if tenant >= TenantId::FIRST { tenant.0 } else { self.shard.0 };
         let id = SessionId((u64::from(upper) << 32) | self.state.sessions);
-        let value = Some(Session { acked: 0, opened: self.now, mount_id });
+        let value = Some(Session { acked: 0, opened: self.now, mount_id, declaration: None });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
         Some(id)
     }
@@ -61,8 +62,19 @@ impl<V: View> Txn<'_, V> {
 
     /// Registers a session that another shard has opened.
     pub fn join_session(&mut self, id: SessionId) {
-        let value = Some(Session { acked: 0, opened: self.now, mount_id: 0 });
+        let value = Some(Session { acked: 0, opened: self.now, mount_id: 0, declaration: None });
         self.sessions.sessions.insert(id, Dirty { value, dirty: true });
+    }
+
+    /// Records a declaration, unless a later one is recorded. Returns whether the session is open.
+    pub fn declare(&mut self, id: SessionId, declaration: Declaration) -> Result<bool, EngineError> {
+        let cached = self.session(id)?;
+        let Some(session) = &mut cached.value else { return Ok(false) };
+        if session.declaration.is_none_or(|recorded| recorded.number < declaration.number) {
+            session.declaration = Some(declaration);
+            cached.dirty = true;
+        }
+        Ok(true)
     }
 
     /// Whether a session is open.
@@ -87,6 +99,9 @@ impl<V: View> Txn<'_, V> {
     /// Whether more than one session is open.
     pub fn has_several_sessions(&self) -> Result<bool, EngineError> {
         let (cached, prefix) = (&self.sessions.sessions, session::prefix(self.shard));
+        if cached.values().filter(|session| session.value.is_some()).nth(1).is_some() {
+            return Ok(true);
+        }
         // The cache may override up to `cached.len()` of the stored sessions.
         let limit = cached.len() + 2;
         let stored = self.scan(&prefix, &after(&prefix), limit, |key, _| session::parse(&key[PREFIX_BYTES..]))?;

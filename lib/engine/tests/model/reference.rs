@@ -250,6 +250,7 @@ impl Model {
             | Command::SetDivergence(_)
             | Command::RewindTime(_)
             | Command::SkipSessions { .. }
+            | Command::Declare { .. }
             | Command::SetProjects(_)
             | Command::MarkProject { .. }
             | Command::Retag { .. }

@@ -63,7 +63,7 @@ impl Meta {
                 SnapshotInode::SnapDirectory(directory) => self.read_snap_directory(number, directory, query).await,
                 SnapshotInode::File(snapshot, inode) => {
                     let read = InodeRead { inode, snapshot: Some(snapshot.generation), query };
-                    translate_answer(snapshot_index(number), self.calls.send(inode.slot(), read.into()).await?)
+                    translate_answer(snapshot_index(number), self.read(read).await?)
                 }
             }
         })
@@ -132,7 +132,7 @@ impl Meta {
             }
             Query::GetXattr(_) => Err(FsError::user(Errno::ENODATA)),
             Query::ReadProjectId(query) => Ok(query.respond(self.project_id(directory).await?)),
-            Query::ReadContent(_) | Query::ReadLink(_) | Query::ReadLogged(_) => {
+            Query::ReadContent(_) | Query::ReadLink(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => {
                 Err(FsError::bug(format!("the .snap directory {number} was read as a file")))
             }
         }

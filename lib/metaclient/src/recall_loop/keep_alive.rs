@@ -11,6 +11,7 @@ use pando_rpc::time_scale::session_ttl;
 use pando_types::request::KeepAlive;
 use pando_types::{ShardId, SlotId};
 
+use super::declare;
 use crate::connection::ClusterConnection;
 use crate::retry::CallFailure;
 use crate::session::ClientSession;
@@ -27,8 +28,9 @@ pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<ClientSess
         loop {
             tokio::time::sleep(interval()).await;
             let Some(connection) = connection.upgrade().filter(|_| !session.has_ended()) else { return };
+            declare::find_idle_slots(&connection);
             let is_due = |shard| match session.has_joined(shard) {
-                true => !connection.leases.is_confirmed(shard),
+                true => !connection.leases.holdings.lock().is_away(shard),
                 false => session.start_asking(shard),
             };
             let due = connection.router.shards().into_iter().filter(|(shard, _)| is_due(*shard));
@@ -47,19 +49,24 @@ pub(super) fn ask_new_shards(connection: &Arc<ClusterConnection>, session: &Arc<
     }
 }
 
-/// Renews the session at one shard, and polls it if it knows the session.
+/// Renews the session at one shard. If that knows the session, updates its holdings and polls it.
 async fn renew(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>, shard: ShardId, slot: SlotId) {
-    let mut message = connection.message(KeepAlive { shard, session: session.id });
     let deadline = Instant::now() + interval();
-    match connection.send(slot, &mut message, deadline).await {
-        Ok(_) => {
-            session.mark_joined(shard);
+    let renewed = if session.has_joined(shard) && connection.leases.is_confirmed(shard) {
+        Ok(())
+    } else {
+        let mut message = connection.message(KeepAlive { shard, session: session.id });
+        connection.send(slot, &mut message, deadline).await.map(drop)
+    };
+    match renewed {
+        Ok(()) => {
+            declare::mark_joined(connection, session, shard);
             super::start(connection, session, shard);
+            if let Err(error) = declare::update(connection, session, shard, deadline).await {
+                tracing::debug!(%error, %shard, "cannot declare this client's holdings yet");
+            }
         }
-        Err(CallFailure::Stale { .. }) if session.has_joined(shard) => {
-            tracing::warn!(session = %session.id, %shard, "the metadata server has ended this client's session");
-            session.end();
-        }
+        Err(CallFailure::Stale { .. }) if session.has_joined(shard) => super::end_session(session, shard),
         Err(CallFailure::Stale { .. }) => {}
         Err(CallFailure::Error(error) | CallFailure::HeldBack { error, .. }) => {
             tracing::debug!(%error, %shard, "keep-alive failed");

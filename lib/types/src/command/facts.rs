@@ -165,7 +165,7 @@ impl Command {
 
             OpenSession | ReopenSession { .. } | JoinSession { .. } => bookkeeping(Leader),
             OpenTenantSession { .. } => bookkeeping(Leader).since(2),
-            SkipSessions { .. } => bookkeeping(Leader).since(3),
+            SkipSessions { .. } | Declare { .. } => bookkeeping(Leader).since(3),
             CloseSession { session } => bookkeeping(LeaderFor(*session)),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()),
@@ -211,7 +211,7 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
-            | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } => {}
+            | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. } => {}
             // Its sender has sorted the names into fragments.
             Publish(_) => {}
         }

@@ -147,6 +147,8 @@ formats! {
     }
     Session "session record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0";
+        2, level 3, since (0, 3, 0), ALWAYS, b"\x02\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\
+            \x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0";
     }
     OpResult "op result record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x03\x02\0\0\0\x61\x62";

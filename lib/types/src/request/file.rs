@@ -12,6 +12,7 @@ use crate::command::{Envelope, Reply};
 use crate::epoch::Generation;
 use crate::file_lock::Lock;
 use crate::foreign::ForeignObject;
+use crate::holdings::Declaration;
 use crate::ids::{InodeId, SegmentId, SessionId, ShardId};
 use crate::project::{ProjectId, ProjectReport};
 use crate::snapshot::{NamedSnapshot, Schedule};
@@ -45,6 +46,7 @@ request_group! {
         RestoreSettings => (),
         PollNode => NodeRecalls,
         SumTotals => Totals,
+        DeclareHoldings => (),
     }
 }
 
@@ -78,6 +80,15 @@ pub struct JoinSession {
 pub struct KeepAlive {
     pub shard: ShardId,
     pub session: SessionId,
+}
+
+/// Records what a session may hold at a shard. Fails with the kind `Stale` if the shard does not
+/// know the session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclareHoldings {
+    pub shard: ShardId,
+    pub session: SessionId,
+    pub declaration: Declaration,
 }
 
 /// Ends a session at one shard.

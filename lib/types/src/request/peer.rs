@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access::{CountTenantSessions, ReadInodeProjects, ReadNewerProjects, TenantSessions};
 use super::bandwidth::ReportCommitted;
+use super::copies::{ConfirmReads, ConfirmedReads};
 use super::{
     AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, StartRetag,
 };
@@ -15,7 +16,7 @@ use crate::attr::Timestamp;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
 use crate::epoch::{Incarnation, MapEpoch};
-use crate::ids::{InodeId, NodeId, RaftId, SegmentId, ShardId, SlotId};
+use crate::ids::{InodeId, NodeId, RaftId, SegmentId, SessionId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
 use crate::project::{ActivitySample, Amount, ProjectId, Projects, Tally};
@@ -55,6 +56,8 @@ request_group! {
         TraceAncestors => Ancestry,
         BeginIncarnation => ShardMap,
         MoveLogged => (),
+        ConfirmReads => ConfirmedReads,
+        FindEndedSessions => Vec<SessionId>,
     }
 }
 
@@ -258,4 +261,11 @@ impl Secret {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveLogged {
     pub shard: ShardId,
+}
+
+/// Asks shard 0 which of these sessions have ended there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FindEndedSessions {
+    /// At most [`crate::limits::SESSIONS_PER_REQUEST_MAX`].
+    pub sessions: Vec<SessionId>,
 }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, Ask, Request, Response};
+use super::{Answer, Ask, Copies, ReadCopies, Request, Response};
 use crate::attr::{Attr, FileKind};
 use crate::epoch::Generation;
 use crate::extent::Extent;
@@ -20,6 +20,14 @@ pub struct InodeRead<Q = Query> {
     /// Reads the state at the end of this generation instead of the live state.
     pub snapshot: Option<Generation>,
     pub query: Q,
+}
+
+impl InodeRead {
+    /// Whether a follower may answer. It can be ahead of its leader's applied state, so it answers
+    /// only where no change is in progress: in snapshots, and under leases.
+    pub fn is_for_any_replica(&self) -> bool {
+        self.snapshot.is_some() || matches!(self.query, Query::ReadCopies(_))
+    }
 }
 
 /// A query that knows the type of its answer.
@@ -85,6 +93,7 @@ queries! {
     ReadProjectId => crate::project::ProjectId,
     ReadNames => Vec<NameRead>,
     ReadLogged => LoggedBytes,
+    ReadCopies => Copies,
 }
 
 /// Looks a name up in a directory.

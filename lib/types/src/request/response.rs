@@ -129,6 +129,9 @@ responses! {
     ProjectIds(Vec<ProjectId>),
     Logged(super::LoggedBytes),
     NodeRecalls(super::NodeRecalls),
+    Copies(super::Copies),
+    ConfirmedReads(super::ConfirmedReads),
+    SessionIds(Vec<SessionId>),
 }
 
 impl Answer for () {

@@ -158,7 +158,12 @@ pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> T
         Touches::DirectoryAndInode(directory, inode) => Touched { directories: vec![directory], ..files(vec![inode]) },
         Touches::Subdirectory { parent, name, source } => {
             let target = dentry(parent, name);
-            let leased = [parent].into_iter().chain(source).chain(if_directory(target));
+            // A directory that moves gets a new ctime.
+            let moved = match command {
+                Command::Rename(rename) | Command::RenameIf(rename, _) => dentry(rename.parent, &rename.name),
+                _ => None,
+            };
+            let leased = [parent].into_iter().chain(source).chain(if_directory(target)).chain(if_directory(moved));
             Touched { removed: target.map(|target| target.inode), ..directories(leased.collect()) }
         }
         Touches::Committed(commits) => files(commits.iter().map(|file| file.inode).collect()),

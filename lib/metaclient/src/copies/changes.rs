@@ -1,0 +1,145 @@
+//! Keeps the copies right under this client's own changes, which recall none of its leases.
+//!
+//! Invariant: no copy of an inode is current that was read before the end of its last change.
+
+use std::collections::HashMap;
+
+use pando_types::command::Touches;
+use pando_types::delegation::LocalChange;
+use pando_types::request::{CopyBody, InodeCopy};
+use pando_types::{Command, FileKind, InodeId, Reply};
+use parking_lot::Mutex;
+
+use super::{CopyKey, CopyTable};
+
+/// Stands for every empty directory. A command that removes or replaces one has only its name.
+const EMPTY_DIRECTORIES: InodeId = InodeId(0);
+/// With more ended changes, all are forgotten, and the answers on their way are not used.
+const ENDED_MAX: usize = 4096;
+
+/// A moment between this client's changes.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ChangeMark(u64);
+
+/// The changes that a request for copies may overlap.
+#[derive(Default)]
+pub(super) struct ChangeLog {
+    running: HashMap<InodeId, usize>,
+    ended: HashMap<InodeId, ChangeMark>,
+    now: ChangeMark,
+    forgotten: ChangeMark,
+}
+
+impl ChangeLog {
+    /// Whether no change has touched a copy since its request was sent at `mark`.
+    pub(super) fn leaves_current(&self, copy: &InodeCopy, mark: ChangeMark) -> bool {
+        let is_unchanged =
+            |inode| !self.running.contains_key(&inode) && self.ended.get(&inode).is_none_or(|ended| *ended <= mark);
+        let is_empty = copy.attr.kind == FileKind::Directory && copy.attr.size == 0;
+        let entries = if let CopyBody::Entries { entries, .. } = &copy.body { &entries[..] } else { &[] };
+        self.forgotten <= mark
+            && is_unchanged(copy.attr.inode)
+            && (!is_empty || is_unchanged(EMPTY_DIRECTORIES))
+            && entries.iter().filter(|entry| entry.is_covered()).all(|entry| is_unchanged(entry.inode))
+    }
+}
+
+impl CopyTable {
+    /// Read it before a request for copies.
+    pub(crate) fn change_mark(&self) -> ChangeMark {
+        self.changes.now
+    }
+
+    fn begin_change(&mut self, inode: InodeId) {
+        *self.changes.running.entry(inode).or_default() += 1;
+        if inode == EMPTY_DIRECTORIES {
+            std::mem::take(&mut self.empty).into_iter().for_each(|empty| self.uncover(CopyKey::live(empty)));
+        }
+        let Some(known) = self.inodes.get_mut(&CopyKey::live(inode)) else { return };
+        known.backoff.fail();
+        if known.kind != FileKind::Directory
+            && let Some(parent) = known.parent
+            && let Some(parent) = self.inodes.get_mut(&CopyKey::live(parent))
+        {
+            parent.backoff.fail();
+        }
+        self.uncover(CopyKey::live(inode));
+    }
+}
+
+/// A change in progress. It ends when this is dropped.
+pub(crate) struct OwnChange<'a> {
+    table: &'a Mutex<CopyTable>,
+    inodes: Vec<InodeId>,
+}
+
+impl<'a> OwnChange<'a> {
+    pub(crate) fn begin(table: &'a Mutex<CopyTable>, command: &Command) -> OwnChange<'a> {
+        let mut change = OwnChange { table, inodes: Vec::new() };
+        change.add(changed_by(command));
+        if let Command::DeleteSnapshot { .. } = command {
+            table.lock().snapshots.clear();
+        }
+        change
+    }
+
+    /// Adds the inodes that the command has found under its names.
+    pub(crate) fn add_reply(&mut self, reply: &Reply) {
+        match reply {
+            Reply::Unlinked { inode, .. } => self.add(vec![*inode]),
+            Reply::Renamed { inode, replaced, .. } => self.add([*inode].into_iter().chain(*replaced).collect()),
+            _ => {}
+        }
+    }
+
+    fn add(&mut self, inodes: Vec<InodeId>) {
+        let mut table = self.table.lock();
+        inodes.iter().for_each(|inode| table.begin_change(*inode));
+        self.inodes.extend(inodes);
+    }
+}
+
+impl Drop for OwnChange<'_> {
+    fn drop(&mut self) {
+        let log = &mut self.table.lock().changes;
+        if log.ended.len() >= ENDED_MAX {
+            log.ended.clear();
+            log.forgotten = log.now;
+        }
+        log.now.0 += 1;
+        for inode in &self.inodes {
+            if let Some(count @ 2..) = log.running.remove(inode) {
+                log.running.insert(*inode, count - 1);
+            }
+            log.ended.insert(*inode, log.now);
+        }
+    }
+}
+
+fn changed_by(command: &Command) -> Vec<InodeId> {
+    let mut inodes = match command.facts().touches {
+        Touches::Nothing | Touches::Wanted(_) => Vec::new(),
+        Touches::Directory(inode) | Touches::Inode(inode) => vec![inode],
+        Touches::DirectoryAndInode(directory, inode) => vec![directory, inode],
+        Touches::Subdirectory { parent, source, .. } => [parent, EMPTY_DIRECTORIES].into_iter().chain(source).collect(),
+        Touches::Committed(files) => files.iter().map(|file| file.inode).collect(),
+        Touches::Delivered(delivery) => delivery.changes.iter().flat_map(|one| changed_locally(&one.change)).collect(),
+    };
+    if let Command::Detach { directory, .. } = command {
+        inodes.push(*directory);
+    }
+    inodes.dedup();
+    inodes
+}
+
+fn changed_locally(change: &LocalChange) -> Vec<InodeId> {
+    match change {
+        LocalChange::Create { create, .. } => vec![create.parent],
+        LocalChange::SetAttr { inode, .. } => vec![*inode],
+        LocalChange::Remove { parent, inode, .. } => vec![*parent, *inode],
+        LocalChange::Rename { rename, inode } => vec![rename.parent, rename.new_parent, *inode, EMPTY_DIRECTORIES],
+        LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => {
+            commit.files.iter().map(|file| file.inode).collect()
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Ends the sessions of clients that are away from a shard, once they have ended at shard 0.
+//!
+//! Not here: the expiry of sessions that poll (`leader/sessions.rs`).
+//! Invariant: a session that is away outlives any outage of shard 0.
+
+use std::sync::Arc;
+
+use pando_engine::read;
+use pando_rpc::time_scale::session_ttl;
+use pando_types::holdings::Holdings;
+use pando_types::limits::SESSIONS_PER_REQUEST_MAX;
+use pando_types::request::FindEndedSessions;
+use pando_types::{Errno, FsError, SessionId, ShardId};
+
+use crate::leader::Leader;
+use crate::node::LocalNode;
+
+/// The time between two rounds, in session TTLs. Nobody waits for a session that is away.
+const INTERVAL_TTLS: u32 = 10;
+
+/// Runs until it is dropped.
+pub(crate) async fn run(node: Arc<LocalNode>) {
+    loop {
+        tokio::time::sleep(session_ttl() * INTERVAL_TTLS).await;
+        for leader in node.leaders() {
+            if let Err(error) = close_ended(&node, &leader).await {
+                tracing::warn!(shard = %leader.replica.shard, %error, "cannot end the sessions of former clients yet");
+            }
+        }
+    }
+}
+
+async fn close_ended(node: &LocalNode, leader: &Leader) -> Result<(), FsError> {
+    let mut away = leader.replica.read(|view| read::all_holdings(view, leader.replica.shard)).await?;
+    away.retain(|(_, holdings)| *holdings == Holdings::Away);
+    for batch in away.chunks(SESSIONS_PER_REQUEST_MAX) {
+        let request = FindEndedSessions { sessions: batch.iter().map(|(session, _)| *session).collect() };
+        for session in node.ask_shard(ShardId(0), request).await? {
+            leader.close_session(session).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Answers on the leader of shard 0.
+pub(crate) async fn ended(node: &LocalNode, request: FindEndedSessions) -> Result<Vec<SessionId>, FsError> {
+    let mut sessions = request.sessions;
+    if sessions.len() > SESSIONS_PER_REQUEST_MAX {
+        return Err(FsError::user(Errno::E2BIG));
+    }
+    let root = node.leader(ShardId(0))?;
+    sessions.retain(|session| !root.clients.has_session(*session));
+    let ended = root.replica.read(|view| {
+        sessions.retain(|session| matches!(read::holdings(view, ShardId(0), *session), Ok(None)));
+        Ok(sessions)
+    });
+    ended.await
+}

@@ -1,0 +1,1 @@
+"""Counts with real processes what the simulation of many mounts counts."""

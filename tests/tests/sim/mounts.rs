@@ -1,0 +1,83 @@
+//! Scenarios with the real `metaclient`, on nodes whose work takes time.
+
+mod checkpoint;
+mod cluster;
+mod coherence;
+mod costs;
+mod mount;
+mod scale;
+mod tree;
+
+use std::sync::Arc;
+
+use crate::runs::{Run, run_seeds};
+use crate::world::World;
+
+pub async fn run_scenario(scenario: &str, world: Arc<World>) {
+    match scenario {
+        "coherence" => coherence::under_faults(world).await,
+        "reading_again" => costs::reading_again(world).await,
+        "snapshot" => costs::snapshot(world).await,
+        "idle_shards" => costs::idle_shards(world).await,
+        "silent_mount" => costs::silent_mount(world).await,
+        "silent_leader" => costs::silent_leader(world).await,
+        "overload" => costs::overload(world).await,
+        "new_maps" => costs::new_maps(world).await,
+        size => {
+            scale::run(world, scale::Size::parse(size).expect("at least 10 mounts and 3 nodes, and 1 to 340 shards"))
+                .await
+        }
+    }
+}
+
+#[test]
+fn mounts_with_copies_see_every_change_at_once() {
+    run_seeds("mounts/coherence", 6);
+}
+
+#[test]
+fn unchanged_tree_is_cheap_after_an_hour_a_late_poll_and_a_failover() {
+    run_seeds("mounts/reading_again", 1);
+}
+
+#[test]
+fn snapshot_is_read_once_from_all_replicas_and_without_polls() {
+    run_seeds("mounts/snapshot", 1);
+}
+
+#[test]
+fn mount_leaves_idle_shards_and_keeps_its_session_and_open_files() {
+    run_seeds("mounts/idle_shards", 1);
+}
+
+#[test]
+fn silent_mount_delays_a_failover_only_where_it_has_leases() {
+    run_seeds("mounts/silent_mount", 6);
+}
+
+#[test]
+fn mounts_find_the_successor_of_a_silent_leader_before_it_waits_for_them() {
+    run_seeds("mounts/silent_leader", 12);
+}
+
+#[test]
+fn ten_seconds_of_overload_lose_no_lease() {
+    run_seeds("mounts/overload", 1);
+}
+
+#[test]
+fn new_map_costs_few_requests_and_a_moved_replica_none() {
+    run_seeds("mounts/new_maps", 1);
+}
+
+#[test]
+fn costs_of_a_mount_do_not_grow_with_mounts_and_shards() {
+    let costs = |size| scale::costs_in(&Run { scenario: format!("mounts/{size}"), seed: 1 }.output_of_child());
+    let small = costs("100-6-8");
+    let large = costs("400-9-32");
+    assert_eq!((small.len(), large.len()), (14, 14));
+    for ((what, small), (_, large)) in small.into_iter().zip(large) {
+        // Races for leases move a cost by up to a half. One that grows would be four times as high.
+        assert!(large <= 2.0 * small, "{what}: {small}, and {large} with four times the mounts");
+    }
+}
