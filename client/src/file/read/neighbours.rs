@@ -23,10 +23,9 @@ const ORDER_READS: usize = 4;
 /// first read while half of their bytes are used.
 const CREDIT_FACTOR: u64 = 2;
 const CREDIT_MAX: u64 = 8 * FETCH_BYTES;
-/// How far a program that reads in order is ahead: about these bytes at first, a region more for
-/// each that it has read, and at most these regions.
+/// How far a program that reads in order is ahead: about these bytes, and at most these regions.
 const AHEAD_BYTES: u64 = 3 * FETCH_BYTES;
-const AHEAD_REGIONS_MAX: u64 = 16;
+const AHEAD_REGIONS_MAX: u64 = 8;
 
 /// A part of a segment, from `start` on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +57,6 @@ pub(crate) struct Neighbours {
     /// The newest is last.
     reads: VecDeque<Extent>,
     credit: u64,
-    /// The regions in a row that were fetched before their first read.
-    regions_in_order: u64,
 }
 
 impl Neighbours {
@@ -79,13 +76,10 @@ impl Neighbours {
             self.credit = CREDIT_MAX.min(self.credit + CREDIT_FACTOR * extent.length);
         }
         if let Some(before) = before {
-            let earned = if is_hit { self.regions_in_order } else { 0 };
-            self.regions_in_order = earned + 1;
             let region_bytes = before.segment_offset + before.length - Region::of(before).start;
-            return 1 + (AHEAD_BYTES / region_bytes + earned).min(AHEAD_REGIONS_MAX);
+            return 1 + (AHEAD_BYTES / region_bytes).min(AHEAD_REGIONS_MAX);
         }
         if is_in_order && !is_hit {
-            self.regions_in_order = 0;
             return 1 + AHEAD_BYTES / FETCH_BYTES;
         }
         if is_hit || (earlier < DENSE_READS && self.credit < FETCH_BYTES) {
@@ -164,10 +158,7 @@ mod tests {
     fn files_in_order_cost_one_request_for_each_region() {
         for (per_segment, regions) in [(40, 100), (160, 100), (1, 4000)] {
             let requests = requests(per_segment, 0..4000);
-            assert!(
-                requests.files <= 3 && requests.regions <= regions + AHEAD_REGIONS_MAX,
-                "{per_segment}: {requests:?}"
-            );
+            assert!(requests.files <= 3 && requests.regions <= regions + 8, "{per_segment}: {requests:?}");
         }
     }
 
