@@ -147,13 +147,14 @@ impl Collector {
         let mut open_checks = tokio::time::interval(OPEN_INTERVAL);
         open_checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(EFFECTS_PER_ROUND);
+        let mut scanned_term = None;
         loop {
             let result = tokio::select! {
                 biased;
-                _ = open_checks.tick() => self.reclaim_closed().await,
-                () = self.leader.open_files.closed.notified() => {
+                _ = open_checks.tick() => self.check_orphans(&mut scanned_term).await,
+                () = self.leader.open_files.closed.notified(), if self.leader.checks_orphans_at_once() => {
                     tokio::time::sleep(BATCH_DELAY).await;
-                    self.reclaim_closed().await
+                    orphans::reclaim_waiting(&self.leader).await
                 }
                 _ = scans.tick() => if self.leader.is_active() { self.scan().await } else { Ok(()) },
                 taken = effects.recv_many(&mut batch, EFFECTS_PER_ROUND) => {
@@ -191,6 +192,9 @@ impl Collector {
                 Effect::ShardMapChanged | Effect::Split(_) => {}
             }
         }
+        if !self.leader.checks_orphans_at_once() {
+            self.leader.open_files.add(std::mem::take(&mut orphans));
+        }
         let left = orphans::reclaim(&self.leader, orphans, Pace::Background).await?;
         if left || closed {
             orphans::collect_all(&self.leader, Pace::Background).await?;
@@ -201,13 +205,14 @@ impl Collector {
         segments::delete_dead(&self.leader.replica, &self.store.opened()?, dead, Pace::Background).await.map(|_| ())
     }
 
-    /// Reclaims the orphans that clients have closed since the last check.
-    async fn reclaim_closed(&self) -> Result<(), FsError> {
-        let waiting = self.leader.open_files.waiting();
-        orphans::reclaim(&self.leader, waiting, Pace::Background).await?;
-        if self.leader.open_files.take_overflow() {
-            orphans::collect_all(&self.leader, Pace::Background).await?;
+    /// A new leader has not seen the effects of its predecessor, so its first check is a scan.
+    async fn check_orphans(&self, scanned_term: &mut Option<u64>) -> Result<(), FsError> {
+        let term = Some(self.leader.replica.group.term());
+        if !self.leader.is_active() || term == *scanned_term {
+            return orphans::reclaim_waiting(&self.leader).await;
         }
+        orphans::collect_all(&self.leader, Pace::Background).await?;
+        *scanned_term = term;
         Ok(())
     }
 

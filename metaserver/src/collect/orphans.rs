@@ -12,6 +12,9 @@ use crate::tasks::Pace;
 
 /// The most orphans that one scan returns. Each takes 8 bytes.
 const ORPHANS_PER_SCAN: usize = 64 << 10;
+/// After a round with so many orphans, a scan follows. The last scan may have been cut short, or
+/// the queue of effects may have been full.
+const LARGE_ROUND_MIN: usize = 1024;
 /// The most orphans in one command while tenants compete for the shard. They all wait behind it.
 const SHARED_BATCH_MAX: usize = 64;
 /// How long a collection that somebody has asked for waits for the clients' reports.
@@ -23,6 +26,17 @@ const REPORTS_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
     let closed = leader.closed_orphans(inodes, pace).await?;
     reclaim_closed(leader, &closed, pace).await.map(|removed| removed < closed.len() as u64)
+}
+
+/// Removes the tracked orphans that no client has open any more, and looks for further ones.
+pub(super) async fn reclaim_waiting(leader: &Leader) -> Result<(), FsError> {
+    let closed = leader.closed_orphans(leader.open_files.waiting(), Pace::Background).await?;
+    let removed = reclaim_closed(leader, &closed, Pace::Background).await?;
+    let has_large_files = removed < closed.len() as u64;
+    if leader.open_files.take_overflow() || has_large_files || closed.len() >= LARGE_ROUND_MIN {
+        collect_all(leader, Pace::Background).await?;
+    }
+    Ok(())
 }
 
 /// Removes all orphans that no client has open, and returns their number.

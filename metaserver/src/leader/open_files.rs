@@ -26,6 +26,9 @@ use crate::tasks::Pace;
 
 /// The most orphans tracked at a time. A later scan finds the others.
 const ASKED_MAX: usize = 64 << 10;
+/// A check of orphans reads all sessions. With more than these, only the periodic check runs, so
+/// that the cost of a delete does not grow with their number.
+const FEW_SESSIONS_MAX: usize = 64;
 
 /// The orphans of one shard that clients may have open.
 #[derive(Default)]
@@ -78,6 +81,29 @@ impl OpenFiles {
         self.orphans.lock()
     }
 
+    /// Adds an orphan, unless it is tracked already. Returns `None` if the table is full.
+    fn track<'a>(
+        &self,
+        orphans: &'a mut HashMap<InodeId, Orphan>,
+        inode: InodeId,
+        now: Instant,
+    ) -> Option<&'a mut Orphan> {
+        if orphans.len() >= ASKED_MAX && !orphans.contains_key(&inode) {
+            self.has_overflowed.store(true, Ordering::Relaxed);
+            return None;
+        }
+        Some(orphans.entry(inode).or_insert(Orphan::Noted(now)))
+    }
+
+    /// Leaves new orphans to the next check of [`OpenFiles::waiting`].
+    pub(crate) fn add(&self, inodes: Vec<InodeId>) {
+        let now = Instant::now();
+        let mut orphans = self.lock();
+        for inode in inodes {
+            self.track(&mut orphans, inode, now);
+        }
+    }
+
     /// Returns the orphans that no client has open, and the time from after which the others need
     /// summaries. Calls `ask` for each report that is missing.
     fn closed(
@@ -90,11 +116,7 @@ impl OpenFiles {
         let mut orphans = self.lock();
         let mut needed = None;
         let is_closed = |inode: &InodeId| {
-            if orphans.len() >= ASKED_MAX && !orphans.contains_key(inode) {
-                self.has_overflowed.store(true, Ordering::Relaxed);
-                return false;
-            }
-            let orphan = orphans.entry(*inode).or_insert(Orphan::Noted(now));
+            let Some(orphan) = self.track(&mut orphans, *inode, now) else { return false };
             if let Orphan::Noted(time) = *orphan {
                 match summaries.suspects(*inode, time) {
                     Some(suspects) => *orphan = Orphan::Asked(suspects),
@@ -177,6 +199,11 @@ impl OpenFiles {
 }
 
 impl Leader {
+    /// Whether each new orphan and each report is worth a check.
+    pub fn checks_orphans_at_once(&self) -> bool {
+        self.clients.session_count() <= FEW_SESSIONS_MAX
+    }
+
     /// Returns the inodes that no client has open, and asks the clients about the rest.
     pub async fn closed_orphans(&self, inodes: Vec<InodeId>, pace: Pace) -> Result<Vec<InodeId>, FsError> {
         if inodes.is_empty() {
