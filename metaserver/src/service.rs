@@ -118,8 +118,10 @@ impl Handler for Service {
         // An older client has no use for them.
         let leases_links = scope::may_lease_links(&message.request)
             && Some(caller.release) >= FeatureLevel::LINK_LEASES.first_release();
+        let epoch = message.epoch;
         let result = self.dispatch_measured(&caller, message).await;
         let Some(node) = node else { return ResponseMessage::new(result) };
+        let result = result.map_err(|error| node.complete_redirect(error, &caller, epoch));
         let leasable = subject.and_then(|subject| scope::leasable_with(subject, &result));
         let links = result.as_ref().ok().filter(|_| leases_links).map(scope::links_leasable_with).unwrap_or_default();
         let leases = match leasable {

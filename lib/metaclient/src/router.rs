@@ -184,6 +184,9 @@ impl Router {
     /// Uses a map that a server sent. Returns false if the map is invalid, is older than the one in
     /// use, or belongs to another cluster or incarnation.
     pub(crate) fn adopt(&self, mut map: ShardMap) -> bool {
+        if let Some((shard, leader)) = map.as_leader_hint() {
+            return self.adopt_leader(&map, shard, leader);
+        }
         if let Err(problem) = map.validate() {
             tracing::warn!(problem, "ignoring a shard map from a server");
             return false;
@@ -205,6 +208,19 @@ impl Router {
         choice.retain(|id, _| names_failed_leader(*id));
         failed.retain(|id, _| choice.contains_key(id));
         table.map = Some(map);
+        true
+    }
+
+    /// Returns false unless `hint` belongs to the map in use.
+    fn adopt_leader(&self, hint: &ShardMap, shard: ShardId, leader: NodeId) -> bool {
+        let identity = |map: &ShardMap| (map.cluster, map.incarnation, map.epoch);
+        let mut table = self.table.write();
+        let Some(map) = table.map.take_if(|map| identity(map) == identity(hint)) else { return false };
+        table.map = Some(map.led_by(shard, Some(leader)));
+        if table.failed.get(&shard) != Some(&leader) {
+            table.failed.remove(&shard);
+            table.choice.remove(&shard);
+        }
         true
     }
 
@@ -339,6 +355,22 @@ mod tests {
         assert_eq!(asked, ["c:1", "seed:1", "a:1", "b:1"]);
         router.adopt(led_by(2));
         assert_eq!(router.address(SlotId(0)), "b:1", "a new leader is used");
+    }
+
+    #[test]
+    fn hint_names_a_new_leader_but_not_a_failed_one_or_one_of_another_map() {
+        let router = Router::new(["seed:1"], Pool::new());
+        let mut map = three_replicas();
+        router.adopt(map.clone());
+        router.try_next_server(SlotId(0), "a:1");
+        assert!(router.adopt(map.leader_hint(ShardId(0), NodeId(1))));
+        assert_eq!(router.address(SlotId(0)), "b:1");
+        assert!(router.adopt(map.leader_hint(ShardId(0), NodeId(3))));
+        assert_eq!(router.address(SlotId(0)), "c:1");
+        map.epoch = MapEpoch(9);
+        assert!(!router.adopt(map.leader_hint(ShardId(0), NodeId(2))));
+        assert_eq!(router.address(SlotId(0)), "c:1");
+        assert_eq!(router.epoch(), MapEpoch(1));
     }
 
     #[test]

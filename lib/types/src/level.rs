@@ -63,6 +63,8 @@ impl FeatureLevel {
     pub const COPIES: FeatureLevel = FeatureLevel(3);
     /// A session's record says where its client may hold leases, and whether it polls the shard.
     pub const HOLDINGS: FeatureLevel = FeatureLevel(3);
+    /// Clients of this level's releases are redirected to a leader without the whole shard map.
+    pub const LEADER_HINTS: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

@@ -149,6 +149,21 @@ impl ShardMap {
         self
     }
 
+    /// A map without slots and nodes, which only names a shard's leader. It takes the place of
+    /// this map in a redirect of a client that has this epoch.
+    #[doc(hidden)]
+    pub fn leader_hint(&self, shard: ShardId, leader: NodeId) -> ShardMap {
+        let shards = vec![Shard { id: shard, replicas: Vec::new(), leader: Some(leader) }];
+        ShardMap { ranges: Vec::new(), shards, nodes: Vec::new(), store: None, ..*self }
+    }
+
+    /// The shard and its leader, if this is a [`ShardMap::leader_hint`].
+    #[doc(hidden)]
+    pub fn as_leader_hint(&self) -> Option<(ShardId, NodeId)> {
+        let ([], [shard]) = (&self.ranges[..], &self.shards[..]) else { return None };
+        Some((shard.id, shard.leader?))
+    }
+
     /// The inclusive ranges of slots that the map assigns to a shard.
     pub fn slots_of(&self, shard: ShardId) -> Vec<(SlotId, SlotId)> {
         self.ranges.iter().filter(|range| range.shard == shard).map(|range| (range.first, range.last)).collect()

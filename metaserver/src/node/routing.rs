@@ -19,7 +19,8 @@ use crate::leader::Leader;
 use crate::replica::Replica;
 
 impl LocalNode {
-    /// The shard's leader, if it is on this node. Otherwise fails with a redirect.
+    /// The shard's leader, if it is on this node. Otherwise fails with a redirect, which
+    /// [`LocalNode::complete_redirect`] prepares for its receiver.
     pub fn leader(&self, shard: ShardId) -> Result<Arc<Leader>, FsError> {
         let local = match self.running.find(shard, Arc::clone) {
             Some(leader) if leader.is_active() => return Ok(leader),
@@ -31,23 +32,23 @@ impl LocalNode {
             None => map.shard(shard).and_then(|shard| shard.leader.or(shard.replicas.first().copied())),
         };
         match hint {
-            Some(_) => Err(redirect(self.with_surveyed_leaders(&map).led_by(shard, hint))),
+            Some(leader) => Err(redirect(map.leader_hint(shard, leader))),
             None => Err(FsError::unavailable(format!("shard {shard} is electing a leader"))),
         }
     }
 
-    /// With the leaders of the last round of pings, one redirect serves a client for all shards.
-    fn with_surveyed_leaders(&self, map: &ShardMap) -> ShardMap {
-        let mut map = map.clone();
-        // Only a node that leads a shard pings the others.
-        if !self.leaders().is_empty() {
-            let loads = self.loads.borrow().clone();
-            for shard in &mut map.shards {
-                shard.leader =
-                    loads.get(&shard.id).map(|(leader, _)| *leader).filter(|leader| shard.replicas.contains(leader));
-            }
+    /// Gives a redirect the whole map, unless its receiver has that map and needs only the leader.
+    /// In a fail-over each client is redirected many times, and the map has all shards and nodes.
+    pub fn complete_redirect(&self, error: FsError, caller: &Caller, epoch: MapEpoch) -> FsError {
+        let ErrorKind::Redirect(hint) = &error.kind else { return error };
+        let Some((shard, leader)) = hint.as_leader_hint() else { return error };
+        if hint.epoch == epoch && Some(caller.release) >= FeatureLevel::LEADER_HINTS.first_release() {
+            return error;
         }
-        map
+        match self.hinted_map() {
+            Ok(map) => redirect(map.led_by(shard, Some(leader))),
+            Err(error) => error,
+        }
     }
 
     /// Like [`LocalNode::leader`], for work that involves no client.
@@ -128,9 +129,17 @@ impl LocalNode {
         }
     }
 
-    /// The map, with the leaders that this node's replicas know.
+    /// The map, with the leaders that this node's replicas know, and those of its last pings.
     pub fn hinted_map(&self) -> Result<ShardMap, FsError> {
-        let map = ShardMap::clone(&*self.cluster.map()?);
+        let mut map = ShardMap::clone(&*self.cluster.map()?);
+        // Only a node that leads a shard pings the others.
+        if !self.leaders().is_empty() {
+            let loads = self.loads.borrow().clone();
+            for shard in &mut map.shards {
+                shard.leader =
+                    loads.get(&shard.id).map(|(leader, _)| *leader).filter(|leader| shard.replicas.contains(leader));
+            }
+        }
         Ok(self.replicas().iter().fold(map, |map, replica| map.led_by(replica.shard, replica.group.leader())))
     }
 
@@ -170,7 +179,7 @@ impl LocalNode {
 }
 
 /// The error that makes a client retry with `map`.
-pub(crate) fn redirect(map: ShardMap) -> FsError {
+fn redirect(map: ShardMap) -> FsError {
     let kind = ErrorKind::Redirect(Box::new(map));
     FsError { kind, errno: Errno::EIO, detail: "routed by an old shard map, or to a replica that does not lead".into() }
 }
