@@ -6,11 +6,12 @@
 //! Invariant: a number keeps its meaning while the front end references any inode of its snapshot.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use pando_types::command::Command;
 use pando_types::fragments::Fragments;
 use pando_types::request::{Content, DirectoryEntry, DirectoryPage, InodeRef, Located, Partial, Response};
-use pando_types::{Attr, Errno, FsError, InodeId, Snapshot};
+use pando_types::{Attr, Errno, FileName, FsError, InodeId, Snapshot};
 use parking_lot::RwLock;
 
 use crate::snapshot_access::SnapshotAncestor;
@@ -23,6 +24,9 @@ const INDEX_BITS: u32 = 14;
 /// Servers give directories slots up to 1024.
 const SLOT_BITS: u32 = 11;
 const SEQUENCE_BITS: u32 = 62 - INDEX_BITS - SLOT_BITS;
+/// The name of a snapshot is looked up at shard 0 again after this time, because another shard may
+/// have missed its deletion.
+const NAME_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Gives an index to each snapshot that this client has visited.
 #[derive(Default)]
@@ -43,6 +47,15 @@ pub(crate) struct VisitedSnapshot {
     references: i64,
     /// The cached result of `Meta::snapshot_ancestors`.
     pub(crate) ancestors: Option<Arc<[SnapshotAncestor]>>,
+    /// Its name and the time of that lookup, if it was made of this very directory. No other
+    /// snapshot can hide such a name.
+    pub(crate) own_name: Option<(FileName, Instant)>,
+}
+
+impl VisitedSnapshot {
+    fn new(snapshot: Snapshot) -> VisitedSnapshot {
+        VisitedSnapshot { snapshot, references: 0, ancestors: None, own_name: None }
+    }
 }
 
 /// A decoded snapshot inode number.
@@ -103,14 +116,28 @@ impl SnapshotInodes {
         }
         let count = table.all.len();
         if count + 1 < 1 << INDEX_BITS {
-            table.all.push(VisitedSnapshot { snapshot, references: 0, ancestors: None });
+            table.all.push(VisitedSnapshot::new(snapshot));
             return Ok((count as u64 + 1, false));
         }
         let free = (0..count).map(|n| (table.next + n) % count).find(|at| table.all[*at].references == 0);
         let free = free.ok_or_else(|| FsError::user(Errno::ENFILE))?;
-        table.all[free] = VisitedSnapshot { snapshot, references: 0, ancestors: None };
+        table.all[free] = VisitedSnapshot::new(snapshot);
         table.next = free + 1;
         Ok((free as u64 + 1, true))
+    }
+
+    /// The snapshot of a directory that has lately had this name. It may have been deleted since.
+    pub(crate) fn last_named(&self, directory: InodeId, name: &FileName) -> Option<Snapshot> {
+        let is_named = |visited: &&VisitedSnapshot| {
+            visited.snapshot.directory == directory
+                && visited.own_name.as_ref().is_some_and(|(own, at)| own == name && at.elapsed() < NAME_AGE_MAX)
+        };
+        let table = self.0.read();
+        table.all.iter().filter(is_named).map(|visited| visited.snapshot).max_by_key(|snapshot| snapshot.generation)
+    }
+
+    pub(crate) fn forget_names(&self) {
+        self.0.write().all.iter_mut().for_each(|visited| visited.own_name = None);
     }
 
     pub(crate) fn hold(&self, number: InodeId, delta: i64) {

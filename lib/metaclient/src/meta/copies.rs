@@ -46,7 +46,7 @@ impl Meta {
         self.connection().copies.lock().suspend(is_suspended);
     }
 
-    fn keeps_copies(&self) -> bool {
+    pub(super) fn keeps_copies(&self) -> bool {
         let connection = self.connection();
         connection.leases.are_enabled()
             && self.level() >= FeatureLevel::COPIES
@@ -77,19 +77,25 @@ impl Meta {
     /// Runs a query on an inode of the servers.
     pub(super) async fn read(&self, read: InodeRead) -> Result<Response, FsError> {
         let key = CopyKey { inode: read.inode, snapshot: read.snapshot };
-        let keeps_copies = self.keeps_copies();
-        let offset = if let Query::ReadContent(content) = &read.query { Some(content.offset) } else { None };
-        if keeps_copies
-            && offset.is_none()
+        if self.keeps_copies()
+            && !matches!(read.query, Query::ReadContent(_))
             && let Some(answer) = self.read_from_copies(key, &read.query).await?
         {
             return Ok(answer);
         }
+        self.read_at_server(read).await
+    }
+
+    /// Like [`Meta::read`], but asks a server in any case. The copies learn from the answer.
+    pub(super) async fn read_at_server(&self, read: InodeRead) -> Result<Response, FsError> {
+        let key = CopyKey { inode: read.inode, snapshot: read.snapshot };
+        let keeps_copies = self.keeps_copies();
+        let is_first_page = matches!(read.query, Query::ReadContent(ReadContent { offset: 0 }));
         let answer = self.calls.send(key.inode.slot(), read.into()).await;
         if keeps_copies && answer.as_ref().err().is_none_or(|error| error.errno == Errno::ENOENT) {
             let mut table = self.connection().copies.lock();
             table.note_answered(key, Instant::now());
-            answer.iter().for_each(|answer| table.observe(key, answer, offset == Some(0), Instant::now()));
+            answer.iter().for_each(|answer| table.observe(key, answer, is_first_page, Instant::now()));
         }
         answer
     }

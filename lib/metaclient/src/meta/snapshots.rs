@@ -5,17 +5,19 @@
 //! inode numbers (`snapshot_inodes.rs`), the limits on snapshots (`engine`).
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use pando_types::acl::{ACCESS_XATTR, Acl};
 use pando_types::command::Command;
 use pando_types::limits::CACHED_SNAPSHOT_ANCESTORS_MAX;
 use pando_types::request::{
-    DirectoryEntry, DirectoryPage, InodeQuery, InodeRead, InodeRef, ListSnapshots, Located, Partial, Query, ReadParent,
-    Response,
+    DirectoryEntry, DirectoryPage, GetAttr, InodeQuery, InodeRead, InodeRef, ListSnapshots, Located, Partial, Query,
+    ReadParent, Response,
 };
 use pando_types::{
-    Attr, Errno, FileKind, FileName, FsError, Generation, InodeId, NamedSnapshot, Reply, Snapshot, Timestamp, XattrName,
+    Attr, Errno, ErrorKind, FileKind, FileName, FsError, Generation, InodeId, NamedSnapshot, Reply, Snapshot,
+    Timestamp, XattrName,
 };
 
 use super::Meta;
@@ -98,9 +100,7 @@ impl Meta {
             Query::GetAttr(query) => Ok(query.respond(Partial::whole(self.snap_directory(directory).await?))),
             Query::ReadParent(query) => Ok(query.respond(InodeRef::Here(self.getattr(directory).await?))),
             Query::Lookup(query) => {
-                let found = self.visible_snapshots(directory, |snapshot| snapshot.name == query.name).await?.pop();
-                let generation = found.ok_or_else(|| FsError::user(Errno::ENOENT))?.snapshot.generation;
-                let inode = self.snapshot_root(Snapshot { generation, directory })?;
+                let inode = self.find_snapshot(directory, &query.name).await?;
                 Ok(query.respond(Located::Inode(InodeRef::Elsewhere(inode))))
             }
             Query::ReadDir(query) => {
@@ -135,6 +135,35 @@ impl Meta {
             Query::ReadContent(_) | Query::ReadLink(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => {
                 Err(FsError::bug(format!("the .snap directory {number} was read as a file")))
             }
+        }
+    }
+
+    /// Looks a name up in the `.snap` of a directory.
+    async fn find_snapshot(&self, directory: InodeId, name: &FileName) -> Result<InodeId, FsError> {
+        let visited = &self.connection().snapshots;
+        // Each mount of a job repeats this once a second, which must not all go to shard 0.
+        if let Some(snapshot) = visited.last_named(directory, name)
+            && self.confirm_snapshot(snapshot).await?
+        {
+            return self.snapshot_root(snapshot);
+        }
+        let asked = Instant::now();
+        let found = self.visible_snapshots(directory, |snapshot| snapshot.name == *name).await?.pop();
+        let found = found.ok_or_else(|| FsError::user(Errno::ENOENT))?.snapshot;
+        let snapshot = Snapshot { directory, ..found };
+        let inode = self.snapshot_root(snapshot)?;
+        if found.directory == directory && self.keeps_copies() {
+            visited.with_entry(inode, snapshot, |entry| entry.own_name = Some((name.clone(), asked)));
+        }
+        Ok(inode)
+    }
+
+    /// Whether any replica of the directory's shard still answers for a snapshot.
+    async fn confirm_snapshot(&self, snapshot: Snapshot) -> Result<bool, FsError> {
+        let read = InodeRead { inode: snapshot.directory, snapshot: Some(snapshot.generation), query: GetAttr.into() };
+        match self.read_at_server(read).await {
+            Err(error) if error.kind == ErrorKind::User => Ok(false),
+            answer => answer.map(|_| true),
         }
     }
 
@@ -243,7 +272,10 @@ impl Meta {
     /// Deletes a snapshot. ENOENT.
     #[doc(hidden)]
     pub async fn delete_snapshot(&self, directory: InodeId, name: FileName) -> Result<(), FsError> {
-        self.calls.change::<Reply>(ROOT_SLOT, Command::DeleteSnapshot { directory, name }).await.map(|_| ())
+        let deleted = self.calls.change::<Reply>(ROOT_SLOT, Command::DeleteSnapshot { directory, name }).await;
+        // The directory's shard may not know of it yet.
+        self.connection().snapshots.forget_names();
+        deleted.map(drop)
     }
 
     /// Creates a snapshot that counts against the limit of `uid`. The user of this process counts
