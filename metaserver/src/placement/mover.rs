@@ -48,7 +48,7 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
             continue;
         };
         let is_single_node = map.nodes.len() == 1 && map.shards.iter().all(|shard| shard.replicas.len() == 1);
-        let live = if is_single_node { BTreeMap::new() } else { ask_all(&node, &map).await };
+        let live = Arc::new(if is_single_node { BTreeMap::new() } else { ask_all(&node, &map).await });
         node.loads.send_replace(Arc::new(loads_of(&live)));
         let is_low = |held: &[ReplicaStatus]| held.iter().any(|replica| replica.short_of_room);
         let low = live.iter().filter(|(_, held)| is_low(held)).map(|(node, _)| *node);
