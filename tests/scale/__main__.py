@@ -5,6 +5,7 @@ The tree and the loads are those of `tests/tests/sim/mounts`.
 
 import argparse
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -30,6 +31,11 @@ IDLE_SECONDS = 60
 # Long enough for new mounts to declare their slots, and for reads to be reported.
 SETTLING_SECONDS = 11
 REPORT_SECONDS = 3
+# The bytes of the first size lie in the metadata, and those of the second in the store.
+STORED_FILE_BYTES = (1 << 10, 20 << 10)
+STORED_FILES = 20_000
+# As in a real environment. Libraries look for others two folders above their own.
+SITE = "lib/site-packages"
 IMPORT = "import sys; sys.path.insert(0, sys.argv[1]); __import__(sys.argv[2])"
 
 
@@ -60,6 +66,12 @@ class Counters:
         print(f"| {load} | {sum(requests):.0f} | {polls:.0f} | {share:.2f} |", flush=True)
 
 
+def server_memory(cluster: local.Cluster) -> list[int]:
+    """The private bytes of each server."""
+    pages = [Path(f"/proc/{server.pid}/status").read_text() for server in cluster.servers.values()]
+    return [1024 * int(re.findall(r"RssAnon:\s*(\d+)", page)[0]) for page in pages]
+
+
 def fill(top: Path, directories: int, files: int, size: int) -> None:
     for directory in range(directories):
         (top / f"d{directory}").mkdir(parents=True)
@@ -85,6 +97,12 @@ def measure_job(cluster: local.Cluster, counters: Counters, count: int) -> None:
     with cluster.mounted() as writer:
         fill(writer / "shared/first", DIRECTORIES, MODULES, FILE_BYTES)
         fill(writer / "private", directories, DELETES_PER_DIRECTORY, 0)
+    # Memory that the writer's work has left free would hide that of the mounts.
+    for server in cluster.servers.values():
+        server.stop()
+        server.start()
+    cluster.wait_healthy()
+    without_mounts = server_memory(cluster)
     mounts = [cluster.mount_service() for _ in range(count)]
     points = [mount.point for mount in mounts]
     time.sleep(SETTLING_SECONDS)
@@ -94,11 +112,28 @@ def measure_job(cluster: local.Cluster, counters: Counters, count: int) -> None:
     with counters.row("idle minute"):
         time.sleep(IDLE_SECONDS)
     cpu += sum(cpu_seconds(mount.pid) for mount in mounts)
+    grown = [new - old for old, new in zip(without_mounts, server_memory(cluster), strict=True)]
     with counters.row("job start with expired leases"):
         start_job(points)
     with counters.row(f"{directories * DELETES_PER_DIRECTORY} deletes"):
         shutil.rmtree(points[0] / "private")
     print(f"\nAn idle mount takes {1000 * cpu / count / IDLE_SECONDS:.1f} ms of CPU time a second.")
+    print(f"A server takes up to {max(grown) / count / 1000:.0f} KB of memory for each mount.")
+
+
+def measure_disk(size: int) -> None:
+    """Names and bytes are random, so that they cannot be compressed."""
+    source = random.Random(1)
+    with local.cluster(nodes=1) as cluster:
+        with cluster.mounted("--async-close") as mount:
+            for number in range(STORED_FILES):
+                directory = mount / f"data/{number // 1000}"
+                directory.mkdir(parents=True, exist_ok=True)
+                name = f"{source.randbytes(16).hex()}.jpg"
+                (directory / name).write_bytes(source.randbytes(size))
+        cluster.servers[1].stop()
+        tables = sum(table.stat().st_size for table in cluster.folder.glob("node-1/state/*.sst"))
+    print(f"A file of {size >> 10} KiB takes {tables / STORED_FILES:.0f} bytes of a node's disk.")
 
 
 def measure_import(cluster: local.Cluster, counters: Counters, package: Path) -> None:
@@ -106,11 +141,12 @@ def measure_import(cluster: local.Cluster, counters: Counters, package: Path) ->
     variables = {**os.environ, "PYTHONPATH": str(package.parent)}
 
     def run_import(top: Path) -> None:
-        subprocess.run([sys.executable, "-c", IMPORT, top, package.name], env=variables, check=True)
+        command = [sys.executable, "-c", IMPORT, str(top / SITE), package.name]
+        subprocess.run(command, env=variables, check=True)
 
     with cluster.mounted() as writer:
         for tree in "plain", "packages":
-            shutil.copytree(package, writer / tree / package.name)
+            shutil.copytree(package, writer / tree / SITE / package.name)
             run_import(writer / tree)
         shutil.copytree(writer / "packages", writer / "linked", copy_function=os.link)
         (writer / "plain/.snap/v1").mkdir()
@@ -127,9 +163,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="./dev bench --mounts", description=__doc__)
     parser.add_argument("mounts", nargs="?", type=int, default=50, help="default: %(default)s")
     parser.add_argument("--package", type=Path, help="import this installed package instead")
+    parser.add_argument("--disk", action="store_true", help="measure the disk of a node instead")
     args = parser.parse_args()
     if args.mounts < 1 or (args.package and not args.package.is_dir()):
         parser.error("give at least one mount, or the folder of an installed package")
+    if args.disk:
+        for size in STORED_FILE_BYTES:
+            measure_disk(size)
+        return
     counters = Counters()
     with local.folder() as root:
         cluster = local.Cluster(root, under_test())

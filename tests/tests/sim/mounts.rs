@@ -18,6 +18,11 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>) {
         "coherence" => coherence::under_faults(world).await,
         "reading_again" => costs::reading_again(world).await,
         "snapshot" => costs::snapshot(world).await,
+        "snapshot_name" => costs::snapshot_name(world).await,
+        "single_deletes" => costs::single_deletes(world).await,
+        "many_deletes" => costs::many_deletes(world).await,
+        "open_in_a_failover" => costs::open_in_a_failover(world).await,
+        "redirects" => costs::redirects(world).await,
         "idle_shards" => costs::idle_shards(world).await,
         "silent_mount" => costs::silent_mount(world).await,
         "silent_leader" => costs::silent_leader(world).await,
@@ -43,6 +48,31 @@ fn unchanged_tree_is_cheap_after_an_hour_a_late_poll_and_a_failover() {
 #[test]
 fn snapshot_is_read_once_from_all_replicas_and_without_polls() {
     run_seeds("mounts/snapshot", 1);
+}
+
+#[test]
+fn snapshot_in_use_costs_one_request_a_second_at_any_replica() {
+    run_seeds("mounts/snapshot_name", 1);
+}
+
+#[test]
+fn single_delete_does_not_read_the_sessions_of_all_mounts() {
+    run_seeds("mounts/single_deletes", 1);
+}
+
+#[test]
+fn collector_does_not_pause_while_deleted_files_are_left() {
+    run_seeds("mounts/many_deletes", 1);
+}
+
+#[test]
+fn deleted_file_that_is_open_in_a_failover_is_freed_after_its_close() {
+    run_seeds("mounts/open_in_a_failover", 2);
+}
+
+#[test]
+fn redirect_to_a_leader_does_not_carry_the_shard_map() {
+    run_seeds("mounts/redirects", 1);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use pando_engine::{Kv, read};
 use pando_types::command::NewNode;
-use pando_types::{Errno, InodeId, NodeId, ShardId};
+use pando_types::{Errno, Format, InodeId, NodeId, ShardId, codec};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{SimCluster, on_each};
@@ -77,6 +77,115 @@ pub async fn snapshot(world: Arc<World>) {
     writer.meta.delete_snapshot(top, name("v1")).await.unwrap();
     sleep(seconds(1)).await;
     assert_eq!(mount.list(frozen).await.unwrap_err().errno, Errno::ESTALE);
+}
+
+/// The kernel looks up the name of a snapshot once a second.
+pub async fn snapshot_name(world: Arc<World>) {
+    let cluster = SimCluster::start(world, 6, 2).await;
+    let writer = cluster.library().await;
+    let path = cluster.top_name(ShardId(1), 0).await;
+    let top = writer.mkdir(&path).await.unwrap();
+    let inner = writer.mkdir(&format!("{path}/inner")).await.unwrap();
+    writer.meta.create_snapshot(top, name("v1"), 0).await.unwrap();
+    let mount = cluster.mount().await;
+    sleep(seconds(3)).await;
+    let find = async |directory| mount.meta.resolve(directory, &[b".snap", b"v1"]).await;
+    let first = find(top).await.unwrap();
+    let use_snapshot = async {
+        for _ in 0..30 {
+            sleep(seconds(1)).await;
+            assert_eq!(find(top).await.unwrap(), first);
+        }
+    };
+    let measured = cluster.measure(use_snapshot).await;
+    assert!(measured.requests() <= 33 && measured.busiest_share() < 0.5, "{:?}", measured.nodes);
+    // Each client declares its holdings to both shards.
+    assert!(measured.sum(|work| work.others) <= 4, "shard 0 is asked: {:?}", measured.nodes);
+
+    let inherited = find(inner).await.unwrap();
+    writer.meta.create_snapshot(inner, name("v1"), 0).await.unwrap();
+    assert_ne!(find(inner).await.unwrap(), inherited, "the nearer snapshot hides the other");
+    writer.meta.delete_snapshot(top, name("v1")).await.unwrap();
+    assert_eq!(find(top).await.unwrap_err().errno, Errno::ENOENT);
+    writer.meta.create_snapshot(top, name("v1"), 0).await.unwrap();
+    assert_ne!(find(top).await.unwrap(), first);
+}
+
+/// Deletes that come one by one, and so share no work.
+pub async fn single_deletes(world: Arc<World>) {
+    const MOUNTS: usize = 300;
+    const FILES: usize = 100;
+    let cluster = SimCluster::start(world, 3, 1).await;
+    let writer = cluster.library().await;
+    let directory = writer.mkdir("private").await.unwrap();
+    let files = tree::fill(&writer, directory, FILES, 0).await;
+    let _mounts = cluster.mounts(MOUNTS).await;
+    sleep(seconds(15)).await;
+    let delete = async {
+        for (number, file) in files.iter().enumerate() {
+            writer.meta.unlink(directory, &tree::module(number), Some(*file)).await.unwrap();
+            sleep(Duration::from_millis(50)).await;
+        }
+        sleep(seconds(4)).await;
+    };
+    let busy = cluster.measure(delete).await;
+    assert_eq!(writer.meta.totals().await.unwrap().inodes, 2, "the files are freed");
+    let idle = cluster.measure(sleep(busy.time)).await;
+    let keys = (busy.sum(|work| work.keys) - idle.sum(|work| work.keys)) as usize / FILES;
+    assert!(keys < MOUNTS / 2, "{keys} keys for each delete");
+}
+
+/// More files than a leader tracks at once, twice over.
+pub async fn many_deletes(world: Arc<World>) {
+    const DIRECTORIES: usize = 14;
+    const FILES: usize = 10_000;
+    let cluster = SimCluster::start(world, 3, 1).await;
+    let writer = cluster.library().await;
+    let _mounts = cluster.mounts(2).await;
+    let top = writer.mkdir("large").await.unwrap();
+    for number in 0..DIRECTORIES {
+        tree::fill(&writer, writer.mkdir(&format!("large/{number}")).await.unwrap(), FILES, 0).await;
+    }
+    writer.meta.detach(InodeId::ROOT, &name("large"), top).await.unwrap();
+    let mut inodes = u64::MAX;
+    let mut freed_at = Instant::now();
+    while inodes > 1 {
+        sleep(seconds(1)).await;
+        let left = writer.meta.totals().await.unwrap().inodes;
+        if left < inodes {
+            inodes = left;
+            freed_at = Instant::now();
+        }
+        assert!(freed_at.elapsed() < seconds(8), "the collector pauses with {inodes} inodes left");
+    }
+}
+
+pub async fn open_in_a_failover(world: Arc<World>) {
+    let cluster = SimCluster::start(world.clone(), 3, 1).await;
+    let writer = cluster.library().await;
+    let reader = cluster.mount().await;
+    let file = writer.create("open").await.unwrap();
+    reader.kernel.open.lock().unwrap().insert(file);
+    writer.meta.unlink(InodeId::ROOT, &name("open"), Some(file)).await.unwrap();
+    world.crash(cluster.leader_of(file).await);
+    sleep(seconds(10)).await;
+    reader.open(file).await.unwrap();
+    reader.kernel.open.lock().unwrap().clear();
+    sleep(seconds(4)).await;
+    assert_eq!(writer.meta.getattr(file).await.unwrap_err().errno, Errno::ENOENT);
+}
+
+/// A client is redirected again and again until there is a new leader.
+pub async fn redirects(world: Arc<World>) {
+    let cluster = SimCluster::start(world.clone(), 6, 64).await;
+    let mount = cluster.mount().await;
+    sleep(seconds(11)).await;
+    let map_bytes = codec::encode(Format::Message.newest(), &world.map().await).len() as u64;
+    world.crash(cluster.leader_of(InodeId::ROOT).await);
+    let measured = cluster.measure(async { mount.create("new").await.unwrap() }).await;
+    assert!(measured.messages() > 10, "{:?}", measured.nodes);
+    let bytes = measured.sum(|work| work.bytes) / measured.messages();
+    assert!(bytes < map_bytes / 4, "{bytes} bytes for each message, and {map_bytes} for the map");
 }
 
 pub async fn idle_shards(world: Arc<World>) {

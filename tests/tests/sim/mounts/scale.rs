@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
+use nix::sys::resource::{UsageWho, getrusage};
 use pando_client::checkpoint::files::CheckpointFiles;
 use pando_client::checkpoint::{listing, ranks};
 use pando_types::{InodeId, ShardId};
@@ -100,6 +101,11 @@ pub async fn run(world: Arc<World>, size: Size) {
     let pause = job.start_under_faults().await;
     job.checkpoint((size.mounts as f64 * RANKS_PER_MOUNT).round() as usize).await;
     println!("\nAfter the leader's death, a create in its shard has waited {:.1} s.", pause.as_secs_f64());
+    println!("The run has taken {:.1} GB of memory.", peak_memory_bytes() as f64 / 1e9);
+}
+
+fn peak_memory_bytes() -> i64 {
+    1024 * getrusage(UsageWho::RUSAGE_SELF).unwrap().max_rss()
 }
 
 impl Job {
