@@ -2,6 +2,7 @@
 //!
 //! Start at [`Meta`]. Not here: file content, delegations and open files (`client`).
 
+mod avoided_servers;
 mod boot_clock;
 mod calls;
 pub mod clock;

@@ -116,7 +116,11 @@ pub(crate) fn call<'a>(
                     attempts.may_be_applied = true;
                     NextStep::After(left, error.to_string())
                 }
-                Err(error) => attempts.after_rpc_error(router, slot, &address, error, policy),
+                Err(error) => {
+                    // A silent leader will soon count as a follower.
+                    router.avoided.add(&address, sent);
+                    attempts.after_rpc_error(router, slot, &address, error, policy)
+                }
             };
             if let Some(kind) = request_kind(&message.request) {
                 CLIENT.metadata_calls.add(kind, sent.elapsed());

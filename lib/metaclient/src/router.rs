@@ -14,6 +14,8 @@ use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{FeatureLevel, FsError, NodeId, ShardId, SlotId};
 use parking_lot::RwLock;
 
+use crate::avoided_servers::AvoidedServers;
+
 pub(crate) type SlotsByShard = BTreeMap<ShardId, Vec<(SlotId, SlotId)>>;
 
 /// The routing state of a client.
@@ -27,6 +29,7 @@ pub(crate) struct Router {
     generation: AtomicU64,
     /// The servers whose last attempt failed, so that each outage of a server is logged once.
     unreachable: DashSet<String>,
+    pub(crate) avoided: AvoidedServers,
     /// Set once a server has said that this client is evicted or its certificate is revoked.
     pub(crate) shut_out: OnceLock<FsError>,
     /// The highest feature level in any answer.
@@ -59,6 +62,7 @@ impl Router {
             table: RwLock::default(),
             generation: AtomicU64::new(Generation::FIRST.0),
             unreachable: DashSet::new(),
+            avoided: AvoidedServers::default(),
             shut_out: OnceLock::new(),
             level: 0.into(),
         }
@@ -171,14 +175,14 @@ impl Router {
         .unwrap_or_else(|| self.seeds[self.seed.load(Ordering::Relaxed) % self.seeds.len()].clone())
     }
 
-    /// The replica of a slot's shard that has this turn, unless it is the presumed leader.
+    /// The replica of a slot's shard that has this turn, unless it is avoided or presumably leads.
     pub(crate) fn follower(&self, slot: SlotId, turn: usize) -> Option<String> {
         let replica = self.read(|table| {
             let map = table.map.as_ref()?;
             let replicas = &map.shard_of(slot)?.replicas;
             map.address_of(replicas[turn.checked_rem(replicas.len())?]).map(str::to_owned)
         });
-        replica.filter(|address| *address != self.address(slot))
+        replica.filter(|address| *address != self.address(slot) && !self.avoided.contains(address))
     }
 
     /// Uses a map that a server sent. Returns false if the map is invalid, is older than the one in

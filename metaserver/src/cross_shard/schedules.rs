@@ -31,7 +31,7 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
         pause = INTERVAL;
         let Ok(replica) = node.leading_replica(ShardId(0)) else { continue };
         if let Err(error) = apply_all(&node, &replica).await {
-            warn!(%error, "a scheduled snapshot is late, or an old one is still there");
+            warn!(%error, "cannot check or apply the schedules of snapshots yet; any that is due comes late");
             pause = RETRY_PAUSE;
         }
     }

@@ -142,6 +142,7 @@ pub const LAYERS: &[Layer] = &[
             "copies report retry",
             "cluster_choice leases recall_handler snapshot_inodes",
             "boot_clock clock fragments held_back holdings link_rounds previous_session project_presence reply router session snapshot_access",
+            "avoided_servers",
         ],
     },
     Layer {

@@ -2,7 +2,6 @@
 //!
 //! Invariant: a silent follower costs one wait a minute, and never an error.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -11,37 +10,23 @@ use futures::future::BoxFuture;
 use pando_metrics::{CLIENT, Wait, request_kind};
 use pando_types::request::{RequestMessage, Response};
 use pando_types::{ErrorKind, FeatureLevel, FsError, SlotId};
-use parking_lot::Mutex;
 
 use super::ClusterConnection;
 use crate::retry;
 
 /// A busy follower holds a read back sooner than this.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
-/// After a failure, a follower gets no reads for so many times as long as the failure has taken.
-const AVOIDED_FACTOR: u32 = 30;
-const AVOIDED_TIME_MIN: Duration = Duration::from_secs(2);
 /// A read that followers have held back so often goes to the leader.
 const ATTEMPTS_MAX: usize = 8;
 
 pub(crate) struct Followers {
     turn: AtomicUsize,
-    /// Until when each address is avoided.
-    avoided: Mutex<HashMap<String, Instant>>,
 }
 
 impl Default for Followers {
     fn default() -> Followers {
         // The clients of a job send the same requests in the same order.
-        Followers { turn: AtomicUsize::new(RandomState::new().hash_one(()) as usize), avoided: Mutex::default() }
-    }
-}
-
-impl Followers {
-    fn is_avoided(&self, address: &str) -> bool {
-        let mut avoided = self.avoided.lock();
-        avoided.retain(|_, until| Instant::now() < *until);
-        avoided.contains_key(address)
+        Followers { turn: AtomicUsize::new(RandomState::new().hash_one(()) as usize) }
     }
 }
 
@@ -58,7 +43,7 @@ impl ClusterConnection {
             }
             for _ in 0..ATTEMPTS_MAX {
                 let turn = self.followers.turn.fetch_add(1, Ordering::Relaxed);
-                let address = self.router.follower(slot, turn).filter(|address| !self.followers.is_avoided(address))?;
+                let address = self.router.follower(slot, turn)?;
                 let sent = Instant::now();
                 let answer = retry::call_once(&self.router, &address, message, ANSWER_TIME_MAX).await;
                 CLIENT.metadata_calls.add(request_kind(&message.request)?, sent.elapsed());
@@ -71,8 +56,7 @@ impl ClusterConnection {
                     continue;
                 }
                 tracing::debug!(address, %error, "a follower does not answer a read; asking the leader");
-                let pause = (sent.elapsed().min(ANSWER_TIME_MAX) * AVOIDED_FACTOR).max(AVOIDED_TIME_MIN);
-                self.followers.avoided.lock().insert(address, Instant::now() + pause);
+                self.router.avoided.add(&address, sent);
                 return None;
             }
             None

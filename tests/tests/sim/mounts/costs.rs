@@ -257,6 +257,7 @@ pub async fn silent_mount(world: Arc<World>) {
 pub async fn silent_leader(world: Arc<World>) {
     let cluster = SimCluster::start(world.clone(), 3, 1).await;
     let mounts = cluster.mounts(5).await;
+    mounts[0].meta.create_snapshot(InodeId::ROOT, name("v1"), 0).await.unwrap();
     for mount in &mounts {
         mount.walk(InodeId::ROOT, "").await.unwrap();
     }
@@ -272,6 +273,13 @@ pub async fn silent_leader(world: Arc<World>) {
         cluster.measure(async { mounts[0].make(InodeId::ROOT, name("new"), NewNode::File).await.unwrap() }).await;
     // The first attempt takes three seconds.
     assert!(measured.time < Duration::from_millis(3300), "{:?}", measured.time);
+    let read_from_all_replicas = async {
+        for _ in 0..6 {
+            mounts[0].meta.resolve(InodeId::ROOT, &[b".snap", b"v1"]).await.unwrap();
+        }
+    };
+    let time = cluster.measure(read_from_all_replicas).await.time;
+    assert!(time < seconds(1), "the former leader is asked as a follower: {time:?}");
 }
 
 /// The listings that wait would keep the leader busy for over five seconds.
