@@ -22,6 +22,7 @@ class Load:
         self._running = context.Event()
         self._running.set()
         self._steps = {name: context.RawValue("Q") for name in workers}
+        self._last_begun = {name: context.RawValue("d", time.monotonic()) for name in workers}
         self._wakeups = {name: context.Semaphore(0) for name in workers}
         self._processes = [
             context.Process(target=self._work, args=(name, worker), name=name, daemon=True)
@@ -36,6 +37,7 @@ class Load:
                 while not self._stopping.is_set():
                     self._running.wait()
                     started, begun = time.time(), time.monotonic()
+                    self._last_begun[name].value = begun
                     change = worker.step()
                     seconds = time.monotonic() - begun
                     if change:
@@ -60,6 +62,10 @@ class Load:
         if failed := [process.name for process in self._processes if process.exitcode]:
             reports = "".join(path.read_text() for path in self._journals.glob("*.error"))
             raise HarnessError(f"the load failed in {', '.join(failed)}\n{reports}")
+
+    def step_seconds(self, name: str) -> float:
+        """How long ago a worker has begun its latest step."""
+        return time.monotonic() - self._last_begun[name].value
 
     def wait_for_progress(self, *, but: str | None = None) -> None:
         """Waits until every worker has finished another step. One worker need only be alive."""

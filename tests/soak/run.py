@@ -29,6 +29,9 @@ HOLD_SECONDS_MIN = 2.5
 # Leaves time to recover within the 30 s for which a mount waits and keeps its locks.
 HOLD_SECONDS_MAX = 12
 REST_SECONDS_MAX = 4
+# After this time the faults wait for the feature worker. A dead session keeps deleted files until
+# one leader has lasted for 30 s, and the faults come more often than that.
+FEATURE_STEP_SECONDS_MAX = 45
 ALONE_SECONDS = 3
 # Shards never merge, so the splits are spread over the run.
 SPLITS_MAX = 7
@@ -129,6 +132,9 @@ class Run:
         # A feature step can take seconds, and may run on into the next fault.
         load.wait_for_progress(but="features")
         self._log(f"  recovered in {time.monotonic() - ended:.1f} s")
+        if load.step_seconds("features") > FEATURE_STEP_SECONDS_MAX:
+            load.wait_for_progress()
+            self._log(f"  the feature worker goes on after {time.monotonic() - ended:.1f} s")
         self._history.catch_up(self._journals)
         checks.check_locks(self._history)
 
