@@ -424,8 +424,9 @@ fn clone_and_restore_are_complete_while_leaders_are_killed() {
             cluster.kill(leader);
             sleep(Duration::from_millis(400));
             cluster.start_node(leader);
-            // Give the new leader time to hear from all clients and to make progress.
-            sleep(Duration::from_secs(4));
+            // If a kill has left a dead session, each new leader takes changes three seconds later.
+            fs::set_permissions(&root, fs::metadata(&root).unwrap().permissions()).unwrap();
+            sleep(Duration::from_secs(3));
         }
         working.join().unwrap();
     });
