@@ -31,6 +31,7 @@ pub fn floors() -> Vec<(String, f64)> {
         (storm::SPARE, 0.0),
         (storm::QUIET_RATE, 99.0),
         (storm::WEIGHTS, 95.0),
+        (storm::TOGETHER, 85.0),
         (overhead::TENANT, 97.0),
         (overhead::QUOTA, 97.0),
     ];

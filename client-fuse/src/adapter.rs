@@ -8,9 +8,7 @@ use std::future::Future;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
 use std::time::{Instant, SystemTime};
 
 use fuser::{
@@ -54,13 +52,8 @@ impl Adapter {
     /// Polls `work` once on this thread, where most requests finish or at least send their call.
     /// The runtime continues a request that must wait.
     fn run(&self, req: &Request, kind: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        let _runtime = self.runtime.enter();
         let work = Operation::begin(&CLIENT.operations, kind, ("thread", req.pid().into())).run(work);
-        let mut work: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(work);
-        match work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(()) => {}
-            Poll::Pending => drop(self.runtime.spawn(work)),
-        }
+        pando_tasks::spawn_when_woken(&self.runtime, Box::pin(work));
     }
 
     /// Runs a request whose wait a signal can end.

@@ -99,8 +99,16 @@ impl Replica {
         let (clock, level) = (cluster.clock.clone(), cluster.level.clone());
         let (engine, digests, time) = (Engine::open(kv.clone(), shard)?, Arc::default(), Arc::default());
         let scheduler = Arc::new(Scheduler::new(cluster.schedulers_need_ticks.clone()));
-        let machine =
-            StateMachine { engine, summary: summary_to, effects: effects_to, cluster, digests, time, scheduler };
+        let machine = StateMachine {
+            engine,
+            summary: summary_to,
+            effects: effects_to,
+            cluster,
+            digests,
+            time,
+            scheduler,
+            precomputed: None,
+        };
         let (digests, time, scheduler) = (machine.digests.clone(), machine.time.clone(), machine.scheduler.clone());
         level.raise(machine.engine.level()).map_err(MachineError::new)?;
         machine.publish();

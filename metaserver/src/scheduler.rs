@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
 use pando_metrics::Wait;
@@ -27,6 +28,8 @@ use cost::{Price, REQUEST_SIZE};
 use fair_queue::{Arrival, Charge, FairQueue, Start};
 use project_cache::ProjectCache;
 use samples::Samples;
+
+use crate::tasks::run_at_low_priority;
 
 mod class;
 pub(crate) mod commits;
@@ -47,6 +50,8 @@ const RETRY_AFTER_WAIT_MS: u64 = 10;
 const RETRY_AFTER_FULL_MS: u64 = 100;
 /// The most that one listing is charged, since its thread may have been preempted.
 const LISTING_COST_MAX: Duration = Duration::from_millis(20);
+/// On a shared shard, a read with a higher estimate gives way to the short requests of others.
+const INLINE_COST_MAX: Duration = Duration::from_micros(300);
 /// The estimate of a listing is a mean over about this many.
 const LISTINGS_IN_MEAN: u32 = 4;
 
@@ -279,7 +284,7 @@ impl Turn<'_> {
         self.settle(start)?;
         // A connection runs requests that never wait one after the other. Each must stay in the
         // window until a thread is free for it, or a storm of reads would never be queued.
-        if !has_waited {
+        if !has_waited && !self.is_change {
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -309,16 +314,21 @@ impl Turn<'_> {
     /// Runs a read. On a shared shard, its time corrects the price and its size the charge.
     pub async fn measure(
         &self,
-        mut read: Pin<&mut impl Future<Output = Result<Response, FsError>>>,
+        mut read: Pin<&mut (impl Future<Output = Result<Response, FsError>> + Send)>,
     ) -> Result<Response, FsError> {
         if !self.is_shared {
             return read.await;
         }
         let mut busy = Duration::ZERO;
         let timed = poll_fn(|context| {
-            let (begun, polled) = (Instant::now(), read.as_mut().poll(context));
-            busy += begun.elapsed();
-            polled
+            let waker = context.waker();
+            let mut poll = || {
+                let begun = Instant::now();
+                let polled = read.as_mut().poll(&mut Context::from_waker(waker));
+                busy += begun.elapsed();
+                polled
+            };
+            if self.charge.cost > INLINE_COST_MAX { run_at_low_priority(&mut poll) } else { poll() }
         });
         let result = timed.await;
         let (size, price) = (result.as_ref().map_or(0, cost::size_of_answer), &self.scheduler.request_price);

@@ -1,4 +1,4 @@
-//! Background tasks: their lifetime, their pace, and blocking work.
+//! Background tasks: their lifetime, their pace and their priority.
 
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use tokio::time::Instant;
 
 /// The longest pause between two batches of background work.
 const BATCH_PAUSE_MAX: Duration = Duration::from_millis(200);
+/// A thread with this nice value gets a tenth of a core beside a busy one.
+const LOW_PRIORITY: libc::c_int = 10;
 
 /// Background tasks that are cancelled when this value is dropped.
 #[derive(Default)]
@@ -25,11 +27,27 @@ impl Drop for Tasks {
     }
 }
 
-/// Runs blocking work without stalling other tasks. A single-threaded runtime runs it directly.
-pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
+/// Runs work of some milliseconds on a thread that the kernel interrupts for all others, and waits
+/// for it. A single-threaded runtime runs it directly.
+pub(crate) fn run_at_low_priority<T: Send>(work: &mut (impl FnMut() -> T + Send)) -> T {
+    let runtime = Handle::current();
+    if runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
+        return work();
+    }
+    let lowered = || {
+        // SAFETY: `nice` takes no pointer. On Linux it changes only this thread, which ends here.
+        unsafe { libc::nice(LOW_PRIORITY) };
+        let _runtime = runtime.enter();
+        work()
+    };
+    let joined = pando_tasks::run_blocking(|| {
+        std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, lowered).map(|thread| thread.join()))
+    });
+    match joined {
+        Ok(Ok(result)) => result,
+        Ok(Err(panic)) => std::panic::resume_unwind(panic),
+        // No further thread may be started.
+        Err(_) => pando_tasks::run_blocking(work),
     }
 }
 

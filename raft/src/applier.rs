@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::Snapshot;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use pando_tasks::run_blocking;
 use tokio::sync::Notify;
 
 use crate::image::{Image, ImageData, SpooledImage};
@@ -22,7 +23,7 @@ use crate::log::Durable;
 use crate::machine::{Machine, MachineError};
 use crate::mark::Mark;
 use crate::raft_types::{EntryPayload, ImageMeta, LogId, RaftEntry, StoredMembership, Types};
-use crate::tasks::{Alive, off_workers};
+use crate::tasks::Alive;
 
 /// The amount of applied log after which the machine is flushed, so that the log can be purged.
 #[derive(Debug, Clone, Copy)]
@@ -56,6 +57,8 @@ pub(crate) struct SharedMachine {
     pub flush_due: Notify,
     /// Set when the group has started. No image is offered before that.
     running: AtomicBool,
+    /// The next entry is probably computed already, and then needs a batch of its own.
+    has_precomputed: AtomicBool,
 }
 
 impl SharedMachine {
@@ -86,6 +89,7 @@ impl SharedMachine {
             policy,
             flush_due: Notify::new(),
             running: AtomicBool::new(false),
+            has_precomputed: AtomicBool::new(false),
         })
     }
 
@@ -144,6 +148,17 @@ impl SharedMachine {
         Ok(())
     }
 
+    /// Calls [`Machine::precompute`], unless the machine is in use or the payload is large.
+    pub fn precompute(&self, payload: &Bytes) {
+        if payload.len() <= BATCH_INLINE_BYTES_MAX
+            && let Ok(mut state) = self.state.try_lock()
+            && let Some(machine) = &mut state.machine
+        {
+            machine.precompute(payload);
+            self.has_precomputed.store(true, Ordering::Relaxed);
+        }
+    }
+
     fn apply(&self, batch: &Batch) -> Result<Vec<Bytes>, MachineError> {
         let mut state = self.state()?;
         let mut mark = state.mark.clone();
@@ -186,7 +201,7 @@ impl SharedMachine {
             Ok(state) => Ok(state),
             Err(TryLockError::Poisoned(_)) => Err(panicked()),
             // A flush or an image installation holds the lock, possibly for a long time.
-            Err(TryLockError::WouldBlock) => off_workers(|| self.state.lock().map_err(|_| panicked())),
+            Err(TryLockError::WouldBlock) => run_blocking(|| self.state.lock().map_err(|_| panicked())),
         }
     }
 }
@@ -238,7 +253,7 @@ impl Applier {
 
     fn apply_batch(&self, batch: Batch) -> io::Result<()> {
         let apply = || self.state.apply(&batch).map_err(io::Error::other);
-        let replies = if batch.bytes > BATCH_INLINE_BYTES_MAX { off_workers(apply)? } else { apply()? };
+        let replies = if batch.bytes > BATCH_INLINE_BYTES_MAX { run_blocking(apply)? } else { apply()? };
         for (reply, waiter) in batch.waiting {
             waiter.send(reply.map(|at| replies[at].clone()).unwrap_or_default());
         }
@@ -263,7 +278,9 @@ impl RaftStateMachine<Types> for Applier {
         while let Some(item) = entries.next().await {
             let (entry, waiter) = item?;
             batch.push(entry, waiter);
-            if batch.is_full() || batch.payloads.last().is_some_and(|last| (self.state.ends_batch)(last)) {
+            let is_precomputed = self.state.has_precomputed.swap(false, Ordering::Relaxed);
+            let ends_batch = batch.payloads.last().is_some_and(|last| (self.state.ends_batch)(last));
+            if batch.is_full() || is_precomputed || ends_batch {
                 self.apply_batch(std::mem::take(&mut batch))?;
             }
         }
@@ -279,7 +296,7 @@ impl RaftStateMachine<Types> for Applier {
             return Err(io::Error::other("an image must be received before it is installed"));
         };
         let (state, mark) = (self.state.clone(), Mark::from(meta));
-        off_workers(move || {
+        run_blocking(move || {
             state.install(mark, &image).map_err(io::Error::other)?;
             image.remove()
         })
@@ -300,7 +317,7 @@ impl RaftSnapshotBuilder<Types> for FlushJob {
     type SnapshotData = ImageData;
 
     async fn build_snapshot(&mut self) -> io::Result<Image> {
-        let mark = off_workers(|| self.state.flush()).map_err(io::Error::other)?;
+        let mark = run_blocking(|| self.state.flush()).map_err(io::Error::other)?;
         Ok(Snapshot { meta: mark.meta(), snapshot: ImageData::Flushed })
     }
 }

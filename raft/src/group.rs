@@ -24,6 +24,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError};
 use openraft::{BasicNode, Instant as _};
+use pando_tasks::run_blocking;
 use pando_types::{Format, NodeId, RaftId, ShardId, codec};
 pub(crate) use start::GroupParts;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -36,7 +37,6 @@ use crate::log::LogDb;
 use crate::options::RaftOptions;
 use crate::raft_types::{Metrics, MetricsWatch, Payload, Types};
 use crate::suspension::Suspensions;
-use crate::tasks::off_workers;
 use crate::transport::image_transfer::{ImageMessage, Receiver};
 use crate::transport::{AddressedMessage, Answer, Consensus, MESSAGE_VERSION, Message};
 
@@ -59,6 +59,8 @@ struct GroupState {
     silent_until: Instant,
     /// Leader lease reads are off for this term: leadership is being handed over.
     transfer_term: AtomicU64,
+    /// Each proposal in progress holds a clone.
+    proposals: Arc<()>,
     closing: watch::Sender<bool>,
     /// Closes when the group's last task has ended.
     ended: Mutex<mpsc::Receiver<()>>,
@@ -117,7 +119,8 @@ impl Group {
             let wait = self.0.options.propose_timeout;
             // Unconstrained: the runtime's fairness must not let a later proposal overtake this
             // one.
-            let write = tokio::task::unconstrained(self.0.raft.client_write(Payload(payload)));
+            let write = tokio::task::unconstrained(self.0.raft.client_write(Payload(payload.clone())));
+            let write = self.precompute_during(write, &payload);
             match self.unless_majority_lost(write, wait).await {
                 Err(alone) => Err(alone),
                 Ok(Ok(response)) => Ok(response.data),
@@ -128,6 +131,24 @@ impl Group {
                 }),
             }
         })
+    }
+
+    /// Waits for a proposal. If it is the only one, the machine uses the time of its fsync.
+    async fn precompute_during<T>(&self, write: impl Future<Output = T>, payload: &Bytes) -> T {
+        let proposal = self.0.proposals.clone();
+        let precompute = async {
+            // The entry goes to the disk and to the followers first.
+            pando_tasks::after_woken_tasks().await;
+            if Arc::strong_count(&proposal) == 2 {
+                self.0.state.precompute(payload);
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            written = write => written,
+            never = precompute => never,
+        }
     }
 
     /// Waits for a proposal. Fails early if the majority is lost, so that the caller can try
@@ -268,7 +289,7 @@ impl Group {
                 while self.0.ended.lock().await.recv().await.is_some() {}
             };
             let ended = tokio::time::timeout(SHUTDOWN_TIMEOUT, ending).await;
-            off_workers(|| self.0.state.close())
+            run_blocking(|| self.0.state.close())
                 .map_err(|source| RaftError::Machine { group: self.0.group, source })?;
             let late = format!("its tasks have not ended within {SHUTDOWN_TIMEOUT:?}");
             ended.map_err(|_| RaftError::Stopped { group: self.0.group, detail: late })

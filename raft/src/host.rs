@@ -8,6 +8,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use pando_tasks::run_blocking;
 use pando_types::{NodeId, RaftId, ShardId};
 use parking_lot::Mutex;
 
@@ -18,7 +19,6 @@ use crate::log::{LogDb, LogDisk};
 use crate::machine::Machine;
 use crate::mark::Mark;
 use crate::options::RaftOptions;
-use crate::tasks::off_workers;
 use crate::transport::{PeerAnswer, PeerError, Peers};
 
 /// The groups of this node.
@@ -169,7 +169,7 @@ impl Host {
         if self.group(group).is_some() {
             return Err(RaftError::AlreadyStarted(group));
         }
-        off_workers(|| SpooledImage::discard(&self.images, group)).map_err(|e| self.log_error(&e))?;
+        run_blocking(|| SpooledImage::discard(&self.images, group)).map_err(|e| self.log_error(&e))?;
         self.log.erase(group).map_err(|e| self.log_error(&e))?;
         self.log.sync().await.map_err(|e| self.log_error(&e))
     }

@@ -22,6 +22,7 @@ mod machine;
 mod mark;
 mod options;
 mod raft_types;
+mod runtime;
 mod suspension;
 mod tasks;
 mod transport;

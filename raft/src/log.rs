@@ -10,8 +10,10 @@
 //! - after a failed write or fsync, every call fails until the directory is opened again.
 
 mod disk;
+mod failure;
 mod group_log;
 mod identity;
+mod padding;
 mod reader;
 mod recent;
 pub(crate) mod records;
@@ -25,18 +27,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use disk::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
+pub(crate) use failure::LogFailure;
 pub(crate) use group_log::{Durable, GroupLog};
 use openraft::type_config::TypeConfigExt as _;
+use pando_tasks::run_blocking;
 use pando_types::ShardId;
 pub(crate) use reader::Reader;
 use records::{Kind, decode_entry, decode_log_id, group_of, index_of, key};
 use rocks::RocksDisk;
-pub(crate) use sync::LogFailure;
 
 use crate::error::RaftError;
 use crate::options::RaftOptions;
 use crate::raft_types::{Flushed, LogId, RaftEntry, Types};
-use crate::tasks::off_workers;
 
 /// Above every key.
 const KEYS_END: [u8; 5] = [u8::MAX; 5];
@@ -76,7 +78,7 @@ impl LogDb {
         if self.disk.try_write(&batch).map_err(|e| self.failure.record(&e))? {
             return Ok(());
         }
-        off_workers(|| self.disk.write(batch)).map_err(|e| self.failure.record(&e))
+        run_blocking(|| self.disk.write(batch)).map_err(|e| self.failure.record(&e))
     }
 
     /// Reports to `waiter` once everything written before is on disk.

@@ -37,6 +37,10 @@ pub trait Machine: Send + 'static {
     /// returns; they need not be durable yet. Should take about a millisecond at most.
     fn apply(&mut self, mark: &[u8], payloads: &[Bytes]) -> Result<Vec<Bytes>, MachineError>;
 
+    /// Says that `payload` will probably be the next batch. The machine may compute its effects
+    /// while the log is synced, but must not let anybody see them before [`Machine::apply`].
+    fn precompute(&mut self, _payload: &Bytes) {}
+
     /// A test for payloads that must be the last entry of their batch, because the machine wants
     /// to see its state at exactly that entry.
     fn ends_batch(&self) -> fn(&[u8]) -> bool {

@@ -9,6 +9,8 @@ use openraft::BasicNode;
 pub(crate) use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
 
+use crate::runtime::InlineRuntime;
+
 /// A proposal's bytes. Prints its length only: payloads are large and private.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Payload(pub(crate) Bytes);
@@ -32,6 +34,7 @@ openraft::declare_raft_types!(
         R = Bytes,
         NodeId = u64,
         Node = BasicNode,
+        AsyncRuntime = InlineRuntime,
 );
 
 pub(crate) type LogId = alias::LogIdOf<Types>;

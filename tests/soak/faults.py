@@ -207,7 +207,8 @@ def flip_bit(context: FaultContext) -> None:
     if not files:
         raise HarnessError(f"{node} has no log file to damage")
     content = bytearray(files[-1].read_bytes())
-    offset = context.random.randrange(len(content))
+    # A new file of the log ends with padding.
+    offset = context.random.randrange(len(content.rstrip(b"\xff")) or 1)
     content[offset] ^= 1 << context.random.randrange(8)
     files[-1].write_bytes(content)
     context.log(f"  byte {offset} of {len(content)} in {files[-1].name}")

@@ -29,6 +29,7 @@ use crate::report::Results;
 pub const SPARE: &str = "A's p99: alone + 3 ms - beside B";
 pub const QUIET_RATE: &str = "A's rate, QoS on";
 pub const WEIGHTS: &str = "weights 3 to 1, accuracy";
+pub const TOGETHER: &str = "two storms, against one alone";
 
 const QUIET_INTERVAL: Duration = Duration::from_millis(10);
 const QUIET_PREFIX: &str = "quiet-";
@@ -172,11 +173,26 @@ async fn storm(meta: Meta, root: InodeId, time: Duration) -> Result<f64> {
 }
 
 async fn weights(results: &mut Results, address: &str, roots: [InodeId; 2], time: Duration) -> Result<()> {
-    let (mut storms, counts) = (Vec::new(), Arc::new([AtomicU64::new(0), AtomicU64::new(0)]));
     let admin = Meta::connect(address, RetryPolicy::default()).await?;
     set(&admin, roots[0], ProjectChange::Qos(QosPolicy { weight: Some(3), ..QosPolicy::default() })).await?;
+    // The same callers in one tenant, before and after, to cancel the effect of a growing state.
+    let before: f64 = two_storms(address, [roots[0]; 2], time / 2).await?.iter().sum();
+    let [heavy, light] = two_storms(address, roots, time).await?;
+    let after: f64 = two_storms(address, [roots[0]; 2], time / 2).await?.iter().sum();
+    results.add("storm with weight 3", "ops/s", PANDO, heavy);
+    results.add("storm with weight 1", "ops/s", PANDO, light);
+    results.add(WEIGHTS, "%", PANDO, accuracy(light / (heavy + light), 0.25));
+    results.add(TOGETHER, "%", PANDO, 100.0 * (heavy + light) / before.midpoint(after));
+    Ok(())
+}
+
+/// The creates a second of two clients, each in its directory.
+async fn two_storms(address: &str, roots: [InodeId; 2], time: Duration) -> Result<[f64; 2]> {
+    let mut storms = Vec::new();
+    let counts = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
     for (at, root) in roots.into_iter().enumerate() {
-        let (meta, counts) = (Meta::connect(address, RetryPolicy::default()).await?, counts.clone());
+        let meta = Meta::connect(address, RetryPolicy::default()).await?;
+        let counts = counts.clone();
         storms.push(tokio::spawn(rate(WEIGHTED_CALLERS, WARM_UP + time, move |_| {
             let (meta, counts) = (meta.clone(), counts.clone());
             async move {
@@ -189,12 +205,9 @@ async fn weights(results: &mut Results, address: &str, roots: [InodeId; 2], time
     tokio::time::sleep(WARM_UP).await;
     counts.iter().for_each(|count| count.store(0, Ordering::Relaxed));
     tokio::time::sleep(time).await;
-    let [heavy, light] = (*counts).each_ref().map(|count| count.load(Ordering::Relaxed) as f64 / time.as_secs_f64());
+    let rates = (*counts).each_ref().map(|count| count.load(Ordering::Relaxed) as f64 / time.as_secs_f64());
     for storm in storms {
         storm.await??;
     }
-    results.add("storm with weight 3", "ops/s", PANDO, heavy);
-    results.add("storm with weight 1", "ops/s", PANDO, light);
-    results.add(WEIGHTS, "%", PANDO, accuracy(light / (heavy + light), 0.25));
-    Ok(())
+    Ok(rates)
 }

@@ -160,9 +160,11 @@ impl Delegations {
         }
     }
 
-    /// Evicts the cached trees of delegations until at most half of the limit is used.
+    /// Evicts the cached trees of delegations until at most half of the limit is used. Those
+    /// in use go last, because each further create in an evicted tree waits for the shard.
     fn shrink(&self) {
-        let all: Vec<_> = self.roots().values().cloned().collect();
+        let mut all: Vec<_> = self.roots().values().cloned().collect();
+        all.sort_by_cached_key(|delegation| delegation.last_change());
         for delegation in all {
             if self.inode_count.load(Ordering::Relaxed) <= INODES_MAX / 2 {
                 return;

@@ -30,6 +30,8 @@ pub struct Engine<K: Kv> {
     projects: Arc<Projects>,
     detached_count: u64,
     applied: Option<Vec<u8>>,
+    /// The number of batches since the engine was opened.
+    batches: u64,
     halted: bool,
 }
 
@@ -40,6 +42,14 @@ pub struct Applied {
     pub replies: Vec<Vec<Reply>>,
     /// In the order in which they occurred.
     pub effects: Vec<Effect>,
+}
+
+/// A batch that is computed and not yet written.
+pub struct ComputedBatch {
+    replies: Vec<Vec<Reply>>,
+    finished: FinishedBatch,
+    /// The batches that the engine had written before.
+    after_batches: u64,
 }
 
 impl<K: Kv> Engine<K> {
@@ -71,6 +81,7 @@ impl<K: Kv> Engine<K> {
             projects,
             detached_count,
             applied,
+            batches: 0,
             halted: false,
         })
     }
@@ -129,13 +140,23 @@ impl<K: Kv> Engine<K> {
     /// After a failed read nothing has changed, and the call may be repeated. After any other error
     /// all further calls fail with [`EngineError::Halted`].
     pub fn apply(&mut self, mark: &[u8], entries: &[LogEntry]) -> Result<Applied, EngineError> {
+        let computed = self.compute(entries);
+        self.halted |= computed.as_ref().is_err_and(|error| !matches!(error, EngineError::Kv(_)));
+        self.write(mark, computed?)
+    }
+
+    /// The second half of [`Engine::apply`]. No other batch may have been written since
+    /// [`Engine::compute`].
+    pub fn write(&mut self, mark: &[u8], computed: ComputedBatch) -> Result<Applied, EngineError> {
+        let ComputedBatch { replies, mut finished, after_batches } = computed;
+        assert_eq!(after_batches, self.batches, "a batch is written to the state that it was computed from");
         if self.halted {
             return Err(EngineError::Halted);
         }
-        let computed = self.compute(mark, entries);
-        self.halted = !matches!(computed, Err(EngineError::Kv(_)));
-        let (replies, finished) = computed?;
+        finished.batch.put(shard::applied_key(self.shard), shard::encode_applied(mark));
+        self.halted = true;
         self.kv.write(finished.batch)?;
+        self.batches += 1;
         self.halted = false;
         self.state = finished.state;
         self.level = finished.level;
@@ -153,8 +174,12 @@ impl<K: Kv> Engine<K> {
         self.halted
     }
 
-    /// Computes the replies and the write batch for entries, without writing.
-    fn compute(&self, mark: &[u8], entries: &[LogEntry]) -> Result<(Vec<Vec<Reply>>, FinishedBatch), EngineError> {
+    /// The first half of [`Engine::apply`]: computes replies and changes. It changes nothing, so
+    /// the entries need not be committed yet.
+    pub fn compute(&self, entries: &[LogEntry]) -> Result<ComputedBatch, EngineError> {
+        if self.halted {
+            return Err(EngineError::Halted);
+        }
         let view = self.kv.view();
         let txn = Txn::new(&view, self.shard, self.state, self.slots.clone(), self.locks.clone());
         let mut txn =
@@ -172,7 +197,7 @@ impl<K: Kv> Engine<K> {
             }
             replies.push(answers);
         }
-        Ok((replies, txn.finish(mark)?))
+        Ok(ComputedBatch { replies, finished: txn.finish()?, after_batches: self.batches })
     }
 }
 

@@ -19,7 +19,7 @@ mod ops;
 mod txn;
 
 pub use effect::Effect;
-pub use engine::{Applied, Engine, rehearse};
+pub use engine::{Applied, ComputedBatch, Engine, rehearse};
 pub use error::{Corrupt, EngineError, ReadError};
 pub use fsck::fsck;
 pub use intent_locks::IntentLocks;

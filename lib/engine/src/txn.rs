@@ -394,8 +394,8 @@ impl<'v, V: View> Txn<'v, V> {
         Ok(Some(id))
     }
 
-    /// Everything staged as one batch in key order, with the applied mark.
-    pub fn finish(mut self, mark: &[u8]) -> Result<FinishedBatch, EngineError> {
+    /// Everything staged as one batch in key order.
+    pub fn finish(mut self) -> Result<FinishedBatch, EngineError> {
         self.stage_sessions();
         self.stage_accounts();
         self.save_pending_versions()?;
@@ -416,7 +416,6 @@ impl<'v, V: View> Txn<'v, V> {
         if let Some(state) = &state {
             staged.insert(shard::state_key(self.shard), Some(state.encode()));
         }
-        staged.insert(shard::applied_key(self.shard), Some(shard::encode_applied(mark)));
         let mut batch = Batch::default();
         for (key, value) in staged {
             match value {

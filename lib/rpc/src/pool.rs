@@ -26,6 +26,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::deadline::Deadline;
 use crate::error::RpcError;
@@ -42,6 +43,8 @@ mod server_users;
 /// With up to this many calls in progress, a caller writes to the socket itself and saves a task
 /// switch. With more, the writing task batches their writes.
 const DIRECT_WRITE_CALLS: usize = 2;
+/// With more calls in progress, the writing task lets the other callers add their requests first.
+const BATCHED_WRITE_CALLS: usize = 8;
 /// A connection is closed if calls have waited this long in total without receiving a byte. The
 /// peer may be gone, and after an outage TCP's own backoff can last as long as the outage did.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -54,12 +57,12 @@ type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 /// Connections to servers. Dropping the pool closes them.
 #[derive(Default)]
 pub struct Pool {
-    connections: DashMap<String, Arc<Mutex<Option<Arc<Connection>>>>>,
+    connections: DashMap<String, Arc<ConnectionSlot>>,
     faults: Option<Arc<Faults>>,
     local: Option<Local>,
     transport: Option<Arc<dyn Transport>>,
     tls: Option<Tls>,
-    server_users: ServerUsers,
+    server_users: Arc<ServerUsers>,
     /// The host and the tenant that each connection states.
     peer: OnceLock<Arc<Peer>>,
 }
@@ -132,7 +135,7 @@ impl Pool {
 
     /// The same pool; without TLS it talks on loopback only to servers of root and its own user.
     pub fn with_trusted_users_only(self) -> Pool {
-        Pool { server_users: ServerUsers::TrustedOnly, ..self }
+        Pool { server_users: Arc::new(ServerUsers::TrustedOnly), ..self }
     }
 
     /// Sends a request to `host:port` and waits for its answer. After [`RpcError::TimedOut`] and
@@ -161,7 +164,7 @@ impl Pool {
                 Fault::LoseRequest => std::future::pending().await,
                 Fault::None | Fault::LoseAnswer | Fault::Cut => {}
             }
-            let connection = self.connection(address).await?;
+            let connection = self.connection(address, deadline).await?;
             let frame = connection.call(&codec::encode(connection.version, request), fault).await?;
             self.decode(&connection, &frame)
         };
@@ -181,9 +184,12 @@ impl Pool {
     }
 
     /// The connection to `address`. Opens a new one if there is none or it has closed.
-    async fn connection(&self, address: &str) -> Result<Arc<Connection>, RpcError> {
+    async fn connection(&self, address: &str, deadline: Deadline) -> Result<Arc<Connection>, RpcError> {
         let slot = match self.connections.get(address) {
-            Some(slot) => slot.clone(),
+            Some(slot) => match slot.open_connection() {
+                Some(connection) => return Ok(connection),
+                None => slot.clone(),
+            },
             None => {
                 if self.connections.len() >= CONNECTIONS_MAX {
                     // Addresses come from shard maps, so most of this many are outdated.
@@ -192,12 +198,51 @@ impl Pool {
                 self.connections.entry(address.to_string()).or_default().clone()
             }
         };
-        let mut slot = slot.lock().await;
-        if let Some(connection) = slot.as_ref().filter(|c| !c.shared.is_closed()) {
-            return Ok(connection.clone());
+        let dial = Dial {
+            address: address.to_owned(),
+            tls: self.tls.clone(),
+            certificate: self.certificate(),
+            peer: self.peer().clone(),
+            server_users: self.server_users.clone(),
+        };
+        // On a task of its own, so that a caller that is not polled for a while holds up no other.
+        let connecting = AbortOnDropHandle::new(tokio::spawn(async move { deadline.run(slot.connect(dial)).await }));
+        match connecting.await {
+            Ok(Some(connection)) => connection,
+            Ok(None) => Err(RpcError::TimedOut { address: address.to_owned(), waited_ms: deadline.waited_ms() }),
+            Err(error) => Err(cannot_connect(address, io::Error::other(error))),
         }
-        let connection = Arc::new(Connection::open(address, self).await?);
-        *slot = Some(connection.clone());
+    }
+}
+
+/// The arguments for opening a connection.
+struct Dial {
+    address: String,
+    tls: Option<Tls>,
+    certificate: Option<CertificateId>,
+    peer: Arc<Peer>,
+    server_users: Arc<ServerUsers>,
+}
+
+/// Holds the connection to one address.
+#[derive(Default)]
+struct ConnectionSlot {
+    connection: parking_lot::Mutex<Option<Arc<Connection>>>,
+    connecting: Mutex<()>,
+}
+
+impl ConnectionSlot {
+    fn open_connection(&self) -> Option<Arc<Connection>> {
+        self.connection.lock().clone().filter(|connection| !connection.shared.is_closed())
+    }
+
+    async fn connect(&self, dial: Dial) -> Result<Arc<Connection>, RpcError> {
+        let _connecting = self.connecting.lock().await;
+        if let Some(connection) = self.open_connection() {
+            return Ok(connection);
+        }
+        let connection = Arc::new(Connection::open(&dial).await?);
+        *self.connection.lock() = Some(connection.clone());
         Ok(connection)
     }
 }
@@ -246,8 +291,9 @@ struct ConnectionState {
 }
 
 impl Connection {
-    async fn open(address: &str, pool: &Pool) -> Result<Connection, RpcError> {
-        let (tls, certificate) = (pool.tls(), pool.certificate());
+    async fn open(dial: &Dial) -> Result<Connection, RpcError> {
+        let address = dial.address.as_str();
+        let tls = dial.tls.as_ref();
         let failed = |error| cannot_connect(address, error);
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
@@ -262,9 +308,9 @@ impl Connection {
                 (Box::new(read), Box::new(write))
             }
         };
-        let version = exchange_hellos(address, pool.peer(), &mut read, &mut write).await?;
+        let version = exchange_hellos(address, &dial.peer, &mut read, &mut write).await?;
         if tls.is_none() {
-            pool.server_users.check(address, local, server)?;
+            dial.server_users.check(address, local, server)?;
         }
         let shared = Arc::new(SharedConnection {
             address: address.to_string(),
@@ -275,7 +321,7 @@ impl Connection {
         });
         let reading = tokio::spawn(shared.clone().read_all(read)).abort_handle();
         let writing = tokio::spawn(shared.clone().write_all()).abort_handle();
-        Ok(Connection { shared, version, certificate, tasks: [reading, writing] })
+        Ok(Connection { shared, version, certificate: dial.certificate, tasks: [reading, writing] })
     }
 
     /// Sends a request's body and returns the answer's body.
@@ -449,6 +495,11 @@ impl SharedConnection {
             };
             if !writing {
                 self.wake.notified().await;
+                let has_many_callers = self.lock().waiting.len() > BATCHED_WRITE_CALLS;
+                if has_many_callers {
+                    // Tokio runs a woken task next, so each request would get a write of its own.
+                    tokio::task::yield_now().await;
+                }
                 continue;
             }
             let mut write = self.write.lock().await;

@@ -1,21 +1,23 @@
 //! The listening side: accepts connections, passes requests to the handler, and writes answers.
 //!
-//! One task per connection reads, handles the requests that need not wait, and writes. A request
-//! that waits gets its own task. Answers that are ready together are sent in one write.
+//! One inline task per connection reads, runs its requests, and writes. Answers that are ready
+//! together are sent in one write.
 //! Invariants: a connection holds at most one partial frame, requests that cost
 //! [`REQUESTS_PER_CONNECTION_MAX`], and their answers. A peer that sends invalid bytes or does not
 //! read affects only its own connection.
 
-use std::future::Future;
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::panic::AssertUnwindSafe;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use pando_types::caller::{Caller, Peer, TenantId};
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX, SESSIONS_MAX};
 use pando_types::request::{ClusterRequest, Request, RequestMessage, ResponseMessage};
@@ -151,11 +153,11 @@ async fn accept_all<H: Handler>(
             Ok((stream, peer)) => {
                 let (acceptor, handler, stop) = (acceptor.clone(), handler.clone(), stop.clone());
                 let place = ClientPlace::new(places.clone());
-                connections.spawn(async move {
+                connections.spawn(pando_tasks::inline(async move {
                     if let Err(why) = serve(stream, peer.ip(), place, acceptor, handler, stop).await {
                         debug!(%peer, why, "connection ended");
                     }
-                });
+                }));
             }
             Err(error) => {
                 warn!(%error, "cannot accept a connection");
@@ -192,7 +194,7 @@ async fn serve<H: Handler>(
         acceptor,
         handler,
         load: 0,
-        tasks: JoinSet::new(),
+        requests: RunningRequests::default(),
         input,
         output,
     }
@@ -210,9 +212,9 @@ struct Connection<H> {
     version: &'static FormatVersion,
     acceptor: Arc<Acceptor>,
     handler: Arc<H>,
-    /// The total cost of the requests in `tasks`.
+    /// The total cost of the running requests.
     load: usize,
-    tasks: JoinSet<FinishedRequest>,
+    requests: RunningRequests,
     input: BytesMut,
     output: BytesMut,
 }
@@ -224,6 +226,31 @@ struct FinishedRequest {
     answer: ResponseMessage,
 }
 
+/// The requests of a connection that have no answer yet.
+#[derive(Default)]
+struct RunningRequests(FuturesUnordered<BoxFuture<'static, FinishedRequest>>);
+
+impl RunningRequests {
+    /// Runs the requests until one has finished.
+    async fn next(&mut self) -> FinishedRequest {
+        // Without tokio's budget, which would end in the middle of the replies to one log entry.
+        match tokio::task::unconstrained(self.0.next()).await {
+            Some(finished) => finished,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Like [`RunningRequests::next`], but returns `None` when all requests wait.
+    async fn next_ready(&mut self) -> Option<FinishedRequest> {
+        let mut next = pin!(tokio::task::unconstrained(self.0.next()));
+        poll_fn(|context| match next.as_mut().poll(context) {
+            Poll::Ready(finished) => Poll::Ready(finished),
+            Poll::Pending => Poll::Ready(None),
+        })
+        .await
+    }
+}
+
 impl<H: Handler> Connection<H> {
     async fn run(mut self, stop: CancellationToken) -> Result<(), String> {
         let mut stopping = false;
@@ -231,7 +258,7 @@ impl<H: Handler> Connection<H> {
             let may_read = !stopping && self.load < REQUESTS_PER_CONNECTION_MAX;
             self.input.reserve(READ_BYTES);
             tokio::select! {
-                // Reading has priority, because finished tasks are drained after each read anyway.
+                // Reading has priority, because finished requests are answered after each read.
                 biased;
                 () = stop.cancelled(), if !stopping => stopping = true,
                 read = self.stream.read_buf(&mut self.input), if may_read => {
@@ -239,16 +266,14 @@ impl<H: Handler> Connection<H> {
                         return Ok(());
                     }
                 }
-                Some(done) = self.tasks.join_next(), if !self.tasks.is_empty() => self.finish(done),
+                done = self.requests.next() => self.finish(done),
             }
-            while let Some(done) = self.tasks.try_join_next() {
-                self.finish(done);
-            }
+            self.finish_ready().await;
             if !stopping {
                 self.take_requests().await?;
             }
             self.write().await?;
-            if (stopping || self.place.was_refused()) && self.tasks.is_empty() {
+            if (stopping || self.place.was_refused()) && self.requests.0.is_empty() {
                 return Ok(());
             }
         }
@@ -259,6 +284,8 @@ impl<H: Handler> Connection<H> {
         while self.load < REQUESTS_PER_CONNECTION_MAX {
             let Some((id, body)) = frame::take(&mut self.input).map_err(|e| e.to_string())? else { break };
             self.start(id, body);
+            self.finish_ready().await;
+            pando_tasks::yield_if_late().await;
             if self.output.len() >= FRAME_BYTES_MAX {
                 self.write().await?;
             }
@@ -286,18 +313,13 @@ impl<H: Handler> Connection<H> {
         }
         let (handler, caller) = (self.handler.clone(), request.caller(TenantId::DEFAULT, self.introduction.release));
         let caller = Caller { peer: Some(self.peer.clone()), ..caller };
-        let mut work = Box::pin(
-            AssertUnwindSafe(async move { handler.handle(caller, request).await })
-                .catch_unwind()
-                .map(|r| r.unwrap_or_else(|_| failed("the server failed while it carried out the request"))),
-        );
-        match poll_once(work.as_mut()) {
-            Poll::Ready(answer) => self.answer(id, &answer),
-            Poll::Pending => {
-                self.load += cost;
-                self.tasks.spawn(async move { FinishedRequest { id, cost, answer: work.await } });
-            }
-        }
+        self.load += cost;
+        // One async block, so that the handler's large future is built in its box.
+        self.requests.0.push(Box::pin(async move {
+            let answer = AssertUnwindSafe(pin!(handler.handle(caller, request))).catch_unwind().await;
+            let answer = answer.unwrap_or_else(|_| failed("the server failed while it carried out the request"));
+            FinishedRequest { id, cost, answer }
+        }));
     }
 
     /// Checks that the peer may send this request; the error is a sentence for its user.
@@ -333,8 +355,15 @@ impl<H: Handler> Connection<H> {
         self.answer(id, &ResponseMessage::new(Err(error)));
     }
 
-    fn finish(&mut self, done: Result<FinishedRequest, tokio::task::JoinError>) {
-        let done = done.expect("a handler's panic is caught, and tasks are aborted only with the connection");
+    /// Runs all requests that can continue, and answers those that finish.
+    async fn finish_ready(&mut self) {
+        while let Some(done) = self.requests.next_ready().await {
+            self.finish(done);
+            pando_tasks::yield_if_late().await;
+        }
+    }
+
+    fn finish(&mut self, done: FinishedRequest) {
         self.load -= done.cost;
         self.answer(done.id, &done.answer);
     }
@@ -347,19 +376,28 @@ impl<H: Handler> Connection<H> {
         }
     }
 
+    /// Sends the answers. Requests continue meanwhile, because other clients may wait for them.
     async fn write(&mut self) -> Result<(), String> {
-        if self.output.is_empty() {
-            return Ok(());
+        while !self.output.is_empty() {
+            let mut finished = Vec::new();
+            let written = async {
+                self.stream.write_all(&self.output).await?;
+                self.stream.flush().await
+            };
+            let others = async {
+                loop {
+                    finished.push(self.requests.next().await);
+                }
+            };
+            let written = tokio::select! {
+                biased;
+                written = tokio::time::timeout(WRITE_TIMEOUT, written) => written,
+                never = others => never,
+            };
+            written.map_err(|_| "the peer does not read its answers".to_string())?.map_err(|e| e.to_string())?;
+            self.output.clear();
+            finished.into_iter().for_each(|done| self.finish(done));
         }
-        let written = async {
-            self.stream.write_all(&self.output).await?;
-            self.stream.flush().await
-        };
-        tokio::time::timeout(WRITE_TIMEOUT, written)
-            .await
-            .map_err(|_| "the peer does not read its answers".to_string())?
-            .map_err(|e| e.to_string())?;
-        self.output.clear();
         if self.output.capacity() > BUFFER_KEEP_BYTES {
             self.output = BytesMut::new();
         }
@@ -383,9 +421,4 @@ fn role_needed(request: &Request) -> Role {
         Request::Cluster(_) => Role::Admin,
         Request::Peer(_) => Role::Node,
     }
-}
-
-/// Polls without a waker. The task that takes over a pending future polls it again.
-fn poll_once<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
-    future.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()))
 }

@@ -13,6 +13,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::format::{Format, FormatVersion, UnknownVersion};
 use crate::level::FeatureLevel;
 
+/// Most requests and answers fit, so their buffer need not grow.
+const USUAL_BYTES: usize = 120;
+
 /// How deep a value may be nested in values of its own type. Real messages have one level.
 const NESTED_MAX: u32 = 4;
 
@@ -37,7 +40,9 @@ pub enum DecodeError {
 
 /// Encodes a value in one version of its format.
 pub fn encode<T: Serialize + ?Sized>(version: &FormatVersion, value: &T) -> Vec<u8> {
-    let encoded = with_level(version.level, || postcard::to_extend(value, vec![version.number]));
+    let mut buffer = Vec::with_capacity(USUAL_BYTES);
+    buffer.push(version.number);
+    let encoded = with_level(version.level, || postcard::to_extend(value, buffer));
     encoded.expect("writing to memory cannot fail")
 }
 

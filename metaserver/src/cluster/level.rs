@@ -7,11 +7,10 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use pando_tasks::run_blocking;
 use pando_types::{FeatureLevel, FsError, Release};
 use parking_lot::Mutex;
 use tracing::{error, warn};
-
-use crate::tasks::run_blocking;
 
 /// Makes a new level durable. The error is a sentence.
 pub type RecordLevel = Box<dyn FnMut(FeatureLevel) -> Result<(), String> + Send>;

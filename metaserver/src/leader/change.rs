@@ -29,10 +29,16 @@ impl Leader {
     /// try could still take effect afterwards.
     pub async fn is_name_taken(&self, op: OpId, create: &Create) -> Result<bool, FsError> {
         let is_locked = |locks: &IntentLocks| locks.is_name_locked(create.parent, &create.name);
-        let exists = |view: &AnyView<'_>, slots: &Slots| match read::lookup(view, slots, create.parent, &create.name) {
-            Ok(Located::Inode(_)) => is_new(view, self.replica.shard, op),
-            Ok(Located::Fragmented(_)) | Err(ReadError::Refused(_)) => Ok(false),
-            Err(error) => Err(error),
+        let exists = |view: &AnyView<'_>, slots: &Slots| {
+            // Most names are new, and a lookup would also read their directory.
+            if read::dentry(view, create.parent, &create.name)?.is_none() {
+                return Ok(false);
+            }
+            match read::lookup(view, slots, create.parent, &create.name) {
+                Ok(Located::Inode(_)) => is_new(view, self.replica.shard, op),
+                Ok(Located::Fragmented(_)) | Err(ReadError::Refused(_)) => Ok(false),
+                Err(error) => Err(error),
+            }
         };
         self.read_slot(create.parent.slot(), is_locked, exists).await
     }

@@ -253,14 +253,21 @@ impl Leader {
         self.find_old_leases().await?;
         // The longest wait comes before the state is read.
         self.wait_for_old_leases(by, SlotMask::of(command.facts().home.first().map(InodeId::slot))).await;
-        let Touched { mut directories, files, removed } = touched(&self.replica.kv.view(), command, by);
-        directories.extend(self.covering_directories(&files));
-        directories.extend(relinked(&self.replica.kv.view(), &self.replica.summary().slots, command));
+        let Touched { directories, files, removed } = self.touched_by(command, by);
         let mut guard =
             ChangeGuard { leases: &self.leases, directories: Vec::new(), files, removed, by, is_in_doubt: false };
         self.revoke_directories(&mut guard, directories).await;
         guard.is_in_doubt = true;
         Ok(guard)
+    }
+
+    /// The result lists every lease that the command invalidates as a directory.
+    fn touched_by(&self, command: &Command, by: SessionId) -> Touched {
+        let view = self.replica.kv.view();
+        let mut touched = touched(&view, command, by);
+        touched.directories.extend(self.covering_directories(&touched.files));
+        touched.directories.extend(relinked(&view, &self.replica.summary().slots, command));
+        touched
     }
 
     /// Call after a change is applied. Revokes the leases of any directory into which a changed

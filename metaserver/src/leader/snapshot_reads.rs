@@ -7,13 +7,13 @@ use pando_engine::IntentLocks;
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
 use pando_engine::read::{self, SnapshotView};
+use pando_tasks::run_blocking;
 use pando_types::limits::CHANGES_PER_PAGE_MAX;
 use pando_types::request::{ChangesPage, ListChanges, Query, Response};
 use pando_types::{Errno, FsError, Generation, InodeId};
 
 use super::Leader;
 use super::read::run_query;
-use crate::tasks::run_blocking;
 
 impl Leader {
     /// Answers a confirmed query about an inode in a snapshot. Fails with ESTALE if the snapshot

@@ -10,6 +10,7 @@ use std::time::Duration;
 use pando_engine::keys::slots::Slots;
 use pando_engine::{Effect, Kv, read};
 use pando_raft::{MachineError, RaftError};
+use pando_tasks::run_blocking;
 use pando_types::{FsError, RaftId, ShardId};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, mpsc};
@@ -19,7 +20,7 @@ use tracing::{info, warn};
 use super::LocalNode;
 use crate::leader::Leader;
 use crate::replica::{self, Replica, ReplicaError, StartedReplica};
-use crate::tasks::{Tasks, run_blocking};
+use crate::tasks::Tasks;
 
 /// The pause between two attempts to start the replica of a newly split shard.
 const SPLIT_RETRY: Duration = Duration::from_millis(500);

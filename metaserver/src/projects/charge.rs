@@ -30,7 +30,13 @@ pub(crate) async fn run(
     may_cross: bool,
 ) -> Result<Reply, FsError> {
     if !leader.replica.summary().projects.is_empty() {
-        return Box::pin(run_with_projects(node, leader, envelope, may_cross)).await;
+        let deadline = Instant::now() + TIME_MAX;
+        let reply = apply(node, leader, envelope.clone(), may_cross).await?;
+        if !reply.is_about_projects() {
+            return Ok(reply);
+        }
+        // Boxed, because this future is large and few changes need it.
+        return Box::pin(retry(node, leader, envelope, may_cross, reply, deadline)).await;
     }
     match apply(node, leader, envelope, may_cross).await? {
         reply if reply.is_about_projects() => Err(FsError::unavailable("the first quota is being set")),
@@ -45,22 +51,19 @@ async fn apply(node: &LocalNode, leader: &Leader, envelope: Envelope, may_cross:
     }
 }
 
-async fn run_with_projects(
+/// Gets the change what `reply` asks for, and applies it again, until it needs nothing more.
+async fn retry(
     node: &LocalNode,
     leader: &Leader,
     envelope: Envelope,
     may_cross: bool,
+    mut reply: Reply,
+    deadline: Instant,
 ) -> Result<Reply, FsError> {
-    let (deadline, shard) = (Instant::now() + TIME_MAX, leader.replica.shard);
+    let shard = leader.replica.shard;
     let (mut left, mut moved): (Vec<QuotaLeft>, Vec<InodeId>) = (Vec::new(), Vec::new());
     let mut move_refusal = None;
     for turn in 0.. {
-        let mut next = envelope.clone();
-        if !left.is_empty() || move_refusal.is_some() {
-            next.command =
-                Command::NearQuota(Box::new(NearQuota { left: left.clone(), move_refusal, command: next.command }));
-        }
-        let reply = apply(node, leader, next, may_cross).await?;
         if reply.is_about_projects() && turn > 0 {
             if Instant::now() >= deadline && turn > left.len() {
                 break;
@@ -83,6 +86,12 @@ async fn run_with_projects(
                 return Ok(reply);
             }
         }
+        let mut next = envelope.clone();
+        if !left.is_empty() || move_refusal.is_some() {
+            next.command =
+                Command::NearQuota(Box::new(NearQuota { left: left.clone(), move_refusal, command: next.command }));
+        }
+        reply = apply(node, leader, next, may_cross).await?;
     }
     Err(later("the change waits for its share of a quota".into()))
 }

@@ -10,17 +10,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyKv;
-use pando_engine::{Applied, Effect, Engine, EngineError, Kv, read};
+use pando_engine::{Applied, ComputedBatch, Effect, Engine, EngineError, Kv, read};
 use pando_raft::{Flusher, ImageSource, Machine, MachineError};
+use pando_tasks::run_blocking;
 use pando_types::{Format, FormatVersion, LogEntry, Reply, codec};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::digest::{self, DigestSlot};
 use super::{ShardSummary, image};
 use crate::cluster::Cluster;
 use crate::scheduler::Scheduler;
-use crate::tasks::run_blocking;
 
 /// Answers stay within this process.
 const ANSWER_VERSION: &FormatVersion = Format::Message.newest();
@@ -39,6 +40,16 @@ pub(super) struct StateMachine {
     /// The shard's time, shared with the proposer.
     pub time: Arc<AtomicI64>,
     pub scheduler: Arc<Scheduler>,
+    /// The result of [`Machine::precompute`]. Any change of the state ends it.
+    pub precomputed: Option<Precomputed>,
+}
+
+/// An entry that was computed during its fsync.
+pub(super) struct Precomputed {
+    payload: Bytes,
+    entry: LogEntry,
+    batch: ComputedBatch,
+    took: Duration,
 }
 
 impl StateMachine {
@@ -47,6 +58,32 @@ impl StateMachine {
         if let Some(map) = read::shard_map(&self.engine.kv().view()).map_err(MachineError::new)? {
             self.cluster.adopt(map);
         }
+        Ok(())
+    }
+
+    fn apply_payloads(&mut self, mark: &[u8], payloads: &[Bytes]) -> Result<Applied, MachineError> {
+        let precomputed = self.precomputed.take().filter(|next| payloads == std::slice::from_ref(&next.payload));
+        if let Some(Precomputed { entry, batch, took, .. }) = precomputed {
+            self.adopt_stamps(&entry)?;
+            let begun = Instant::now();
+            let applied = self.engine.write(mark, batch).map_err(MachineError::new)?;
+            self.scheduler.observe_apply(&[entry], took + begun.elapsed());
+            return Ok(applied);
+        }
+        let entries = payloads.iter().map(|payload| codec::decode(Format::LogEntry, payload));
+        let entries = entries.collect::<Result<Vec<LogEntry>, _>>().map_err(MachineError::new)?;
+        entries.iter().try_for_each(|entry| self.adopt_stamps(entry))?;
+        let begun = Instant::now();
+        let applied = self.apply_with_retries(mark, &entries).map_err(MachineError::new)?;
+        self.scheduler.observe_apply(&entries, begun.elapsed());
+        Ok(applied)
+    }
+
+    /// Call before the entry is written, so that an answer that shows its change also carries its
+    /// generation.
+    fn adopt_stamps(&self, entry: &LogEntry) -> Result<(), MachineError> {
+        self.cluster.level.raise(entry.level).map_err(MachineError::new)?;
+        self.cluster.clock.advance_to(entry.generation);
         Ok(())
     }
 
@@ -98,22 +135,8 @@ impl Machine for StateMachine {
     }
 
     fn apply(&mut self, mark: &[u8], payloads: &[Bytes]) -> Result<Vec<Bytes>, MachineError> {
-        let entries = payloads.iter().map(|p| codec::decode(Format::LogEntry, p)).collect::<Result<Vec<LogEntry>, _>>();
-        let applied = entries
-            .map_err(MachineError::new)
-            .and_then(|entries| {
-                entries
-                    .iter()
-                    .try_for_each(|entry| self.cluster.level.raise(entry.level))
-                    .map_err(MachineError::new)?;
-                // Advance first, so that an answer that shows the change also carries its
-                // generation.
-                entries.iter().for_each(|entry| self.cluster.clock.advance_to(entry.generation));
-                let begun = tokio::time::Instant::now();
-                let applied = self.apply_with_retries(mark, &entries).map_err(MachineError::new)?;
-                self.scheduler.observe_apply(&entries, begun.elapsed());
-                Ok(applied)
-            })
+        let applied = self
+            .apply_payloads(mark, payloads)
             .inspect_err(|error| error!(shard = %self.engine.shard(), %error, "this shard's replica halts"))?;
         self.cluster.clock.advance_to(self.engine.generation());
         self.publish();
@@ -139,6 +162,14 @@ impl Machine for StateMachine {
         Ok(answers)
     }
 
+    /// Errors are left to `apply`, which meets them again.
+    fn precompute(&mut self, payload: &Bytes) {
+        let Ok(entry) = codec::decode::<LogEntry>(Format::LogEntry, payload) else { return };
+        let begun = Instant::now();
+        let Ok(batch) = self.engine.compute(std::slice::from_ref(&entry)) else { return };
+        self.precomputed = Some(Precomputed { payload: payload.clone(), entry, batch, took: begun.elapsed() });
+    }
+
     fn ends_batch(&self) -> fn(&[u8]) -> bool {
         digest::is_entry
     }
@@ -161,6 +192,7 @@ impl Machine for StateMachine {
         mark: &[u8],
         chunks: &mut dyn Iterator<Item = Result<Bytes, MachineError>>,
     ) -> Result<(), MachineError> {
+        self.precomputed = None;
         self.summary.send_modify(|published| {
             let images = published.images + 1;
             *published = Arc::new(ShardSummary { slots: Slots::of([]), images, ..ShardSummary::clone(published) });

@@ -216,7 +216,7 @@ impl<T> FairQueue<T> {
             self.finish(*number);
         }
         loop {
-            let (_, _, first) = *self.ready.first()?;
+            let first = self.first_in_order(now)?;
             let reserved = self.due_reservation(now).filter(|class| self.has_room(*class, true, now));
             let class = reserved.unwrap_or(first);
             // Another queue under the same limit may have emptied the stock.
@@ -358,6 +358,13 @@ impl<T> FairQueue<T> {
         for id in &self.queues[&class].policy.limits {
             self.stocks.entry(*id).and_modify(|stock| stock.take(operations));
         }
+    }
+
+    /// The shard's own work may not overdraw the window. While it waits for room, it must not hold
+    /// up a quiet class that may.
+    fn first_in_order(&self, now: Instant) -> Option<Class> {
+        let mut classes = self.ready.iter().map(|(_, _, class)| *class);
+        classes.find(|class| class.urgency != Urgency::Background || self.has_room(*class, false, now))
     }
 
     /// The queue whose reservation is due and was served longest ago.

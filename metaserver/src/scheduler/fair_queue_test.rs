@@ -361,3 +361,14 @@ fn work_that_cannot_wait_is_paid_for_later() {
     limited.shards[0].pass(class(1), Charge { cost: MS, operations: 50 }, limited.now);
     assert!((45..=55).contains(&limited.sum(SECOND, |_| vec![(0, 1)])));
 }
+
+#[test]
+fn background_work_that_waits_for_room_does_not_hold_up_a_quiet_class() {
+    let mut shard = Shard::new(&table(1, &[(0, weight(1)), (0, weight(1))]));
+    shard.submit(class(1), 1000);
+    assert!(shard.queue.next(shard.now).is_some());
+    shard.submit(Class::BACKGROUND, 20);
+    shard.submit(class(2), 20);
+    let started: Vec<_> = std::iter::from_fn(|| shard.queue.next(shard.now)).map(|((class, _), _)| class).collect();
+    assert_eq!(started, [class(2)]);
+}

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use pando_engine::{Engine, Kv, read};
 use pando_raft::{Host, MachineError, RaftError};
+use pando_tasks::run_blocking;
 use pando_types::NodeId;
 use pando_types::request::ReadShardMap;
 use pando_types::shard_map::{ClusterTag, Shard, ShardMap};
@@ -26,7 +27,6 @@ use super::{last_map, restored, small_file};
 use crate::node::LocalNode;
 use crate::node::peers::{ASK_TIMEOUT, ask_leader};
 use crate::replica::ReplicaError;
-use crate::tasks::run_blocking;
 
 /// The operator creates this file. Unlike a flag in a unit file, it applies to one start only.
 const ACCEPT_LOSS: &str = "ACCEPT_LOSS";

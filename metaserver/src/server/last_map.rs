@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use pando_tasks::run_blocking;
 use pando_types::hash::fnv1a;
 use pando_types::shard_map::ShardMap;
 use pando_types::{FeatureLevel, Format, codec};
@@ -20,7 +21,6 @@ use tracing::warn;
 
 use super::small_file;
 use crate::cluster::Cluster;
-use crate::tasks::run_blocking;
 
 const NAME: &str = "MAP";
 /// The pause after a failed write.

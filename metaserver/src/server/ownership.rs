@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use pando_rpc::Pool;
 use pando_segments::{SegmentError, Store};
+use pando_tasks::run_blocking;
 use pando_types::request::{ReadNodeReport, RequestMessage};
 use pando_types::shard_map::ClusterTag;
 use pando_types::{Format, MapEpoch, NodeId};
@@ -21,7 +22,6 @@ use super::data_dir::{io_error, random_id};
 use super::error::ServerError;
 use super::small_file;
 use crate::node::peers::ASK_TIMEOUT;
-use crate::tasks::run_blocking;
 
 const NAME: &str = "OWNER";
 /// The operator creates this file to make a copy the owner. It applies to one start only.

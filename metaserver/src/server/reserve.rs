@@ -13,12 +13,12 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use pando_segments::Disk;
+use pando_tasks::run_blocking;
 use pando_types::limits::RESERVE_FILE_BYTES_MAX;
 use tracing::{debug, warn};
 
 use super::data_dir::recorded;
 use super::error::ServerError;
-use crate::tasks::run_blocking;
 
 const NAME: &str = "RESERVE";
 /// How often a running server tries to refill the reserve.

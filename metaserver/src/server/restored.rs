@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use pando_tasks::run_blocking;
 use pando_types::request::BeginIncarnation;
 use pando_types::{FeatureLevel, Format, Incarnation, ShardId};
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,6 @@ use crate::cluster::clock::Clock;
 use crate::cluster::{Cluster, Restored};
 use crate::incarnation;
 use crate::node::LocalNode;
-use crate::tasks::run_blocking;
 
 const NAME: &str = "RESTORED";
 const VERSION: u8 = Format::RestoredFile.only().number;

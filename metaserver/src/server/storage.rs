@@ -12,6 +12,7 @@ use pando_engine::kv::rocks::{MEMTABLE_BYTES_MAX, RocksKv};
 use pando_raft::{Host, RaftError, RaftOptions};
 use pando_rpc::Pool;
 use pando_segments::Disk;
+use pando_tasks::run_blocking;
 use pando_types::NodeId;
 use pando_types::request::Secret;
 use tokio::time::Instant;
@@ -29,7 +30,7 @@ use crate::cluster::clock::Clock;
 use crate::cluster::level::NodeLevel;
 use crate::node::disk_space::DiskSpace;
 use crate::service::Service;
-use crate::tasks::{Tasks, run_blocking};
+use crate::tasks::Tasks;
 
 /// The pause before each attempt to restart a node whose disk has failed.
 const RESTART_INTERVAL: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use pando_rpc::Pool;
 use pando_segments::SegmentError;
+use pando_tasks::run_blocking;
 use pando_types::input;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use pando_types::request::MountInfo;
@@ -27,7 +28,6 @@ use super::ownership::Ownership;
 use super::{join, last_map, small_file};
 use crate::cluster::store::{NodeStore, open};
 use crate::node::LocalNode;
-use crate::tasks::run_blocking;
 
 const NAME: &str = "BUCKET";
 /// The pause between two attempts to open a missing store.

@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicU64;
 
 use futures::future::BoxFuture;
 use openraft::{Config, SnapshotPolicy};
+use pando_tasks::run_blocking;
 use pando_types::{RaftId, ShardId};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
@@ -26,7 +27,7 @@ use crate::log::{Durable, GroupLog, LogDb};
 use crate::machine::{Machine, MachineError};
 use crate::options::RaftOptions;
 use crate::suspension::Suspensions;
-use crate::tasks::{Alive, off_workers};
+use crate::tasks::Alive;
 use crate::transport::image_transfer::Receiver;
 use crate::transport::{Consensus, Peers, Senders};
 
@@ -81,6 +82,7 @@ impl GroupParts {
                 images: Receiver::new(&images, group, alive.clone()),
                 silent_until: Instant::now() + silence.unwrap_or_default(),
                 transfer_term: AtomicU64::new(u64::MAX),
+                proposals: Arc::default(),
                 closing: watch::Sender::new(false),
                 ended: Mutex::new(ended),
                 options,
@@ -122,7 +124,7 @@ fn finish_installation(images: &std::path::Path, group: ShardId, state: &SharedM
     let Some((mark, image)) = SpooledImage::pending(images, group).map_err(MachineError::new)? else { return Ok(()) };
     if state.applied_next() < mark.next_index() {
         tracing::info!(shard = %group, "installing the image that was received before the restart");
-        off_workers(|| state.install(mark, &image))?;
+        run_blocking(|| state.install(mark, &image))?;
     }
     image.remove().map_err(MachineError::new)
 }

@@ -95,7 +95,7 @@ async fn unflushed_entries_are_replayed_after_a_crash() {
     assert_eq!(cluster.propose("30").await, reply(30, b"30"));
 
     // After a flush, only the later entries are applied again.
-    off_workers(|| cluster.nodes[&ONE].group.machine().flush()).unwrap();
+    run_blocking(|| cluster.nodes[&ONE].group.machine().flush()).unwrap();
     cluster.propose_all(31..40).await;
     assert_eq!(cluster.disks[&ONE].payloads().len(), 31);
     cluster.crash(ONE).await;

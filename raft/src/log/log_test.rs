@@ -32,9 +32,13 @@ fn small() -> RaftOptions {
     RaftOptions { write_buffer_bytes: 1 << 20, ..RaftOptions::default() }
 }
 
-fn newest_wal(dir: &Path) -> String {
-    let names = std::fs::read_dir(dir).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap());
-    names.filter(|name| name.ends_with(".log")).max().unwrap()
+fn newest_wal(dir: &Path) -> std::ffi::OsString {
+    padding::newest_wal(dir).unwrap().file_name().unwrap().to_owned()
+}
+
+/// The length of a WAL file without its padding.
+fn records_end(wal: &[u8]) -> usize {
+    wal.iter().rposition(|byte| *byte != padding::PADDING_BYTE).unwrap() + 1
 }
 
 /// Copies a running database between two of its background jobs: what a crash leaves.
@@ -157,6 +161,81 @@ async fn recycled_wal_files_neither_lose_nor_revive_entries() {
 }
 
 #[tokio::test]
+async fn few_fsyncs_of_a_new_log_change_its_length() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, _) = group_log(&Arc::new(LogDb::open(dir.path(), &RaftOptions::default()).unwrap()), G);
+    let mut lengths = std::collections::BTreeSet::new();
+    for index in 0..1500 {
+        log.blocking_append([entry(1, index)]).await.unwrap();
+        lengths.insert(std::fs::metadata(dir.path().join(newest_wal(dir.path()))).unwrap().len());
+    }
+    assert!((2..=4).contains(&lengths.len()), "{lengths:?}");
+}
+
+#[tokio::test]
+async fn a_crash_loses_no_entry_of_padded_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let whole = dir.path().join("log");
+    let (mut log, _) = group_log(&Arc::new(LogDb::open(&whole, &RaftOptions::default()).unwrap()), G);
+    let mut wal = None;
+    let mut crashes = 0;
+    // Small entries stay within the padding, and large ones pass it.
+    for (index, bytes) in (0..).zip([100, 1 << 20, 100, 70 << 10, 100].into_iter().cycle()) {
+        let payload = EntryPayload::Normal(Payload(vec![padding::PADDING_BYTE; bytes].into()));
+        log.blocking_append([RaftEntry { log_id: id(1, index), payload }]).await.unwrap();
+        if wal.replace(newest_wal(&whole)) == wal {
+            continue;
+        }
+        let crashed = dir.path().join(format!("crashed-{index}"));
+        copy_running(&whole, &crashed);
+        let (mut log, _) = group_log(&Arc::new(LogDb::open(&crashed, &RaftOptions::default()).unwrap()), G);
+        assert_eq!(indexes(&mut log).await, (0..=index).collect::<Vec<_>>());
+        crashes += 1;
+        if crashes == 3 {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn recovery_stops_at_a_page_that_a_power_cut_left_as_padding() {
+    const PAGE_BYTES: usize = 4096;
+    let dir = tempfile::tempdir().unwrap();
+    let whole = dir.path().join("log");
+    let (mut log, _) = group_log(&Arc::new(LogDb::open(&whole, &RaftOptions::default()).unwrap()), G);
+    let nothing_synced = std::fs::read(whole.join("SYNCED")).unwrap();
+    for index in 0..600 {
+        log.blocking_append([entry(1, index)]).await.unwrap();
+    }
+    let good = std::fs::read(whole.join(newest_wal(&whole))).unwrap();
+    for page in 0..records_end(&good) / PAGE_BYTES {
+        let torn = dir.path().join(format!("torn-{page}"));
+        copy_dir(&whole, &torn);
+        let mut bytes = good.clone();
+        bytes[page * PAGE_BYTES..][..PAGE_BYTES].fill(padding::PADDING_BYTE);
+        std::fs::write(torn.join(newest_wal(&torn)), bytes).unwrap();
+        std::fs::write(torn.join("SYNCED"), &nothing_synced).unwrap();
+        let (mut log, _) = group_log(&Arc::new(LogDb::open(&torn, &RaftOptions::default()).unwrap()), G);
+        let found = indexes(&mut log).await;
+        assert!(found.len() < 600 && found.iter().copied().eq(0..found.len() as u64), "page {page}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_task_on_the_log_thread_may_wait_for_another_fsync_and_close_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    for _ in 0..20 {
+        let db = open(dir.path());
+        let task = pando_tasks::inline(async move {
+            db.sync().await.unwrap();
+            run_blocking(|| futures::executor::block_on(db.sync())).unwrap();
+            db.sync().await.unwrap();
+        });
+        tokio::spawn(task).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_flipped_bit_in_any_synced_record_is_refused_and_changes_nothing() {
     for options in [small(), RaftOptions::default()] {
         let dir = tempfile::tempdir().unwrap();
@@ -168,7 +247,7 @@ async fn a_flipped_bit_in_any_synced_record_is_refused_and_changes_nothing() {
         copy_dir(&whole, &damaged);
         let wal = damaged.join(newest_wal(&damaged));
         let good = std::fs::read(&wal).unwrap();
-        for (at, bit) in (0..good.len()).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
+        for (at, bit) in (0..records_end(&good)).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
             let mut bytes = good.clone();
             bytes[at] ^= bit;
             std::fs::write(&wal, &bytes).unwrap();

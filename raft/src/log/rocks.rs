@@ -1,6 +1,6 @@
 //! The log's disk on a server: one RocksDB, whose WAL is the log.
 //!
-//! Not here: what is written (`log.rs`), the thread that syncs (`log/sync.rs`).
+//! Not here: what is written (`log.rs`), the threads that sync (`log/sync.rs`).
 
 use std::io;
 use std::ops::ControlFlow;
@@ -12,7 +12,8 @@ use rocksdb::{
 };
 
 use super::disk::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
-use super::sync::Syncer;
+use super::padding::Padding;
+use super::sync::{LogFiles, Syncer};
 use super::synced_mark::SyncedMark;
 use crate::options::RaftOptions;
 
@@ -24,6 +25,7 @@ const RECYCLING_BUFFER_BYTES_MIN: usize = 16 << 20;
 
 pub(super) struct RocksDisk {
     db: Arc<DB>,
+    padding: Arc<Padding>,
     syncer: Syncer,
     without_waiting: WriteOptions,
 }
@@ -33,7 +35,8 @@ impl RocksDisk {
     pub fn open(dir: &Path, settings: &RaftOptions) -> io::Result<RocksDisk> {
         let mut options = options();
         options.set_write_buffer_size(settings.write_buffer_bytes);
-        if settings.write_buffer_bytes >= RECYCLING_BUFFER_BYTES_MIN {
+        let recycles = settings.write_buffer_bytes >= RECYCLING_BUFFER_BYTES_MIN;
+        if recycles {
             // An fsync of a file that is overwritten costs half of one that grows. Recovery of
             // recycled files stops at a gap in the sequence numbers. There is none: every write
             // goes through the WAL, and no file is ingested.
@@ -44,10 +47,12 @@ impl RocksDisk {
         }
         let db = Arc::new(DB::open(&options, dir).map_err(open_error)?);
         let mark = SyncedMark::open(dir, db.latest_sequence_number())?;
-        let syncer = Syncer::start(db.clone(), mark, settings.sync_fault.clone())?;
+        let padding = Arc::new(Padding::new(dir, if recycles { RECYCLED_FILES } else { 0 }));
+        let fault = settings.sync_fault.clone();
+        let syncer = Syncer::start(LogFiles { db: db.clone(), mark, padding: padding.clone(), fault, failure: None })?;
         let mut without_waiting = WriteOptions::default();
         without_waiting.set_no_slowdown(true);
-        Ok(RocksDisk { db, syncer, without_waiting })
+        Ok(RocksDisk { db, padding, syncer, without_waiting })
     }
 }
 
@@ -104,11 +109,15 @@ fn range(from: &[u8], to: &[u8]) -> ReadOptions {
 
 impl LogDisk for RocksDisk {
     fn write(&self, batch: DiskBatch) -> io::Result<()> {
-        self.db.write(changes(&batch)).map_err(io::Error::other)
+        let changes = changes(&batch);
+        let _writing = self.padding.before_write(changes.size_in_bytes());
+        self.db.write(changes).map_err(io::Error::other)
     }
 
     fn try_write(&self, batch: &DiskBatch) -> io::Result<bool> {
-        match self.db.write_opt(changes(batch), &self.without_waiting) {
+        let changes = changes(batch);
+        let _writing = self.padding.before_write(changes.size_in_bytes());
+        match self.db.write_opt(changes, &self.without_waiting) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
             Err(error) => Err(io::Error::other(error)),

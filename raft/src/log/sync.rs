@@ -1,126 +1,165 @@
-//! The thread that syncs the log. One fsync covers all writes made during the previous fsync.
+//! The threads that sync the log. One fsync covers all writes made during the previous fsync.
 //!
-//! Invariant: after a failed write or fsync nothing is reported as durable, because the kernel may
-//! have dropped the pages. Recovery writes the records that it reads to new, synced files.
+//! If an fsync had one waiter and no other waits, its thread also runs the tasks that commit, apply
+//! and answer. A second thread takes the next fsync meanwhile.
+//!
+//! Invariants: one fsync runs at a time, and at most one thread runs tasks. After a failed write or
+//! fsync nothing is reported as durable, because the kernel may have dropped the pages. Recovery
+//! writes the records that it reads to new, synced files.
 
-use std::fmt::Display;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
+use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::DB;
 
 use super::disk::Synced;
+use super::padding::Padding;
 use super::synced_mark::SyncedMark;
 use crate::limits::SYNC_QUEUE_MAX;
 use crate::options::SyncFault;
 
-/// Remembers the first failure of the log.
-pub(crate) struct LogFailure {
-    dir: PathBuf,
-    first: OnceLock<String>,
+const THREADS: usize = 2;
+
+/// The files that an fsync needs. The thread that holds them is the one that syncs.
+pub(super) struct LogFiles {
+    pub db: Arc<DB>,
+    pub mark: SyncedMark,
+    pub padding: Arc<Padding>,
+    pub fault: Option<SyncFault>,
+    /// The first failure. No fsync runs after it.
+    pub failure: Option<String>,
 }
 
-impl LogFailure {
-    pub fn new(dir: &Path) -> LogFailure {
-        LogFailure { dir: dir.to_owned(), first: OnceLock::new() }
-    }
-
-    /// The first failure as a sentence for the operator.
-    pub fn message(&self) -> Option<&str> {
-        self.first.get().map(String::as_str)
-    }
-
-    pub fn check(&self) -> io::Result<()> {
-        match self.message() {
-            None => Ok(()),
-            Some(message) => Err(io::Error::other(message)),
+impl LogFiles {
+    fn unless_failed(&mut self, step: fn(&mut LogFiles) -> io::Result<()>) {
+        if self.failure.is_none() {
+            self.failure = step(self).err().map(|error| error.to_string());
         }
     }
 
-    /// Records a failure. All later calls of the log fail with the first recorded cause.
-    pub fn record(&self, cause: &dyn Display) -> io::Error {
-        let message = self.first.get_or_init(|| {
-            let message = format!(
-                "the raft log in {} failed ({cause}) and accepts nothing until it is opened anew; check that disk",
-                self.dir.display()
-            );
-            tracing::error!("{message}");
-            message
-        });
-        io::Error::other(message.clone())
+    fn sync_wal(&mut self) -> io::Result<()> {
+        self.fault.as_ref().map_or(Ok(()), |fault| fault())?;
+        self.padding.extend();
+        let sequence = self.db.latest_sequence_number();
+        self.db.flush_wal(true).map_err(io::Error::other)?;
+        self.mark.set(sequence)
     }
 
-    /// The error for a record that cannot be decoded. It stops only the record's group.
-    pub fn corrupt(&self, what: &dyn Display) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, format!("the raft log in {} is damaged: {what}", self.dir.display()))
+    fn mark_due_in(&self) -> Duration {
+        if self.failure.is_some() { Duration::MAX } else { self.mark.sync_due_in() }
     }
 
-    pub fn stopped(&self) -> io::Error {
-        self.check().err().unwrap_or_else(|| io::Error::other("the raft log is closed"))
+    fn report(&self, waiters: &mut Vec<Synced>) {
+        for waiter in waiters.drain(..) {
+            waiter(self.failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure))));
+        }
     }
 }
 
-/// The thread that syncs.
-pub(super) struct Syncer {
-    queue: Option<SyncSender<Synced>>,
-    thread: Option<JoinHandle<()>>,
+struct SyncQueue {
+    waiters: Vec<Synced>,
+    /// `None` during an fsync, and after the log is closed.
+    files: Option<LogFiles>,
+    is_running_tasks: bool,
+    is_closed: bool,
 }
+
+struct SharedQueue {
+    queue: Mutex<SyncQueue>,
+    /// Wakes a thread that can sync.
+    has_work: Condvar,
+    /// Wakes those who wait for room in the queue, or for the last fsync.
+    has_synced: Condvar,
+}
+
+/// The handle of the threads. Dropping it waits for the queued fsyncs, and releases the database.
+pub(super) struct Syncer(Arc<SharedQueue>);
 
 impl Syncer {
-    pub fn start(db: Arc<DB>, mark: SyncedMark, fault: Option<SyncFault>) -> io::Result<Syncer> {
-        let (queue, waiters) = sync_channel(SYNC_QUEUE_MAX);
-        let thread = std::thread::Builder::new()
-            .name("pando-raft-log".to_owned())
-            .spawn(move || run(&waiters, &db, mark, fault.as_ref()))?;
-        Ok(Syncer { queue: Some(queue), thread: Some(thread) })
+    pub fn start(files: LogFiles) -> io::Result<Syncer> {
+        let queue = SyncQueue { waiters: Vec::new(), files: Some(files), is_running_tasks: false, is_closed: false };
+        let shared = SharedQueue { queue: Mutex::new(queue), has_work: Condvar::new(), has_synced: Condvar::new() };
+        let syncer = Syncer(Arc::new(shared));
+        for _ in 0..THREADS {
+            let shared = syncer.0.clone();
+            std::thread::Builder::new().name("pando-raft-log".to_owned()).spawn(move || shared.run())?;
+        }
+        Ok(syncer)
     }
 
     /// Queues a waiter for the next fsync that begins.
     pub fn submit(&self, waiter: Synced) {
-        let queue = self.queue.as_ref().expect("the queue is taken only by drop");
-        // If the thread has ended, its queue is closed, and the waiter gets an error here.
-        if let Err(refused) = queue.send(waiter) {
-            (refused.0)(Err(io::Error::other("the raft log's sync thread has ended")));
+        let mut queue = self.0.queue.lock();
+        self.0.has_synced.wait_while(&mut queue, |queue| queue.waiters.len() >= SYNC_QUEUE_MAX);
+        queue.waiters.push(waiter);
+        let needs_thread = queue.files.is_some() && queue.waiters.len() == 1;
+        drop(queue);
+        if needs_thread {
+            self.0.has_work.notify_one();
         }
     }
 }
 
 impl Drop for Syncer {
+    // The threads are not joined, because a task on one of them may be the last user of the log.
     fn drop(&mut self) {
-        self.queue = None;
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        let mut queue = self.0.queue.lock();
+        self.0.has_synced.wait_while(&mut queue, |queue| queue.files.is_none() || !queue.waiters.is_empty());
+        queue.files = None;
+        queue.is_closed = true;
+        self.0.has_work.notify_all();
     }
 }
 
-fn run(waiters: &Receiver<Synced>, db: &DB, mut mark: SyncedMark, fault: Option<&SyncFault>) {
-    let mut batch = Vec::new();
-    let mut result = Ok(());
-    loop {
-        if mark.sync_due_in().is_zero() {
-            result = result.and(mark.sync().map_err(|e| e.to_string()));
-        }
-        match waiters.recv_timeout(mark.sync_due_in()) {
-            Ok(first) => batch.push(first),
-            Err(RecvTimeoutError::Timeout) => continue,
-            Err(RecvTimeoutError::Disconnected) => return,
-        }
-        batch.extend(waiters.try_iter().take(SYNC_QUEUE_MAX));
-        // No fsync runs after the first failure.
-        result = result.and_then(|()| sync(db, &mut mark, fault).map_err(|e: io::Error| e.to_string()));
-        for waiter in batch.drain(..) {
-            waiter(result.clone().map_err(io::Error::other));
+impl SharedQueue {
+    fn run(&self) {
+        let mut batch = Vec::new();
+        let mut queue = self.queue.lock();
+        while let Some(mut files) = self.wait_for_work(&mut queue) {
+            std::mem::swap(&mut batch, &mut queue.waiters);
+            MutexGuard::unlocked(&mut queue, || {
+                if files.mark_due_in().is_zero() {
+                    files.unless_failed(|files| files.mark.sync());
+                }
+                if !batch.is_empty() {
+                    files.unless_failed(LogFiles::sync_wal);
+                }
+            });
+            if batch.len() == 1 && queue.waiters.is_empty() && !queue.is_running_tasks {
+                queue.is_running_tasks = true;
+                MutexGuard::unlocked(&mut queue, || self.report_and_run_tasks(files, &mut batch));
+                queue.is_running_tasks = false;
+            } else {
+                MutexGuard::unlocked(&mut queue, || files.report(&mut batch));
+                queue.files = Some(files);
+                self.has_synced.notify_all();
+            }
         }
     }
-}
 
-fn sync(db: &DB, mark: &mut SyncedMark, fault: Option<&SyncFault>) -> io::Result<()> {
-    fault.map_or(Ok(()), |fault| fault())?;
-    let sequence = db.latest_sequence_number();
-    db.flush_wal(true).map_err(io::Error::other)?;
-    mark.set(sequence)
+    /// Takes the files when there is something to sync. `None` after the log is closed.
+    fn wait_for_work(&self, queue: &mut MutexGuard<'_, SyncQueue>) -> Option<LogFiles> {
+        while !queue.is_closed {
+            let due_in = queue.files.as_ref().map_or(Duration::MAX, LogFiles::mark_due_in);
+            if queue.files.is_some() && (!queue.waiters.is_empty() || due_in.is_zero()) {
+                return queue.files.take();
+            }
+            self.has_work.wait_for(queue, due_in);
+        }
+        None
+    }
+
+    fn report_and_run_tasks(&self, files: LogFiles, batch: &mut Vec<Synced>) {
+        pando_tasks::with_woken_tasks(|| {
+            files.report(batch);
+            let mut queue = self.queue.lock();
+            queue.files = Some(files);
+            self.has_synced.notify_all();
+            if !queue.waiters.is_empty() {
+                self.has_work.notify_one();
+            }
+        });
+    }
 }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use openraft::Snapshot;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use pando_tasks::run_blocking;
 use pando_types::ShardId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -21,7 +22,7 @@ use crate::image::{Image, ImageData, SpoolWriter, whole_path};
 use crate::limits::{IMAGE_CHUNK_BYTES_MAX, IMAGE_POLL};
 use crate::mark::Mark;
 use crate::raft_types::{ImageMeta, Vote};
-use crate::tasks::{Alive, off_workers};
+use crate::tasks::Alive;
 use crate::transport::Consensus;
 
 /// Names a transfer among all that reach one replica.
@@ -88,7 +89,7 @@ where
                 next = ImageMessage::Finish { id, chunks };
             }
             ImageAnswer::Next => {
-                next = match off_workers(|| source.next()).map_err(|e| SendError::Image(e.to_string()))? {
+                next = match run_blocking(|| source.next()).map_err(|e| SendError::Image(e.to_string()))? {
                     Some(bytes) if bytes.len() > IMAGE_CHUNK_BYTES_MAX => {
                         return Err(SendError::Image(format!("a chunk of {} bytes is too long", bytes.len())));
                     }
@@ -177,7 +178,7 @@ impl Receiver {
             return Err("another image is being installed".to_owned());
         }
         *current = None; // closes the file before it is made anew
-        let writer = off_workers(|| SpoolWriter::create(&self.dir, self.group, &Mark::from(&meta)));
+        let writer = run_blocking(|| SpoolWriter::create(&self.dir, self.group, &Mark::from(&meta)));
         let stage = Stage::Receiving(writer.map_err(|e| self.disk(&e))?);
         *current = Some(Incoming { id, vote, meta, stage });
         Ok(ImageAnswer::Next)
@@ -199,7 +200,7 @@ impl Receiver {
                 if writer.chunks() != chunks {
                     return Err(format!("{} of {chunks} chunks arrived", writer.chunks()));
                 }
-                let image = off_workers(|| writer.finish()).map_err(|e| self.disk(&e))?;
+                let image = run_blocking(|| writer.finish()).map_err(|e| self.disk(&e))?;
                 let snapshot = Snapshot { meta: incoming.meta.clone(), snapshot: ImageData::Spooled(image) };
                 let alive = self.alive.lock().await.clone().ok_or("the group is shut down")?;
                 let (raft, vote) = (raft.clone(), incoming.vote);
@@ -247,7 +248,7 @@ fn chunk(current: &mut Option<Incoming>, id: TransferId, number: u64, bytes: &By
     if number != writer.chunks() {
         return Err(format!("chunk {number} came, {} was expected", writer.chunks()));
     }
-    off_workers(|| writer.push(bytes)).map_err(|e| format!("image file: {e}"))?;
+    run_blocking(|| writer.push(bytes)).map_err(|e| format!("image file: {e}"))?;
     Ok(ImageAnswer::Next)
 }
 

@@ -11,6 +11,7 @@ mod access_snapshots;
 mod adoption;
 mod appends;
 mod bandwidth;
+mod call_costs;
 mod certificates;
 mod checkpoints;
 mod client_library;

@@ -43,7 +43,8 @@ fn flip_a_bit(data: &Path) {
 
 fn flip_middle(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
-    let middle = bytes.len() / 2;
+    // A new file of the log ends with padding.
+    let middle = bytes.iter().rposition(|byte| *byte != 0xff).unwrap() / 2;
     bytes[middle] ^= 8;
     fs::write(file, bytes).unwrap();
 }

@@ -66,7 +66,7 @@ pub const LAYERS: &[Layer] = &[
     },
     Layer {
         folder: "client-fuse",
-        imports: "client metrics types vfs",
+        imports: "client metrics tasks types vfs",
         floors: &[
             "guest",
             "mount",
@@ -147,7 +147,7 @@ pub const LAYERS: &[Layer] = &[
     },
     Layer {
         folder: "metaserver",
-        imports: "engine metrics raft rpc segments types",
+        imports: "engine metrics raft rpc segments tasks types",
         floors: &[
             "server",
             "service",
@@ -166,7 +166,7 @@ pub const LAYERS: &[Layer] = &[
     },
     Layer {
         folder: "lib/rpc",
-        imports: "types",
+        imports: "tasks types",
         floors: &[
             "pool",
             "server",
@@ -176,7 +176,7 @@ pub const LAYERS: &[Layer] = &[
     },
     Layer {
         folder: "raft",
-        imports: "types",
+        imports: "tasks types",
         floors: &[
             "host",
             "group",
@@ -188,6 +188,7 @@ pub const LAYERS: &[Layer] = &[
             "options",
             "error suspension",
             "limits machine raft_types tasks",
+            "runtime",
         ],
     },
     Layer {
@@ -201,6 +202,7 @@ pub const LAYERS: &[Layer] = &[
         floors: &["store", "error writer", "faults format", "crc"],
     },
     Layer { folder: "lib/metrics", imports: "types", floors: &["series", "operation page", "slow_log timings wait"] },
+    Layer { folder: "lib/tasks", imports: "", floors: &["inline_task lazy_task", "blocking", "run_queue"] },
     Layer {
         folder: "lib/types",
         imports: "",

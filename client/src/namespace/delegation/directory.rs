@@ -65,6 +65,8 @@ struct DelegationState {
     /// A time of the shard and when it arrived. Estimates from it lag slightly, so a local change
     /// is never dated later than its delivery.
     clock: (Timestamp, BootInstant),
+    /// The time of the last local change.
+    changed_at: Timestamp,
     outbox: VecDeque<PendingChange>,
     /// Undelivered attribute changes with their change numbers. They are applied again on top of
     /// the result of an earlier commit.
@@ -137,6 +139,7 @@ impl HeldDelegation {
         let state = DelegationState {
             phase: Phase::Adopting,
             clock: (Timestamp(0), begun),
+            changed_at: Timestamp(0),
             moved: VecDeque::new(),
             last_moves: HashMap::new(),
             idle_since: (0, begun),
@@ -172,6 +175,12 @@ impl HeldDelegation {
             (state.phase, state.clock, state.tree) = (Phase::Active, (time, BootInstant::now()), tree);
         }
         is_usable
+    }
+
+    /// The time of the last local change, or of the delegation's beginning.
+    pub(super) fn last_change(&self) -> Timestamp {
+        let state = self.lock();
+        state.changed_at.max(state.clock.0)
     }
 
     /// The number of cached names.
@@ -567,6 +576,7 @@ impl DelegationState {
     fn push(&mut self, time: Timestamp, change: LocalChange, answer: Option<oneshot::Sender<Committed>>) {
         self.outbox.push_back(PendingChange { delivered: Delivered { time, change }, answer });
         self.change_count += 1;
+        self.changed_at = time;
     }
 
     fn is_delivered(&self) -> bool {

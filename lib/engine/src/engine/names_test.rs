@@ -344,3 +344,34 @@ fn leader_commands_from_a_client_are_refused() {
     assert_eq!(world.run(Command::CloseSession { session }), Reply::Done, "a client may end its own session");
     assert_eq!(read::sessions(&world.view(), super::harness_test::SHARD).unwrap(), [other]);
 }
+
+#[test]
+fn computed_batch_changes_nothing_until_it_is_written() {
+    let mut world = World::new();
+    let file = world.file(InodeId::ROOT, "a");
+    let command = Command::Unlink { parent: InodeId::ROOT, name: name("a"), unheld: Some(file) };
+    let envelope =
+        pando_types::Envelope { op: pando_types::OpId { session: world.session, sequence: 9 }, acked: 0, command };
+    let entry = pando_types::LogEntry {
+        time: world.engine.time(),
+        generation: world.engine.generation(),
+        level: world.engine.level(),
+        commands: vec![envelope],
+    };
+    let before = world.dump();
+    let computed = world.engine.compute(&[entry]).unwrap();
+    assert_eq!(world.dump(), before);
+    let applied = world.engine.write(b"next", computed).unwrap();
+    assert_eq!(applied.replies, [[Reply::Unlinked { inode: file, held: false }]]);
+    assert_eq!(world.lookup(InodeId::ROOT, "a"), None);
+    assert_eq!(world.engine.applied(), Some(&b"next"[..]));
+}
+
+#[test]
+#[should_panic(expected = "the state that it was computed from")]
+fn computed_batch_is_refused_after_another_batch() {
+    let mut world = World::new();
+    let computed = world.engine.compute(&[]).unwrap();
+    world.file(InodeId::ROOT, "a");
+    let _ = world.engine.write(b"late", computed);
+}

@@ -19,6 +19,8 @@ use super::{Batch, BatchWrite, Kv, KvError, Record, ScanVisitor, View};
 const BLOCK_BYTES: usize = 4 << 10;
 /// The size of a memtable on a large disk. Up to three exist at a time.
 pub const MEMTABLE_BYTES_MAX: usize = 64 << 20;
+/// The size of a memtable's Bloom filter: about ten bits for each of the smallest records.
+const MEMTABLE_FILTER_SHARE: f64 = 0.02;
 /// The size of the first level, in memtables.
 const LEVEL_MEMTABLES: u64 = 4;
 /// Most table files open at once.
@@ -98,6 +100,9 @@ fn options(cache_bytes: usize) -> Options {
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_max_write_buffer_number(3);
+    // Each create looks for a name that is absent, and most reads of a large state miss here.
+    options.set_memtable_whole_key_filtering(true);
+    options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_SHARE);
     options.set_max_background_jobs(2);
     options.set_bytes_per_sync(1 << 20);
     options.set_max_open_files(OPEN_FILES_MAX);

@@ -62,13 +62,11 @@ fn time_and_generation_never_go_back() {
 }
 
 #[test]
-fn a_batch_without_entries_writes_the_mark_alone() {
+fn a_batch_without_entries_stages_nothing() {
     let kv = MemKv::new();
     let view = kv.view();
-    let finished = Txn::new(&view, ShardId(0), None, Slots::all(), Arc::default()).finish(b"m").unwrap();
-    let mut expected = Batch::default();
-    expected.put(shard::applied_key(ShardId(0)), shard::encode_applied(b"m"));
-    assert_eq!(finished.batch, expected);
+    let finished = Txn::new(&view, ShardId(0), None, Slots::all(), Arc::default()).finish().unwrap();
+    assert_eq!(finished.batch, Batch::default());
     assert!(finished.state.is_none());
 }
 

@@ -12,7 +12,6 @@ use pando_types::request::{
 };
 use pando_types::shard_map::ShardMap;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, ShardId, SlotId};
-use tokio::task::JoinSet;
 
 use super::Meta;
 
@@ -53,21 +52,9 @@ fn first_cursors(map: &ShardMap) -> Vec<ScanCursor> {
     cursors
 }
 
-/// Runs a page to its end while the reader of the scan does other things. A paused page could hold
-/// the lock for opening a connection, for which that reader then waits.
-async fn on_own_task<T: Send + 'static>(
-    page: impl Future<Output = Result<T, FsError>> + Send + 'static,
-) -> Result<T, FsError> {
-    // The set aborts the task when the scan is dropped.
-    let mut task = JoinSet::new();
-    task.spawn(page);
-    let ended = task.join_next().await.expect("the set has a task");
-    ended.map_err(|error| FsError::bug(format!("the page of a scan has failed: {error}")))?
-}
-
 impl Meta {
     /// Pages of the names that pass the filter, in no order. See [`ScanNames`] for the flags. The
-    /// stream asks for pages only while it is polled. It checks no file permissions.
+    /// stream makes progress only while it is polled. It checks no file permissions.
     pub fn scan_names(
         &self,
         filter: ScanFilter,
@@ -130,14 +117,13 @@ impl Meta {
             let ranges = stream::iter(first_cursors(&map)).map(move |cursor| {
                 let next = Some(cursor);
                 let scan = RangeScan { map: map.clone(), next, applied: HashMap::new(), asks_follower: true };
-                let pages = stream::try_unfold((meta.clone(), request.clone(), scan), |(meta, request, mut scan)| {
-                    on_own_task(async move {
+                let pages =
+                    stream::try_unfold((meta.clone(), request.clone(), scan), |(meta, request, mut scan)| async move {
                         let Some(cursor) = scan.next.take() else { return Ok(None) };
                         let page = meta.scan_page(&mut scan, cursor, &request).await?;
                         scan.next = page.next;
-                        Ok(Some((page.rows, (meta, request, scan))))
-                    })
-                });
+                        Ok::<_, FsError>(Some((page.rows, (meta, request, scan))))
+                    });
                 pages.boxed()
             });
             Ok::<_, FsError>(ranges.flatten_unordered(RANGES_AT_ONCE))

@@ -115,7 +115,7 @@ async fn a_call_ends_at_its_timeout_and_leaves_nothing() {
     let never = pool.call(&address, &ask(3), Duration::from_millis(100)).await;
     assert!(matches!(never, Err(RpcError::TimedOut { .. })));
     assert!(begun.elapsed() < SECOND);
-    let connection = pool.connection(&address).await.unwrap();
+    let connection = pool.connection(&address, Deadline::after(LONG)).await.unwrap();
     assert!(connection.shared.lock().waiting.is_empty());
     assert_eq!(connection.shared.slots.available_permits(), REQUESTS_PER_CONNECTION_MAX);
 }
@@ -134,7 +134,7 @@ async fn silent_connection_is_closed_even_with_short_timeouts() {
         tokio::time::resume();
     };
     works().await;
-    let connection = pool.connection(&address).await.unwrap();
+    let connection = pool.connection(&address, Deadline::after(LONG)).await.unwrap();
     for _ in 0..3 {
         time_out_for(3).await;
         works().await;
@@ -383,4 +383,14 @@ async fn local_call_needs_no_connection_and_keeps_timeouts() {
     drop(handler);
     let error = pool.call(&address, &ask(1), SECOND).await.unwrap_err();
     assert!(matches!(error, RpcError::Connect { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn caller_that_is_not_polled_while_it_connects_holds_up_no_other() {
+    let (_server, _, address) = start().await;
+    let pool = Pool::new();
+    let request = ask(1);
+    let mut paused = Box::pin(pool.call(&address, &request, 2 * LONG));
+    assert!(futures::poll!(paused.as_mut()).is_pending());
+    assert_eq!(pool.call(&address, &request, LONG).await.unwrap().result, Ok(Response::Done));
 }
