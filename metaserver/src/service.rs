@@ -38,8 +38,7 @@ mod tenant;
 #[derive(Default, Clone)]
 pub struct Service {
     backend: Arc<RwLock<Backend>>,
-    /// Held during an fsck, so that only one runs at a time.
-    fsck_lock: Arc<tokio::sync::Mutex<()>>,
+    fsck_threads: cluster::FsckThreads,
     detached: detached::Permits,
     key_tenants: Arc<KeyTenants>,
     /// The number of local replicas whose shard had no leader with a majority at the last check.

@@ -48,8 +48,7 @@ pub async fn run(args: &FsckArgs, as_json: bool) -> anyhow::Result<ExitCode> {
 async fn check(meta: &Meta, args: &FsckArgs) -> Result<Findings, FsError> {
     let start = Instant::now();
     let time_left = || args.timeout.saturating_sub(start.elapsed());
-    let mut metadata = meta.fsck(time_left()).await?;
-    let comparisons = meta.compare_replicas(time_left()).await?;
+    let (mut metadata, comparisons) = tokio::try_join!(meta.fsck(time_left()), meta.compare_replicas(time_left()))?;
     metadata.problems.extend(comparisons.iter().filter_map(Comparison::problem));
     let crossing_links = match meta.links_between_tenants(time_left()).await {
         // Servers of an older release cannot search, and damage that stops the search comes first.

@@ -1,7 +1,7 @@
 //! Checks the invariants of a shard's state, for `pando fsck`, tests and the simulation.
 //!
 //! It makes one pass over the shard's slots and its own records, with point reads. It needs a few
-//! bits of memory for each inode, and the segments of one slot. It repairs nothing.
+//! bits of memory for each inode, and the segments and inode runs of one slot. It repairs nothing.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -22,6 +22,7 @@ mod inodes;
 mod names;
 mod projects;
 mod records;
+mod runs;
 
 /// Most problems that a report lists.
 const PROBLEMS_MAX: usize = 1000;
@@ -41,7 +42,7 @@ pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
     }
     for (from, to) in keys::of_owner(&check.slots.clone(), shard) {
         let mut failure = None;
-        view.scan(&from, &to, &mut |key, value| match check.record(key, value) {
+        view.scan_uncached(&from, &to, &mut |key, value| match check.record(key, value) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
                 failure = Some(error);
@@ -69,6 +70,7 @@ struct Check<'v, V: View> {
     slot: u32,
     next: u64,
     live: BTreeMap<SegmentId, u64>,
+    runs: runs::InodeRuns,
     /// The inode that owns the current record, cached.
     owner: Option<(InodeId, Option<Inode>)>,
     /// The last result of `has_names_here`, cached.
@@ -99,6 +101,7 @@ impl<'v, V: View> Check<'v, V> {
             slot: 0,
             next: counter::first(SlotId(0)),
             live: BTreeMap::new(),
+            runs: runs::InodeRuns::default(),
             owner: None,
             parent: None,
             linked: bits::InodeSet::default(),
@@ -206,6 +209,7 @@ impl<'v, V: View> Check<'v, V> {
     fn begin_slot(&mut self, slot: u32) {
         self.end_slot();
         self.slot = slot;
+        self.runs.clear();
         self.next = counter::first(SlotId(slot));
     }
 

@@ -1,11 +1,14 @@
 //! The requests of administrators: checks, garbage collection, and changes of the cluster.
 
 use std::future::ready;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use pando_engine::kv::any::AnyView;
 use pando_types::caller::Caller;
 use pando_types::request::{ClusterRequest, Collected, FsckReport, Response};
 use pando_types::{Errno, ErrorKind, FsError, ShardId};
+use tokio::sync::Semaphore;
 
 use super::{Service, answer};
 use crate::cross_shard::{cut_off, fragments};
@@ -61,10 +64,27 @@ pub(super) async fn dispatch(
     }
 }
 
+/// Bounds the shards that this node checks at the same time.
+#[derive(Clone)]
+pub(super) struct FsckThreads(Arc<Semaphore>);
+
+impl Default for FsckThreads {
+    /// Half of the cores stay free for the clients, except on the smallest machines.
+    fn default() -> FsckThreads {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        FsckThreads(Arc::new(Semaphore::new((cores / 2).max(2))))
+    }
+}
+
 async fn fsck(service: &Service, node: &LocalNode, shard: ShardId) -> Result<FsckReport, FsError> {
     let leader = node.leader(shard)?;
-    let _guard = service.fsck_lock.try_lock().map_err(|_| busy("a check"))?;
-    let mut report = leader.replica.read_long(move |view| pando_engine::fsck(view, shard)).await?;
+    let thread = service.fsck_threads.0.clone().acquire_owned().await;
+    let check = move |view: &AnyView<'_>| {
+        // The check continues even if its request is dropped.
+        let _thread = thread;
+        pando_engine::fsck(view, shard)
+    };
+    let mut report = leader.replica.read_long(check).await?;
     report.problems.extend(leader.stalled.purge_problems());
     if shard == ShardId(0) {
         // Damage can make this search fail, and must then be reported itself.

@@ -25,6 +25,9 @@ impl<V: View> Check<'_, V> {
         let next = self.next;
         let slot_known = id.slot().0 == self.slot;
         self.expect(slot_known, || format!("inode {id} is stored in the wrong slot"));
+        if slot_known {
+            self.runs.add(id, head.into());
+        }
         self.expect(id.sequence() < next, || format!("inode {id} is not below its slot's counter, {next}"));
         let generation = self.state.map_or(head.birth, |state| state.generation);
         self.expect(head.birth <= generation, || {

@@ -7,6 +7,7 @@ use pando_types::{FileKind, InodeId};
 
 use super::Check;
 use super::bits::InodeSet;
+use super::runs::LinkFacts;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::{self, Head, Inode};
@@ -17,6 +18,13 @@ impl<V: View> Check<'_, V> {
     /// Reads an inode's head. A damaged inode counts as absent; the pass reports it separately.
     fn head(&self, id: InodeId) -> Result<Option<Head>, KvError> {
         Ok(self.view.get(&inode::key(id))?.and_then(|value| Head::decode(&value).ok().map(|(head, _)| head)))
+    }
+
+    fn link_facts(&self, id: InodeId) -> Result<Option<LinkFacts>, KvError> {
+        match self.runs.find(id) {
+            Some(facts) => Ok(Some(facts)),
+            None => Ok(self.head(id)?.map(LinkFacts::from)),
+        }
     }
 
     /// Reads the inode that owns the current record, with a cache of one.
@@ -41,7 +49,7 @@ impl<V: View> Check<'_, V> {
             self.report.names_of_others.add(id, directory.directory(parent));
             return Ok(());
         }
-        let Some(head) = self.head(id)? else {
+        let Some(head) = self.link_facts(id)? else {
             return Err(Corrupt(format!(
                 "name {name} in directory {parent} refers to inode {id}, which does not exist"
             ))
@@ -51,7 +59,10 @@ impl<V: View> Check<'_, V> {
             format!("name {name} in directory {parent} has another kind than inode {id}")
         });
         self.expect(id != InodeId::ROOT, || format!("name {name} in directory {parent} refers to the root directory"));
-        if !head.is_dir() && head.nlink > 1 && self.view.get(&backlink::key(id, parent, &name))?.is_some() {
+        if head.kind != FileKind::Directory
+            && head.nlink > 1
+            && self.view.get(&backlink::key(id, parent, &name))?.is_some()
+        {
             return Ok(());
         }
         self.expect(head.nlink > 0, || {

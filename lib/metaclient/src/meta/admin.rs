@@ -27,6 +27,8 @@ use crate::retry;
 
 /// Shards that are compared at once: each keeps one core of its nodes busy.
 const COMPARISONS_IN_PARALLEL: usize = 4;
+/// The shards that fsck asks at the same time. Each node bounds its own threads.
+const CHECKS_IN_PARALLEL: usize = 1024;
 /// How long a node may take for the totals of all its shards.
 const SUM_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -229,8 +231,10 @@ impl Meta {
 
     async fn fsck_shards(&self, deadline: Instant) -> Result<FsckReport, FsError> {
         let mut sum = FsckReport::default();
-        for (shard, slot) in self.current_shards().await? {
-            let found = self.connection().call_long(slot, RunFsck { shard }, deadline).await?;
+        let checks = futures::stream::iter(self.current_shards().await?)
+            .map(|(shard, slot)| self.connection().call_long(slot, RunFsck { shard }, deadline));
+        let mut reports = checks.buffered(CHECKS_IN_PARALLEL).boxed();
+        while let Some(found) = reports.try_next().await? {
             sum.inodes += found.inodes;
             sum.problems.extend(found.problems);
             sum.orphans += found.orphans;
