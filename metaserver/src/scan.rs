@@ -2,9 +2,11 @@
 //!
 //! Not here: reading the records (engine). Invariants: a replica answers only after it has caught
 //! up with the index in the request. Pages are read at the lowest priority of the processor.
+//! On a node with many changes, scans take at most [`BUSY_CORE_SHARE`] of the cores.
 
 use std::time::Duration;
 
+use nix::time::{ClockId, clock_gettime};
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
 use pando_engine::{Kv, ReadError, read};
@@ -17,7 +19,14 @@ use tokio::time::Instant;
 use crate::node::LocalNode;
 
 /// The pages that a process reads at the same time. Each takes a thread and a few MiB.
-static PAGES: Semaphore = Semaphore::const_new(4);
+const PAGES_MAX: usize = 4;
+static PAGES: Semaphore = Semaphore::const_new(PAGES_MAX);
+/// A node is busy above this many log entries a second. Then a low priority is not enough, because
+/// a scan also takes caches and memory bandwidth.
+const BUSY_ENTRIES_PER_SECOND: f64 = 200.0;
+const BUSY_CORE_SHARE: f64 = 0.03;
+/// Far below the time that a client waits for a page.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A follower that needs longer to catch up leaves the page to the leader.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(5);
@@ -58,6 +67,8 @@ async fn page<T: Send + 'static>(
     }
     let permit = PAGES.acquire().await.map_err(|_| FsError::bug("the scans are closed"))?;
     let (tenant, (sender, answer)) = (caller.tenant, oneshot::channel());
+    let begun = Instant::now();
+    let applied_before = applied_entries(node);
     let scan = move || {
         // SAFETY: `nice` takes no pointer. On Linux it changes only this thread, which ends here.
         unsafe { libc::nice(19) };
@@ -68,11 +79,37 @@ async fn page<T: Send + 'static>(
             let (slots, projects) = (read::slots(&view, applied.shard)?, read::projects(&view, applied.shard)?);
             read(&view, &slots, &|project| tenant == TenantId::DEFAULT || projects.tenant_id_of(project) == tenant)
         })();
-        drop((sender.send(page.map_err(|error| replica.read_error(error))), permit));
+        let page = page.map_err(|error| replica.read_error(error));
+        drop(sender.send((page, thread_time(), permit)));
     };
     let failed = |_| FsError::unavailable("a scan could not be started");
     std::thread::Builder::new().name("scan".into()).spawn(scan).map_err(failed)?;
-    answer.await.map_err(|_| FsError::bug("a scan failed"))?
+    let (page, worked, permit) = answer.await.map_err(|_| FsError::bug("a scan failed"))?;
+    let entries = applied_entries(node).saturating_sub(applied_before);
+    if entries > 1 && entries as f64 > BUSY_ENTRIES_PER_SECOND * begun.elapsed().as_secs_f64() {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        // The pause delays the next page, so a scan of a few pages stays fast.
+        tokio::spawn(async move {
+            tokio::time::sleep_until(begun + page_interval(worked, cores)).await;
+            drop(permit);
+        });
+    }
+    page
+}
+
+/// The sum over this node's replicas.
+fn applied_entries(node: &LocalNode) -> u64 {
+    node.replicas().iter().map(|replica| replica.group.applied_index()).sum()
+}
+
+/// The CPU time that this thread has used.
+fn thread_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
+}
+
+/// How long a page that took `worked` of CPU time keeps its place on a busy node.
+fn page_interval(worked: Duration, cores: usize) -> Duration {
+    worked.mul_f64(PAGES_MAX as f64 / (BUSY_CORE_SHARE * cores as f64)).min(PAUSE_MAX)
 }
 
 fn view_is_whole(view: &AnyView<'_>, shard: ShardId) -> Result<(), ReadError> {
