@@ -37,7 +37,7 @@ mod open_files;
 mod read;
 mod recall_queue;
 mod recalls;
-mod sessions;
+pub(crate) mod sessions;
 mod snapshot_reads;
 pub(crate) mod stalled;
 pub(crate) mod sweep;

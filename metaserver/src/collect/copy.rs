@@ -11,11 +11,12 @@ use bytes::Bytes;
 use pando_segments::{Store, Writer};
 use pando_types::command::{MovedExtent, NewSegment, Repack};
 use pando_types::limits::EXTENTS_PER_REPACK_MAX;
-use pando_types::request::{CloseSession, KeepAlive, OpenSession};
-use pando_types::{Command, Extent, FsError, InodeId, Reply, SegmentId, SessionId, ShardId};
+use pando_types::request::{CloseSession, DeclareHoldings, KeepAlive, OpenSession};
+use pando_types::{Command, Extent, FeatureLevel, FsError, InodeId, Reply, SegmentId, SessionId, ShardId};
 
 use crate::cluster::store::NodeStore;
 use crate::leader::Leader;
+use crate::leader::sessions::SERVER_DECLARATION;
 use crate::node::peers::PeerClient;
 use crate::tasks::Pace;
 
@@ -52,10 +53,24 @@ impl<'a> CopySession<'a> {
         let store = store.opened()?;
         let session = peers.ask_shard(ShardId(0), None, request).await?;
         let copies = CopySession { leader, peers, store, session, last_number: AtomicU64::new(0), pace };
-        if let Err(error) = leader.join_session(session).await {
+        if let Err(error) = copies.join().await {
             return copies.close().await.and(Err(error));
         }
         Ok(copies)
+    }
+
+    /// Joins the leader's shard, and says there and at shard 0 that the session is no client's.
+    async fn join(&self) -> Result<(), FsError> {
+        let session = self.session;
+        self.leader.join_session(session).await?;
+        if self.leader.replica.proposer.level() < FeatureLevel::HOLDINGS {
+            return Ok(());
+        }
+        if self.leader.replica.shard != ShardId(0) {
+            let request = DeclareHoldings { shard: ShardId(0), session, declaration: SERVER_DECLARATION };
+            self.peers.ask_shard(ShardId(0), None, request).await?;
+        }
+        self.leader.declare(session, SERVER_DECLARATION).await
     }
 
     pub async fn close(self) -> Result<(), FsError> {

@@ -212,7 +212,7 @@ impl Leader {
         // A new leader must first learn which clients poll for recalls.
         self.find_old_leases().await?;
         self.wait_for_old_leases(SessionId::LEADER, SlotMask::ALL).await;
-        let sessions = self.present_sessions().await?;
+        let sessions = self.client_sessions().await?;
         let clients = self.clients.pollers(sessions, self.is_new_leader());
         if clients.iter().all(|session| TenantId::of(*session) == TenantId::DEFAULT) {
             return Ok(self.closed_among(inodes, &clients, pace));

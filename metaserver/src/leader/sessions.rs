@@ -11,7 +11,7 @@ use pando_engine::keys::session;
 use pando_engine::{ReadError, View, read};
 use pando_rpc::time_scale::session_ttl;
 use pando_types::caller::TenantId;
-use pando_types::holdings::{Declaration, Holdings};
+use pando_types::holdings::{Declaration, Holdings, SlotMask};
 use pando_types::limits::SESSION_TTL_MS;
 use pando_types::{Command, Errno, FsError, Reply, SessionId, ShardId};
 use tokio::time::Instant;
@@ -25,6 +25,11 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(SESSION_TTL_MS / 30);
 const STALL_MIN: Duration = Duration::from_millis(SESSION_TTL_MS / 10);
 /// How often the sessions are reloaded from the state, in case an effect was lost.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Marks a session in which a server writes segments. It opens no files, so a new leader need not
+/// wait for it if its server has died. No declaration can follow this number.
+pub(crate) const SERVER_DECLARATION: Declaration =
+    Declaration { number: u64::MAX, holdings: Holdings::Present(SlotMask::NONE) };
 
 impl Leader {
     /// Opens a session. If `client_key` is not 0, it replaces the previous session with that key.
@@ -86,9 +91,25 @@ impl Leader {
     }
 
     /// The open sessions whose clients are not away, in order.
-    pub(super) async fn present_sessions(&self) -> Result<Vec<SessionId>, FsError> {
+    async fn present_sessions(&self) -> Result<Vec<SessionId>, FsError> {
         let all = self.replica.read(|view| read::all_holdings(view, self.replica.shard)).await?;
         Ok(all.into_iter().filter(|(_, holdings)| *holdings != Holdings::Away).map(|(session, _)| session).collect())
+    }
+
+    /// Like [`Leader::present_sessions`], without those of servers.
+    pub(super) async fn client_sessions(&self) -> Result<Vec<SessionId>, FsError> {
+        let shard = self.replica.shard;
+        let sessions = self.replica.read(|view| {
+            let mut sessions = Vec::new();
+            for (session, holdings) in read::all_holdings(view, shard)? {
+                let is_server = holdings == SERVER_DECLARATION.holdings && is_of_server(view, shard, session)?;
+                if holdings != Holdings::Away && !is_server {
+                    sessions.push(session);
+                }
+            }
+            Ok(sessions)
+        });
+        sessions.await
     }
 
     /// Ends the silent sessions. Those that are away are only forgotten here.
@@ -172,4 +193,9 @@ pub(crate) async fn expire(leader: Arc<Leader>, ttl: Duration) {
 /// Whether a session is open in this shard.
 pub(super) fn is_open(view: &impl View, shard: ShardId, session: SessionId) -> Result<bool, ReadError> {
     Ok(view.get(&session::key(shard, session))?.is_some())
+}
+
+fn is_of_server(view: &impl View, shard: ShardId, session: SessionId) -> Result<bool, ReadError> {
+    let Some(value) = view.get(&session::key(shard, session))? else { return Ok(false) };
+    Ok(session::Session::decode(&value)?.declaration == Some(SERVER_DECLARATION))
 }

@@ -553,3 +553,24 @@ mod compare;
 
 #[path = "file_locks_test.rs"]
 mod file_locks;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn session_of_a_dead_server_keeps_no_deleted_file() {
+    use pando_types::request::{CloseSession, CollectGarbage, DeclareHoldings, ReadTotals};
+
+    let root = tempfile::tempdir().unwrap();
+    let shard = ShardId(0);
+    let (server, of_server) = start(root.path(), LONG_TTL).await;
+    let declaration = crate::leader::sessions::SERVER_DECLARATION;
+    of_server.ask(DeclareHoldings { shard, session: of_server.session, declaration }).await.unwrap();
+    server.shutdown().await.unwrap();
+
+    let (server, client) = start(root.path(), LONG_TTL).await;
+    let file = client.make(create(InodeId::ROOT, "a", NewNode::File)).await.inode;
+    client.change(unlink(InodeId::ROOT, "a", Some(file))).await;
+    client.ask(CloseSession { shard, session: client.session }).await.unwrap();
+    client.ask(CollectGarbage { shard }).await.unwrap();
+    let Ok(Response::Totals(totals)) = client.ask(ReadTotals { shard }).await else { panic!("no totals") };
+    assert_eq!(totals.inodes, 1);
+    server.shutdown().await.unwrap();
+}
