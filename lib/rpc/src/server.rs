@@ -269,10 +269,17 @@ impl<H: Handler> Connection<H> {
                 done = self.requests.next() => self.finish(done),
             }
             self.finish_ready().await;
-            if !stopping {
-                self.take_requests().await?;
+            loop {
+                if !stopping {
+                    self.take_requests().await?;
+                }
+                let load = self.load;
+                self.write().await?;
+                // Requests that have finished during the write make room for those that were read.
+                if self.load == load {
+                    break;
+                }
             }
-            self.write().await?;
             if (stopping || self.place.was_refused()) && self.requests.0.is_empty() {
                 return Ok(());
             }
