@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -121,10 +122,13 @@ fn creates_in_a_new_directory_stay_local_while_full_trees_are_evicted() {
     const FILES: usize = 10_000;
     let setup = SingleServer::start_in_memory(1);
     let mount = setup.mount(0);
-    let busy = new_directory(&setup);
+    let mut directories: Vec<_> = (0..=DIRECTORIES).map(|number| mount.join(number.to_string())).collect();
+    directories.iter().for_each(|directory| fs::create_dir(directory).unwrap());
+    // The busy directory would be the first to go in the order of inodes.
+    directories.sort_by_key(|directory| fs::metadata(directory).unwrap().ino());
+    let busy = directories.remove(0);
     let create = |path: PathBuf| sys::mknod(&path, libc::S_IFREG | 0o644, 0).unwrap();
-    for directory in (0..DIRECTORIES).map(|number| mount.join(number.to_string())) {
-        fs::create_dir(&directory).unwrap();
+    for directory in directories {
         for number in 0..FILES {
             create(directory.join(number.to_string()));
             if number % 1000 == 0 {
