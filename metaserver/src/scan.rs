@@ -2,7 +2,7 @@
 //!
 //! Not here: reading the records (engine). Invariants: a replica answers only after it has caught
 //! up with the index in the request. Pages are read at the lowest priority of the processor.
-//! On a node with many changes, scans take at most [`BUSY_CORE_SHARE`] of the cores.
+//! On a node with many changes, scans take about [`BUSY_CORE_SHARE`] of the cores.
 
 use std::time::Duration;
 
@@ -107,7 +107,7 @@ fn thread_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
 
-/// How long a page that took `worked` of CPU time keeps its place on a busy node.
+/// How long a page that took `worked` of CPU time keeps its permit on a busy node.
 fn page_interval(worked: Duration, cores: usize) -> Duration {
     worked.mul_f64(PAGES_MAX as f64 / (BUSY_CORE_SHARE * cores as f64)).min(PAUSE_MAX)
 }

@@ -27,8 +27,8 @@ impl Drop for Tasks {
     }
 }
 
-/// Runs work of some milliseconds on a thread that the kernel interrupts for all others, and waits
-/// for it. A single-threaded runtime runs it directly.
+/// Runs work of some milliseconds on a new thread with a low priority, and waits for it. A
+/// single-threaded runtime runs it directly.
 pub(crate) fn run_at_low_priority<T: Send>(work: &mut (impl FnMut() -> T + Send)) -> T {
     let runtime = Handle::current();
     if runtime.runtime_flavor() != RuntimeFlavor::MultiThread {

@@ -261,7 +261,7 @@ impl Leader {
         Ok(guard)
     }
 
-    /// The result lists every lease that the command invalidates as a directory.
+    /// Like [`touched`], but `directories` has all leases that the command must revoke.
     fn touched_by(&self, command: &Command, by: SessionId) -> Touched {
         let view = self.replica.kv.view();
         let mut touched = touched(&view, command, by);

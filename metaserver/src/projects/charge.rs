@@ -51,7 +51,7 @@ async fn apply(node: &LocalNode, leader: &Leader, envelope: Envelope, may_cross:
     }
 }
 
-/// Gets the change what `reply` asks for, and applies it again, until it needs nothing more.
+/// Fetches the allowance or prepares the move that `reply` asks for, and applies the change again.
 async fn retry(
     node: &LocalNode,
     leader: &Leader,

@@ -24,8 +24,13 @@ fn names(folder: &Path) -> BTreeSet<String> {
 
 /// The requests that a mount has sent to the servers.
 pub fn requests(mount: &Path) -> u64 {
+    metric_sum(mount, "metadata_call_seconds_count")
+}
+
+/// The sum of a mount's metric over all its labels.
+pub fn metric_sum(mount: &Path, name: &str) -> u64 {
     let text = String::from_utf8(sys::getxattr(mount, "pando.metrics").unwrap()).unwrap();
-    let counts = text.lines().filter(|line| line.contains("metadata_call_seconds_count"));
+    let counts = text.lines().filter(|line| line.contains(name));
     counts.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }
 

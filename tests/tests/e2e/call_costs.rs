@@ -11,7 +11,7 @@ use pando_tests::needs;
 use pando_tests::pando::{DEADLINE, run};
 use pando_tests::sys;
 
-use crate::adoption::requests;
+use crate::adoption::{metric_sum, requests};
 use crate::single_server::SingleServer;
 
 const CALLS: usize = 50;
@@ -54,9 +54,7 @@ fn cost(setup: &SingleServer, call: impl Fn(usize)) -> Cost {
 
 /// The requests that the kernel has sent to a mount.
 fn trips(mount: &Path) -> u64 {
-    let text = String::from_utf8(sys::getxattr(mount, "pando.metrics").unwrap()).unwrap();
-    let counts = text.lines().filter(|line| line.contains("pando_operation_seconds_count"));
-    counts.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    metric_sum(mount, "pando_operation_seconds_count")
 }
 
 fn new_directory(setup: &SingleServer) -> PathBuf {
