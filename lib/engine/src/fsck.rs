@@ -10,7 +10,6 @@ use pando_types::request::FsckReport;
 use pando_types::{FeatureLevel, InodeId, SegmentId, ShardId, SlotId};
 
 use crate::error::{Corrupt, EngineError, ReadError};
-use crate::keys::inode::Inode;
 use crate::keys::shard::ShardState;
 use crate::keys::slots::Slots;
 use crate::keys::usage::SlotUsage;
@@ -20,6 +19,8 @@ use crate::kv::{KvError, View};
 mod bits;
 mod inodes;
 mod names;
+mod owned;
+mod owners;
 mod projects;
 mod records;
 mod runs;
@@ -53,7 +54,7 @@ pub fn fsck(view: &impl View, shard: ShardId) -> Result<FsckReport, ReadError> {
             return Err(error.into());
         }
     }
-    check.end_slot();
+    check.end_slot()?;
     check.end()?;
     Ok(check.report)
 }
@@ -71,8 +72,8 @@ struct Check<'v, V: View> {
     next: u64,
     live: BTreeMap<SegmentId, u64>,
     runs: runs::InodeRuns,
-    /// The inode that owns the current record, cached.
-    owner: Option<(InodeId, Option<Inode>)>,
+    owned: owned::OwnedRecords,
+    owners: owners::OwnerReader,
     /// The last result of `has_names_here`, cached.
     parent: Option<(InodeId, bool)>,
     /// Inodes that have links, directories, and inodes whose first dentry was seen.
@@ -102,7 +103,8 @@ impl<'v, V: View> Check<'v, V> {
             next: counter::first(SlotId(0)),
             live: BTreeMap::new(),
             runs: runs::InodeRuns::default(),
-            owner: None,
+            owned: owned::OwnedRecords::default(),
+            owners: owners::OwnerReader::default(),
             parent: None,
             linked: bits::InodeSet::default(),
             directories: bits::InodeSet::default(),
@@ -143,7 +145,7 @@ impl<'v, V: View> Check<'v, V> {
     fn known_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let (slot, kind, id, rest) = keys::split(key)?;
         if slot != self.slot {
-            self.begin_slot(slot);
+            self.begin_slot(slot)?;
         }
         let of_shard = kind >= KeyKind::State;
         if of_shard != (slot == SHARD_SLOT) || (!of_shard && slot >= SlotId::COUNT) {
@@ -161,7 +163,8 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::HistoryIndex => self.history_index(key)?,
             KeyKind::Inode => self.inode(InodeId(id), value)?,
             KeyKind::Dentry => self.dentry(key, value)?,
-            KeyKind::Extent | KeyKind::Xattr => self.owned(kind, key)?,
+            KeyKind::Extent => self.extent(key, value)?,
+            KeyKind::Xattr => self.xattr(key, value)?,
             KeyKind::Backlink => self.backlink(key)?,
             KeyKind::Orphan => self.orphan(InodeId(id), value)?,
             KeyKind::Segment => self.segment(key, value)?,
@@ -206,14 +209,16 @@ impl<'v, V: View> Check<'v, V> {
         });
     }
 
-    fn begin_slot(&mut self, slot: u32) {
-        self.end_slot();
+    fn begin_slot(&mut self, slot: u32) -> Result<(), KvError> {
+        self.end_slot()?;
         self.slot = slot;
         self.runs.clear();
         self.next = counter::first(SlotId(slot));
+        Ok(())
     }
 
-    fn end_slot(&mut self) {
+    fn end_slot(&mut self) -> Result<(), KvError> {
+        self.end_owned()?;
         let slot = self.slot;
         for (id, bytes) in std::mem::take(&mut self.live) {
             self.problem(format!("segment {id} has {bytes} bytes of extents in slot {slot} and no record"));
@@ -231,6 +236,7 @@ impl<'v, V: View> Check<'v, V> {
                 format!("slot {slot} says {recorded_inodes} inodes and {recorded_bytes} bytes{scope}, there are {inodes} and {bytes}")
             });
         }
+        Ok(())
     }
 
     fn end(&mut self) -> Result<(), KvError> {

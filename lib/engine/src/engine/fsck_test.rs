@@ -190,6 +190,27 @@ fn damaged_files_are_reported() {
 }
 
 #[test]
+fn inode_that_has_lost_all_records_of_a_kind_is_reported() {
+    broken("has size 1 and 0 entries", |s| s.delete(dentry::key(s.dir, &name("link"))));
+    broken("occupies 50 bytes, and occupies 0", |s| s.delete(extent::key(s.big, 0)));
+    broken("has 0 xattrs and says 1", |s| s.delete(xattr::key(s.file, b"user.a")));
+}
+
+#[test]
+fn check_reads_each_dentry_and_extent_once() {
+    const FILES: u64 = 1000;
+    let mut world = World::new();
+    for number in 0..FILES {
+        let file = world.file(ROOT, &number.to_string());
+        world.write(file, &[(0, 10)]);
+    }
+    let before = world.engine.kv().keys_used();
+    assert_eq!(fsck(&world.view(), SHARD).unwrap().problems, Vec::<String>::new());
+    // Inode, dentry, extent and segment, and the inode again as the extent's owner.
+    assert_eq!((world.engine.kv().keys_used() - before) / FILES, 5);
+}
+
+#[test]
 fn damaged_segments_are_reported() {
     let live = |live| Segment { length: 10, live, birth: Generation::FIRST }.encode();
     broken("says 9 live bytes", |s| s.put(segment::key(s.segment(1)), live(9)));

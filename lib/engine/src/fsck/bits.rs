@@ -19,6 +19,12 @@ impl InodeSet {
         new
     }
 
+    pub fn remove(&mut self, id: u64) {
+        if let Some(block) = self.blocks.get_mut(&(id / BLOCK_BITS)) {
+            block[(id % BLOCK_BITS) as usize / 64] &= !(1 << (id % 64));
+        }
+    }
+
     pub fn has(&self, id: u64) -> bool {
         self.blocks
             .get(&(id / BLOCK_BITS))
@@ -27,11 +33,10 @@ impl InodeSet {
 
     /// The ids in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u64> {
-        self.blocks.iter().flat_map(|(at, block)| {
-            (0..BLOCK_BITS)
-                .filter(|bit| block[*bit as usize / 64] & (1 << (bit % 64)) != 0)
-                .map(move |bit| at * BLOCK_BITS + bit)
-        })
+        let words = self.blocks.iter().flat_map(|(at, block)| block.iter().zip(at * (BLOCK_BITS / 64)..));
+        words
+            .filter(|(word, _)| **word != 0)
+            .flat_map(|(word, at)| (0..64).filter(move |bit| word & (1 << bit) != 0).map(move |bit| at * 64 + bit))
     }
 }
 
@@ -47,5 +52,7 @@ mod tests {
         }
         assert!(!bits.has(6));
         assert_eq!(bits.iter().collect::<Vec<_>>(), [5, 63, 64, 4096, u64::MAX]);
+        bits.remove(63);
+        assert_eq!(bits.iter().collect::<Vec<_>>(), [5, 64, 4096, u64::MAX]);
     }
 }

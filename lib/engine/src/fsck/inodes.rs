@@ -1,18 +1,17 @@
-//! Checks an inode against its dentries, extents, inline data, xattrs, back-links and orphan
-//! record.
+//! Checks an inode by itself, and against its back-links and orphan record.
+//!
+//! Not here: its dentries, extents and xattrs (`owned.rs`).
 
 use std::ops::ControlFlow;
 
-use pando_types::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX, SYMLINK_BYTES_MAX, XATTRS_PER_INODE_MAX};
-use pando_types::{Extent, FileKind, InodeId};
+use pando_types::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX, SYMLINK_BYTES_MAX};
+use pando_types::{FileKind, InodeId};
 
 use super::Check;
-use crate::error::{Corrupt, EngineError};
-use crate::keys::dentry::{self, Dentry};
-use crate::keys::inode::{DELEGATED, HAS_ACCESS_ACL, HAS_DEFAULT_ACL, IS_FRAGMENT, Inode};
-use crate::keys::{PREFIX_BYTES, after, backlink, detached, extent, orphan, xattr};
+use crate::error::EngineError;
+use crate::keys::inode::{DELEGATED, IS_FRAGMENT, Inode};
+use crate::keys::{after, backlink, detached, orphan};
 use crate::kv::View;
-use pando_types::acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR};
 
 impl<V: View> Check<'_, V> {
     pub(super) fn inode(&mut self, id: InodeId, value: &[u8]) -> Result<(), EngineError> {
@@ -27,6 +26,7 @@ impl<V: View> Check<'_, V> {
         self.expect(slot_known, || format!("inode {id} is stored in the wrong slot"));
         if slot_known {
             self.runs.add(id, head.into());
+            self.owned.add_claims(id, &inode);
         }
         self.expect(id.sequence() < next, || format!("inode {id} is not below its slot's counter, {next}"));
         let generation = self.state.map_or(head.birth, |state| state.generation);
@@ -35,7 +35,7 @@ impl<V: View> Check<'_, V> {
         });
         match head.kind {
             FileKind::Directory => self.directory(id, &inode)?,
-            FileKind::File => self.file(id, &inode)?,
+            FileKind::File => self.file(id, &inode),
             FileKind::Symlink => {
                 let length = inode.tail.len();
                 let fits =
@@ -50,7 +50,7 @@ impl<V: View> Check<'_, V> {
         if !head.is_dir() {
             self.links(id, &inode)?;
         }
-        self.xattrs(id, &inode)
+        Ok(())
     }
 
     fn directory(&mut self, id: InodeId, inode: &Inode) -> Result<(), EngineError> {
@@ -73,67 +73,18 @@ impl<V: View> Check<'_, V> {
             Err(_) => false,
         };
         self.expect(head.allocated == 0 && expected, || format!("directory {id} has content of its own"));
-        let prefix = dentry::prefix(id);
-        let (mut entries, mut subdirectories) = (0u64, 0u64);
-        self.view.scan(&prefix, &after(&prefix), &mut |_, value| {
-            entries += 1;
-            subdirectories += u64::from(Dentry::decode(value).is_ok_and(|dentry| dentry.kind == FileKind::Directory));
-            ControlFlow::Continue(())
-        })?;
-        self.expect(head.size == entries, || format!("directory {id} has size {} and {entries} entries", head.size));
-        self.expect(u64::from(head.nlink) == 2 + subdirectories, || {
-            format!("directory {id} has {} links and {subdirectories} subdirectories", head.nlink)
-        });
         let root = (id == InodeId::ROOT) == (head.parent == id);
         self.expect(root, || format!("directory {id} has parent {}", head.parent));
         Ok(())
     }
 
-    fn file(&mut self, id: InodeId, inode: &Inode) -> Result<(), EngineError> {
+    fn file(&mut self, id: InodeId, inode: &Inode) {
         let head = inode.head;
         let inline = inode.tail.len();
         self.expect(head.size <= FILE_BYTES_MAX, || format!("file {id} has size {}", head.size));
         self.expect(inline <= INLINE_BYTES_MAX && inline as u64 <= head.size, || {
             format!("file {id} has {inline} bytes of inline data and size {}", head.size)
         });
-        let prefix = extent::prefix(id);
-        let mut extents: Vec<Result<Extent, Corrupt>> = Vec::new();
-        let mut allocated = inline as u64;
-        let mut end = 0;
-        let mut from = prefix.clone();
-        // In pages, so that a file of any size fits in memory.
-        while inode.has_extents() {
-            extents.clear();
-            self.view.scan(&from, &after(&prefix), &mut |key, value| {
-                extents.push(extent::decode(key, value).map(|parts| parts.1));
-                if extents.len() == 4096 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
-            for extent in extents.drain(..) {
-                let extent = extent?;
-                self.extent(id, inode, &extent, end);
-                allocated = allocated.saturating_add(extent.length);
-                end = extent.end();
-                from = [&extent::key(id, extent.offset)[..], &[0]].concat();
-            }
-            if self.view.last(&from, &after(&prefix))?.is_none() {
-                break;
-            }
-        }
-        self.expect(head.allocated == allocated, || {
-            format!("file {id} says it occupies {} bytes, and occupies {allocated}", head.allocated)
-        });
-        Ok(())
-    }
-
-    fn extent(&mut self, id: InodeId, inode: &Inode, extent: &Extent, end: u64) {
-        let (at, size) = (extent.offset, inode.head.size);
-        self.expect(at >= end, || format!("file {id} has overlapping extents at {at}"));
-        self.expect(extent.end() <= size, || format!("file {id} has an extent at {at} beyond its size, {size}"));
-        let covered = inode.tail.iter().skip(at as usize).take(extent.length as usize);
-        let hidden = covered.copied().all(|byte| byte == 0);
-        self.expect(hidden, || format!("file {id} has inline data under its extent at {at}"));
-        let live = self.live.entry(extent.segment).or_default();
-        *live = live.saturating_add(extent.length);
     }
 
     /// Checks the back-links or the orphan record of a non-directory.
@@ -165,35 +116,6 @@ impl<V: View> Check<'_, V> {
         } else {
             self.report.links_from_others.add(id, parent);
         }
-        Ok(())
-    }
-
-    fn xattrs(&mut self, id: InodeId, inode: &Inode) -> Result<(), EngineError> {
-        let head = inode.head;
-        let (mut count, mut flags, mut readable) = (0u64, 0, true);
-        let prefix = xattr::prefix(id);
-        // If the count is 0, `owned` reports any xattr record when the pass reaches it.
-        let end = if head.xattrs == 0 { prefix.clone() } else { after(&prefix) };
-        self.view.scan(&prefix, &end, &mut |key, value| {
-            count += 1;
-            let acl = match &key[PREFIX_BYTES..] {
-                ACCESS_XATTR => HAS_ACCESS_ACL,
-                DEFAULT_XATTR => HAS_DEFAULT_ACL,
-                _ => 0,
-            };
-            flags |= acl;
-            readable &= match xattr::decode(value.to_vec()) {
-                Ok(bytes) => acl == 0 || matches!(Acl::decode(&bytes), Ok(Some(_))),
-                Err(_) => false,
-            };
-            ControlFlow::Continue(())
-        })?;
-        self.expect(count == u64::from(head.xattrs) && count <= XATTRS_PER_INODE_MAX as u64, || {
-            format!("inode {id} has {count} xattrs and says {}", head.xattrs)
-        });
-        let recorded = head.flags & (HAS_ACCESS_ACL | HAS_DEFAULT_ACL);
-        self.expect(flags == recorded, || format!("inode {id} has ACL flags {recorded} and ACLs {flags}"));
-        self.expect(readable, || format!("inode {id} has an xattr or ACL that cannot be read"));
         Ok(())
     }
 }

@@ -10,8 +10,8 @@ use super::bits::InodeSet;
 use super::runs::LinkFacts;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
-use crate::keys::inode::{self, Head, Inode};
-use crate::keys::{KeyKind, backlink, owner};
+use crate::keys::inode::{self, Head};
+use crate::keys::{backlink, owner};
 use crate::kv::{KvError, View};
 
 impl<V: View> Check<'_, V> {
@@ -27,20 +27,13 @@ impl<V: View> Check<'_, V> {
         }
     }
 
-    /// Reads the inode that owns the current record, with a cache of one.
-    fn owner(&mut self, id: InodeId) -> Result<Option<&Inode>, KvError> {
-        if self.owner.as_ref().is_none_or(|(known, _)| *known != id) {
-            let value = self.view.get(&inode::key(id))?;
-            self.owner = Some((id, value.and_then(|value| Inode::decode(&value).ok())));
-        }
-        Ok(self.owner.as_ref().and_then(|(_, inode)| inode.as_ref()))
-    }
-
     pub(super) fn dentry(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let dentry = Dentry::decode(value);
+        let parent_head = self.count_dentry(owner(key)?.0, dentry.as_ref().ok().copied())?;
         let (parent, name) = dentry::parse(key)?;
-        let dentry = Dentry::decode(value)?;
+        let dentry = dentry?;
         let id = dentry.inode;
-        let Some(directory) = self.owner(parent)?.map(|inode| inode.head).filter(Head::is_dir) else {
+        let Some(directory) = parent_head.filter(Head::is_dir) else {
             return Err(Corrupt(format!("name {name} is in inode {parent}, which is not a directory")).into());
         };
         // An inode records its directory, but not the fragment that holds its name. So such links
@@ -78,22 +71,9 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    /// Checks that an extent or xattr belongs to an inode that may have one. The check of that
-    /// inode has already counted the records.
-    pub(super) fn owned(&mut self, kind: KeyKind, key: &[u8]) -> Result<(), EngineError> {
-        let (id, _) = owner(key)?;
-        let owner = self.owner(id)?;
-        let known = match kind {
-            KeyKind::Extent => owner.is_some_and(|inode| inode.head.kind == FileKind::File && inode.has_extents()),
-            _ => owner.is_some_and(|inode| inode.head.xattrs > 0),
-        };
-        self.expect(known, || format!("a record of kind {kind:?} belongs to inode {id}, which should have none"));
-        Ok(())
-    }
-
     pub(super) fn backlink(&mut self, key: &[u8]) -> Result<(), EngineError> {
         let (id, parent, name) = backlink::parse(key)?;
-        let known = self.owner(id)?.is_some_and(|inode| !inode.head.is_dir() && inode.head.nlink > 1);
+        let known = self.link_facts(id)?.is_some_and(|inode| inode.kind != FileKind::Directory && inode.nlink > 1);
         self.expect(known, || format!("a back-link belongs to inode {id}, which should have none"));
         if !self.has_names_here(parent)? {
             self.report.links_from_others.add(id, parent);

@@ -153,7 +153,7 @@ impl<V: View> Check<'_, V> {
 
     pub(super) fn note(&mut self, id: InodeId, value: &[u8]) -> Result<(), EngineError> {
         note::decode(value)?;
-        let exists = self.view.get(&inode::key(id))?.is_some();
+        let exists = self.runs.find(id).is_some() || self.view.get(&inode::key(id))?.is_some();
         self.expect(exists, || format!("there is a note on inode {id}, which does not exist"));
         Ok(())
     }
