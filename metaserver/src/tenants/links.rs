@@ -36,6 +36,9 @@ pub(crate) async fn find_crossing(node: &LocalNode, request: FindCrossingLinks) 
     let mut files = Vec::new();
     for LinkedFile { inode, project, mut directories } in linked {
         let of_names = directories.iter().filter_map(|directory| projects.get(&live(*directory)).copied());
+        if of_names.clone().all(|of_name| of_name == project) {
+            continue;
+        }
         let all: Vec<ProjectId> = of_names.chain([project]).collect();
         let sides: BTreeSet<_> = all.iter().map(|project| side(&table, tree, *project)).collect();
         // While a project is counted, most files have another one than their directory.

@@ -62,6 +62,33 @@ fn link_that_is_older_than_a_tenant_is_named_by_its_creation_and_by_fsck() {
 }
 
 #[test]
+fn fsck_names_the_crossing_links_of_every_shard_once() {
+    needs::pando();
+    let mut cluster = Cluster::start(1);
+    for shard in [0, 0, 1] {
+        split(&cluster, shard);
+    }
+    let mount = cluster.mount();
+    fs::create_dir(mount.join("red")).unwrap();
+    let mut expected = Vec::new();
+    // Directories at the top are spread over the shards.
+    for number in 0..16 {
+        fs::create_dir(mount.join(number.to_string())).unwrap();
+        let names = [format!("{number}/file"), format!("red/{number}")];
+        fs::write(mount.join(&names[0]), "shared").unwrap();
+        fs::hard_link(mount.join(&names[0]), mount.join(&names[1])).unwrap();
+        expected.extend(names.map(|name| format!("/{name}")));
+    }
+    assert!(cluster.verb(&["tenant", "create", "red"]).status.success());
+
+    let links = admin(&cluster, "fsck")["crossing_links"].clone();
+    let mut paths: Vec<_> = links.as_array().unwrap().iter().map(|link| link["path"].as_str().unwrap()).collect();
+    paths.sort_unstable();
+    expected.sort_unstable();
+    assert_eq!(paths, expected);
+}
+
+#[test]
 fn emptied_quota_directory_takes_no_file_along_into_another_tenant() {
     needs::pando();
     let mut cluster = Cluster::start(1);

@@ -20,13 +20,12 @@ use pando_types::{
 };
 
 use super::Meta;
+use super::checks::passes_at_once;
 use crate::connection::ROOT_SLOT;
 use crate::link_rounds::{LinkRounds, LinkVerdict, ROUND_PAUSE};
 use crate::report::{self, ClusterReport, FullReport, ReportError};
 use crate::retry;
 
-/// Shards that are compared at once: each keeps one core of its nodes busy.
-const COMPARISONS_IN_PARALLEL: usize = 4;
 /// The shards that fsck asks at the same time. Each node bounds its own threads.
 const CHECKS_IN_PARALLEL: usize = 1024;
 /// How long a node may take for the totals of all its shards.
@@ -223,10 +222,11 @@ impl Meta {
     /// Compares the replicas of every shard; may take `time_max`.
     pub async fn compare_replicas(&self, time_max: Duration) -> Result<Vec<Comparison>, FsError> {
         let deadline = Instant::now() + time_max;
-        let compared = futures::stream::iter(self.current_shards().await?).map(|(shard, slot)| async move {
+        let at_once = passes_at_once(&self.shard_map().await?);
+        let compared = futures::stream::iter(self.connection().router.shards()).map(|(shard, slot)| async move {
             self.connection().call_long(slot, CompareReplicas { shard }, deadline).await
         });
-        compared.buffered(COMPARISONS_IN_PARALLEL).try_collect().await
+        compared.buffered(at_once).try_collect().await
     }
 
     async fn fsck_shards(&self, deadline: Instant) -> Result<FsckReport, FsError> {

@@ -10,14 +10,25 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use futures::{StreamExt, TryStreamExt};
 use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, SEGMENTS_PER_SEARCH_MAX};
 pub use pando_types::request::FsckReport;
 use pando_types::request::{CheckSegments, FindCrossingLinks, FindSegmentUsers, FoundFile, ListCutOffSnapshots};
+use pando_types::shard_map::ShardMap;
 use pando_types::{Errno, FileName, FsError, InodeId, NamedSnapshot, SegmentId, SlotId, Snapshot};
 
 use super::Meta;
 use crate::connection::ROOT_SLOT;
 use crate::snapshot_inodes::SNAP_NAME;
+
+/// The passes that even the smallest cluster runs at the same time.
+const PASSES_AT_ONCE_MIN: usize = 4;
+
+/// How many passes over a shard's records run at the same time. Each keeps a core of its nodes
+/// busy.
+pub(super) fn passes_at_once(map: &ShardMap) -> usize {
+    map.nodes.len().max(PASSES_AT_ONCE_MIN)
+}
 
 /// A file that a search has found.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,15 +96,30 @@ impl Meta {
     /// The files that have names both inside and outside a tenant. May take `time_max`.
     pub async fn links_between_tenants(&self, time_max: Duration) -> Result<Vec<ReportedFile>, FsError> {
         let deadline = Instant::now() + time_max;
+        let map = self.shard_map().await?;
+        let at_once = passes_at_once(&map);
+        let searches = futures::stream::iter(map.ranges);
+        let searches = searches.map(|range| self.crossing_links_in(range.first, range.last, deadline));
+        let files = searches.buffered(at_once).boxed().try_concat().await?;
+        self.with_paths(files).await
+    }
+
+    async fn crossing_links_in(
+        &self,
+        first: SlotId,
+        last: SlotId,
+        deadline: Instant,
+    ) -> Result<Vec<FoundFile>, FsError> {
         let mut files = Vec::new();
-        let mut next = Some(InodeId(0));
-        while let Some(from) = next {
+        let mut next = Some(InodeId::new(first, 0));
+        while let Some(from) = next.filter(|from| from.slot() <= last) {
             let request = FindCrossingLinks { from, tree: None };
             let page = self.connection().call_long(from.slot(), request, deadline).await?;
-            files.extend(page.files);
+            // A page continues into the next range if its shard has that too.
+            files.extend(page.files.into_iter().filter(|file| file.inode.slot() <= last));
             next = page.next;
         }
-        self.with_paths(files).await
+        Ok(files)
     }
 
     /// The snapshots whose directories are removed, by directory and name.
