@@ -21,10 +21,12 @@ const BLOCK_BYTES: usize = 4 << 10;
 pub const MEMTABLE_BYTES_MAX: usize = 64 << 20;
 /// The size of a memtable's Bloom filter: about ten bits for each of the smallest records.
 const MEMTABLE_FILTER_SHARE: f64 = 0.02;
-/// The size of the first level, in memtables.
-const LEVEL_MEMTABLES: u64 = 4;
 /// Most table files open at once.
 const OPEN_FILES_MAX: i32 = 4096;
+/// Stepping over this many records costs about as much as one point read.
+const STEPS_MAX: u64 = 8;
+/// Opening a cursor costs about as much as this many point reads.
+const CURSOR_KEYS_MIN: usize = 8;
 
 /// Runs work that waits for the disk, in a way that does not hold up the caller's other work.
 pub type RunBlocking = fn(&dyn Fn() -> Result<(), KvError>) -> Result<(), KvError>;
@@ -47,7 +49,9 @@ impl RocksKv {
         let mut options = options(cache_bytes);
         options.set_write_buffer_size(memtable_bytes);
         options.set_target_file_size_base(memtable_bytes as u64);
-        options.set_max_bytes_for_level_base(LEVEL_MEMTABLES * memtable_bytes as u64);
+        // Every fourth flush rewrites the whole first level, however little was flushed. Records
+        // compress so well that one memtable's size is more than four full flushes.
+        options.set_max_bytes_for_level_base(memtable_bytes as u64);
         let db = DB::open(&options, dir)?;
         let mut without_waiting = write_options();
         without_waiting.set_no_slowdown(true);
@@ -184,6 +188,28 @@ impl RocksView<'_> {
         Ok(cursor.status()?)
     }
 
+    /// Reads keys that are in ascending order with one cursor. Each has the place of its value.
+    fn read_run(&self, run: &[(&[u8], usize)], values: &mut [Option<Vec<u8>>]) -> Result<(), KvError> {
+        let [(first, _), .., (last, _)] = *run else { unreachable!("a run has several keys") };
+        let mut cursor = self.db.raw_iterator_opt(self.range(first, &[last, &[0]].concat()));
+        cursor.seek(first);
+        for &(key, place) in run {
+            let mut steps = 0;
+            while cursor.key().is_some_and(|found| found < key) {
+                if steps < STEPS_MAX {
+                    cursor.next();
+                } else {
+                    cursor.seek(key);
+                }
+                steps += 1;
+            }
+            if cursor.key() == Some(key) {
+                values[place] = cursor.value().map(<[u8]>::to_vec);
+            }
+        }
+        Ok(cursor.status()?)
+    }
+
     fn range(&self, from: &[u8], to: &[u8]) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
@@ -193,15 +219,37 @@ impl RocksView<'_> {
     }
 }
 
+/// Whether two keys differ only in the number that they end with, and by little.
+fn are_near(key: &[u8], other: &[u8]) -> bool {
+    let Some((prefix, number)) = key.split_last_chunk() else { return false };
+    let Some((other_prefix, other_number)) = other.split_last_chunk() else { return false };
+    prefix == other_prefix && u64::from_be_bytes(*number).abs_diff(u64::from_be_bytes(*other_number)) <= STEPS_MAX
+}
+
 impl View for RocksView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
         Ok(self.snapshot.get_pinned(key)?.map(|value| value.to_vec()))
     }
 
+    /// The files of a directory mostly have ids near each other. A cursor reads them without a
+    /// search in each level for each key.
     fn multi_get(&self, keys: &[Vec<u8>]) -> Result<Vec<Option<Vec<u8>>>, KvError> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        self.db.multi_get_opt(keys, &options).into_iter().map(|value| value.map_err(KvError::from)).collect()
+        let mut sorted: Vec<(&[u8], usize)> = keys.iter().map(Vec::as_slice).zip(0..).collect();
+        sorted.sort_unstable();
+        let mut values = vec![None; keys.len()];
+        let mut apart = Vec::new();
+        for run in sorted.chunk_by(|(key, _), (next, _)| are_near(key, next)) {
+            if run.len() < CURSOR_KEYS_MIN {
+                apart.extend_from_slice(run);
+            } else {
+                self.read_run(run, &mut values)?;
+            }
+        }
+        let found = self.snapshot.multi_get(apart.iter().map(|(key, _)| key));
+        for ((_, place), value) in apart.into_iter().zip(found) {
+            values[place] = value?;
+        }
+        Ok(values)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), KvError> {
@@ -249,5 +297,27 @@ mod tests {
         }
         assert_eq!(kv.failure(), None);
         assert!((0..written).all(|key| kv.view().get(&key.to_be_bytes()).unwrap().is_some()));
+    }
+
+    #[test]
+    fn many_keys_at_once_have_the_values_of_single_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let kv = RocksKv::open(dir.path(), 4 << 20).unwrap();
+        let key = |number: u64| number.to_be_bytes().to_vec();
+        let put = |number: u64, round: u8| BatchWrite::Put(key(number), vec![number as u8, round]);
+        kv.write(Batch((0..900).map(|number| put(number, 1)).collect())).unwrap();
+        // More records between two neighbours than a cursor steps over.
+        let between = (0..30).map(|suffix| BatchWrite::Put([key(50), vec![suffix]].concat(), vec![]));
+        kv.write(Batch(between.collect())).unwrap();
+        kv.flush().unwrap();
+        kv.write(Batch((0..900).step_by(5).map(|number| put(number, 2)).collect())).unwrap();
+        kv.write(Batch((0..900).step_by(7).map(|number| BatchWrite::Delete(key(number))).collect())).unwrap();
+        let view = kv.view();
+        kv.write(Batch((0..1000).map(|number| put(number, 3)).collect())).unwrap();
+
+        let numbers = (0..300).rev().chain([51, 51, 400, 450]).chain((600..1000).step_by(3));
+        let keys: Vec<_> = numbers.map(key).chain([vec![1]]).collect();
+        let expected: Vec<_> = keys.iter().map(|key| view.get(key).unwrap()).collect();
+        assert_eq!(view.multi_get(&keys).unwrap(), expected);
     }
 }
