@@ -10,6 +10,7 @@
 
 mod directory;
 mod lost_changes;
+mod schedule;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use directory::{HeldDelegation, LocalOutcome};
 use lost_changes::LostChanges;
+use schedule::DeliverySchedule;
 pub(crate) use tree::{DelegatedLookup, DelegatedTree};
 
 /// The most delegations of one client. Further directories are created without one.
@@ -45,6 +47,7 @@ pub(crate) struct Delegations {
     inode_count: AtomicUsize,
     roots: Mutex<BTreeMap<InodeId, Arc<HeldDelegation>>>,
     pub(crate) lost: Arc<LostChanges>,
+    schedule: Arc<DeliverySchedule>,
 }
 
 impl Delegations {
@@ -55,6 +58,7 @@ impl Delegations {
             inode_count: AtomicUsize::new(0),
             roots: Mutex::default(),
             lost: Arc::default(),
+            schedule: Arc::default(),
         }
     }
 
@@ -76,7 +80,7 @@ impl Delegations {
     pub(crate) fn begin(&self, attr: Attr, begun: BootInstant) {
         let root = attr.inode;
         let Some(session) = self.meta.session() else { return };
-        let delegation = Arc::new(HeldDelegation::new(self.meta.clone(), attr, session, begun, self.lost.clone()));
+        let delegation = Arc::new(HeldDelegation::new(self, attr, session, begun));
         self.index(root, &delegation);
         self.roots().insert(root, delegation);
         self.meta.start_recall_loop(self.meta.shard(root));
@@ -98,8 +102,7 @@ impl Delegations {
     /// Adds a delegation that is about to be asked for, so that a recall finds it. `None` if the
     /// directory has one.
     pub(super) fn begin_adoption(&self, root: InodeId) -> Option<Arc<HeldDelegation>> {
-        let delegation =
-            Arc::new(HeldDelegation::adopting(self.meta.clone(), root, self.meta.session()?, self.lost.clone()));
+        let delegation = Arc::new(HeldDelegation::adopting(self, root, self.meta.session()?));
         let mut roots = self.roots();
         if roots.contains_key(&root) {
             return None;

@@ -23,14 +23,13 @@ use pando_types::{Attr, Errno, FileName, FsError, InodeId, Reply, SessionId, Tim
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
+use super::Delegations;
 use super::lost_changes::{LostChanges, affected_inodes};
+use super::schedule::DeliverySchedule;
 use super::tree::{DelegatedLookup, DelegatedTree};
 use crate::detached::detached;
 use crate::file::{Committed, OutgoingCommit};
 
-/// How long changes are batched unless a caller waits. It is longer than a server's fsync, and
-/// short enough that a crash loses little.
-const DELIVERY_DELAY: Duration = Duration::from_millis(5);
 /// The most undelivered changes. A caller that makes more waits for a delivery.
 const OUTBOX_MAX: usize = 8 * CHANGES_PER_DELIVERY_MAX;
 /// The most names cached per delegation, at about 300 bytes each. The oldest directories are
@@ -56,6 +55,7 @@ pub(crate) struct HeldDelegation {
     /// When the last answered poll was sent, in milliseconds since `begun`.
     confirmed_ms: AtomicU64,
     lost: Arc<LostChanges>,
+    schedule: Arc<DeliverySchedule>,
 }
 
 struct DelegationState {
@@ -118,23 +118,17 @@ pub(crate) enum LocalOutcome<T> {
 
 impl HeldDelegation {
     /// The delegation of a new directory, whose create request was sent at `begun`.
-    pub(crate) fn new(
-        meta: Meta,
-        attr: Attr,
-        session: SessionId,
-        begun: BootInstant,
-        lost: Arc<LostChanges>,
-    ) -> HeldDelegation {
+    pub(crate) fn new(all: &Delegations, attr: Attr, session: SessionId, begun: BootInstant) -> HeldDelegation {
         let (root, time) = (attr.inode, attr.ctime);
         let mut delegation =
-            HeldDelegation { is_adopted: false, begun, ..HeldDelegation::adopting(meta, root, session, lost) };
+            HeldDelegation { is_adopted: false, begun, ..HeldDelegation::adopting(all, root, session) };
         let state = delegation.state.get_mut();
         (state.phase, state.clock.0, state.tree) = (Phase::New, time, DelegatedTree::new(attr));
         delegation
     }
 
     /// The delegation of an existing directory, before it is asked for.
-    pub(super) fn adopting(meta: Meta, root: InodeId, session: SessionId, lost: Arc<LostChanges>) -> HeldDelegation {
+    pub(super) fn adopting(all: &Delegations, root: InodeId, session: SessionId) -> HeldDelegation {
         let begun = BootInstant::now();
         let state = DelegationState {
             phase: Phase::Adopting,
@@ -152,7 +146,7 @@ impl HeldDelegation {
             tree: DelegatedTree::default(),
         };
         HeldDelegation {
-            meta,
+            meta: all.meta.clone(),
             root,
             is_adopted: true,
             session,
@@ -162,7 +156,8 @@ impl HeldDelegation {
             expedited: Notify::new(),
             begun,
             confirmed_ms: AtomicU64::new(0),
-            lost,
+            lost: all.lost.clone(),
+            schedule: all.schedule.clone(),
         }
     }
 
@@ -377,13 +372,13 @@ impl HeldDelegation {
         }
     }
 
-    /// Schedules a delivery after [`DELIVERY_DELAY`]. Call it after each change.
+    /// Delivers at the next time of the [`DeliverySchedule`]. Call it after each change.
     pub(crate) fn deliver_soon(self: &Arc<Self>) {
         let idle = !std::mem::replace(&mut self.lock().is_delivery_scheduled, true);
         if idle {
             let delegation = self.clone();
             tokio::spawn(async move {
-                let until = tokio::time::Instant::now() + DELIVERY_DELAY;
+                let until = delegation.schedule.next(tokio::time::Instant::now());
                 while !delegation.is_awaited()
                     && tokio::time::timeout_at(until, delegation.expedited.notified()).await.is_ok()
                 {}
@@ -547,7 +542,12 @@ impl HeldDelegation {
     /// Evicts the whole tree if all changes are delivered. Returns the evicted inodes.
     pub(crate) fn evict_all(&self) -> Vec<InodeId> {
         let mut state = self.lock();
-        if state.is_delivered() { state.tree.evict(self.root) } else { Vec::new() }
+        if !state.is_delivered() {
+            return Vec::new();
+        }
+        state.outbox.shrink_to_fit();
+        state.pending_attrs.shrink_to_fit();
+        state.tree.evict(self.root)
     }
 
     /// Evicts the oldest directories if too many names are cached. Returns the evicted inodes.

@@ -225,7 +225,19 @@ impl DelegatedTree {
                 evicted.push(inode);
             }
         }
+        // The delegation outlives its tree, and a client may have a thousand of them.
+        if self.inodes.len() < self.inodes.capacity() / 4 {
+            self.release_memory();
+        }
         evicted
+    }
+
+    fn release_memory(&mut self) {
+        self.inodes.shrink_to_fit();
+        self.directories.shrink_to_fit();
+        self.stale.shrink_to_fit();
+        self.order.retain(|directory| self.directories.contains_key(directory));
+        self.order.shrink_to_fit();
     }
 
     /// Evicts and returns all inodes.
@@ -383,5 +395,17 @@ mod tests {
         assert!(first.entries[0].attr.is_some());
         let rest = tree.page(ROOT, &ReadDir { after: Some(name("b")), plus: false, limit: 2 }).unwrap();
         assert_eq!((rest.entries.len(), rest.end, rest.entries[0].attr.is_none()), (1, true, true));
+    }
+
+    #[test]
+    fn evicted_tree_keeps_no_memory() {
+        let mut tree = tree();
+        for number in 100..2000 {
+            tree.create(&create(ROOT, &number.to_string(), directory()), InodeId(number), NOW).unwrap();
+            tree.invalidate_attr(InodeId(number));
+        }
+        tree.evict(ROOT);
+        let DelegatedTree { directories, inodes, stale, order, names } = tree;
+        assert_eq!([directories.capacity(), inodes.capacity(), stale.capacity(), order.capacity(), names], [0; 5]);
     }
 }
