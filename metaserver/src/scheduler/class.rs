@@ -3,7 +3,7 @@
 use pando_types::project::{ProjectId, Projects};
 
 /// Background work has the weight of its owner divided by this.
-const BACKGROUND_DIVISOR: u32 = 4;
+pub(super) const BACKGROUND_DIVISOR: u32 = 4;
 /// The shard's own background work gets this many turns a second, whatever the weights of others.
 const OWN_BACKGROUND_RESERVE: u32 = 20;
 

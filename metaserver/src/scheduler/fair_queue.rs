@@ -15,12 +15,15 @@ use pando_types::project::{ProjectId, Projects};
 use pando_types::request::{OperationsGrant, OperationsWant};
 use tokio::time::Instant;
 
-use super::class::{Class, ClassPolicy, Urgency};
+use super::class::{BACKGROUND_DIVISOR, Class, ClassPolicy, Urgency};
 use super::stock::Stock;
 use super::waiters::Waiters;
 
 /// The cost that may be in flight while several classes share the shard. A newcomer waits for it.
 const WINDOW_MIN: Duration = Duration::from_millis(1);
+/// The window while no class lags behind its share. All of them then wait behind their own
+/// requests, and larger log entries serve them faster.
+const WIDE_WINDOW: Duration = Duration::from_millis(5);
 /// With a slow log, the window is the time of a change divided by this, or the shard would idle.
 const LATENCY_PER_WINDOW: u32 = 4;
 /// The time of a change is a mean over about this many.
@@ -31,6 +34,8 @@ pub(super) const RUNNING_TIME_MAX: Duration = Duration::from_millis(25);
 const SHARED_FOR: Duration = Duration::from_secs(1);
 /// The cost that a class may catch up on after its queue was empty, as it is between two replies.
 pub(super) const CREDIT_MAX: Duration = Duration::from_millis(2);
+/// A heavier class misses more in the same time. Its credit grows with its weight, up to this.
+const CREDIT_WEIGHT_MAX: u32 = 3;
 /// The most cost of work that did not wait that a class must make up for.
 const DEBT_MAX: Duration = Duration::from_millis(100);
 /// The unused time of a reservation that is made up for.
@@ -81,6 +86,7 @@ struct Queue<T> {
     /// The time up to which the reservation is used.
     reserved_until: Instant,
     running_cost: Duration,
+    last_arrival: Instant,
 }
 
 impl<T> Queue<T> {
@@ -88,9 +94,10 @@ impl<T> Queue<T> {
         cost.as_nanos() as VirtualTime * 4096 / VirtualTime::from(self.policy.weight)
     }
 
-    /// Forgets credit beyond [`CREDIT_MAX`].
+    /// Forgets credit beyond [`CREDIT_MAX`] for each unit of weight.
     fn catch_up(&mut self, clock: VirtualTime) {
-        self.tag = self.tag.max(clock - self.virtual_time(CREDIT_MAX));
+        let weight = (self.policy.weight / BACKGROUND_DIVISOR).clamp(1, CREDIT_WEIGHT_MAX);
+        self.tag = self.tag.max(clock - self.virtual_time(weight * CREDIT_MAX));
     }
 }
 
@@ -112,6 +119,9 @@ pub(super) struct FairQueue<T> {
     reserving: BTreeSet<Class>,
     /// The queues that wait for a stock.
     limited: BTreeSet<Class>,
+    /// The queues of clients that are not in `ready`, by their tags. One that has had no request
+    /// for [`SHARED_FOR`] leaves when it is first.
+    paused: BTreeSet<(VirtualTime, Class)>,
     /// The highest tag that has started.
     clock: VirtualTime,
     numbers: u64,
@@ -134,6 +144,7 @@ impl<T> Default for FairQueue<T> {
             ready: BTreeSet::new(),
             reserving: BTreeSet::new(),
             limited: BTreeSet::new(),
+            paused: BTreeSet::new(),
             clock: 0,
             numbers: 0,
             running: BTreeMap::new(),
@@ -157,6 +168,7 @@ impl<T> FairQueue<T> {
         let is_needed = |class: &Class| class.owner == ProjectId::NONE || table.get(class.owner).is_some();
         self.queues
             .retain(|class, queue| is_needed(class) || !queue.waiters.is_empty() || !queue.running_cost.is_zero());
+        self.paused.clear();
         for class in self.queues.keys().copied().collect::<Vec<_>>() {
             let (policy, clock) = (self.policy(class, now), self.clock);
             self.update(class, |queue| {
@@ -214,6 +226,9 @@ impl<T> FairQueue<T> {
         while let Some((number, _)) = self.running.first_key_value().filter(|(_, r)| now >= r.since + RUNNING_TIME_MAX)
         {
             self.finish(*number);
+        }
+        while self.paused.first().is_some_and(|(_, class)| now >= self.queues[class].last_arrival + SHARED_FOR) {
+            self.paused.pop_first();
         }
         loop {
             let first = self.first_in_order(now)?;
@@ -308,10 +323,13 @@ impl<T> FairQueue<T> {
                 limited_upto: 0,
                 reserved_until: now,
                 running_cost: Duration::ZERO,
+                last_arrival: now,
             };
             self.queues.insert(class, queue);
         }
-        for id in &self.queues[&class].policy.limits {
+        let queue = self.queues.get_mut(&class).expect("it exists by now");
+        queue.last_arrival = now;
+        for id in &queue.policy.limits {
             self.stocks.entry(*id).and_modify(|stock| stock.touch(now));
         }
         // The shard's own work follows every deletion, and paces itself beside a single class.
@@ -323,24 +341,27 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Changes a queue, and files it again under `ready` or `limited`.
+    /// Changes a queue, and files it again under `ready`, `limited` and `paused`.
     fn update<R>(&mut self, class: Class, change: impl FnOnce(&mut Queue<T>) -> R) -> Option<R> {
         let queue = self.queues.get_mut(&class)?;
         if !self.ready.remove(&(queue.tag, queue.last_start, class)) {
             self.limited.remove(&class);
+            self.paused.remove(&(queue.tag, class));
             queue.catch_up(self.clock);
         }
         self.reserving.remove(&class);
         let result = change(queue);
-        if queue.waiters.is_empty() {
-            return Some(result);
-        }
-        if queue.policy.limits.iter().any(|id| self.stocks[id].is_empty()) {
+        if !queue.waiters.is_empty() {
+            if !queue.policy.limits.iter().any(|id| self.stocks[id].is_empty()) {
+                self.ready.insert((queue.tag, queue.last_start, class));
+                self.reserving.extend(queue.policy.reserve.map(|_| class));
+                return Some(result);
+            }
             queue.limited_upto = self.numbers;
             self.limited.insert(class);
-        } else {
-            self.ready.insert((queue.tag, queue.last_start, class));
-            self.reserving.extend(queue.policy.reserve.map(|_| class));
+        }
+        if class.urgency != Urgency::Background {
+            self.paused.insert((queue.tag, class));
         }
         Some(result)
     }
@@ -379,7 +400,19 @@ impl<T> FairQueue<T> {
         let window = self.window();
         let is_quiet = self.queues[&class].running_cost < window / 8;
         let may_overdraw = (is_reserved || is_quiet) && class.urgency == Urgency::Foreground;
-        self.running_cost < if may_overdraw { 3 * window } else { window } || !self.is_shared(now)
+        let mut limit = if self.is_ahead_of_paused(class) { window } else { window.max(WIDE_WINDOW) };
+        if may_overdraw {
+            limit += 2 * window;
+        }
+        self.running_cost < limit || !self.is_shared(now)
+    }
+
+    /// Whether a class without a ready request has had less than this one. If it is quiet, it needs
+    /// short waits. If its requests are all in flight, a wide window would give its share away.
+    fn is_ahead_of_paused(&self, class: Class) -> bool {
+        // Credit moves a class forward in the order, but must not open the wide window for it.
+        let own = self.queues[&class].tag.max(self.clock);
+        self.paused.first().is_some_and(|(tag, _)| *tag < own)
     }
 
     fn window(&self) -> Duration {

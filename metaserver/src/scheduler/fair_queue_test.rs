@@ -162,6 +162,50 @@ fn quiet_class_waits_for_one_window_of_a_storm() {
 }
 
 #[test]
+fn window_of_two_storms_is_wide_until_a_quiet_class_comes() {
+    let mut shard = Shard::new(&table(1, &[(0, weight(1)); 3]));
+    shard.storm(&[class(1), class(2)], SHARED_FOR + 100 * MS);
+    let quiet_call_after = |shard: &mut Shard, pause: Duration| {
+        let end = shard.now + pause;
+        while shard.now < end {
+            let done = shard.step().unwrap();
+            shard.submit(done, 20);
+        }
+        let arrived = shard.now;
+        shard.submit(class(3), 20);
+        while let Some(done) = shard.step().filter(|done| *done != class(3)) {
+            shard.submit(done, 20);
+        }
+        (shard.now - arrived).as_micros() as u64
+    };
+    assert_near(quiet_call_after(&mut shard, MS), 5000);
+    for pause in [MS, 10 * MS, 900 * MS] {
+        assert_near(quiet_call_after(&mut shard, pause), 1000);
+    }
+    assert_near(quiet_call_after(&mut shard, SHARED_FOR + 100 * MS), 5000);
+}
+
+#[test]
+fn wide_window_keeps_the_share_of_a_class_whose_callers_are_all_in_flight() {
+    let mut shard = Shard::new(&table(1, &[(0, weight(3)), (0, weight(1))]));
+    // All requests together fit into the wide window.
+    (0..100).for_each(|_| [1, 2].into_iter().for_each(|owner| shard.submit(class(owner), 20)));
+    let end = shard.now + 3 * SHARED_FOR;
+    while shard.now < end {
+        let done = shard.step().unwrap();
+        shard.submit(done, 20);
+    }
+    assert_near(shard.served[&class(1)].as_millis() as u64, 3 * shard.served[&class(2)].as_millis() as u64);
+}
+
+#[test]
+fn background_work_gets_its_share_of_a_wide_window() {
+    let mut shard = Shard::new(&table(1, &[(0, weight(1)); 2]));
+    shard.storm(&[class(1), class(2), Class::BACKGROUND], 3 * SHARED_FOR);
+    assert_near(shard.served[&Class::BACKGROUND].as_millis() as u64, 3000 / 9);
+}
+
+#[test]
 fn reservation_is_served_beside_a_much_heavier_class() {
     let reserved = QosPolicy { reserve: Some(10_000), ..weight(1) };
     let mut shard = Shard::new(&table(1, &[(0, weight(1000)), (0, reserved)]));
