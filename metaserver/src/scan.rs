@@ -86,7 +86,7 @@ async fn page<T: Send + 'static>(
     std::thread::Builder::new().name("scan".into()).spawn(scan).map_err(failed)?;
     let (page, worked, permit) = answer.await.map_err(|_| FsError::bug("a scan failed"))?;
     let entries = applied_entries(node).saturating_sub(applied_before);
-    if entries > 1 && entries as f64 > BUSY_ENTRIES_PER_SECOND * begun.elapsed().as_secs_f64() {
+    if is_busy(entries, begun.elapsed()) {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // The pause delays the next page, so a scan of a few pages stays fast.
         tokio::spawn(async move {
@@ -95,6 +95,11 @@ async fn page<T: Send + 'static>(
         });
     }
     page
+}
+
+/// A single entry says nothing about a rate.
+fn is_busy(entries: u64, during: Duration) -> bool {
+    entries > 1 && entries as f64 > BUSY_ENTRIES_PER_SECOND * during.as_secs_f64()
 }
 
 /// The sum over this node's replicas.
@@ -115,4 +120,27 @@ fn page_interval(worked: Duration, cores: usize) -> Duration {
 fn view_is_whole(view: &AnyView<'_>, shard: ShardId) -> Result<(), ReadError> {
     let mark = pando_engine::View::get(view, &pando_engine::keys::shard::applied_key(shard))?;
     mark.map(drop).ok_or(Errno::ESTALE.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn node_is_busy_above_200_entries_a_second() {
+        assert!(is_busy(21, 100 * MS));
+        assert!(!is_busy(19, 100 * MS));
+        assert!(!is_busy(1, MS));
+    }
+
+    #[test]
+    fn pages_on_a_busy_node_take_3_percent_of_the_cores_and_never_time_out() {
+        for cores in [2, 64] {
+            let busy_cores = PAGES_MAX as f64 * (10 * MS).div_duration_f64(page_interval(10 * MS, cores));
+            assert_eq!((100.0 * busy_cores / cores as f64).round(), 3.0);
+        }
+        assert_eq!(page_interval(1000 * MS, 2), PAUSE_MAX);
+    }
 }

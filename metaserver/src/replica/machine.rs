@@ -207,3 +207,7 @@ impl Machine for StateMachine {
         self.adopt_map()
     }
 }
+
+#[cfg(test)]
+#[path = "machine_test.rs"]
+mod tests;
