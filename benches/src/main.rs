@@ -39,10 +39,10 @@ extern "C" fn interrupted(_signal: libc::c_int) {
 }
 
 fn main() -> Result<()> {
-    if let [_, first, mountpoint] = &std::env::args_os().collect::<Vec<_>>()[..]
+    if let [_, first, name, mountpoint] = &std::env::args_os().collect::<Vec<_>>()[..]
         && first == memory_fs::SERVE
     {
-        return Ok(memory_fs::serve(mountpoint.as_ref())?);
+        return Ok(memory_fs::serve(mountpoint.as_ref(), name == options::MEMORY_FLUSH)?);
     }
     let options = match Options::parse(std::env::args().skip(1)) {
         Ok(Some(options)) => options,

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use dashmap::DashMap;
 use fuser::*;
 
-/// The first argument with which this program serves the directory after it.
+/// The first argument with which this program serves a target. Its name and directory follow.
 pub const SERVE: &str = "--serve-memory";
 const TTL: Duration = Duration::from_secs(1);
 const THREADS: usize = 4;
@@ -22,6 +22,8 @@ struct MemoryFs {
     inodes: DashMap<u64, MemoryInode>,
     /// Numbers the inodes, and the positions in listings.
     counter: AtomicU64,
+    /// A file system needs this request to make `close` wait for its bytes, or fail.
+    answers_flush: bool,
 }
 
 struct MemoryInode {
@@ -32,8 +34,8 @@ struct MemoryInode {
 }
 
 /// Serves a new file system until it is unmounted.
-pub fn serve(mountpoint: &Path) -> io::Result<()> {
-    let fs = MemoryFs { inodes: DashMap::new(), counter: AtomicU64::new(1) };
+pub fn serve(mountpoint: &Path, answers_flush: bool) -> io::Result<()> {
+    let fs = MemoryFs { inodes: DashMap::new(), counter: AtomicU64::new(1), answers_flush };
     fs.add_inode(FileType::Directory, 0o777);
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("memory".into()), MountOption::DefaultPermissions];
@@ -207,6 +209,11 @@ impl Filesystem for MemoryFs {
             Ok(()) => reply.written(data.len() as u32),
             Err(error) => reply.error(error),
         }
+    }
+
+    /// After ENOSYS the kernel sends no further flush.
+    fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+        reply_empty(reply, if self.answers_flush { Ok(()) } else { Err(Errno::ENOSYS) });
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {

@@ -8,10 +8,12 @@ pub const PANDO: &str = "pando";
 pub const LOCAL: &str = "local";
 pub const JUICEFS: &str = "juicefs";
 pub const MEMORY: &str = "memory";
+/// The file system in memory, with a trip through FUSE for each `close`.
+pub const MEMORY_FLUSH: &str = "memory-flush";
 /// Pando with `--async-names`, and with `--async-close` as well.
 pub const ASYNC_NAMES: &str = "async-names";
 pub const ASYNC_CLOSE: &str = "async-close";
-const TARGETS: [&str; 6] = [PANDO, LOCAL, JUICEFS, MEMORY, ASYNC_NAMES, ASYNC_CLOSE];
+const TARGETS: [&str; 7] = [PANDO, LOCAL, JUICEFS, MEMORY, MEMORY_FLUSH, ASYNC_NAMES, ASYNC_CLOSE];
 
 const PARTS: [&str; 12] =
     ["engine", "cluster", "shared", "data", "snapshots", "qos", "memory", "names", "tar", "fsync", "stream", "growth"];
@@ -39,7 +41,8 @@ pub const HELP: &str = "usage: ./dev bench [options]
   --sizes LIST  the millions of files at which growth measures (default: 0.1,1,4,10)
   --on LIST     some of: pando,local,juicefs (default: all that are there)
   --peers       everyday work on all targets, as one table with its bounds; needs root, about 4 minutes. Then
-                --only takes names,tar,fsync,listing,stream,rm, and --on also memory,async-names,async-close
+                --only takes names,tar,fsync,listing,stream,rm, and --on also
+                memory,memory-flush,async-names,async-close
   --far         as the first option: beside JuiceFS on a store as slow as S3; see --far --help
   --also NAME=DIR   with --peers, measure in DIR too, like a mount of CephFS; its client is not restarted
   --plot FILE   where qos or growth draws its picture, as SVG

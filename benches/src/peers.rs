@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use crate::load::settle;
-use crate::options::{ASYNC_CLOSE, ASYNC_NAMES, LOCAL, Options, PANDO};
+use crate::options::{ASYNC_CLOSE, ASYNC_NAMES, LOCAL, MEMORY_FLUSH, Options, PANDO};
 use crate::report::{Results, show};
 use crate::{machine, targets};
 use loads::{Load, Workload};
@@ -33,7 +33,9 @@ pub fn run(results: &mut Results, options: &Options, work: &Path, interrupted: &
     ];
     for (name, load) in loads.into_iter().filter(|(name, _)| options.wants(name)) {
         let skips = |target| match name {
-            "names" | "tar" => false,
+            "names" => false,
+            _ if target == MEMORY_FLUSH => true,
+            "tar" => false,
             "rm" => target != PANDO,
             // The deferring options change nothing in the other loads.
             _ => [ASYNC_NAMES, ASYNC_CLOSE].contains(&target),

@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use pando_tests::pando::{self, Pando};
 use pando_tests::{spawn, sys, tools};
 
-use crate::options::{ASYNC_CLOSE, ASYNC_NAMES, JUICEFS, LOCAL, MEMORY, Options, PANDO};
+use crate::options::{ASYNC_CLOSE, ASYNC_NAMES, JUICEFS, LOCAL, MEMORY, MEMORY_FLUSH, Options, PANDO};
 pub use mounts::ServedMount;
 
 pub trait Target {
@@ -58,8 +58,8 @@ pub fn peers(work: &Path, options: &Options) -> Result<Vec<Box<dyn Target>>> {
     for (name, folder) in &options.also {
         targets.push(Box::new(Folder::new(name, folder)?));
     }
-    if options.measures(MEMORY) {
-        targets.push(Box::new(mounts::MemoryMount::start(work)?));
+    for name in [MEMORY, MEMORY_FLUSH].into_iter().filter(|name| options.measures(name)) {
+        targets.push(Box::new(mounts::MemoryMount::start(work, name)?));
     }
     if options.measures(LOCAL) {
         targets.push(Box::new(Folder::new(LOCAL, work)?));

@@ -2,6 +2,8 @@
 //!
 //! Each measurement has the same number of files, so that only the size of the tree differs. Those
 //! that are listed, looked at and removed are spread over the whole tree, and a new client asks.
+//! Each is paired with one on a new server whose tree has the first size, because the speed of a
+//! machine changes during the minutes in which the tree grows.
 
 mod plot;
 
@@ -16,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use crate::growth::peak_mib;
 use crate::load::{create, in_threads, sync_directories};
 use crate::options::{Options, PANDO};
-use crate::report::{Results, show};
+use crate::report::{Results, median, show};
 use crate::targets::{ServedMount, Target};
 
 const RATES: [&str; 4] = ["create", "list", "stat", "unlink"];
@@ -36,8 +38,16 @@ struct GrowthPoint {
     files: usize,
     /// In the order of [`RATES`].
     rates: [f64; 4],
+    /// Each rate divided by that of the small tree: the median of the pairs.
+    shares: [f64; 4],
     /// The peaks, in the order of [`MEMORIES`].
     mebibytes: [f64; 2],
+}
+
+/// The rates of one load in a small and in a large tree, measured one after the other.
+struct RatePair {
+    small: f64,
+    large: f64,
 }
 
 struct GrowingTree<'a> {
@@ -59,7 +69,13 @@ fn rate(directories: &[PathBuf], files: usize, each: impl Fn(&Path) -> io::Resul
     Ok((directories.len() * files) as f64 / start.elapsed().as_secs_f64())
 }
 
-impl GrowingTree<'_> {
+impl<'a> GrowingTree<'a> {
+    fn start(folder: &Path, options: &Options, interrupted: &'a AtomicBool) -> Result<GrowingTree<'a>> {
+        let mount = ServedMount::start(folder, PANDO, &[])?;
+        let directory_files = DIRECTORY_FILES / options.scale;
+        Ok(GrowingTree { mount, directories: Vec::new(), made: 0, directory_files, interrupted })
+    }
+
     /// Returns the rate of the last [`SAMPLED_DIRECTORIES`].
     fn grow_to(&mut self, files: usize) -> Result<f64> {
         let (wanted, count, mut last) = (files.div_ceil(self.directory_files), self.directory_files, 0.0);
@@ -80,25 +96,32 @@ impl GrowingTree<'_> {
         Ok(last)
     }
 
-    /// At most `count` directories, evenly spread over the tree's age.
-    fn sample(&self, count: usize) -> Vec<PathBuf> {
-        let count = count.min(self.directories.len());
-        (0..count).map(|n| self.directories[n * self.directories.len() / count].clone()).collect()
+    /// At most `count` directories, evenly spread over the tree's age. In a large tree each round
+    /// has other ones, which the server has not cached.
+    fn sample(&self, count: usize, round: usize) -> Vec<PathBuf> {
+        let all = self.directories.len();
+        let count = count.min(all);
+        (0..count).map(|n| self.directories[(n * all / count + 2 * round) % all].clone()).collect()
     }
 
-    fn measure(&mut self, files: usize) -> Result<GrowthPoint> {
-        let (created, count) = (self.grow_to(files)?, self.directory_files);
-        let mount_mebibytes = peak_mib(self.mount.client_pid().context("a running mount")?)?;
+    fn mebibytes(&self) -> Result<[f64; 2]> {
+        let mount = self.mount.client_pid().context("a running mount")?;
+        Ok([peak_mib(self.mount.server_pid())?, peak_mib(mount)?])
+    }
+
+    /// The rates of [`RATES`] after the first.
+    fn list_stat_and_unlink(&mut self, round: usize) -> Result<[f64; 3]> {
+        let count = self.directory_files;
         self.mount.restart_client()?;
-        let listed = rate(&self.sample(SAMPLED_DIRECTORIES), count, |directory| {
+        let listed = rate(&self.sample(SAMPLED_DIRECTORIES, round), count, |directory| {
             let found = fs::read_dir(directory)?.try_fold(0, |found, entry| entry.map(|_| found + 1))?;
             if found == count { Ok(()) } else { Err(io::Error::other(format!("{found} names of {count}"))) }
         })?;
         self.mount.restart_client()?;
-        let looked_at = rate(&self.sample(SAMPLED_DIRECTORIES), count / 5, |directory| {
+        let looked_at = rate(&self.sample(SAMPLED_DIRECTORIES, round), count / 5, |directory| {
             (0..count / 5).try_for_each(|n| file(directory, n * STRIDE % count).metadata().map(drop))
         })?;
-        let removed = self.sample(TASKS);
+        let removed = self.sample(TASKS, round);
         let unlinked = rate(&removed, count, |directory| {
             (0..count).try_for_each(|number| fs::remove_file(file(directory, number)))?;
             fs::File::open(directory)?.sync_all()
@@ -106,28 +129,66 @@ impl GrowingTree<'_> {
         removed.iter().try_for_each(fs::remove_dir)?;
         sync_directories(&[self.mount.folder()])?;
         self.directories.retain(|directory| !removed.contains(directory));
-        let mebibytes = [peak_mib(self.mount.server_pid())?, mount_mebibytes];
-        Ok(GrowthPoint { files, rates: [created, listed, looked_at, unlinked], mebibytes })
+        Ok([listed, looked_at, unlinked])
+    }
+
+    /// Grows the tree to `files`. Returns the figures of the small trees, and those of this one.
+    fn measure(&mut self, files: usize, options: &Options, work: &Path) -> Result<[GrowthPoint; 2]> {
+        let small_files = options.sizes[0] / options.scale;
+        let folder = tempfile::tempdir_in(work)?;
+        let mut small_trees = Vec::new();
+        let mut pairs: [Vec<RatePair>; 4] = Default::default();
+        self.grow_to(files)?;
+        // All creates come first, while the mount still has all that it remembers of the growth.
+        for round in 0..options.repetitions {
+            let large = self.grow_to((self.directories.len() + SAMPLED_DIRECTORIES) * self.directory_files)?;
+            let mut tree = GrowingTree::start(&folder.path().join(round.to_string()), options, self.interrupted)?;
+            pairs[0].push(RatePair { small: tree.grow_to(small_files)?, large });
+            small_trees.push(tree);
+        }
+        let small_mebibytes = small_trees[0].mebibytes()?;
+        let mebibytes = self.mebibytes()?;
+        for (round, mut tree) in small_trees.into_iter().enumerate() {
+            let large = self.list_stat_and_unlink(round)?;
+            let small = tree.list_stat_and_unlink(round)?;
+            for (at, pairs) in pairs[1..].iter_mut().enumerate() {
+                pairs.push(RatePair { small: small[at], large: large[at] });
+            }
+        }
+        let medians = |of: fn(&RatePair) -> f64| pairs.each_ref().map(|pairs| median(pairs.iter().map(of).collect()));
+        let small_rates = medians(|pair| pair.small);
+        let shares = medians(|pair| pair.large / pair.small);
+        Ok([
+            GrowthPoint { files: small_files, rates: small_rates, shares: [1.0; 4], mebibytes: small_mebibytes },
+            GrowthPoint { files, rates: medians(|pair| pair.large), shares, mebibytes },
+        ])
     }
 }
 
 pub fn measure(results: &mut Results, options: &Options, work: &Path, interrupted: &AtomicBool) -> Result<()> {
-    let (mount, directory_files) = (ServedMount::start(work, PANDO, &[])?, DIRECTORY_FILES / options.scale);
-    let mut tree = GrowingTree { mount, directories: Vec::new(), made: 0, directory_files, interrupted };
+    let mut tree = GrowingTree::start(work, options, interrupted)?;
     let mut points = Vec::new();
-    for files in options.sizes.iter().map(|files| files / options.scale) {
-        let point = tree.measure(files)?;
+    // A single size is paired with itself.
+    let large_sizes = if options.sizes.len() > 1 { &options.sizes[1..] } else { &options.sizes[..] };
+    for files in large_sizes {
+        let [small, large] = tree.measure(files / options.scale, options, work)?;
+        if points.is_empty() {
+            points.push(small);
+        }
+        points.push(large);
+        // After each size, because the next one may take many minutes.
+        print!("\n{}", table(&points));
+        if let Some(path) = &options.plot {
+            fs::write(path, plot::svg(&points)).with_context(|| format!("cannot write {}", path.display()))?;
+        }
+    }
+    for point in points {
+        let files = point.files;
         for (name, rate) in RATES.iter().zip(point.rates) {
             results.add(&format!("{name} among {files} files"), "files/s", PANDO, rate);
         }
         for (name, memory) in MEMORIES.iter().zip(point.mebibytes) {
             results.add(&format!("peak memory of the {name}, {files} files"), "MiB", PANDO, memory);
-        }
-        points.push(point);
-        // After each size, because the next one may take many minutes.
-        print!("\n{}", table(&points));
-        if let Some(path) = &options.plot {
-            fs::write(path, plot::svg(&points)).with_context(|| format!("cannot write {}", path.display()))?;
         }
     }
     Ok(())
@@ -140,9 +201,9 @@ fn table(points: &[GrowthPoint]) -> String {
     let mut least = f64::MAX;
     for point in points {
         text += &format!("| {} |", point.files);
-        for (rate, first) in point.rates.iter().zip(points[0].rates) {
-            text += &format!(" {} ({:.2}) |", show(*rate), rate / first);
-            least = least.min(rate / first);
+        for (rate, share) in point.rates.iter().zip(point.shares) {
+            text += &format!(" {} ({share:.2}) |", show(*rate));
+            least = least.min(share);
         }
         text += &format!(" {:.0} | {:.0} |\n", point.mebibytes[0], point.mebibytes[1]);
     }

@@ -94,9 +94,11 @@ def up(*flags: object, env: Variables = None) -> Iterator[Up]:
 
 
 @contextmanager
-def cluster(*flags: object, nodes: int = 3, shards: int = 1) -> Iterator[Cluster]:
+def cluster(
+    *flags: object, nodes: int = 3, shards: int = 1, program: Program | None = None
+) -> Iterator[Cluster]:
     with folder() as root:
-        started = Cluster(root, under_test())
+        started = Cluster(root, program or under_test())
         try:
             for _ in range(nodes):
                 started.add_node(*flags)

@@ -16,6 +16,8 @@ import harness
 from .statements import ENDLESS, GREEDY, REFUSED
 
 REPETITIONS = 3
+# Short runs of creates, with and without a scan in turn, so that a slow moment affects both.
+CREATE_PAIRS = 11
 # The bounds in seconds hold for this many files, and are scaled to the size of the run.
 BOUND_FILES = 10_000_000
 REPORTS = {
@@ -28,6 +30,8 @@ REPORTS = {
     "checkpoints": 20,
 }
 SAMPLE_SECONDS = 0.02
+# The default time limit of a query.
+BUSY_SCAN_SECONDS_MAX = 600
 
 
 def run(*words: object) -> float:
@@ -54,17 +58,19 @@ def growth_mib(pid: int, *words: object) -> float:
 
 
 @contextmanager
-def scanning(address: str) -> Iterator[None]:
+def scanning(address: str) -> Iterator[list[float]]:
+    """Yields the times of the scans that have ended."""
     stop = threading.Event()
+    times: list[float] = []
 
     def scan() -> None:
         while not stop.is_set():
-            run("report", "largest", address)
+            times.append(run("report", "largest", address))
 
     thread = threading.Thread(target=scan)
     thread.start()
     try:
-        yield
+        yield times
     finally:
         stop.set()
         thread.join()
@@ -85,7 +91,7 @@ def creates(directory: Path, seconds: float) -> tuple[float, float]:
 
 def measure_creates(mount: Path, address: str, seconds: float) -> None:
     ratios, delays = [], []
-    for number in range(REPETITIONS):
+    for number in range(CREATE_PAIRS):
         alone = creates(mount / f"alone-{number}", seconds)
         with scanning(address):
             beside = creates(mount / f"beside-{number}", seconds)
@@ -93,6 +99,12 @@ def measure_creates(mount: Path, address: str, seconds: float) -> None:
         delays.append(beside[1] - alone[1])
     print(f"creates during a scan: {statistics.median(ratios):.0%} of the rate (at least 95%)")
     print(f"their p99: {statistics.median(delays):+.2f} ms (at most +2)")
+    with scanning(address) as times:
+        for number in range(BUSY_SCAN_SECONDS_MAX):
+            creates(mount / f"meanwhile-{number}", 1)
+            if times:
+                break
+    print(f"largest beside the creates: {times[0]:.1f} s")
 
 
 def measure_statements(address: str, scratch: Path) -> None:

@@ -19,7 +19,7 @@ pub const QUOTA: &str = "create below a quota, against none";
 
 const CALLERS: usize = 64;
 /// The servers take turns this often, so that a slow moment affects them all.
-const ROUNDS: u32 = 10;
+const ROUNDS: u32 = 150;
 
 pub fn measure(results: &mut Results, folder: &Path, time: Duration) -> Result<()> {
     Runtime::new()?.block_on(compare(results, folder, time))

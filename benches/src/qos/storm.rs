@@ -36,6 +36,8 @@ const QUIET_PREFIX: &str = "quiet-";
 const STORM_CALLERS: usize = 64;
 /// Weights divide only work that waits, so each storm has more callers than the server starts.
 const WEIGHTED_CALLERS: usize = 256;
+/// Two tenants and one take turns this often, so that a slow moment affects only one round.
+const WEIGHTED_ROUNDS: u32 = 5;
 /// The entries of each of B's listings.
 const LISTED: u32 = 100;
 
@@ -175,14 +177,18 @@ async fn storm(meta: Meta, root: InodeId, time: Duration) -> Result<f64> {
 async fn weights(results: &mut Results, address: &str, roots: [InodeId; 2], time: Duration) -> Result<()> {
     let admin = Meta::connect(address, RetryPolicy::default()).await?;
     set(&admin, roots[0], ProjectChange::Qos(QosPolicy { weight: Some(3), ..QosPolicy::default() })).await?;
+    let time = time / WEIGHTED_ROUNDS;
     // The same callers in one tenant, before and after, to cancel the effect of a growing state.
-    let before: f64 = two_storms(address, [roots[0]; 2], time / 2).await?.iter().sum();
-    let [heavy, light] = two_storms(address, roots, time).await?;
-    let after: f64 = two_storms(address, [roots[0]; 2], time / 2).await?.iter().sum();
-    results.add("storm with weight 3", "ops/s", PANDO, heavy);
-    results.add("storm with weight 1", "ops/s", PANDO, light);
-    results.add(WEIGHTS, "%", PANDO, accuracy(light / (heavy + light), 0.25));
-    results.add(TOGETHER, "%", PANDO, 100.0 * (heavy + light) / before.midpoint(after));
+    let mut before: f64 = two_storms(address, [roots[0]; 2], time).await?.iter().sum();
+    for _ in 0..WEIGHTED_ROUNDS {
+        let [heavy, light] = two_storms(address, roots, time).await?;
+        let after: f64 = two_storms(address, [roots[0]; 2], time).await?.iter().sum();
+        results.add("storm with weight 3", "ops/s", PANDO, heavy);
+        results.add("storm with weight 1", "ops/s", PANDO, light);
+        results.add(WEIGHTS, "%", PANDO, accuracy(light / (heavy + light), 0.25));
+        results.add(TOGETHER, "%", PANDO, 100.0 * (heavy + light) / before.midpoint(after));
+        before = after;
+    }
     Ok(())
 }
 

@@ -12,7 +12,6 @@ use pando_tests::sys;
 
 use super::{Target, background, drop_inodes, drop_page_cache, end, until};
 use crate::memory_fs;
-use crate::options::MEMORY;
 
 /// A process that serves a mount point. Dropping it frees both.
 struct MountProcess(Child, PathBuf);
@@ -102,26 +101,29 @@ impl Drop for ServedMount {
 }
 
 /// See `memory_fs.rs`. Its files live in its client, so only the kernel's caches can be emptied.
-pub struct MemoryMount(MountProcess);
+pub struct MemoryMount {
+    name: &'static str,
+    process: MountProcess,
+}
 
 impl MemoryMount {
-    pub fn start(work: &Path) -> Result<MemoryMount> {
-        let (point, mut command) = (work.join(MEMORY), Command::new(std::env::current_exe()?));
+    pub fn start(work: &Path, name: &'static str) -> Result<MemoryMount> {
+        let (point, mut command) = (work.join(name), Command::new(std::env::current_exe()?));
         fs::create_dir(&point)?;
-        command.arg(memory_fs::SERVE).arg(&point);
+        command.arg(memory_fs::SERVE).arg(name).arg(&point);
         let process = MountProcess(background(command, &point.with_extension("log"))?, point);
         until("the memory file system", Duration::from_secs(20), || sys::is_mounted(&process.1))?;
-        Ok(MemoryMount(process))
+        Ok(MemoryMount { name, process })
     }
 }
 
 impl Target for MemoryMount {
     fn name(&self) -> &'static str {
-        MEMORY
+        self.name
     }
 
     fn folder(&self) -> &Path {
-        &self.0.1
+        &self.process.1
     }
 
     fn make_cold(&mut self) -> Result<()> {

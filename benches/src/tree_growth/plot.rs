@@ -58,7 +58,7 @@ impl Panel<'_> {
 /// `points` is not empty, and its sizes ascend.
 pub fn svg(points: &[GrowthPoint]) -> String {
     let sizes: Vec<f64> = points.iter().map(|point| point.files as f64).collect();
-    let shares = |at: usize| points.iter().map(|point| point.rates[at] / points[0].rates[at]).collect();
+    let shares = |at: usize| points.iter().map(|point| point.shares[at]).collect();
     let peaks = |at: usize| points.iter().map(|point| point.mebibytes[at]).collect();
     let series = RATES.into_iter().zip((0..).map(shares)).collect();
     let rates = Panel { left: 50.0, title: "Rate, as a share of the first", series, bound: Some(SHARE_MIN) };

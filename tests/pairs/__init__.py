@@ -1,0 +1,1 @@
+"""`./dev bench pairs`: compares two `pando` programs, which take turns."""

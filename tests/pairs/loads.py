@@ -1,0 +1,147 @@
+"""The loads. Each starts its processes, and yields a function that measures once."""
+
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import harness
+from harness.program import Program
+
+Figures = dict[str, float]
+Run = Callable[[], Figures]
+Load = Callable[[Program], AbstractContextManager[Run]]
+
+CALLS = 500
+IDLE_SECONDS = 2
+# The tree for fsck has 200,000 files: in each top directory, one directory and its clones.
+TOP_DIRECTORIES = 8
+DIRECTORY_FILES = 500
+CLONES = 49
+# A byte at this offset is too far for inline data, so its file has an extent.
+EXTENT_OFFSET = 1 << 20
+
+
+@dataclass
+class Usage:
+    wake_ups: int = 0
+    cpu_ns: int = 0
+
+
+def usage_by_thread(cluster: harness.Cluster) -> dict[str, Usage]:
+    threads = {}
+    for process in cluster.processes():
+        for thread in Path(f"/proc/{process.pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                status = (thread / "status").read_text().split()
+                wake_ups = int(status[status.index("voluntary_ctxt_switches:") + 1])
+                cpu_ns = int((thread / "schedstat").read_text().split()[0])
+                threads[thread.name] = Usage(wake_ups, cpu_ns)
+    return threads
+
+
+def usage_since(cluster: harness.Cluster, before: dict[str, Usage]) -> Usage:
+    """The sum over the threads of servers and mounts, without those that have ended."""
+    total = Usage()
+    for thread, now in usage_by_thread(cluster).items():
+        then = before.get(thread, Usage())
+        total.wake_ups += now.wake_ups - then.wake_ups
+        total.cpu_ns += now.cpu_ns - then.cpu_ns
+    return total
+
+
+def write_and_sync(path: str) -> None:
+    file = os.open(path, os.O_CREAT | os.O_WRONLY)
+    os.write(file, b"x" * 4096)
+    os.fsync(file)
+    os.close(file)
+
+
+# In this order, each finds the files that it needs.
+DURABLE_CALLS: dict[str, Callable[[str], None]] = {
+    "fsync": write_and_sync,
+    "rename": lambda path: os.rename(path, f"{path}.new"),
+    "unlink": lambda path: os.unlink(f"{path}.new"),
+}
+
+
+def measure_calls(cluster: harness.Cluster, mount: Path) -> Figures:
+    directory = tempfile.mkdtemp(dir=mount)
+    figures = {}
+    for name, call in DURABLE_CALLS.items():
+        before = usage_by_thread(cluster)
+        start = time.monotonic()
+        for number in range(CALLS):
+            call(f"{directory}/{number}")
+        seconds = time.monotonic() - start
+        label = f"{name}, nodes: {len(cluster.servers)}"
+        figures[f"{label}, µs"] = seconds * 1e6 / CALLS
+        figures[f"{label}, wake-ups"] = usage_since(cluster, before).wake_ups / CALLS
+    return figures
+
+
+@contextmanager
+def calls(program: Program, nodes: int) -> Iterator[Run]:
+    with harness.cluster(nodes=nodes, program=program) as cluster, cluster.mounted() as mount:
+        yield partial(measure_calls, cluster, mount)
+
+
+def measure_idle(cluster: harness.Cluster) -> Figures:
+    before = usage_by_thread(cluster)
+    time.sleep(IDLE_SECONDS)
+    cpu_ms = usage_since(cluster, before).cpu_ns / 1e6
+    return {"idle server and mount, CPU ms a second": cpu_ms / IDLE_SECONDS}
+
+
+@contextmanager
+def idle(program: Program) -> Iterator[Run]:
+    with harness.cluster(nodes=1, program=program) as cluster, cluster.mounted() as mount:
+        write_and_sync(f"{mount}/file")
+        yield partial(measure_idle, cluster)
+
+
+def fill(program: Program, content: bytes, top: Path) -> None:
+    original = top / "original"
+    original.mkdir(parents=True)
+    for number in range(DIRECTORY_FILES):
+        with open(original / f"a-name-of-usual-length-{number:06}.jpg", "wb") as file:
+            file.seek(EXTENT_OFFSET)
+            file.write(content)
+    for number in range(CLONES):
+        program.run("clone", original, top / f"clone-{number}")
+
+
+def measure_fsck(cluster: harness.Cluster, label: str) -> Figures:
+    start = time.monotonic()
+    cluster.program.run("fsck", cluster.address)
+    return {label: (time.monotonic() - start) * 1000}
+
+
+@contextmanager
+def fsck(program: Program, shards: int, content: bytes) -> Iterator[Run]:
+    with harness.cluster(nodes=1, shards=shards, program=program) as cluster:
+        with cluster.mounted() as mount, ThreadPoolExecutor(TOP_DIRECTORIES) as pool:
+            tops = [mount / str(number) for number in range(TOP_DIRECTORIES)]
+            list(pool.map(partial(fill, program, content), tops))
+        # Afterwards the records are in table files, like those of a large tree.
+        cluster.servers[1].stop()
+        cluster.servers[1].start()
+        cluster.wait_healthy()
+        files = "files with bytes" if content else "empty files"
+        yield partial(measure_fsck, cluster, f"fsck of {files}, shards: {shards}, ms")
+
+
+LOADS: dict[str, list[Load]] = {
+    "calls": [partial(calls, nodes=1), partial(calls, nodes=3)],
+    "fsck": [
+        partial(fsck, shards=1, content=b""),
+        partial(fsck, shards=1, content=b"x"),
+        partial(fsck, shards=4, content=b"x"),
+    ],
+    "idle": [idle],
+}
